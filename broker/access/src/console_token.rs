@@ -173,7 +173,7 @@ mod tests {
         assert!(verify(&with_empty_key, &emptied, NOW).is_none(), "an empty key signs nothing");
     }
 
-    /// What the claims and the head must be.
+    /// The requirements on a token's claims and header.
     #[test]
     fn claims() {
         let head = || json!({ "alg": "HS256" });

@@ -1,4 +1,4 @@
-//! What an HTTP request says about its caller, and the audit trail of a request.
+//! The caller of an HTTP request, and the audit trail of a request.
 
 use std::net::IpAddr;
 use std::sync::Arc;

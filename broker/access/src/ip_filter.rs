@@ -67,7 +67,7 @@ mod tests {
         Access { ip_rules: rules.iter().map(rule).collect(), ..Access::default() }
     }
 
-    /// The first rule that fits decides; a mask that can't be read lets in nobody.
+    /// The first matching rule decides. A mask that can't be parsed allows no address.
     #[test]
     fn address_rules() {
         type Rules = &'static [(&'static str, bool)];
@@ -91,7 +91,7 @@ mod tests {
         }
     }
 
-    /// No address is let in by rules that let in nobody.
+    /// Rules that allow nobody refuse every address.
     #[test]
     fn nobody() {
         let settings = Access::nobody();

@@ -69,7 +69,7 @@ mod tests {
         }
     }
 
-    /// Whoever has a prefix has all addresses in it.
+    /// All addresses in one prefix count as one caller.
     #[test]
     fn one_caller() {
         let of = |text: &str| network_of(text.parse().unwrap());

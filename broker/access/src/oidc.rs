@@ -66,7 +66,7 @@ pub async fn fetch_keys(
 /// Checks that the provider serves its metadata and keys, without changing the cache. Succeeds if there is no provider.
 ///
 /// # Errors
-/// What went wrong, for the operator.
+/// A description of the failure, for the operator.
 pub async fn check_provider(settings: &dyn AccessSettings) -> Result<(), String> {
     let issuer = &settings.sign_in().issuer;
     if issuer.is_empty() {

@@ -77,8 +77,8 @@ impl Policy {
     }
 }
 
-/// Whether a policy has one of the rights, and covers the action and the device. Only the functions of release 0.2.0 use
-/// it; new code calls [`authorize`](crate::authorize).
+/// Whether a policy has one of the permissions, and covers the action and the device. Only the functions of release
+/// 0.2.0 use it; new code calls [`authorize`](crate::authorize).
 pub(crate) fn permits(policy: &Policy, rights: &[Right], action: &str, device: Option<&str>) -> bool {
     rights.iter().any(|right| policy.allows(*right))
         && policy.covers_action(action)

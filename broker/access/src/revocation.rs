@@ -161,8 +161,8 @@ mod tests {
         PeerInfo { address: "10.1.2.3:1".parse().unwrap(), certificate, chained: Arc::new(move |_| chained) }
     }
 
-    /// A grant is valid as long as all its parts are: a key that is still one of the policy's two, the policy's right and
-    /// its devices, the authority, the address. Unchanged settings aren't checked.
+    /// A grant is valid as long as all its parts are: a key that is still one of the policy's two, the policy's
+    /// permission and its devices, the CA, the address. Unchanged settings aren't checked.
     #[test]
     fn grants() {
         let keys = |primary: &str, secondary: &str| {

@@ -33,9 +33,9 @@ pub struct Route {
     pub method: &'static str,
     /// The path pattern.
     pub path: &'static str,
-    /// Who may call it.
+    /// The authentication that it requires.
     pub auth: Auth,
-    /// What it does, in one line.
+    /// A description in one line.
     pub summary: &'static str,
     /// Which devices or streams the caller's policy must cover.
     pub scope: Scope,
@@ -43,7 +43,7 @@ pub struct Route {
     pub audit: Option<Audited>,
 }
 
-/// Who may call a route.
+/// The authentication that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Auth {
     /// A principal that may perform this action.

@@ -33,7 +33,7 @@ impl fmt::Display for Unreadable {
     }
 }
 
-/// What a location holds. Both lists are sorted, oldest first.
+/// The contents of a location. Both lists are sorted, oldest first.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Catalog {

@@ -94,7 +94,7 @@ fn read_error(piece: &Piece, error: object_store::Error) -> ArchiveError {
     }
 }
 
-/// Reads one byte of a piece. A piece keeps its size and its ETag in an archive tier, so only a read shows that it is there.
+/// Reads one byte of a piece. A piece keeps its size and its ETag in archive storage, so only a read shows that it is there.
 pub(crate) async fn read_first_byte(store: &Store, piece: &Piece) -> Result<(), ArchiveError> {
     if piece.bytes > 0 {
         let path = Path::from(piece.object.as_str());

@@ -90,7 +90,7 @@ pub struct Piece {
     pub sealed: bool,
 }
 
-/// What a backup has of one group.
+/// The backup of one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copy {
     /// Term of the last entry.
@@ -189,7 +189,7 @@ impl Backup {
         self.made_ms > earlier.made_ms && self.is_of_same_hub(earlier) && !has_shrunk()
     }
 
-    /// What messages call it: "the backup of" and its time.
+    /// Its name in messages: "the backup of" and its time.
     pub fn title(&self) -> String {
         format!("the backup of {}", format_time(self.made_ms))
     }

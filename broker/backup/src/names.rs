@@ -17,7 +17,7 @@ pub(crate) const RUNNING: &str = "running";
 /// Appended to the name of a piece that `verify` found damaged.
 const DAMAGED: &str = ".damaged";
 
-/// What a file in a backup location is. Each variant has the time of the backup that wrote the file.
+/// The kind of a file in a backup location. Each variant has the time of the backup that wrote the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Name {
     /// A manifest, or the announcement of a running backup.

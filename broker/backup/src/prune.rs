@@ -22,7 +22,7 @@ use crate::{ArchiveError, Store, running};
 /// A file that no manifest names is a leftover once it is this old. Until then its backup may still be running.
 const LEFTOVER_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// What was removed.
+/// A summary of the removals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pruned {
     /// Backups.

@@ -109,7 +109,7 @@ impl<'a> RestoreSource<'a> {
         of_cluster.map(|other| other.era.saturating_add(1)).max().unwrap_or_default()
     }
 
-    /// What the operator should know about backups that could not be used.
+    /// Warnings for the operator about backups that could not be used.
     pub fn warnings(&self) -> Vec<String> {
         self.warnings.lock().iter().map(|warning| format!("warning: {warning}")).collect()
     }

@@ -31,7 +31,7 @@ use crate::{ArchiveError, Store};
 /// Opens a backup location for writing. A missing directory is created.
 ///
 /// # Errors
-/// What is missing or was refused, and how to fix it.
+/// If something is missing or was refused. The error says how to fix it.
 pub async fn open_backups(place: &ObjectPlace) -> Result<Store, ArchiveError> {
     if let ObjectPlace::Folder(path) = place {
         backup_directory::create_folder(path).and_then(|()| try_writing(path)).map_err(|error| {
@@ -47,7 +47,7 @@ pub async fn open_backups(place: &ObjectPlace) -> Result<Store, ArchiveError> {
 /// Opens a backup location without writing to it, so the location may be read-only.
 ///
 /// # Errors
-/// What is missing or was refused, and how to fix it.
+/// If something is missing or was refused. The error says how to fix it.
 pub async fn open_existing_backups(place: &ObjectPlace) -> Result<Store, ArchiveError> {
     let unusable = |error: String| ArchiveError::Unusable(format!("{place}: {error}"));
     if let ObjectPlace::Folder(path) = place {

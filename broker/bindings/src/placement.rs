@@ -476,7 +476,7 @@ mod tests {
         );
     }
 
-    /// What the server says, a function can't say.
+    /// A function can't set the properties that the server sets.
     #[test]
     fn properties_of_events() {
         let pair = |name: &str| (name.to_owned(), "v".to_owned());

@@ -18,7 +18,7 @@ pub enum Destination {
     Connection(String),
 }
 
-/// Who joins or leaves groups.
+/// The subject that joins or leaves groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Member {
     /// All connections of a user.

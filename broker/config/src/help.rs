@@ -9,7 +9,7 @@ pub struct OptionHelp {
     pub name: &'static str,
     /// Its default, in TOML syntax.
     pub default: String,
-    /// What it means, and what happens when it is too low or too high.
+    /// Its meaning, and the effects of a value that is too low or too high.
     pub meaning: &'static str,
 }
 

@@ -20,7 +20,7 @@ pub(crate) trait Connector: Send + Sync + 'static {
     fn dial(&self) -> impl Future<Output = std::io::Result<Self::Stream>> + Send;
 }
 
-/// What an aircraft needs to connect to the hub.
+/// The values that an aircraft needs to connect to the hub.
 pub(crate) struct HubAccess<D> {
     /// The hub's name.
     pub(crate) hub: String,

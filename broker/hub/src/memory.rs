@@ -345,7 +345,7 @@ impl MemoryHub {
         });
     }
 
-    /// Who leads a partition.
+    /// The leader of a partition.
     pub fn leader(&self, partition: PartitionId) -> Option<NodeId> {
         self.leader_and_term(partition)?.0
     }

@@ -68,7 +68,7 @@ fn is_routed(settings: &HubSettings) -> bool {
     settings.get(&ROUTING).built_in == BuiltIn::Routed
 }
 
-/// What readers of the built-in endpoint get. With `"builtIn": "routed"`, this is `None` until its stream has been created.
+/// The source of the built-in endpoint. With `"builtIn": "routed"`, this is `None` until its stream has been created.
 pub fn built_in(settings: &HubSettings) -> Option<Source> {
     if is_routed(settings) {
         settings.streams().get(BUILT_IN_STREAM).cloned().map(Source::Named)
@@ -77,7 +77,7 @@ pub fn built_in(settings: &HubSettings) -> Option<Source> {
     }
 }
 
-/// What a reader gets under the hub's name or the name of a stream. The names of `topic-streams` are left to the caller.
+/// The source for the hub's name or the name of a stream. The names of `topic-streams` are left to the caller.
 pub fn resolve(settings: &HubSettings, name: &str) -> Option<Source> {
     if is_hub_name(settings, name) {
         built_in(settings)

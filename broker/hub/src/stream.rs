@@ -72,7 +72,7 @@ pub trait Hub: Send + Sync + 'static {
         expect!(self.call(Request::Resolve { partition, from }).await?, Offset)
     }
 
-    /// What this node knows of a partition that it holds a replica of.
+    /// This node's information about a partition that it holds a replica of.
     async fn partition_info(&self, partition: PartitionId) -> Result<PartitionInfo, HubError> {
         expect!(self.call(Request::PartitionInfo(partition)).await?, PartitionInfo)
     }

@@ -64,7 +64,7 @@ impl Machine for ControlMachine {
             .map_err(|error| MachineError::UnknownEntry { id, reason: error.to_string() })?;
         if let ControlCommand::PutHubSetting { name, value, expected_version } = &command {
             // A change that expects the version of a lost change must still apply, because it may revoke access. Its value
-            // stands in for the lost changes, so that later versions are judged exactly.
+            // stands in for the lost changes, so that later versions are compared exactly.
             let current = self.state.hub.get(name.as_str()).map_or(0, |setting| setting.version);
             if expected_version.saturating_sub(current) <= self.lost {
                 for expected_version in current..*expected_version {

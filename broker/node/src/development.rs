@@ -1,4 +1,4 @@
-//! What distinguishes a development hub: its publicly known keys, and the rules that keep it apart from other hubs.
+//! A development hub: its publicly known keys, and the rules that keep it apart from other hubs.
 //!
 //! The cluster id says whether a hub is for development. The id never changes, and backups contain it.
 //!

@@ -14,7 +14,7 @@ pub enum NodeError {
     Data {
         /// The path of the file.
         path: String,
-        /// What is wrong with it.
+        /// The description of the problem.
         reason: String,
     },
     /// The configuration can't be used.

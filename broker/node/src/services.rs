@@ -188,7 +188,7 @@ impl NodeServices {
         self.all.start(loops);
     }
 
-    /// What the MQTT front serves besides devices.
+    /// The MQTT broker, which the MQTT front end serves besides devices.
     pub(crate) fn topics(&self) -> Arc<Topics> {
         self.topics.clone()
     }
@@ -228,7 +228,7 @@ fn delivery_options(config: &NodeConfig) -> DeliveryOptions {
     options
 }
 
-/// The connection string of the realtime hubs; none before their keys are made.
+/// The connection string of the SignalR hubs; none before their keys are made.
 pub(crate) fn realtime_connection_string(
     config: &NodeConfig,
     ports: FrontPorts,
@@ -245,7 +245,7 @@ pub(crate) fn realtime_connection_string(
     Some(ConnectionString::new(bare, port, key).to_string())
 }
 
-/// How clients reach the realtime hubs and the downloads of updates.
+/// How clients reach the SignalR hubs and the downloads of updates.
 fn endpoint(host: &str, ports: FrontPorts) -> String {
     match (ports.https, ports.http_plain) {
         (Some(443), _) | (None, None) => format!("https://{host}"),

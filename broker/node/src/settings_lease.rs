@@ -69,7 +69,7 @@ enum Status {
     Lost,
 }
 
-/// What confirms this node's settings.
+/// The source that confirms this node's settings.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Grantor {
     /// The hub has no other node, and this node has replayed its log.

@@ -91,7 +91,7 @@ impl Progress {
 /// A request body that reports its progress.
 struct Upload {
     inner: reqwest::Body,
-    /// What is left of the current frame of `inner`.
+    /// The rest of the current frame of `inner`.
     rest: Bytes,
     progress: Progress,
 }

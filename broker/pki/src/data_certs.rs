@@ -333,7 +333,7 @@ mod tests {
         assert!(matches!(load(), Err(AuthError::Incomplete(_))));
     }
 
-    /// A renewed certificate replaces certificate and key together and keeps the authority's key.
+    /// A renewed certificate replaces certificate and key together and keeps the CA's key.
     #[test]
     fn renewal() {
         let (_root, dir) = folder();

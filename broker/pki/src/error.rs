@@ -1,4 +1,4 @@
-//! What can be wrong with certificates, key files and tokens.
+//! Errors of certificates, key files and tokens.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ pub enum AuthError {
     /// The bytes are not a valid certificate, key or signing request.
     #[error("{what} can't be read: {reason}")]
     Malformed {
-        /// What was expected.
+        /// The expected content.
         what: &'static str,
         /// The parser's message.
         reason: String,

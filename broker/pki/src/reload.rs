@@ -189,7 +189,7 @@ impl LiveTls {
         Ok(())
     }
 
-    /// For the listener of `raft/transport`: clients must show a certificate of the authority.
+    /// For the listener of `raft/transport`: clients must show a certificate of the CA.
     ///
     /// # Errors
     /// When rustls can't be set up.

@@ -9,7 +9,7 @@ use rsa::pkcs8::{EncodePrivateKey, LineEnding};
 use crate::data_certs::RSA;
 use crate::{AuthError, CertFolder};
 
-/// The key size, which public hubs also use and small clients support.
+/// The key size, which Azure IoT Hub also uses and small clients support.
 const BITS: usize = 2048;
 
 /// A certificate with its RSA key, both PEM.

@@ -21,7 +21,7 @@ use crate::{AuthError, Identity, LiveTls, Role, identity_of};
 /// A certificate with its key, and the CA for verifying others.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TlsBundle {
-    /// The authority's certificate.
+    /// The CA's certificate.
     pub authority_pem: String,
     /// The holder's certificate, optionally followed by intermediate certificates.
     pub certificate_pem: String,
@@ -176,7 +176,7 @@ pub fn front_client(bundle: &TlsBundle, alpn: &[&[u8]]) -> Result<Arc<ClientConf
 /// For a client that verifies the server, and authenticates in another way.
 ///
 /// # Errors
-/// When the authority's certificate can't be read.
+/// When the CA's certificate can't be read.
 pub fn front_client_anonymous(authority_pem: &str, alpn: &[&[u8]]) -> Result<Arc<ClientConfig>, AuthError> {
     let config = client_builder()?.with_root_certificates(roots(authority_pem)?).with_no_client_auth();
     Ok(finish_client(config, alpn))

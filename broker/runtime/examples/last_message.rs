@@ -48,7 +48,7 @@ struct Message {
 
 /// The last message of each device, in the device's partition.
 const MESSAGES: Table<Message> = Table::new("example/last/", Codec::json());
-/// What a restore does with the service's documents.
+/// The service's documents, and how a restore treats them.
 pub const DOCUMENTS: &[DocumentKind] = &[MESSAGES.after_restore(AfterRestore::Keep)];
 
 /// The service of one node.

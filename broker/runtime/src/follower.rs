@@ -36,7 +36,7 @@ pub trait Handler: Send {
     }
 }
 
-/// What the follower's loop calls: a [`Handler`], or a [`CommitHandler`](crate::commit::CommitHandler).
+/// The handler that the follower's loop calls: a [`Handler`], or a [`CommitHandler`](crate::commit::CommitHandler).
 #[async_trait]
 pub(crate) trait Stage<S>: Send {
     async fn start(&mut self) -> Result<(), HubError>;

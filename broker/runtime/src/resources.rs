@@ -193,7 +193,7 @@ pub fn parse<T: DeserializeOwned>(place: &str, value: &Value) -> ResourceResult<
 
 /// The whole file, for the checks of references between its entries.
 pub struct Plan {
-    /// Who applies the file.
+    /// The caller that applies the file.
     pub principal: Principal,
     /// The hub settings as they will be afterwards.
     pub settings: Arc<HubSettings>,

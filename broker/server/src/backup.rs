@@ -27,7 +27,7 @@ use self::nodes::Cluster;
 /// The minimum rate limit, in bytes per second.
 const RATE_MIN: u64 = 100 << 10;
 
-/// What to do with backups.
+/// The subcommands for backups.
 #[derive(Subcommand, Debug)]
 pub enum BackupCommand {
     /// Backs up the hub: devices, twins, streams, settings and function apps.
@@ -212,7 +212,7 @@ fn mebibytes(bytes: u64) -> String {
 /// Runs a `backup` command.
 ///
 /// # Errors
-/// What failed, and what to do next.
+/// The failure, with a hint for the next step.
 pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), CliError> {
     match command {
         BackupCommand::Create(args) => create(context, &args).await,

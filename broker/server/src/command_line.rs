@@ -165,7 +165,7 @@ fn clean<'a>(argument: &Arg, given: &'a str) -> Option<&'a str> {
     (is_setting && (clean.is_empty() || clean != given) && !Path::new(given).exists()).then_some(clean)
 }
 
-/// Whether an empty value of this flag means "not set". `serve` judges its own empty texts, and never guesses its data
+/// Whether an empty value of this flag means "not set". `serve` validates its own empty texts, and never guesses its data
 /// directory.
 fn may_be_left_out(command: &Command, flag: &Arg) -> bool {
     flag.get_env().is_some()

@@ -50,7 +50,7 @@ pub async fn run(context: &ContextArgs, args: &ReadyArgs) -> Result<(), CliError
     }
 }
 
-/// What the node has written about itself into the context directory.
+/// The description of itself that the node has written into the context directory.
 pub fn hub_json(context: &ContextArgs) -> io::Result<Value> {
     Ok(serde_json::from_str(&fleetline_saved::read(context.context.join("hub.json"))?)?)
 }

@@ -10,7 +10,7 @@ use fleetline_values::parse_time;
 use crate::backup::{BackupKey, Place, without_node};
 use crate::serve::ServeArgs;
 
-/// What happens to pending cloud-to-device messages.
+/// The handling of pending cloud-to-device messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Commands {
     /// Discard them and notify their senders, so that devices don't act on outdated messages.
@@ -19,7 +19,7 @@ enum Commands {
     Keep,
 }
 
-/// What happens to access that was revoked after the backup.
+/// The handling of access that was revoked after the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Revoked {
     /// Keep their access revoked, as recorded by newer backups.
@@ -46,10 +46,10 @@ pub struct RestoreArgs {
     /// The hub's id as `backup list` shows it. Needed only if the location has backups of several hubs.
     #[arg(long, value_name = "ID")]
     hub: Option<String>,
-    /// What to do with pending cloud-to-device messages.
+    /// How to handle pending cloud-to-device messages.
     #[arg(long = "c2d-messages", alias = "commands", value_name = "ACTION", value_enum, default_value_t = Commands::Drop)]
     commands: Commands,
-    /// What to do with devices, services and clients whose access was revoked after the backup.
+    /// How to handle devices, services and clients whose access was revoked after the backup.
     #[arg(long, value_enum, default_value_t = Revoked::Disable)]
     revoked: Revoked,
     #[command(flatten)]
@@ -59,7 +59,7 @@ pub struct RestoreArgs {
 /// Runs `fleetline restore`.
 ///
 /// # Errors
-/// What failed, and what to do next.
+/// The failure, with a hint for the next step.
 pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let serve = ServeArgs { data: args.data, config: args.config, ..ServeArgs::default() };
     let config = serve.to_config()?;

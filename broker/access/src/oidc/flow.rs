@@ -69,7 +69,7 @@ impl From<LoginError> for FlowError {
     }
 }
 
-/// What the browser sends with each step of a sign-in.
+/// The values that the browser sends with each step of a sign-in.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempt<'a> {
     /// The random text of its tab.

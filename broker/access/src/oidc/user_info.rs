@@ -18,7 +18,7 @@ use super::requests::{RequestError, is_temporary};
 use super::roles::Role;
 use crate::settings::AccessSettings;
 
-/// What the provider says about one user.
+/// The provider's claims about one user.
 pub(super) struct UserClaims<'a> {
     settings: &'a dyn AccessSettings,
     subject: &'a str,

@@ -1,4 +1,4 @@
-//! What a directory of backups needs beyond a directory of uploads: privacy, and tolerance for files of other programs.
+//! A directory of backups. Unlike a directory of uploads, it is private and tolerates files of other programs.
 //!
 //! Backups hold the keys of devices and of the hub's CA, so only their owner may read them. The listing of `object_store`
 //! fails on one odd name or unreadable subdirectory. It also hides half-written files, which `prune` has to remove.

@@ -66,7 +66,7 @@ pub struct CloudStore {
 /// device waits for the response.
 ///
 /// # Errors
-/// What is missing or was refused, and which variables to set.
+/// If something is missing or was refused. The error says which variables to set.
 pub async fn open_cloud(place: &ObjectPlace) -> Result<CloudStore, String> {
     open_cloud_with(place, Patience::DEVICE).await
 }

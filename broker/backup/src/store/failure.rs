@@ -1,4 +1,4 @@
-//! What the error of an object store means.
+//! Classifies the errors of an object store.
 //!
 //! `object_store` shows the status and the store's error code only in an error's text. The tests of `store` pin those texts.
 
@@ -67,7 +67,7 @@ pub(crate) fn may_be_completed(error: &Error) -> bool {
     says(error, &["NoSuchUpload", "InvalidBlockList", "BlobImmutableDueToPolicy"])
 }
 
-/// Whether an object is in an archive tier, where it can't be read.
+/// Whether an object is in archive storage, where it can't be read.
 pub(crate) fn is_archived(error: &Error) -> bool {
     says(error, &["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"])
 }

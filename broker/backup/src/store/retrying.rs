@@ -326,7 +326,7 @@ struct Upload {
     begun: usize,
 }
 
-/// What the requests of an upload share.
+/// The state that the requests of an upload share.
 #[derive(Debug)]
 struct UploadState {
     store: Retrying,

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::*;
 use crate::recording::recorded;
 
-/// What the hub received: the connection, the device, and the row's second (0 for the start of the connection).
+/// A message that the hub received: the connection, the device, and the row's second (0 for the start of the connection).
 type Sent = (usize, String, u64);
 
 /// How the hub behaves.

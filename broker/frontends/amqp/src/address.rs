@@ -219,7 +219,7 @@ mod tests {
         }
     }
 
-    /// What looks like a node and is none.
+    /// Addresses that only resemble a node are refused.
     #[test]
     fn wrong_forms() {
         for text in [

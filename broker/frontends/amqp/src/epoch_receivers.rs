@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(serde_json::to_string(&seat).unwrap(), old.replace(r#""node""#, r#""name":"a","node""#));
     }
 
-    /// The table of the public hub.
+    /// The epoch rules of Azure IoT Hub.
     #[test]
     fn epochs() {
         let local = Arc::new(Local::default());

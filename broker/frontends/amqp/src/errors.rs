@@ -96,7 +96,7 @@ pub(crate) fn of_ask(error: &AskError) -> Error {
     }
 }
 
-/// What the broker says of a partition, for readers of the stream and producers.
+/// Converts a partition's error for stream readers and producers.
 pub(crate) fn of_hub(error: &HubError) -> Error {
     let condition = match error {
         HubError::NotLeader { .. }
@@ -127,7 +127,7 @@ pub(crate) fn of_login(error: &LoginError) -> Error {
     Error::new(condition::UNAUTHORIZED_ACCESS, text)
 }
 
-/// What a client is refused with: counted, and with a number under which an operator finds it in the log.
+/// Counts a refusal, and adds a tracking number under which an operator finds it in the log.
 pub(crate) fn tracked(hub: &dyn DeviceHub, error: Error) -> Error {
     metrics::counter!("fleetline_amqp_refused_total", "condition" => error.condition.clone()).increment(1);
     let mut bytes = [0; 16];

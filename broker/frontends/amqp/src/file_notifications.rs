@@ -141,7 +141,7 @@ struct Receiver {
 
 fleetline_types::debug_without_secrets!(Receiver { id });
 
-/// What a link remembers between its scans.
+/// The state that a link keeps between its scans.
 #[derive(Default)]
 struct Progress {
     /// The partition in which the next scan starts.

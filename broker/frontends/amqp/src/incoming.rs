@@ -29,7 +29,7 @@ pub(crate) enum MessageError {
     TooLarge {
         /// The received size.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
 }
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!((command.expires_ms, command.message_id.len()), (1000, 36));
     }
 
-    /// What isn't a message of ours.
+    /// Messages that the hub doesn't support are refused.
     #[test]
     fn refused() {
         let property = |name: &'static str, list: bool| {
@@ -352,7 +352,7 @@ mod tests {
         let value = written(|w| {
             w.value(|w| w.map(|_| {}));
         });
-        // What is behind the one too many isn't looked at.
+        // Parsing stops at the first property beyond the limit.
         let endless = written(|w| {
             w.application_properties(|w| {
                 for at in 0..=PROPERTIES_MAX {

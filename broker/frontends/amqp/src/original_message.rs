@@ -38,7 +38,7 @@ pub(crate) enum Texts {
     Given,
 }
 
-/// What happens to application properties that have the name of a stamp, such as `iothub-connection-device-id`.
+/// The handling of application properties that have the name of a stamp, such as `iothub-connection-device-id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StampNames {
     /// They are dropped, so that no event in the device stream seems to come from a device.
@@ -215,7 +215,7 @@ mod tests {
 
     use super::*;
 
-    /// What plain producers send costs nothing; the stored form.
+    /// The stored form, which is empty for the messages of simple producers.
     #[test]
     fn kept() {
         let written = |write: &dyn Fn(&mut MessageWriter<'_>)| {

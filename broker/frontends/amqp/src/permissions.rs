@@ -5,7 +5,7 @@
 
 use fleetline_access::{Action, Resource};
 
-/// What a link or a request needs.
+/// The permission that a link or a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Permission<'a> {
     pub(crate) action: Action,

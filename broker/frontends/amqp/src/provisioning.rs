@@ -15,7 +15,7 @@ use crate::incoming::body_of;
 /// The Node and Java SDKs look for the first spelling, and the .NET SDK for the second.
 const RETRY_AFTER: [&str; 2] = ["retry-after", "Retry-After"];
 
-/// What a device asks for.
+/// A device's provisioning request.
 pub(crate) enum Request {
     Register(RegistrationRequest),
     /// The status of the operation with this ID.

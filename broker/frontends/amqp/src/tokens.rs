@@ -340,7 +340,7 @@ fn authorized(principal: Principal, needed: Permission) -> Result<Principal, Log
     authorize(&principal, needed.action, needed.resource).map(|()| principal)
 }
 
-/// Judges a token as far as that is possible without its device's leader.
+/// Verifies a token as far as that is possible without its device's leader.
 ///
 /// # Errors
 /// [`LoginError`].
@@ -558,7 +558,7 @@ mod tests {
         assert_eq!(tokens.next_expiry(), Some(3300));
     }
 
-    /// Renewing keeps the number; what is over is forgotten; there is a bound.
+    /// Renewing doesn't add a token, expired tokens are forgotten, and their number is limited.
     #[test]
     fn renewing() {
         let settings = settings();

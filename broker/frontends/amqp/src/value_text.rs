@@ -135,7 +135,7 @@ mod tests {
         any(&Value::read_all(&out).unwrap()).map(Cow::into_owned)
     }
 
-    /// What .NET sends as `decimal` and `DateTimeOffset`, bytes, and structures.
+    /// The text forms of .NET's `decimal` and `DateTimeOffset`, of bytes, and of structures.
     #[test]
     fn texts() {
         // 12.50m and -7m, written by Microsoft.Azure.Amqp: exponents 6174 and 6176.

@@ -12,7 +12,7 @@ use fleetline_amqp::LinkId;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-/// Who.
+/// The target of a wake-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum WakeTarget {
     /// A device, by its number in the connection.

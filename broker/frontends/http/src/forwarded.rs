@@ -49,7 +49,7 @@ mod tests {
 
     use super::*;
 
-    /// What a trusted proxy has added counts, and nothing that a caller has written.
+    /// Only addresses that a trusted proxy has added count, and none that a caller has written.
     #[test]
     fn callers() {
         type Lines<'a> = &'a [&'a [u8]];

@@ -1,10 +1,10 @@
 //! The case of header names, where clients depend on it.
 //!
-//! Header names are case-insensitive (RFC 9110 §5.1), and hyper writes them in lower case. The C SDK compares them byte by
-//! byte, and finds a message's lock only in `ETag` and its content type only in `ContentType`. The head of a response with such
-//! a header is therefore corrected on its way to the socket, without changing its length. The same applies to names that
-//! contain a property's name ([`Spellings`]). The client's bytes pass through a [`Scanner`], which notes such names in
-//! requests.
+//! Header names are case-insensitive (RFC 9110 §5.1), and hyper writes them in lower case. The C SDK compares them byte
+//! by byte, and finds a message's lock only in `ETag` and its content type only in `ContentType`. The head of a
+//! response with such a header is therefore corrected as it is written to the socket, without changing its length. The
+//! same applies to names that contain a property's name ([`Spellings`]). The client's bytes pass through a [`Scanner`],
+//! which notes such names in requests.
 //!
 //! Only an announced head is changed. Body bytes that look like a response pass unchanged.
 

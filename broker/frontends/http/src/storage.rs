@@ -86,9 +86,9 @@ pub struct ObjectLimits {
     pub writers_max: usize,
     /// How many of those may belong to one device. Default 8, because the storage SDKs send up to 5 blocks at once.
     pub writers_per_device: usize,
-    /// Bytes of all files and blocks of a device. Default: no bound.
+    /// Bytes of all files and blocks of a device. Default: no limit.
     pub device_bytes_max: u64,
-    /// Bytes of all files and blocks. Default: no bound.
+    /// Bytes of all files and blocks. Default: no limit.
     pub bytes_max: u64,
     /// How long files are kept. Default: for ever.
     pub files_kept: Option<Duration>,

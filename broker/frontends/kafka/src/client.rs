@@ -11,7 +11,7 @@ use crate::brokers::{Layout, Listener};
 use crate::login::Login;
 use crate::memory::Account;
 
-/// What a handler knows about the sender of a request.
+/// The sender of a request, as a handler sees it.
 #[derive(Clone, Copy)]
 pub(crate) struct Client<'a> {
     pub(crate) front: &'a KafkaFront,

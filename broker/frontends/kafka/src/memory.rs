@@ -18,7 +18,7 @@ const CLIENT_BYTES_MAX: usize = 32 << 20;
 const POLICY_BYTES_MAX: usize = 80 << 20;
 const NODE_BYTES_MAX: usize = 128 << 20;
 
-/// What memory is used for.
+/// The purpose of reserved memory.
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
     /// Large requests that are arriving or being handled.

@@ -90,7 +90,7 @@ struct Lane {
     sequence: Arc<AtomicU64>,
 }
 
-/// What a batch tells its successor.
+/// The result that a batch passes to its successor.
 struct Finished {
     producer: Producer,
     is_stored: bool,

@@ -62,7 +62,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for T {}
 /// A TLS connection. It is boxed, because it is large and is moved often.
 pub type Tls = Box<tokio_rustls::server::TlsStream<TcpStream>>;
 
-/// What every listener needs.
+/// The resources that every listener needs.
 #[derive(Clone)]
 pub struct Listening {
     /// For settings and time.
@@ -78,7 +78,7 @@ pub struct Listening {
 /// Opens a TCP listener with a long queue.
 ///
 /// # Errors
-/// What the system says.
+/// The operating system's error.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;

@@ -55,7 +55,7 @@ pub type Ready = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 /// Describes the node.
 pub type Status = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = serde_json::Value> + Send>> + Send + Sync>;
 
-/// What the port needs.
+/// The options of the operations port.
 #[derive(Clone)]
 pub struct OpsOptions {
     /// Where to listen; keep it on loopback.
@@ -166,7 +166,7 @@ async fn health(State(options): State<OpsOptions>) -> Json<serde_json::Value> {
     Json((options.status)().await["findings"].take())
 }
 
-/// A listener with a bound on its connections.
+/// A listener with a limit on its connections.
 struct Bounded {
     listener: TcpListener,
     room: Arc<Semaphore>,

@@ -1,4 +1,4 @@
-//! Clients leave descriptors to the log. In a process of its own: the bound is that of the process.
+//! Clients leave descriptors to the log. In a process of its own: the limit is that of the process.
 #![allow(clippy::unwrap_used)]
 
 use fleetline_gateway::listen::{Listening, accept, bind, keep_from_clients};

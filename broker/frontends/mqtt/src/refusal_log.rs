@@ -34,7 +34,7 @@ impl Subject<'_> {
     }
 }
 
-/// What happened to the client.
+/// The event that affected the client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Event {
     ConnectRefused,

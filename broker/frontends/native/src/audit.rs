@@ -73,7 +73,7 @@ mod tests {
     use super::*;
     use crate::access::{Access, required};
 
-    /// Whatever needs an administrator is written down, but for looking at the cluster; secrets aren't.
+    /// Every administrative request is audited, except for viewing the cluster. Secrets aren't recorded.
     #[test]
     fn administrators() {
         let join = JoinRequest {

@@ -33,7 +33,7 @@ pub(super) struct StreamContext {
     pub safeguards: Option<Safeguards>,
 }
 
-/// What the node does on behalf of clients up to release 0.3.0.
+/// The safeguards that the node applies on behalf of clients up to release 0.3.0.
 pub(super) struct Safeguards {
     pub unread: UnreadBudget,
     pub starts: GroupStarts,

@@ -39,7 +39,7 @@ pub trait Members: Send + Sync + 'static {
     fn locate(&self, node: NodeId) -> Option<(SocketAddr, String)>;
 }
 
-/// What a listener needs to forward connections.
+/// The resources that a listener needs to forward connections.
 pub struct Forwarding {
     /// TLS with this node's certificate. The ALPN name is set here.
     pub tls: Arc<rustls::ClientConfig>,

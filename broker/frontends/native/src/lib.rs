@@ -77,7 +77,7 @@ pub struct QuicOptions {
 /// Why the listener did not start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// A bound that can't work.
+    /// An invalid limit.
     #[error(transparent)]
     Limit(#[from] LimitError),
     /// The TLS settings don't fit QUIC.

@@ -104,7 +104,7 @@ impl QuicLimits {
     }
 }
 
-/// A bound that can't work.
+/// An invalid limit.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("limit {name} is {found}, set it between {min} and {max}")]
 pub struct LimitError {

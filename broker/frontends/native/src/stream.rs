@@ -64,7 +64,7 @@ impl FrameReader {
         self.next().await?.ok_or(StreamEnd::Protocol(ProtocolError::UnexpectedEnd { expected }))
     }
 
-    /// What follows the last frame: the bytes that were already read, and the stream.
+    /// The input after the last frame: the bytes that were already read, and the stream.
     pub(crate) fn into_rest(self) -> (Bytes, RecvStream) {
         (self.pending, self.recv)
     }

@@ -82,7 +82,7 @@ pub trait DeviceHub: Send + Sync + 'static {
     /// Wall time, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
-    /// The time at which tokens, signed URLs and certificates are issued and judged, in milliseconds since 1970. After a
+    /// The time at which tokens, signed URLs and certificates are issued and validated, in milliseconds since 1970. After a
     /// clock was corrected, it is right sooner than [`DeviceHub::now_ms`].
     fn credential_time_ms(&self) -> u64 {
         self.now_ms()

@@ -37,7 +37,7 @@ const USAGE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// From this many disconnected devices on, those whose allowance has refilled are removed before the map grows.
 const DISCONNECTED_MAX: usize = 1024;
 
-/// What is counted.
+/// The resource that is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Used {
     /// Messages to the hub.
@@ -193,7 +193,7 @@ fn part(total: u64, used: u64, others: &[[u64; 3]], kind: Used) -> u64 {
     u64::try_from(u128::from(total) * weight(used) / all).unwrap_or(total)
 }
 
-/// What one device has used, over all its connections to this node.
+/// The usage of one device, over all its connections to this node.
 #[derive(Debug)]
 pub(crate) struct DeviceUsage {
     limiter: Arc<Limiter>,

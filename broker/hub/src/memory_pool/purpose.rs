@@ -8,7 +8,7 @@ const MIB: u64 = 1 << 20;
 /// Declares [`Purpose`]. Each row has the service, the limit at the smallest memory limit, and whether the account is elastic.
 macro_rules! purposes {
     ($($(#[$doc:meta])* $name:ident: $service:literal, $limit:expr, $is_elastic:expr;)*) => {
-        /// What memory is used for.
+        /// The purpose of reserved memory.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum Purpose {
@@ -77,7 +77,7 @@ purposes! {
     FunctionInputs: "functions", 8 * MIB, ELASTIC;
     /// The bodies of HTTP requests to functions.
     FunctionRequests: "functions", 16 * MIB, ELASTIC;
-    /// Published SignalR messages on their way to clients.
+    /// Published SignalR messages that are queued for clients.
     RealtimeQueues: "signalr", 8 * MIB, ELASTIC;
     /// SignalR messages for nodes that are slow. The limit applies to each such node.
     RealtimeBacklogs: "signalr", 8 * MIB, FIXED;

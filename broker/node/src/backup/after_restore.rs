@@ -50,7 +50,7 @@ pub(crate) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// The access rights in one partition of a newer backup.
+/// The permissions in one partition of a newer backup.
 pub(crate) struct NewerAccess {
     identities: Newer,
     documents: NewerDocuments,

@@ -1,4 +1,4 @@
-//! What a hub knows about its own backups: its origin, and when the last backup succeeded.
+//! The hub's record of its own backups: its origin, and when the last backup succeeded.
 //!
 //! The origin is a random id that the hub draws when it is founded. Two hubs that were founded with one cluster key have the
 //! same cluster id, and only the origin tells their backups apart. A restore or a recovery keeps the origin.

@@ -1,4 +1,4 @@
-//! What a partition's leader does for its devices after a commit.
+//! The notifications that a partition's leader sends for its devices after a commit.
 //!
 //! - It wakes a connection when its session has ended, its desired properties have changed, or commands are pending.
 //! - It moves events from the outbox into the stream.

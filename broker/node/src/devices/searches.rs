@@ -18,7 +18,7 @@ const SHORT_RUNNING_MAX: usize = 4;
 /// Scan requests of one [`Origin`] that run or wait. A query has up to four, so this is room for 16 queries.
 const SCANS_MAX: usize = 64;
 
-/// Who has asked for a search.
+/// The origin of a search.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
     Query,

@@ -1,4 +1,4 @@
-//! What a node must have done before it is ready, so that the next node may be stopped.
+//! The work that a node must finish before it is ready, so that the next node may be stopped.
 //!
 //! `readiness` repeats [`CatchUp::attempt`] until it succeeds:
 //!

@@ -19,7 +19,7 @@ use crate::storage::damaged_state::RESTORE_ADVICE;
 /// The number of groups that a message names.
 const NAMED_MAX: usize = 8;
 
-/// What the operator does about a group that waits for a recovery.
+/// Advice for the operator about a group that waits for a recovery.
 pub(crate) fn recovery_advice(config: &NodeConfig) -> String {
     let options = if config.data_key.is_empty() {
         ""

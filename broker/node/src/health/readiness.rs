@@ -48,7 +48,7 @@ pub(crate) struct Readiness {
     pub(crate) conditions: Arc<NodeConditions>,
     /// The cluster knows this node's addresses, and the files for local clients are written.
     registered: AtomicBool,
-    /// What the node waits for; `None` when it has caught up.
+    /// The condition that the node waits for; `None` when it has caught up.
     waiting_for: Mutex<Option<String>>,
     /// Why the node is not ready although it works: its hub file is not applied yet.
     pub(crate) held: Mutex<Option<String>>,

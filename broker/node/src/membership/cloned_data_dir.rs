@@ -38,7 +38,7 @@ const RIVAL_TIME: Duration = Duration::from_secs(1);
 /// Rejections that are further apart than this are unrelated.
 const REJECTION_GAP_MAX: Duration = Duration::from_secs(5);
 
-/// What follows from a rejection as a duplicate.
+/// The conclusion from a rejection as a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Duplicate {
     /// The peer may still be connected to this node's previous process.

@@ -1,4 +1,4 @@
-//! What becomes of a removed node that an orchestrator keeps restarting, and of its data.
+//! Handles a removed node that an orchestrator keeps restarting, and its data.
 //!
 //! `broker/server` calls this for a node with seeds and an `instance_id`. The instance that was removed stays idle until it
 //! is stopped. A later instance moves the old data to `removed/<cluster>-<era>/node-<id>/`, and joins as a new node.
@@ -29,7 +29,7 @@ use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
 
-/// What belongs to the old node, apart from `node.json` and `life.json`.
+/// The files of the old node, apart from `node.json` and `life.json`.
 const MOVED: [&str; 10] = [
     "log",
     "state",

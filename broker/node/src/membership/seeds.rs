@@ -56,7 +56,7 @@ pub struct ClusterKey {
     fingerprint: Fingerprint,
 }
 
-/// What an empty node does next.
+/// The next step of an empty node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
     /// Create the cluster.

@@ -4,7 +4,7 @@
 //! is valid for two years, so revocations must be checked here.
 //!
 //! Invariants:
-//! 1. A removed node loses its administration rights immediately. Its connections are accepted only while a local group
+//! 1. A removed node loses its admin permissions immediately. Its connections are accepted only while a local group
 //!    needs its vote. An expelled node is always rejected.
 //! 2. Node ids are never reused, so a stale control state can only accept too much. A node that doesn't know its newest
 //!    peers yet can therefore learn about them from those peers.

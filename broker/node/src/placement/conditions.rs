@@ -100,7 +100,7 @@ impl Links {
     }
 }
 
-/// What this node knows about the condition of all nodes.
+/// This node's view of the condition of all nodes.
 pub(crate) struct NodeConditions {
     driver: Arc<Driver>,
     control: Control,

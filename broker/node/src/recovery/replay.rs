@@ -1,6 +1,6 @@
 //! Applies the log of a stopped node.
 //!
-//! After a crash the stored state can be far behind the log. A recovery keeps every readable entry, so it must judge by the
+//! After a crash the stored state can be far behind the log. A recovery keeps every readable entry, so it must decide by the
 //! state that these entries lead to. `fleetline_partition::Salvage` applies the entries of partitions.
 
 use std::ops::Range;

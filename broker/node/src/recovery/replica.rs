@@ -1,4 +1,4 @@
-//! What a stopped node has of one group, and how a recovery describes it to the operator.
+//! A stopped node's replica of one group, and how a recovery describes it to the operator.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +83,7 @@ impl Replica {
         self.group().partition().map_or("control group".to_owned(), |id| format!("partition {}", id.0))
     }
 
-    /// What is kept and what is lost if node `this` continues the group.
+    /// Describes the data that is kept and lost if node `this` continues the group.
     pub(super) fn describe(&self, this: NodeId) -> String {
         let Some(last) = self.remains.last else {
             let why = match self.installation {

@@ -66,7 +66,7 @@ pub(super) struct Plan {
     /// The survivors, with their peer addresses.
     pub(super) survivors: BTreeMap<u64, String>,
     heirs: BTreeMap<u32, BestReplica>,
-    /// The groups that their heir doesn't know. It doesn't take them over.
+    /// The groups that their successor doesn't know. It doesn't take them over.
     unclaimed: BTreeSet<u32>,
     /// The time of the latest survey.
     made_ms: u64,

@@ -17,7 +17,7 @@ const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
 /// How often the node checks whether a console page is open on any node.
 const WATCHER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The console's feed, by its realtime hub.
+/// The console's feed, through its SignalR hub.
 pub(super) struct Feed {
     realtime: Arc<Realtime>,
     is_watched: AtomicBool,

@@ -10,7 +10,7 @@ use fleetline_functions::{
 };
 use fleetline_realtime::{Destination, Encoded, GroupAction, GroupError, PublishError, Realtime};
 
-/// Realtime hubs, as functions see them.
+/// SignalR hubs, as functions see them.
 pub(super) struct Out(pub(super) Arc<Realtime>);
 
 fn destination(to: To) -> Destination {

@@ -8,7 +8,7 @@ use fleetline_access::route::Query;
 use fleetline_functions::{ClientEvent as Event, ClientReply, Functions};
 use fleetline_realtime::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer};
 
-/// Functions with a trigger of realtime hubs.
+/// Functions with a SignalR trigger.
 pub(super) struct ToFunctions(pub(super) Arc<Functions>);
 
 #[async_trait]

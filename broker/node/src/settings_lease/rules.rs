@@ -63,7 +63,7 @@ pub(super) struct Witness {
     granted: BTreeMap<NodeId, (Duration, u64)>,
 }
 
-/// What a witness knows about the nodes that a revocation must reach.
+/// A witness's report on the nodes that a revocation must reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Report {
     /// Empty if the node is no witness.

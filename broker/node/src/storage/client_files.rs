@@ -26,7 +26,7 @@ pub(crate) struct HubContext {
     pub(crate) operations: SocketAddr,
     /// The value of the setting `policies`. Empty if there are none.
     pub(crate) policies: Bytes,
-    /// The connection string of the realtime hubs. `None` until their keys exist.
+    /// The connection string of the SignalR hubs. `None` until their keys exist.
     pub(crate) realtime: Option<String>,
     /// The CA to trust. `None` for an external CA, for which no file is written.
     pub(crate) authority_pem: Option<String>,

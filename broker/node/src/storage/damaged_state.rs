@@ -25,7 +25,7 @@ use super::only_copies;
 use super::spare_state::Fallback;
 use crate::error::NodeError;
 
-/// What an operator can do about state that nothing here can rebuild.
+/// Advice for the operator about state that nothing here can rebuild.
 pub(crate) const RESTORE_ADVICE: &str =
     "Restore a backup into an empty directory with `fleetline restore PLACE --data DIR` (see docs/backup.md)";
 /// How much of the log or of the rows is read at a time to check it.

@@ -66,7 +66,7 @@ impl Identity {
     }
 }
 
-/// The ports of this node's front ends. `None` if a front end is disabled.
+/// The ports of this node's listeners. `None` if a listener is disabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct FrontPorts {

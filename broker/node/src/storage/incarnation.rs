@@ -1,4 +1,4 @@
-//! What a data directory records about its own history and that of its peers, independently of `log/` and `state/`.
+//! A data directory's record of its own history and that of its peers, independent of `log/` and `state/`.
 //!
 //! ```text
 //! life.json    this directory: its starts and those of its peers, whether its log was written, whether it was removed
@@ -8,7 +8,7 @@
 //!
 //! The node reads these files before it opens the log, and counts the start once it holds the log's lock. Release 0.1.0
 //! ignores the files. Releases 0.2.0 and 0.3.0 drop the history of starts from `life.json`, so after an upgrade it begins
-//! anew from their last start.
+//! again from their last start.
 //!
 //! An old copy of a directory lacks entries that the node acknowledged later. It learns that from the starts that its peers
 //! have seen (`starts` in `raft/transport`). The node then restarts as one that has lost entries, and its replicas don't vote
@@ -70,7 +70,7 @@ pub(crate) struct GivenUp {
     at_ms: u64,
 }
 
-/// What an operator can do with the directory of a node that was given up.
+/// Advice for the operator about the directory of a node that was given up.
 pub(crate) const GIVEN_UP_ADVICE: &str = "This data directory may hold writes that the recovered cluster lacks, so keep it for as long as somebody may need \
      them. To use this machine again, start with an empty directory: `fleetline serve --data DIR --join TOKEN`";
 
@@ -114,7 +114,7 @@ impl History {
         self.starts = self.starts.max(number);
     }
 
-    /// What the log is expected to contain. Nothing for a node without an identity, which will create a cluster.
+    /// The expected contents of the log. Nothing for a node without an identity, which will create a cluster.
     pub(crate) fn past(&self, identity: Option<&Identity>) -> Past {
         let Some(identity) = identity else { return Past::Unknown };
         // A directory from 0.1.0 whose node created a cluster. That release stored the member list, including the node

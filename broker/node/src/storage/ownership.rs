@@ -1,4 +1,4 @@
-//! Who owns the files in a data directory.
+//! The ownership of the files in a data directory.
 //!
 //! Operators run `restore` and `recover` as root, while the node runs as a user of its own. The files that these commands
 //! write are therefore given to the owner of the data directory. A node that still finds files that it can't use says which
@@ -26,7 +26,7 @@ pub struct FolderOwner {
     data: PathBuf,
     /// Directories that didn't exist before, and that the command may create.
     created: Vec<PathBuf>,
-    /// What the data directory held before, apart from the node's own files. These keep their owner.
+    /// The entries that the data directory held before, apart from the node's own files. These keep their owner.
     foreign: Vec<OsString>,
     /// User and group; `None` when nothing needs to be handed over.
     owner: Option<(u32, u32)>,

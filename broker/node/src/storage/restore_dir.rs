@@ -52,8 +52,8 @@ fn names(folder: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// What a fresh volume, the package or a home directory brings along, and what an operator puts there because backups don't
-/// contain it: uploaded files and the audit log. A restore neither writes nor removes these.
+/// Whether an entry comes with a fresh volume, the package or a home directory, or is one that an operator adds because
+/// backups don't contain it: uploaded files and the audit log. A restore neither writes nor removes these.
 fn is_harmless(name: &str) -> bool {
     matches!(name, LOST | "workers" | "objects" | "audit") || name.starts_with('.')
 }

@@ -42,7 +42,7 @@ pub(super) fn find(data: &DataDir, identity: Option<&Identity>, reserve_bytes: u
     SpareCopy::find(data.path(SPARE_STATE), owner.as_deref(), room).with_room_for_updates(reserve_bytes / 2)
 }
 
-/// A spare copy, and what is needed to judge it.
+/// A spare copy, and the values that are needed to validate it.
 pub(super) struct Fallback<'a> {
     pub(super) spare: &'a SpareCopy,
     pub(super) options: &'a RocksOptions,

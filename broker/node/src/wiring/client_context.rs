@@ -235,7 +235,7 @@ async fn follow_nodes<F>(
     }
 }
 
-/// Changes with everything that is written: policies, the realtime hubs' keys, the hub's name and the authority.
+/// Changes with everything that is written: policies, the SignalR hubs' keys, the hub's name and the CA.
 fn written_version(state: &ControlState) -> u64 {
     let version = |name: &str| state.hub.get(name).map_or(0, |setting| setting.version);
     let names = [POLICIES.name, fleetline_realtime::SETTING, hub_name::SETTING, ca_rotation::SETTING];

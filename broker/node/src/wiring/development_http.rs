@@ -1,4 +1,4 @@
-//! What a development hub adds to its HTTP listeners: `GET /ca.pem`, and a check of the `Host` header.
+//! A development hub's additions to its HTTP listeners: `GET /ca.pem`, and a check of the `Host` header.
 //!
 //! The hub's keys are public. Without the check, a web site could point its own name at 127.0.0.1 (DNS rebinding), and use
 //! the developer's browser to deploy a function.

@@ -150,7 +150,7 @@ impl Replication {
     }
 }
 
-/// What the peer transport needs besides certificates: this node's incarnation, and the handler for rejections.
+/// The peer transport's inputs besides certificates: this node's incarnation, and the handler for rejections.
 struct PeerHandshake {
     memory: Arc<HistoryFiles>,
     failed: watch::Sender<Option<String>>,

@@ -1,4 +1,4 @@
-//! What a node must do in a container, tested with real processes and without Docker.
+//! A node's behavior in a container, tested with real processes and without Docker.
 //!
 //! `jepsen/interop/python/development.py` tests the development hub on its default ports, with the SDKs.
 

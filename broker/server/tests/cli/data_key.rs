@@ -110,7 +110,7 @@ impl Drop for Running {
     }
 }
 
-/// What follows `SharedAccessKey=` or `AccessKey=`.
+/// The text after `SharedAccessKey=` or `AccessKey=`.
 fn key_of(connection_string: &str) -> String {
     let (_, key) = connection_string.split_once("AccessKey=").unwrap();
     key.split([';', '\n']).next().unwrap().trim().to_owned()
@@ -129,7 +129,7 @@ fn use_hub(place: &Place) -> Vec<(String, String)> {
     let hub = loop {
         let hub: serde_json::Value =
             serde_json::from_str(&text(&place.path("data/client/hub.json"))).unwrap();
-        // Keys of realtime hubs are made a moment after the node is ready.
+        // Keys of SignalR hubs are made a moment after the node is ready.
         if hub["realtime"].is_string() {
             break hub;
         }

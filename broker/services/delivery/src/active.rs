@@ -72,7 +72,7 @@ impl Plan {
     }
 }
 
-/// What is needed to make a plan.
+/// The inputs of a plan.
 struct Planner {
     context: Context,
     opener: Opener,

@@ -39,7 +39,7 @@ pub trait TopicPartitions: std::fmt::Debug + Send + Sync + 'static {
     fn partition_of(&self, topic: &str) -> Option<PartitionId>;
 }
 
-/// What a destination knows about its endpoint and its hub.
+/// A destination's information about its endpoint and its hub.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) cluster: Arc<dyn Cluster>,

@@ -1,4 +1,4 @@
-//! What a restore or a recovery does with the documents of this crate.
+//! The documents of this crate, and how a restore or a recovery treats them.
 
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 

@@ -137,7 +137,7 @@ struct Work {
     memory: usize,
 }
 
-/// What a follower waits for after a step.
+/// The event that a follower waits for after a step.
 enum Wait {
     Nothing,
     Time(Duration),

@@ -15,7 +15,7 @@ use crate::progress::Progress;
 
 /// A call is cancelled when it has taken this many times as long as the slowest recent success.
 const PATIENCE_FACTOR: u32 = 4;
-/// What is assumed about that success at first.
+/// The initial estimate of the slowest success.
 const FIRST_SLOWEST: Duration = Duration::from_secs(1);
 
 /// A destination with its limits on one node.

@@ -1,4 +1,4 @@
-//! What a node knows about the deliveries of one endpoint: counters, the state of each partition, and the resulting health.
+//! A node's view of the deliveries of one endpoint: counters, the state of each partition, and the resulting health.
 //!
 //! Everything here is in memory. A [`Report`] is a snapshot that nodes exchange as JSON, so a new field needs a default.
 

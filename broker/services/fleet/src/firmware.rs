@@ -3,7 +3,7 @@
 //! ```text
 //! updates ──► files, copies          an upload is stored on two nodes, and then enters the catalog
 //! rollouts ──► catalog ─┬► coordinator    on the catalog's leader: counts, stops, opens the next stage
-//!                       └► partition      on each partition's leader: offers, withdraws, judges
+//!                       └► partition      on each partition's leader: offers, withdraws, evaluates
 //! device ◄── desired.update ── twin ◄── reported.update ── device       directly, or through `ddi`
 //!        ◄── downloads
 //! ```

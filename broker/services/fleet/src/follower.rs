@@ -30,7 +30,7 @@ use serde::de::IgnoredAny;
 use crate::connections::subject;
 use crate::fleet::Fleet;
 
-/// What a target condition may name. All other fields of a twin can change without an event.
+/// The fields that a target condition may name. All other fields of a twin can change without an event.
 pub(crate) const TARGET_PATHS: &[&str] =
     &["deviceId", "moduleId", "tags", "properties.reported", "modelId", "capabilities"];
 
@@ -42,7 +42,7 @@ const ENTRY_BYTES: usize = 1 << 20;
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What an event says about a device or module.
+/// The change to a device or module that an event describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     /// It has connected, and may have announced another model.

@@ -1,4 +1,4 @@
-//! What operators do with apps: deploy, validate, roll back, configure, remove, and run from a local directory.
+//! Operations on apps: deploy, validate, roll back, configure, remove, and run from a local directory.
 
 mod consumer_groups;
 pub(crate) mod declared;

@@ -25,7 +25,7 @@ pub enum FunctionsError {
     Damaged {
         /// Which app.
         app: String,
-        /// What was found.
+        /// The description of the problem.
         reason: String,
     },
     /// The cluster did not do it, or its outcome is unknown.

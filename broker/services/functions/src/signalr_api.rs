@@ -29,7 +29,7 @@ pub struct ClientEvent {
 
 fleetline_types::debug_without_secrets!(ClientEvent { hub, connection, user, category, event, error });
 
-/// What a function answered to a client.
+/// A function's reply to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientReply {
     /// Its return value, JSON text; empty when it has none.

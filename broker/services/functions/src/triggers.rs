@@ -1,4 +1,4 @@
-//! What invokes functions: records of the stream, timers, queues, blobs, SignalR clients and orchestrations.
+//! The triggers of functions: records of the stream, timers, queues, blobs, SignalR clients and orchestrations.
 //!
 //! HTTP and Event Grid triggers are in `http`.
 

@@ -29,7 +29,7 @@ use crate::errors::{Failure, contended, dps_error};
 /// How often a registration starts again after a conflict or a lost answer.
 const ATTEMPTS: u32 = 5;
 
-/// What a registration changes in the identity and the twin.
+/// A registration's changes to the identity and the twin.
 struct Changes {
     identity: Option<PutDevice>,
     twin: Option<PatchTwin>,

@@ -61,7 +61,7 @@ impl Kind {
     }
 }
 
-/// What a change requires of the stored value.
+/// A change's precondition on the stored value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Precondition {
     None,

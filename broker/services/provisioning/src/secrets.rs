@@ -4,7 +4,7 @@ use fleetline_dps::DpsError;
 use fleetline_dps::enrollment::{Attestation, AttestationType, Enrollment};
 use serde_json::{Value, json};
 
-/// What responses of the service API show instead of the query of a webhook's URL.
+/// The text that responses of the service API show instead of the query of a webhook's URL.
 const HIDDEN_QUERY: &str = "?****";
 
 /// An enrollment for a response, which describes certificates instead of containing them.

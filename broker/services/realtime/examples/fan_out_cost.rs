@@ -1,4 +1,4 @@
-//! What fan-out and an idle connection cost: run with
+//! The cost of fan-out and of an idle connection: run with
 //! `cargo run --release -p fleetline-realtime --example fan_out_cost`, with `-- memory` for the second alone.
 //!
 //! Clients are sinks in memory behind the real front: a system call's price isn't in the numbers, everything

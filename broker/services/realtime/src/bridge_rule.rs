@@ -236,7 +236,7 @@ impl Record {
     }
 }
 
-/// What a path like `a.b.c` leads to.
+/// The value at a path like `a.b.c`.
 fn at<'v>(value: &'v Value, path: &str) -> Option<&'v Value> {
     path.split('.').try_fold(value, |value, name| match value {
         Value::Array(items) => items.get(name.parse::<usize>().ok()?),

@@ -75,7 +75,7 @@ pub(crate) enum Verb {
     Delete,
 }
 
-/// What a poll is for.
+/// The purpose of a poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PollKind {
     /// Long polling.

@@ -28,7 +28,7 @@ impl Target {
     }
 }
 
-/// What is done to the target.
+/// The action on the target.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
     /// Send a message.

@@ -72,7 +72,7 @@ enum Phase {
     Open,
 }
 
-/// What all connections of a node use.
+/// The state that all connections of a node share.
 pub(crate) struct Shared {
     pub(crate) settings: Arc<Live>,
     presence: Arc<Presence>,
@@ -143,7 +143,7 @@ pub(crate) struct Core {
     uploads: Option<Box<Uploads>>,
     /// An answer that waits until a resumable client is back. Rare, so boxed.
     stuck: Option<Box<(String, Reply)>>,
-    /// What the session wants written, in order.
+    /// The session's pending output, in order.
     out: VecDeque<Bytes>,
     /// Bytes of `out`.
     out_bytes: usize,

@@ -12,7 +12,7 @@ use ring::hmac;
 
 /// The hub that the console's page listens to.
 pub const CONSOLE_HUB: &str = "console";
-/// What backends may call there.
+/// The method that backends may call on that hub.
 pub(crate) const ALARM: &str = "alarm";
 /// The type of the claim with the proof.
 const CLAIM: &str = "fleetline.console";

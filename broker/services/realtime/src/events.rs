@@ -26,7 +26,7 @@ use crate::upstream::{Upstream, UpstreamError};
 /// The most hubs whose concurrency limits are kept. Beyond that, idle hubs are forgotten.
 const HUBS_MAX: usize = 1_024;
 
-/// What a client did.
+/// An event from a client.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientEvent {
     /// The hub, in lower case.
@@ -43,7 +43,7 @@ pub struct ClientEvent {
     pub kind: ClientEventKind,
 }
 
-/// What a client did.
+/// The kind of a client's event.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ClientEventKind {
     /// The client has connected.
@@ -167,7 +167,7 @@ pub(crate) struct Events {
     wait: std::time::Duration,
 }
 
-/// What one event carries.
+/// The payload of one event.
 pub(crate) struct EventPayload {
     pub(crate) member: Arc<Member>,
     pub(crate) protocol: Protocol,

@@ -51,7 +51,7 @@ impl Endings {
         }
     }
 
-    /// What has ended by `now`.
+    /// Takes the entries that have expired by `now`.
     pub(crate) fn take(&self, now: u64) -> Vec<(Arc<Member>, Key)> {
         let mut watched = self.0.lock();
         let mut ended = Vec::new();

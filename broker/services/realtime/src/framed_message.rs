@@ -1,4 +1,4 @@
-//! A message on its way to many sockets, framed once per protocol.
+//! A message for many sockets, framed once per protocol.
 //!
 //! A server's frames aren't masked (RFC 6455 §5.1), so every client gets the same bytes. The header and the message
 //! are encoded once, and fan-out only increments a reference count. Transports without frames skip the header.
@@ -10,7 +10,7 @@ use fleetline_realtime_protocol::{Encoded, Message, Protocol};
 
 use crate::websocket_frame::{Opcode, frame, head_len};
 
-/// What a message costs beside its text: names, brackets, counters.
+/// The size of a message besides its text: names, brackets, counters.
 const OVERHEAD: usize = 64;
 
 /// A shared message.

@@ -58,7 +58,7 @@ const ROUTES: &[Route] = &[
 /// method and the rest of the path.
 const ANY_ROUTE: Route = Route::checked_by_handler("any /*", "a SignalR token", "");
 
-/// What a path is for.
+/// The target of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
     Negotiate,

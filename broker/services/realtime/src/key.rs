@@ -1,4 +1,4 @@
-//! What messages can be addressed to, and the keys under which members are found.
+//! The destinations of messages, and the keys under which members are found.
 //!
 //! ```text
 //!   hub     h/chat            partition of  chat

@@ -21,7 +21,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// Any socket.
 pub(crate) type Socket = Box<dyn Stream>;
 
-/// What a GET is answered.
+/// The response to a GET.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PollAnswer {
     /// Messages, or none when the client shall poll again.

@@ -21,7 +21,7 @@ use crate::tunnel::{Route, Tunnel};
 /// Header names with their values.
 pub(crate) type Headers = Box<[(String, Vec<String>)]>;
 
-/// What is known of a client from its token and its request. Kept for upstreams and functions.
+/// A client's details from its token and its request. Kept for upstreams and functions.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct ClientInfo {
     /// Its user, if the token names one.
@@ -89,7 +89,7 @@ pub(crate) struct Member {
     /// It can come back on another WebSocket.
     is_resumable: AtomicBool,
     pub(crate) outbox: Outbox,
-    /// What HTTP requests and new sockets bring to the connection's task.
+    /// The input that HTTP requests and new sockets bring to the connection's task.
     pub(crate) mailbox: Mailbox,
     /// The invocations that wait for this client's result.
     pub(crate) asked: PendingInvocations,

@@ -85,7 +85,7 @@ impl Outbox {
         Outbox { state: Mutex::default(), bytes_max, messages_max }
     }
 
-    /// Adds messages, in order. One message may go over the bound, so that any can be sent.
+    /// Adds messages, in order. One message may exceed the limit, so that any can be sent.
     pub(crate) fn push(&self, run: &[Outgoing]) -> Pushed {
         let mut guard = self.state.lock();
         let state = &mut *guard;

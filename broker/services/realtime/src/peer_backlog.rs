@@ -20,7 +20,7 @@ use crate::peer_messages::Batch;
 
 #[derive(Debug)]
 struct Queue {
-    /// The first one is on its way.
+    /// The first batch is in flight.
     batches: VecDeque<(Batch, usize)>,
     memory: Reservation,
     /// When the node last accepted a batch, or when the backlog started.
@@ -37,7 +37,7 @@ pub(crate) struct Backlog {
     patience: Duration,
 }
 
-/// What has become of a batch.
+/// The outcome of adding a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kept {
     /// It is the first batch, so the caller must start a task that drains the backlog.

@@ -167,7 +167,7 @@ pub(crate) struct Forget {
     pub(crate) partition: u32,
 }
 
-/// Who has members?
+/// Asks which nodes have members under a key.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Targets {
     #[prost(string, tag = "1")]
@@ -335,7 +335,7 @@ pub(crate) struct WireClaim {
     pub(crate) value: String,
 }
 
-/// What a client's request is answered, or what a client answers to a call.
+/// The response to a client's request, or a client's reply to a call.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct ClientReply {
     /// Of a request: that of HTTP. Of a call: see the constants.
@@ -345,7 +345,7 @@ pub(crate) struct ClientReply {
     pub(crate) body: Bytes,
 }
 
-/// What comes of a call. The statuses are those that a backend is answered.
+/// The outcomes of a call. The statuses are those that a backend receives.
 impl ClientReply {
     /// The body is the result.
     pub(crate) const RESULT: u32 = 200;
@@ -360,7 +360,7 @@ impl ClientReply {
     pub(crate) const LATE: u32 = 504;
 }
 
-/// What a node answers.
+/// A node's response.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Answer {
     /// See the constants.

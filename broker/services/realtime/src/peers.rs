@@ -104,7 +104,7 @@ impl Peers {
         }
     }
 
-    /// Who leads a partition, as far as this node knows.
+    /// The leader of a partition, as far as this node knows.
     pub(crate) fn leader(&self, partition: PartitionId) -> (Option<NodeId>, Term) {
         self.leaders.borrow().get(partition.0 as usize).copied().unwrap_or((None, Term::default()))
     }

@@ -99,7 +99,7 @@ impl Waiting<'_> {
         format!("{PREFIX}{}", self.number)
     }
 
-    /// What the client answers; `None` when its connection ends before.
+    /// The client's reply; `None` when its connection ends before.
     pub(crate) async fn answer(&mut self) -> Option<Outcome> {
         (&mut self.answer).await.ok()
     }
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(first.answer().now_or_never(), Some(Some(Outcome::Void)));
     }
 
-    /// Who gives up makes room; who waits when the connection ends is told.
+    /// A caller that gives up makes room. A caller that is waiting when the connection ends is notified.
     #[test]
     fn bounded_by_count_and_by_the_connection() {
         let asked = PendingInvocations::default();

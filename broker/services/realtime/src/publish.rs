@@ -299,7 +299,7 @@ impl Publisher {
         let mut attempts = 0;
         while let Some(batch) = self.backlog.next(node) {
             if !self.peers.alive().contains(&node) {
-                // Its members are gone with it, or connect anew elsewhere.
+                // Its members are gone with it, or reconnect elsewhere.
                 return self.backlog.forget(node);
             }
             if self.peers.is_silent(node) {

@@ -53,7 +53,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Hubs that are listed in [`RealtimeStats`].
 const HUBS_SHOWN: usize = 100;
 
-/// Realtime hubs of one node.
+/// The SignalR hubs of one node.
 pub struct Realtime {
     cluster: Arc<dyn Cluster>,
     peers: Peers,

@@ -43,7 +43,7 @@ const BRIDGES_MAX: usize = 64;
 /// Other names of the service.
 const ENDPOINTS_MAX: usize = 64;
 
-/// Who handles the clients of a hub. A hub without a mode is serverless until an app server connects.
+/// Selects the handler of a hub's clients. A hub without a mode is serverless until an app server connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Mode {
@@ -53,7 +53,7 @@ pub(crate) enum Mode {
     Serverless,
 }
 
-/// What one hub may have.
+/// The options of one hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HubOptions {
@@ -257,7 +257,7 @@ fn upstreams(stored: Vec<Value>) -> Upstreams {
     }
 }
 
-/// Field names as the public service has them; `urlTemplate` is taken too.
+/// Converts field names to the spelling of Azure SignalR Service, so that `urlTemplate` is accepted too.
 fn pascal(value: Value) -> Value {
     let Value::Object(fields) = value else { return value };
     let name = |name: String| {

@@ -15,7 +15,7 @@ const CONTROL_MAX: usize = 125;
 /// Bytes of the longest head: two, eight of length, four of mask.
 const HEAD_MAX: usize = 14;
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Opcode {
     Text,

@@ -60,7 +60,8 @@ impl Drop for Listener {
     }
 }
 
-/// What a filter matches, from now on, while the caller `may_still` have it; first what its topics retain, if that `is_wanted`.
+/// Streams the messages that match a filter from now on, while the caller `may_still` have them. Retained messages come
+/// first, if that `is_wanted`.
 pub(crate) async fn listen(
     topics: &Arc<Topics>,
     filter: String,

@@ -25,7 +25,7 @@ const REPLICATED_WITHIN: Duration = Duration::from_secs(20);
 /// The pause between two checks of that.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// What this node knows about the creation of the partitions.
+/// This node's view of the creation of the partitions.
 #[derive(Default)]
 pub(crate) struct Creation {
     was_missing: AtomicBool,

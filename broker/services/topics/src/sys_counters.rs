@@ -61,7 +61,7 @@ impl Traffic {
     }
 }
 
-/// What a node has counted since its process began.
+/// A node's counters since its process started.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Counts {
     /// Messages from clients.

@@ -63,7 +63,7 @@ fn push(
     message: &Message,
     hubs: &str,
 ) -> Result<(), PushError> {
-    // The offset alone can repeat: a hub that is restored from a backup without topics creates their partitions anew.
+    // The offset alone can repeat: a hub that is restored from a backup without topics creates their partitions again.
     let id = format!("{}-{}-{}", partition.0, message.offset, message.enqueued.0);
     let mut system = vec![
         (SystemProperty::MessageSource, Bytes::from_static(TOPICS_SOURCE.as_bytes())),

@@ -109,7 +109,7 @@ impl State {
         }
     }
 
-    /// What changed, as the output [`STATE`]; `None` when nothing did.
+    /// The changes, as the output [`STATE`]; `None` if there are none.
     #[must_use]
     pub fn changes(&self) -> Option<Value> {
         let changed = self.before.iter().filter(|(key, before)| self.values.get(*key) != before.as_ref());

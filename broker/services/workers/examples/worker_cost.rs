@@ -1,4 +1,4 @@
-//! What a start and an invocation of a worker cost, one JSON line a figure:
+//! The cost of a worker's start and of an invocation, as one JSON line per figure:
 //! `cargo run --example worker_cost -p fleetline-workers [-- PREFIX]`, PREFIX as made by `setup.sh`.
 //!
 //! A start is from nothing to functions that are loaded; the apps are those of the tests.

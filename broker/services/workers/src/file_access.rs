@@ -302,7 +302,7 @@ mod tests {
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     }
 
-    /// What lies in a closed folder is copied, with its links and what can be run, once for each state of its files.
+    /// A closed directory is copied with its links and executable bits, once for each state of its files.
     #[test]
     fn closed_folders_are_copied() {
         let root = tempfile::tempdir().unwrap();

@@ -345,7 +345,8 @@ mod tests {
         }
     }
 
-    /// What a caller says of the way isn't passed on: an id of another invocation would bring its answer here.
+    /// A caller's routing headers aren't forwarded, because the id of another invocation would bring that invocation's
+    /// response here.
     #[test]
     fn heads() {
         let request = Request::post("http://hub.example/api/a?b=c")

@@ -258,7 +258,7 @@ mod tests {
 
     use super::*;
 
-    /// As workers of a node that is root: its own rights would reach too far for a test.
+    /// As workers of a node that is root: its own permissions would reach too far for a test.
     fn by_nobody(program: &str) -> Command {
         let mut command = Command::new(program);
         if rustix::process::geteuid().is_root() {
@@ -267,7 +267,7 @@ mod tests {
         command
     }
 
-    /// What is the node's stays out, and so do common folders; what lies beside is open.
+    /// The node's directories and the common directories are closed. Their siblings are open.
     #[test]
     fn outside_of_folders() {
         let root = tempfile::tempdir().unwrap();
@@ -325,7 +325,7 @@ mod tests {
     }
 
     /// Two processes of one user, each confined: neither can look into the other, nor list what it has left in a common
-    /// folder, and none gets more rights from a program.
+    /// folder, and none gets more permissions from a program.
     #[tokio::test]
     async fn processes_are_apart() {
         let of = |script: String| {

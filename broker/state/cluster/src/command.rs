@@ -44,7 +44,7 @@ pub enum ControlCommand {
     },
     /// Takes a node in, or renews what is known of it. The disk id makes it the same node again.
     AddNode {
-        /// Random id of its data folder.
+        /// Random id of its data directory.
         disk_id: String,
         /// `host:port` of the node's native protocol listener.
         client_address: String,

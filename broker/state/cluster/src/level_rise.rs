@@ -55,7 +55,7 @@ mod tests {
     }
 
     /// A level rises a day after the last node knows it. A node that goes back, or joins with an older release,
-    /// begins the day anew.
+    /// restarts the day.
     #[test]
     fn a_day_after_the_last_node() {
         let hours = |hours: u64| Duration::from_secs(hours * 3600);

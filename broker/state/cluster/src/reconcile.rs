@@ -237,7 +237,7 @@ mod tests {
         assert_eq!(step(&[1, 2], &half), ChangeVoters(ids(&[1, 2])));
     }
 
-    /// What shouldn't be there goes; who is away is waited for.
+    /// Surplus members are removed, and absent members are waited for.
     #[test]
     fn odds_and_ends() {
         use ReconcileStep::*;

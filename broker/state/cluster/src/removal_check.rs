@@ -316,7 +316,7 @@ mod tests {
             // Nobody is new: each partition would have one copy less.
             (cluster(3, &[], &three), &[1, 3], all, replace(2, 3), "only nodes 1 and 3 are left"),
             (cluster(4, &[], &three), &[1, 3, 4], all, replace(2, 3), "can't take a second one"),
-            // The balancer was faster: node 4 has the replicas, and node 2 is only on its way out.
+            // The balancer was faster: node 4 has the replicas, and node 2 is only being removed.
             (cluster(4, &[], &[(&[1, 3, 4], &[])]), &[1, 3, 4], all, replace(2, 4), ""),
             (cluster(3, &[], &three), all, all, remove(2, true), "drain 2`, then"),
             (cluster(3, &[], &three), &[1, 3], all, remove(2, true), ""),
@@ -325,7 +325,7 @@ mod tests {
             (cluster(5, &[], &three), &[1, 4, 5], &[1, 4, 5], replace(3, 4), "partition 0 would never"),
             (cluster(3, &[], &three), &[1], all, remove(2, true), "the control group has no majority"),
             (cluster(3, &[], &three), &[1], all, drain(1), "the control group has no majority"),
-            // A partition on its way: who votes now decides, and nothing is given up while nobody can say who that is.
+            // A partition that is moving: its current voters decide, and nothing is given up while they are unknown.
             (
                 cluster(5, &[], &[(&[1, 4, 5], &[2, 3])]),
                 &[1, 4, 5],
@@ -340,7 +340,7 @@ mod tests {
             (cluster(3, &[], &three), all, all, drain(2), ""),
             (cluster(2, &[2], &[(&[1], &[])]), &[1, 2], &[1], drain(1), "no other node"),
             (cluster(2, &[], &[(&[1], &[])]), &[1], &[1], drain(1), "no other node"),
-            // What doesn't exist is apply's to say.
+            // Apply reports a node that doesn't exist.
             (cluster(3, &[], &three), all, all, replace(9, 3), ""),
         ];
         for (at, (state, alive, control, departure, expected)) in table.into_iter().enumerate() {

@@ -36,7 +36,7 @@ pub(crate) const HUB_PREFIX: &[u8] = b"hub/";
 /// A node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Random id of its data folder.
+    /// Random id of its data directory.
     pub disk_id: String,
     /// `host:port` of the node's native protocol listener.
     pub client_address: String,

@@ -3,7 +3,7 @@
 //! Versions and etags are raised (see `versions`), because a device ignores a change whose version is lower than a
 //! version it has seen. A recovery changes nothing else. A restore also discards connections, locks, wills and
 //! uploads. By default it drops queued cloud-to-device messages and notifies their senders, because a replayed
-//! message could repeat an action such as unlocking a door.
+//! message could repeat an action such as opening a lock.
 //!
 //! If a backup newer than the restored backup exists, its revocations are applied too. A device that was disabled,
 //! deleted or given new keys cannot connect with its old keys. A disabled device that only the newer backup has is
@@ -420,7 +420,7 @@ mod tests {
         }
     }
 
-    /// Who was locked out after the restored backup stays so.
+    /// Access that was revoked after the restored backup stays revoked.
     #[test]
     fn what_was_taken_away_stays_so() {
         let rows: Vec<_> = ["same", "rolled", "disabled", "deleted"]

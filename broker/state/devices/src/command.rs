@@ -688,7 +688,7 @@ impl DeviceCommand {
         })
     }
 
-    /// The same by the bounds of a feature level, as apply does it.
+    /// The same with the limits of a feature level, as apply does it.
     pub(crate) fn check_by(&self, limits: &DeviceLimits) -> Result<(), DeviceError> {
         let Some(op) = &self.op else {
             return Err(DeviceError::invalid("an empty command"));

@@ -88,7 +88,8 @@ mod tests {
         assert_eq!((leaf.scope(), leaf.parents()), (lower.scope(), vec![lower.scope()]));
     }
 
-    /// What is sent back changes nothing; a new gateway replaces the one that was read, none removes it.
+    /// Sending back the values that were read changes nothing. A new gateway replaces the old one, and no gateway
+    /// removes it.
     #[test]
     fn what_was_read_comes_back() {
         let own = "ms-azure-iot-edge://d-17";

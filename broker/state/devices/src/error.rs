@@ -33,7 +33,7 @@ pub enum DeviceError {
     /// The identity is disabled.
     #[error("device {0} is disabled")]
     Disabled(String),
-    /// A service sends to a disabled identity, which the public hub answers as if it weren't there.
+    /// A service sends to a disabled identity, which Azure IoT Hub answers as if it weren't there.
     #[error("device {0} is disabled and accepts no cloud-to-device messages")]
     TakesNothing(String),
     /// A service makes or removes a module that belongs to the hub.
@@ -93,7 +93,7 @@ impl DeviceError {
         DeviceError::Invalid(text.into())
     }
 
-    /// Which error of the public hub it is.
+    /// The matching error code of Azure IoT Hub.
     pub fn code(&self) -> ErrorCode {
         match self {
             DeviceError::NotFound(_) | DeviceError::TakesNothing(_) => ErrorCode::DeviceNotFound,

@@ -100,7 +100,7 @@ limits! {
 pub const TOPIC_DOCUMENT_NAME_MAX: usize = fleetline_batch::limits::LONG_KEY_BYTES_MAX + 64;
 
 impl DeviceLimits {
-    /// The bounds of a level.
+    /// The limits of a level.
     pub fn at(level: u32) -> DeviceLimits {
         // Each provisioned device can have an enrollment and a registration record.
         let documents_max = if level >= Feature::Provisioning.level() { 20_000_000 } else { DOCUMENTS_MAX };

@@ -63,7 +63,7 @@ pub(crate) struct LostEntries {
     settlements: u32,
     /// The identities that were created after the last lost change, which therefore can't have deleted them.
     pub(crate) created: BTreeSet<DeviceKey>,
-    /// What the operator must check, and why.
+    /// The items that the operator must check, and why.
     pub(crate) doubts: BTreeSet<(Doubt, String)>,
 }
 

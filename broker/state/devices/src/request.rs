@@ -187,7 +187,7 @@ pub struct NamedDocument {
 /// A question.
 #[derive(Clone, PartialEq, Message)]
 pub struct DeviceRequest {
-    /// What.
+    /// The request.
     #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
     pub request: Option<Request>,
 }

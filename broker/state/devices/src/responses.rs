@@ -75,7 +75,7 @@ impl Answers<'_> {
         .map(Some)
     }
 
-    /// Judges a proof. `applied` is the index up to which entries were applied before the rows are read.
+    /// Verifies a proof. `applied` is the index up to which entries were applied before the rows are read.
     ///
     /// # Errors
     /// When a row can't be read.

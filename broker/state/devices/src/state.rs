@@ -47,7 +47,7 @@ impl From<StateError> for Fail {
 pub struct DeviceState {
     pub(crate) group: GroupId,
     store: Arc<dyn StateStore>,
-    /// The bounds of the partition's feature level.
+    /// The limits of the partition's feature level.
     pub(crate) limits: DeviceLimits,
     /// The partition's feature level.
     pub(crate) level: u32,
@@ -124,7 +124,8 @@ impl DeviceState {
         }
     }
 
-    /// What the operator must check after a recovery, and why. Each call returns what was noted since the last call.
+    /// The items that the operator must check after a recovery, and why. Each call returns what was noted since the
+    /// last call.
     pub fn take_doubts(&mut self) -> BTreeSet<(Doubt, String)> {
         std::mem::take(&mut self.lost.doubts)
     }
@@ -143,7 +144,7 @@ impl DeviceState {
         self.level >= Feature::Fleet.level()
     }
 
-    /// The bounds that commands go by now.
+    /// The limits that currently apply to commands.
     pub fn limits(&self) -> DeviceLimits {
         self.limits
     }

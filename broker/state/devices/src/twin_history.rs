@@ -40,7 +40,7 @@ const ORDER: &str = "twin-history/order/";
 
 /// The most bytes of old twins in one partition.
 const BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 256 << 20 };
-/// What an old twin counts for its two names and rows.
+/// The bytes that an old twin is charged for its two names and rows.
 const OVERHEAD_BYTES: u64 = 256;
 /// How many old twins are read at a time, and about how many one entry deletes because of retention.
 const PRUNE_PAGE: usize = 16;
@@ -169,7 +169,7 @@ fn bad_name() -> StateError {
     StateError::Malformed { kind: KeyKind::Document as u8, reason: "the name of an old twin".to_owned() }
 }
 
-/// What the history keeps in memory.
+/// The history's state in memory.
 #[derive(Default)]
 pub(crate) struct Context {
     /// The offsets of the retained records.

@@ -112,7 +112,7 @@ impl PartitionMachine {
         PartitionMachine { level_after_loss, ..self }
     }
 
-    /// Has both states go by the bounds of the partition's level.
+    /// Applies the limits of the partition's level to both states.
     fn follow_level(&mut self) -> Result<(), DecodeError> {
         let levels = self.levels;
         let limits = self.limits;
@@ -159,7 +159,7 @@ impl PartitionMachine {
         } else {
             1
         };
-        // What level 2 has added is applied at any level.
+        // The additions of level 2 are applied at any level.
         let to = self.level_after_loss.max(if needed >= Feature::Fleet.level() { needed } else { 1 });
         if to > self.state().0.level() {
             let raise =

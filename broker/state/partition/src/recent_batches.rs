@@ -63,7 +63,7 @@ mod tests {
         })
     }
 
-    /// Who wants what lies before the newest ones, behind them or before a gap has to ask the index.
+    /// A reader that wants batches before the newest ones, behind them or before a gap has to ask the index.
     #[test]
     fn only_the_newest_are_known() {
         let recent = Recent::default();

@@ -126,7 +126,7 @@ impl Salvage<'_> {
     }
 }
 
-/// What a recovery has skipped before the entry that is applied.
+/// The entries that a recovery has skipped before the entry that is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Loss {
     Nothing,

@@ -1,7 +1,7 @@
 //! The hub's time, which timestamps entries and expires messages, locks and timers, and the time for credentials.
 //!
 //! Both equal the machine's wall clock while that clock advances normally. A jump is not trusted immediately, because
-//! it would expire messages and producers, and write future timestamps that later records cannot go back from. Judging
+//! it would expire messages and producers, and write future timestamps that later records cannot go back from. Validating
 //! a credential stores nothing, so that time follows sooner. These rules hold for a jump of any size, in both directions:
 //!
 //! | | Hub time | Time for credentials |
@@ -13,7 +13,7 @@
 //! A clock that is wrong for ten seconds therefore moves the hub's time by a minute. A clock that was corrected, or
 //! whose machine was suspended, is followed within minutes.
 //!
-//! At startup the downtime is unknown. Credentials are judged by the clock, and the hub's time trusts it up to
+//! At startup the downtime is unknown. Credentials are validated against the clock, and the hub's time trusts it up to
 //! [`OFF_MAX`] after the last timestamp. A node that leads immediately could use a wrong time before its peers correct
 //! it, and timestamps expire producers. The first record after a long pause therefore waits for the peers ([`stamp`]).
 //!
@@ -38,7 +38,7 @@ const DRIFT: f64 = 0.1;
 const HASTE_MAX: f64 = 100.0;
 /// How long a clock must run without another jump before the hub's time steps to it.
 const STEP_AFTER: Duration = Duration::from_secs(180);
-/// How long a clock must stay ahead, or behind, before it judges credentials. The rest of a minute is for closing
+/// How long a clock must stay ahead, or behind, before it validates credentials. The rest of a minute is for closing
 /// connections.
 const CREDENTIALS_AFTER: Duration = Duration::from_secs(55);
 /// How long the word of a majority holds.
@@ -74,7 +74,7 @@ struct State {
     disputed: Option<Monotonic>,
     /// There is no other node.
     alone: bool,
-    /// What the clock showed when `at` was.
+    /// The clock's reading at the instant `at`.
     shown: Duration,
     /// Since when the clock has run without a jump.
     steady: Monotonic,
@@ -209,7 +209,7 @@ impl HubTime {
         self.clock.wall()
     }
 
-    /// The time at which tokens, signed URLs and certificates are issued and judged.
+    /// The time at which tokens, signed URLs and certificates are issued and validated.
     pub fn credential_time(&self) -> TimestampMs {
         let state = self.read();
         timestamp(if state.apart.is_some() && never_steps() { state.known } else { state.credentials })

@@ -316,7 +316,7 @@ mod tests {
         builder.finish(producer, compression).unwrap_or_default()
     }
 
-    /// What is sent again is stored once, also beside new ones, until its name is released; and a late entry of an earlier
+    /// A resent message is stored once, also beside new ones, until its name is released; and a late entry of an earlier
     /// connection does nothing any more.
     #[test]
     fn once_is_once() {

@@ -144,7 +144,7 @@ fn nothing_is_left_out() {
     assert_eq!(world.count(), 8);
 }
 
-/// A checkpoint is removed by the epoch that it was claimed with; whoever claims it later begins anew.
+/// A checkpoint is removed by the epoch that it was claimed with; a later claim starts over.
 #[test]
 fn forgotten() {
     let mut world = World::new();
@@ -187,7 +187,7 @@ fn fenced() {
     assert_eq!(world.count(), 6);
 }
 
-/// What a restart reads is what was committed.
+/// A restart reads the committed state.
 #[test]
 fn survives_a_restart() {
     let mut world = World::new();

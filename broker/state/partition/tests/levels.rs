@@ -79,7 +79,7 @@ fn raise(to: u32) -> Command {
     stream(&StreamCommand::RaiseLevel { to })
 }
 
-/// Two replicas, one of which ends a round and starts anew behind each entry.
+/// Two replicas, one of which ends a round and restarts after each entry.
 #[test]
 fn replicas_change_at_one_entry() {
     let entries =

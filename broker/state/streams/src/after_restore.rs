@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(places.first().map(|place| place.entry.0), Some(2));
         assert_eq!(after.scan(group, KeyKind::Producer, b"", 9).unwrap().len(), 1);
         let mut state = StreamState::load(after.as_ref(), P, 1, StreamLimits::default()).unwrap();
-        // Whose window is known is told where its record lies now; whoever was forgotten begins anew.
+        // A producer whose window is known learns its record's new offset. A forgotten producer starts over.
         apply(&mut state, after.as_ref(), 4, 7);
         assert_eq!(state.head().next, Offset(STEP + 4));
     }

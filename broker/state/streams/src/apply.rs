@@ -255,7 +255,7 @@ impl StreamState {
         first..first + group_partitions(group).unwrap_or(0)
     }
 
-    /// Beyond the bound, the first group without members (by name) is forgotten.
+    /// Beyond the limit, the first group without members (by name) is forgotten.
     fn make_room_for_group(&mut self, new: &str, out: &mut StateBatch) -> Result<(), StreamError> {
         let mut others = self.groups.iter().filter(|(name, _)| share_room(self.level, name, new));
         if others.clone().count() < self.limits.groups_max {
@@ -361,7 +361,7 @@ impl StreamState {
         }
     }
 
-    /// The caller has checked that it knows the level, and sets the bounds that belong to it.
+    /// The caller has checked that it knows the level, and sets the limits that belong to it.
     fn raise_level(&mut self, to: u32) -> Result<StreamReply, StreamError> {
         if to < self.level {
             return Err(StreamError::Invalid(format!(

@@ -32,7 +32,7 @@ pub enum StreamCommand {
     GroupJoin {
         /// Which group.
         group: String,
-        /// Who, when it was a member before.
+        /// The member's id, if it was a member before.
         member: Option<MemberId>,
         /// A name for people.
         client_name: String,
@@ -43,23 +43,23 @@ pub enum StreamCommand {
     GroupRelease {
         /// Which group.
         group: String,
-        /// Who.
+        /// The member.
         member: MemberId,
-        /// What.
+        /// The partitions that it releases.
         released: Vec<PartitionId>,
     },
     /// Members leave, or have been silent for too long.
     GroupRemove {
         /// Which group.
         group: String,
-        /// Who.
+        /// The members.
         members: Vec<MemberId>,
     },
     /// Take this partition for a consumer group.
     Claim {
         /// Which group.
         group: String,
-        /// Who.
+        /// The member.
         member: MemberId,
         /// The epoch of the grant.
         epoch: u64,

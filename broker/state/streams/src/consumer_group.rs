@@ -403,7 +403,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes in whatever order: an owner loses a partition only by its own release or its end, a
+        /// For any steps in any order: an owner loses a partition only by its own release or its end, a
         /// new grant has a higher epoch than any before, and once all have released what they were asked
         /// for, every partition is owned, balanced within one.
         #[test]
@@ -412,7 +412,7 @@ mod tests {
             let mut highest: BTreeMap<PartitionId, Grant> = BTreeMap::new();
             for (at, step) in steps.into_iter().enumerate() {
                 let ids: Vec<MemberId> = group.members.keys().copied().collect();
-                // Who may lose a partition by this step.
+                // The member that may lose a partition in this step.
                 let mut giving_up = None;
                 let before = group.owners.clone();
                 match step {

@@ -29,7 +29,7 @@ pub enum StreamError {
     /// A value makes no sense here.
     #[error("invalid: {0}")]
     Invalid(String),
-    /// A bound is reached.
+    /// A limit is reached.
     #[error("limit reached: {0}")]
     Limit(String),
 }

@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(p.judge(producer(0, 0, 77), 1), Ok(Verdict::New));
     }
 
-    /// Who is one too many or silent for too long is forgotten, the most silent first.
+    /// Surplus producers and those that are idle for too long are forgotten, the longest idle first.
     #[test]
     fn forgetting() {
         let mut p = Producers::default();

@@ -151,7 +151,7 @@ impl<'a> StreamQuery<'a> {
             }
             for place in places {
                 let too_old = is_old(&place);
-                // Whatever a trim before this one said that it freed.
+                // This is independent of the bytes that an earlier trim has reported as freed.
                 let too_much = head.bytes.saturating_sub(point.freed_bytes) > bytes_max;
                 point.first_kept = place.base_offset;
                 point.first_kept_entry = place.entry;

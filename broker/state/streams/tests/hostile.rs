@@ -1,4 +1,4 @@
-//! What outsiders can bring into a command must never stop a replica, lose an epoch or write a row that
+//! Untrusted input in a command must never stop a replica, lose an epoch or write a row that
 //! can't be read: such an entry is committed, so every replica would meet it, again after each restart.
 
 use bytes::Bytes;
@@ -76,7 +76,7 @@ fn long_releases_are_answered() {
     assert!(matches!(replica.apply(&release), StreamReply::Assigned(_) | StreamReply::Refused(_)));
 }
 
-/// A consumer group that was forgotten for its bound and comes back grants epochs above all earlier ones:
+/// A consumer group that was forgotten because of the limit and comes back grants epochs above all earlier ones:
 /// else the partitions, which remember the last epoch, would fence it for good.
 #[test]
 fn epochs_outlive_a_forgotten_group() {

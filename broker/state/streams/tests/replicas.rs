@@ -258,7 +258,7 @@ fn check(steps: Vec<Step>) -> Result<(), TestCaseError> {
                         "a producer's batches have no hole"
                     );
                 }
-                // A producer that was forgotten begins anew, by its first batch sent again or by another one;
+                // A producer that was forgotten starts over, by its first batch sent again or by another one;
                 // those that followed may then be stored again, too.
                 prop_assert!(first_offset.is_none() || *begun > 1, "stored twice");
                 last.insert(id, (epoch, sequence + count));

@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(text_len(&document), serde_json::to_string(&document).unwrap().len());
     }
 
-    /// What counts for nothing still can't grow without end.
+    /// Values that don't count towards the size still can't grow without limit.
     #[test]
     fn free_things_are_bounded_by_the_text() {
         let limits = DocumentLimits::TAGS;

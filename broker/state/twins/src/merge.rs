@@ -69,7 +69,7 @@ mod tests {
         }
     }
 
-    /// What the RFC doesn't show: arrays are whole, the hub's own keys are passed over, but only
+    /// Rules beyond the RFC's examples: arrays are whole, the hub's own keys are passed over, but only
     /// at the top.
     #[test]
     fn rules_beyond_the_appendix() {

@@ -1,7 +1,7 @@
 //! Metadata of a section: when each node was last changed, and by which version.
 //!
 //! A tree beside the document, kept by [`Section`](crate::Section). A change touches the section
-//! itself, every object that the patch names on its way down, and every value it sets.
+//! itself, every object that the patch names along its paths, and every value it sets.
 //!
 //! Invariant: a node has a child for each member of the object it stands for, and none for
 //! anything else. Arrays are values: what is in them has no metadata.

@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(section.version, 4);
     }
 
-    /// A change touches the section, the objects on its way and what it sets, and nothing else.
+    /// A change touches the section, the objects on its path and what it sets, and nothing else.
     #[test]
     fn metadata_follows_each_change() {
         let first =

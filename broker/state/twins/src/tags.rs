@@ -63,7 +63,7 @@ mod tests {
         assert_eq!(replace_tags(&mut tags, &text(8193), &LIMITS), expected);
         assert_eq!(merge_tags(&mut tags, &map(&json!({"c": "x"})), &LIMITS), expected);
         assert_eq!(tags, before);
-        // What goes makes room for what comes.
+        // Removed tags make room for added tags.
         merge_tags(&mut tags, &map(&json!({"a": null, "d": "x".repeat(4000)})), &LIMITS).unwrap();
     }
 }

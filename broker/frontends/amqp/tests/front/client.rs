@@ -19,7 +19,7 @@ pub struct Seen {
     pub payload: Vec<u8>,
 }
 
-/// What a link shall be like.
+/// The parameters of a link to attach.
 #[derive(Clone, Copy, Default)]
 pub struct Wish<'a> {
     /// Filter of the source, as a written value.

@@ -440,8 +440,8 @@ async fn end_of(client: &mut Client, links: (u32, u32)) -> (i64, bool) {
     (last, map.get("is_partition_empty") == Some(Value::Bool(true)))
 }
 
-/// What is told as the last event is one that readers get: lag would never be 0 behind an event of the hub. What was
-/// looked at once isn't read again.
+/// The reported last event is one that readers get, because the lag would never reach 0 after an internal event. A
+/// record that was examined once isn't read again.
 #[tokio::test(start_paused = true)]
 async fn the_last_event_for_readers() {
     let world = World::new().await;
@@ -468,7 +468,7 @@ async fn the_last_event_for_readers() {
     let reads = world.hub.counts.reads.load(Ordering::SeqCst);
     assert_eq!(end_of(&mut client, links).await, (first + 1, false));
     assert_eq!(world.hub.counts.reads.load(Ordering::SeqCst), reads);
-    // What functions send lies among the hub's events.
+    // The output of functions lies between the hub's events.
     events(&[endpoints::EVENTS, endpoints::TELEMETRY, endpoints::EVENTS]);
     assert_eq!(end_of(&mut client, links).await, (first + 203, false));
     let wish = Wish { capabilities: &["com.microsoft:enable-receiver-runtime-metric"], ..Wish::default() };
@@ -483,7 +483,7 @@ async fn the_last_event_for_readers() {
     }
 }
 
-/// A checkpoint of a hub that was made anew lies behind its end: that is said soon, and not tried again.
+/// A checkpoint from before a hub was rebuilt lies beyond its end. That is reported promptly, and not retried.
 #[tokio::test(start_paused = true)]
 async fn a_start_behind_the_end() {
     let world = World::new().await;

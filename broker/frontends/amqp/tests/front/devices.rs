@@ -104,7 +104,7 @@ async fn batches() {
     assert_eq!(world.bodies(), ["1", "2", "3", "4"]);
 }
 
-/// What is settled when it is sent is stored too, and nobody hears of it.
+/// Pre-settled messages are stored too, and get no disposition.
 #[tokio::test(start_paused = true)]
 async fn settled_telemetry() {
     let world = World::new().await;
@@ -219,7 +219,7 @@ async fn settling_with_a_lost_answer() {
     assert_eq!(world.hub.view(&DeviceKey::device("a")).commands, 0);
 }
 
-/// What was being fetched for a former link isn't the next one's: it gets all, in order.
+/// Commands that were being fetched for an earlier link don't count for the next link, which gets all of them in order.
 #[tokio::test(start_paused = true)]
 async fn fetched_for_a_lost_link() {
     let world = World::new().await;
@@ -306,7 +306,7 @@ async fn batch_with_a_bad_message() {
     assert_eq!(world.bodies(), ["3"]);
 }
 
-/// What a link had and didn't settle comes again, in order, without a higher count.
+/// A lost link's unsettled commands are delivered again, in order, without a higher delivery count.
 #[tokio::test(start_paused = true)]
 async fn commands_of_a_lost_link() {
     let world = World::new().await;

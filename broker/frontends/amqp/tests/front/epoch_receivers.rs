@@ -1,4 +1,4 @@
-//! Who reads a partition for a group: epochs, receivers without, on one node and between nodes.
+//! Ownership of a partition within a consumer group: receivers with and without epochs, on one node and across nodes.
 
 use std::time::Duration;
 

@@ -37,7 +37,7 @@ async fn slow_reader() {
     }
 }
 
-/// What a client of everything sends.
+/// The bytes of a client that uses every feature.
 async fn recorded() -> Vec<u8> {
     let world = World::new().await;
     world.command("a", fleetline_devices::CommandRow::default());

@@ -1,4 +1,4 @@
-//! Who may what: SASL, tokens, certificates, expiry, and what an unknown peer costs.
+//! Authentication and authorization: SASL, tokens, certificates, expiry, and what an unknown peer costs.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ async fn mechanisms() {
         let (_, found) = sasl(&world, certificate, mechanism, response).await;
         assert_eq!(found, code, "{mechanism} {response}");
     }
-    // What a password gave counts for links.
+    // The permissions from a password apply to links.
     let (mut client, _) = sasl(&world, None, "PLAIN", &plain).await;
     client.open().await;
     client.begin(0).await;
@@ -207,7 +207,8 @@ async fn expiry() {
     assert_eq!(again.unwrap_err(), "amqp:unauthorized-access");
 }
 
-/// Who never says who it is goes after a minute, who doesn't even open after ten seconds, and may send nothing large before.
+/// A peer that never authenticates is closed after a minute, or after ten seconds if it doesn't even open. Until then
+/// it may send nothing large.
 #[tokio::test(start_paused = true)]
 async fn unknown_peers() {
     let world = World::new().await;
@@ -269,14 +270,14 @@ async fn logins_without_end() {
     // The last answer may be cut off by the end.
     drop(tokio::time::timeout(Duration::from_secs(1), refused).await);
     assert_eq!(client.closed().await, "amqp:unauthorized-access");
-    // Who is known may be wrong as often as it likes.
+    // An authenticated peer may fail any number of times.
     let mut client = world.device("b").await;
     for _ in 0..50 {
         assert_eq!(client.put_token(&wrong).await, 401);
     }
 }
 
-/// A further link of a device is judged like its first one.
+/// A further link of a device is checked like its first one.
 #[tokio::test(start_paused = true)]
 async fn further_links() {
     let world = World::new().await;

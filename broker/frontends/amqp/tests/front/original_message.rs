@@ -49,7 +49,7 @@ fn typed(w: &mut MessageWriter<'_>) {
     });
 }
 
-/// What is left when annotations, which the hub adds to, and sections without anything in them are taken away.
+/// The message without its annotations, which the hub adds to, and without empty sections.
 fn without_annotations(payload: &[u8]) -> Vec<Vec<u8>> {
     let own = [SectionKind::DeliveryAnnotations, SectionKind::MessageAnnotations];
     let is_empty = |value| match value {
@@ -152,7 +152,7 @@ async fn as_they_were_sent() {
         let (_, _, payload) = client.delivery(reader).await;
         Message::parse(&payload).unwrap();
         assert_eq!(without_annotations(&payload), without_annotations(sent), "{at}");
-        // What functions, browsers and other wires see.
+        // The body as functions, browsers and other protocols see it.
         assert_eq!(records[at].body, text, "{at}");
     }
     let texts: Vec<String> = records[1]

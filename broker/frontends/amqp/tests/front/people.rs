@@ -12,7 +12,7 @@ use crate::integration::world::World;
 
 const EVENTS: &str = "telemetry/ConsumerGroups/$Default/Partitions/0";
 
-/// What roles allow and what not; an issuer that is away; the end of tokens and of the setting.
+/// The permissions of roles, an unreachable issuer, expired tokens, and the removal of the setting.
 #[tokio::test]
 async fn tokens_of_the_issuer() {
     let world = World::new().await;

@@ -15,7 +15,7 @@ use crate::integration::devices::{TwinLinks, call, reply, twin_links, twin_reque
 use crate::integration::mqtt_client::{Client as MqttClient, settle};
 use crate::integration::world::World;
 
-/// What a device does or hears, in order.
+/// An action of a device, or something that it receives.
 enum Step {
     /// Sends telemetry, which is confirmed when it is stored.
     Say(&'static str),
@@ -31,7 +31,7 @@ enum Step {
     Method(&'static str, i32, &'static str),
     /// Connects once more: the former connection ends, this one goes on.
     TakeOver,
-    /// Is disabled while it is connected: the connection ends and it isn't let in again.
+    /// Is disabled while it is connected: the connection ends and its next login is refused.
     Disable,
 }
 
@@ -65,7 +65,7 @@ const CASE: &[Step] = &[
 
 /// How a protocol's client says it.
 trait Device: Sized {
-    /// Logs the device `a` in and listens for commands, changes and calls. `None`: it isn't let in.
+    /// Logs the device `a` in and listens for commands, changes and calls. `None`: the login is refused.
     async fn log_in(world: &World) -> Option<Self>;
     /// Sends telemetry and waits until it is confirmed.
     async fn say(&mut self, text: &str);
@@ -260,7 +260,7 @@ impl Device for OverMqtt {
         match word {
             // PUBACK is the only word that there is.
             Word::Complete | Word::Reject => self.client.puback(self.command).await,
-            // What wasn't acknowledged comes again on the next connection.
+            // Unacknowledged commands are delivered again on the next connection.
             Word::GiveBack => *self = OverMqtt::log_in(world).await.unwrap(),
         }
     }

@@ -100,7 +100,7 @@ async fn sending() {
     assert_eq!(found, (0..20).map(|at| format!("n{at}")).collect::<Vec<_>>());
 }
 
-/// Events that wait for a partition have a bound in bytes: nothing is read beyond, and nothing is lost.
+/// Events that wait for a partition have a limit in bytes: nothing is read beyond, and nothing is lost.
 #[tokio::test(start_paused = true)]
 async fn waiting_bytes() {
     let limits = AmqpLimits { waiting_bytes_max: 20_000, ..AmqpLimits::default() };
@@ -110,7 +110,7 @@ async fn waiting_bytes() {
     world.hub.appends.held.send_replace(true);
     let payload = data(&"x".repeat(20_000));
     {
-        // More than the pipe and the bound hold, and within the credit.
+        // More than the pipe and the limit hold, and within the credit.
         let sending = async {
             for _ in 0..40 {
                 client.give(0, sender, 0, false, &payload).await;
@@ -128,7 +128,7 @@ async fn waiting_bytes() {
     assert_eq!(world.bodies().len(), 80);
 }
 
-/// Links of services have a bound, whatever they are for; one that ends makes room.
+/// The number of service links is limited, whatever their purpose. A link that ends makes room.
 #[tokio::test(start_paused = true)]
 async fn number_of_links() {
     // Fewer than there are partitions count for nothing.
@@ -166,7 +166,7 @@ async fn a_key_beside_a_partition() {
     assert_eq!(keys, ["a", "b", ""]);
 }
 
-/// What isn't taken; the link lives on.
+/// Refused messages don't end the link.
 #[tokio::test(start_paused = true)]
 async fn refused() {
     let world = World::new().await;
@@ -209,7 +209,7 @@ async fn keys_hashed_like_azure() {
     }
 }
 
-/// Whatever fits the size that the attach announces is stored, and consumers get it whole.
+/// Every message within the size that the attach announces is stored, and consumers get it whole.
 #[tokio::test(start_paused = true)]
 async fn everything_within_the_announced_size() {
     let world = World::new().await;

@@ -70,7 +70,7 @@ async fn there_and_back() {
     assert_eq!(service.settled_by_server(id).await, "accepted");
 }
 
-/// What a command is rejected with; the link lives on.
+/// The errors for rejected commands. The link stays attached.
 #[tokio::test(start_paused = true)]
 async fn rejected_commands() {
     let world = World::new().await;

@@ -185,7 +185,7 @@ async fn takeover() {
     assert_eq!(first.deliver(back, &data("3")).await, "accepted");
 }
 
-/// A device that is gone or disabled isn't let in, and nobody else is hurt.
+/// A deleted or disabled device is refused, and other devices are unaffected.
 #[tokio::test(start_paused = true)]
 async fn refused_devices() {
     let world = World::new().await;

@@ -35,7 +35,7 @@ struct Body {
     query: String,
 }
 
-/// What a continuation holds.
+/// The contents of a continuation token.
 #[derive(Serialize, Deserialize)]
 struct Token {
     /// A hash of the query's text.

@@ -43,7 +43,7 @@ pub(super) const DROP_REPLACED: Method<String, ()> =
 pub(super) const DROP_BLOCKS: Method<String, ()> =
     Method::new(ServiceId::UPLOADS, 6, Codec::TEXT, Codec::EMPTY);
 
-/// What a node knows about a file.
+/// A node's description of a file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Description {
     /// The ID of the node's store.

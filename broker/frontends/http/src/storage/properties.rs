@@ -23,7 +23,7 @@ const METADATA_BYTES_MAX: usize = 8 << 10;
 /// Bytes of a content type.
 const TYPE_BYTES_MAX: usize = 1024;
 
-/// What a client has said about a file.
+/// The properties that a client has set on a file.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Properties {

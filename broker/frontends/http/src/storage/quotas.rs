@@ -63,7 +63,7 @@ struct Waiting {
     coming: usize,
 }
 
-/// What is written.
+/// The part of a file that is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     /// A whole file, and how many bytes it replaces.

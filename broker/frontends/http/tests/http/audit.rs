@@ -1,4 +1,4 @@
-//! Who did what: every route that changes something, or shows keys, leaves a line.
+//! The audit log: every route that changes something, or shows keys, leaves a line.
 
 use fleetline_access::audit::Audit;
 use serde_json::Value;

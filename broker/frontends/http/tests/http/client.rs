@@ -44,7 +44,7 @@ impl Reply {
         name.to_owned()
     }
 
-    /// What the error says.
+    /// The text of the error.
     pub fn error_text(&self) -> String {
         read_message(self.json()["Message"].as_str().unwrap()).unwrap().1
     }

@@ -1,4 +1,4 @@
-//! What no client sends that means well.
+//! Malformed and abusive requests.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ fn status(reply: &str) -> &str {
     reply.get(9..12).unwrap_or(reply)
 }
 
-/// Heads beyond the bounds are refused before they are kept.
+/// Heads beyond the limits are refused before they are kept.
 #[tokio::test]
 async fn large_heads() {
     let world = World::new();
@@ -136,7 +136,7 @@ async fn connections_rest() {
     }
 }
 
-/// A tier that sends back what comes, while it comes.
+/// A service that echoes the request's body as it arrives.
 struct Echo;
 
 impl HttpMount for Echo {
@@ -220,7 +220,7 @@ async fn a_connection_is_used_again() {
     assert!(order.is_sorted());
 }
 
-/// Whoever doesn't read its answer, or hardly, keeps it for a minute; one that reads slowly gets all of it.
+/// A client that reads little or nothing of its response is closed after a minute. A slow reader gets all of it.
 #[tokio::test(start_paused = true)]
 async fn slow_readers() {
     let store = Arc::new(InMemory::new());

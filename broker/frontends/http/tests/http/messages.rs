@@ -124,7 +124,7 @@ async fn who_may_send() {
             assert_eq!(reply.error(), code);
         }
     }
-    // Who has proved nothing doesn't learn which ids there are; who has a policy does.
+    // An unauthenticated caller doesn't learn which ids exist. A caller with a policy does.
     for (login, status, code) in
         [(world.own("none"), 401, "IotHubUnauthorized"), (world.policy("device"), 404, "DeviceNotFound")]
     {
@@ -137,7 +137,7 @@ async fn who_may_send() {
     assert_eq!(world.hub.records().len(), 3);
 }
 
-/// A certificate is judged by the leader, with what the peer's connection says of its chain.
+/// A certificate is verified by the leader, with what the peer's connection says of its chain.
 #[tokio::test]
 async fn certificates() {
     let world = World::new();

@@ -1,4 +1,4 @@
-//! Requests that tiers of the node answer.
+//! Requests that services of the node answer.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl HttpMount for Mount {
     }
 }
 
-/// Whoever owns the host is asked before those who claim the path.
+/// The service that owns the host is asked before those that claim the path.
 #[tokio::test]
 async fn the_host_decides_first() {
     let mut world = World::new();

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use crate::integration::world::World;
 
-/// Each role does what the public service's does, and is written down by its name. What the hub knows as a setting the
-/// table of all settings knows, too.
+/// Each role has the permissions of Azure IoT Hub's role, and is audited under its name. The table of settings has
+/// every setting that the hub knows.
 #[tokio::test]
 async fn roles() {
     let folder = tempfile::tempdir().unwrap();

@@ -84,7 +84,7 @@ async fn an_update_keeps_an_omitted_status_and_omitted_credentials() {
     }
 }
 
-/// What a body may not say.
+/// Invalid request bodies are refused.
 #[tokio::test]
 async fn wrong_bodies() {
     let world = World::new();
@@ -247,7 +247,7 @@ async fn keys_are_changed_one_by_one() {
     assert_eq!(world.device("d", "POST", "/devices/d/messages/events", &[], b"x").await.status, 401);
 }
 
-/// Rights of the default policies; devices and strangers get 401 without a reason.
+/// Permissions of the default policies; devices and strangers get 401 without a reason.
 #[tokio::test]
 async fn rights() {
     let world = World::new();
@@ -294,7 +294,7 @@ async fn rights() {
                 (401, "IotHubUnauthorized"),
                 "{login} {target}"
             );
-            // Who has a token of another kind hears that there is no such login.
+            // A caller with another kind of token is told that this login isn't supported.
             let reason =
                 if login.contains("Bearer") { "use a connection string" } else { "caller is not authorised" };
             assert!(reply.error_text().ends_with(reason), "{login} {target}");
@@ -349,7 +349,7 @@ async fn versions_paths_and_what_is_not_here() {
     assert_eq!((newer.status, newer.header("content-type")), (200, Some("application/json; charset=utf-8")));
 }
 
-/// What the hub can't say is told as such, with a time to come back where that makes sense.
+/// Failures of the hub are reported as such, with a time to retry where that makes sense.
 #[tokio::test]
 async fn failures_of_the_hub() {
     use fleetline_hub::stream::HubError;

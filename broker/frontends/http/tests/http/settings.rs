@@ -28,8 +28,8 @@ async fn policies_are_compared_and_set() {
     assert_eq!(world.owner("GET", "/hub/settings/other", &[], "").await.status, 404);
 }
 
-/// What the table of settings teaches is taken and kept whole, and what the hub answers has no field that the table
-/// doesn't know. A mistake is told with its place, and changes nothing.
+/// The examples in the table of settings are accepted and stored whole, and the hub returns no field that the table
+/// doesn't know. An error names its location, and changes nothing.
 #[tokio::test]
 async fn settings_are_as_taught() {
     let world = World::new();
@@ -117,7 +117,7 @@ fn has(value: &Value, part: &Value) -> bool {
     }
 }
 
-/// Who asks is never kept out by the answer.
+/// A caller can't set rules that lock it out.
 #[tokio::test]
 async fn address_rules() {
     let world = World::new();
@@ -134,7 +134,7 @@ async fn address_rules() {
     assert_eq!(world.hub.settings().access.ip_rules.len(), 2);
 }
 
-/// What the realtime hubs live on stays; the rest is their tier's affair.
+/// The values that SignalR hubs depend on are kept. The SignalR service handles the rest.
 #[tokio::test]
 async fn realtime() {
     let world = World::new();
@@ -151,7 +151,7 @@ async fn realtime() {
     assert_eq!(world.owner("GET", "/hub/settings/realtime", &[], "").await.status, 200);
 }
 
-/// An authority counts once its owner has signed the code; nobody can say so in its place.
+/// A CA is trusted once its owner has signed the code, and can't be declared verified in another way.
 #[tokio::test]
 async fn authorities_are_proved() {
     let world = World::new();

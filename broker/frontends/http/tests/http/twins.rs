@@ -33,7 +33,7 @@ async fn twins_are_read_merged_and_replaced() {
     assert_eq!(json["properties"]["desired"]["$version"], json!(1));
     assert!(json["properties"]["reported"]["$metadata"]["$lastUpdated"].is_string());
 
-    // What a client sends back of the rest, and reported properties, are passed over.
+    // Other fields that a client sends back, and reported properties, are ignored.
     let patch = json!({"tags": {"a": {"b": 1, "c": 2}}, "properties": {"desired": {"x": 1}, "reported": {"y": 1}}, "etag": "q", "version": 99});
     let merged = world.owner("PATCH", "/twins/d", &["If-Match: \"*\""], &patch.to_string()).await;
     assert_eq!((merged.status, merged.header("etag")), (200, Some("\"AAAAAAAAAAI=\"")));
@@ -151,7 +151,7 @@ async fn queries_that_can_not_be_answered() {
     ] {
         let body = json!({ "query": text }).to_string();
         let refused = world.owner("POST", "/devices/query", &[], &body).await;
-        // What the public hub's language has and this one doesn't is told as such.
+        // Unsupported parts of Azure IoT Hub's query language are reported as such.
         let expected = if ["SELECT deviceId FROM devices", "SELECT * FROM devices.jobs"].contains(&text) {
             (501, "FeatureNotSupported")
         } else {

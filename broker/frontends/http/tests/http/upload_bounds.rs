@@ -1,4 +1,4 @@
-//! What uploads may take from others: room, bytes, places of writers; and how they are got rid of.
+//! The limits of uploads (space, bytes and concurrent writers), and the removal of uploads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,7 +69,7 @@ async fn a_shared_disk_keeps_its_reserve() {
     let target = address(&begin(&world, "f").await, "");
     assert_eq!(put(&world, &target, 1001).await, full());
     assert_eq!(put(&world, &target, 900).await.0, 201);
-    // It fills while a file is on its way, and the file doesn't say how long it is.
+    // It fills while a file is being uploaded, and the file doesn't say how long it is.
     let mut client = world.connect();
     let target = address(&begin(&world, "g").await, "");
     let head =
@@ -162,7 +162,7 @@ async fn blocks_are_counted_once() {
     }
     assert_eq!(put(&world, &block("Mg"), 1).await.0, 201);
     assert_eq!(put(&world, &block("Mw"), 1).await, (400, "BlockCountExceedsLimit".to_owned()));
-    // A device that writes nothing is looked at anew.
+    // A device that writes nothing is checked again.
     world.context.objects.as_ref().unwrap().sweep(0).await;
     assert_eq!(put(&world, &block("NA"), 1).await, (400, "BlockCountExceedsLimit".to_owned()));
     for left in 0..5 {
@@ -187,7 +187,7 @@ async fn writers_of_one_device() {
     assert_eq!(put(&world, &other, 1).await.0, 201);
 }
 
-/// Whoever sends a byte now and then holds a place for half a minute, not for ever.
+/// A writer that sends only an occasional byte holds its slot for half a minute, not forever.
 #[tokio::test(start_paused = true)]
 async fn writers_that_send_too_little_end() {
     let (world, _) = world(limits(), &["d"]).await;
@@ -216,7 +216,7 @@ async fn complete_files_stay_as_they_are() {
     let begun = begin(&world, "f").await;
     let target = address(&begun, "");
     assert_eq!(put(&world, &target, 10).await.0, 201);
-    // It is still on its way when the device says that it's done.
+    // It is still in flight when the device says that it's done.
     let mut late = half(&world, &target, 9, 1).await;
     let notify =
         |begun: &Value| json!({"correlationId": begun["correlationId"], "isSuccess": true}).to_string();

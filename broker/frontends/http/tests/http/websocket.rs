@@ -150,7 +150,7 @@ async fn handshakes_that_are_refused() {
 #[tokio::test]
 async fn the_node_stops() {
     let world = World::new();
-    // What speaks behind this path says a word and closes.
+    // The handler of this path sends a short message and closes.
     let closed = async |world: &World| {
         let (client, reply) = handshake_at(world, "/$servicebus/websocket", &HANDSHAKE[..4]).await;
         assert_eq!(

@@ -1,4 +1,4 @@
-//! A hub, a front before it, and tokens for both.
+//! A hub, its HTTP front end, and tokens for both.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::integration::client::{Client, Reply};
 pub const POLICY_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 /// The key of devices that [`World::add_device`] makes.
 pub const DEVICE_KEY: &str = "BBECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-/// What requests say.
+/// The API version of requests.
 pub const VERSION: &str = "api-version=2021-04-12";
 
 /// A hub with its front.

@@ -23,7 +23,7 @@ pub(super) const OFFSETS: Table<OffsetRow> = Table::new("kafka/o/", Codec::proto
 /// An upper estimate of the number of groups in the partition, under the key `groups`.
 pub(super) const COUNTS: Table<u64> = Table::new("kafka/count/", Codec::json());
 
-/// What a restore does with the documents of the Kafka front end.
+/// The documents of the Kafka front end, and how a restore treats them.
 pub const DOCUMENTS: &[DocumentKind] = &[
     GROUPS.after_restore(AfterRestore::Keep),
     MEMBERS.after_restore(AfterRestore::Delete),

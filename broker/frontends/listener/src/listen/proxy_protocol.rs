@@ -127,7 +127,7 @@ mod tests {
         }
     }
 
-    /// Whatever else comes is no header; nothing is read for ever.
+    /// Other input is not a header, and reading always ends.
     #[tokio::test]
     async fn no_headers() {
         let long = format!("PROXY TCP4 {}", "1".repeat(200));

@@ -106,7 +106,7 @@ impl Sent {
     }
 }
 
-/// What a persistent session keeps track of from feature level 3.
+/// The progress that a persistent session tracks from feature level 3.
 ///
 /// Its cursors move past unacknowledged messages, because the session lists each of those. So it needn't remember which later
 /// messages are done, however many they are.

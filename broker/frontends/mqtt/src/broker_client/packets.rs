@@ -21,7 +21,7 @@ const WAIT_TURN: Duration = Duration::from_millis(100);
 /// The same when another connection waits for the session: packets that aren't handled by then are dropped.
 const HANDOVER_WAIT_TURN: Duration = Duration::from_secs(1);
 
-/// What the first packet of the input waits for.
+/// The condition that the first packet of the input waits for.
 #[derive(Clone, Copy)]
 pub(super) enum Wait {
     /// The client's earlier messages, or room for this message.

@@ -30,7 +30,7 @@ const RULE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a client with a long keep-alive, or none, waits for a partition before it is disconnected.
 const STALL_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// What a packet waits for before the publisher can go on.
+/// The condition that a packet waits for before the publisher can go on.
 #[derive(Clone, Copy)]
 pub(super) enum Blocker {
     /// The arrival of earlier unstored messages at other nodes.

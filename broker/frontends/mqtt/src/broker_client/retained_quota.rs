@@ -7,7 +7,7 @@ use fleetline_topics_service::RetainedQuota;
 use fleetline_topics_service::wire::IncomingMessage;
 use fleetline_types::{PartitionId, TimestampMs};
 
-/// What is known about the room for the first packet of the input.
+/// The state of the quota check for the first packet of the input.
 #[derive(Default)]
 pub(super) enum Admission {
     #[default]

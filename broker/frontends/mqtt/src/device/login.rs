@@ -76,7 +76,7 @@ pub(crate) struct Opened {
     pub(crate) rest: Vec<u8>,
 }
 
-/// What is kept of a CONNECT, which is given decoded and as its bytes.
+/// Extracts the parts to keep from a CONNECT, which is given decoded and as its bytes.
 pub(crate) fn received(connect: &Connect<'_>, (packet, rest): (&[u8], &[u8])) -> Received {
     let name = connect.username.unwrap_or_default();
     let may_be_client = !name.contains('/') || !name.contains("api-version=");

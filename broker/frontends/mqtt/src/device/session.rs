@@ -63,7 +63,7 @@ pub(crate) struct Telemetry<'a> {
     pub(crate) properties: PublishProperties<'a>,
 }
 
-/// What the connection has to do with a packet.
+/// The connection's next action for a packet.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Step<'a> {
     /// Nothing more.

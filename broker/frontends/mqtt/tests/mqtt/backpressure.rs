@@ -104,8 +104,8 @@ async fn publishes_in_flight() {
     assert_eq!(world.records().len(), 1000);
 }
 
-/// A client that asks and asks and doesn't read: the front stops at its bound, and closes it for its
-/// silence, since nothing more is heard of it.
+/// A client that keeps asking and doesn't read: the front end stops reading at its limit, and then closes the
+/// connection as idle.
 #[tokio::test(start_paused = true)]
 async fn readers_that_do_not_read() {
     let limits = MqttLimits { output_bytes_max: 4 << 10, ..MqttLimits::default() };
@@ -113,7 +113,7 @@ async fn readers_that_do_not_read() {
     let mut a = world.connected("a", Version::V311, |connect| connect.keep_alive = 10).await;
     let pings: Vec<u8> = [0xc0, 0].repeat(10 << 20 >> 1);
     let sent = a.send_some(&pings).await;
-    // What its stream holds in both directions, the bound, and a read of 64 KiB.
+    // The stream's buffers in both directions, the limit, and a read of 64 KiB.
     assert!(sent <= (2 * 256 + 4 + 2 * 64) << 10, "{sent}");
     tokio::time::sleep(Duration::from_secs(18)).await;
     assert_eq!(world.context.connections(), 0);

@@ -61,7 +61,7 @@ async fn redelivery() {
     assert_eq!(arrived(&mut world.connect("a").await).await, []);
 }
 
-/// Not more are on their way than the client takes; each acknowledgement makes room for one.
+/// No more messages are in flight than the client accepts. Each acknowledgement makes room for one.
 /// [MQTT5-3.3.4-9]
 #[tokio::test(start_paused = true)]
 async fn receive_maximum() {
@@ -122,7 +122,7 @@ async fn no_leader() {
     assert_eq!(world.view("a").commands, 1);
 }
 
-/// What a client has acknowledged counts, though it hangs up at once and the leader can't be asked just
+/// An acknowledgement counts, even if the client disconnects at once and the leader can't be asked just
 /// then.
 #[tokio::test(start_paused = true)]
 async fn acknowledged_and_gone() {

@@ -1,4 +1,4 @@
-//! Before a session is open: what a peer may cost, and who is let in.
+//! Before a session is open: the resources that a peer may use, and authentication.
 
 use std::time::Duration;
 
@@ -116,7 +116,7 @@ async fn few_are_waited_for_long() {
     assert!(world.login_on(slow, "a", Version::V311, |_| {}).await.1.starts_with("connack 0x00"));
 }
 
-/// Beyond the bound of connections a peer is closed unread; room that becomes free is given again.
+/// Beyond the limit on connections a peer is closed unread; room that becomes free is given again.
 #[tokio::test(start_paused = true)]
 async fn connections_are_bounded() {
     let counts = Counts::default();
@@ -220,7 +220,7 @@ async fn logins() {
         assert_eq!(code(&world, Version::V5, "a", username, &token).await, "0x86", "{username}");
     }
     assert!(world.view("a").session.is_none());
-    // Bridges, old boards and Node-RED say less than the SDKs, as the public hub lets them.
+    // Bridges, old boards and Node-RED send less than the SDKs, which Azure IoT Hub allows.
     for username in [
         "hub.example/a",
         "hub.example/a/",
@@ -232,7 +232,7 @@ async fn logins() {
     }
 }
 
-/// What can't be taken for its length is refused for good: trying again doesn't make it shorter.
+/// A request that is too long is refused permanently, because a retry doesn't make it shorter.
 #[tokio::test(start_paused = true)]
 async fn what_is_too_long_for_the_leader() {
     let world = World::new().await;
@@ -293,7 +293,7 @@ async fn wills_are_judged_at_once() {
 }
 
 /// [MQTT5-4.12.0-1]: a method of AUTH that isn't known is refused; a client that waits for a challenge
-/// must not find itself let in.
+/// must not be accepted.
 #[tokio::test(start_paused = true)]
 async fn authentication_methods() {
     let world = World::new().await;

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use crate::integration::client::{Client, publish_with, settle};
 use crate::integration::world::{DEVICE_KEY, World};
 
-/// What a conversation has so far.
+/// The state of a conversation so far.
 struct Play {
     world: World,
     client: Client,

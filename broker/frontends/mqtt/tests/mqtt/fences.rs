@@ -9,7 +9,7 @@ use fleetline_mqtt::Version;
 use crate::integration::client::{Client, settle};
 use crate::integration::world::World;
 
-/// A batch with records of several devices is refused for one of them: it is formed anew without that
+/// A batch with records of several devices is refused for one of them: it is rebuilt without that
 /// one's records, and the others' are acknowledged in order.
 #[tokio::test(start_paused = true)]
 async fn batches_are_formed_anew() {
@@ -31,7 +31,7 @@ async fn batches_are_formed_anew() {
             settle().await;
         }
     }
-    // Four are on their way, the rest fills the fifth.
+    // Four are in flight, the rest fills the fifth.
     assert_eq!(world.hub.counts.appends.lock().len() - before, 4);
     world.hub.silent.store(true, Ordering::SeqCst);
     world.disable("c");
@@ -154,8 +154,8 @@ async fn batches_that_vanish() {
     }
 }
 
-/// Brings a batch of `a` and `c` and one of `b` behind it on their way, in this manner, then fences `c`
-/// before the first can be sent again. Gives the world and what `a` and `b` are.
+/// Puts a batch of `a` and `c` in flight, and a batch of `b` behind it, with these fates. Then fences `c` before the
+/// first batch can be sent again. Returns the world and the clients `a` and `b`.
 async fn two_behind_a_fence(first: Fate, second: Fate) -> (World, Client, Client) {
     let world = World::new().await;
     world.add("c");
@@ -178,7 +178,7 @@ async fn two_behind_a_fence(first: Fate, second: Fate) -> (World, Client, Client
     held.into_iter().for_each(|held| held.send(()).unwrap());
     settle().await;
     assert_eq!(world.hub.counts.appends.lock().len(), 6);
-    // What is tried again doesn't succeed before the fence.
+    // No retry succeeds before the fence.
     world.hub.appends.next(unavailable());
     gates.into_iter().for_each(|gate| gate.send(()).unwrap());
     settle().await;

@@ -6,7 +6,7 @@ use crate::integration::client::{Client, events, id, publish, publish_with};
 use crate::integration::counts::Counts;
 use crate::integration::world::World;
 
-/// What the front says to these bytes, until it closes. What follows them isn't looked at.
+/// The front end's responses to these bytes, until it closes. Later bytes are ignored.
 async fn answer(world: &World, version: Version, bytes: &[u8]) -> Vec<String> {
     let mut client = world.connected("a", version, |_| {}).await;
     let mut all = bytes.to_vec();
@@ -15,7 +15,7 @@ async fn answer(world: &World, version: Version, bytes: &[u8]) -> Vec<String> {
     client.until_end().await
 }
 
-/// What both versions forbid. MQTT 5 is told why, 3.1.1 is closed.
+/// Packets that both versions forbid. MQTT 5 is told why, 3.1.1 is closed.
 #[tokio::test(start_paused = true)]
 async fn forbidden_in_both_versions() {
     let counts = Counts::default();
@@ -93,7 +93,7 @@ async fn packets_after_disconnect() {
     assert_eq!(world.records(), ["a before", "a before"]);
 }
 
-/// What is only in MQTT 5: AUTH, aliases, properties; QoS 2 and RETAIN against what CONNACK said.
+/// Violations that exist only in MQTT 5: AUTH, aliases and properties, and QoS 2 and RETAIN contrary to CONNACK.
 #[tokio::test(start_paused = true)]
 async fn forbidden_in_version_5() {
     let world = World::new().await;

@@ -64,7 +64,7 @@ async fn overtaking_batches() {
     assert_eq!(world.hub.counts.appends.lock().len(), 5 + 4);
 }
 
-/// Whatever an append fails with, its records are stored once, in order, and acknowledged.
+/// After any failure of an append, its records are stored once, in order, and acknowledged.
 #[tokio::test(start_paused = true)]
 async fn failures() {
     let errors = [
@@ -117,7 +117,7 @@ async fn unknown_outcomes() {
     }
 }
 
-/// A partition that has forgotten this gateway's producer is told of it anew: nothing is lost, nothing
+/// A partition that has forgotten this gateway's producer learns of it again: nothing is lost, nothing
 /// stays unacknowledged.
 #[tokio::test(start_paused = true)]
 async fn forgotten_producers() {

@@ -35,8 +35,8 @@ async fn ends(client: &mut Client) {
     assert!(begun.elapsed() < REVOCATION_DELAY_MAX, "{:?}", begun.elapsed());
 }
 
-/// A session ends when the policy's key, the authority or the address rule is gone that let it in; those that rest on
-/// something else live on.
+/// A session ends when the policy's key, the CA or the address rule that allowed it is removed. Sessions that depend on
+/// something else continue.
 #[tokio::test(start_paused = true)]
 async fn what_let_them_in_is_gone() {
     let world = World::new().await;

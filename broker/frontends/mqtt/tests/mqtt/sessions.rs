@@ -1,4 +1,4 @@
-//! What outlives a connection: subscriptions, and the will.
+//! State that outlives a connection: subscriptions, and the will.
 
 use std::time::Duration;
 
@@ -193,7 +193,7 @@ async fn session_expiry() {
     assert_eq!(answer, "connack 0x00 present=true");
     client.send(&good_bye(0)).await;
     assert_eq!(away(1).await.1, "connack 0x00 present=false");
-    // What was to end with its connection can't be kept afterwards.
+    // A session that was to end with its connection can't be made persistent afterwards.
     let mut client = world.connected("b", Version::V5, expiry(0)).await;
     client.send(&good_bye(60)).await;
     assert_eq!(client.until_end().await, ["disconnect 0x82"]);

@@ -1,4 +1,4 @@
-//! What publishers notice of the limits for retained messages, and of a topic rule that changes.
+//! The limits for retained messages and a changing topic rule, as publishers see them.
 
 use std::time::Duration;
 

@@ -55,7 +55,7 @@ async fn nothing_of_the_first_behind_the_second_connack() {
     }
 }
 
-/// The first says good-bye, or its socket breaks, while its records are on their way: they come before
+/// The first disconnects, or its socket breaks, while its records are in flight: they come before
 /// those of the second, or never.
 #[tokio::test(start_paused = true)]
 async fn connections_that_end_with_records_on_their_way() {
@@ -113,7 +113,7 @@ async fn a_client_that_has_gone_takes_no_session() {
     }
 }
 
-/// What a client sends before CONNACK counts, also when it has closed its side behind it.
+/// Records that a client sends before CONNACK are stored, even if it then closes its side.
 #[tokio::test(start_paused = true)]
 async fn records_before_connack() {
     let world = World::new().await;

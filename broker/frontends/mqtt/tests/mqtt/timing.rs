@@ -9,8 +9,8 @@ use crate::integration::client::events;
 use crate::integration::counts::Counts;
 use crate::integration::world::World;
 
-/// [MQTT-3.1.2-24]: who is silent for one and a half times its keep-alive is closed, and told so on
-/// MQTT 5 (`[MQTT5-3.1.2-22]`, 0x8D). Each packet begins the time anew.
+/// [MQTT-3.1.2-24]: a client that is silent for one and a half times its keep-alive is closed, and told so on
+/// MQTT 5 (`[MQTT5-3.1.2-22]`, 0x8D). Each packet restarts the timer.
 #[tokio::test(start_paused = true)]
 async fn keep_alive() {
     let counts = Counts::default();

@@ -5,8 +5,7 @@ use fleetline_mqtt::{QoS, SubscribeOptions, UserProperties, Version, encode};
 use crate::integration::client::{events, id, publish_with};
 use crate::integration::world::World;
 
-/// What isn't the device's own topic closes the connection, whatever it looks like; nothing is stored
-/// for anybody.
+/// Publishing to any topic but the device's own closes the connection, and nothing is stored for any device.
 #[tokio::test(start_paused = true)]
 async fn publishing_as_somebody_else() {
     let world = World::new().await;
@@ -184,8 +183,8 @@ async fn unsubscribing_from_others() {
     assert_eq!(client.ping().await, "pingresp");
 }
 
-/// A subscription of a device that was disabled doesn't outlive its right: the connection ends, what it
-/// sends isn't stored, it isn't let in again.
+/// A disabled device's subscription doesn't outlive its permission: the connection ends, its messages aren't stored,
+/// and its next login is refused.
 #[tokio::test(start_paused = true)]
 async fn rights_that_are_taken_away() {
     let world = World::new().await;

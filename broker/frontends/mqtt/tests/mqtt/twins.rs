@@ -44,7 +44,7 @@ async fn desired_changes() {
         came.push(line);
     }
     assert_eq!(came, expected);
-    // What was there before a connection isn't pushed to it: it reads its twin.
+    // Changes from before a connection aren't pushed to it, because it reads its twin.
     client.disconnect(0).await;
     settle().await;
     world.desire("a", "{\"x\":21}");

@@ -109,7 +109,7 @@ impl World {
         events.map(|event| String::from_utf8(event.body.to_vec()).unwrap()).collect()
     }
 
-    /// What the leader knows of a device.
+    /// The leader's view of a device.
     pub fn view(&self, device: &str) -> DeviceView {
         self.hub.view(&DeviceKey::device(device))
     }
@@ -192,7 +192,7 @@ impl World {
         self.connected(device, Version::V311, |_| {}).await
     }
 
-    /// Logs in; must be let in.
+    /// Logs in, and expects to be accepted.
     pub async fn connected(
         &self,
         device: &str,

@@ -88,7 +88,7 @@ impl Offsets for Shifts {
     }
 }
 
-/// What a recovery knows about offsets besides their shifts.
+/// A recovery's information about offsets, besides their shifts.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredOffsets {
     /// By partition: the end of the stream before its first lost entry. Later offsets now name other records.

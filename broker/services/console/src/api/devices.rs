@@ -18,7 +18,7 @@ use crate::console::Console;
 use crate::error;
 use crate::limits::{LIST_ASK, LIST_SCAN_MAX, MODULES_MAX, PAGE_DEFAULT, PAGE_MAX};
 
-/// What a cursor of the device list begins with. The rest is a row key in Base64.
+/// The prefix of a cursor of the device list. The rest is a row key in Base64.
 const CURSOR_PREFIX: &str = "key.";
 /// Rows that each partition is asked for beyond its expected share of a page.
 const LIST_SPARE_ROWS: usize = 8;

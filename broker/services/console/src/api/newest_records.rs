@@ -63,7 +63,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// What a request looks for, and the limits of its window in each partition.
+/// A request's search criteria, and the limits of its window in each partition.
 struct Search<'a> {
     hub: &'a dyn Hub,
     text: &'a [u8],

@@ -52,7 +52,7 @@ async fn many_steps() {
     assert_eq!(bodies(&answer).len(), 200);
 }
 
-/// A device that was silent for long: the search ends at its bound of records and says so.
+/// A device that was silent for long: the search ends at its limit on records and says so.
 #[tokio::test]
 async fn bounded_in_records() {
     let world = World::new();
@@ -95,7 +95,7 @@ async fn large_records_at_the_end() {
     assert!(found.windows(2).all(|pair| pair[0] == pair[1] + 1), "{found:?}");
 }
 
-/// Large records: the search ends at its bound of bytes.
+/// Large records: the search ends at its limit on bytes.
 #[tokio::test]
 async fn bounded_in_bytes() {
     let world = World::new();

@@ -84,7 +84,7 @@ fn describe(id: ParkedId, parked: &Parked) -> Value {
     })
 }
 
-/// What an operator does with parked messages.
+/// An operator's action on parked messages.
 #[derive(Clone, Copy)]
 pub(super) enum Change {
     Resend,

@@ -79,7 +79,7 @@ fn proposed(mut value: Value, settings: &HubSettings, now_ms: u64) -> Result<Rou
     serde_json::from_value(value).map_err(|error| RestError::invalid(format!("routing: {error}")))
 }
 
-/// What one endpoint would have got.
+/// The messages that one endpoint would have received.
 struct Tally {
     name: String,
     rules: Rules,

@@ -27,7 +27,7 @@ use crate::destination::{Batch, Context, Failure, Limits};
 /// How often routes may copy a message from one stream or topic to the next.
 const HOPS_MAX: u8 = 3;
 
-/// What a message can cause is found without a call. Any other failure is one of the hub, so no sender waits apart.
+/// Failures that a message causes are found without a call. Any other failure is the hub's, so no sender is isolated.
 pub(super) fn limits() -> Limits {
     Limits { is_ordered: true, stores_positions: true, ..Limits::default() }
 }
@@ -43,7 +43,7 @@ pub(super) struct Copies<'a> {
     pub(super) push: &'a PushCopy<'a>,
 }
 
-/// What remains to be stored in one partition.
+/// The records that remain to be stored in one partition.
 struct Pending {
     partition: PartitionId,
     /// The version of the position's document.

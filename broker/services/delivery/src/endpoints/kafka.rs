@@ -47,7 +47,7 @@ struct Layout {
     expires: Instant,
 }
 
-/// What Kafka has accepted of a source partition's unfinished batch.
+/// The part of a source partition's unfinished batch that Kafka has accepted.
 #[derive(Default)]
 struct Accepted {
     /// The topic's partition count at that time, which decides where each output belongs.

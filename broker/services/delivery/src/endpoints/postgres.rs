@@ -66,7 +66,7 @@ const CREATION_LOCK: i64 = i64::from_be_bytes(*b"fleetlin");
 
 type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// What a transaction does.
+/// The work of a transaction.
 #[derive(Clone, Copy)]
 enum Job {
     Store,

@@ -44,7 +44,7 @@ pub(super) enum State {
     Dead,
 }
 
-/// What becomes of one more message.
+/// Whether there is room for one more message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Room {
     Free,

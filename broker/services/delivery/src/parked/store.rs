@@ -26,7 +26,7 @@ use crate::progress::PartitionProgress;
 const BULK_DOCUMENTS: usize = 200;
 const BULK_BYTES: usize = 1 << 20;
 
-/// What becomes of an output that isn't sent with those of other senders.
+/// The handling of an output that isn't sent with those of other senders.
 pub(crate) enum Verdict {
     Wait,
     /// It becomes a dead letter with this reason.
@@ -46,7 +46,7 @@ pub(crate) struct Sorted {
     pub(crate) blocked: Vec<Output>,
 }
 
-/// What happens to a dead letter that has no room and wouldn't be dropped.
+/// The handling of a dead letter that has no room and wouldn't be dropped.
 #[derive(Clone, Copy)]
 pub(crate) enum WhenFull {
     Stop,

@@ -76,7 +76,7 @@ impl Rules {
             let old = state_in(rollout, twin);
             let new = match self.progress(rollout, twin)? {
                 _ if rollout.status == Status::Removing => NONE,
-                // The device has moved on, so this rollout can't judge it.
+                // The device has moved on, so this rollout can't evaluate it.
                 Some(STARTED | DONE) if rollout.id < newest_started => NONE,
                 Some(state) => state,
                 None if winner == Some(rollout.id) => self.offer_state(rollout, twin),

@@ -1,4 +1,4 @@
-//! What the parts of the firmware service share on one node.
+//! The state that the parts of the firmware service share on one node.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::model::{ROLLOUTS, Rollout, UPDATES, Update};
 use crate::catalog::{Catalog, Snapshot};
 use crate::fleet::Fleet;
 
-/// What firmware updates need from the node.
+/// The options that the node passes to the firmware service.
 pub struct FirmwareOptions {
     /// Where update files are kept.
     pub storage: UpdateStorage,

@@ -40,7 +40,7 @@ pub(crate) struct Update {
     pub(super) created_ms: u64,
 }
 
-/// What a rollout does.
+/// The status of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Status {

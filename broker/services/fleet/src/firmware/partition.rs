@@ -169,7 +169,7 @@ impl Leader {
         }
     }
 
-    /// Takes back what a rollout that isn't running has left in twins.
+    /// Removes the offers that a rollout that isn't running has left in twins.
     async fn withdraw(&self, rollout: &Rollout) -> Result<(), AskError> {
         let fleet = &self.context.fleet;
         let status = rollout.status_in(fleet.era());
@@ -190,7 +190,7 @@ impl Leader {
         self.revisit(rollout, &states, Cause::Change, |_| true).await
     }
 
-    /// Judges the devices whose time is over. Returns the earliest time at which there can be more of them.
+    /// Evaluates the devices whose time is over. Returns the earliest time at which there can be more of them.
     async fn judge(&self, rollout: &Rollout) -> Result<u64, AskError> {
         let now_ms = self.context.fleet.now_ms();
         let mut next_ms = now_ms + rollout.plan.within.millis();

@@ -18,7 +18,7 @@ use super::model::{Rollout, Update};
 /// The name of the property, in both sections.
 pub(super) const UPDATE: &str = "update";
 
-/// What a device says about an update.
+/// A device's report about an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reported {
     Started,

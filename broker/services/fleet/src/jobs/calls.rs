@@ -46,7 +46,7 @@ const KEYS_PER_QUERY: usize = 50;
 const OUTCOME_MARGIN_MS: u64 = 30_000;
 /// How often storing an outcome is tried.
 const OUTCOME_ATTEMPTS: u32 = 15;
-/// The pause between two sweeps is this many times a sweep's duration, within the bounds below.
+/// The pause between two sweeps is this many times a sweep's duration, within the limits below.
 const SWEEP_PAUSE_FACTOR: u32 = 20;
 const SWEEP_PAUSE_MIN: Duration = Duration::from_secs(10);
 const SWEEP_PAUSE_MAX: Duration = Duration::from_secs(5 * 60);

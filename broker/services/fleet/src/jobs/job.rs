@@ -38,7 +38,7 @@ pub(crate) struct Job {
     pub(super) results: Option<u64>,
 }
 
-/// What a job does to each device. The texts are JSON.
+/// A job's operation on each device. The texts are JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type")]
 pub(super) enum Work {

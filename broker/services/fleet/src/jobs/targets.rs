@@ -31,7 +31,7 @@ struct Targets<'a> {
 }
 
 impl Targets<'_> {
-    /// The position of a removed job is empty again. A node that has been frozen since then must not start that job anew.
+    /// The position of a removed job is empty again. A node that has been frozen since then must not start that job again.
     async fn confirm_start(&self) -> Result<(), AskError> {
         let snapshot = self.jobs.catalog.read().await?;
         match snapshot.items.get(self.id) {

@@ -57,7 +57,7 @@ pub(super) struct Occurrences {
     pub(super) line: u64,
 }
 
-/// What the import skips or changes in valid lines, by explanation.
+/// The values that the import skips or changes in valid lines, by explanation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Notes(pub(super) BTreeMap<String, Occurrences>);
 
@@ -113,7 +113,7 @@ pub(super) fn piece(bytes: &[u8], new_key: &dyn Fn() -> String) -> Result<Piece,
     Ok(piece)
 }
 
-/// What the import takes from a line beyond the fields of a bulk request.
+/// The fields that the import takes from a line beyond the fields of a bulk request.
 #[derive(Default)]
 struct Extras {
     reported: Bytes,

@@ -89,7 +89,7 @@ impl From<Map<String, Json>> for Fields {
     }
 }
 
-/// What expressions of one invocation can name.
+/// The values that expressions of one invocation can name.
 #[derive(Clone, Default)]
 pub(crate) struct Scope {
     /// The trigger's metadata, and the route parameters.
@@ -331,7 +331,7 @@ mod tests {
             ("100%", "100%"),
             ("%NONE% %HUB%", "%NONE% live"),
             ("50% of %HUB%", "50% of live"),
-            // What a setting says isn't read once more.
+            // A setting's value isn't expanded again.
             ("%N%", "%HUB%"),
         ];
         for (text, expected) in rows {

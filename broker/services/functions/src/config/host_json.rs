@@ -22,7 +22,7 @@ pub(crate) enum Initial {
     Time(u64),
 }
 
-/// What the app's owner has set.
+/// The settings from the app's `host.json`.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct HostJson {
     pub(crate) function_timeout: Duration,

@@ -30,7 +30,7 @@ const SPAN_MIN: Duration = Duration::from_secs(1);
 pub struct ScheduleError {
     /// The text.
     pub text: String,
-    /// What is wrong with it.
+    /// The description of the problem.
     pub reason: String,
 }
 
@@ -383,7 +383,7 @@ mod tests {
             "2027-10-30T12:00:00",
             &["2027-10-31T00:30:00", "2027-11-01T01:30:00"],
         );
-        // What fires all the time goes on in the hour that is there twice, and in the one that isn't.
+        // A frequent schedule keeps firing across both the repeated hour and the skipped hour.
         let rows = [
             ("0 */20 * * * *", "2027-10-31T00:40:00", ["2027-10-31T01:00:00", "2027-10-31T01:20:00"]),
             ("0 */20 * * * *", "2027-10-31T01:20:00", ["2027-10-31T01:40:00", "2027-10-31T02:00:00"]),

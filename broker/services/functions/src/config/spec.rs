@@ -70,7 +70,7 @@ pub(crate) struct StreamTrigger {
     pub(crate) named_stream: Option<String>,
 }
 
-/// Who may call a function over HTTP.
+/// The authorization that is needed to call a function over HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AuthLevel {
     Anonymous,
@@ -123,7 +123,7 @@ pub(crate) struct BlobTrigger {
     pub(crate) receipts: Connection,
 }
 
-/// What starts a function.
+/// The trigger that starts a function.
 #[derive(Clone, Debug)]
 pub(crate) enum Trigger {
     Stream(StreamTrigger),

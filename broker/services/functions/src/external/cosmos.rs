@@ -34,7 +34,7 @@ pub(crate) struct Container {
     pub(crate) if_missing: IfMissing,
 }
 
-/// What happens when a container doesn't exist.
+/// The handling of a container that doesn't exist.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum IfMissing {
     /// It counts as an outage, which an operator can end.

@@ -17,7 +17,7 @@ use crate::options::{CORS_CREDENTIALS, CORS_ORIGINS};
 /// How long a browser may remember the answer to a preflight request, in seconds.
 const PREFLIGHT_MAX_AGE: u32 = 600;
 
-/// What an app's settings say about the origin of a request.
+/// The decision of an app's settings about the origin of a request.
 pub(super) enum Cors {
     /// The app lists no origins.
     Off,

@@ -36,7 +36,7 @@ const LEGACY_ARCHIVE_BYTES_MAX: u64 = 32 << 20;
 /// One of these is held while a directory is created or removed. There are many, so that a large app rarely delays another.
 static LOCKS: [Mutex<()>; 64] = [const { Mutex::new(()) }; 64];
 
-/// What an archive may contain.
+/// The limits on an archive's contents.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     bytes_max: u64,
@@ -460,7 +460,7 @@ mod tests {
         assert!(scratch.path().join("out/host.json").is_file());
     }
 
-    /// A few kilobytes that unpack to gigabytes are stopped at the bound, not at the end.
+    /// A few kilobytes that unpack to gigabytes are stopped at the limit, not at the end.
     #[test]
     fn a_bomb_is_stopped() {
         let zeros = vec![0; 1 << 20];
@@ -505,7 +505,7 @@ mod tests {
         assert_eq!(fs::metadata(folder.join("run")).unwrap().permissions().mode() & 0o7777, 0o755);
     }
 
-    /// Whoever needs an app while another one unpacks it gets it whole.
+    /// A caller that needs an app while another caller unpacks it gets it whole.
     #[test]
     fn several_at_once() {
         let bytes = archive(&[("a", EntryType::Regular, b"1"), ("b/c", EntryType::Regular, b"2")]);

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::FunctionsError;
 
-/// What the names of apps' settings begin with.
+/// The prefix of the names of apps' settings.
 pub const PREFIX: &str = "function-app/";
 /// Bytes of a setting of the hub (`broker/state/cluster`).
 const SETTING_BYTES_MAX: usize = 48 << 10;

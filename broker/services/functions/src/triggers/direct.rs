@@ -24,13 +24,13 @@ use crate::triggers::caller;
 /// How long the outputs for an unavailable service are retried while a client waits for the response.
 const CLIENT_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a trigger gives.
+/// A call from a trigger.
 pub(crate) struct Call {
     /// The invocation ID, which stays the same if the caller retries.
     pub(crate) id: String,
     pub(crate) value: Value,
     pub(crate) metadata: Vec<(String, Value)>,
-    /// What binding expressions can name.
+    /// The values that binding expressions can name.
     pub(crate) fields: Map<String, Json>,
     pub(crate) body: Map<String, Json>,
     pub(crate) retry: Option<RetryContext>,

@@ -47,7 +47,7 @@ struct Listener {
     threshold: usize,
 }
 
-/// What became of a message.
+/// The outcome of processing a message.
 enum Processed {
     Done,
     Failed(String),

@@ -69,7 +69,7 @@ async fn removal_forgets_groups() {
     }
 }
 
-/// What a function has left goes with the last version that had it; what others have left stays.
+/// A function's stored state is removed with the last version that had the function. Other functions keep theirs.
 #[tokio::test(flavor = "multi_thread")]
 async fn functions_of_versions_that_are_gone() {
     let rig = Rig::new(2, 4, handler(|_, _| outputs(&[])));
@@ -116,7 +116,7 @@ async fn other_nodes() {
     rig.deploy("app", app()).await;
     for tier in &rig.tiers {
         let hosted = rig.world.until(|| tier.list()["apps"][0]["functions"] == 1);
-        // A bound for hangs.
+        // This limit only catches hangs.
         let hosted = tokio::time::timeout(std::time::Duration::from_secs(300), hosted).await;
         assert!(hosted.is_ok(), "a node doesn't host the app: {}", tier.list());
         let app = &tier.list()["apps"][0];
@@ -124,7 +124,7 @@ async fn other_nodes() {
     }
 }
 
-/// What can't be used is refused before anything is stored.
+/// An unusable app is refused before anything is stored.
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals() {
     let rig = Rig::new(1, 4, handler(|_, _| outputs(&[])));

@@ -1,4 +1,4 @@
-//! Workers and a real-time tier that do what a test says, and remember what they were asked.
+//! Workers and a SignalR service that follow a test's script, and record their calls.
 //!
 //! An app is a folder with `functions.json`: `[{"name","bindings":[…],"retry"?}]`, and perhaps `host.json`.
 
@@ -32,14 +32,14 @@ pub type Handler = Arc<dyn Fn(u64, String, Invocation) -> BoxFuture<'static, Ans
 /// A call that a worker got: node, function, invocation.
 pub type Seen = (u64, String, Invocation);
 
-/// What the workers of all nodes share.
+/// The state that the workers of all nodes share.
 pub struct Workers {
     world: Arc<World>,
     pub handler: Mutex<Handler>,
     pub seen: Mutex<Vec<Seen>>,
     pub starts: AtomicU64,
     pub stops: AtomicU64,
-    /// What a start fails with.
+    /// The error with which a start fails.
     pub broken: Mutex<Option<String>>,
     /// A setting that apps can't be loaded without.
     pub needed: Mutex<Option<String>>,
@@ -331,7 +331,7 @@ impl RealtimeOut for Realtime {
 /// A kind for [`Rig::with`]: all nodes have the usual one, but the last one has nothing that could run an app.
 pub const ALL_BUT_LAST: &str = "none";
 
-/// Some nodes with their tiers.
+/// Some nodes with their Functions services.
 pub struct Rig {
     pub world: Arc<World>,
     pub workers: Arc<Workers>,
@@ -401,7 +401,7 @@ impl Rig {
         self.tiers[0].deploy(app, archive).await.unwrap()
     }
 
-    /// An app as release 0.1.0 has stored it, which judged no binding.
+    /// An app as release 0.1.0 has stored it, which validated no binding.
     pub async fn deploy_before(&self, app: &str, functions: &Json, host: &Json) {
         let later = json!([{ "name": "later", "bindings": [{ "type": "httpTrigger", "name": "r" }] }]);
         self.deploy(app, later).await;

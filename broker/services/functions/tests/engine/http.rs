@@ -1,4 +1,4 @@
-//! The HTTP doors: management, functions, webhooks, as raw HTTP over the mount.
+//! The HTTP interfaces: management, functions, webhooks, as raw HTTP over the mount.
 
 mod host;
 mod installation;
@@ -178,7 +178,7 @@ async fn deployed(answer: Handler) -> (Rig, Web) {
     (rig, web)
 }
 
-/// What a function gets of a request, and what a caller gets of its answer.
+/// The request as a function receives it, and the response as the caller receives it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request() {
     let (rig, web) = deployed(handler(|_, _| {
@@ -399,7 +399,7 @@ async fn pages_are_apart_from_the_console() {
     assert!(!is_apart(&web.call("GET", target, &[worker], "").await));
 }
 
-/// Whoever has no key is refused while the body is still on its way, at functions and at webhooks.
+/// A caller without a key is refused while the body is still in flight, at functions and at webhooks.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_come_before_bodies() {
     let (_rig, web) = deployed(handler(|_, _| outputs(&[]))).await;
@@ -414,7 +414,7 @@ async fn keys_come_before_bodies() {
     }
 }
 
-/// The bodies of an app's requests have a bound together, and leave their room with their requests.
+/// The bodies of an app's requests share one limit, and release their memory when their requests end.
 #[tokio::test(flavor = "multi_thread")]
 async fn bodies_have_a_total() {
     let (_rig, web) = deployed(handler(|_, _| outputs(&[]))).await;
@@ -503,7 +503,7 @@ async fn too_many_requests() {
     }
 }
 
-/// What callers have left behind goes on, and counts until it is done.
+/// The invocation of a caller that has disconnected continues, and counts until it is done.
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_that_hang_up() {
     let gate = Arc::new(Semaphore::new(0));
@@ -703,7 +703,7 @@ async fn realtime_clients() {
     assert_eq!(tier.on_client_event(event("Add")).await, Some(ClientReply::Error("not so".into())));
 }
 
-/// The answer to `negotiate` is what the real-time tier gives, for the caller's user.
+/// The response to `negotiate` comes from the SignalR service, for the caller's user.
 #[tokio::test(flavor = "multi_thread")]
 async fn negotiation() {
     let (rig, web) = rig(handler(|_, invocation| {
@@ -769,8 +769,8 @@ async fn endpoints() {
     assert_eq!(sent, ["all", "any"]);
 }
 
-/// A node without workers for an app passes its calls on: behind a balancer each of them is answered. Who may call is
-/// judged as everywhere; when nobody can run it, that is said.
+/// A node without workers for an app forwards its calls, so each call behind a load balancer is answered. Callers are
+/// authorized as usual. If no node can run the app, the response says so.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_workers() {
     let answer = handler(|_, invocation| {

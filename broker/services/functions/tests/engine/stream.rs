@@ -97,7 +97,7 @@ async fn effects_of_a_batch() {
     assert_eq!((hub.as_str(), to, target.as_str()), ("live", Destination::Group("g".into()), "show"));
     assert_eq!(arguments, format!("[\"{device}\"]"));
     assert_eq!(rig.realtime.groups.lock().len(), 1);
-    // What it has put into the stream itself did not start it again, and what was refused was counted.
+    // Its own output didn't trigger it again, and the refusals were counted.
     assert_eq!(rig.workers.calls(), 1);
     let mut status = Json::Null;
     while status["functions"][0]["lag"] != 0 {
@@ -419,7 +419,7 @@ async fn effects_beyond_one_commit() {
     rig.until_processed(GROUP, 1).await;
     assert_eq!(rig.world.records_from("functionOutput").len(), 12_000);
     assert_eq!(rig.world.records_from("functionPoison").len(), 0);
-    // What the function does by itself is done once more for a few only.
+    // The function runs a second time for only a few records.
     let bodies = rig.workers.bodies().len();
     let calls = rig.workers.calls();
     assert!(bodies < 600 && calls < 400 / 8 * 3 / 2, "{bodies} records in {calls} calls");
@@ -647,7 +647,7 @@ async fn other_triggers_of_the_stream() {
     assert_eq!(event["eventType"], "Microsoft.Devices.DeviceCreated");
 }
 
-/// What is skipped doesn't hold the checkpoint back for ever.
+/// Skipped records don't hold the checkpoint back forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn skipped_records_move_the_checkpoint() {
     let rig = Rig::with(1, 1, "fake", handler(|_, _| outputs(&[])), |options| {

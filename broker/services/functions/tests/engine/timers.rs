@@ -133,7 +133,7 @@ async fn a_failing_run() {
         .await;
 }
 
-/// What the cluster keeps of the timer; null before there is anything.
+/// The timer's stored row, or null if there is none yet.
 fn row(rig: &Rig) -> Json {
     if rig.world.documents("fn/t/app/f").is_empty() {
         return Json::Null;
@@ -230,7 +230,7 @@ async fn a_tick_of_the_future() {
     assert!(row(&rig)["tick"].as_u64().unwrap() < tick);
 }
 
-/// What a timer wants done is done, wherever the device is.
+/// A timer's outputs take effect, whichever partition has the device.
 #[tokio::test(flavor = "multi_thread")]
 async fn effects() {
     let rig =

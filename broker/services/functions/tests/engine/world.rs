@@ -21,7 +21,7 @@ use fleetline_types::{MemberId, PartitionId};
 pub const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 pub const HOST: &str = "hub.example";
 
-/// What happens to a commit.
+/// A fault that is injected into a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// It is not done, and that is known.
@@ -103,7 +103,7 @@ impl World {
         found.members().map(|(_, member)| member.client_name.clone()).collect()
     }
 
-    /// What happens to the next commit that changes something.
+    /// Injects a fault into the next commit that changes something.
     pub fn fault(&self, fault: Fault) {
         self.hub.asks.next(match fault {
             Fault::Refused => Fate::refused(HubError::Unavailable("made to fail".into())),

@@ -1,4 +1,4 @@
-//! The identities of a linked hub, through its public service API.
+//! The identities of a linked hub, through its service API.
 
 use std::sync::Arc;
 use std::time::Duration;

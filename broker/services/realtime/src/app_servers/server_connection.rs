@@ -32,7 +32,7 @@ impl Identity {
     }
 }
 
-/// What waits to be written.
+/// The messages that wait to be written.
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) bytes: Vec<u8>,

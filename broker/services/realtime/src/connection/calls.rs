@@ -14,7 +14,7 @@ use super::client_streams::{Ended, Uploads};
 use super::{Core, Done};
 use crate::events::{EventPayload, Reply};
 
-/// What a connection's task has to do next for its user's code.
+/// The next step of a connection's task for its user's code.
 #[derive(Debug)]
 pub(super) enum Task {
     Connected,

@@ -42,7 +42,7 @@ thread_local! {
     static SPARE: Cell<VecDeque<Chunk>> = const { Cell::new(VecDeque::new()) };
 }
 
-/// A whole frame on its way out.
+/// A whole outgoing frame.
 enum Chunk {
     /// Of this connection alone.
     Own(Bytes),
@@ -390,7 +390,7 @@ fn take_in(
             Ok(None) => return Ok(None),
             Ok(Some(Piece::Data(data))) => {
                 core.receive(Bytes::copy_from_slice(data));
-                // What is fed before the last payload is used up is copied.
+                // Input that is fed before the last payload is consumed gets copied.
                 core.step(cx);
             }
             // RFC 6455 §5.5.3: a pong has the payload of its ping.

@@ -21,7 +21,7 @@ pub(super) struct Caller {
     pub(super) claims: Claims,
     /// Its query without secrets.
     pub(super) query: String,
-    /// What it names as `id`.
+    /// The value of its `id` parameter.
     pub(super) id: Option<String>,
     /// Whether its hub is in default mode. The items of `claims` are then in the app server's form.
     pub(super) needs_app_server: bool,

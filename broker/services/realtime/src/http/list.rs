@@ -13,7 +13,7 @@ use crate::service::Realtime;
 /// The query parameters that differ for the next page.
 const OWN: [&str; 2] = ["continuationtoken", "top"];
 
-/// What is asked for.
+/// The parameters of a listing.
 pub(super) struct Wanted<'a> {
     pub(super) hub: &'a str,
     pub(super) group: &'a str,

@@ -34,7 +34,7 @@ pub(crate) struct RelayAnswer {
     pub(crate) outcomes: Vec<u32>,
 }
 
-/// What became of an item.
+/// The outcomes of an item.
 pub(crate) mod outcome {
     /// The node doesn't have the client or the app server.
     pub(crate) const NONE: u32 = 0;
@@ -45,7 +45,7 @@ pub(crate) mod outcome {
     pub(crate) const SILENT: u32 = 1 << 31;
 }
 
-/// What an item asks for.
+/// The operation that an item requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub(crate) enum Kind {

@@ -22,7 +22,7 @@ async fn records_and_twins_reach_groups() {
               "filter": { "body": { "properties.reported.state": "alarm" } } },
         ],
     });
-    // What is in the stream before isn't sent.
+    // Records that are already in the stream aren't sent.
     world.append(3, &RecordRef { device: b"truck-0", body: b"{}", ..RecordRef::default() });
     world.set(SETTING, setting.to_string());
     for node in &nodes {
@@ -62,7 +62,7 @@ async fn records_and_twins_reach_groups() {
     world.lead(PartitionId(3), Some(3));
     let (_, arguments) = client.call().await;
     assert_eq!((&arguments[0]["deviceId"], &arguments[0]["body"]), (&json!("truck-9"), &json!("AAE=")));
-    // What is too old isn't news.
+    // Records that are too old aren't sent.
     world.noted(3, 4).await;
     world.lead(PartitionId(3), None);
     world.append(3, &record(b"truck-10", b"{}"));

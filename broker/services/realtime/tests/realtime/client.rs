@@ -169,7 +169,7 @@ pub struct Client {
     protocol: Protocol,
 }
 
-/// What a test wants of a client.
+/// The options of a test's client.
 #[derive(Clone)]
 pub struct Wants<'a> {
     pub hub: &'a str,

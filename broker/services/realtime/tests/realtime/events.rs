@@ -1,4 +1,4 @@
-//! What clients do, told to functions of the node and to upstreams.
+//! Client events, delivered to the node's functions and to upstreams.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The tier over pipes in memory: clients, backends, nodes.
+//! The SignalR service over pipes in memory: clients, backends, nodes.
 
 mod app_server;
 mod bridges;

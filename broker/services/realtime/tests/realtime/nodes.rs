@@ -292,7 +292,7 @@ async fn who_is_taken_out_meanwhile_is_out() {
     let node = &nodes[0];
     let add = GroupAction::AddUser { user: "u".into(), group: "g".into(), ttl: None };
     assert_eq!(node.tier.group_action("chat", add).await, Ok(true));
-    // What it reads of the user's groups is on its way when the user leaves one.
+    // Its read of the user's groups is in flight when the user leaves a group.
     let release = world.hub.questions.hold_answer(Fate::done());
     let joining = Client::join(&world, node, "chat", Some("u"));
     let removing = async {
@@ -379,7 +379,7 @@ async fn nobody_waits_for_a_silent_node() {
     }
 }
 
-/// Who joins while a leader is silent waits for the next one, not for the old one.
+/// A client that joins while a leader is silent waits for the next one, not for the old one.
 #[tokio::test(start_paused = true)]
 async fn joining_does_not_wait_for_a_silent_leader() {
     let (world, nodes) = World::cluster(3).await;
@@ -399,7 +399,7 @@ async fn joining_does_not_wait_for_a_silent_leader() {
     assert_eq!(client.number().await, 1);
 }
 
-/// What a node registered is forgotten when it isn't refreshed, and comes again.
+/// A node's registration is forgotten when it isn't refreshed, and comes again.
 #[tokio::test(start_paused = true)]
 async fn registrations_are_refreshed() {
     let (world, nodes) = World::cluster(3).await;

@@ -78,7 +78,7 @@ async fn long_polling(owner: usize, asked: usize) {
     publish(1);
     let reply = hanging.await.expect("answer");
     assert_eq!((reply.status, numbers(&reply.body)), (200, vec![1]));
-    // What comes between two polls waits.
+    // Messages that arrive between two polls wait.
     for number in 2..50 {
         publish(number);
     }
@@ -90,7 +90,7 @@ async fn long_polling(owner: usize, asked: usize) {
     }
     assert_eq!(got, (2..50).collect::<Vec<_>>());
 
-    // Who isn't the user gets nothing of it.
+    // Another user gets none of it.
     let mut stranger = Poller { node: poller.node, path: poller.path.clone(), token: String::new() };
     stranger.token = client_token(&world, &nodes[asked].tier, "chat", Some("other"));
     assert_eq!(stranger.ask("GET", "").await.status, 403);
@@ -204,7 +204,7 @@ async fn polls_that_nobody_needs_end() {
     assert_eq!(poller.ask("GET", "").await.status, 404);
 }
 
-/// Who gives out the token says how long its client may take to the next poll.
+/// The issuer of the token sets how long its client may take until the next poll.
 async fn patience(asked: usize) {
     let (world, nodes) = World::cluster(2).await;
     let mut poller = Poller::new(&world, &nodes[0], &nodes[asked]).await;

@@ -212,7 +212,7 @@ async fn errors_and_notices() {
         assert_eq!((reply.status, reply.header("x-ms-error-code")), (202, code));
         assert_eq!(reply.json()["code"], code);
     }
-    // What the SDK of .NET takes for *no*, and for *yes*.
+    // The responses that the .NET SDK interprets as *no* and as *yes*.
     for (method, path, code) in [
         ("HEAD", "users/nobody", "Warning.User.NotExisted"),
         ("HEAD", "groups/none", "Warning.Group.NotExisted"),
@@ -232,7 +232,7 @@ async fn errors_and_notices() {
     assert_eq!(reply.status, 200, "health needs no token");
 }
 
-/// The table of the tier's routes in the manual: all but one want a token.
+/// The table of the service's routes in the manual: all but one need a token.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_manual_has_all_routes() {
     let (_world, nodes) = World::cluster(1).await;
@@ -308,7 +308,7 @@ async fn invoked(count: u64) {
     }
     let nobody = format!("/api/hubs/chat/connections/nobody/:invoke?{version}");
     assert_eq!(scene.ask("POST", &nobody, body).await.status, 404);
-    // Who waits when the client goes is told.
+    // A caller that is waiting when the client disconnects is notified.
     let node = scene.nodes.last().expect("a node");
     let client = async {
         assert!(matches!(scene.client.message().await, Ok(Message::Invocation(_))));

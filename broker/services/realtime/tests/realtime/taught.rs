@@ -1,4 +1,4 @@
-//! The tier does what the table of settings teaches.
+//! The service behaves as the table of settings documents.
 
 use fleetline_batch::RecordRef;
 use fleetline_iothub::bag::SystemProperty;

@@ -30,7 +30,7 @@ async fn negotiation_in_both_versions() {
     let body = reply.json();
     assert_eq!(body["negotiateVersion"], 0);
     assert!(body.get("connectionToken").is_none() && body.get("useStatefulReconnect").is_none());
-    // What a client of version 0 calls its id opens the connection.
+    // The id of a client of version 0 opens the connection.
     let id = body["connectionId"].as_str().expect("id");
     let client = Client::with(&world, &nodes[0], &Wants { id: Some(id), ..Wants::of("chat") }).await;
     assert_eq!(open(&world, &nodes[0], &Wants { id: Some(id), ..Wants::of("chat") }).await.err(), Some(409));

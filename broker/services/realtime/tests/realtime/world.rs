@@ -1,4 +1,4 @@
-//! A cluster in memory whose nodes have the tier.
+//! A cluster in memory whose nodes run the SignalR service.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,7 +17,7 @@ pub const ENDPOINT: &str = "https://hub.test";
 /// The consumer group of bridges.
 const GROUP: &str = "$bridges";
 
-/// What all nodes share.
+/// The state that all nodes share.
 pub struct World {
     pub hub: Arc<MemoryHub>,
 }
@@ -30,7 +30,7 @@ impl World {
         Arc::new(World { hub: MemoryHub::new(options) })
     }
 
-    /// Starts a node and its tier.
+    /// Starts a node and its SignalR service.
     pub async fn start(&self, node: u64, options: RealtimeOptions) -> Node {
         self.hub.start(node);
         let cluster = self.hub.node(node);
@@ -75,7 +75,7 @@ impl World {
         self.hub.resume(node);
     }
 
-    /// Cuts or mends the link between two nodes.
+    /// Cuts or restores the link between two nodes.
     pub fn link(&self, a: u64, b: u64, is_up: bool) {
         self.hub.link(a, b, is_up);
     }

@@ -25,7 +25,7 @@ const PAGES_MIN: usize = 64;
 /// With more filters, reading every message costs less than a search for each filter.
 const SEARCHED_MAX: usize = 256;
 
-/// What waits for an owner.
+/// The backlog of an owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Waiting {
     pub(crate) messages: u64,
@@ -78,7 +78,7 @@ impl<'a> Count<'a> {
         self.add(waiters).await
     }
 
-    /// What waits for the owners. An owner for which nothing can wait may be missing.
+    /// The backlogs of the owners. An owner for which nothing can wait may be missing.
     pub(crate) async fn finish(mut self) -> Result<BTreeMap<Owner, Waiting>, HubError> {
         self.count_groups().await?;
         Ok(self.counted)
@@ -96,7 +96,7 @@ impl<'a> Count<'a> {
     }
 }
 
-/// What waits in the queue of a waiter, in a partition whose log begins at `start`.
+/// The backlog in the queue of a waiter, in a partition whose log begins at `start`.
 async fn queued(backlogs: &Backlogs, waiter: &Waiter, start: u64) -> Result<Waiting, HubError> {
     if waiter.first() >= start || waiter.partition.number_of_topics().is_none() {
         return Ok(Waiting::default());
@@ -107,7 +107,7 @@ async fn queued(backlogs: &Backlogs, waiter: &Waiter, start: u64) -> Result<Wait
     Ok(Waiting { messages, is_incomplete: false, has_lost: (1..=start).contains(&queue.lost_before) })
 }
 
-/// What waits for each waiter of one partition.
+/// The backlog of each waiter of one partition.
 async fn count(
     backlogs: &Backlogs,
     partition: PartitionId,

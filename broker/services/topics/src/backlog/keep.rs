@@ -168,7 +168,7 @@ impl Copies {
     }
 }
 
-/// What a pass adds to the queue of one waiter.
+/// The messages that a pass adds to the queue of one waiter.
 struct Addition {
     rights: Option<Box<Rights>>,
     /// The end of the stored queue. An interrupted pass has handled the earlier messages.

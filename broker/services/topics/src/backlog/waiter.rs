@@ -1,4 +1,4 @@
-//! What a session or a shared subscription waits for in one partition, according to its document.
+//! The messages that a session or a shared subscription waits for in one partition, according to its document.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

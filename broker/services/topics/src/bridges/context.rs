@@ -1,4 +1,5 @@
-//! What the bridges of a node share: the parts of the broker that they use, their error type, and the mapping of topics.
+//! The context that the bridges of a node share: the parts of the broker that they use, their error type, and the
+//! mapping of topics.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::Arc;

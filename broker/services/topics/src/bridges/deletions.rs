@@ -28,7 +28,7 @@ pub(crate) const DELETIONS: &str = "mqtt/bridge-deletions/";
 const DELETION_LISTS: Table<DeletionsRow> = Table::new(DELETIONS, Codec::protobuf()).ignoring_undecodable();
 /// The size limit of a list, which is below that of a document.
 const LIST_BYTES_MAX: usize = 60 << 10;
-/// What an entry takes at most in addition to its topic.
+/// The maximum size of an entry in addition to its topic.
 const ENTRY_BYTES: usize = 17;
 /// The delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! What the hub remembers of a bridge's session at the remote broker: its client ID, its filters, and its newest connection.
+//! The hub's record of a bridge's session at the remote broker: its client ID, its filters, and its newest connection.
 //!
 //! The remote broker keeps the session, and MQTT has no way to list its subscriptions. The document outlives its bridge, because a
 //! later bridge of the same name continues the session. It exists from feature level 3, with the filters alone below level 4.

@@ -49,7 +49,7 @@ impl Drop for Running<'_> {
     }
 }
 
-/// What a bridge's task is started with. A change restarts it.
+/// The configuration of a bridge's task. A change restarts it.
 #[derive(Clone, PartialEq)]
 struct Plan {
     setting: MqttBridge,

@@ -36,7 +36,7 @@ pub(super) enum Origin {
     },
 }
 
-/// What a connection may do.
+/// The permissions of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rights {
     permissions: Permissions,

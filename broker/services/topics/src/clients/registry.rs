@@ -66,7 +66,7 @@ impl Clients {
         self.revocations.add(rights, client, link).await;
     }
 
-    /// Waits until rights that are [stale](Rights::is_stale) are up to date. If the client has changed, its link has
+    /// Waits until permissions that are [stale](Rights::is_stale) are up to date. If the client has changed, its link has
     /// [`Link::LAPSED`] afterwards.
     pub async fn renew(&self, rights: &mut Rights) {
         if let Origin::Client { lease, .. } = &mut rights.origin {

@@ -72,7 +72,7 @@ impl Source {
     }
 }
 
-/// What a sweep has found in a mailbox.
+/// The result of sweeping a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Swept {
     /// It needs no further sweep until it is filled again.

@@ -345,7 +345,7 @@ mod tests {
         }
     }
 
-    /// What a subscriber with these filters gets from `at` on.
+    /// The offsets that a subscriber with these filters gets from `at` on.
     async fn all(topic_index: &TopicIndex, mut at: Offset, filters: &[&str]) -> Vec<u64> {
         let mut found = Vec::new();
         loop {

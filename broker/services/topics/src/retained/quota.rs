@@ -36,7 +36,7 @@ const QUOTA_USAGE: Table<Bytes> = Table::new(USAGE, Codec::RAW);
 
 static REFUSALS: LogLimit = LogLimit::new();
 
-/// What this node knows of one partition's room.
+/// This node's view of one partition's remaining quota.
 #[derive(Default)]
 struct Room(Mutex<Option<CachedUsage>>);
 
@@ -45,7 +45,7 @@ struct CachedUsage {
     /// The hub's limits at that time.
     limits: RetainedLimits,
     usage: Usage,
-    /// What this node may still admit without asking.
+    /// The amount that this node may still admit without asking.
     budget: RetainedLimits,
     /// There was no budget for the message that asked.
     is_tight: bool,

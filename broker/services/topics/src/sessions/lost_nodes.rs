@@ -34,7 +34,7 @@ pub(crate) const NODE_LOST_AFTER: Duration = Duration::from_secs(15);
 /// How long a node may take to answer [`INCARNATION`].
 const INCARNATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What this node knows about the processes of all nodes.
+/// This node's view of the processes of all nodes.
 #[derive(Default)]
 pub(crate) struct NodeWatch {
     /// Since when each unreachable node hasn't answered.

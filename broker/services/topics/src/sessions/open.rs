@@ -56,7 +56,7 @@ struct Previous {
     present: bool,
 }
 
-/// What a new connection has done so far about the session's current owner.
+/// A new connection's progress in taking the session from its current owner.
 #[derive(Default)]
 struct Takeover {
     /// A connection at a live node has owned the session.

@@ -23,7 +23,7 @@ pub struct Identity<'a> {
     pub may_subscribe: &'a (dyn Fn(&str) -> bool + Sync),
 }
 
-/// What a connection may do with the session that its client id has.
+/// A connection's claim to the session of its client id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Claim {
     /// It may continue the session.

@@ -57,7 +57,7 @@ pub(crate) struct SegmentRow {
     pub(crate) subscriptions: Vec<SubscriptionRow>,
 }
 
-/// What a connection knows of how its session is stored. It goes with the [`Session`] into each save.
+/// A connection's record of how its session is stored. It goes with the [`Session`] into each save.
 #[derive(Debug, Default)]
 pub struct Journal {
     pub(super) extension: Extension,

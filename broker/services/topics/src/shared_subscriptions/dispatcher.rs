@@ -119,7 +119,7 @@ pub(crate) struct Dispatcher {
     queue: VecDeque<SharedMessage>,
     bytes: usize,
     given: BTreeMap<Position, (String, SharedMessage)>,
-    /// The bound messages, including those of absent members.
+    /// The messages that are bound to a member, including those of absent members.
     bound: BTreeMap<Position, (String, SharedMessage)>,
     /// Which member has messages of a topic, and how many.
     topics: HashMap<TopicKey, (String, usize)>,

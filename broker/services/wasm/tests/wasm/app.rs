@@ -121,7 +121,7 @@ pub fn output(result: &InvocationResult, name: &str) -> Json {
     }
 }
 
-/// What a failed invocation says.
+/// The error of a failed invocation.
 #[track_caller]
 pub fn failure(result: Result<InvocationResult, WorkerError>) -> FunctionError {
     let result = result.unwrap();

@@ -32,7 +32,7 @@ fn inode(path: &Path) -> u64 {
     std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap())
 }
 
-/// Runs once, changes the entry with `spoil`, and says whether the next run wrote it anew.
+/// Runs once, changes the entry with `spoil`, and says whether the next run wrote it again.
 async fn is_written_anew(spoil: impl FnOnce(&Path, &Path)) -> bool {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path().join("cache");

@@ -1,5 +1,4 @@
-//! What a component can't do: run for ever, take all memory, flood the log, hand over more than it may;
-//! and state, with its bounds.
+//! A component can't run forever, take all memory, flood the log, or return more than it may. Its state has limits too.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What an app's owner hears about functions that can't be loaded; the others run.
+//! The errors that an app's owner gets for functions that can't be loaded. The other functions run.
 
 use std::sync::Arc;
 use std::time::Duration;

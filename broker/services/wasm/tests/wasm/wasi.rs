@@ -1,4 +1,4 @@
-//! What of WASI is there, and what isn't.
+//! The parts of WASI that are available, and those that aren't.
 
 use fleetline_worker::{LogLevel, Outcome};
 

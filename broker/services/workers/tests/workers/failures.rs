@@ -1,4 +1,4 @@
-//! What goes wrong, and that it stays where it belongs.
+//! Failures, and their isolation.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -169,7 +169,7 @@ async fn memory_is_bounded() {
     }
 }
 
-/// What throws outside of a function ends the Node process, with the reason in the log.
+/// An exception outside of a function ends the Node process, with the reason in the log.
 #[tokio::test]
 async fn an_uncaught_exception_ends_the_process() {
     let node = Node::start().await;
@@ -268,7 +268,7 @@ async fn invocations_in_flight_are_bounded() {
     acted(&*worker, "number").await;
 }
 
-/// What a process gets of its surroundings, and nothing of the node's.
+/// A process gets its own settings, and nothing of the node's environment.
 #[tokio::test]
 async fn a_worker_sees_its_settings_and_nothing_of_the_node() {
     for name in APPS {
@@ -357,7 +357,7 @@ async fn closed_folders_stay_closed() {
         assert_eq!(text(acted(&*worker, &key).await), "closed", "{run_as:?}");
         let home = PathBuf::from(text(acted(&*worker, "home").await));
         worker.stop(Duration::ZERO).await;
-        // What stands in for the scratch folder of a node that is closed.
+        // Removes the substitute for a node's inaccessible scratch directory.
         if let Some(scratch) = home.ancestors().nth(2).filter(|path| path.starts_with("/var/cache")) {
             std::fs::remove_dir_all(scratch).unwrap();
         }

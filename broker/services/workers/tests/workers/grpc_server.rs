@@ -1,4 +1,4 @@
-//! Who isn't expected doesn't get in.
+//! Unexpected peers are refused.
 
 use std::collections::BTreeMap;
 

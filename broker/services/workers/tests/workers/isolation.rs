@@ -1,4 +1,5 @@
-//! What apps can't do to each other and to the node: look at settings and files, connect to inner ports, fill the disk.
+//! Apps are isolated from each other and from the node. They can't read settings and files, connect to internal ports,
+//! or fill the disk.
 //!
 //! Everything that they try to get at belongs to the test: its own listeners on loopback, its own workers.
 
@@ -168,7 +169,7 @@ async fn ports_of_the_node_are_closed() {
     }
 }
 
-/// What the launchers close by address, which no test may connect to: they are asked.
+/// The addresses that the launchers block. No test may connect to them, so the launchers are asked instead.
 #[test]
 fn addresses_that_are_closed() {
     let launchers = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("launchers");

@@ -140,7 +140,7 @@ pub fn act(command: &str) -> Invocation {
     invocation(&id, "act", vec![("command", Value::Text(command.to_owned()))])
 }
 
-/// What `act` returned.
+/// The result of `act`.
 pub async fn acted(worker: &dyn Worker, command: &str) -> Value {
     let result = worker.invoke(act(command), LONG).await.unwrap();
     assert_eq!(result.outcome, Outcome::Success, "{command}");
@@ -192,7 +192,7 @@ pub fn request() -> HttpMessage {
     }
 }
 
-/// What both apps' `hello` makes of [`request`].
+/// The response of both apps' `hello` to [`request`].
 pub fn hello_answer() -> serde_json::Value {
     serde_json::json!({
         "method": "POST",

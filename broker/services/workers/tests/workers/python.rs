@@ -137,7 +137,7 @@ async fn every_form_of_result_comes_back() {
     assert_eq!(acted(&*worker, "slow").await, Value::Text("slow but done".to_owned()));
 }
 
-/// What a function raises is the invocation's failure; the worker goes on, after `sys.exit` too.
+/// A function's exception fails the invocation. The worker continues, after `sys.exit` too.
 #[tokio::test]
 async fn exceptions_are_failures() {
     let node = Node::start().await;

@@ -16,7 +16,7 @@ async fn gone(pid: i64) {
     }
 }
 
-/// What runs may finish, nothing more is taken, and the process is gone afterwards.
+/// Running invocations may finish, no more are accepted, and the process is gone afterwards.
 #[tokio::test]
 async fn stopping_lets_invocations_finish() {
     let node = Node::start().await;

@@ -13,7 +13,7 @@ use ring::hmac;
 
 use super::manifest::{KeyType, Keys};
 
-/// What a signed URL allows.
+/// The access that a signed URL grants.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Grant<'a> {
     /// Starting runs with this trigger.

@@ -68,7 +68,7 @@ pub(super) fn mail_body(message: &Value, callback_url: &str) -> Result<Body, Fai
     Ok(Body::Html(html))
 }
 
-/// What a request to a callback URL means.
+/// The meaning of a request to a callback URL.
 pub(crate) enum Visit {
     /// The URL is not an approval link.
     Other,

@@ -11,7 +11,7 @@ use super::mail::{self, Body};
 use super::outcome::Failure;
 use super::{approval, chat, stream};
 
-/// What one attempt of a call does.
+/// The work of one attempt of a call.
 pub(super) enum Attempt {
     /// It succeeds without an effect.
     Nothing,

@@ -36,7 +36,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The replies to a turn's changes. `None` if the answer was lost, so that only the journal has them.
 pub(super) type Replies = Option<Vec<DeviceReply>>;
 
-/// What has become of a turn.
+/// The outcome of a turn.
 pub(super) enum TurnReceipt {
     Stored(Replies),
     /// The turn was not stored and never will be, because it waited for space while its run was to be cancelled.

@@ -27,7 +27,7 @@ const BYTES_PER_TURN: usize = 512 << 10;
 /// which retention keeps a child.
 const CHILD_CHECK_MS: (u64, u64) = (1000, 15 * 60 * 1000);
 
-/// What expressions can read outside their run.
+/// The values that expressions can read outside their run.
 pub(super) struct TurnHost<'a> {
     resources: &'a Resources,
     deployed: Option<&'a Deployed>,

@@ -118,7 +118,7 @@ pub(super) fn promote(partition: &Arc<Partition>, state: &mut State, name: &str)
     }
 }
 
-/// A turn that is on its way to the log.
+/// A turn that has been submitted to the log.
 pub(super) struct Submitted {
     taken: Taken,
     receipt: Option<oneshot::Receiver<TurnReceipt>>,

@@ -30,7 +30,7 @@ pub(super) struct NewRuns {
     pub(super) concurrency: Option<Concurrency>,
 }
 
-/// What has started a run.
+/// The origin of a run.
 #[derive(Clone, Default)]
 pub(super) struct Origin {
     /// With `splitOn`, only the first run gets the key.

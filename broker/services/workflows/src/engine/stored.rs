@@ -28,7 +28,7 @@ pub(super) fn has_own_decider(workflow: &str) -> bool {
     workflow.starts_with('$')
 }
 
-/// What the engine needs to know about a run without reading its journal.
+/// The details of a run that the engine needs without reading its journal.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Detail {
     /// The version of the app that started the run.

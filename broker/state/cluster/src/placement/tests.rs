@@ -209,7 +209,7 @@ fn voters() {
 }
 
 proptest! {
-    /// Whatever joins, drains and is lost: it settles, obeys the rules, and stays as it is.
+    /// After any joins, drains and losses, the placement settles, obeys the rules, and stays stable.
     #[test]
     fn settles(
         partitions in 1u32..40,

@@ -9,7 +9,7 @@ use crate::command::ControlCommand;
 const SETTING: &str = "move-rate";
 
 impl ControlState {
-    /// Bytes that a node sends in a second at the most to fill replicas; 0: no bound.
+    /// Bytes that a node sends in a second at the most to fill replicas; 0: no limit.
     pub fn move_rate(&self) -> u64 {
         let setting = self.hub.get(SETTING).and_then(|setting| std::str::from_utf8(&setting.value).ok());
         setting.and_then(|text| text.parse().ok()).unwrap_or(0)

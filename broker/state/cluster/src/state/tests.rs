@@ -223,7 +223,7 @@ fn nothing_is_dropped_from_rows() {
     assert_eq!(kinds.len(), 4);
 }
 
-/// Tokens that have ended are forgotten, and there is a bound on those that are valid.
+/// Expired tokens are forgotten, and the number of valid tokens is limited.
 #[test]
 fn tokens() {
     let mut c = Control::new();
@@ -267,7 +267,7 @@ fn any_command() -> impl Strategy<Value = ControlCommand> {
 }
 
 proptest! {
-    /// Whatever is applied: the rows give the same state at every point, two replicas agree (one of
+    /// For any commands: the rows give the same state at every point, two replicas agree (one of
     /// them reloaded along the way), ids are never reused, and the invariants of placements hold.
     #[test]
     fn replicas_agree(commands in prop::collection::vec((any_command(), any::<bool>()), 1..60)) {

@@ -153,7 +153,7 @@ fn identity(op: &Op) -> Option<&DeviceKey> {
     }
 }
 
-/// What the operation changes, in the operator's words.
+/// The object that the operation changes, in the operator's words.
 fn subject(op: &Op) -> String {
     match (identity(op), op) {
         (Some(key), _) => format!("device {:?}", key.text()),

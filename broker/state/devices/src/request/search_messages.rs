@@ -34,11 +34,11 @@ pub struct Search {
     pub skip_barrier: bool,
 }
 
-/// What a [`Search`] returns for the matching rows.
+/// The output that a [`Search`] returns for the matching rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Output {
-    /// What the query selects: [`Found::rows`], or [`Found::groups`] for an aggregate.
+    /// The query's selection: [`Found::rows`], or [`Found::groups`] for an aggregate.
     Selected = 0,
     /// [`Found::views`].
     Views = 1,

@@ -101,7 +101,7 @@ pub struct JobResultRow {
     pub payload: Bytes,
 }
 
-/// What a count row counts.
+/// The subject of a count row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Counted {

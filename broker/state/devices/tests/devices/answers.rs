@@ -1,4 +1,4 @@
-//! What a leader answers: who is let in, what strangers hear, and what questions of sessions that are over get.
+//! A leader's responses to logins, to unauthenticated callers, and to requests of sessions that have ended.
 
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;

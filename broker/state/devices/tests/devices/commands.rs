@@ -31,7 +31,7 @@ fn locked(hub: &mut Hub, token: &str) -> Option<CommandRow> {
     hub.ok(lock(&d(), auth, token)).command
 }
 
-/// What the hub sets and what it keeps of a sent command.
+/// The fields of a sent command that the hub sets, and those that it keeps.
 #[test]
 fn stored() {
     let mut hub = Hub::with(&["d"]);
@@ -177,8 +177,7 @@ fn settled() {
     }
 }
 
-/// Who may not settle: a session that is over, a token with an old proof, a disabled device; another number
-/// than those that exist.
+/// Settling is refused for an ended session, a token with an old proof, a disabled device, and an unknown number.
 #[test]
 fn not_settled() {
     let mut hub = Hub::with(&["d"]);
@@ -289,7 +288,7 @@ fn purged() {
     assert_eq!(ended, [Outcome::Purged; 3]);
 }
 
-/// Who is connected is woken by a command and by one that is given back.
+/// A connected device is woken by a command and by one that is given back.
 #[test]
 fn wakes() {
     let mut hub = Hub::with(&["d"]);

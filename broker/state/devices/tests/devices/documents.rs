@@ -1,4 +1,4 @@
-//! Documents of tiers, events that tiers emit, and the stored form of commits.
+//! Documents of services, events that services emit, and the stored form of commits.
 
 use bytes::Bytes;
 use fleetline_devices::limits::{DOCUMENT_BYTES_MAX, DOCUMENT_NAME_MAX, MESSAGE_MAX, PROPERTIES_MAX};
@@ -53,7 +53,7 @@ fn listed() {
     assert_eq!(names("", "", 2), ["a/1", "a/2"]);
 }
 
-/// What is too large changes nothing.
+/// An oversized change has no effect.
 #[test]
 fn bounds() {
     let mut hub = Hub::new();

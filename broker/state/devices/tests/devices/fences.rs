@@ -61,7 +61,7 @@ fn batches() {
     assert!(hub.state.batch_passes(1, &Bytes::from_static(b"no batch")).unwrap(), "the stream refuses it");
 }
 
-/// What fences: each thing that takes a right away, and nothing else.
+/// Every revocation of access fences, and nothing else does.
 #[test]
 fn what_fences() {
     let with_keys = |primary: &str, secondary: &str| {

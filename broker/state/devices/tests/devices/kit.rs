@@ -23,7 +23,7 @@ pub(crate) struct Hub {
     pub(crate) index: u64,
     /// Of the last entry.
     pub(crate) effects: Vec<Effect>,
-    /// What the last entry has dropped.
+    /// The discards of the last entry.
     pub(crate) discards: Vec<Discard>,
 }
 
@@ -134,7 +134,7 @@ impl Hub {
         events
     }
 
-    /// What the events are, shortly: `opType device[/module]`, or the message source.
+    /// The short names of the events: `opType device[/module]`, or the message source.
     pub(crate) fn event_names(&mut self) -> Vec<String> {
         self.events().iter().map(event_name).collect()
     }
@@ -175,7 +175,7 @@ fn rows<M: Message + Default>(rows: &[(RowKey, Bytes)], kind: KeyKind) -> Vec<(B
     of_kind.map(|(row, value)| (row.key.clone(), M::decode(value.as_ref()).unwrap())).collect()
 }
 
-/// Counts anew what the head and the queues count.
+/// Recomputes the counts of the head and the queues.
 pub(crate) fn check_head(store: &MemState) {
     let all = store.rows();
     let head = rows::<DeviceHead>(&all, KeyKind::DeviceHead).pop().map(|(_, head)| head).unwrap_or_default();

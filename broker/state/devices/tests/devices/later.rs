@@ -1,4 +1,4 @@
-//! What a later release wrote: a field that this one doesn't know, in each kind of stored form. A decoder of protobuf
+//! Data from a later release: a field that this one doesn't know, in each kind of stored form. A decoder of protobuf
 //! drops it; a replica has to stop instead, and to say that it must be upgraded.
 
 use std::collections::BTreeSet;

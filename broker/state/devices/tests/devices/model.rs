@@ -15,7 +15,7 @@ use crate::integration::steps::{furnished, resolve, rows, single};
 
 type Refused<T> = Result<T, ErrorCode>;
 
-/// What a reply says, as far as it is predicted.
+/// The predicted parts of a reply.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Said {
     etag: Option<(u64, bool)>,
@@ -66,7 +66,7 @@ struct Model {
     at: u64,
 }
 
-/// A change of a document: what its text says, written anew.
+/// Applies a change to a document, in an independent implementation of the specification.
 fn changed(document: &Value, change: &Value, replace: bool) -> Value {
     fn merge(into: &mut Map<String, Value>, change: &Map<String, Value>) {
         for (name, value) in change {

@@ -1,4 +1,4 @@
-//! What applying and asking cost: rows that are read besides those that are wanted.
+//! The cost of applying and querying: the rows that are read besides those that are wanted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

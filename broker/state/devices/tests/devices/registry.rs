@@ -99,7 +99,7 @@ fn delete_takes_all() {
     let left = hub.store.rows();
     let of_d = left.iter().filter(|(row, _)| row.key.as_ref() == b"d" || row.key.starts_with(b"d\0"));
     let kinds: Vec<_> = of_d.map(|(row, _)| row.kind).collect();
-    // The fence stays: what the device began before is on its way still.
+    // The fence stays, because the device's earlier writes may still be in flight.
     assert_eq!(kinds, [fleetline_state::KeyKind::Fence]);
     assert_eq!((hub.state.head().feedback, hub.state.head().devices, hub.state.head().connected), (1, 1, 1));
     assert_eq!(hub.query().command_count(&DeviceKey::device("dd")).unwrap(), 1);

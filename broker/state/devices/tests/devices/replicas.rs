@@ -1,4 +1,4 @@
-//! Two replicas that end their rounds at different places, one of them started anew again and again: equal
+//! Two replicas that end their rounds at different places, one of them restarted repeatedly: equal
 //! replies, rows and effects. (That a refusal changes nothing and that the head counts what is there is
 //! checked around every entry by `kit`.)
 
@@ -74,7 +74,7 @@ impl Replica {
         check_head(&self.store);
     }
 
-    /// What isn't stored is lost with the process, and applied again.
+    /// State that isn't stored is lost with the process, and applied again.
     fn restart(&mut self, log: &[(u64, Entry, Option<DeviceReply>)]) {
         self.state = load_at(&self.store, self.level);
         self.pending = StateBatch::default();

@@ -199,8 +199,7 @@ fn subscriptions_are_bounded() {
     hub.refused(subscribe(epoch, &[(&long, 0)], &["f1"]), ErrorCode::MessageTooLarge);
 }
 
-/// What a connection is told when it opens: the version from which on desired changes come, and the model is
-/// kept.
+/// Opening a session returns the version from which desired changes are delivered, and stores the model.
 #[test]
 fn opened() {
     let mut hub = Hub::with(&["d"]);

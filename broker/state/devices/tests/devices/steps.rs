@@ -9,14 +9,14 @@ use prost::Message;
 
 use crate::integration::kit::*;
 
-/// What to do, to whom, and how.
+/// An operation, its target and its arguments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Step {
     pub(crate) what: What,
     pub(crate) who: usize,
     pub(crate) a: u8,
     pub(crate) b: u8,
-    /// What the clock does before; another leader's may be behind.
+    /// The clock's change before the step. Another leader's clock may be behind.
     pub(crate) clock: i64,
 }
 

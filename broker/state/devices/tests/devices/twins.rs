@@ -68,7 +68,7 @@ fn if_match() {
     assert_eq!(twin(&hub).version, 3);
 }
 
-/// What documents may not be, each refused with nothing changed.
+/// Invalid documents are refused, and change nothing.
 #[test]
 fn refusals() {
     let mut hub = Hub::with(&["d"]);
@@ -186,7 +186,7 @@ fn a_replacement_has_its_removals_from_level_4() {
     }
 }
 
-/// Who is connected is woken for desired, not for tags or reported, and not when gone.
+/// A connected device is woken for desired, not for tags or reported, and not when gone.
 #[test]
 fn wakes() {
     let mut hub = Hub::with(&["d"]);

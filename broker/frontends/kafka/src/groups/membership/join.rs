@@ -36,7 +36,7 @@ pub(in crate::groups) struct Client<'a> {
     pub(in crate::groups) random: u128,
 }
 
-/// What happens to a valid JoinGroup.
+/// The outcome of a valid JoinGroup.
 enum Admission {
     /// It gets this response at once.
     Answered(JoinGroupResponse),

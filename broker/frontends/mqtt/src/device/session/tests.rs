@@ -33,7 +33,7 @@ fn publish<'a>(topic: &'a str, payload: &'a [u8], packet_id: Option<u16>) -> Pac
     Packet::Publish(Publish { dup: false, qos, retain: false, topic, packet_id, payload, properties })
 }
 
-/// What a client reads out of `bytes`, a line each.
+/// The packets in `bytes` as a client reads them, one line each.
 fn read(mut bytes: &[u8]) -> Vec<String> {
     let limits = Limits { sender: Sender::Server, ..Limits::default() };
     let mut lines = Vec::new();
@@ -271,7 +271,7 @@ fn request_ids_are_positive_and_have_at_most_seven_digits() {
     assert_eq!(read(&out), [call(9_999_999), call(1)]);
 }
 
-/// What may not come ends the connection, with the reason that MQTT 5 has for it.
+/// A forbidden packet ends the connection, with the reason that MQTT 5 has for it.
 #[test]
 fn violations() {
     let qos2 = Publish {
@@ -306,7 +306,7 @@ fn violations() {
     assert!(session(&[]).on_packet(good_bye, &mut Vec::new()).unwrap_err().graceful);
 }
 
-/// A client that doesn't wait for answers is not read on: nothing grows without a bound.
+/// A client that doesn't wait for answers is not read on: nothing grows without a limit.
 #[test]
 fn bounds() {
     let mut s = session(&[]);

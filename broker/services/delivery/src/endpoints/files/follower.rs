@@ -130,7 +130,7 @@ impl FileFollower {
         let FileEndpoint { context, setting, storage, .. } = &self.endpoint;
         let minute = first_match.enqueued_ms / MINUTE_MS;
         // A reader may have removed the earlier files of this minute, and would take a file with the same name for a repeat.
-        // After a replay, the previous plan's file may also be still on its way to the storage.
+        // After a replay, the previous plan's file may still be in flight to the storage.
         let mut number = previous.filter(|plan| plan.minute == minute).map_or(0, |plan| plan.number + 1);
         let name = loop {
             let format = &setting.file_name_format;

@@ -1,4 +1,4 @@
-//! What configurations do to the twins of devices and modules.
+//! The effects of configurations on the twins of devices and modules.
 
 use fleetline_devices::assignment_state::OFFERED;
 use fleetline_devices::{AssignmentChange, Configure};

@@ -19,7 +19,7 @@ async fn each_twin_changes_once_while_leaders_change_and_answers_are_lost() {
     create(&world, "c", setting("*", 0, "x", json!(1))).await;
     let mut seen = Vec::new();
     for (leader, fate) in [(2, Fate::unheard()), (3, Fate::lost()), (1, Fate::unheard())] {
-        // The leadership changes while one change is on its way, and another has just been stored.
+        // The leadership changes while one change is in flight, and another has just been stored.
         world.hub.asks.next(Fate::done());
         let release = world.hub.asks.hold(fate);
         settle().await;

@@ -14,7 +14,7 @@ const SECONDS_MAX: u64 = 3600;
 /// The polls per second that idle clients should cause on one node.
 const POLL_RATE: u64 = 200;
 
-/// What a poll gives a client to do.
+/// The work that a poll gives to a client.
 #[derive(Clone, Copy)]
 pub(super) enum Activity {
     Idle,

@@ -207,7 +207,7 @@ fn responses_state_and_the_rest() {
     let state = json_value(r#"{"a":"Z28=","b":null}"#);
     let found = result(vec![(STATE.into(), state)], None).unwrap().state;
     assert_eq!(found, BTreeMap::from([("a".into(), Some("go".into())), ("b".into(), None)]));
-    // What no binding names is dropped; a binding that isn't known is refused.
+    // An output that no binding names is dropped. An unknown binding is refused.
     assert_eq!(result(vec![("nobody".into(), Value::Int(1))], None), Ok(Produced::default()));
     let error = read("queue", Value::Text("{}".into())).unwrap_err();
     assert!(error.contains("queue") && error.contains("not supported"), "{error}");

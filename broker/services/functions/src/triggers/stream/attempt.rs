@@ -27,7 +27,7 @@ use crate::config::expression::Scope;
 use crate::config::retry;
 use crate::triggers::caller;
 
-/// What is to be tried.
+/// The work to attempt.
 pub(crate) struct Job {
     /// The same whenever the same records come again.
     pub(crate) id: String,

@@ -31,7 +31,7 @@ pub(crate) enum Filled {
 /// Where a run reads.
 pub(crate) struct Cursor {
     partition: PartitionId,
-    /// What will be read next.
+    /// The next position to read.
     position: u64,
     /// Wanted records that were read and not given out yet.
     ready: VecDeque<StreamRecord>,

@@ -30,7 +30,7 @@ use super::StreamFunction;
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::ids::sha256_hex;
 
-/// What the client names of functions' members begin with.
+/// The prefix of the client names of functions' members.
 pub(super) const MEMBER_PREFIX: &str = "functions@";
 /// A longer plain name is hashed, so that the private name stays within the 256 bytes of a group name.
 const SPELLED_BYTES_MAX: usize = 64;
@@ -42,7 +42,7 @@ pub(crate) fn group_of(app: &str, function: &str) -> String {
     format!("$fn-{app}-{function}")
 }
 
-/// What the names of a function's private groups begin with.
+/// The prefix of the names of a function's private groups.
 pub(crate) fn private_prefix(app: &str, function: &str) -> String {
     format!("$fn-{app}/{function}/")
 }

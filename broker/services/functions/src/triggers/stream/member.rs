@@ -198,7 +198,7 @@ impl Member {
                     slot.ended = Some(ended);
                     return false;
                 }
-                // Claimed anew with the next heartbeat, if it is still this member's.
+                // Claimed again with the next heartbeat, if it is still this member's.
                 self.slots.remove(&partition);
                 true
             }

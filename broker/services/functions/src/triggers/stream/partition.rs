@@ -192,7 +192,7 @@ impl Run {
         }
     }
 
-    /// What follows from a commit.
+    /// Handles the result of a commit.
     fn after(&mut self, committed: Committed, next: u64) -> Result<(), Ended> {
         match committed {
             Committed::Done => {
@@ -219,7 +219,7 @@ impl Run {
         guid_of(&["invocation", app, function, &self.partition.0.to_string(), &record.offset.to_string()])
     }
 
-    /// What a function gets of records: all of them, or one.
+    /// The trigger data for these records: all of them, or one.
     fn data(&self, records: &[StreamRecord]) -> TriggerData {
         let trigger = &self.function.trigger;
         let origin = &self.origin;

@@ -28,7 +28,7 @@ const BODY_MAX: usize = 128 << 10;
 /// Bytes of the reason.
 const REASON_MAX: usize = 1024;
 
-/// What a commit has to put into the stream for these records.
+/// The events that a commit has to put into the stream for these records.
 pub(crate) fn emits(
     origin: &str,
     partition: PartitionId,

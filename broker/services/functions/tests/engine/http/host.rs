@@ -1,4 +1,4 @@
-//! What the host does around an app's functions: CORS, the admin routes, shared paths and uploads.
+//! The host's features around an app's functions: CORS, the admin routes, shared paths and uploads.
 
 use super::*;
 

@@ -25,7 +25,7 @@ fn ask(share: &mut Dispatcher, client: &str, room: usize) -> oneshot::Receiver<V
     share.ask(&Fetch { client, room, is_once: false, has })
 }
 
-/// What a member of QoS 2 gets at once.
+/// The messages that a member of QoS 2 gets at once.
 fn once(share: &mut Dispatcher, client: &str, has: &[u64]) -> Vec<u64> {
     let mut waits = share.ask(&Fetch { client, room: 1000, is_once: true, has: at(has) });
     share.distribute();

@@ -1,4 +1,4 @@
-//! What the engine reports and queues while its partition fails.
+//! The engine's reports and queues while its partition fails.
 
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
