@@ -78,12 +78,12 @@ pub async fn create(
     store: &Store,
     key: Option<&Sealer>,
     now_ms: u64,
-    told: impl Fn(String),
+    report: impl Fn(String),
 ) -> Result<Made, ArchiveError> {
-    create_with(nodes, store, key, now_ms, CreateOptions::default(), told).await
+    create_with(nodes, store, key, now_ms, CreateOptions::default(), report).await
 }
 
-/// Backs up a hub, encrypted with `key` if there is one. `now_ms` is in milliseconds since 1970. `told` receives a line for
+/// Backs up a hub, encrypted with `key` if there is one. `now_ms` is in milliseconds since 1970. `report` receives a line for
 /// each group and for each warning.
 ///
 /// # Errors
@@ -95,14 +95,14 @@ pub async fn create_with(
     key: Option<&Sealer>,
     now_ms: u64,
     options: CreateOptions,
-    told: impl Fn(String),
+    report: impl Fn(String),
 ) -> Result<Made, ArchiveError> {
-    let metadata = patiently(|| nodes.metadata()).await?;
-    let origin = patiently(|| nodes.origin()).await?;
-    let stream_bytes = patiently(|| nodes.stream_retention_bytes()).await?;
+    let metadata = with_retries(|| nodes.metadata()).await?;
+    let origin = with_retries(|| nodes.origin()).await?;
+    let stream_bytes = with_retries(|| nodes.stream_retention_bytes()).await?;
     let catalog = Catalog::read(store).await?;
     for unreadable in &catalog.unreadable {
-        told(format!("warning: {unreadable}"));
+        report(format!("warning: {unreadable}"));
     }
     let backup = Backup {
         cluster: metadata.cluster.clone(),
@@ -126,7 +126,7 @@ pub async fn create_with(
     };
     let target = Target { store, key, made_ms: backup.made_ms, part_bytes, base, check: options.check };
     let made = tokio::select! {
-        made = make(nodes, target, metadata, backup, &told) => made,
+        made = make(nodes, target, metadata, backup, &report) => made,
         never = announcement.refresh() => match never {},
     };
     announcement.remove().await;
@@ -134,7 +134,7 @@ pub async fn create_with(
 }
 
 /// Retries a request while the cluster doesn't answer.
-async fn patiently<T, F>(ask: impl Fn() -> F) -> Result<T, Refusal>
+async fn with_retries<T, F>(ask: impl Fn() -> F) -> Result<T, Refusal>
 where
     F: Future<Output = Result<T, Refusal>>,
 {
@@ -195,7 +195,7 @@ async fn make(
     mut target: Target<'_>,
     mut metadata: Metadata,
     mut backup: Backup,
-    told: &impl Fn(String),
+    report: &impl Fn(String),
 ) -> Result<Made, ArchiveError> {
     // If the manifest is gone, `prune` may have missed the announcement and be removing the pieces.
     if let Some(base) = target.base
@@ -206,8 +206,8 @@ async fn make(
     // The control group comes first, because settings refer to what lies in partitions. It is taken again if the hub got
     // more partitions meanwhile.
     let control = loop {
-        let control = take(nodes, target, &metadata, GroupId::CONTROL, told).await?;
-        let now = patiently(|| nodes.metadata()).await?;
+        let control = take(nodes, target, &metadata, GroupId::CONTROL, report).await?;
+        let now = with_retries(|| nodes.metadata()).await?;
         if partition_groups(&now).is_subset(&partition_groups(&metadata)) {
             break control;
         }
@@ -215,7 +215,7 @@ async fn make(
     };
     let metadata = &metadata;
     let others =
-        partition_groups(metadata).into_iter().map(|group| take(nodes, target, metadata, group, told));
+        partition_groups(metadata).into_iter().map(|group| take(nodes, target, metadata, group, report));
     let others: Vec<Option<Taken>> =
         stream::iter(others).buffer_unordered(CONCURRENT_GROUPS).try_collect().await?;
     let taken: Vec<Taken> = others.into_iter().chain([control]).flatten().collect();
@@ -279,7 +279,7 @@ fn name(group: GroupId) -> String {
 async fn reusable<'a>(
     target: Target<'a>,
     group: GroupId,
-    told: &impl Fn(String),
+    report: &impl Fn(String),
 ) -> Result<Option<(&'a Copy, Listing)>, ArchiveError> {
     let Some(base) = target.base else { return Ok(None) };
     let Some(copy) = base.groups.get(&group.0).filter(|copy| copy.pieces.len() < PIECES_MAX) else {
@@ -288,7 +288,7 @@ async fn reusable<'a>(
     match check_group(target.store, base, group.0, target.check).await {
         Ok(listing) => Ok(Some((copy, listing))),
         Err(ArchiveError::Unusable(damage)) => {
-            told(format!(
+            report(format!(
                 "warning: {damage}, so {} can't be restored; {} is copied in full",
                 base.title(),
                 name(group)
@@ -313,20 +313,20 @@ async fn take(
     target: Target<'_>,
     metadata: &Metadata,
     group: GroupId,
-    told: &impl Fn(String),
+    report: &impl Fn(String),
 ) -> Result<Option<Taken>, ArchiveError> {
-    let (before, checked) = reusable(target, group, told).await?.unzip();
+    let (before, checked) = reusable(target, group, report).await?.unzip();
     let mut given_up = None;
     let mut newer = None;
     loop {
         let mut failed = None;
         let mut may_pass = false;
         for node in holders(newer.as_ref().unwrap_or(metadata), group) {
-            match take_in_fitting_parts(nodes, target, node, group, before, told).await {
+            match take_in_fitting_parts(nodes, target, node, group, before, report).await {
                 Ok((copy, new_bytes)) => {
                     let first = copy.pieces.first().map_or(0, |piece| piece.first);
                     let last = copy.last;
-                    told(format!(
+                    report(format!(
                         "{:<14} entries {first} to {last}, {new_bytes} bytes new, from node {}",
                         name(group),
                         node.node.0
@@ -343,7 +343,7 @@ async fn take(
         }
         // The metadata can be outdated, so a group is given up only after all nodes were asked for it.
         if failed.is_none() && is_deleted(newer.as_ref(), group) {
-            told(format!("{:<14} left out, because its stream was deleted", name(group)));
+            report(format!("{:<14} left out, because its stream was deleted", name(group)));
             return Ok(None);
         }
         if failed.is_some() && !may_pass {
@@ -351,7 +351,7 @@ async fn take(
             may_pass = is_deleted(nodes.metadata().await.ok().as_ref(), group);
         }
         if given_up.is_none() && (may_pass || failed.is_none()) {
-            told(format!("{:<14} no node can supply it yet; retrying", name(group)));
+            report(format!("{:<14} no node can supply it yet; retrying", name(group)));
         }
         // The retry period starts at the first failure, because a transfer may break after an hour.
         let is_late = Instant::now() >= *given_up.get_or_insert_with(|| Instant::now() + RETRY_PERIOD);
@@ -377,11 +377,11 @@ async fn take_in_fitting_parts(
     node: &NodeInfo,
     group: GroupId,
     before: Option<&Copy>,
-    told: &impl Fn(String),
+    report: &impl Fn(String),
 ) -> Result<(Copy, u64), ArchiveError> {
     match take_from(nodes, target, node, group, before).await {
         Err(ArchiveError::Store(error)) if target.part_bytes > PART_BYTES_MIN && is_link_failure(&error) => {
-            told(format!(
+            report(format!(
                 "warning: {} starts over with parts of 8 MiB, which hold 78 GiB at most: {error}",
                 name(group)
             ));
@@ -466,17 +466,17 @@ async fn keeping_export_open<F: Future<Output = Result<ArchivePiece, Refusal>>>(
 }
 
 /// Requests the next part. The node keeps the export open, so a request without an answer is repeated: once in any case,
-/// and then for `patience`.
+/// and then for `retry_period`.
 async fn next(
     nodes: &impl Nodes,
     node: &NodeInfo,
     request: ArchiveRequest,
-    patience: Duration,
+    retry_period: Duration,
 ) -> Result<ArchivePiece, Refusal> {
     let mut given_up = None;
     loop {
         match (nodes.part(node, request.clone()).await, given_up) {
-            (Err(Refusal::Silent(_)), None) => given_up = Some(Instant::now() + patience),
+            (Err(Refusal::Silent(_)), None) => given_up = Some(Instant::now() + retry_period),
             (Err(Refusal::Silent(_)), Some(end)) if Instant::now() + RETRY_INTERVAL <= end => {
                 sleep(RETRY_INTERVAL).await;
             }

@@ -264,12 +264,12 @@ mod tests {
         let [one, again, other] = [1, 1, 2].map(|secret| Sealer::new([secret; 32], Arc::new(RealEntropy)));
         let sealed = Backup { key: proof_of(&one), ..Backup::new(1) };
         let plain = Backup::new(1);
-        let told = |backup: &Backup, key| (backup.opens_with(key), backup.goes_on_with(key));
-        assert_eq!(told(&sealed, Some(&again)), (true, true));
-        assert_eq!(told(&sealed, Some(&other)), (false, false));
-        assert_eq!(told(&sealed, None), (false, false));
-        assert_eq!(told(&plain, None), (true, true));
-        assert_eq!(told(&plain, Some(&one)), (true, false));
+        let accepts = |backup: &Backup, key| (backup.opens_with(key), backup.goes_on_with(key));
+        assert_eq!(accepts(&sealed, Some(&again)), (true, true));
+        assert_eq!(accepts(&sealed, Some(&other)), (false, false));
+        assert_eq!(accepts(&sealed, None), (false, false));
+        assert_eq!(accepts(&plain, None), (true, true));
+        assert_eq!(accepts(&plain, Some(&one)), (true, false));
     }
 
     fn sample(made_ms: u64, last: u64) -> Backup {
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn hubs_with_one_cluster_id_are_told_apart() {
+    fn hubs_with_one_cluster_id_are_distinguished() {
         let old = sample(5, 40);
         let new = |origin: &str| Backup { level: 3, origin: Some(origin.to_owned()), ..sample(6, 50) };
         assert!(new("").follows(&old), "the hub was upgraded");

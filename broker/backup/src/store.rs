@@ -25,7 +25,7 @@ pub use self::cloud::{CloudStore, open_bucket, open_cloud, open_container};
 use self::directory::DirectoryStore;
 pub use self::failure::METADATA_SERVICE;
 pub use self::monitored::{MonitoredStore, StoreFailure};
-use self::retrying::Patience;
+use self::retrying::RetryLimits;
 use crate::{ArchiveError, Store};
 
 /// Opens a backup location for writing. A missing directory is created.
@@ -57,7 +57,8 @@ pub async fn open_existing_backups(place: &ObjectPlace) -> Result<Store, Archive
         std::fs::read_dir(path).map_err(|error| unreadable(&error))?;
         return Ok(Arc::new(DirectoryStore::of_backups(path).map_err(|error| unreadable(&error))?));
     }
-    let CloudStore { store, warning } = open_cloud_with(place, Patience::BACKUP).await.map_err(unusable)?;
+    let CloudStore { store, warning } =
+        open_cloud_with(place, RetryLimits::BACKUP).await.map_err(unusable)?;
     if let Some(warning) = warning {
         tracing::warn!("{place} doesn't answer: {warning}");
     }

@@ -89,7 +89,7 @@ mod tests {
 
     /// A node that advertises a name is reachable under it. An explicit listen address is kept.
     #[test]
-    fn who_is_told_a_name_connects() {
+    fn advertised_names_are_reachable() {
         let at = |pairs: &[(&str, &str)]| {
             let config = load(pairs);
             [config.listen, config.peer_listen, config.ops_listen].map(|address| address.to_string())

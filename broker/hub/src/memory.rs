@@ -475,7 +475,7 @@ impl MemoryHub {
         let answer = match request {
             Request::Change(command) => DeviceAnswer::changed(partition.change(command, self.now_ms())?),
             Request::Connect(Connect { open, proof }) => {
-                match answers.judge(applied, &open.key, &proof).map_err(state)? {
+                match answers.verify_proof(applied, &open.key, &proof).map_err(state)? {
                     Ok(verified) => {
                         let command = DeviceCommand::new(Op::OpenSession(verified.admit(open)));
                         DeviceAnswer::connected(verified, partition.change(command, self.now_ms())?)
@@ -484,7 +484,7 @@ impl MemoryHub {
                 }
             }
             Request::Verify(Verify { key, proof }) => {
-                match answers.judge(applied, &key, &proof).map_err(state)? {
+                match answers.verify_proof(applied, &key, &proof).map_err(state)? {
                     Ok(verified) => DeviceAnswer { verified: Some(verified), ..DeviceAnswer::default() },
                     Err(refusal) => DeviceAnswer::refused(refusal),
                 }

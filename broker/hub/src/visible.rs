@@ -289,11 +289,11 @@ mod tests {
         }
         let node: Arc<dyn Hub> = hub.node(1);
         let ends = LastEnqueuedCache { search_bytes: 1, ..LastEnqueuedCache::new(false) };
-        let mut told = Vec::new();
+        let mut offsets = Vec::new();
         while let (_, Some(last)) = ends.find(&node, PartitionId(0), None).await.unwrap() {
-            told.push(last.offset);
+            offsets.push(last.offset);
         }
-        assert_eq!(told, (0..19).rev().collect::<Vec<u64>>());
+        assert_eq!(offsets, (0..19).rev().collect::<Vec<u64>>());
     }
 
     #[tokio::test]

@@ -273,11 +273,11 @@ impl Control {
             let setting = state.hub.get(name);
             let (expected_version, value) =
                 setting.map_or((0, Bytes::new()), |setting| (setting.version, setting.value.clone()));
-            let (next, told) = change(&state, &value)?;
-            let Some(value) = next else { return Ok(told) };
+            let (next, output) = change(&state, &value)?;
+            let Some(value) = next else { return Ok(output) };
             let command = ControlCommand::PutHubSetting { name: name.to_owned(), value, expected_version };
             match self.propose_and_refresh(&command).await {
-                Ok(_) => return Ok(told),
+                Ok(_) => return Ok(output),
                 Err(error @ HubError::Invalid(_)) => {
                     let version =
                         |state: &ControlState| state.hub.get(name).map_or(0, |setting| setting.version);
@@ -349,11 +349,12 @@ pub(crate) fn covers(applied: Option<LogId>, last: LogId) -> bool {
 /// # Errors
 /// If no leader reports its commit index, or the entries don't arrive in time.
 pub(crate) async fn wait_until_fresh(driver: &Arc<Driver>, nodes: &BTreeSet<NodeId>) -> Result<(), String> {
-    let said = driver.confirm(GroupId::CONTROL, nodes, REFRESH_TIMEOUT).await?;
+    let confirmed = driver.confirm(GroupId::CONTROL, nodes, REFRESH_TIMEOUT).await?;
     let group = driver.group(GroupId::CONTROL).ok_or("control group is stopping")?;
     let mut applied = group.applied();
     let waited =
-        tokio::time::timeout(REFRESH_TIMEOUT, applied.wait_for(|applied| covers(*applied, said.last))).await;
+        tokio::time::timeout(REFRESH_TIMEOUT, applied.wait_for(|applied| covers(*applied, confirmed.last)))
+            .await;
     waited.map_err(|_| "control state is behind".to_owned())?.map(drop).map_err(|e| e.to_string())
 }
 

@@ -620,13 +620,13 @@ impl NodeDevices {
             self.rechecks.request(0..self.partitions);
         }
         let refused = self.connections.refusals().last_of(&call.refused);
-        let mut told = GatewayAnswer { refused, ..GatewayAnswer::default() };
-        self.connections.tell(&call, &mut told);
+        let mut response = GatewayAnswer { refused, ..GatewayAnswer::default() };
+        self.connections.tell(&call, &mut response);
         let method = match call.method {
             Some(method) => Some(self.connections.call(method).await),
             None => None,
         };
-        GatewayAnswer { method, ..told }
+        GatewayAnswer { method, ..response }
     }
 
     /// Answers a request for a partition that this node leads.

@@ -118,7 +118,7 @@ mod tests {
                 let value = serde_json::to_vec(&next).unwrap().into();
                 state.hub.insert(SETTING.to_owned(), HubSetting { version: 1, value });
             }
-            assert_eq!(super::next(&state, &config), None, "told again");
+            assert_eq!(super::next(&state, &config), None, "a repeated name changes nothing");
             names.push(name(&state, &config));
         }
         (names, state)

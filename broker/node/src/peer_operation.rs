@@ -13,7 +13,7 @@ pub(crate) const CALL: u32 = 4;
 /// A read of a partition's stream.
 pub(crate) const READ: u32 = 5;
 /// A call from a service to the same service on another node.
-pub(crate) const TIER: u32 = 6;
+pub(crate) const SERVICE: u32 = 6;
 /// Asks for a node's clock and its device connections.
 pub(crate) const PEER_STATUS: u32 = 7;
 /// Whether the control group's leader knows the asking node.

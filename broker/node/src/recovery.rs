@@ -210,7 +210,7 @@ impl Recovery {
 
     /// Rejects a recovery that would do more harm than good.
     fn checked(mut self) -> Result<Recovery, NodeError> {
-        let control = self.plan.as_ref().and_then(|plan| plan.heir(GroupId::CONTROL)?.last);
+        let control = self.plan.as_ref().and_then(|plan| plan.best_replica(GroupId::CONTROL)?.last);
         if control.or(self.groups[0].remains.last).is_none() {
             return Err(refused(
                 "this data directory has no usable control state: use that of another node, or restore a backup with \
@@ -273,12 +273,12 @@ impl Recovery {
         );
         for group in &self.groups {
             let name = group.name();
-            let heir = self.plan.as_ref().and_then(|plan| plan.heir(group.group()));
-            if let Some(heir) = heir.filter(|heir| heir.node != this.0) {
-                let last = heir.last.map_or("starts empty there".to_owned(), |last| {
+            let best = self.plan.as_ref().and_then(|plan| plan.best_replica(group.group()));
+            if let Some(best) = best.filter(|best| best.node != this.0) {
+                let last = best.last.map_or("starts empty there".to_owned(), |last| {
                     format!("up to entry {} of term {}", last.index.0, last.term.0)
                 });
-                text += &format!("{name:<14} node {} has the best copy: {last}\n", heir.node);
+                text += &format!("{name:<14} node {} has the best copy: {last}\n", best.node);
                 continue;
             }
             text += &format!("{name:<14} {}\n", group.describe(this));
@@ -332,22 +332,22 @@ impl Recovery {
         for replica in &groups {
             replica.remove_unusable(&storage).await?;
             let is_control = replica.group() == GroupId::CONTROL;
-            let heir = plan.as_ref().and_then(|plan| plan.heir(replica.group()));
+            let best = plan.as_ref().and_then(|plan| plan.best_replica(replica.group()));
             let mut remains = replica.remains.clone();
-            if replica.has_loss() && heir.is_none_or(|heir| heir.node == this.0) {
+            if replica.has_loss() && best.is_none_or(|best| best.node == this.0) {
                 let spares = storage.spares.of_group(remains.group);
                 remains = remains.restore_end(log, storage.store.as_ref(), &spares, this).await?;
             }
             let group =
                 &if is_control && others_continue { outrun_learners(&storage, &remains)? } else { remains };
-            if heir.is_some_and(|heir| heir.node != this.0) {
+            if best.is_some_and(|best| best.node != this.0) {
                 group.give_way(log).await?;
                 given_up.extend(group.last.and(group.group.partition()));
                 continue;
             }
             // Backups recognise a log by its entry ids, so two recoveries from copies of one directory must not use the same
             // term.
-            let voted = heir.map_or(group.voted, |heir| heir.voted.max(group.voted)).max(Term(now_ms));
+            let voted = best.map_or(group.voted, |best| best.voted.max(group.voted)).max(Term(now_ms));
             Remains { voted, ..group.clone() }.take_over(log, this).await?;
             taken_over.extend(group.group.partition());
             decided.insert(group.group);

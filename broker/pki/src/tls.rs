@@ -156,9 +156,9 @@ pub fn is_front_of(certificate_pem: &str, authority_pem: &str, now: SystemTime) 
     else {
         return false;
     };
-    let judged = Trust::new(authority_pem, None)
+    let verified = Trust::new(authority_pem, None)
         .map(|trust| trust.servers.verify_server_cert(&certificate, &[], &name, &[], now).is_ok());
-    judged.unwrap_or(false)
+    verified.unwrap_or(false)
 }
 
 /// For a client that shows the certificate in `bundle`.

@@ -309,16 +309,19 @@ fn a_second_key() {
         }
         client.peer_certificates().map(|chain| chain[0] == der)
     };
-    let told = Arc::new(AtomicUsize::new(0));
-    let tell = told.clone();
+    let notifications = Arc::new(AtomicUsize::new(0));
+    let counter = notifications.clone();
     live.when_unsuited(move || {
-        tell.fetch_add(1, Ordering::SeqCst);
+        counter.fetch_add(1, Ordering::SeqCst);
     });
-    assert_eq!((shown(&rustls::version::TLS12, "ECDSA"), told.load(Ordering::SeqCst)), (Some(false), 0));
+    assert_eq!(
+        (shown(&rustls::version::TLS12, "ECDSA"), notifications.load(Ordering::SeqCst)),
+        (Some(false), 0)
+    );
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         live.set_beside(None);
         assert_eq!((shown(version, "ECDSA"), shown(version, "RSA")), (Some(false), None));
-        assert_eq!(told.load(Ordering::SeqCst), 1);
+        assert_eq!(notifications.load(Ordering::SeqCst), 1);
         live.set_beside(Some(certified_key(&certificate_pem, &key_pem).unwrap()));
         assert_eq!((shown(version, "ECDSA"), shown(version, "RSA")), (Some(false), Some(true)));
     }

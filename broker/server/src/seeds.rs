@@ -82,7 +82,7 @@ pub async fn after_removal(config: &NodeConfig, node: Node) -> Result<(), CliErr
 
 /// Joins the cluster of the seeds. If there is none yet and this node has to begin it, returns the key for that.
 async fn join_or_begin(config: &NodeConfig) -> Result<Option<ClusterKey>, CliError> {
-    let mut told = String::new();
+    let mut last_error = String::new();
     loop {
         let (members, key) = match gather_with_key_file(config).await.map_err(failed)? {
             (Next::Begin, key) => return Ok(Some(key)),
@@ -95,11 +95,11 @@ async fn join_or_begin(config: &NodeConfig) -> Result<Option<ClusterKey>, CliErr
         };
         match joined.await {
             Ok(()) => return Ok(None),
-            Err(error) if error.to_string() != told => {
-                told = error.to_string();
+            Err(error) if error.to_string() != last_error => {
+                last_error = error.to_string();
                 tracing::warn!(
                     seeds = members.join(", "),
-                    "joining the cluster failed and will be retried: {told}"
+                    "joining the cluster failed and will be retried: {last_error}"
                 );
             }
             Err(_) => {}
@@ -120,7 +120,7 @@ async fn connect(endpoints: Vec<String>, key: &ClusterKey) -> Result<Client, Cli
 /// authority; `cluster_key` may be outdated.
 async fn replace(context: &Path, old: NodeId, new: NodeId) {
     tracing::info!(%old, %new, "this node replaces the node that had its address");
-    let mut told = String::new();
+    let mut last_error = String::new();
     let mut pause = RETRY_INTERVAL;
     loop {
         let attempt = async {
@@ -132,9 +132,9 @@ async fn replace(context: &Path, old: NodeId, new: NodeId) {
         };
         match attempt.await {
             Ok(()) => return,
-            Err(error) if error.to_string() != told => {
-                told = error.to_string();
-                tracing::warn!(%old, "the node that lost its disk here is not replaced yet: {told}");
+            Err(error) if error.to_string() != last_error => {
+                last_error = error.to_string();
+                tracing::warn!(%old, "the node that lost its disk here is not replaced yet: {last_error}");
             }
             Err(_) => {}
         }

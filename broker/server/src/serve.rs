@@ -226,9 +226,9 @@ pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), Cli
     if std::io::stderr().is_terminal() && !config.development {
         say_next(&context);
     }
-    let told = service_manager.wait_for(node.ready());
+    let notifying = service_manager.wait_for(node.ready());
     let stopped = tokio::select! {
-        never = told => match never {},
+        never = notifying => match never {},
         error = node.wait() => Err(failed(error)),
         error = applying => {
             node.shutdown().await;

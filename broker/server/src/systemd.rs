@@ -96,12 +96,12 @@ mod tests {
         socket.0.set_nonblocking(true).unwrap();
         let service_manager = ServiceManager(Some(path.into_os_string()));
         let ready = tokio::time::sleep(READY_TIMEOUT * 3);
-        let mut told = pin!(service_manager.wait_for(ready));
-        assert!(timeout(READY_TIMEOUT / 2, &mut told).await.is_err());
+        let mut notifying = pin!(service_manager.wait_for(ready));
+        assert!(timeout(READY_TIMEOUT / 2, &mut notifying).await.is_err());
         assert!(socket.heard().is_empty());
-        assert!(timeout(READY_TIMEOUT, &mut told).await.is_err());
+        assert!(timeout(READY_TIMEOUT, &mut notifying).await.is_err());
         assert_eq!(socket.heard(), ["READY=1\nSTATUS=running, but waiting for other nodes of the cluster"]);
-        assert!(timeout(READY_TIMEOUT * 3, &mut told).await.is_err());
+        assert!(timeout(READY_TIMEOUT * 3, &mut notifying).await.is_err());
         assert_eq!(socket.heard(), ["READY=1\nSTATUS=serves"]);
     }
 

@@ -197,14 +197,14 @@ impl TestIssuer {
             (asked["code_challenge_method"].as_str(), asked["scope"].as_str()),
             ("S256", "openid email")
         );
-        let mut said =
+        let mut token_claims =
             json!({ "aud": CLIENT, "nonce": asked["nonce"], "sub": "248289", "exp": now_secs + 3600 });
-        if let (Some(said), Value::Object(claims)) = (said.as_object_mut(), claims) {
-            said.extend(claims);
+        if let (Some(token_claims), Value::Object(claims)) = (token_claims.as_object_mut(), claims) {
+            token_claims.extend(claims);
         }
         let mut codes = self.state.codes.lock();
         let code = format!("code-{}", codes.len());
-        codes.insert(code.clone(), (asked["code_challenge"].clone(), self.token(said)));
+        codes.insert(code.clone(), (asked["code_challenge"].clone(), self.token(token_claims)));
         (asked["state"].clone(), code)
     }
 }

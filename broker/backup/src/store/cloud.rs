@@ -21,7 +21,7 @@ use super::connector::Connector;
 use super::credentials::{self, Variables};
 use super::key_files;
 use super::paging::Paging;
-use super::retrying::{Cloud, Patience, Retrying};
+use super::retrying::{Cloud, RetryLimits, Retrying};
 use crate::Store;
 
 /// How long a store may take to answer the first request.
@@ -68,21 +68,27 @@ pub struct CloudStore {
 /// # Errors
 /// If something is missing or was refused. The error says which variables to set.
 pub async fn open_cloud(place: &ObjectPlace) -> Result<CloudStore, String> {
-    open_cloud_with(place, Patience::DEVICE).await
+    open_cloud_with(place, RetryLimits::DEVICE).await
 }
 
-pub(super) async fn open_cloud_with(place: &ObjectPlace, patience: Patience) -> Result<CloudStore, String> {
-    let (store, fix) = build_cloud(place, patience)?;
+pub(super) async fn open_cloud_with(
+    place: &ObjectPlace,
+    retry_limits: RetryLimits,
+) -> Result<CloudStore, String> {
+    let (store, fix) = build_cloud(place, retry_limits)?;
     let warning = check(&store).await.into_warning().map_err(|error| format!("{error}; {fix}"))?;
     Ok(CloudStore { store, warning: warning.map(|why| format!("{why}; if this lasts, {fix}")) })
 }
 
 /// Opens a bucket or a container without sending a request. Also returns the remedy for a refusal.
-pub(super) fn build_cloud(place: &ObjectPlace, patience: Patience) -> Result<(Store, &'static str), String> {
+pub(super) fn build_cloud(
+    place: &ObjectPlace,
+    retry_limits: RetryLimits,
+) -> Result<(Store, &'static str), String> {
     let (store, fix) = match place {
-        ObjectPlace::S3 { bucket, prefix } => (s3(environment(), bucket, prefix, patience), S3_FIX),
+        ObjectPlace::S3 { bucket, prefix } => (s3(environment(), bucket, prefix, retry_limits), S3_FIX),
         ObjectPlace::Azure { container, prefix } => {
-            (azure(environment(), container, prefix, patience), AZURE_FIX)
+            (azure(environment(), container, prefix, retry_limits), AZURE_FIX)
         }
         ObjectPlace::Data | ObjectPlace::Folder(_) => {
             return Err("name a directory, a bucket or a container".to_owned());
@@ -100,7 +106,7 @@ fn s3(
     vars: impl Iterator<Item = (String, String)>,
     bucket: &str,
     prefix: &str,
-    patience: Patience,
+    retry_limits: RetryLimits,
 ) -> Result<Store, String> {
     let mut builder = AmazonS3Builder::new().with_client_options(client_options()).with_retry(retries());
     let environment: Variables = vars.collect();
@@ -118,7 +124,7 @@ fn s3(
     let allows_http = builder.get_config_value(&S3Key::Client(ClientKey::AllowHttp));
     check_endpoint("AWS", "AWS_ENDPOINT_URL", endpoint, allows_http)?;
     choose_tls_provider();
-    let store = build_bucket(builder.with_bucket_name(bucket), Connector(patience), patience);
+    let store = build_bucket(builder.with_bucket_name(bucket), Connector(retry_limits), retry_limits);
     Ok(prefixed(store.map_err(|error| error.to_string())?, prefix))
 }
 
@@ -128,13 +134,13 @@ fn s3(
 /// # Errors
 /// When the builder's settings are invalid.
 pub fn open_bucket(builder: AmazonS3Builder, connector: impl HttpConnector + Clone) -> Result<Store, Error> {
-    Ok(Arc::new(build_bucket(builder, connector, Patience::ROUTE)?))
+    Ok(Arc::new(build_bucket(builder, connector, RetryLimits::ROUTE)?))
 }
 
 pub(super) fn build_bucket(
     mut builder: AmazonS3Builder,
     connector: impl HttpConnector + Clone,
-    patience: Patience,
+    retry_limits: RetryLimits,
 ) -> Result<Retrying, Error> {
     let is_set = |key: S3Key| builder.get_config_value(&key).is_some();
     let is_amazon = !is_set(S3Key::S3Endpoint) && !is_set(S3Key::Endpoint);
@@ -145,24 +151,24 @@ pub(super) fn build_bucket(
     let paging = Paging { inner: connector, credentials: credentials.clone(), region: region.into() };
     builder = builder.with_credentials(credentials).with_http_connector(paging);
     if has_checksums {
-        return Ok(Retrying::new(Arc::new(builder.build()?), None, patience));
+        return Ok(Retrying::new(Arc::new(builder.build()?), None, retry_limits));
     }
     let with_checksums: Arc<dyn Cloud> =
         Arc::new(builder.clone().with_checksum_algorithm(Checksum::SHA256).build()?);
     if is_amazon {
-        return Ok(Retrying::new(with_checksums, None, patience));
+        return Ok(Retrying::new(with_checksums, None, retry_limits));
     }
-    Ok(Retrying::new(Arc::new(builder.build()?), Some(with_checksums), patience))
+    Ok(Retrying::new(Arc::new(builder.build()?), Some(with_checksums), retry_limits))
 }
 
 fn azure(
     vars: impl Iterator<Item = (String, String)>,
     container: &str,
     prefix: &str,
-    patience: Patience,
+    retry_limits: RetryLimits,
 ) -> Result<Store, String> {
-    let builder = MicrosoftAzureBuilder::new().with_http_connector(Connector(patience));
-    azure_with(builder, vars, container, prefix, patience)
+    let builder = MicrosoftAzureBuilder::new().with_http_connector(Connector(retry_limits));
+    azure_with(builder, vars, container, prefix, retry_limits)
 }
 
 /// Opens an Azure container with only the credentials in `connection_string`. All requests go through `connector`, and none
@@ -182,7 +188,7 @@ pub fn open_container(
     let vars = [(VARIABLE, connection_string), ("AZURE_ALLOW_HTTP", "true")];
     let vars = vars.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
     let builder = MicrosoftAzureBuilder::new().with_http_connector(connector);
-    azure_with(builder, vars, container, "", Patience::ROUTE)
+    azure_with(builder, vars, container, "", RetryLimits::ROUTE)
         .map_err(|error| error.replace(VARIABLE, "the connection string"))
 }
 
@@ -191,7 +197,7 @@ fn azure_with(
     vars: impl Iterator<Item = (String, String)>,
     container: &str,
     prefix: &str,
-    patience: Patience,
+    retry_limits: RetryLimits,
 ) -> Result<Store, String> {
     let environment: Variables = vars.collect();
     let settings = credentials::azure(environment.clone().into_iter())?;
@@ -205,7 +211,7 @@ fn azure_with(
         builder = builder.with_credentials(keys);
     }
     let store = builder.with_container_name(container).build().map_err(|error| error.to_string())?;
-    Ok(prefixed(Retrying::new(Arc::new(store), None, patience), prefix))
+    Ok(prefixed(Retrying::new(Arc::new(store), None, retry_limits), prefix))
 }
 
 /// A request may take any time while it makes progress, unless `AWS_TIMEOUT` or `AZURE_TIMEOUT` is set.
@@ -336,7 +342,7 @@ mod tests {
             ("AWS_ENDPOINT_URL", address),
             ("AWS_ALLOW_HTTP", "true"),
         ]);
-        s3(set, "fleet", prefix, Patience::DEVICE).unwrap()
+        s3(set, "fleet", prefix, RetryLimits::DEVICE).unwrap()
     }
 
     fn azure_at(address: &str) -> Store {
@@ -346,7 +352,7 @@ mod tests {
             ("AZURE_STORAGE_ENDPOINT", address),
             ("AZURE_ALLOW_HTTP", "true"),
         ]);
-        azure(set, "files", "hub", Patience::DEVICE).unwrap()
+        azure(set, "files", "hub", RetryLimits::DEVICE).unwrap()
     }
 
     /// Probes a mock S3 store that sends this response.
@@ -383,7 +389,7 @@ mod tests {
             ("AWS_ENDPOINT_URL", &address),
             ("AWS_ALLOW_HTTP", "true\n"),
         ]);
-        s3(set, "fleet", "", Patience::DEVICE).unwrap().delete(&Path::from("file")).await.unwrap();
+        s3(set, "fleet", "", RetryLimits::DEVICE).unwrap().delete(&Path::from("file")).await.unwrap();
         let head = served.await.unwrap();
         assert!(
             head.starts_with("delete /fleet/file http/1.1") && head.contains("credential=fleet-key/"),
@@ -445,11 +451,16 @@ mod tests {
             (vec![id, secret, ("AWS_ENDPOINT", "http://minio:9000")], "AWS_ALLOW_HTTP=true"),
             (vec![id, secret, ("AWS_ALLOW_HTTP", "perhaps")], "perhaps"),
         ] {
-            let error = s3(vars(&set), "fleet", "", Patience::DEVICE).unwrap_err();
+            let error = s3(vars(&set), "fleet", "", RetryLimits::DEVICE).unwrap_err();
             assert!(error.contains(hint), "{set:?}: {error}");
         }
-        s3(vars(&[id, secret, ("AWS_ENDPOINT_URL_S3", "https://minio:9000")]), "fleet", "", Patience::DEVICE)
-            .unwrap();
+        s3(
+            vars(&[id, secret, ("AWS_ENDPOINT_URL_S3", "https://minio:9000")]),
+            "fleet",
+            "",
+            RetryLimits::DEVICE,
+        )
+        .unwrap();
         for (set, hint) in [
             (vec![], "Account"),
             (
@@ -457,7 +468,7 @@ mod tests {
                 "AZURE_ALLOW_HTTP=true",
             ),
         ] {
-            let error = azure(vars(&set), "files", "", Patience::DEVICE).unwrap_err();
+            let error = azure(vars(&set), "files", "", RetryLimits::DEVICE).unwrap_err();
             assert!(error.contains(hint), "{set:?}: {error}");
         }
     }

@@ -23,14 +23,14 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Certificate, NoProxy, Proxy};
 
 use super::copying::COPY_TIMEOUT;
-use super::retrying::Patience;
+use super::retrying::RetryLimits;
 
 /// How long a request may be without progress, unless `AWS_READ_TIMEOUT` or `AZURE_READ_TIMEOUT` is set.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the HTTP clients of a store that the operator has configured.
 #[derive(Clone, Debug)]
-pub(super) struct Connector(pub(super) Patience);
+pub(super) struct Connector(pub(super) RetryLimits);
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -180,7 +180,7 @@ mod tests {
     /// An option that is ignored would accept any value.
     #[test]
     fn the_options_of_the_library_are_read() {
-        let connector = Connector(Patience::DEVICE);
+        let connector = Connector(RetryLimits::DEVICE);
         connector.connect(&ClientOptions::new()).unwrap();
         for key in [
             Key::AllowHttp,

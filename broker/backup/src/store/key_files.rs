@@ -17,7 +17,7 @@ use object_store::{CredentialProvider, StaticCredentialProvider};
 
 use super::connector::Connector;
 use super::credentials::{self, SECRETS, Variables};
-use super::retrying::Patience;
+use super::retrying::RetryLimits;
 
 /// How often the files are read. A secret store may revoke the previous key at once.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -84,7 +84,7 @@ fn aws_keys(settings: &Variables) -> Result<AwsCredentialProvider, String> {
 fn azure_keys(settings: &Variables) -> Result<AzureCredentialProvider, String> {
     let builder = credentials::configure_azure(MicrosoftAzureBuilder::new(), settings)?;
     let store =
-        builder.with_http_connector(Connector(Patience::DEVICE)).with_container_name("unused").build();
+        builder.with_http_connector(Connector(RetryLimits::DEVICE)).with_container_name("unused").build();
     Ok(store.map_err(|error| error.to_string())?.credentials().clone())
 }
 

@@ -23,7 +23,7 @@ use object_store::{
 
 use super::cloud::{build_cloud, probe, with_cause};
 use super::open_directory;
-use super::retrying::Patience;
+use super::retrying::RetryLimits;
 use crate::Store;
 
 /// The object that shows whether the store accepts writes. It is deleted at once.
@@ -75,7 +75,7 @@ impl MonitoredStore {
         let synced_from = self.synced_from;
         let opening = tokio::task::spawn_blocking(move || match &place {
             ObjectPlace::Folder(path) => open_directory(path, synced_from),
-            _ => build_cloud(&place, Patience::DEVICE).map(|(store, _)| store),
+            _ => build_cloud(&place, RetryLimits::DEVICE).map(|(store, _)| store),
         });
         let opened = opening.await.unwrap_or_else(|error| Err(error.to_string())).map_err(StoreFailure)?;
         Ok(self.store.get_or_init(|| opened))

@@ -1,7 +1,7 @@
 //! Repeats the failed requests of a bucket or container, and resumes its broken downloads.
 //!
 //! `object_store` retries for a few seconds, counted from a request's start and with its first signature. This layer adds the
-//! longer retries that [`Patience`] asks for. They count from the first failure, and each attempt is signed again.
+//! longer retries that [`RetryLimits`] asks for. They count from the first failure, and each attempt is signed again.
 //!
 //! Invariants:
 //! 1. A download that has received more bytes gets all its retries again. It never mixes two versions of an object.
@@ -40,7 +40,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// How long the users of a store can wait for it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Patience {
+pub(super) struct RetryLimits {
     /// How long a request is repeated after its first failure.
     period: Duration,
     /// How often a part of an upload is tried at least. One attempt can take longer than the period.
@@ -49,16 +49,16 @@ pub(super) struct Patience {
     pub(super) drain_max: Duration,
 }
 
-impl Patience {
+impl RetryLimits {
     /// A device waits for the response.
-    pub(super) const DEVICE: Patience =
-        Patience { period: Duration::ZERO, part_attempts: 1, drain_max: Duration::from_secs(30) };
+    pub(super) const DEVICE: RetryLimits =
+        RetryLimits { period: Duration::ZERO, part_attempts: 1, drain_max: Duration::from_secs(30) };
     /// A route has retries of its own and reports its failures, but it starts a failed file over.
-    pub(super) const ROUTE: Patience =
-        Patience { period: Duration::ZERO, part_attempts: 3, drain_max: DRAIN_TIME_MAX };
+    pub(super) const ROUTE: RetryLimits =
+        RetryLimits { period: Duration::ZERO, part_attempts: 3, drain_max: DRAIN_TIME_MAX };
     /// A backup or a restore may have run for hours.
-    pub(super) const BACKUP: Patience =
-        Patience { period: Duration::from_secs(300), part_attempts: 5, drain_max: DRAIN_TIME_MAX };
+    pub(super) const BACKUP: RetryLimits =
+        RetryLimits { period: Duration::from_secs(300), part_attempts: 5, drain_max: DRAIN_TIME_MAX };
 
     fn attempts(self, least: u32) -> Attempts {
         Attempts { period: self.period, least, failures: 0, first_failure: None }
@@ -101,7 +101,7 @@ pub(super) struct Retrying {
     /// The same bucket with a checksum on each upload. Some stores refuse checksums, so they are sent only on demand.
     with_checksums: Option<Arc<dyn Cloud>>,
     needs_checksums: Arc<AtomicBool>,
-    patience: Patience,
+    retry_limits: RetryLimits,
     /// Failed parts are repeated one at a time. Together they might never get through a slow link that keeps breaking.
     repeated_part: Arc<tokio::sync::Mutex<()>>,
 }
@@ -110,13 +110,13 @@ impl Retrying {
     pub(super) fn new(
         plain: Arc<dyn Cloud>,
         with_checksums: Option<Arc<dyn Cloud>>,
-        patience: Patience,
+        retry_limits: RetryLimits,
     ) -> Retrying {
         Retrying {
             plain,
             with_checksums,
             needs_checksums: Arc::default(),
-            patience,
+            retry_limits,
             repeated_part: Arc::default(),
         }
     }
@@ -136,7 +136,7 @@ impl Retrying {
     where
         F: Future<Output = Result<T>>,
     {
-        let mut attempts = self.patience.attempts(1);
+        let mut attempts = self.retry_limits.attempts(1);
         loop {
             match self.attempt(&request).await {
                 Ok(answer) => return Ok(answer),
@@ -195,7 +195,7 @@ impl ObjectStore for Retrying {
         let created = self.repeat(|| self.create_upload(location, options.clone())).await;
         if matches!(created, Err(Error::NotSupported { .. })) {
             // In Azure, only the library's own upload can have attributes. It can repeat its parts, but not its completion.
-            let options = options.with_retry_policy(Arc::new(self.patience));
+            let options = options.with_retry_policy(Arc::new(self.retry_limits));
             return self.current().put_multipart_opts(location, options).await;
         }
         let state = UploadState {
@@ -231,7 +231,7 @@ impl ObjectStore for Retrying {
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        if self.patience.period.is_zero() {
+        if self.retry_limits.period.is_zero() {
             return self.current().delete_stream(locations);
         }
         let store = self.clone();
@@ -277,7 +277,7 @@ impl ObjectStore for Retrying {
 }
 
 #[async_trait]
-impl RetryPolicy for Patience {
+impl RetryPolicy for RetryLimits {
     async fn retry(&self, context: RetryContext) -> bool {
         let is_broken = matches!(context.failure, RetryFailure::Transport(_));
         is_broken && context.attempt < self.part_attempts as usize
@@ -297,7 +297,7 @@ struct Download {
 impl Download {
     async fn next_chunk(mut self) -> Result<Option<(Bytes, Download)>> {
         // Even for a waiting device, one more request is quicker than starting over.
-        let mut attempts = self.store.patience.attempts(2);
+        let mut attempts = self.store.retry_limits.attempts(2);
         loop {
             match self.body.next().await {
                 Some(Ok(bytes)) => {
@@ -376,7 +376,7 @@ impl UploadState {
     async fn put_part(&self, index: usize, data: PutPayload) -> Result<()> {
         let store = &self.store;
         let request = || self.send_part(index, data.clone());
-        let mut attempts = store.patience.attempts(store.patience.part_attempts);
+        let mut attempts = store.retry_limits.attempts(store.retry_limits.part_attempts);
         let mut answer = store.attempt(&request).await;
         while let Err(error) = answer {
             attempts.after(error).await?;

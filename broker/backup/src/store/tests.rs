@@ -27,7 +27,7 @@ use reqwest::Url;
 use tokio::time::Instant;
 
 use super::cloud::{build_bucket, open_container};
-use super::retrying::Patience;
+use super::retrying::RetryLimits;
 use crate::check::check_group;
 use crate::writer::{PART_BYTES_MIN, Writer};
 use crate::{
@@ -70,7 +70,7 @@ impl HttpService for Scripted {
 
 /// A bucket without the library's own retries.
 fn bucket(
-    patience: Patience,
+    retry_limits: RetryLimits,
     script: impl Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
 ) -> Store {
     let builder = AmazonS3Builder::new()
@@ -80,7 +80,7 @@ fn bucket(
         .with_secret_access_key("key")
         .with_disable_bulk_delete(true)
         .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
-    Arc::new(build_bucket(builder, Scripted(Arc::new(script)), patience).unwrap())
+    Arc::new(build_bucket(builder, Scripted(Arc::new(script)), retry_limits).unwrap())
 }
 
 fn container(script: impl Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static) -> Store {
@@ -157,7 +157,7 @@ const TRUNCATED: &str = "<IsTruncated>true</IsTruncated>";
 async fn a_listing_without_continuation_tokens_is_read_to_its_end() {
     const NAMES: [&str; 5] = ["a", "b c+d", "e", "f/", "g"];
     for extra in ["", "<NextContinuationToken/>", "<NextMarker>LAST</NextMarker>"] {
-        let store = bucket(Patience::DEVICE, move |request| {
+        let store = bucket(RetryLimits::DEVICE, move |request| {
             let marker = parameter(request, "marker").unwrap_or_default();
             assert!(marker.is_empty() || parameter(request, "continuation-token").is_none());
             let rest: Vec<&str> = NAMES.into_iter().filter(|name| *name > marker.as_str()).collect();
@@ -185,7 +185,7 @@ async fn prune_deletes_nothing_if_a_listing_cannot_be_continued() {
         let bytes = memory.get(&Path::from(name)).await.unwrap().bytes().await.unwrap();
         manifests.insert(format!("/bucket/{name}"), bytes);
     }
-    let store = bucket(Patience::BACKUP, move |request| {
+    let store = bucket(RetryLimits::BACKUP, move |request| {
         assert_eq!(request.method(), Method::GET);
         match parameter(request, "prefix").as_deref() {
             None => answer(200, manifests[request.uri().path()].clone()),
@@ -200,20 +200,20 @@ async fn prune_deletes_nothing_if_a_listing_cannot_be_continued() {
 
 #[tokio::test(start_paused = true)]
 async fn only_backups_wait_minutes_for_a_busy_store() {
-    let busy = |patience: Patience, status: u16, seconds: u64| {
+    let busy = |retry_limits: RetryLimits, status: u16, seconds: u64| {
         let until = Instant::now() + Duration::from_secs(seconds);
         bucket(
-            patience,
+            retry_limits,
             move |request| if Instant::now() < until { refusal(status, "No") } else { accept(request) },
         )
     };
     for status in [408, 429, 500, 503] {
-        write_piece(&busy(Patience::BACKUP, status, 290)).await.unwrap();
+        write_piece(&busy(RetryLimits::BACKUP, status, 290)).await.unwrap();
     }
-    busy(Patience::BACKUP, 503, 290).delete(&Path::from(PIECE)).await.unwrap();
-    write_piece(&busy(Patience::BACKUP, 503, 320)).await.unwrap_err();
-    write_piece(&busy(Patience::BACKUP, 403, 1)).await.unwrap_err();
-    write_piece(&busy(Patience::DEVICE, 503, 1)).await.unwrap_err();
+    busy(RetryLimits::BACKUP, 503, 290).delete(&Path::from(PIECE)).await.unwrap();
+    write_piece(&busy(RetryLimits::BACKUP, 503, 320)).await.unwrap_err();
+    write_piece(&busy(RetryLimits::BACKUP, 403, 1)).await.unwrap_err();
+    write_piece(&busy(RetryLimits::DEVICE, 503, 1)).await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
@@ -221,7 +221,7 @@ async fn an_upload_repeats_only_the_request_that_has_failed() {
     let parts = Arc::new(Mutex::new(Vec::new()));
     let seen = parts.clone();
     let requests = AtomicU32::new(0);
-    let store = bucket(Patience::BACKUP, move |request| {
+    let store = bucket(RetryLimits::BACKUP, move |request| {
         seen.lock().extend(parameter(request, "partNumber"));
         let fails = requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
         if fails { refusal(503, "SlowDown") } else { accept(request) }
@@ -233,7 +233,7 @@ async fn an_upload_repeats_only_the_request_that_has_failed() {
 #[tokio::test]
 async fn a_completion_whose_response_was_lost_counts_if_the_piece_is_right() {
     for (stored, is_right) in [("rows", true), ("rats", false)] {
-        let store = bucket(Patience::BACKUP, move |request| {
+        let store = bucket(RetryLimits::BACKUP, move |request| {
             if is_completion(request) {
                 refusal(404, "NoSuchUpload")
             } else if request.method() == Method::GET {
@@ -250,9 +250,9 @@ async fn a_completion_whose_response_was_lost_counts_if_the_piece_is_right() {
 #[tokio::test(start_paused = true)]
 async fn a_download_resumes_as_long_as_it_makes_progress() {
     let content: Bytes = (0..=250_u8).cycle().take(600).collect();
-    for patience in [Patience::BACKUP, Patience::DEVICE] {
+    for retry_limits in [RetryLimits::BACKUP, RetryLimits::DEVICE] {
         let all = content.clone();
-        let store = bucket(patience, move |request| {
+        let store = bucket(retry_limits, move |request| {
             let mut response = answer(200, all.clone());
             let mut first = 0;
             if let Some(range) = request.headers().get("range") {
@@ -273,7 +273,7 @@ async fn a_download_resumes_as_long_as_it_makes_progress() {
 #[tokio::test]
 async fn checksums_are_sent_only_to_a_store_that_demands_them() {
     for is_locked in [true, false] {
-        let store = bucket(Patience::DEVICE, move |request| {
+        let store = bucket(RetryLimits::DEVICE, move |request| {
             let has_checksum =
                 request.headers().keys().any(|name| name.as_str().starts_with("x-amz-checksum-"));
             if is_completion(request) || has_checksum == is_locked {
@@ -292,7 +292,7 @@ async fn checksums_are_sent_only_to_a_store_that_demands_them() {
 async fn the_first_request_to_a_locked_bucket_can_begin_an_upload_in_parts() {
     let aborted = Arc::new(Mutex::new(Vec::new()));
     let seen = aborted.clone();
-    let store = bucket(Patience::DEVICE, move |request| {
+    let store = bucket(RetryLimits::DEVICE, move |request| {
         let has = |name: &str| request.headers().contains_key(name);
         let Some(id) = parameter(request, "uploadId") else {
             let id = if has("x-amz-checksum-algorithm") { "checked" } else { "plain" };
@@ -336,7 +336,7 @@ impl Nodes for LargeHub {
 
 #[tokio::test(start_paused = true)]
 async fn a_link_that_breaks_during_each_large_part_gets_small_parts() {
-    let store = bucket(Patience::ROUTE, |request| {
+    let store = bucket(RetryLimits::ROUTE, |request| {
         if parameter(request, "prefix").is_some() {
             s3_page(&[], "")
         } else if request.body().content_length() > PART_BYTES_MIN {
@@ -363,7 +363,7 @@ async fn an_archived_manifest_affects_only_its_backup() {
 
 #[tokio::test]
 async fn an_archived_piece_is_not_reused() {
-    let store = bucket(Patience::BACKUP, |request| match parameter(request, "prefix") {
+    let store = bucket(RetryLimits::BACKUP, |request| match parameter(request, "prefix") {
         Some(_) => s3_page(&[PIECE], ""),
         None => refusal(403, "InvalidObjectState"),
     });
@@ -403,7 +403,7 @@ async fn prune_continues_after_a_locked_file() {
 async fn a_bucket_without_copies_renames() {
     let changes = Arc::new(Mutex::new(Vec::new()));
     let seen = changes.clone();
-    let store = bucket(Patience::DEVICE, move |request| {
+    let store = bucket(RetryLimits::DEVICE, move |request| {
         if request.headers().contains_key("x-amz-copy-source") {
             return refusal(501, "NotImplemented");
         }

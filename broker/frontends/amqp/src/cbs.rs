@@ -21,7 +21,7 @@ use fleetline_types::partition_of_key;
 
 use crate::management::answer_head;
 use crate::refusal_log;
-use crate::tokens::{Judged, Signer, is_event_hubs, judge};
+use crate::tokens::{Signer, Verification, is_event_hubs, verify_token};
 
 /// A parsed put-token request that owns its data.
 #[derive(Clone, PartialEq, Eq)]
@@ -130,12 +130,12 @@ pub(crate) async fn verify(
     let now_secs = hub.credential_time_ms() / 1000;
     if oidc::jwt(&token).is_some() {
         let learned = oidc::fetch_keys(&settings, hub.credential_time_ms(), Some(&token)).await;
-        let judged = learned.and_then(|()| oidc::validate(&settings, now_secs, &token));
-        return judged.map(|_| None).map_err(|error| refused(&error));
+        let validated = learned.and_then(|()| oidc::validate(&settings, now_secs, &token));
+        return validated.map(|_| None).map_err(|error| refused(&error));
     }
-    let candidates = match judge(&settings, now_secs, &token) {
-        Ok(Judged::Policy) => return Ok(None),
-        Ok(Judged::Device(candidates)) => candidates,
+    let candidates = match verify_token(&settings, now_secs, &token) {
+        Ok(Verification::Policy) => return Ok(None),
+        Ok(Verification::Device(candidates)) => candidates,
         Err(error) => return Err(refused(&error)),
     };
     let mut reasons = Vec::new();

@@ -589,11 +589,11 @@ impl Front {
         for name in &names {
             let path = format!("{name}/$management");
             let put = self.tokens.service(&settings, now_secs, &path, needed).map(drop);
-            let judged = match &ask.token {
+            let checked = match &ask.token {
                 Some(own) if put.is_err() => covers(&settings, now_secs, own, &path, needed),
                 _ => put,
             };
-            match judged {
+            match checked {
                 Ok(()) => return Ok(()),
                 Err(error) => refusal = error,
             }

@@ -139,7 +139,10 @@ impl Local {
         let claim = Arc::new(Claim { place: place.clone(), receiver, stolen: OnceLock::new(), waker });
         let mut readers = self.readers.lock();
         let others = readers.entry(place).or_default();
-        judge(&claim.receiver, others.iter().filter(|other| !other.is_over()).map(|other| &other.receiver))?;
+        check_attach(
+            &claim.receiver,
+            others.iter().filter(|other| !other.is_over()).map(|other| &other.receiver),
+        )?;
         if claim.receiver.epoch.is_some() {
             for other in others.iter() {
                 other.stolen.get_or_init(|| taken(&claim.receiver, &other.receiver));
@@ -174,7 +177,7 @@ fn owner<'a>(receivers: impl Iterator<Item = &'a Receiver>) -> Option<&'a Receiv
 }
 
 /// Whether a receiver may attach beside these others.
-fn judge<'a>(new: &Receiver, others: impl Iterator<Item = &'a Receiver> + Clone) -> Result<(), Error> {
+fn check_attach<'a>(new: &Receiver, others: impl Iterator<Item = &'a Receiver> + Clone) -> Result<(), Error> {
     match owner(others.clone()) {
         Some(owner) if new.epoch < owner.epoch => {
             let text = format!("{owner} owns the partition for this consumer group, so {new} can't read it");
@@ -278,9 +281,9 @@ pub(crate) async fn claim(
 ) -> Result<(), Unclaimed> {
     let attach = |seats: &mut Vec<Seat>| {
         keep_other_live_seats(seats, claim, devices.now_ms());
-        if judge(&claim.receiver, seats.iter().map(|seat| &seat.receiver)).is_err() {
+        if check_attach(&claim.receiver, seats.iter().map(|seat| &seat.receiver)).is_err() {
             without_gone(seats, hub.as_ref(), devices.as_ref());
-            judge(&claim.receiver, seats.iter().map(|seat| &seat.receiver))?;
+            check_attach(&claim.receiver, seats.iter().map(|seat| &seat.receiver))?;
         }
         take_seat(seats, devices.as_ref(), claim);
         Ok(())
@@ -321,7 +324,7 @@ pub(crate) async fn look(devices: &Arc<dyn DeviceHub>, claim: &Claim) -> Option<
             return Err(taken(owner, &claim.receiver));
         }
         // If the list is full, the receiver continues to read, and is listed again when there is room.
-        if judge(&claim.receiver, seats.iter().map(|seat| &seat.receiver)).is_ok() {
+        if check_attach(&claim.receiver, seats.iter().map(|seat| &seat.receiver)).is_ok() {
             take_seat(seats, devices.as_ref(), claim);
         }
         Ok(())

@@ -91,7 +91,7 @@ pub(crate) fn of_ask(error: &AskError) -> Error {
             busy if busy.condition == condition::SERVER_BUSY => {
                 of_code(ErrorCode::ServerBusy, error.to_string())
             }
-            told => told,
+            other => other,
         },
     }
 }

@@ -206,13 +206,13 @@ pub(crate) async fn read(
     let partition = claim.partition();
     let mut next = from;
     let wait = if waits { READ_WAIT } else { Duration::ZERO };
-    let mut patience = RetryBudget::new();
+    let mut retries = RetryBudget::new();
     let reply = loop {
         match hub.read(partition, Offset(next), bytes, wait).await {
             Ok(reply) => break reply,
             Err(HubError::OffsetGone { start, .. }) if start.0 > next => next = start.0,
             // This replica may lag behind the replica that the client read from before.
-            Err(error) => patience.with(error).await?,
+            Err(error) => retries.with(error).await?,
         }
     };
     let metric = match ends {
@@ -242,12 +242,12 @@ pub(crate) async fn open(
     from: ReadFrom,
     claim: Arc<Claim>,
 ) -> Result<Offset, Error> {
-    let mut patience = RetryBudget::new();
+    let mut retries = RetryBudget::new();
     while let Err(why) = epoch_receivers::claim(&hub, &devices, &claim).await {
         match why {
             Unclaimed::Refused(error) => return Err(error),
             // A leader election may be in progress.
-            Unclaimed::Unanswered(error) => patience.with(error).await?,
+            Unclaimed::Unanswered(error) => retries.with(error).await?,
         }
     }
     let begun = Instant::now();
@@ -263,7 +263,7 @@ pub(crate) async fn open(
                     format!("The supplied offset '{asked}' is invalid. The partition ends before '{end}'.");
                 return Err(Error::new(condition::ARGUMENT_ERROR, text));
             }
-            Err(error) => patience.with(error).await?,
+            Err(error) => retries.with(error).await?,
         }
     }
 }

@@ -63,7 +63,7 @@ fn is_of_hub(name: &Value<'_>) -> bool {
 }
 
 /// Whether readers get the same event from the record's texts.
-fn is_told(message: &Message<'_>) -> Result<bool, DecodeError> {
+fn record_suffices(message: &Message<'_>) -> Result<bool, DecodeError> {
     let own = message.properties()?;
     let fits = |text: &str| (1..=PROPERTY_BYTES_MAX).contains(&text.len());
     let is_text = |id: Value<'_>| id.is_null() || matches!(id, Value::String(text) if fits(text));
@@ -114,7 +114,7 @@ pub(crate) fn keep(
     texts: Texts,
     stamps: StampNames,
 ) -> Result<Vec<u8>, DecodeError> {
-    if is_told(message)? {
+    if record_suffices(message)? {
         return Ok(Vec::new());
     }
     let mut header = None;

@@ -107,7 +107,7 @@ impl Slot {
 
 /// The result of verifying a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Judged {
+pub(crate) enum Verification {
     /// A policy has signed it.
     Policy,
     /// A device's own key may have signed it. The leaders of these candidates must verify it.
@@ -344,7 +344,11 @@ fn authorized(principal: Principal, needed: Permission) -> Result<Principal, Log
 ///
 /// # Errors
 /// [`LoginError`].
-pub(crate) fn judge(settings: &HubSettings, now_secs: u64, text: &str) -> Result<Judged, LoginError> {
+pub(crate) fn verify_token(
+    settings: &HubSettings,
+    now_secs: u64,
+    text: &str,
+) -> Result<Verification, LoginError> {
     let sas = SasToken::parse(text).map_err(|error| LoginError::Malformed(error.to_string()))?;
     if now_secs > sas.taken_until() {
         return Err(LoginError::Expired);
@@ -356,7 +360,7 @@ pub(crate) fn judge(settings: &HubSettings, now_secs: u64, text: &str) -> Result
     match &sas.policy {
         Some(name) => {
             let policy = settings.policies.get(name).ok_or(LoginError::Policy)?;
-            if signed_in_any_form(policy, &sas) { Ok(Judged::Policy) } else { Err(LoginError::Policy) }
+            if signed_in_any_form(policy, &sas) { Ok(Verification::Policy) } else { Err(LoginError::Policy) }
         }
         None => {
             // The .NET SDK escapes ids once more than the other SDKs.
@@ -367,7 +371,7 @@ pub(crate) fn judge(settings: &HubSettings, now_secs: u64, text: &str) -> Result
             if candidates.is_empty() {
                 Err(LoginError::OtherResource)
             } else {
-                Ok(Judged::Device(candidates))
+                Ok(Verification::Device(candidates))
             }
         }
     }
@@ -444,7 +448,7 @@ mod tests {
                 HubSettings { policies: default_policies(|| key.to_owned()), ..HubSettings::default() };
             let token =
                 generate_token("sb://other/eh1", &SasKey::new(key.as_bytes()).unwrap(), 10, Some("service"));
-            assert_eq!(judge(&settings, 0, &token).is_ok(), is_valid);
+            assert_eq!(verify_token(&settings, 0, &token).is_ok(), is_valid);
             assert_eq!(covers(&settings, 0, &token, "eh1", READ_EVENTS).is_ok(), is_valid);
         }
     }
@@ -460,28 +464,28 @@ mod tests {
 
     /// Keys of both worlds; scheme, port and case of the resource; foreign hosts and policies.
     #[test]
-    fn judging() {
-        let judge = |text: &str| judge(&settings(), 900, text);
+    fn tokens_are_verified() {
+        let verify = |text: &str| verify_token(&settings(), 900, text);
         let text_key = SasKey::new(KEY.as_bytes()).unwrap();
         let of_events = generate_token("sb://HUB/h/ConsumerGroups/g", &text_key, 1000, Some("service"));
-        assert_eq!(judge(&of_events), Ok(Judged::Policy));
-        assert_eq!(judge(&token("hub:5671", 1000, Some("service"))), Ok(Judged::Policy));
+        assert_eq!(verify(&of_events), Ok(Verification::Policy));
+        assert_eq!(verify(&token("hub:5671", 1000, Some("service"))), Ok(Verification::Policy));
         assert_eq!(
-            judge(&token("hub/devices/d", 1000, None)),
-            Ok(Judged::Device(vec![DeviceKey::device("d")]))
+            verify(&token("hub/devices/d", 1000, None)),
+            Ok(Verification::Device(vec![DeviceKey::device("d")]))
         );
         assert_eq!(
-            judge(&token("hub/devices/d/modules/m", 1000, None)),
-            Ok(Judged::Device(vec![DeviceKey::module("d", "m")]))
+            verify(&token("hub/devices/d/modules/m", 1000, None)),
+            Ok(Verification::Device(vec![DeviceKey::module("d", "m")]))
         );
-        assert_eq!(judge(&token("other", 1000, Some("service"))), Err(LoginError::OtherResource));
-        assert_eq!(judge(&token("hub", 1000, None)), Err(LoginError::OtherResource));
-        assert_eq!(judge(&token("hub", 599, Some("service"))), Err(LoginError::Expired));
-        assert_eq!(judge(&token("hub", 1000, Some("nobody"))), Err(LoginError::Policy));
+        assert_eq!(verify(&token("other", 1000, Some("service"))), Err(LoginError::OtherResource));
+        assert_eq!(verify(&token("hub", 1000, None)), Err(LoginError::OtherResource));
+        assert_eq!(verify(&token("hub", 599, Some("service"))), Err(LoginError::Expired));
+        assert_eq!(verify(&token("hub", 1000, Some("nobody"))), Err(LoginError::Policy));
         let foreign = SasKey::new(b"other").unwrap();
         let forged = generate_token("hub", &foreign, 1000, Some("service"));
-        assert_eq!(judge(&forged), Err(LoginError::Policy));
-        assert!(matches!(judge("Bearer x.y.z"), Err(LoginError::Malformed(_))));
+        assert_eq!(verify(&forged), Err(LoginError::Policy));
+        assert!(matches!(verify("Bearer x.y.z"), Err(LoginError::Malformed(_))));
     }
 
     /// A token covers what lies below its resource, one device's not another one's.

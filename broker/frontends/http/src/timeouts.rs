@@ -50,7 +50,7 @@ impl Asked {
 }
 
 /// A stream that ends when the first head takes too long, or its client reads too slowly.
-pub(super) struct PatientIo<I> {
+pub(super) struct TimeoutIo<I> {
     io: I,
     /// The client. It also holds the connection's slot in the listener's limits for as long as the stream exists.
     _peer: PeerInfo,
@@ -62,15 +62,15 @@ pub(super) struct PatientIo<I> {
     reading: Option<(Pin<Box<Sleep>>, usize)>,
 }
 
-pub(super) fn wrap<I>(io: I, peer: PeerInfo, head_timeout: Duration) -> (PatientIo<I>, Asked) {
+pub(super) fn wrap<I>(io: I, peer: PeerInfo, head_timeout: Duration) -> (TimeoutIo<I>, Asked) {
     let phase = Arc::new(AtomicU8::new(NEW));
-    let io = PatientIo { io, _peer: peer, phase: phase.clone(), head_timeout, timer: None, reading: None };
+    let io = TimeoutIo { io, _peer: peer, phase: phase.clone(), head_timeout, timer: None, reading: None };
     (io, Asked(phase))
 }
 
-impl<I> PatientIo<I> {
+impl<I> TimeoutIo<I> {
     /// Checks the result of a write. A pending write fails if the client has read too little for too long.
-    fn judge<T>(
+    fn check_write<T>(
         &mut self,
         cx: &mut Context<'_>,
         polled: Poll<io::Result<T>>,
@@ -105,7 +105,7 @@ impl<I> PatientIo<I> {
     }
 }
 
-impl<I: AsyncRead + Unpin> AsyncRead for PatientIo<I> {
+impl<I: AsyncRead + Unpin> AsyncRead for TimeoutIo<I> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -126,10 +126,10 @@ impl<I: AsyncRead + Unpin> AsyncRead for PatientIo<I> {
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for PatientIo<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for TimeoutIo<I> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.io).poll_write(cx, bytes);
-        self.judge(cx, polled, |written| *written)
+        self.check_write(cx, polled, |written| *written)
     }
 
     fn poll_write_vectored(
@@ -138,7 +138,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for PatientIo<I> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.io).poll_write_vectored(cx, slices);
-        self.judge(cx, polled, |written| *written)
+        self.check_write(cx, polled, |written| *written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -150,11 +150,11 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for PatientIo<I> {
         if polled.is_ready() {
             self.reading = None;
         }
-        self.judge(cx, polled, |()| 0)
+        self.check_write(cx, polled, |()| 0)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.io).poll_shutdown(cx);
-        self.judge(cx, polled, |()| 0)
+        self.check_write(cx, polled, |()| 0)
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// The room of one connection, in bytes.
 const ROOM_BYTES: u32 = 4 * 1024 * 1024;
 /// How long a stream may hold room without returning credit, in addition to the time for the transfer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CREDIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often an overdue stream checks whether another stream waits.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -98,10 +98,10 @@ impl<'a> Share<'a> {
         if self.held() == 0 {
             return std::future::pending().await;
         }
-        sleep_until(self.since + PATIENCE).await;
+        sleep_until(self.since + CREDIT_TIMEOUT).await;
         // Free room goes to a waiting stream at once, so none is left while a stream waits.
         while self.budget.room.available_permits() > 0
-            || self.since.elapsed() < PATIENCE + self.budget.transfer_time()
+            || self.since.elapsed() < CREDIT_TIMEOUT + self.budget.transfer_time()
         {
             sleep(CHECK_INTERVAL).await;
         }

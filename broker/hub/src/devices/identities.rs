@@ -6,7 +6,8 @@
 
 use bytes::Bytes;
 use fleetline_devices::{
-    AuthKind, AuthRow, Condition, DeleteDevice, DeviceKey, DeviceSpec, Op, PatchTwin, PutDevice, said_scopes,
+    AuthKind, AuthRow, Condition, DeleteDevice, DeviceKey, DeviceSpec, Op, PatchTwin, PutDevice,
+    normalize_scopes,
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{
@@ -184,7 +185,8 @@ fn if_match(
 
 fn spec(item: ExportImportDevice, new_key: impl Fn() -> String) -> Result<DeviceSpec, InvalidField> {
     let edge = item.capabilities.unwrap_or_default().iot_edge;
-    let (device_scope, parent_scopes) = said_scopes(&item.id, edge, item.device_scope, item.parent_scopes);
+    let (device_scope, parent_scopes) =
+        normalize_scopes(&item.id, edge, item.device_scope, item.parent_scopes);
     Ok(DeviceSpec {
         disabled: item.status == Some(DeviceStatus::Disabled),
         status_reason: item.status_reason.unwrap_or_default(),

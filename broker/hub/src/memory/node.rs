@@ -395,11 +395,11 @@ impl DeviceHub for MemoryNode {
         call.wakes.iter().for_each(|wake| self.hub.tell(wake));
         let asked = self.hub.nodes.lock().connections.get(&node).cloned();
         let refused = asked.and_then(|asked| asked.refusals().last_of(&call.refused));
-        let mut told = GatewayAnswer { refused, ..GatewayAnswer::default() };
+        let mut response = GatewayAnswer { refused, ..GatewayAnswer::default() };
         if let Some(asked) = self.hub.nodes.lock().connections.get(&node).cloned() {
-            asked.tell(&call, &mut told);
+            asked.tell(&call, &mut response);
         }
-        let Some(method) = call.method else { return Ok(told) };
+        let Some(method) = call.method else { return Ok(response) };
         self.hub.method_calls.lock().push(method.clone());
         let scripted = self.hub.method_answers.lock().pop_front();
         let connections = self.hub.nodes.lock().connections.get(&node).cloned();
@@ -408,7 +408,7 @@ impl DeviceHub for MemoryNode {
             (None, Some(connections)) => connections.call(method).await,
             (None, None) => MethodAnswer::without(MethodAnswer::NOT_ONLINE),
         };
-        Ok(GatewayAnswer { method: Some(answer), ..told })
+        Ok(GatewayAnswer { method: Some(answer), ..response })
     }
 
     fn leaders(&self) -> watch::Receiver<Leaders> {

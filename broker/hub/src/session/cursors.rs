@@ -117,13 +117,13 @@ impl CommandCursor {
 #[derive(Debug, Default)]
 pub struct DesiredCursor {
     /// Changes up to this version were delivered, or are part of the twin that the device has read.
-    told: u64,
+    delivered: u64,
     wanted: bool,
     /// The device has read its twin or is subscribed, so it relies on receiving every later change.
     counts_on_it: bool,
-    /// The names in the version `told`.
+    /// The names in the version `delivered`.
     names: PropertyNames,
-    /// The version and the names of the last twin that the device has read, while that version is above `told`.
+    /// The version and the names of the last twin that the device has read, while that version is above `delivered`.
     read_ahead: Option<Box<(u64, PropertyNames)>>,
 }
 
@@ -131,7 +131,7 @@ impl DesiredCursor {
     /// The session has opened at this version of the desired properties. `listens` says whether it resumes a
     /// subscription to them.
     pub fn opened(&mut self, version: u64, listens: bool) {
-        self.told = version;
+        self.delivered = version;
         self.counts_on_it = listens;
     }
 
@@ -148,7 +148,7 @@ impl DesiredCursor {
 
     /// Starts a fetch after the last version that the device knows.
     pub(super) fn look(&mut self) -> Option<u64> {
-        std::mem::take(&mut self.wanted).then_some(self.told)
+        std::mem::take(&mut self.wanted).then_some(self.delivered)
     }
 
     /// The device has read its twin. If it isn't subscribed yet, it skips the changes up to this version. A subscribed
@@ -156,7 +156,7 @@ impl DesiredCursor {
     pub fn read(&mut self, version: u64, listens: bool) {
         self.counts_on_it = true;
         if !listens {
-            self.told = self.told.max(version);
+            self.delivered = self.delivered.max(version);
         }
     }
 
@@ -173,9 +173,9 @@ impl DesiredCursor {
 
     /// Forgets the twin that the device has read, once delivery has reached its version.
     fn pass_read(&mut self) {
-        let told = self.told;
-        if let Some(read) = self.read_ahead.take_if(|read| read.0 <= told)
-            && read.0 == told
+        let delivered = self.delivered;
+        if let Some(read) = self.read_ahead.take_if(|read| read.0 <= delivered)
+            && read.0 == delivered
         {
             self.names = read.1;
         }
@@ -191,11 +191,11 @@ impl DesiredCursor {
     /// A change that skips versions must hold the whole document. Its text gets a null for each other property that the
     /// device may have.
     pub fn text_of(&mut self, change: &DesiredChange) -> Option<String> {
-        if change.version <= self.told {
+        if change.version <= self.delivered {
             return None;
         }
-        let skips_versions = change.version - self.told > 1;
-        self.told = change.version;
+        let skips_versions = change.version - self.delivered > 1;
+        self.delivered = change.version;
         let Ok(Value::Object(mut patch)) = serde_json::from_slice(&change.patch) else { return None };
         if skips_versions {
             self.names.add_removals_to(&mut patch);
@@ -212,7 +212,7 @@ impl DesiredCursor {
     /// again. Otherwise delivery continues from `version`.
     #[must_use]
     pub fn forgotten(&mut self, version: u64) -> bool {
-        self.told = self.told.max(version);
+        self.delivered = self.delivered.max(version);
         self.counts_on_it
     }
 }

@@ -180,7 +180,7 @@ pub async fn close_keeping<T, S, C>(
     let epoch = link.epoch();
     let graceful = ending.graceful;
     let close = CloseSession { key, epoch, graceful, expiry_secs, fence: false };
-    let told = async {
+    let closing = async {
         let mut backoff = RETRY_BACKOFF;
         // A refusal means that the session has already ended.
         while let Err(AskError::Hub(error)) = hub.change(partition, Op::CloseSession(close.clone())).await {
@@ -188,7 +188,7 @@ pub async fn close_keeping<T, S, C>(
             tokio::time::sleep(backoff.pause()).await;
         }
     };
-    if tokio::time::timeout(CLOSE_TIMEOUT, told).await.is_err() {
+    if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
         metrics::counter!("fleetline_sessions_left_open_total").increment(1);
         link.pending_disconnects.put(hub.clone(), partition, link.id, close);
     }

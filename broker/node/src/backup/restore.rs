@@ -82,7 +82,7 @@ pub async fn restore_hub(
     let work =
         RestoreJob { config, source: &source, options, backup: source.backup, later: source.later, restored };
     match work.run().await {
-        Ok(told) => folder.finish().map(|()| [told, source.warnings()].concat()),
+        Ok(report) => folder.finish().map(|()| [report, source.warnings()].concat()),
         Err(error) => {
             folder.abandon();
             Err(error)
@@ -172,18 +172,18 @@ impl RestoreJob<'_> {
         let partitions: BTreeSet<PartitionId> = state.partitions().filter(|id| is_in_backup(*id)).collect();
         let data = DataDir::open_for_restore(self.config)?;
         let storage = open_storage(self.config, &data, Arc::new(RealClock::new()), Past::Unknown)?;
-        let mut told = vec![format!(
+        let mut report = vec![format!(
             "hub {} as of {}, {} partitions",
             self.backup.cluster,
             format_time(self.later.and(self.options.at_ms).unwrap_or(self.backup.made_ms)),
             self.backup.partitions
         )];
-        told.extend(notes.into_iter().chain(about_settings).chain(about_streams));
+        report.extend(notes.into_iter().chain(about_settings).chain(about_streams));
         put_back_control(&storage, &files, until, node, rows, &partitions)?;
         for partition in partitions {
-            told.extend(self.partition(&storage, partition, created.remove(&partition)).await?);
+            report.extend(self.partition(&storage, partition, created.remove(&partition)).await?);
         }
-        told.extend(self.restored.finish(&storage, node).await?);
+        report.extend(self.restored.finish(&storage, node).await?);
         self.certify(&data, &state, node)?;
         let era = self.restored.era().max(self.source.unused_era());
         History { era, ..History::default() }.write(&data)?;
@@ -194,7 +194,7 @@ impl RestoreJob<'_> {
             partitions: self.backup.partitions,
             peers: [(node.0, peer_address(self.config))].into(),
         })?;
-        Ok(told)
+        Ok(report)
     }
 
     /// The piece of the next backup that continues a group, and whether it reaches up to that backup.
@@ -367,16 +367,16 @@ impl RestoreJob<'_> {
             Ok(())
         })?;
         remove(&files)?;
-        let mut told = Vec::new();
+        let mut report = Vec::new();
         if is_as_of_backup {
-            told.push(format!(
+            report.push(format!(
                 "partition {}: as of {}, because no backup has the entries that follow",
                 partition.0,
                 format_time(self.backup.made_ms)
             ));
         }
-        told.extend(self.restored.partition(storage.store.as_ref(), partition, newer, last_entry)?);
-        Ok(told)
+        report.extend(self.restored.partition(storage.store.as_ref(), partition, newer, last_entry)?);
+        Ok(report)
     }
 
     /// Issues the node's certificate with the hub's CA, unless the operator's own PKI is used.

@@ -39,10 +39,12 @@ impl NodeDevices {
         match request {
             Request::Change(command) => change(&hosted, command).await,
             Request::Connect(connect) => self.connect(&hosted, connect).await,
-            Request::Verify(Verify { key, proof }) => Ok(match self.judge(&hosted, &key, &proof).await? {
-                Ok(verified) => DeviceAnswer { verified: Some(verified), ..DeviceAnswer::default() },
-                Err(refusal) => DeviceAnswer::refused(refusal),
-            }),
+            Request::Verify(Verify { key, proof }) => {
+                Ok(match self.verify_proof(&hosted, &key, &proof).await? {
+                    Ok(verified) => DeviceAnswer { verified: Some(verified), ..DeviceAnswer::default() },
+                    Err(refusal) => DeviceAnswer::refused(refusal),
+                })
+            }
             Request::Sync(sync) => self.sync(&hosted, &sync.place).await,
             Request::Commit(commit) => {
                 let committed = Some(hosted.commit(commit).await?);
@@ -130,7 +132,7 @@ impl NodeDevices {
     }
 
     async fn connect(&self, hosted: &Arc<Partition>, connect: Connect) -> Result<DeviceAnswer, HubError> {
-        let verified = match self.judge(hosted, &connect.open.key, &connect.proof).await? {
+        let verified = match self.verify_proof(hosted, &connect.open.key, &connect.proof).await? {
             Ok(verified) => verified,
             Err(refusal) => return Ok(DeviceAnswer::refused(refusal)),
         };
@@ -140,7 +142,7 @@ impl NodeDevices {
     }
 
     /// Checks credentials. A rejection is based on everything that was committed before the request.
-    async fn judge(
+    async fn verify_proof(
         &self,
         hosted: &Arc<Partition>,
         key: &DeviceKey,
@@ -148,7 +150,7 @@ impl NodeDevices {
     ) -> Result<Result<Verified, ErrorReply>, HubError> {
         let once = || {
             let applied = hosted.group().status().applied.map_or(0, |index| index.0);
-            answers(hosted, self.clock.wall().0).judge(applied, key, proof).map_err(state)
+            answers(hosted, self.clock.wall().0).verify_proof(applied, key, proof).map_err(state)
         };
         if !hosted.group().is_leader() {
             hosted.read_barrier().await?;

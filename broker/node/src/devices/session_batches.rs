@@ -164,11 +164,11 @@ fn prepare(state: &Answers<'_>, applied: u64, requests: Vec<DeviceRequest>) -> (
     let mut step = |request: Request| -> Option<Step> {
         match request {
             Request::Verify(verify) => {
-                let verified = Some(state.judge(applied, &verify.key, &verify.proof).ok()?.ok()?);
+                let verified = Some(state.verify_proof(applied, &verify.key, &verify.proof).ok()?.ok()?);
                 Some(Step::Answered(Box::new(DeviceAnswer { verified, ..DeviceAnswer::default() })))
             }
             Request::Connect(Connect { open, proof }) => {
-                let verified = state.judge(applied, &open.key, &proof).ok()?.ok()?;
+                let verified = state.verify_proof(applied, &open.key, &proof).ok()?.ok()?;
                 let key = open.key.clone();
                 propose(DeviceCommand::new(Op::OpenSession(verified.admit(open))))?;
                 Some(Step::Opening(key, verified))

@@ -201,7 +201,7 @@ impl ForwardingHub {
     }
 
     /// Answers a call from a service on another node.
-    pub(crate) async fn on_tier(&self, from: NodeId, body: Bytes) -> Result<Bytes, String> {
+    pub(crate) async fn on_service_call(&self, from: NodeId, body: Bytes) -> Result<Bytes, String> {
         let (number, request) = body.split_first_chunk::<4>().ok_or("the call has no service number")?;
         let handler = self.handler(ServiceId(u32::from_le_bytes(*number)))?;
         handler.on_call(from, Bytes::copy_from_slice(request)).await
@@ -458,6 +458,6 @@ impl Cluster for ForwardingHub {
             return handler.on_call(node, body).await.map_err(HubError::Unavailable);
         }
         let body = [&id.0.to_le_bytes()[..], &body].concat().into();
-        self.call_node(node, GroupId::CONTROL, peer_operation::TIER, body, limit).await
+        self.call_node(node, GroupId::CONTROL, peer_operation::SERVICE, body, limit).await
     }
 }

@@ -173,16 +173,16 @@ impl Decommissioner {
             async move {
                 let group = GroupId::of_partition(partition);
                 // The lost node may have been the leader, so the others need time for an election.
-                let said = async {
+                let confirmed = async {
                     loop {
                         match self.driver.confirm(group, nodes, REQUEST_TIMEOUT).await {
-                            Ok(said) => return said,
+                            Ok(confirmed) => return confirmed,
                             Err(_) => sleep(RETRY_INTERVAL).await,
                         }
                     }
                 };
-                let said = timeout(ELECTION_WAIT, said).await.ok()?;
-                let voters: BTreeSet<NodeId> = said.config.voter_ids().map(NodeId).collect();
+                let confirmed = timeout(ELECTION_WAIT, confirmed).await.ok()?;
+                let voters: BTreeSet<NodeId> = confirmed.config.voter_ids().map(NodeId).collect();
                 Some((partition, voters))
             }
         });

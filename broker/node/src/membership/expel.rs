@@ -76,8 +76,8 @@ impl Decommissioner {
             let asked = groups.iter().map(|group| {
                 let others = &others;
                 async move {
-                    let said = self.driver.confirm(*group, others, REQUEST_TIMEOUT).await;
-                    said.is_ok_and(|said| !said.has_member(node)).then_some(*group)
+                    let confirmed = self.driver.confirm(*group, others, REQUEST_TIMEOUT).await;
+                    confirmed.is_ok_and(|confirmed| !confirmed.has_member(node)).then_some(*group)
                 }
             });
             for out in futures::future::join_all(asked).await.into_iter().flatten() {

@@ -147,8 +147,8 @@ where
                 answer.map_err(|error| format!("{address}: {error}"))
             });
         }
-        let patience = if left.len() > 0 { STAGGER_DELAY } else { CONNECT_TIMEOUT };
-        match timeout(patience, asked.next()).await {
+        let wait = if left.len() > 0 { STAGGER_DELAY } else { CONNECT_TIMEOUT };
+        match timeout(wait, asked.next()).await {
             Ok(Some(Ok(answer))) => return Ok(answer),
             Ok(Some(Err(error))) => reason = error,
             Ok(None) => return Err(reason),

@@ -167,8 +167,8 @@ impl MembershipCheck {
                 if self.refused_by.most(&group.status().voters) {
                     return true;
                 }
-                let said = self.driver.confirm(group.id(), peers, REQUEST_TIMEOUT).await;
-                said.is_ok_and(|said| !said.has_member(self.driver.node()))
+                let confirmed = self.driver.confirm(group.id(), peers, REQUEST_TIMEOUT).await;
+                confirmed.is_ok_and(|confirmed| !confirmed.has_member(self.driver.node()))
             }
         });
         futures::future::join_all(asked).await.into_iter().all(|out| out)

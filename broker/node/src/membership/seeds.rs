@@ -194,19 +194,19 @@ async fn replaced_key(path: &Path, current: Fingerprint) -> ClusterKey {
 
 async fn poll_until_decided(config: &NodeConfig, key: &ClusterKey, own: &str) -> Next {
     let seeds = config.seeds();
-    let mut told = String::new();
+    let mut last_reason = String::new();
     loop {
-        let said = join_all(seeds.iter().map(|seed| ask(seed, key.fingerprint))).await;
-        match judge(own, &seeds, &said) {
+        let states = join_all(seeds.iter().map(|seed| ask(seed, key.fingerprint))).await;
+        match decide(own, &seeds, &states) {
             Ok(next) => return next,
-            Err(reason) if reason == told => {}
+            Err(reason) if reason == last_reason => {}
             Err(reason) => {
-                if said.contains(&SeedState::OtherKey) {
+                if states.contains(&SeedState::OtherKey) {
                     tracing::warn!("waiting to begin or join the cluster: {reason}");
                 } else {
                     tracing::info!("waiting to begin or join the cluster: {reason}");
                 }
-                told = reason;
+                last_reason = reason;
             }
         }
         sleep(POLL_INTERVAL).await;
@@ -214,15 +214,15 @@ async fn poll_until_decided(config: &NodeConfig, key: &ClusterKey, own: &str) ->
 }
 
 /// Decides from the seeds' answers. The error says what the node still waits for.
-fn judge(own: &str, seeds: &[String], said: &[SeedState]) -> Result<Next, String> {
+fn decide(own: &str, seeds: &[String], states: &[SeedState]) -> Result<Next, String> {
     let of = |wanted: fn(&SeedState) -> bool| -> Vec<String> {
-        seeds.iter().zip(said).filter(|(_, said)| wanted(said)).map(|(seed, _)| seed.clone()).collect()
+        seeds.iter().zip(states).filter(|(_, state)| wanted(state)).map(|(seed, _)| seed.clone()).collect()
     };
-    let running = of(|said| matches!(said, SeedState::Runs));
+    let running = of(|state| matches!(state, SeedState::Runs));
     if !running.is_empty() {
         return Ok(Next::Join(running));
     }
-    let foreign = of(|said| matches!(said, SeedState::OtherKey));
+    let foreign = of(|state| matches!(state, SeedState::OtherKey));
     if !foreign.is_empty() {
         return Err(format!(
             "cluster_key doesn't match the certificate of {}. All nodes need the same key. If the cluster's authority was \
@@ -230,7 +230,7 @@ fn judge(own: &str, seeds: &[String], said: &[SeedState]) -> Result<Next, String
             foreign.join(", ")
         ));
     }
-    let mut missing = seeds.iter().zip(said).filter_map(|(seed, said)| match said {
+    let mut missing = seeds.iter().zip(states).filter_map(|(seed, state)| match state {
         SeedState::Nothing(reason) => Some(format!("{seed} ({reason})")),
         _ => None,
     });
@@ -240,9 +240,9 @@ fn judge(own: &str, seeds: &[String], said: &[SeedState]) -> Result<Next, String
             "no answer from {first}{others}; a new cluster is created only when all seeds answer"
         ));
     }
-    let ids: Vec<&String> = said
+    let ids: Vec<&String> = states
         .iter()
-        .filter_map(|said| if let SeedState::Empty(id) = said { Some(id) } else { None })
+        .filter_map(|state| if let SeedState::Empty(id) = state { Some(id) } else { None })
         .collect();
     if ids.iter().collect::<BTreeSet<_>>().len() < ids.len() {
         return Err("two of the seeds are the same node: name each once".to_owned());
@@ -256,7 +256,7 @@ fn judge(own: &str, seeds: &[String], said: &[SeedState]) -> Result<Next, String
 /// Asks one seed.
 async fn ask(seed: &str, fingerprint: Fingerprint) -> SeedState {
     match timeout(REQUEST_TIMEOUT, answer(seed, fingerprint)).await {
-        Ok(Ok(said)) => said,
+        Ok(Ok(state)) => state,
         Ok(Err(reason)) => SeedState::Nothing(reason),
         Err(_) => SeedState::Nothing("no answer".to_owned()),
     }
@@ -331,7 +331,7 @@ impl Waiting {
 /// Answers sequentially. There are few seeds, and each asks twice per second.
 async fn tell(endpoint: quinn::Endpoint, id: String) {
     while let Some(incoming) = endpoint.accept().await {
-        let told = async {
+        let sending = async {
             let connection = incoming.await.ok()?;
             let mut stream = connection.open_uni().await.ok()?;
             stream.write_all(id.as_bytes()).await.ok()?;
@@ -339,7 +339,7 @@ async fn tell(endpoint: quinn::Endpoint, id: String) {
             connection.closed().await;
             Some(())
         };
-        drop(timeout(REQUEST_TIMEOUT, told).await);
+        drop(timeout(REQUEST_TIMEOUT, sending).await);
     }
 }
 
@@ -355,15 +355,15 @@ mod tests {
         let seeds = ["a:1", "b:1", "c:1"].map(str::to_owned);
         let empty = |id: &str| SeedState::Empty(id.to_owned());
         let silent = || SeedState::Nothing("no answer".to_owned());
-        let judged = |own: &str, said: [SeedState; 3]| judge(own, &seeds, &said);
-        assert_eq!(judged("x", [empty("x"), empty("y"), empty("z")]), Ok(Next::Begin));
+        let decide_as = |own: &str, states: [SeedState; 3]| decide(own, &seeds, &states);
+        assert_eq!(decide_as("x", [empty("x"), empty("y"), empty("z")]), Ok(Next::Begin));
         let waits = [
-            judged("y", [empty("x"), empty("y"), empty("z")]),
-            judged("new", [empty("x"), empty("y"), empty("z")]),
-            judged("x", [empty("x"), silent(), empty("z")]),
-            judged("x", [empty("x"), silent(), silent()]),
-            judged("x", [empty("x"), empty("x"), empty("z")]),
-            judged("x", [empty("x"), SeedState::OtherKey, silent()]),
+            decide_as("y", [empty("x"), empty("y"), empty("z")]),
+            decide_as("new", [empty("x"), empty("y"), empty("z")]),
+            decide_as("x", [empty("x"), silent(), empty("z")]),
+            decide_as("x", [empty("x"), silent(), silent()]),
+            decide_as("x", [empty("x"), empty("x"), empty("z")]),
+            decide_as("x", [empty("x"), SeedState::OtherKey, silent()]),
         ];
         let reasons = [
             "a:1 will create it",
@@ -373,12 +373,12 @@ mod tests {
             "the same node",
             "`fleetline cluster key`",
         ];
-        for (judged, reason) in waits.into_iter().zip(reasons) {
-            let said = judged.unwrap_err();
-            assert!(said.contains(reason), "{said}");
+        for (decision, reason) in waits.into_iter().zip(reasons) {
+            let error = decision.unwrap_err();
+            assert!(error.contains(reason), "{error}");
         }
         // This node has lost its disk, and the others still run the cluster.
-        let running = judged("x", [empty("x"), silent(), SeedState::Runs]);
+        let running = decide_as("x", [empty("x"), silent(), SeedState::Runs]);
         assert_eq!(running, Ok(Next::Join(vec!["c:1".to_owned()])));
     }
 

@@ -158,7 +158,7 @@ impl Authenticator {
     pub(crate) async fn enforce(self: Arc<Self>, driver: Arc<Driver>) {
         let Some((view, _)) = self.state.get() else { return };
         let mut view = view.clone();
-        let mut judged = None;
+        let mut checked = None;
         loop {
             let state = view.borrow_and_update().clone();
             let removed = (1..state.settings.next_node).map(NodeId);
@@ -168,8 +168,8 @@ impl Authenticator {
             let settings =
                 [credentials::SETTING, ca_rotation::SETTING, ACCESS.name].map(|name| version(&state, name));
             let now = (nodes, settings);
-            if judged.as_ref() != Some(&now) {
-                judged = Some(now);
+            if checked.as_ref() != Some(&now) {
+                checked = Some(now);
                 self.changes.send_modify(|count| *count += 1);
             }
             if let Ok(Err(_)) = tokio::time::timeout(RECHECK_INTERVAL, view.changed()).await {
@@ -190,7 +190,7 @@ impl Authenticator {
         !has_list || is_node || owner.is_some()
     }
 
-    fn judge(&self, certificate: &CertificateDer<'_>, address: IpAddr) -> Caller {
+    fn caller_of(&self, certificate: &CertificateDer<'_>, address: IpAddr) -> Caller {
         let nobody = |why: &str| Caller { name: why.to_owned(), ..Caller::new(Access::Anonymous) };
         let identity = match identity_of(certificate) {
             Ok(identity) if identity.cluster == self.cluster => identity,
@@ -236,7 +236,7 @@ impl Authorizer for Authenticator {
 
     fn caller(&self, certs: Option<&[CertificateDer<'_>]>, address: IpAddr) -> Caller {
         match certs.and_then(|certs| certs.first()) {
-            Some(certificate) => self.judge(certificate, address),
+            Some(certificate) => self.caller_of(certificate, address),
             None => Caller::new(Access::Anonymous),
         }
     }
@@ -300,7 +300,7 @@ mod tests {
         let old = certificate(&authority.sign_csr_at(&csr, &Role::Node(NodeId(1)), &[], long_ago).unwrap());
         let (rights, _change) = rights(ControlState::default());
         assert!(rights.expiry(&old).is_some_and(|expiry| long_ago < expiry && expiry < SystemTime::now()));
-        assert_eq!(rights.judge(&old, IpAddr::from([10, 1, 2, 3])).name, "expired");
+        assert_eq!(rights.caller_of(&old, IpAddr::from([10, 1, 2, 3])).name, "expired");
     }
 
     /// A certificate stops working when its node is removed, its serial number is revoked, the CA is replaced, or a network

@@ -279,8 +279,8 @@ mod tests {
             let now = Authorities::of(&state(renewal)).unwrap();
             (now.signing.certificate, now.trusted)
         };
-        let told = |one: &str, other: &str| (one.to_owned(), other.to_owned());
-        assert_eq!(holds(&renewal), told("old", "old"));
+        let owned = |one: &str, other: &str| (one.to_owned(), other.to_owned());
+        assert_eq!(holds(&renewal), owned("old", "old"));
         let trusted = ["old\nnew\n", "new\nold", "new\n"];
         for (turn, step) in [Begin, Use, Finish].into_iter().enumerate() {
             for other in [Begin, Use, Finish].into_iter().filter(|other| *other != step) {
@@ -296,10 +296,10 @@ mod tests {
             }
             renewal.step(&state(&renewal), step, &made).unwrap();
             let signing = if turn == 0 { "old" } else { "new\n" };
-            assert_eq!(holds(&renewal), told(signing, trusted[turn]));
+            assert_eq!(holds(&renewal), owned(signing, trusted[turn]));
             assert!(renewal.done.is_empty());
         }
         renewal.step(&state(&renewal), Begin, &pair("newer")).unwrap();
-        assert_eq!(holds(&renewal), told("new\n", "new\nnewer\n"));
+        assert_eq!(holds(&renewal), owned("new\n", "new\nnewer\n"));
     }
 }

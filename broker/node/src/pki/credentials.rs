@@ -159,10 +159,10 @@ impl Control {
         self.change_setting(SETTING, |state, value| {
             let before = Credentials::read(value)?;
             let mut credentials = before.clone();
-            let told = change(state, &mut credentials)?;
+            let output = change(state, &mut credentials)?;
             let now = expiry_time(value.len(), now);
             let next = if credentials == before { None } else { Some(credentials.write(now)?) };
-            Ok((next, told))
+            Ok((next, output))
         })
         .await
     }

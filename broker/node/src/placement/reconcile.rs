@@ -276,8 +276,8 @@ mod tests {
             leader.read_barrier().await.unwrap();
         }
         log.clear_amnesia(leader.id(), Box::new(|_| ())).unwrap();
-        let heir = two.partition(partition).unwrap().group().clone();
-        while !heir.is_leader() {
+        let successor = two.partition(partition).unwrap().group().clone();
+        while !successor.is_leader() {
             reconciler.do_step(&leader, &leader.status(), &desired, &none, &OnceCell::new()).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -65,7 +65,7 @@ pub(super) struct Plan {
     pub(super) era: u32,
     /// The survivors, with their peer addresses.
     pub(super) survivors: BTreeMap<u64, String>,
-    heirs: BTreeMap<u32, BestReplica>,
+    best_replicas: BTreeMap<u32, BestReplica>,
     /// The groups that their successor doesn't know. It doesn't take them over.
     unclaimed: BTreeSet<u32>,
     /// The time of the latest survey.
@@ -144,29 +144,29 @@ impl Plan {
         let sum = text.iter().fold(0u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(u32::from(*byte)));
         // A node that recovers alone starts the next era, which is lower than any of these.
         let era = first.era + 2 + sum % ERAS;
-        let control = heir(&surveys, GroupId::CONTROL.0, first.node);
+        let control = best_replica(&surveys, GroupId::CONTROL.0, first.node);
         // A node that was disconnected may not know the newest partitions.
         let groups: BTreeSet<u32> = surveys.iter().flat_map(|survey| survey.groups.keys().copied()).collect();
-        let heirs: BTreeMap<u32, BestReplica> =
-            groups.into_iter().map(|group| (group, heir(&surveys, group, control.node))).collect();
+        let best_replicas: BTreeMap<u32, BestReplica> =
+            groups.into_iter().map(|group| (group, best_replica(&surveys, group, control.node))).collect();
         let knows = |node, group| {
             surveys.iter().any(|survey| survey.node == node && survey.groups.contains_key(&group))
         };
-        let unclaimed = heirs
+        let unclaimed = best_replicas
             .iter()
-            .filter(|(group, heir)| !knows(heir.node, **group))
+            .filter(|(group, best)| !knows(best.node, **group))
             .map(|(group, _)| *group)
             .collect();
         let made_ms = surveys.iter().map(|survey| survey.made_ms).max().unwrap_or_default();
         let survivors = surveys.into_iter().map(|survey| (survey.node, survey.address)).collect();
-        Ok(Plan { era, survivors, heirs, unclaimed, made_ms })
+        Ok(Plan { era, survivors, best_replicas, unclaimed, made_ms })
     }
 
     /// Where the streams move. Each survivor needs all of them, because documents hold offsets of other partitions.
     pub(super) fn shifts(&self) -> Shifts {
         let mut shifts = Shifts::default();
-        for (group, heir) in &self.heirs {
-            if let Some((partition, (start, end))) = GroupId(*group).partition().zip(heir.retained) {
+        for (group, best) in &self.best_replicas {
+            if let Some((partition, (start, end))) = GroupId(*group).partition().zip(best.retained) {
                 shifts.choose(partition, Offset(start)..Offset(end), self.made_ms);
             }
         }
@@ -174,25 +174,25 @@ impl Plan {
     }
 
     /// The replica from which a group continues.
-    pub(super) fn heir(&self, group: GroupId) -> Option<BestReplica> {
-        self.heirs.get(&group.0).copied()
+    pub(super) fn best_replica(&self, group: GroupId) -> Option<BestReplica> {
+        self.best_replicas.get(&group.0).copied()
     }
 
     /// The partitions' groups that survivors other than `node` take over.
     pub(super) fn taken_over_elsewhere(&self, node: NodeId) -> impl Iterator<Item = GroupId> {
-        let others = self.heirs.iter().filter(move |(_, heir)| heir.node != node.0);
+        let others = self.best_replicas.iter().filter(move |(_, best)| best.node != node.0);
         let claimed = others.map(|(group, _)| *group).filter(|group| !self.unclaimed.contains(group));
         claimed.map(GroupId).filter(|group| *group != GroupId::CONTROL)
     }
 
     /// Whether `node` takes over the control group, and therefore removes the lost nodes.
     pub(super) fn leads(&self, node: NodeId) -> bool {
-        self.heir(GroupId::CONTROL).is_some_and(|heir| heir.node == node.0)
+        self.best_replica(GroupId::CONTROL).is_some_and(|best| best.node == node.0)
     }
 }
 
 /// The best replica of a group. If there is none, the group starts empty on node `or`.
-fn heir(surveys: &[Survey], group: u32, or: u64) -> BestReplica {
+fn best_replica(surveys: &[Survey], group: u32, or: u64) -> BestReplica {
     let held = surveys.iter().filter_map(|survey| Some((survey.node, survey.groups.get(&group)?)));
     let best = held
         .clone()
@@ -252,10 +252,10 @@ mod tests {
         let five = survey(5, &[Some((5, 8)), Some((5, 70)), Some((1, 1)), None]);
         let plan = Plan::of(vec![two.clone(), five.clone()]).unwrap();
         assert_eq!(Plan::of(vec![five.clone(), two.clone()]), Ok(plan.clone()));
-        let nodes: Vec<u64> = (0..4).map(|group| plan.heir(GroupId(group)).unwrap().node).collect();
+        let nodes: Vec<u64> = (0..4).map(|group| plan.best_replica(GroupId(group)).unwrap().node).collect();
         assert_eq!(nodes, [2, 5, 2, 2]);
-        let heir = plan.heir(GroupId(1)).unwrap();
-        assert_eq!((heir.last, heir.voted), (Some(LogId { term: Term(5), index: LogIndex(70) }), Term(5)));
+        let best = plan.best_replica(GroupId(1)).unwrap();
+        assert_eq!((best.last, best.voted), (Some(LogId { term: Term(5), index: LogIndex(70) }), Term(5)));
         assert!(plan.leads(NodeId(2)) && !plan.leads(NodeId(5)) && plan.era > 4);
         let shift = plan.shifts().get(GroupId(1).partition().unwrap());
         assert_eq!(

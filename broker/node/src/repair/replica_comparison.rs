@@ -153,15 +153,15 @@ impl ReplicaComparison {
             }
         };
         let digests = join_all(voters.iter().map(|node| self.digest(*node, partition, mark))).await;
-        let said: BTreeMap<NodeId, RowsDigest> =
+        let digests: BTreeMap<NodeId, RowsDigest> =
             voters.iter().copied().zip(digests).filter_map(|(node, digest)| Some((node, digest?))).collect();
-        let verdict = judge(&said, voters.len());
-        metrics::counter!("fleetline_replicas_compared_total").increment(said.len() as u64);
+        let verdict = compare_digests(&digests, voters.len());
+        metrics::counter!("fleetline_replicas_compared_total").increment(digests.len() as u64);
         self.hosting.note_differing(id, verdict == Verdict::Unclear);
         match &verdict {
             Verdict::Equal | Verdict::Not(_) => {}
             Verdict::Unclear => tracing::error!(
-                partition = %id, nodes = ?said.keys().map(|node| node.0).collect::<Vec<_>>(),
+                partition = %id, nodes = ?digests.keys().map(|node| node.0).collect::<Vec<_>>(),
                 "replicas have different rows, and no majority of them agrees"
             ),
             Verdict::Differ(nodes) => {
@@ -171,7 +171,7 @@ impl ReplicaComparison {
                 }
             }
         }
-        Outcome { round, voters: voters.len(), answered: said.len(), verdict }
+        Outcome { round, voters: voters.len(), answered: digests.len(), verdict }
     }
 
     async fn digest(&self, node: NodeId, partition: &Arc<Partition>, mark: LogId) -> Option<RowsDigest> {
@@ -191,10 +191,10 @@ impl ReplicaComparison {
             return self.hosting.end_replica(partition, DIVERGED_REASON).await;
         }
         let group = GroupId::of_partition(partition);
-        let told = driver
+        let notified = driver
             .call(node, Lane::Control, group, peer_operation::DIFFERS, Bytes::new(), CATCH_UP_TIMEOUT)
             .await;
-        if let Err(error) = told {
+        if let Err(error) = notified {
             tracing::warn!(%partition, %node, %error, "the diverged replica could not be notified; it is compared again tomorrow");
         }
     }
@@ -234,16 +234,16 @@ fn read_mark(body: &[u8]) -> Option<LogId> {
 }
 
 /// Compares the digests of the voters that answered.
-fn judge(said: &BTreeMap<NodeId, RowsDigest>, voters: usize) -> Verdict {
+fn compare_digests(digests: &BTreeMap<NodeId, RowsDigest>, voters: usize) -> Verdict {
     let mut with: BTreeMap<&RowsDigest, BTreeSet<NodeId>> = BTreeMap::new();
-    for (node, digest) in said {
+    for (node, digest) in digests {
         with.entry(digest).or_default().insert(*node);
     }
     if with.len() <= 1 {
         return Verdict::Equal;
     }
     match with.values().find(|nodes| nodes.len() > voters / 2) {
-        Some(most) => Verdict::Differ(said.keys().copied().filter(|node| !most.contains(node)).collect()),
+        Some(most) => Verdict::Differ(digests.keys().copied().filter(|node| !most.contains(node)).collect()),
         None => Verdict::Unclear,
     }
 }
@@ -260,15 +260,18 @@ mod tests {
     /// A replica discards its rows only against a majority of all voters, including those that didn't answer.
     #[test]
     fn only_a_majority_decides() {
-        let judged = |said: &[(u64, u8)], voters| {
-            judge(&said.iter().map(|(node, digest)| (NodeId(*node), [*digest; 32])).collect(), voters)
+        let verdict_of = |digests: &[(u64, u8)], voters| {
+            compare_digests(
+                &digests.iter().map(|(node, digest)| (NodeId(*node), [*digest; 32])).collect(),
+                voters,
+            )
         };
-        assert_eq!(judged(&[(1, 7), (2, 7), (3, 7)], 3), Verdict::Equal);
-        assert_eq!(judged(&[(1, 7)], 3), Verdict::Equal);
-        assert_eq!(judged(&[(1, 7), (2, 8), (3, 7)], 3), Verdict::Differ(vec![NodeId(2)]));
-        assert_eq!(judged(&[(1, 7), (2, 8)], 3), Verdict::Unclear);
-        assert_eq!(judged(&[(1, 7), (2, 7), (3, 8)], 5), Verdict::Unclear);
-        assert_eq!(judged(&[(1, 7), (2, 8)], 2), Verdict::Unclear);
+        assert_eq!(verdict_of(&[(1, 7), (2, 7), (3, 7)], 3), Verdict::Equal);
+        assert_eq!(verdict_of(&[(1, 7)], 3), Verdict::Equal);
+        assert_eq!(verdict_of(&[(1, 7), (2, 8), (3, 7)], 3), Verdict::Differ(vec![NodeId(2)]));
+        assert_eq!(verdict_of(&[(1, 7), (2, 8)], 3), Verdict::Unclear);
+        assert_eq!(verdict_of(&[(1, 7), (2, 7), (3, 8)], 5), Verdict::Unclear);
+        assert_eq!(verdict_of(&[(1, 7), (2, 8)], 2), Verdict::Unclear);
         assert_eq!(read_mark(&write_mark(LogId::new(3, 9))), Some(LogId::new(3, 9)));
         assert_eq!(read_mark(b"short"), None);
     }
@@ -315,14 +318,14 @@ mod tests {
         driver_of(&nodes[1]).store().write(batch).unwrap();
         // An operator's request starts the comparison immediately.
         let running = tokio::spawn(compares[0].clone().run());
-        let told = loop {
+        let reported = loop {
             match compares[0].report(77) {
                 Value::Array(rows) if rows.iter().any(|row| row["round"] == 77) => break rows,
                 _ => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         };
         running.abort();
-        assert_eq!((&told[0]["differ"], &told[0]["compared"]), (&json!([2]), &json!(3)));
+        assert_eq!((&reported[0]["differ"], &reported[0]["compared"]), (&json!([2]), &json!(3)));
         assert!(nodes[1].partition(partition).is_none() && nodes[2].partition(partition).is_some());
 
         // Do what the supervisor does when the control state changes.

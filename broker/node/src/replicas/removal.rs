@@ -76,7 +76,7 @@ impl LocalReplicas {
     async fn is_out(&self, partition: PartitionId, members: &BTreeSet<NodeId>) -> bool {
         let group = GroupId::of_partition(partition);
         match self.driver.confirm(group, members, REQUEST_TIMEOUT).await {
-            Ok(said) => !said.has_member(self.driver.node()),
+            Ok(confirmed) => !confirmed.has_member(self.driver.node()),
             Err(reason) => {
                 tracing::debug!(%partition, reason, "a replica that seems to have moved away is kept for now");
                 false

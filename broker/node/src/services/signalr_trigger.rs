@@ -18,7 +18,7 @@ impl ClientEvents for ToFunctions {
     }
 
     async fn on_event(&self, event: ClientEvent) -> EventAnswer {
-        match self.0.on_client_event(told(event)).await {
+        match self.0.on_client_event(to_function_event(event)).await {
             None => EventAnswer::default(),
             Some(ClientReply::Error(error)) => EventAnswer { error: Some(error), ..EventAnswer::default() },
             Some(ClientReply::Result(result)) => {
@@ -30,7 +30,7 @@ impl ClientEvents for ToFunctions {
 }
 
 /// The event as functions take it.
-fn told(event: ClientEvent) -> Event {
+fn to_function_event(event: ClientEvent) -> Event {
     let category = event.kind.category().to_owned();
     let name = event.kind.name().to_owned();
     let (arguments, error) = match event.kind {

@@ -190,8 +190,8 @@ fn printed(line: &str, timeout: Duration) -> Result<String, String> {
     };
     let done = done.map_err(|error| format!("{program}: {error}"))?;
     if !done.status.success() {
-        let said = String::from_utf8_lossy(&done.stderr).trim().to_owned();
-        return Err(format!("{program}: {}: {said}", done.status));
+        let stderr = String::from_utf8_lossy(&done.stderr).trim().to_owned();
+        return Err(format!("{program}: {}: {stderr}", done.status));
     }
     String::from_utf8(done.stdout).map_err(|_| format!("{program}: its output is not text"))
 }

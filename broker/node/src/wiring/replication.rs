@@ -175,7 +175,7 @@ async fn start_driver(
         log: storage.log.clone(),
         store: storage.store.clone(),
     };
-    let judge = rights.clone();
+    let authenticator = rights.clone();
     let mut tcp = TcpOptions::new(
         identity.node_id(),
         identity.cluster.clone(),
@@ -183,7 +183,7 @@ async fn start_driver(
         Listen::Address(config.peer_listen),
         certs.live().peer_server().map_err(NodeError::certificates)?,
         certs.live().peer_client().map_err(NodeError::certificates)?,
-        Arc::new(move |certificate| judge.node_of(certificate)),
+        Arc::new(move |certificate| authenticator.node_of(certificate)),
     );
     let restored = rights.clone();
     tcp.is_era_final = Arc::new(move || restored.is_era_final());

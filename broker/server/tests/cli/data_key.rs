@@ -58,12 +58,12 @@ impl Place {
         let mut serve = self.serve();
         serve.env("NOTIFY_SOCKET", &place).stderr(log).stdout(Stdio::null());
         let mut node = Running(serve.spawn().unwrap());
-        let mut said = [0; 512];
-        while socket.recv(&mut said).is_err() {
+        let mut notification = [0; 512];
+        while socket.recv(&mut notification).is_err() {
             let ended = self.ended(&mut node.0);
             assert!(ended.is_none(), "the node has ended: {ended:?}");
         }
-        assert!(said.starts_with(b"READY=1"));
+        assert!(notification.starts_with(b"READY=1"));
         let done = with();
         kill_process(Pid::from_child(&node.0), Signal::TERM).unwrap();
         assert!(node.0.wait().unwrap().success());
@@ -162,9 +162,9 @@ fn readable(place: &Place, secrets: &[(String, String)]) -> Vec<(String, PathBuf
 fn refusal(place: &Place) -> String {
     let Output { status, stderr, .. } = place.serve().output().unwrap();
     assert_eq!(status.code(), Some(1));
-    let said = String::from_utf8(stderr).unwrap();
-    let mut errors = said.lines().filter(|line| line.starts_with("error: "));
-    let error = errors.next().unwrap_or_else(|| panic!("no error in {said}")).to_owned();
+    let log = String::from_utf8(stderr).unwrap();
+    let mut errors = log.lines().filter(|line| line.starts_with("error: "));
+    let error = errors.next().unwrap_or_else(|| panic!("no error in {log}")).to_owned();
     assert_eq!(errors.next(), None);
     error
 }

@@ -91,7 +91,7 @@ fn variables_as_people_set_them() {
     let quoted = "\u{feff}\"HostName=localhost;SharedAccessKeyName=p;SharedAccessKey=a2V5\"\r\n";
     let file = format!("{context}/secret");
     std::fs::write(&file, quoted).unwrap();
-    for (name, value, told) in [
+    for (name, value, expected) in [
         ("FLEETLINE_HUB_CONNECTION_STRING", "", format!("error: {context}/hub.json can't be read")),
         ("FLEETLINE_HUB_CONNECTION_STRING", quoted, "no CA certificate to trust".to_owned()),
         ("FLEETLINE_HUB_CONNECTION_STRING_FILE", &file, "no CA certificate to trust".to_owned()),
@@ -102,7 +102,7 @@ fn variables_as_people_set_them() {
         list.env("SSL_CERT_FILE", "'/dev/null'").env("SSL_CERT_DIR", "");
         let ended =
             list.env("FLEETLINE_CONTEXT", format!("\"{context}\"")).env(name, value).output().unwrap();
-        assert!(text(&ended.stderr).contains(&told), "{name}={value}: {ended:?}");
+        assert!(text(&ended.stderr).contains(&expected), "{name}={value}: {ended:?}");
     }
 }
 
@@ -182,7 +182,7 @@ fn heard(socket: &UnixDatagram, node: &mut Child) -> String {
 
 /// A unit with `Type=notify` counts as started when its node serves, and systemd is told when the node stops.
 #[test]
-fn systemd_is_told() {
+fn systemd_is_notified() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let place = folder.path().join("notify");
@@ -300,25 +300,25 @@ fn workers_are_installed() {
     let path = |name: &str| folder.path().join(name);
     // Mocks of Python 3.11 and npm, which record what they are asked to install.
     let python = "case \"$1 $2\" in '-m venv') mkdir -p \"$3/bin\" && cp \"$0\" \"$3/bin/python\" ;; '-m pip') echo \"$@\" \
-                  >>\"$SAID\" ;; *print*) echo 3.11 ;; *) exit 1 ;; esac";
-    for (name, script) in [("python", python), ("npm", "echo \"$@\" >>\"$SAID\"")] {
+                  >>\"$CALLS\" ;; *print*) echo 3.11 ;; *) exit 1 ;; esac";
+    for (name, script) in [("python", python), ("npm", "echo \"$@\" >>\"$CALLS\"")] {
         std::fs::write(path(name), format!("#!/bin/sh\n{script}\n")).unwrap();
         std::fs::set_permissions(path(name), std::fs::Permissions::from_mode(0o755)).unwrap();
     }
     let install = || {
         let mut install = command(&["functions", "workers", "install", path("workers").to_str().unwrap()]);
-        install.env("PYTHON", path("python")).env("NPM", path("npm")).env("SAID", path("said"));
+        install.env("PYTHON", path("python")).env("NPM", path("npm")).env("CALLS", path("calls"));
         install.env("JAVA_HOME", path("no-jdk")).env_remove("MVN");
         let installed = install.current_dir(folder.path()).output().unwrap();
         assert!(installed.status.success(), "{installed:?}");
-        std::fs::read_to_string(path("said")).unwrap()
+        std::fs::read_to_string(path("calls")).unwrap()
     };
-    let said = install();
-    assert!(said.contains("azure-functions==") && said.contains("@azure/functions@"), "{said}");
-    assert_eq!(install(), said, "what is there isn't installed again");
+    let calls = install();
+    assert!(calls.contains("azure-functions==") && calls.contains("@azure/functions@"), "{calls}");
+    assert_eq!(install(), calls, "what is there isn't installed again");
     std::fs::remove_file(path("npm")).unwrap();
     let mut without = command(&["functions", "workers", "install", path("other").to_str().unwrap()]);
-    without.env("JAVA_HOME", path("no-jdk")).env("SAID", path("said"));
+    without.env("JAVA_HOME", path("no-jdk")).env("CALLS", path("calls"));
     let without = without.env("PYTHON", path("python")).env("NPM", path("npm")).output().unwrap();
     assert_eq!(without.status.code(), Some(1), "{without:?}");
     assert!(text(&without.stderr).contains("hint: "), "{without:?}");

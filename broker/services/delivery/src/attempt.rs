@@ -87,7 +87,7 @@ pub(crate) struct Attempt<'a> {
     parking: &'a Parking,
     /// Whether a sender can wait apart from the others.
     isolates: bool,
-    patience: Option<Duration>,
+    call_timeout: Option<Duration>,
     deadline: Instant,
     is_ending: AtomicBool,
 }
@@ -99,7 +99,7 @@ impl<'a> Attempt<'a> {
         gate: &'a Gate,
         parking: &'a Parking,
         isolates: bool,
-        patience: Option<Duration>,
+        call_timeout: Option<Duration>,
     ) -> Self {
         let deadline = Instant::now() + ATTEMPT_TIME;
         Attempt {
@@ -108,7 +108,7 @@ impl<'a> Attempt<'a> {
             gate,
             parking,
             isolates,
-            patience,
+            call_timeout,
             deadline,
             is_ending: AtomicBool::new(false),
         }
@@ -144,7 +144,7 @@ impl<'a> Attempt<'a> {
         let rest = &lane.outputs[lane.finished..];
         let count = self.outlet.batch_len(&rest[..rest.len().min(window.limit)]);
         let batch = Batch::new(self.parking.progress.partition, &rest[..count]);
-        match self.outlet.deliver(Batch { term: self.term, patience: self.patience, ..batch }).await {
+        match self.outlet.deliver(Batch { term: self.term, call_timeout: self.call_timeout, ..batch }).await {
             Ok(()) => {
                 self.gate.open();
                 lane.finished += count;

@@ -96,13 +96,13 @@ pub(crate) struct Batch<'a> {
     /// The term of the partition's leader. It matters only if `is_resend` is false.
     pub(crate) term: Term,
     /// The call is cancelled after this time.
-    pub(crate) patience: Option<Duration>,
+    pub(crate) call_timeout: Option<Duration>,
 }
 
 impl<'a> Batch<'a> {
     /// The next outputs of a partition.
     pub(crate) fn new(partition: PartitionId, outputs: &'a [Output]) -> Batch<'a> {
-        Batch { partition, outputs, is_resend: false, is_held: false, term: Term(0), patience: None }
+        Batch { partition, outputs, is_resend: false, is_held: false, term: Term(0), call_timeout: None }
     }
 }
 
@@ -126,7 +126,7 @@ pub(crate) struct Limits {
     /// [`Destination::release`], unless it `is_ordered` and [`Destination::inspect`] finds all that it refuses.
     pub(crate) stores_positions: bool,
     /// The shortest time after which a call that holds up its partition is cancelled; `None` for never.
-    pub(crate) patience: Option<Duration>,
+    pub(crate) call_timeout: Option<Duration>,
 }
 
 impl Default for Limits {
@@ -139,7 +139,7 @@ impl Default for Limits {
             linger: Duration::ZERO,
             is_ordered: false,
             stores_positions: false,
-            patience: None,
+            call_timeout: None,
         }
     }
 }

@@ -465,9 +465,9 @@ impl Follower {
             self.parking.sort(work.outputs, |output| outlet.screen(output));
         let (mut lanes, unsent) = self.lanes(outlet, deliver);
         let is_retry = self.streak.failed_ms.is_some();
-        let patience = outlet.patience().filter(|_| isolates && !is_retry);
+        let call_timeout = outlet.call_timeout().filter(|_| isolates && !is_retry);
         let (endpoint, parking) = (self.endpoint.clone(), self.parking.clone());
-        let attempt = Attempt::new(self.term, outlet, &endpoint.gate, &parking, isolates, patience);
+        let attempt = Attempt::new(self.term, outlet, &endpoint.gate, &parking, isolates, call_timeout);
         let stored = if outlet.limits.lanes > 1 && !is_retry {
             // A destination with lanes has no position that could pass an output before it is parked.
             tokio::join!(biased; parking.store(&aside, &verdicts), attempt.deliver(&mut lanes)).0

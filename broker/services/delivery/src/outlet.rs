@@ -14,7 +14,7 @@ use crate::failure::{Failure, Unfit};
 use crate::progress::Progress;
 
 /// A call is cancelled when it has taken this many times as long as the slowest recent success.
-const PATIENCE_FACTOR: u32 = 4;
+const CALL_TIMEOUT_FACTOR: u32 = 4;
 /// The initial estimate of the slowest success.
 const FIRST_SLOWEST: Duration = Duration::from_secs(1);
 
@@ -75,8 +75,8 @@ impl Outlet {
     }
 
     /// How long a call may hold up other senders.
-    pub(crate) fn patience(&self) -> Option<Duration> {
-        Some(self.limits.patience?.max(*self.slowest.lock() * PATIENCE_FACTOR))
+    pub(crate) fn call_timeout(&self) -> Option<Duration> {
+        Some(self.limits.call_timeout?.max(*self.slowest.lock() * CALL_TIMEOUT_FACTOR))
     }
 
     /// How many of these outputs fit into the next batch. That is at least one, and a batch ends before a defect.
@@ -103,7 +103,7 @@ impl Outlet {
     }
 
     pub(crate) async fn rehearse(&self, batch: Batch<'_>) -> Result<(), Failure> {
-        within(batch.patience, self.destination.rehearse(batch)).await?;
+        within(batch.call_timeout, self.destination.rehearse(batch)).await?;
         self.progress.accepted();
         Ok(())
     }
@@ -113,7 +113,7 @@ impl Outlet {
             sleep_until(self.reserve_slot(batch.outputs.len())).await;
         }
         let started = Instant::now();
-        within(batch.patience, self.destination.deliver(batch)).await?;
+        within(batch.call_timeout, self.destination.deliver(batch)).await?;
         self.record_time(started.elapsed());
         let bytes: usize = batch.outputs.iter().map(Output::size).sum();
         self.progress.delivered(batch.outputs.len() as u64, bytes as u64);
@@ -137,12 +137,12 @@ impl Outlet {
 }
 
 async fn within(
-    patience: Option<Duration>,
+    call_timeout: Option<Duration>,
     call: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    let Some(patience) = patience else { return call.await };
-    tokio::time::timeout(patience, call).await.unwrap_or_else(|_| {
-        let seconds = patience.as_secs_f64();
+    let Some(call_timeout) = call_timeout else { return call.await };
+    tokio::time::timeout(call_timeout, call).await.unwrap_or_else(|_| {
+        let seconds = call_timeout.as_secs_f64();
         Err(Failure::endpoint(format!("no answer within {seconds:.1} s, which is much longer than usual")))
     })
 }

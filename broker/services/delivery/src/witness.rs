@@ -65,7 +65,7 @@ impl Search {
 
     async fn try_new_senders(&self, failed: &Mutex<VecDeque<Position>>) -> Witness {
         let mut seen = self.failing.clone();
-        let (mut next, mut tries, mut told_to_wait) = (self.from, 0, 0);
+        let (mut next, mut tries, mut throttled) = (self.from, 0, 0);
         while seen.len() < SENDERS_MAX {
             let read = self.owner.outputs_from(next, READ_TIMEOUT).await;
             let (Ok(page), Some(Ok(outlet))) = (read, self.owner.outlet()) else {
@@ -78,7 +78,7 @@ impl Search {
                 if !self.is_candidate(&outlet, &output, &mut seen) {
                     continue;
                 }
-                let failure = match self.try_out(&outlet, &output, outlet.patience()).await {
+                let failure = match self.try_out(&outlet, &output, outlet.call_timeout()).await {
                     Ok(witness) => return witness,
                     Err(failure) => failure,
                 };
@@ -88,8 +88,8 @@ impl Search {
                 } else {
                     pause = PAUSE;
                 }
-                told_to_wait += usize::from(failure.retry_after().is_some());
-                if told_to_wait >= RETRY_AFTER_SENDERS {
+                throttled += usize::from(failure.retry_after().is_some());
+                if throttled >= RETRY_AFTER_SENDERS {
                     pause = pause.max(gate::allowed(failure.retry_after()));
                 }
                 if !pause.is_zero() {
@@ -142,10 +142,10 @@ impl Search {
         &self,
         outlet: &Outlet,
         output: &Output,
-        patience: Option<Duration>,
+        call_timeout: Option<Duration>,
     ) -> Result<Witness, Failure> {
         let batch = Batch::new(self.parking.progress.partition, std::slice::from_ref(output));
-        let batch = Batch { is_resend: true, patience, ..batch };
+        let batch = Batch { is_resend: true, call_timeout, ..batch };
         let is_delivered = !outlet.limits.stores_positions;
         let _permit = outlet.admit().await;
         if is_delivered {

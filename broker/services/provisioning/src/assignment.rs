@@ -10,7 +10,7 @@ use fleetline_access::decision::{AuditTrail, Denied};
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_devices::{
     Ask, Condition, DeviceKey, DeviceSpec, DeviceView, GuardedBulk, Op, PatchTwin, PutDevice, Request,
-    said_scopes,
+    normalize_scopes,
 };
 use fleetline_dps::enrollment::{AttestationType, InitialTwin};
 use fleetline_dps::registration::{AttestationResult, Operation, RegistrationState, Status, Substatus};
@@ -236,7 +236,7 @@ fn changes(device_id: &str, attested: &Attested, view: Option<&DeviceView>) -> C
     let mut spec = DeviceSpec { auth: attested.auth.clone(), disabled: false, ..row.spec.clone() };
     if edge && !spec.edge {
         spec.edge = true;
-        (spec.device_scope, spec.parent_scopes) = said_scopes(device_id, true, None, row.parents());
+        (spec.device_scope, spec.parent_scopes) = normalize_scopes(device_id, true, None, row.parents());
     }
     let identity = (spec != row.spec).then(|| PutDevice {
         key: key.clone(),

@@ -95,7 +95,7 @@ struct Counters {
     writes: Arc<AtomicU64>,
 }
 
-fn attach(tier: &Arc<Realtime>, token: &str, counters: &Counters) {
+fn attach(service: &Arc<Realtime>, token: &str, counters: &Counters) {
     let mut script = format!(
         "GET /client/?hub=chat HTTP/1.1\r\nhost: hub.test\r\nauthorization: Bearer {token}\r\n\
          upgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-version: 13\r\n\
@@ -107,7 +107,7 @@ fn attach(tier: &Arc<Realtime>, token: &str, counters: &Counters) {
     script.extend([0x81, 0x80 | handshake.len() as u8, 0, 0, 0, 0]);
     script.extend(handshake);
     let sink = Sink { script, read: 0, bytes: counters.bytes.clone(), writes: counters.writes.clone() };
-    serve(tier, sink);
+    serve(service, sink);
 }
 
 /// CPU time of the process, in seconds.
@@ -133,9 +133,9 @@ async fn with_clients(count: usize) -> (Arc<World>, Node, Counters) {
     (session.handshake_timeout_ms, session.client_timeout_ms, session.keep_alive_ms) = (HOUR, HOUR, HOUR);
     let node = world.start(1, options).await;
     let counters = Counters { bytes: Arc::default(), writes: Arc::default() };
-    let token = client_token(&world, &node.tier, "chat", None);
+    let token = client_token(&world, &node.service, "chat", None);
     for number in 0..count {
-        attach(&node.tier, &token, &counters);
+        attach(&node.service, &token, &counters);
         if number % 100 == 0 {
             tokio::task::yield_now().await;
         }
@@ -155,13 +155,15 @@ async fn fan_out() {
         let start = Instant::now();
         let before = cpu();
         let writes = counters.writes.load(Ordering::Relaxed);
-        let target = node.tier.stats().sent + messages * CLIENTS;
+        let target = node.service.stats().sent + messages * CLIENTS;
         let bytes = counters.bytes.load(Ordering::Relaxed);
         let frame = fleetline_realtime::Encoded::json(&message("m", 1_000)).len() as u64 + 2;
         for round in 0..messages / burst {
             for number in 0..burst {
                 let to = Destination::All { excluded: Vec::new() };
-                node.tier.publish("chat", &to, message("m", 1_000 + (round + number) % 1_000)).expect("room");
+                node.service
+                    .publish("chat", &to, message("m", 1_000 + (round + number) % 1_000))
+                    .expect("room");
             }
             let wanted = bytes + (round + 1) * burst * CLIENTS * frame;
             // Waiting must not be what is measured.
@@ -169,7 +171,7 @@ async fn fan_out() {
                 tokio::time::sleep(std::time::Duration::from_millis(1)).await;
             }
         }
-        assert_eq!(node.tier.stats().sent, target);
+        assert_eq!(node.service.stats().sent, target);
         let wall = start.elapsed().as_secs_f64();
         let cpu = cpu() - before;
         let deliveries = (messages * CLIENTS) as f64;
@@ -182,7 +184,7 @@ async fn fan_out() {
             deliveries / writes as f64,
         );
     }
-    assert_eq!(node.tier.stats().slow_clients, 0);
+    assert_eq!(node.service.stats().slow_clients, 0);
 }
 
 async fn memory() {
@@ -192,7 +194,7 @@ async fn memory() {
     let (_world, node, _counters) = with_clients(CLIENTS).await;
     let after = resident();
     println!("{CLIENTS} idle connections: {:.0} bytes each", (after - before) / CLIENTS as f64);
-    assert_eq!(node.tier.stats().connections, CLIENTS);
+    assert_eq!(node.service.stats().connections, CLIENTS);
 }
 
 fn message(target: &str, number: u64) -> fleetline_realtime::Encoded {

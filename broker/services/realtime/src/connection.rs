@@ -61,7 +61,7 @@ const FRAMES_AHEAD_MAX: usize = 64;
 /// The result of the work in progress.
 enum Done {
     Joined(Result<(), JoinFailed>),
-    Told,
+    Delivered,
     Answer { id: String, reply: Reply },
 }
 
@@ -492,7 +492,7 @@ impl Core {
 
     fn on_done(&mut self, done: Done, now: u64) {
         match done {
-            Done::Told => {}
+            Done::Delivered => {}
             Done::Answer { id, reply } => self.answer(&id, reply),
             Done::Joined(Ok(())) => {
                 self.phase = Phase::Open;

@@ -31,17 +31,17 @@ impl ConsoleKey {
 
     /// The claim for a user whose connection ends at this Unix time in seconds.
     pub(crate) fn claim(&self, user: &str, close_at_secs: u64) -> Claim {
-        let tag = hmac::sign(&self.0, said(user, close_at_secs).as_bytes());
+        let tag = hmac::sign(&self.0, signed_text(user, close_at_secs).as_bytes());
         Claim { kind: CLAIM.to_owned(), value: URL_SAFE_NO_PAD.encode(tag) }
     }
 
     /// Whether the console has made the token with these claims.
     pub(crate) fn has_made(&self, claims: &Claims) -> bool {
         let (Some(user), Some(close_at)) = (&claims.user_id, claims.close_at_secs) else { return false };
-        let said = said(user, close_at);
+        let signed_text = signed_text(user, close_at);
         let is_good = |value: &str| {
             let tag = URL_SAFE_NO_PAD.decode(value).unwrap_or_default();
-            hmac::verify(&self.0, said.as_bytes(), &tag).is_ok()
+            hmac::verify(&self.0, signed_text.as_bytes(), &tag).is_ok()
         };
         claims.values(CLAIM).any(is_good)
     }
@@ -52,6 +52,6 @@ pub(crate) fn strip(claims: &mut Claims) {
     claims.items.retain(|claim| claim.kind != CLAIM);
 }
 
-fn said(user: &str, close_at_secs: u64) -> String {
+fn signed_text(user: &str, close_at_secs: u64) -> String {
     format!("{close_at_secs} {user}")
 }

@@ -68,19 +68,20 @@ impl Directory {
     pub(crate) fn note(&self, from: NodeId, term: Term, update: &InterestUpdate, now_ms: u64) -> Noted {
         let mut shard = self.shard(PartitionId(update.partition)).lock();
         shard.enter(term);
-        let told = shard.nodes.entry(from).or_default();
+        let registration = shard.nodes.entry(from).or_default();
         if update.number == 0 {
-            *told = Registration { incarnation: update.incarnation, ..Registration::default() };
-        } else if told.incarnation != update.incarnation || told.next_number != update.number {
+            *registration = Registration { incarnation: update.incarnation, ..Registration::default() };
+        } else if registration.incarnation != update.incarnation || registration.next_number != update.number
+        {
             return Noted::Again;
         }
-        told.next_number = update.number + 1;
-        told.is_complete |= update.is_complete;
-        told.expires_ms = now_ms.saturating_add(self.expiry_ms);
+        registration.next_number = update.number + 1;
+        registration.is_complete |= update.is_complete;
+        registration.expires_ms = now_ms.saturating_add(self.expiry_ms);
         for key in &update.removed {
-            told.keys.remove(key.as_str());
+            registration.keys.remove(key.as_str());
         }
-        told.keys.extend(update.added.iter().map(|key| key.as_str().into()));
+        registration.keys.extend(update.added.iter().map(|key| key.as_str().into()));
         Noted::Done
     }
 
@@ -101,7 +102,9 @@ impl Directory {
         let mut shard = self.shard(partition).lock();
         shard.enter(term);
         match shard.nodes.get(&node) {
-            Some(told) if told.is_complete && told.expires_ms > now_ms => told.keys.contains(key),
+            Some(registration) if registration.is_complete && registration.expires_ms > now_ms => {
+                registration.keys.contains(key)
+            }
             _ => true,
         }
     }
@@ -120,8 +123,9 @@ impl Directory {
 
     /// Keys of all nodes.
     pub(crate) fn keys(&self) -> usize {
-        let keys =
-            |shard: &Mutex<Shard>| shard.lock().nodes.values().map(|told| told.keys.len()).sum::<usize>();
+        let keys = |shard: &Mutex<Shard>| {
+            shard.lock().nodes.values().map(|registration| registration.keys.len()).sum::<usize>()
+        };
         self.shards.iter().map(keys).sum()
     }
 }
@@ -141,13 +145,13 @@ mod tests {
     }
 
     #[test]
-    fn who_has_not_told_may_have_everything() {
+    fn an_unregistered_node_may_have_everything() {
         let directory = Directory::new(4, Duration::from_millis(100));
         let may_have = |key, now| directory.may_have(N, P, Term(5), key, now);
         assert!(may_have("h/a", 0));
         let begin = InterestUpdate { is_complete: false, ..update(0, &["h/b"], &[]) };
         assert_eq!(directory.note(N, Term(5), &begin, 0), Noted::Done);
-        assert!(may_have("h/a", 0), "not all is told");
+        assert!(may_have("h/a", 0), "the registration is incomplete");
         assert_eq!(directory.note(N, Term(5), &update(1, &["h/c"], &[]), 0), Noted::Done);
         assert!(!may_have("h/a", 0) && may_have("h/b", 0) && may_have("h/c", 0));
         assert_eq!(directory.note(N, Term(5), &update(2, &["h/a"], &["h/b"]), 50), Noted::Done);
@@ -173,7 +177,7 @@ mod tests {
         directory.note(N, Term(5), &update(0, &[], &[]), 0);
         assert!(!directory.may_have(N, P, Term(5), "h/a", 0));
         assert!(directory.may_have(N, P, Term(6), "h/a", 0));
-        assert!(directory.may_have(N, P, Term(5), "h/a", 0), "what was told before is void");
+        assert!(directory.may_have(N, P, Term(5), "h/a", 0), "the earlier registration is void");
         directory.note(N, Term(5), &update(0, &[], &[]), 0);
         directory.keep_only(&[NodeId(1)]);
         assert!(directory.may_have(N, P, Term(5), "h/a", 0));

@@ -235,56 +235,56 @@ impl Events {
     }
 
     /// Delivers an event, and returns the answer for the client.
-    pub(crate) async fn tell(&self, told: EventPayload) -> Reply {
+    pub(crate) async fn tell(&self, payload: EventPayload) -> Reply {
         let settings = self.settings.now();
-        let Some(taker) = self.taker(&settings, &told.member.hub, &told.event) else {
-            let name = told.event.name();
+        let Some(taker) = self.taker(&settings, &payload.member.hub, &payload.event) else {
+            let name = payload.event.name();
             return Reply::failed(&format!("nobody handles {name} of this hub"));
         };
         let is_upstream = matches!(taker, EventReceiver::Upstream(_));
-        let turn = self.turn(&told.member.hub);
+        let turn = self.turn(&payload.member.hub);
         let work = async {
             let _turn = turn.acquire().await;
             match taker {
-                EventReceiver::Functions(functions) => self.ask_functions(&*functions, &told).await,
-                EventReceiver::Upstream(url) => self.ask_upstream(&settings, &url, &told).await,
+                EventReceiver::Functions(functions) => self.ask_functions(&*functions, &payload).await,
+                EventReceiver::Upstream(url) => self.ask_upstream(&settings, &url, &payload).await,
             }
         };
         match tokio::time::timeout(self.wait, work).await {
-            Ok(reply) if told.is_stream => reply.streamed(),
+            Ok(reply) if payload.is_stream => reply.streamed(),
             Ok(reply) => reply,
             Err(_) => {
                 self.stats.on_upstream_failed();
                 if is_upstream {
-                    self.outages.failed(told.member.hub.as_str(), "it doesn't answer in time");
+                    self.outages.failed(payload.member.hub.as_str(), "it doesn't answer in time");
                 }
                 Reply::failed("Invocation failed, nobody answered in time")
             }
         }
     }
 
-    async fn ask_functions(&self, functions: &dyn ClientEvents, told: &EventPayload) -> Reply {
-        match client_event(told) {
+    async fn ask_functions(&self, functions: &dyn ClientEvents, payload: &EventPayload) -> Reply {
+        match client_event(payload) {
             Ok(event) => functions.on_event(event).await.into(),
             Err(error) => Reply::failed(&error.to_string()),
         }
     }
 
-    async fn ask_upstream(&self, settings: &Settings, url: &str, told: &EventPayload) -> Reply {
+    async fn ask_upstream(&self, settings: &Settings, url: &str, payload: &EventPayload) -> Reply {
         let Some(keys) = &settings.keys else { return Reply::failed("Invocation failed") };
-        let body = match told.event.body(told.protocol) {
+        let body = match payload.event.body(payload.protocol) {
             Ok(body) => body,
             Err(error) => return Reply::failed(&error.to_string()),
         };
         let caller = Caller {
-            hub: &told.member.hub,
-            connection_id: told.member.id.as_str(),
-            user_id: told.member.client.user.as_deref(),
-            claims: &told.member.client.claims,
-            query: &told.member.client.query,
+            hub: &payload.member.hub,
+            connection_id: payload.member.id.as_str(),
+            user_id: payload.member.client.user.as_deref(),
+            claims: &payload.member.client.claims,
+            query: &payload.member.client.query,
         };
-        let headers = upstream::headers(&caller, &told.event, keys);
-        let id = match &told.event {
+        let headers = upstream::headers(&caller, &payload.event, keys);
+        let id = match &payload.event {
             UpstreamEvent::Message(Invocation { invocation_id: Some(id), .. }) => id.as_str(),
             _ => "",
         };
@@ -297,11 +297,11 @@ impl Events {
                 // 401 and 403 refuse the signature or the key in the URL. Other statuses are a decision about one event.
                 if matches!(status, 401 | 403 | 500..) {
                     self.outages
-                        .failed(told.member.hub.as_str(), format_args!("it answers with status {status}"));
+                        .failed(payload.member.hub.as_str(), format_args!("it answers with status {status}"));
                 } else {
-                    self.outages.succeeded(told.member.hub.as_str());
+                    self.outages.succeeded(payload.member.hub.as_str());
                 }
-                upstream::outcome(told.protocol, id, status, reply)
+                upstream::outcome(payload.protocol, id, status, reply)
             }
             Err(UpstreamError::Outbound(OutboundError::Paused)) => {
                 return Reply::failed("Invocation failed, upstreams are paused after a restore");
@@ -309,9 +309,9 @@ impl Events {
             Err(error) => {
                 self.stats.on_upstream_failed();
                 tracing::debug!(url, %error, "upstream was not reached");
-                self.outages.failed(told.member.hub.as_str(), "it can't be reached");
+                self.outages.failed(payload.member.hub.as_str(), "it can't be reached");
                 // An unreachable upstream counts as status 500.
-                upstream::outcome(told.protocol, id, 500, Bytes::new())
+                upstream::outcome(payload.protocol, id, 500, Bytes::new())
             }
         };
         Reply { items: Vec::new(), outcome }
@@ -322,23 +322,23 @@ fn pair(claim: &Claim) -> (String, String) {
     (claim.kind.clone(), claim.value.clone())
 }
 
-fn client_event(told: &EventPayload) -> Result<ClientEvent, fleetline_realtime_protocol::ValueError> {
-    let kind = match &told.event {
+fn client_event(payload: &EventPayload) -> Result<ClientEvent, fleetline_realtime_protocol::ValueError> {
+    let kind = match &payload.event {
         UpstreamEvent::Connected => ClientEventKind::Connected,
         UpstreamEvent::Disconnected { error } => ClientEventKind::Disconnected { error: error.clone() },
         UpstreamEvent::Message(call) => ClientEventKind::Message {
             target: call.target.clone(),
             arguments: call.arguments.array().to_json()?,
             wants_answer: call.invocation_id.is_some(),
-            is_stream: told.is_stream,
+            is_stream: payload.is_stream,
         },
     };
     Ok(ClientEvent {
-        hub: told.member.hub.as_str().to_owned(),
-        connection_id: told.member.id.to_string(),
-        user_id: told.member.client.user.clone(),
-        claims: told.member.client.claims.iter().map(pair).collect(),
-        query: told.member.client.query.clone(),
+        hub: payload.member.hub.as_str().to_owned(),
+        connection_id: payload.member.id.to_string(),
+        user_id: payload.member.client.user.clone(),
+        claims: payload.member.client.claims.iter().map(pair).collect(),
+        query: payload.member.client.query.clone(),
         kind,
     })
 }

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_paths_of_this_tier() {
+    fn only_paths_of_this_service() {
         for path in
             ["/client", "/client/", "/client/negotiate", "/api/health", "/api/hubs/chat", "/api/v1/health"]
         {

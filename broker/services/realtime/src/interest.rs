@@ -35,7 +35,7 @@ struct State {
     counter: u64,
     confirmed: u64,
     /// The leader and the term that have received all keys.
-    told: Option<(NodeId, Term)>,
+    registered_at: Option<(NodeId, Term)>,
     /// The term in which this node was last seen to lead the partition.
     led: Option<Term>,
     next_number: u64,
@@ -147,10 +147,10 @@ impl Interest {
                 self.mark_rejoined(partition);
             }
             let is_new = match self.leader_to_tell(partition) {
-                Some(leader) => state.told != Some(leader),
-                None => state.told.is_some() || state.confirmed < state.counter,
+                Some(leader) => state.registered_at != Some(leader),
+                None => state.registered_at.is_some() || state.confirmed < state.counter,
             };
-            if is_new || (refresh && state.told.is_some()) {
+            if is_new || (refresh && state.registered_at.is_some()) {
                 self.start(partition, &mut state);
             }
         }
@@ -167,7 +167,7 @@ impl Interest {
         let mut is_refresh = true;
         loop {
             let next = self.next(partition, std::mem::take(&mut is_refresh));
-            let told = match next {
+            let is_updated = match next {
                 Next::Idle => return,
                 Next::Some { leader, term, keys, counter } => {
                     let telling = self.tell_some(partition, leader, term, keys, counter);
@@ -182,8 +182,8 @@ impl Interest {
                     self.while_leading(partition, (leader, term), telling).await
                 }
             };
-            if !told {
-                self.shards[partition.0 as usize].state.lock().told = None;
+            if !is_updated {
+                self.shards[partition.0 as usize].state.lock().registered_at = None;
                 tokio::time::sleep(UPDATE_RETRY_DELAY).await;
             }
         }
@@ -193,12 +193,12 @@ impl Interest {
     async fn while_leading(
         &self,
         partition: PartitionId,
-        told: (NodeId, Term),
+        registered_at: (NodeId, Term),
         telling: impl Future<Output = bool>,
     ) -> bool {
         tokio::select! {
-            is_told = telling => is_told,
-            () = self.peers.until_led_anew(partition, told) => false,
+            is_updated = telling => is_updated,
+            () = self.peers.until_led_anew(partition, registered_at) => false,
         }
     }
 
@@ -206,7 +206,7 @@ impl Interest {
         let shard = &self.shards[partition.0 as usize];
         let mut state = shard.state.lock();
         let Some((leader, term)) = self.leader_to_tell(partition) else {
-            state.told = None;
+            state.registered_at = None;
             state.changed = HashSet::new();
             state.confirmed = state.counter;
             state.is_running = false;
@@ -215,9 +215,9 @@ impl Interest {
             return Next::Idle;
         };
         let counter = state.counter;
-        if state.told != Some((leader, term)) {
+        if state.registered_at != Some((leader, term)) {
             state.changed = HashSet::new();
-            let before = state.told.take().map(|(node, _)| node).filter(|node| *node != leader);
+            let before = state.registered_at.take().map(|(node, _)| node).filter(|node| *node != leader);
             return Next::All { leader, term, counter, before };
         }
         if state.changed.is_empty() && !is_refresh {
@@ -295,10 +295,10 @@ impl Interest {
         matches!(self.peers.call(leader, Ask::Interest(update)).await, Ok(answer) if answer.outcome == Answer::DONE)
     }
 
-    fn confirm(&self, partition: PartitionId, told: (NodeId, Term), counter: u64) {
+    fn confirm(&self, partition: PartitionId, registered_at: (NodeId, Term), counter: u64) {
         let shard = &self.shards[partition.0 as usize];
         let mut state = shard.state.lock();
-        state.told = Some(told);
+        state.registered_at = Some(registered_at);
         state.confirmed = state.confirmed.max(counter);
         drop(state);
         shard.confirmed.notify_waiters();

@@ -34,7 +34,7 @@ pub(crate) struct Backlog {
     memory: Account,
     bytes_max: usize,
     /// How long a full backlog may make no progress before new batches are dropped.
-    patience: Duration,
+    stall_timeout: Duration,
 }
 
 /// The outcome of adding a batch.
@@ -49,9 +49,9 @@ pub(crate) enum Kept {
 }
 
 impl Backlog {
-    pub(crate) fn new(memory: Account, bytes_max: usize, patience: Duration) -> Backlog {
+    pub(crate) fn new(memory: Account, bytes_max: usize, stall_timeout: Duration) -> Backlog {
         let bytes_max = bytes_max.min(memory.limit());
-        Backlog { queues: Mutex::default(), moved: Notify::new(), memory, bytes_max, patience }
+        Backlog { queues: Mutex::default(), moved: Notify::new(), memory, bytes_max, stall_timeout }
     }
 
     /// The nodes that have a backlog.
@@ -89,7 +89,7 @@ impl Backlog {
                     queue.batches.push_back((batch, bytes));
                     return Kept::Behind;
                 }
-                queue.moved + self.patience
+                queue.moved + self.stall_timeout
             };
             if timeout_at(give_up, moved).await.is_err() {
                 return Kept::Lost;

@@ -55,13 +55,13 @@ impl Peers {
 
     /// Calls another node with a short timeout, and doesn't call a silent node. Returns `None` if there is no answer
     /// in time; the node may still execute the call.
-    pub(crate) async fn call_soon(&self, node: NodeId, ask: Ask, patience: Duration) -> Option<Answer> {
+    pub(crate) async fn call_soon(&self, node: NodeId, ask: Ask, wait: Duration) -> Option<Answer> {
         if self.is_silent(node) {
             return None;
         }
         let peers = self.clone();
         let mut call = Box::pin(async move { peers.call(node, ask).await });
-        match tokio::time::timeout(patience, call.as_mut()).await {
+        match tokio::time::timeout(wait, call.as_mut()).await {
             Ok(answer) => answer.ok(),
             Err(_) => {
                 let is_new = self.silent.lock().insert(node);

@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_and_the_last_are_told() {
+    fn the_first_and_the_last_member_are_reported() {
         let registry = registry();
         let a = member("chat", 1);
         let b = member("chat", 2);

@@ -153,14 +153,14 @@ impl WasmHost {
         Ok(Arc::new(FunctionPre::new(ready).map_err(world)?))
     }
 
-    /// Waits up to `patience` for a slot to run in. `Err` gives the reason for a refusal.
-    pub(crate) async fn admit(&self, patience: Duration) -> Result<Permit, String> {
+    /// Waits up to `wait` for a slot to run in. `Err` gives the reason for a refusal.
+    pub(crate) async fn admit(&self, wait: Duration) -> Result<Permit, String> {
         let Ok(place) = self.admitted.clone().try_acquire_owned() else {
             return Err(format!("{} invocations are already waiting", self.options.waiting_max));
         };
-        match tokio::time::timeout(patience, self.running.clone().acquire_owned()).await {
+        match tokio::time::timeout(wait, self.running.clone().acquire_owned()).await {
             Ok(Ok(running)) => Ok(Permit { _place: place, _running: running }),
-            Ok(Err(_)) | Err(_) => Err(format!("no thread was free within {patience:?}")),
+            Ok(Err(_)) | Err(_) => Err(format!("no thread was free within {wait:?}")),
         }
     }
 }

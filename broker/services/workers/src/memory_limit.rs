@@ -51,18 +51,18 @@ pub(crate) struct Limits {
 #[derive(Default)]
 pub(crate) struct Exceeded {
     what: Mutex<String>,
-    told: Notify,
+    notify: Notify,
 }
 
 impl Exceeded {
     fn tell(&self, what: &str) {
         what.clone_into(&mut self.what.lock());
-        self.told.notify_one();
+        self.notify.notify_one();
     }
 
     /// Waits until a limit is exceeded, and returns the description.
-    pub(crate) async fn told(&self) -> String {
-        self.told.notified().await;
+    pub(crate) async fn wait(&self) -> String {
+        self.notify.notified().await;
         self.what.lock().clone()
     }
 }
@@ -87,7 +87,7 @@ impl Watch {
         Watched { watch: Arc::clone(self), group, exceeded }
     }
 
-    fn judge(&self, used: &HashMap<i32, u64>) {
+    fn check_memory(&self, used: &HashMap<i32, u64>) {
         for (id, group) in self.groups.lock().iter() {
             if used.get(id).is_some_and(|used| *used > group.limits.memory) {
                 group.exceeded.tell("exceeded its memory limit");
@@ -105,11 +105,11 @@ impl Watch {
             let is_full = free(&places.home).is_some_and(|free| free < limits.disk_free);
             (id, places.used(limits.disk.files), is_full)
         });
-        self.judge_disk(&used.collect::<Vec<_>>());
+        self.check_disk(&used.collect::<Vec<_>>());
     }
 
     /// Chooses the workers to kill, from each worker's disk usage and whether its disk is nearly full.
-    fn judge_disk(&self, used: &[(i32, Used, bool)]) {
+    fn check_disk(&self, used: &[(i32, Used, bool)]) {
         let most = used.iter().filter(|(_, used, is_full)| *is_full && used.bytes >= DISK_PART);
         let most = most.max_by_key(|(_, used, _)| used.bytes).map(|(id, ..)| *id);
         let groups = self.groups.lock();
@@ -152,7 +152,7 @@ pub(crate) async fn run(watch: Weak<Watch>) {
             used_by_group(&processes(Path::new("/proc")), &groups, &known, page_bytes())
         });
         if let Ok((used, found)) = read.await {
-            watch.judge(&used);
+            watch.check_memory(&used);
             away = found;
         }
     }
@@ -189,34 +189,37 @@ fn used_by_group(
 mod tests {
     use super::*;
 
-    fn told(watched: &Watched) -> Option<String> {
-        futures::FutureExt::now_or_never(watched.exceeded.told())
+    fn exceeded_limit(watched: &Watched) -> Option<String> {
+        futures::FutureExt::now_or_never(watched.exceeded.wait())
     }
 
     /// Too many bytes or files; and of those within their limits only the one with most, when the disk is nearly full.
     #[test]
-    fn who_fills_the_disk_is_told() {
+    fn groups_that_fill_the_disk_are_reported() {
         const MIB: u64 = 1 << 20;
         let watch = Arc::new(Watch::default());
         let limits = Limits { disk: Used { bytes: 100 * MIB, files: 10 }, ..Limits::default() };
         let all = [1, 2, 3, 4].map(|group| watch.add(group, limits, Places::default()));
         let used = |mib: u64, files| Used { bytes: mib * MIB, files };
-        watch.judge_disk(&[(1, used(101, 1), false), (2, used(1, 11), false), (3, used(90, 1), false)]);
+        watch.check_disk(&[(1, used(101, 1), false), (2, used(1, 11), false), (3, used(90, 1), false)]);
         let what = Some("exceeded its disk limit".to_owned());
-        assert_eq!(all.each_ref().map(told), [what.clone(), what, None, None]);
-        watch.judge_disk(&[(1, used(1, 1), true), (3, used(30, 1), true), (4, used(40, 1), true)]);
+        assert_eq!(all.each_ref().map(exceeded_limit), [what.clone(), what, None, None]);
+        watch.check_disk(&[(1, used(1, 1), true), (3, used(30, 1), true), (4, used(40, 1), true)]);
         let what = Some("used the most space on a disk that is nearly full".to_owned());
-        assert_eq!(all.each_ref().map(told), [None, None, None, what]);
+        assert_eq!(all.each_ref().map(exceeded_limit), [None, None, None, what]);
     }
 
     #[test]
-    fn groups_above_their_limit_are_told() {
+    fn groups_above_their_limit_are_reported() {
         let watch = Arc::new(Watch::default());
         let add = |group, memory| watch.add(group, Limits { memory, ..Limits::default() }, Places::default());
         let small = add(1, 100);
         let large = add(2, 1000);
-        watch.judge(&HashMap::from([(1, 101), (2, 1000), (3, 5000)]));
-        assert_eq!((told(&small).as_deref(), told(&large)), (Some("exceeded its memory limit"), None));
+        watch.check_memory(&HashMap::from([(1, 101), (2, 1000), (3, 5000)]));
+        assert_eq!(
+            (exceeded_limit(&small).as_deref(), exceeded_limit(&large)),
+            (Some("exceeded its memory limit"), None)
+        );
         drop(small);
         assert_eq!(watch.groups.lock().len(), 1);
     }

@@ -119,7 +119,7 @@ impl Shared {
                     }
                 }
             };
-            let Some(wait) = self.judge(&end) else { return };
+            let Some(wait) = self.handle_exit(&end) else { return };
             if self.wait(wait).await {
                 return;
             }
@@ -153,7 +153,7 @@ impl Shared {
     }
 
     /// Wait before the next process; `None` when there is none.
-    fn judge(&self, end: &End) -> Option<Duration> {
+    fn handle_exit(&self, end: &End) -> Option<Duration> {
         match end {
             End::Stopped => None,
             // The process was well, one of its functions was slow.

@@ -341,8 +341,8 @@ mod tests {
             first.id().unwrap()
         );
         let second = spawn(of(script), Confinement::default()).await.unwrap();
-        let said = second.wait_with_output().await.unwrap().stdout;
-        assert_eq!(String::from_utf8_lossy(&said), "NoNewPrivs:\t1\nx\n");
+        let output = second.wait_with_output().await.unwrap().stdout;
+        assert_eq!(String::from_utf8_lossy(&output), "NoNewPrivs:\t1\nx\n");
         drop(first.stdin.take());
         first.wait().await.unwrap();
     }
@@ -359,15 +359,15 @@ mod tests {
         let open = listener();
         let port = |listener: &std::net::TcpListener| listener.local_addr().unwrap().port();
         let ports = vec![Ports::all_but(&[port(&closed)]).unwrap()];
-        let said = |listener: &std::net::TcpListener| {
+        let try_connect = |listener: &std::net::TcpListener| {
             let script = format!("exec 3<>/dev/tcp/127.0.0.1/{} && echo connected", port(listener));
             let mut command = Command::new("/bin/bash");
             command.args(["-c", &script]).stdout(Stdio::piped()).stderr(Stdio::null());
             let confinement = Confinement { ports: ports.clone(), ..Confinement::default() };
             async { spawn(command, confinement).await.unwrap().wait_with_output().await.unwrap().stdout }
         };
-        assert_eq!(said(&open).await, b"connected\n");
-        assert_eq!(said(&closed).await, b"");
+        assert_eq!(try_connect(&open).await, b"connected\n");
+        assert_eq!(try_connect(&closed).await, b"");
 
         let address = socket2::SockAddr::from(closed.local_addr().unwrap());
         let other_ways = std::thread::spawn(move || {

@@ -275,7 +275,7 @@ pub(crate) struct Runner {
     /// The worker's stream has ended.
     is_silent: bool,
     /// The pool has requested a stop.
-    is_told: bool,
+    is_stop_requested: bool,
 }
 
 /// The current phase of the process's shutdown.
@@ -290,7 +290,7 @@ enum Phase {
     /// Calls may finish.
     Calls,
     /// The process was asked to stop.
-    Told,
+    Terminating,
     /// The process or its stream has ended, and the remaining messages are being read.
     Rest,
 }
@@ -316,7 +316,7 @@ impl Runner {
             terminate,
             exited: None,
             is_silent: false,
-            is_told: false,
+            is_stop_requested: false,
         }
     }
 
@@ -363,11 +363,12 @@ impl Runner {
                     return true;
                 }
                 self.tell_to_end();
-                *ending = Ending { end: End::Stopped, until: now + self.terminate, phase: Phase::Told };
+                *ending =
+                    Ending { end: End::Stopped, until: now + self.terminate, phase: Phase::Terminating };
                 false
             }
             Phase::Calls => false,
-            Phase::Told => self.exited.is_some() || now >= ending.until,
+            Phase::Terminating => self.exited.is_some() || now >= ending.until,
             Phase::Rest => (self.is_silent && self.exited.is_some()) || now >= ending.until,
         }
     }
@@ -388,10 +389,10 @@ impl Runner {
                 received.map_or(Step::Silent, Step::Received)
             }
             status = self.process.ended(), if self.exited.is_none() => Step::Exited(status),
-            what = self.watched.exceeded.told() => Step::Exceeded(what),
+            what = self.watched.exceeded.wait() => Step::Exceeded(what),
             // An error means that the pool is gone, which counts as a request to stop immediately.
-            told = self.stop.wait_for(Option::is_some), if !self.is_told => {
-                Step::Stop(told.ok().and_then(|until| *until))
+            requested = self.stop.wait_for(Option::is_some), if !self.is_stop_requested => {
+                Step::Stop(requested.ok().and_then(|until| *until))
             }
             () = sleep_until(overdue) => Step::Tick,
             () = sleep_until(until.unwrap_or(far)) => Step::Tick,
@@ -426,7 +427,7 @@ impl Runner {
                 self.begin_end(ending, End::Failed(format!("the worker process {what}")), Phase::Rest, now);
             }
             Step::Stop(until) => {
-                self.is_told = true;
+                self.is_stop_requested = true;
                 self.begin_end(ending, End::Stopped, Phase::Calls, until.unwrap_or(now));
             }
         }

@@ -49,7 +49,7 @@ use outcome::{Failure, Outcome, done, for_interpreter};
 use web::{HttpCall, Web};
 
 /// How long one attempt to deliver records or messages waits for a partition without a leader.
-const LEADER_PATIENCE: Duration = Duration::from_secs(30);
+const LEADER_WAIT: Duration = Duration::from_secs(30);
 
 /// The connectors of one node.
 pub(crate) struct Connectors {
@@ -181,7 +181,7 @@ impl Connectors {
             _ => place(None)?.remote,
         };
         Ok(remote(format!("hub/outputs/{}", context.workflow), async move {
-            match self.outputs.send(outputs, LEADER_PATIENCE).await {
+            match self.outputs.send(outputs, LEADER_WAIT).await {
                 Ok(()) => Ok(done()),
                 Err(OutputError::Refused(reason)) => Err(Failure::invalid(reason)),
                 Err(OutputError::Unavailable(reason)) => {

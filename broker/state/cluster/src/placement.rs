@@ -355,8 +355,8 @@ impl<'a> Layout<'a> {
             let Some(chain) = counts.iter().rev().find_map(|most| self.leader_chain(*most, &pinned)) else {
                 return;
             };
-            for (partition, heir) in chain {
-                self.make_leader(partition, heir);
+            for (partition, successor) in chain {
+                self.make_leader(partition, successor);
             }
         }
     }
@@ -369,9 +369,9 @@ impl<'a> Layout<'a> {
         led
     }
 
-    fn make_leader(&mut self, partition: PartitionId, heir: NodeId) {
+    fn make_leader(&mut self, partition: PartitionId, successor: NodeId) {
         if let Some(replicas) = self.partitions.get_mut(&partition)
-            && let Some(at) = replicas.iter().position(|node| *node == heir)
+            && let Some(at) = replicas.iter().position(|node| *node == successor)
         {
             replicas.swap(0, at);
         }
@@ -387,8 +387,8 @@ impl<'a> Layout<'a> {
             }
             let led = self.led();
             let may_lead = replicas.iter().filter_map(|node| Some((*led.get(node)?, *node)));
-            if let Some((_, heir)) = may_lead.min() {
-                self.make_leader(partition, heir);
+            if let Some((_, successor)) = may_lead.min() {
+                self.make_leader(partition, successor);
             }
         }
     }
@@ -418,10 +418,10 @@ impl<'a> Layout<'a> {
             }
             let leads = self.partitions.iter().filter(|(_, replicas)| replicas.first() == Some(&node));
             for (partition, replicas) in leads.filter(|(partition, _)| !pinned.contains_key(partition)) {
-                for heir in replicas.iter().filter(|heir| led.contains_key(heir)) {
-                    if !reached.contains_key(heir) {
-                        reached.insert(*heir, Some((node, *partition)));
-                        queue.push_back(*heir);
+                for successor in replicas.iter().filter(|successor| led.contains_key(successor)) {
+                    if !reached.contains_key(successor) {
+                        reached.insert(*successor, Some((node, *partition)));
+                        queue.push_back(*successor);
                     }
                 }
             }

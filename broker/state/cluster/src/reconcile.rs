@@ -114,9 +114,9 @@ fn change_voters(voters: &BTreeSet<NodeId>, observed: &Observed) -> ReconcileSte
     }
     // The leader must leave, so a remaining voter takes over first. If no voter remains, old and new nodes all vote
     // briefly.
-    let heir = voters.iter().find(|node| observed.voters.contains(node) && observed.votes(**node));
-    match heir {
-        Some(heir) => ReconcileStep::TransferLeader(*heir),
+    let successor = voters.iter().find(|node| observed.voters.contains(node) && observed.votes(**node));
+    match successor {
+        Some(successor) => ReconcileStep::TransferLeader(*successor),
         None if voters.is_disjoint(&observed.voters) => {
             ReconcileStep::ChangeVoters(voters.union(&observed.voters).copied().collect())
         }
@@ -300,12 +300,12 @@ mod tests {
 
         /// A living voter with everything leads on.
         fn elect(&mut self) {
-            let heir = self
+            let successor = self
                 .now
                 .voters
                 .iter()
                 .find(|node| self.now.alive.contains(node) && self.now.behind.get(node) == Some(&0));
-            self.now.leader = heir.copied().unwrap_or(self.now.leader);
+            self.now.leader = successor.copied().unwrap_or(self.now.leader);
         }
     }
 

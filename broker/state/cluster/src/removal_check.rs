@@ -345,9 +345,9 @@ mod tests {
         ];
         for (at, (state, alive, control, departure, expected)) in table.into_iter().enumerate() {
             let seen = Seen { alive: ids(alive), control: ids(control), ..Seen::default() };
-            let said = check(&state, &seen, departure).err().unwrap_or_default();
-            let right = if expected.is_empty() { said.is_empty() } else { said.contains(expected) };
-            assert!(right, "row {at}, {departure:?}: {said:?}");
+            let error = check(&state, &seen, departure).err().unwrap_or_default();
+            let right = if expected.is_empty() { error.is_empty() } else { error.contains(expected) };
+            assert!(right, "row {at}, {departure:?}: {error:?}");
         }
     }
 

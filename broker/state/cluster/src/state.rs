@@ -369,15 +369,15 @@ impl ControlState {
         }
     }
 
-    /// Removes a node from the members and from all placements. `heir` receives its replicas.
-    fn forget_node(&mut self, id: NodeId, heir: Option<NodeId>, out: &mut StateBatch) {
+    /// Removes a node from the members and from all placements. `successor` receives its replicas.
+    fn forget_node(&mut self, id: NodeId, successor: Option<NodeId>, out: &mut StateBatch) {
         let held = self.placements.iter().filter(|(_, placement)| placement.holds(id));
         let held: Vec<(PartitionId, Placement)> =
             held.map(|(id, placement)| (*id, placement.clone())).collect();
         for (partition, before) in held {
             let mut replicas = before.replicas.clone();
-            match (replicas.iter().position(|node| *node == id), heir) {
-                (Some(at), Some(heir)) if !replicas.contains(&heir) => replicas[at] = heir,
+            match (replicas.iter().position(|node| *node == id), successor) {
+                (Some(at), Some(successor)) if !replicas.contains(&successor) => replicas[at] = successor,
                 (Some(at), _) => drop(replicas.remove(at)),
                 (None, _) => {}
             }

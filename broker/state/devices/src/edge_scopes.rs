@@ -2,7 +2,7 @@
 //!
 //! An edge device has its own scope, and other devices refer to it. Another edge device lists it among its parent
 //! scopes. A leaf device uses it as its scope, which is then its only parent. Front ends show [`DeviceRow::scope`]
-//! and [`DeviceRow::parents`], and normalize a service's input with [`said_scopes`] before they propose it.
+//! and [`DeviceRow::parents`], and normalize a service's input with [`normalize_scopes`] before they propose it.
 //!
 //! Invariants:
 //! 1. A default scope is derived from the id and the generation, and is not stored. It is stable across reads, and
@@ -40,7 +40,7 @@ impl DeviceRow {
 ///
 /// Clients send back what they have read, also when they make an edge device of another one or the
 /// reverse: a scope that can't be meant is dropped.
-pub fn said_scopes(
+pub fn normalize_scopes(
     device: &str,
     is_edge: bool,
     scope: Option<String>,
@@ -69,7 +69,7 @@ mod tests {
 
     fn row(device: &str, edge: bool, scope: Option<&str>, parents: &[&str]) -> DeviceRow {
         let parents = parents.iter().map(|parent| (*parent).to_owned()).collect();
-        let (device_scope, parent_scopes) = said_scopes(device, edge, scope.map(str::to_owned), parents);
+        let (device_scope, parent_scopes) = normalize_scopes(device, edge, scope.map(str::to_owned), parents);
         let spec = DeviceSpec { edge, device_scope, parent_scopes, ..DeviceSpec::default() };
         DeviceRow { key: DeviceKey::device(device), generation: "17".into(), spec, ..DeviceRow::default() }
     }

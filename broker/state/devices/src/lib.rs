@@ -53,7 +53,7 @@ pub use apply::EDGE_MODULES;
 pub use command::*;
 pub use credential_check::{ProofError, check_proof};
 pub use document::{Emit, PutDocument};
-pub use edge_scopes::{said_scopes, scope_owner};
+pub use edge_scopes::{normalize_scopes, scope_owner};
 pub use effect::{Discard, Effect, Wake};
 pub use error::DeviceError;
 pub use fence_numbers::missed as missed_fences;
@@ -76,7 +76,7 @@ pub use urgency::Urgency;
 pub use after_restore as renewal;
 
 #[doc(hidden)]
-pub use compat::FLEET_LEVEL;
+pub use compat::{FLEET_LEVEL, said_scopes};
 
 /// Endpoint bits of records.
 pub mod endpoints {

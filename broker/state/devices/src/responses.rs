@@ -49,7 +49,7 @@ pub struct Answers<'a> {
 
 impl Answers<'_> {
     /// Serves a read request. Returns `None` for a request that needs a proposal or a credential check
-    /// ([`Answers::judge`]).
+    /// ([`Answers::verify_proof`]).
     ///
     /// # Errors
     /// When a row can't be read.
@@ -79,7 +79,7 @@ impl Answers<'_> {
     ///
     /// # Errors
     /// When a row can't be read.
-    pub fn judge(
+    pub fn verify_proof(
         &self,
         applied: u64,
         key: &DeviceKey,

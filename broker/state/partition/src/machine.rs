@@ -478,7 +478,7 @@ mod tests {
 
     /// Those who know the consumer groups are told when one may have changed, and not by each entry.
     #[test]
-    fn changes_of_consumer_groups_are_told() {
+    fn changes_of_consumer_groups_are_reported() {
         let store = Arc::new(MemState::new());
         let (mut machine, published) =
             PartitionMachine::new(PartitionId(0), 1, StreamLimits::default(), store.clone());

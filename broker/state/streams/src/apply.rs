@@ -187,7 +187,7 @@ impl StreamState {
         header: &BatchHeader,
         bytes: u32,
     ) -> Result<StreamReply, StreamError> {
-        if let Verdict::Again(stored) = self.producers.judge(header.producer, header.count)? {
+        if let Verdict::Again(stored) = self.producers.check_sequence(header.producer, header.count)? {
             let base_offset = stored.base_offset;
             let enqueued = stored.time;
             return Ok(StreamReply::Appended { base_offset, enqueued, duplicate: true });

@@ -49,7 +49,7 @@ pub(crate) enum Verdict {
 
 impl Producers {
     /// Whether a batch is new, was stored before, or must be refused.
-    pub(crate) fn judge(&self, producer: Producer, count: u32) -> Result<Verdict, StreamError> {
+    pub(crate) fn check_sequence(&self, producer: Producer, count: u32) -> Result<Verdict, StreamError> {
         if producer.id.0 == 0 || mutant("a batch that comes again is stored again") {
             return Ok(Verdict::New);
         }
@@ -209,21 +209,27 @@ mod tests {
     #[test]
     fn verdicts() {
         let mut p = Producers::default();
-        assert_eq!(p.judge(producer(1, 1, 5), 1), Err(StreamError::OutOfSequence { expected: 0, given: 5 }));
+        assert_eq!(
+            p.check_sequence(producer(1, 1, 5), 1),
+            Err(StreamError::OutOfSequence { expected: 0, given: 5 })
+        );
         store(&mut p, producer(1, 1, 0), 10, 1);
         store(&mut p, producer(1, 1, 10), 5, 2);
-        assert_eq!(p.judge(producer(1, 1, 15), 3), Ok(Verdict::New));
+        assert_eq!(p.check_sequence(producer(1, 1, 15), 3), Ok(Verdict::New));
         assert!(
-            matches!(p.judge(producer(1, 1, 0), 10), Ok(Verdict::Again(s)) if s.base_offset == Offset(100))
+            matches!(p.check_sequence(producer(1, 1, 0), 10), Ok(Verdict::Again(s)) if s.base_offset == Offset(100))
         );
-        assert!(p.judge(producer(1, 1, 0), 9).is_err());
-        assert!(p.judge(producer(1, 1, 16), 1).is_err());
-        assert!(matches!(p.judge(producer(1, 0, 15), 1), Err(StreamError::Fenced { current: 1, .. })));
-        assert!(p.judge(producer(1, 2, 15), 1).is_err());
-        assert_eq!(p.judge(producer(1, 2, 0), 1), Ok(Verdict::New));
+        assert!(p.check_sequence(producer(1, 1, 0), 9).is_err());
+        assert!(p.check_sequence(producer(1, 1, 16), 1).is_err());
+        assert!(matches!(
+            p.check_sequence(producer(1, 0, 15), 1),
+            Err(StreamError::Fenced { current: 1, .. })
+        ));
+        assert!(p.check_sequence(producer(1, 2, 15), 1).is_err());
+        assert_eq!(p.check_sequence(producer(1, 2, 0), 1), Ok(Verdict::New));
         store(&mut p, producer(1, 2, 0), 1, 3);
-        assert!(p.judge(producer(1, 2, 10), 5).is_err(), "a new epoch forgets the old one's window");
-        assert_eq!(p.judge(producer(0, 0, 77), 1), Ok(Verdict::New));
+        assert!(p.check_sequence(producer(1, 2, 10), 5).is_err(), "a new epoch forgets the old one's window");
+        assert_eq!(p.check_sequence(producer(0, 0, 77), 1), Ok(Verdict::New));
     }
 
     /// Surplus producers and those that are idle for too long are forgotten, the longest idle first.

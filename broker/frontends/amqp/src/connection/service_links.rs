@@ -77,9 +77,9 @@ impl Front {
         self.request_begun(link);
         let hub = self.context.gateway.hub.clone();
         self.duties.push(Box::pin(async move {
-            let patience = std::time::Duration::from_secs(5);
+            let release_timeout = std::time::Duration::from_secs(5);
             // If the release fails, the claim expires with its lease.
-            drop(tokio::time::timeout(patience, epoch_receivers::release(&hub, &claim)).await);
+            drop(tokio::time::timeout(release_timeout, epoch_receivers::release(&hub, &claim)).await);
             Done::Finished(vec![link])
         }));
     }

@@ -61,7 +61,7 @@ async fn a_session_relies_on_the_key_of_its_newest_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deleted_device_is_not_told_of_a_takeover() {
+async fn a_deleted_device_gets_no_takeover_error() {
     let (world, mut client, events) = connected().await;
     let key = DeviceKey::device("a");
     world
@@ -72,7 +72,7 @@ async fn a_deleted_device_is_not_told_of_a_takeover() {
 
 /// A leader ends the sessions of a silent node like this.
 #[tokio::test(start_paused = true)]
-async fn a_device_whose_session_has_no_successor_is_told_to_retry() {
+async fn a_device_whose_session_has_no_successor_gets_a_retryable_error() {
     let (world, mut client, events) = connected().await;
     let key = DeviceKey::device("a");
     let epoch = world.hub.view(&key).session.unwrap().epoch;

@@ -163,14 +163,14 @@ async fn receivers_are_named() {
         let mut winner = consumer(if is_far { &far } else { &world }).await;
         with_epoch(&mut loser, 1).await.unwrap();
         with_epoch(&mut winner, 2).await.unwrap();
-        let told = loser
+        let detach_error = loser
             .find(|seen| match &seen.performative {
                 Performative::Detach(detach) => detach.error.map(|error| error.description),
                 _ => None,
             })
             .await;
         assert_eq!(
-            told,
+            detach_error,
             "receiver 'reader-2' with epoch 2 has taken the partition from receiver 'reader-1' with epoch 1"
         );
     }

@@ -133,7 +133,7 @@ async fn tokens() {
 
 /// Per link: what one token covers, another device's link doesn't get.
 #[tokio::test(start_paused = true)]
-async fn links_are_judged_by_themselves() {
+async fn links_are_authorized_separately() {
     let world = World::new().await;
     let mut client = world.device("a").await;
     let mut refused = Vec::new();

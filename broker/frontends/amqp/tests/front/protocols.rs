@@ -91,14 +91,14 @@ async fn play<D: Device>() {
     let world = World::new().await;
     let key = DeviceKey::device("a");
     let mut device = D::log_in(&world).await.unwrap();
-    let mut said = Vec::new();
+    let mut sent_bodies = Vec::new();
     let mut version = 1;
     for step in CASE {
         match step {
             Step::Say(text) => {
                 device.say(text).await;
-                said.push(*text);
-                assert_eq!(world.bodies(), said);
+                sent_bodies.push(*text);
+                assert_eq!(world.bodies(), sent_bodies);
             }
             Step::Report(patch, expected) => {
                 assert_eq!(device.twin(Some(patch)).await.0, *expected, "{patch}");

@@ -117,8 +117,8 @@ async fn waiting_bytes() {
             }
         };
         tokio::pin!(sending);
-        let patience = std::time::Duration::from_secs(1000);
-        assert!(tokio::time::timeout(patience, &mut sending).await.is_err());
+        let wait = std::time::Duration::from_secs(1000);
+        assert!(tokio::time::timeout(wait, &mut sending).await.is_err());
         world.hub.appends.held.send_replace(false);
         sending.await;
     }

@@ -51,11 +51,11 @@ async fn there_and_back() {
     device.dispose(id, true, DeliveryState::Accepted).await;
     let (id, tag, payload) = service.delivery(feedback).await;
     assert_eq!(tag.len(), 16);
-    let told = Message::parse(&payload).unwrap();
-    let properties = told.properties().unwrap();
+    let received = Message::parse(&payload).unwrap();
+    let properties = received.properties().unwrap();
     assert_eq!(properties.content_type, Some("application/vnd.microsoft.iothub.feedback.json"));
     assert_eq!(properties.user_id, Some(&b"hub.example"[..]));
-    assert!(matches!(told.message_annotations.get("iothub-enqueuedtime"), Some(Value::Timestamp(_))));
+    assert!(matches!(received.message_annotations.get("iothub-enqueuedtime"), Some(Value::Timestamp(_))));
     let records: serde_json::Value = serde_json::from_str(&body(&payload)).unwrap();
     assert_eq!(
         (&records[0]["originalMessageId"], &records[0]["statusCode"]),

@@ -14,7 +14,7 @@ use fleetline_access::audit::Kind;
 use fleetline_devices::limits::MODULES_MAX;
 use fleetline_devices::{
     Ask, AuthKind, AuthRow, Condition, DeleteDevice, DeviceCommand, DeviceKey, DeviceSpec, DeviceView, List,
-    Op, PatchTwin, PutDevice, Request, said_scopes, scope_owner,
+    Op, PatchTwin, PutDevice, Request, normalize_scopes, scope_owner,
 };
 use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
 use fleetline_hub::devices::identities::{auth_row, authentication, new_key};
@@ -281,7 +281,7 @@ impl Identities {
         }
         let own = if spec.edge { old.map(|old| old.device_scope.clone()) } else { above.clone() };
         (spec.device_scope, spec.parent_scopes) =
-            said_scopes(entry.name, spec.edge, own, Vec::from_iter(above));
+            normalize_scopes(entry.name, spec.edge, own, Vec::from_iter(above));
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use fleetline_access::Principal;
 use fleetline_devices::{
     Condition, DeleteDevice, DeviceKey, DeviceRow, DeviceSpec, DeviceView, List, Op, PutDevice, Request,
-    said_scopes,
+    normalize_scopes,
 };
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::devices::identities::{auth_row, is_omitted};
@@ -160,7 +160,7 @@ fn device_put(call: &Call, key: &DeviceKey, body: &[u8]) -> Result<PutDevice, Re
     check_id("deviceId", &device.device_id, &key.device)?;
     let edge = device.capabilities.iot_edge;
     let (device_scope, parent_scopes) =
-        said_scopes(&key.device, edge, device.device_scope, device.parent_scopes);
+        normalize_scopes(&key.device, edge, device.device_scope, device.parent_scopes);
     let spec = DeviceSpec {
         disabled: status == Some(DeviceStatus::Disabled),
         status_reason: device.status_reason.unwrap_or_default(),

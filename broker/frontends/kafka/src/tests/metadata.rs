@@ -81,7 +81,7 @@ async fn a_client_sees_its_topics_and_creates_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transactional_producer_is_told_why_it_is_refused() {
+async fn a_transactional_producer_is_refused_with_a_reason() {
     let world = World::new();
     let request = FindCoordinatorRequest { key: "t".into(), key_type: 1 };
     let refused: FindCoordinatorResponse = world.client("service").await.call(request).await;

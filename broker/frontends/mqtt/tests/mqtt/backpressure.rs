@@ -216,9 +216,9 @@ async fn limits_of_a_device() {
     let mut b = world.connect("b").await;
     let loudest = || {
         let call = GatewayCall { loudest: 5, ..GatewayCall::default() };
-        let mut told = GatewayAnswer::default();
-        world.context.gateway.connections.tell(&call, &mut told);
-        told.loudest
+        let mut answer = GatewayAnswer::default();
+        world.context.gateway.connections.tell(&call, &mut answer);
+        answer.loudest
     };
     assert!(loudest().is_empty());
     let begun = Instant::now();

@@ -242,7 +242,7 @@ async fn normal_disconnects_do_not_count_as_deliveries() {
 #[tokio::test(start_paused = true)]
 async fn a_session_that_the_hub_ends_is_no_takeover() {
     const OTHER_KEY: &str = "CBECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-    for (removes_key, told) in [(true, "disconnect 0x87"), (false, "disconnect 0x89")] {
+    for (removes_key, expected) in [(true, "disconnect 0x87"), (false, "disconnect 0x89")] {
         let world = World::new().await;
         world.hub.raise_level(4);
         let key = DeviceKey::device("a");
@@ -268,6 +268,6 @@ async fn a_session_that_the_hub_ends_is_no_takeover() {
             Op::CloseSession(CloseSession { key: key.clone(), epoch, fence: true, ..CloseSession::default() })
         };
         world.hub.apply_to(&key, end);
-        assert_eq!(client.until_end().await, [told]);
+        assert_eq!(client.until_end().await, [expected]);
     }
 }

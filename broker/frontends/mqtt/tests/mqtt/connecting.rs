@@ -269,7 +269,7 @@ async fn no_leader_is_no_refusal() {
 /// [MQTT5-3.2.2-12], [MQTT5-3.2.2-13]: a will that needs what the server doesn't have is refused with
 /// CONNECT, and so is one that isn't the device's own telemetry.
 #[tokio::test(start_paused = true)]
-async fn wills_are_judged_at_once() {
+async fn wills_are_validated_at_once() {
     let world = World::new().await;
     let own = "devices/a/messages/events/";
     let foreign =

@@ -193,14 +193,14 @@ impl Play {
 
     async fn line(&mut self, line: &str) {
         let (side, rest) = line.split_once(' ').unwrap();
-        let (what, said) = rest.split_once(' ').unwrap_or((rest, ""));
+        let (what, argument) = rest.split_once(' ').unwrap_or((rest, ""));
         match side {
             "#" => {}
             ">" => {
                 let rid = self.rids.last().map(i32::to_string).unwrap_or_default();
-                self.say(what, &said.replace("{rid}", &rid)).await;
+                self.say(what, &argument.replace("{rid}", &rid)).await;
             }
-            "=" => self.serve(what, said).await,
+            "=" => self.serve(what, argument).await,
             "<" => {
                 let came = self.client.next().await;
                 let came = self.renumbered(came);

@@ -87,8 +87,8 @@ async fn fence_behind_a_lost_answer() {
     lost.send(()).unwrap();
     last.send(()).unwrap();
     assert_eq!(b.take(4).await, ["puback 10", "puback 11", "puback 12", "puback 13"]);
-    let said = a.until_end().await;
-    assert!(said.len() <= 1, "{said:?}");
+    let received = a.until_end().await;
+    assert!(received.len() <= 1, "{received:?}");
     let records = world.records();
     let of_b: Vec<&String> = records.iter().filter(|line| line.starts_with("b ")).collect();
     assert_eq!(of_b, ["b 0", "b 1", "b 2", "b 3"]);

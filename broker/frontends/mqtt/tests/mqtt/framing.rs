@@ -63,8 +63,8 @@ async fn forbidden_in_both_versions() {
         // The same bytes are other packets there, where properties are due.
         if !matches!(what, "packet id 0" | "a subscribe without filters" | "connack" | "suback" | "unsuback")
         {
-            let said = answer(&world, Version::V5, bytes).await;
-            assert_eq!(said, [format!("disconnect {reason}")], "{what}");
+            let received = answer(&world, Version::V5, bytes).await;
+            assert_eq!(received, [format!("disconnect {reason}")], "{what}");
         }
     }
     assert_eq!(world.records(), [""; 0]);

@@ -32,7 +32,7 @@ async fn retain(client: &mut Client, qos: QoS, payload: &[u8]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mqtt_5_is_told_that_a_message_has_no_room() {
+async fn mqtt_5_reports_that_a_message_has_no_room() {
     let (world, _) = world_with_topics().await;
     world.hub.put("mqtt", r#"{"maxRetainedBytes":1000}"#);
     let mut pump = enter(&world, Version::V5, "pump").await;

@@ -14,9 +14,9 @@ use crate::integration::world::World;
 /// is told or learns of it by a refusal, and wherever the append hangs.
 #[tokio::test(start_paused = true)]
 async fn nothing_of_the_first_behind_the_second_connack() {
-    for (told, stored_before) in [(true, false), (false, false), (true, true), (false, true)] {
+    for (is_notified, stored_before) in [(true, false), (false, false), (true, true), (false, true)] {
         let world = World::new().await;
-        world.hub.silent.store(!told, Ordering::SeqCst);
+        world.hub.silent.store(!is_notified, Ordering::SeqCst);
         let mut first = world.connected("a", Version::V5, |_| {}).await;
         let mut b = world.connect("b").await;
         let held = if stored_before {
@@ -41,13 +41,13 @@ async fn nothing_of_the_first_behind_the_second_connack() {
         held.send(()).unwrap();
         others.into_iter().for_each(|other| other.send(()).unwrap());
         second.telemetry("a", "new 2", 2).await;
-        assert_eq!(second.take(2).await, ["puback 1", "puback 2"], "told: {told}");
+        assert_eq!(second.take(2).await, ["puback 1", "puback 2"], "notified: {is_notified}");
         let acks: Vec<String> = (2..=6).map(|number| format!("puback {number}")).collect();
         assert_eq!(b.take(5).await, acks);
-        let said = first.until_end().await;
-        assert_eq!(said.last().unwrap(), "disconnect 0x8e", "told: {told}");
+        let received = first.until_end().await;
+        assert_eq!(received.last().unwrap(), "disconnect 0x8e", "notified: {is_notified}");
         // Acknowledged to the first is at most what was stored before.
-        assert!(said.len() <= 1 + before.len(), "{said:?}");
+        assert!(received.len() <= 1 + before.len(), "{received:?}");
         let after = &world.records()[before.len()..];
         assert_eq!(after.iter().filter(|line| line.contains("old")).count(), 0, "{after:?}");
         let new: Vec<&String> = after.iter().filter(|line| line.contains("new")).collect();
@@ -102,8 +102,8 @@ async fn a_client_that_has_gone_takes_no_session() {
         } else {
             world.hub.questions.hold(Fate::done())
         };
-        let patience = Duration::from_secs(5);
-        assert!(tokio::time::timeout(patience, world.connect("a")).await.is_err());
+        let wait = Duration::from_secs(5);
+        assert!(tokio::time::timeout(wait, world.connect("a")).await.is_err());
         settle().await;
         assert!(world.view("a").session.is_none_or(|session| !session.connected));
         let mut second = world.connect("a").await;
@@ -151,8 +151,8 @@ async fn ping_pong() {
         if round % 3 == 0 {
             assert_eq!(next.next().await, format!("puback {round}"));
         }
-        let said = last.until_end().await;
-        assert_eq!(said.last().unwrap(), "disconnect 0x8e", "{round}");
+        let received = last.until_end().await;
+        assert_eq!(received.last().unwrap(), "disconnect 0x8e", "{round}");
         last = next;
     }
     settle().await;

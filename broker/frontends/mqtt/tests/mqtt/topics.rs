@@ -47,10 +47,10 @@ async fn publishing_as_somebody_else() {
         for (version, expected) in [(Version::V311, None), (Version::V5, Some("disconnect 0x90"))] {
             let mut client = world.connected("a", version, |_| {}).await;
             client.publish(topic, b"x", 1).await;
-            let said = client.until_end().await;
+            let received = client.until_end().await;
             let expected =
                 if topic.len() > 16 << 10 { expected.map(|_| "disconnect 0x97") } else { expected };
-            assert_eq!(said, Vec::from_iter(expected), "{topic:.60}");
+            assert_eq!(received, Vec::from_iter(expected), "{topic:.60}");
         }
     }
     assert_eq!(world.records(), [""; 0]);

@@ -100,7 +100,7 @@ async fn groups_beyond_the_bound() {
 
 /// A node without functions and without a live feed.
 #[tokio::test]
-async fn absent_tiers() {
+async fn absent_services() {
     let world = World::with(1, FeedScope::Led, false);
     for (method, path) in [(Method::GET, "functions"), (Method::POST, "negotiate")] {
         assert_eq!(world.ask("service", method, path, "").await.0, 404, "{path}");

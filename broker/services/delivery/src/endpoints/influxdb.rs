@@ -25,7 +25,7 @@ use crate::failure::retry_after;
 const REQUESTS_MAX: usize = 4;
 const LINGER: Duration = Duration::from_millis(200);
 /// The shortest time after which a request that holds up other senders is cancelled.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const HTTP_OPTIONS: HttpOptions = HttpOptions {
     timeout: Duration::from_secs(60),
     // The start of a response is the reason of a failure. The rest can quote every line of the request.
@@ -59,7 +59,12 @@ impl InfluxWriter {
 #[async_trait]
 impl Destination for InfluxWriter {
     fn limits(&self) -> Limits {
-        Limits { in_flight: REQUESTS_MAX, linger: LINGER, patience: Some(PATIENCE), ..Limits::default() }
+        Limits {
+            in_flight: REQUESTS_MAX,
+            linger: LINGER,
+            call_timeout: Some(CALL_TIMEOUT_MIN),
+            ..Limits::default()
+        }
     }
 
     fn inspect(&self, output: &Output) -> Result<(), Unfit> {

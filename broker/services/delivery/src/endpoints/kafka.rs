@@ -38,7 +38,7 @@ const METADATA_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 /// How long a broker may wait for its replicas. It is shorter than the time limit of a request.
 const PRODUCE_TIMEOUT_MS: i32 = 25_000;
 /// The shortest time after which a delivery that holds up other senders is cancelled.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// The leaders of the topic's partitions.
 struct Layout {
@@ -235,7 +235,7 @@ impl Destination for KafkaEndpoint {
             batch_outputs: 500,
             batch_bytes: 512 << 10,
             in_flight: 8,
-            patience: Some(PATIENCE),
+            call_timeout: Some(CALL_TIMEOUT_MIN),
             ..Limits::default()
         }
     }

@@ -38,7 +38,7 @@ use crate::parked::sender_of;
 const CONNECTIONS_MAX: usize = 4;
 const LINGER: Duration = Duration::from_millis(200);
 /// The shortest time after which a transaction that holds up other senders is cancelled.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time limit of a whole delivery. It is longer than the server's limits in [`BEGIN`], whose errors say more.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -150,7 +150,7 @@ impl PostgresTable {
 
     async fn transact(&self, client: &Client, job: Job, batch: Batch<'_>) -> Result<(), Failure> {
         // The server continues a statement after its call was cancelled, and would keep the position locked.
-        let timeout_ms = batch.patience.unwrap_or(STATEMENT_TIMEOUT).min(STATEMENT_TIMEOUT).as_millis();
+        let timeout_ms = batch.call_timeout.unwrap_or(STATEMENT_TIMEOUT).min(STATEMENT_TIMEOUT).as_millis();
         let begin = format!("{BEGIN}; SET LOCAL statement_timeout = {timeout_ms}");
         client.batch_execute(&begin).await.map_err(failed)?;
         let end = match job {
@@ -291,7 +291,7 @@ impl Destination for PostgresTable {
             in_flight: CONNECTIONS_MAX,
             linger: LINGER,
             stores_positions: true,
-            patience: Some(PATIENCE),
+            call_timeout: Some(CALL_TIMEOUT_MIN),
             ..Limits::default()
         }
     }

@@ -38,7 +38,7 @@ const BATCH_LANES: usize = 4;
 /// The size of a request body. Only a single event can exceed it.
 const BODY_BYTES_MAX: usize = 1 << 20;
 /// The shortest time after which a request that holds up other senders is cancelled.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// How much of a response is quoted when the receiver refuses a message.
 const QUOTED_BYTES_MAX: usize = 200;
 
@@ -95,7 +95,7 @@ impl Destination for WebhookDestination {
             lanes: if batch_outputs == 1 { REQUESTS_MAX } else { BATCH_LANES },
             in_flight: REQUESTS_MAX,
             is_ordered: self.setting.ordered,
-            patience: Some(PATIENCE),
+            call_timeout: Some(CALL_TIMEOUT_MIN),
             ..Limits::default()
         }
     }

@@ -94,9 +94,9 @@ impl Destination for Faulty {
 
 /// The limits of a webhook, of InfluxDB and of PostgreSQL.
 fn kinds() -> [Limits; 3] {
-    let patience = Some(Duration::from_secs(1));
-    let batches = Limits { patience, ..Limits::default() };
-    [Limits { patience, ..one_by_one() }, batches, Limits { stores_positions: true, ..batches }]
+    let call_timeout = Some(Duration::from_secs(1));
+    let batches = Limits { call_timeout, ..Limits::default() };
+    [Limits { call_timeout, ..one_by_one() }, batches, Limits { stores_positions: true, ..batches }]
 }
 
 async fn start_faulty(limits: Limits, part: &'static str, fault: Fault) -> (World, Arc<Faulty>) {

@@ -153,11 +153,11 @@ impl Leader {
         let mut pause = Pause::default();
         let mut changes = self.context.rollouts.watch();
         while let Some(rollout) = self.rollout(number) {
-            let may_judge = rollout.era == self.context.fleet.era()
+            let may_evaluate = rollout.era == self.context.fleet.era()
                 && started.elapsed() >= rollout.plan.within.duration().min(VERDICT_DELAY_MAX);
             let mut result = self.withdraw(&rollout).await;
-            if result.is_ok() && may_judge && self.context.fleet.now_ms() >= next_verdict_ms {
-                result = self.judge(&rollout).await.map(|next_ms| next_verdict_ms = next_ms);
+            if result.is_ok() && may_evaluate && self.context.fleet.now_ms() >= next_verdict_ms {
+                result = self.evaluate_due(&rollout).await.map(|next_ms| next_verdict_ms = next_ms);
             }
             if let Err(error) = result {
                 pass::log_retry("the upkeep of a rollout", self.partition, &error);
@@ -191,7 +191,7 @@ impl Leader {
     }
 
     /// Evaluates the devices whose time is over. Returns the earliest time at which there can be more of them.
-    async fn judge(&self, rollout: &Rollout) -> Result<u64, AskError> {
+    async fn evaluate_due(&self, rollout: &Rollout) -> Result<u64, AskError> {
         let now_ms = self.context.fleet.now_ms();
         let mut next_ms = now_ms + rollout.plan.within.millis();
         // A due device keeps `next_ms` in the past, so a refused verdict is tried again.

@@ -88,7 +88,7 @@ impl Progress {
 struct Stall<'a> {
     jobs: &'a Jobs,
     id: &'a str,
-    patience: Duration,
+    stalled_after: Duration,
     last: Option<Progress>,
     since: Instant,
 }
@@ -110,7 +110,7 @@ impl Stall<'_> {
             }
         }
         let id = self.id;
-        if self.since.elapsed() < self.patience {
+        if self.since.elapsed() < self.stalled_after {
             self.jobs.stalled.succeeded(id);
             return;
         }
@@ -141,8 +141,8 @@ pub(super) fn stalls() -> Outages {
 pub(super) async fn watch(jobs: Arc<Jobs>, id: String, job: Arc<Job>) {
     // At a low rate, the partitions that still have devices take a step only rarely.
     let step_secs = job.rate.map_or(0.0, |rate| f64::from(jobs.fleet.devices.partitions()) / rate);
-    let patience = STALLED_AFTER + Duration::from_secs(step_secs as u64);
-    let mut stall = Stall { jobs: &jobs, id: &id, patience, last: None, since: Instant::now() };
+    let stalled_after = STALLED_AFTER + Duration::from_secs(step_secs as u64);
+    let mut stall = Stall { jobs: &jobs, id: &id, stalled_after, last: None, since: Instant::now() };
     let mut checks = CHECKS;
     loop {
         let checked = if job.outcome.is_some() {

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn browsers_are_told_to_use_https() {
+    fn browsers_are_instructed_to_use_https() {
         let header = |hsts: Json| {
             let host = read(json!({ "extensions": { "http": { "hsts": hsts } } }));
             host.http_headers.get(STRICT_TRANSPORT_SECURITY).map(|value| value.to_str().unwrap().to_owned())

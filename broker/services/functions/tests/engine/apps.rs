@@ -26,27 +26,27 @@ async fn versions() {
     };
     let text: String = (0..20_000).map(|_| draw()).collect();
     let archive = rig.archive(&app(), &json!({ "text": text }));
-    assert_eq!(rig.tiers[0].deploy("app", archive.clone()).await.unwrap(), 1);
+    assert_eq!(rig.services[0].deploy("app", archive.clone()).await.unwrap(), 1);
     let parts = archives(&rig);
     assert!(parts.len() > 3 && parts.iter().all(|(_, size)| *size <= 60 << 10), "{parts:?}");
     for version in 2..=7 {
         assert_eq!(rig.deploy_with("app", app(), json!({ "n": version })).await, version);
     }
-    let status = rig.tiers[0].status("app").await.unwrap();
+    let status = rig.services[0].status("app").await.unwrap();
     let kept: Vec<u64> =
         status["versions"].as_array().unwrap().iter().map(|v| v["version"].as_u64().unwrap()).collect();
     assert_eq!((kept, &status["activeVersion"]), (vec![3, 4, 5, 6, 7], &json!(7)));
     // An archive and what is known about its functions, each.
     assert_eq!(archives(&rig).len(), 10);
-    rig.tiers[0].rollback("app", 4).await.unwrap();
-    assert_eq!(rig.tiers[0].status("app").await.unwrap()["activeVersion"], 4);
+    rig.services[0].rollback("app", 4).await.unwrap();
+    assert_eq!(rig.services[0].status("app").await.unwrap()["activeVersion"], 4);
     assert_eq!(archives(&rig).len(), 10);
-    let gone = rig.tiers[0].rollback("app", 1).await;
+    let gone = rig.services[0].rollback("app", 1).await;
     assert!(matches!(gone, Err(FunctionsError::NotFound(_))), "{gone:?}");
-    rig.tiers[0].delete("app").await.unwrap();
+    rig.services[0].delete("app").await.unwrap();
     assert_eq!(archives(&rig), []);
-    assert!(matches!(rig.tiers[0].status("app").await, Err(FunctionsError::NotFound(_))));
-    assert!(matches!(rig.tiers[0].delete("app").await, Err(FunctionsError::NotFound(_))));
+    assert!(matches!(rig.services[0].status("app").await, Err(FunctionsError::NotFound(_))));
+    assert!(matches!(rig.services[0].delete("app").await, Err(FunctionsError::NotFound(_))));
     // Its number goes on where a name is used again.
     rig.deploy("app", app()).await;
 }
@@ -62,7 +62,7 @@ async fn removal_forgets_groups() {
         rig.world.send("d", "1");
         rig.until_processed(group, 4).await;
     }
-    rig.tiers[0].delete("app").await.unwrap();
+    rig.services[0].delete("app").await.unwrap();
     for partition in 0..4 {
         assert_eq!(rig.world.checkpoint(partition, "$fn-app-f"), None);
         assert_eq!(rig.world.checkpoint(partition, "$fn-app-g"), None);
@@ -114,12 +114,12 @@ async fn archives_that_nobody_names() {
 async fn other_nodes() {
     let rig = Rig::new(3, 4, handler(|_, _| outputs(&[])));
     rig.deploy("app", app()).await;
-    for tier in &rig.tiers {
-        let hosted = rig.world.until(|| tier.list()["apps"][0]["functions"] == 1);
+    for service in &rig.services {
+        let hosted = rig.world.until(|| service.list()["apps"][0]["functions"] == 1);
         // This limit only catches hangs.
         let hosted = tokio::time::timeout(std::time::Duration::from_secs(300), hosted).await;
-        assert!(hosted.is_ok(), "a node doesn't host the app: {}", tier.list());
-        let app = &tier.list()["apps"][0];
+        assert!(hosted.is_ok(), "a node doesn't host the app: {}", service.list());
+        let app = &service.list()["apps"][0];
         assert_eq!((&app["name"], &app["activeVersion"]), (&json!("app"), &json!(1)));
     }
 }
@@ -128,27 +128,27 @@ async fn other_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals() {
     let rig = Rig::new(1, 4, handler(|_, _| outputs(&[])));
-    let tier = &rig.tiers[0];
+    let service = &rig.services[0];
     let archive = rig.archive(&app(), &json!({}));
     let refused = |found: Result<u64, FunctionsError>, part: &str| {
         let text = found.unwrap_err().to_string();
         assert!(text.contains(part), "{text}");
     };
-    refused(tier.deploy("Bad Name", archive.clone()).await, "not a valid app name");
-    refused(tier.deploy("app", "no archive".into()).await, "archive can't be used");
-    refused(tier.deploy("app", vec![0; (32 << 20) + 1].into()).await, "the limit is 33554432");
+    refused(service.deploy("Bad Name", archive.clone()).await, "not a valid app name");
+    refused(service.deploy("app", "no archive".into()).await, "archive can't be used");
+    refused(service.deploy("app", vec![0; (32 << 20) + 1].into()).await, "the limit is 33554432");
     let twice = json!([{ "name": "f", "bindings": [] }, { "name": "F", "bindings": [] }]);
-    refused(tier.deploy("app", rig.archive(&twice, &json!({}))).await, "two functions");
+    refused(service.deploy("app", rig.archive(&twice, &json!({}))).await, "two functions");
     *rig.workers.broken.lock() = Some("SyntaxError: line 3".into());
-    refused(tier.deploy("app", archive.clone()).await, "SyntaxError: line 3");
+    refused(service.deploy("app", archive.clone()).await, "SyntaxError: line 3");
     *rig.workers.broken.lock() = None;
     assert_eq!(archives(&rig), []);
-    assert_eq!(tier.list(), json!({ "apps": [] }));
+    assert_eq!(service.list(), json!({ "apps": [] }));
     let many = (0..300).map(|n| (format!("S{n}"), String::new())).collect();
-    tier.deploy("app", archive).await.unwrap();
-    assert!(matches!(tier.set_settings("app", many).await, Err(FunctionsError::TooLarge(_))));
+    service.deploy("app", archive).await.unwrap();
+    assert!(matches!(service.set_settings("app", many).await, Err(FunctionsError::TooLarge(_))));
     let bad = [("A=B".to_owned(), String::new())].into();
-    assert!(matches!(tier.set_settings("app", bad).await, Err(FunctionsError::Invalid(_))));
+    assert!(matches!(service.set_settings("app", bad).await, Err(FunctionsError::Invalid(_))));
 }
 
 /// A setting that is changed while a version is being deployed leaves that version active, on whichever node; and a
@@ -177,16 +177,16 @@ async fn changes_at_the_same_time() {
         assert_eq!(rig.deploy_with("app", app(), json!({ "version": "2.0" })).await, 2);
         rig.workers.held_node.send_replace(0);
     };
-    let (set, ()) = tokio::join!(rig.tiers[1].set_settings("app", settings("b")), second);
+    let (set, ()) = tokio::join!(rig.services[1].set_settings("app", settings("b")), second);
     assert_eq!((set, found()), (Ok(()), (json!(2), json!({ "A": "b" }))));
 
     let begun = held(1);
     let second = async {
         begun.await;
-        rig.tiers[1].set_settings("app", settings("c")).await.unwrap();
+        rig.services[1].set_settings("app", settings("c")).await.unwrap();
         rig.workers.held_node.send_replace(0);
     };
-    let (rolled_back, ()) = tokio::join!(rig.tiers[0].rollback("app", 1), second);
+    let (rolled_back, ()) = tokio::join!(rig.services[0].rollback("app", 1), second);
     assert_eq!((rolled_back, found()), (Ok(()), (json!(1), json!({ "A": "c" }))));
 }
 
@@ -195,17 +195,17 @@ async fn changes_at_the_same_time() {
 async fn settings_come_with_the_archive() {
     let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
     *rig.workers.needed.lock() = Some("LIMIT".into());
-    let tier = &rig.tiers[0];
+    let service = &rig.services[0];
     let archive = rig.archive(&app(), &json!({}));
-    let refused = tier.deploy("app", archive.clone()).await.unwrap_err().to_string();
+    let refused = service.deploy("app", archive.clone()).await.unwrap_err().to_string();
     assert!(refused.contains("KeyError: LIMIT"), "{refused}");
     let with = |name: &str| [(name.to_owned(), "1".to_owned())].into();
     assert!(matches!(
-        tier.deploy_with("app", archive.clone(), with("A=B")).await,
+        service.deploy_with("app", archive.clone(), with("A=B")).await,
         Err(FunctionsError::Invalid(_))
     ));
-    assert_eq!(tier.deploy_with("app", archive.clone(), with("LIMIT")).await.unwrap(), 1);
-    assert_eq!(tier.deploy_with("app", archive, with("OTHER")).await.unwrap(), 2);
+    assert_eq!(service.deploy_with("app", archive.clone(), with("LIMIT")).await.unwrap(), 1);
+    assert_eq!(service.deploy_with("app", archive, with("OTHER")).await.unwrap(), 2);
 }
 
 /// One function that doesn't load, or has a trigger or an output that isn't known, leaves the others; all say why.
@@ -221,13 +221,13 @@ async fn broken_functions() {
         ] },
     ]);
     rig.deploy("app", functions).await;
-    while rig.tiers[0].list()["apps"][0]["functions"] != 4 {
+    while rig.services[0].list()["apps"][0]["functions"] != 4 {
         tokio::task::yield_now().await;
     }
-    rig.tiers[0].set_enabled("app", "good", false).await.unwrap();
+    rig.services[0].set_enabled("app", "good", false).await.unwrap();
     let mut status = Json::Null;
     while status["functions"][0]["state"] != "disabled" {
-        status = rig.tiers[0].status("app").await.unwrap();
+        status = rig.services[0].status("app").await.unwrap();
         tokio::task::yield_now().await;
     }
     let found: Vec<(&str, &str)> = status["functions"]
@@ -265,7 +265,7 @@ async fn local_development() {
     let print = std::sync::Arc::new(move |line: &fleetline_functions::KeptLine| {
         let _ = lines.send(line.message.clone());
     });
-    let task = tokio::spawn(rig.tiers[0].clone().run_local("dev", folder.path().to_owned(), print));
+    let task = tokio::spawn(rig.services[0].clone().run_local("dev", folder.path().to_owned(), print));
     assert_eq!(printed.recv().await.unwrap(), "loaded 1 functions: one");
     assert!(printed.recv().await.unwrap().starts_with("functions that need a key accept ?code="));
     write("functions.json", function("another").to_string());
@@ -274,7 +274,7 @@ async fn local_development() {
     write("functions.json", "[{".to_owned());
     assert_eq!(printed.recv().await.unwrap(), "files have changed, the app is loaded again");
     task.abort();
-    let bad = rig.tiers[0]
+    let bad = rig.services[0]
         .clone()
         .run_local("Bad Name", folder.path().to_owned(), std::sync::Arc::new(|_| {}))
         .await;

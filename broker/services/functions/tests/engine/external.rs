@@ -24,14 +24,14 @@ async fn deploy(rig: &Rig, queue: &str, connection: &str) -> TcpListener {
         { "type": "queue", "direction": "out", "name": "out", "queueName": queue, "connection": connection },
     ] }]);
     let settings = BTreeMap::from([("Store".to_owned(), text)]);
-    rig.tiers[0].deploy_with("app", rig.archive(&functions, &json!({})), settings).await.unwrap();
+    rig.services[0].deploy_with("app", rig.archive(&functions, &json!({})), settings).await.unwrap();
     listener
 }
 
 /// Waits until a field of the function's status contains a text, and returns the status.
 pub async fn status_with(rig: &Rig, field: &str, part: &str) -> Json {
     loop {
-        let function = rig.tiers[0].status("app").await.unwrap_or_default()["functions"][0].clone();
+        let function = rig.services[0].status("app").await.unwrap_or_default()["functions"][0].clone();
         if function[field].as_str().is_some_and(|text| text.contains(part)) {
             return function;
         }
@@ -64,7 +64,7 @@ async fn an_upgrade_does_not_start_the_queue_trigger_of_an_old_app() {
         ] },
     ]);
     rig.deploy_before("app", &functions, &json!({})).await;
-    let status = rig.tiers[0].status("app").await.unwrap();
+    let status = rig.services[0].status("app").await.unwrap();
     assert!(status["functions"][0]["reason"].as_str().unwrap().ends_with("deploy it again"), "{status}");
     assert_eq!(status["functions"][1]["state"], "enabled");
 }
@@ -79,10 +79,10 @@ async fn an_output_waits_during_an_outage_and_during_the_pause_after_a_restore()
     let status = status_with(&rig, "lastError", "unavailable").await;
     assert!(!status.to_string().contains("secret"), "{status}");
     // Outages are timed by the node's monotonic clock, not by the hub's time.
-    while rig.tiers[0].health_issues().is_empty() {
+    while rig.services[0].health_issues().is_empty() {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    assert_eq!(rig.tiers[0].health_issues()[0].subject, "app/f/out");
+    assert_eq!(rig.services[0].health_issues()[0].subject, "app/f/out");
 
     rig.world.node(1).devices().put_setting(PAUSED_SETTING, "now".into(), 0).await.unwrap();
     assert_eq!(status_with(&rig, "lastError", "cluster resume").await["poison"], 0);

@@ -336,7 +336,7 @@ pub struct Rig {
     pub world: Arc<World>,
     pub workers: Arc<Workers>,
     pub realtime: Arc<Realtime>,
-    pub tiers: Vec<Arc<Functions>>,
+    pub services: Vec<Arc<Functions>>,
     tasks: Vec<Option<tokio::task::JoinHandle<()>>>,
     /// Removed with the rig.
     _scratch: tempfile::TempDir,
@@ -372,16 +372,16 @@ impl Rig {
         let workers = Workers::new(&world, handler);
         let realtime = Arc::new(Realtime::default());
         let scratch = tempfile::tempdir().unwrap();
-        let tier = |node: u64| {
+        let service = |node: u64| {
             let options = change(options(&scratch.path().join(format!("node-{node}"))));
             // On the last node of several, another kind than apps have, if the test wants that.
             let kind = if kind == ALL_BUT_LAST && node < nodes.max(2) { "fake" } else { kind };
             let kinds = vec![Kind::shared(kind, node, &workers)];
             Functions::new(world.node(node), realtime.clone(), kinds, options)
         };
-        let tiers: Vec<Arc<Functions>> = (1..=nodes).map(tier).collect();
-        let tasks = tiers.iter().map(|tier| Some(tokio::spawn(tier.clone().run()))).collect();
-        Rig { world, workers, realtime, tiers, tasks, _scratch: scratch }
+        let services: Vec<Arc<Functions>> = (1..=nodes).map(service).collect();
+        let tasks = services.iter().map(|service| Some(tokio::spawn(service.clone().run()))).collect();
+        Rig { world, workers, realtime, services, tasks, _scratch: scratch }
     }
 
     /// An archive of an app.
@@ -398,7 +398,7 @@ impl Rig {
 
     pub async fn deploy_with(&self, app: &str, functions: Json, host: Json) -> u64 {
         let archive = self.archive(&functions, &host);
-        self.tiers[0].deploy(app, archive).await.unwrap()
+        self.services[0].deploy(app, archive).await.unwrap()
     }
 
     /// An app as release 0.1.0 has stored it, which validated no binding.
@@ -426,7 +426,7 @@ impl Rig {
         node.devices().put_setting(&name, manifest.to_string().into(), setting.version).await.unwrap();
         let count = functions.as_array().unwrap().len();
         let is_it = |found: &Json| found["name"] == app && found["functions"] == count;
-        self.world.until(|| self.tiers[0].list()["apps"].as_array().unwrap().iter().any(is_it)).await;
+        self.world.until(|| self.services[0].list()["apps"].as_array().unwrap().iter().any(is_it)).await;
     }
 
     /// The process of a node dies.

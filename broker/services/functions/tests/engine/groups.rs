@@ -56,7 +56,7 @@ async fn every_function_gets_every_record() {
             assert_eq!(got(&rig, function, "2").await, ["1", "2"], "{function} in {group}");
         }
         for name in ["one", "two"] {
-            rig.tiers[0].delete(name).await.unwrap();
+            rig.services[0].delete(name).await.unwrap();
         }
         rig.deploy("two", app(&["d"], group)).await;
         assert_eq!(got(&rig, "d", "2").await, ["1", "2"], "{group}");
@@ -72,7 +72,7 @@ async fn the_only_user_of_a_name_keeps_it() {
     rig.world.send("d", "1");
     rig.until_processed("alarms", 1).await;
     rig.until_processed("$fn-two/b/alarms", 1).await;
-    rig.tiers[0].delete("two").await.unwrap();
+    rig.services[0].delete("two").await.unwrap();
     assert_eq!(rig.world.checkpoint(0, "$fn-two/b/alarms"), None);
     let before = epoch(&rig, "alarms");
     rig.deploy("one", app(&["renamed"], "alarms")).await;
@@ -100,7 +100,7 @@ async fn checkpoints_carry_over() {
 
     // A node that starts with an old view of the level doesn't go back to the old group.
     set_levels(&rig, 2, 2);
-    rig.tiers[0].set_settings("one", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
+    rig.services[0].set_settings("one", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
     rig.world.until(|| epoch(&rig, "$Default") > old.epoch + 1).await;
     rig.world.send("d", "3");
     assert_eq!(got(&rig, "a", "3").await, ["1", "2", "3"]);

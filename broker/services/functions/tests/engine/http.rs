@@ -30,7 +30,7 @@ use super::world::{HOST, KEY};
 const PLAIN_HOST: &str = "localhost:8088";
 
 struct Web {
-    tier: Arc<Functions>,
+    service: Arc<Functions>,
 }
 
 /// A client's connection, and both its ends.
@@ -83,7 +83,7 @@ impl Web {
     /// A client's end of a connection, and what answers there.
     fn serve(&self) -> (DuplexStream, JoinHandle<()>) {
         let (client, server) = tokio::io::duplex(1 << 16);
-        let tier = self.tier.clone();
+        let service = self.service.clone();
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
         let peer = PeerInfo { address, certificate: None, chained: Arc::new(|_| false) };
         let server = tokio::spawn(async move {
@@ -91,9 +91,9 @@ impl Web {
                 if request.headers().get("host").is_some_and(|host| host == PLAIN_HOST) {
                     request.extensions_mut().insert(Unencrypted);
                 }
-                let tier = tier.clone();
+                let service = service.clone();
                 let peer = peer.clone();
-                async move { Ok::<_, std::convert::Infallible>(tier.answer(request, peer).await) }
+                async move { Ok::<_, std::convert::Infallible>(service.answer(request, peer).await) }
             });
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(server), answer)
@@ -165,14 +165,14 @@ async fn rig(answer: Handler) -> (Rig, Web) {
         http_outstanding: 2,
         ..options
     });
-    let web = Web { tier: rig.tiers[0].clone() };
+    let web = Web { service: rig.services[0].clone() };
     (rig, web)
 }
 
 async fn deployed(answer: Handler) -> (Rig, Web) {
     let (rig, web) = rig(answer).await;
     rig.deploy("app", functions()).await;
-    while rig.tiers[0].list()["apps"][0]["functions"] != 5 {
+    while rig.services[0].list()["apps"][0]["functions"] != 5 {
         tokio::task::yield_now().await;
     }
     (rig, web)
@@ -221,7 +221,7 @@ async fn streams() {
     rig.workers.stream.store(true, std::sync::atomic::Ordering::SeqCst);
     let host = json!({ "extensions": { "http": { "customHeaders": { "x-frame-options": "DENY" } } } });
     rig.deploy_with("app", functions(), host).await;
-    rig.world.until(|| rig.tiers[0].list()["apps"][0]["functions"] == 5).await;
+    rig.world.until(|| rig.services[0].list()["apps"][0]["functions"] == 5).await;
     let reply = web.call("POST", "/apps/app/api/hello/anna?a=b", &[], vec![b'x'; 5000]).await;
     assert_eq!(
         (reply.status, reply.body.len(), reply.headers["x-frame-options"].as_str()),
@@ -240,7 +240,7 @@ async fn a_request_that_appends() {
         { "type": "eventHub", "direction": "out", "name": "stream" },
     ]);
     rig.deploy("app", json!([{ "name": "f", "bindings": bindings }])).await;
-    rig.world.until(|| rig.tiers[0].list()["apps"][0]["functions"] == 1).await;
+    rig.world.until(|| rig.services[0].list()["apps"][0]["functions"] == 1).await;
     for count in 1..=2 {
         rig.world.hub.appends.next(fleetline_hub::memory::Fate::unheard());
         assert_eq!(web.call("POST", "/apps/app/api/f", &[], "").await.status, 204);
@@ -301,7 +301,7 @@ async fn who_may_call_what() {
 #[tokio::test(flavor = "multi_thread")]
 async fn claims() {
     let (empty, web) = rig(handler(|_, _| outputs(&[]))).await;
-    let claims = |web: &Web, path: &str| web.tier.claims(&Method::GET, path);
+    let claims = |web: &Web, path: &str| web.service.claims(&Method::GET, path);
     assert!(claims(&web, "/functions/apps") && claims(&web, "/apps/app/api/x"));
     assert!(!claims(&web, "/api/hello"));
     drop(empty);
@@ -315,7 +315,7 @@ async fn claims() {
         assert!(!claims(&web, path), "{path}");
     }
     // Under a host of its own, an app has all its routes; the hub's names stay the hub's, whatever an app is called.
-    let owns = |host: &str, path: &str| web.tier.owns(host, path);
+    let owns = |host: &str, path: &str| web.service.owns(host, path);
     for path in ["/api/health", "/api/hubs", "/api/v1/orders", "/runtime/webhooks/eventgrid"] {
         assert!(
             owns("App.hub.example:443", path) && !owns(HOST, path) && !owns("other.hub.example", path),
@@ -324,7 +324,7 @@ async fn claims() {
     }
     assert!(!owns("app.hub.example", "/devices/d"));
     rig.deploy("hub", functions()).await;
-    rig.world.until(|| rig.tiers[0].list()["apps"][1]["functions"] == 5).await;
+    rig.world.until(|| rig.services[0].list()["apps"][1]["functions"] == 5).await;
     assert!(!owns(HOST, "/api/health") && owns("hub.other.example", "/api/health"));
 }
 
@@ -335,25 +335,26 @@ async fn paths_of_the_hub() {
     let prefixed = |prefix: &str| json!({ "extensions": { "http": { "routePrefix": prefix } } });
     for word in RESERVED {
         for prefix in [word.to_owned(), format!("/{}/v1/", word.to_uppercase())] {
-            let refused = rig.tiers[0].deploy("app", rig.archive(&functions(), &prefixed(&prefix))).await;
+            let refused = rig.services[0].deploy("app", rig.archive(&functions(), &prefixed(&prefix))).await;
             let text = refused.unwrap_err().to_string();
             assert!(text.contains("routePrefix") && text.contains("path of the hub itself"), "{text}");
         }
     }
     rig.deploy_with("app", functions(), prefixed("v1")).await;
     rig.deploy_before("hub", &functions(), &prefixed("devices")).await;
-    let owns = |host: &str, path: &str| web.tier.owns(host, path) || web.tier.claims(&Method::GET, path);
+    let owns =
+        |host: &str, path: &str| web.service.owns(host, path) || web.service.claims(&Method::GET, path);
     assert!(owns(HOST, "/v1/hello/anna"));
     for word in RESERVED.iter().filter(|word| !["apps", "functions", "runtime"].contains(*word)) {
         assert!(!owns(HOST, &format!("/{word}/hello/anna")), "{word}");
     }
-    rig.tiers[0].set_settings("hub", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
+    rig.services[0].set_settings("hub", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
     let target = "/apps/hub/devices/hello/anna";
-    for (token, is_told) in [(token("device"), false), ("Bearer of the app".to_owned(), true)] {
+    for (token, is_forwarded) in [(token("device"), false), ("Bearer of the app".to_owned(), true)] {
         assert_eq!(web.call("GET", target, &[("authorization", &token)], "").await.status, 204);
         let seen = rig.workers.seen.lock().pop().unwrap();
         let Value::Http(message) = &seen.2.inputs[0].1 else { panic!("{seen:?}") };
-        assert_eq!(message.headers.iter().any(|(name, _)| name == "authorization"), is_told, "{token}");
+        assert_eq!(message.headers.iter().any(|(name, _)| name == "authorization"), is_forwarded, "{token}");
     }
 }
 
@@ -394,7 +395,7 @@ async fn pages_are_apart_from_the_console() {
         let page = web.call("GET", target, &own, "").await;
         assert!(page.status == 200 && !is_apart(&page), "{:?}", page.headers);
     }
-    assert!(web.tier.owns("app.hub.example", "/console/") && !web.tier.owns(HOST, "/console/"));
+    assert!(web.service.owns("app.hub.example", "/console/") && !web.service.owns(HOST, "/console/"));
     rig.world.hub.set(|settings| settings.access.trusted_apps = vec!["app".into()]);
     assert!(!is_apart(&web.call("GET", target, &[worker], "").await));
 }
@@ -441,7 +442,7 @@ async fn bodies_have_a_total() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_manual_has_all_routes() {
     let (rig, web) = deployed(handler(|_, _| outputs(&[]))).await;
-    let routes = rig.tiers[0].routes();
+    let routes = rig.services[0].routes();
     for route in routes.iter().filter(|route| route.path.starts_with("/functions/")) {
         let target = route.path.replace("{app}", "app").replace("{function}", "hello");
         for policy in ["", "service", "registryReadWrite"] {
@@ -520,9 +521,9 @@ async fn callers_that_hang_up() {
         http_outstanding: 3,
         ..options
     });
-    let web = Web { tier: rig.tiers[0].clone() };
+    let web = Web { service: rig.services[0].clone() };
     rig.deploy("app", functions()).await;
-    rig.world.until(|| rig.tiers[0].list()["apps"][0]["functions"] == 5).await;
+    rig.world.until(|| rig.services[0].list()["apps"][0]["functions"] == 5).await;
     let target = "/apps/app/api/hello/a";
     web.hang_up(&rig, target).await;
     web.hang_up(&rig, target).await;
@@ -673,8 +674,8 @@ async fn realtime_clients() {
     let functions = json!([{ "name": "add", "bindings": [{ "type": "signalRTrigger", "name": "call", "hubName": "live",
         "category": "messages", "event": "Add", "parameterNames": ["a", "b"] }] }]);
     rig.deploy("app", functions).await;
-    let tier = &rig.tiers[0];
-    while !tier.wants_client_event("LIVE", "messages", "add") {
+    let service = &rig.services[0];
+    while !service.wants_client_event("LIVE", "messages", "add") {
         tokio::task::yield_now().await;
     }
     let event = |event: &str| ClientEvent {
@@ -687,8 +688,8 @@ async fn realtime_clients() {
         claims: vec![("role".into(), "x".into())],
         ..ClientEvent::default()
     };
-    assert_eq!(tier.on_client_event(event("Other")).await, None);
-    let reply = tier.on_client_event(event("Add")).await;
+    assert_eq!(service.on_client_event(event("Other")).await, None);
+    let reply = service.on_client_event(event("Add")).await;
     assert_eq!(reply, Some(ClientReply::Result(r#"{"sum":3}"#.into())));
     let invocation = rig.workers.seen.lock()[0].2.clone();
     let Value::Json(context) = &invocation.inputs[0].1 else { panic!() };
@@ -700,7 +701,7 @@ async fn realtime_clients() {
         invocation.metadata.iter().map(|(name, value)| (name.as_str(), value)).collect();
     assert_eq!(names, [("a", &Value::Json("1".into())), ("b", &Value::Json("2".into()))]);
     *rig.workers.handler.lock() = handler(|_, _| throws("not so"));
-    assert_eq!(tier.on_client_event(event("Add")).await, Some(ClientReply::Error("not so".into())));
+    assert_eq!(service.on_client_event(event("Add")).await, Some(ClientReply::Error("not so".into())));
 }
 
 /// The response to `negotiate` comes from the SignalR service, for the caller's user.
@@ -718,7 +719,7 @@ async fn negotiation() {
         { "type": "http", "direction": "OUT", "name": "$return" },
     ] }]);
     rig.deploy("app", functions).await;
-    while rig.tiers[0].list()["apps"][0]["functions"] != 1 {
+    while rig.services[0].list()["apps"][0]["functions"] != 1 {
         tokio::task::yield_now().await;
     }
     // {"role":"driver","other":"x"}
@@ -756,7 +757,7 @@ async fn endpoints() {
         { "type": "http", "direction": "out", "name": "$return" },
     ] }]);
     rig.deploy("app", functions).await;
-    while rig.tiers[0].list()["apps"][0]["functions"] != 1 {
+    while rig.services[0].list()["apps"][0]["functions"] != 1 {
         tokio::task::yield_now().await;
     }
     let reply = web.call("POST", "/apps/app/api/negotiate?userId=anna", &[], "").await;
@@ -785,8 +786,8 @@ async fn a_node_without_workers() {
     });
     let mut rig = Rig::with(2, 2, ALL_BUT_LAST, answer, |options| options);
     rig.deploy("app", functions()).await;
-    let web = Web { tier: rig.tiers[1].clone() };
-    rig.world.until(|| rig.tiers.iter().all(|tier| tier.list()["apps"][0]["functions"] == 5)).await;
+    let web = Web { service: rig.services[1].clone() };
+    rig.world.until(|| rig.services.iter().all(|service| service.list()["apps"][0]["functions"] == 5)).await;
     for _ in 0..2 {
         let reply = web.call("POST", "/apps/app/api/hello/anna?a=1", &[("x-in", "2")], "body").await;
         assert_eq!((reply.status, reply.text(), reply.headers["x-out"].as_str()), (201, "body", "1"));
@@ -802,7 +803,7 @@ async fn a_node_without_workers() {
     let reply = web.call("GET", "/apps/app/api/hello/anna", &[], "").await;
     assert_eq!(reply.status, 503);
     assert!(reply.text().contains("workers are missing on all reachable nodes"), "{}", reply.text());
-    let status = web.tier.status("app").await.unwrap();
+    let status = web.service.status("app").await.unwrap();
     let node = status["nodes"].as_array().unwrap().iter().find(|node| node["node"] == 2).unwrap();
     let worker = node["worker"].as_str().unwrap();
     assert!(

@@ -80,9 +80,12 @@ async fn a_new_stream_does_not_replace_a_private_step() {
     rig.deploy("app", json!([marker, function("f", "hub", "step"), function("g", "step", "output")])).await;
     let step = create(&rig, "step", 1).await;
     let settings = BTreeMap::from([("AzureWebJobs.marker.Disabled".to_owned(), "true".to_owned())]);
-    rig.tiers[0].set_settings("app", settings).await.unwrap();
+    rig.services[0].set_settings("app", settings).await.unwrap();
     // The marker shows that the app runs with its new settings.
-    while !rig.tiers[0].status("app").await.is_ok_and(|status| status["functions"][0]["state"] == "disabled")
+    while !rig.services[0]
+        .status("app")
+        .await
+        .is_ok_and(|status| status["functions"][0]["state"] == "disabled")
     {
         tokio::task::yield_now().await;
     }
@@ -119,13 +122,13 @@ async fn a_stream_that_was_created_again_while_the_function_was_stopped_is_read_
     let partition = input.partition(0).unwrap();
     rig.world.until(|| rig.world.checkpoint(partition.0, "$fn-app-f").is_some()).await;
     let disabled = BTreeMap::from([("AzureWebJobs.f.Disabled".to_owned(), "true".to_owned())]);
-    rig.tiers[0].set_settings("app", disabled).await.unwrap();
+    rig.services[0].set_settings("app", disabled).await.unwrap();
     status_with(&rig, "state", "disabled").await;
 
     named_streams::delete(rig.world.node(1).as_ref(), "input").await.unwrap();
     let input = create(&rig, "input", 1).await;
     send(&rig, &input, 0, "first");
-    rig.tiers[0].set_settings("app", BTreeMap::new()).await.unwrap();
+    rig.services[0].set_settings("app", BTreeMap::new()).await.unwrap();
     let partition = input.partition(0).unwrap();
     rig.world.until(|| rig.world.checkpoint(partition.0, "$fn-app-f") == Some(1)).await;
     assert_eq!(stored(&rig, &output).first().map(String::as_str), Some("f:first"));

@@ -59,7 +59,7 @@ async fn up_and_down() {
         devices.iter().for_each(|device| rig.world.send(device, &number.to_string()));
     }
     rig.world.until(|| rig.world.members(GROUP).len() == 3).await;
-    let status = rig.tiers[1].status("app").await.unwrap();
+    let status = rig.services[1].status("app").await.unwrap();
     assert_eq!(status["functions"][0]["desiredInstances"], 3);
     gate.add_permits(1000);
     rig.until_processed(GROUP, 6).await;
@@ -81,7 +81,7 @@ async fn a_worker_that_does_not_start() {
     rig.world.send("d", "1");
     let mut last = serde_json::Value::Null;
     while last["nodes"][0]["worker"].as_str().is_none_or(|text| !text.contains("no python here")) {
-        last = rig.tiers[0].status("app").await.unwrap();
+        last = rig.services[0].status("app").await.unwrap();
         tokio::task::yield_now().await;
     }
     assert_eq!(last["functions"][0]["lag"], 1);

@@ -101,7 +101,7 @@ async fn effects_of_a_batch() {
     assert_eq!(rig.workers.calls(), 1);
     let mut status = Json::Null;
     while status["functions"][0]["lag"] != 0 {
-        status = rig.tiers[0].status("app").await.unwrap();
+        status = rig.services[0].status("app").await.unwrap();
         tokio::task::yield_now().await;
     }
     let function = &status["functions"][0];
@@ -181,7 +181,7 @@ async fn retries_and_poison() {
         ("iothub-poison-count", "1"),
     ];
     expected.iter().for_each(|(name, value)| assert_eq!(properties[*name], *value));
-    let status = rig.tiers[0].status("app").await.unwrap();
+    let status = rig.services[0].status("app").await.unwrap();
     let function = &status["functions"][0];
     assert_eq!((&function["failures"], &function["poison"]), (&json!(3), &json!(1)));
     assert_eq!(function["lastError"], "can't be");
@@ -476,7 +476,7 @@ async fn event_hubs_that_are_not_there() {
         let rig = Rig::new(1, 1, handler(|function, _| outputs(&[("out", json!([{ "by": function }]))])));
         let functions = json!([step("one", first, "mid"), step("two", "Mid", "dst")]);
         let refused =
-            rig.tiers[0].deploy("app", rig.archive(&functions, &json!({}))).await.unwrap_err().to_string();
+            rig.services[0].deploy("app", rig.archive(&functions, &json!({}))).await.unwrap_err().to_string();
         assert!(refused.contains("function two (binding out) writes to event hub \"dst\""), "{refused}");
         assert_eq!(
             (refused.contains("\"src\""), refused.contains("\"messages/events\"")),
@@ -494,7 +494,7 @@ async fn event_hubs_that_are_not_there() {
         };
         let expected = [r#"{"by":"one"}"#, r#"{"by":"two"}"#];
         assert_eq!(made(2).await, expected);
-        rig.tiers[0].set_settings("app", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
+        rig.services[0].set_settings("app", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
         assert_eq!(made(4).await, [expected, expected].concat());
     }
 }
@@ -593,7 +593,7 @@ async fn least_size_of_a_batch() {
     let mut functions = app(true, json!({}));
     functions[0]["bindings"][0]["consumerGroup"] = "%GROUP%".into();
     rig.deploy_with("app", functions, host).await;
-    rig.tiers[0].set_settings("app", [("GROUP".to_owned(), "mine".to_owned())].into()).await.unwrap();
+    rig.services[0].set_settings("app", [("GROUP".to_owned(), "mine".to_owned())].into()).await.unwrap();
     rig.world.until(|| rig.world.checkpoint(0, "mine").is_some()).await;
     rig.world.send("d", "1");
     rig.world.send("d", "2");

@@ -106,7 +106,7 @@ async fn missed_ticks() {
         let before = tick();
         rig.world.advance(Duration::from_secs(5 * 3600 + 60));
         // A new revision looks at once.
-        rig.tiers[0].set_settings("app", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
+        rig.services[0].set_settings("app", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
         rig.world.until(|| tick() > before + 3 * 3_600_000).await;
         if monitored {
             rig.world.until(|| rig.workers.calls() == 1).await;
@@ -179,7 +179,7 @@ async fn a_node_that_can_not_run_it() {
         rig.workers.broken_node.store(broken, Ordering::SeqCst);
         *rig.workers.broken.lock() = Some("no python here".into());
         // A new revision looks at once.
-        let able = &rig.tiers[2 - broken as usize];
+        let able = &rig.services[2 - broken as usize];
         let look = async |value: &str| {
             rig.world.advance(Duration::from_secs(3_700));
             able.set_settings("app", [("A".to_owned(), value.to_owned())].into()).await.unwrap();

@@ -27,8 +27,8 @@ async fn rig() -> Rig {
         { "name": "entity", "bindings": [{ "type": "entityTrigger", "name": "i" }] },
     ]);
     rig.deploy("app", functions).await;
-    rig.world.until(|| rig.tiers.iter().all(|node| node.has_http_function("app", "web"))).await;
-    rig.tiers[1].stop().await;
+    rig.world.until(|| rig.services.iter().all(|node| node.has_http_function("app", "web"))).await;
+    rig.services[1].stop().await;
     rig
 }
 
@@ -45,7 +45,7 @@ fn activity(app: &str, name: &str) -> DurableCall {
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_calls_an_http_function_by_its_name() {
     let rig = rig().await;
-    for node in &rig.tiers {
+    for node in &rig.services {
         for (app, function, status) in [("app", "WEB", 200), ("app", "act", 404), ("none", "web", 404)] {
             let response = node.call_http_function(app, function, http::Request::new(Bytes::new())).await;
             assert_eq!(response.status(), status, "{app}/{function}: {response:?}");
@@ -56,7 +56,7 @@ async fn any_node_calls_an_http_function_by_its_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_activity_fails_only_if_the_function_is_at_fault() {
     let rig = rig().await;
-    for node in &rig.tiers {
+    for node in &rig.services {
         assert_eq!(
             node.call_durable(&activity("app", "other")).await,
             DurableOutcome::Returned("\"ok\"".into())
@@ -74,7 +74,7 @@ async fn an_activity_fails_only_if_the_function_is_at_fault() {
             );
         }
     }
-    rig.tiers[0].stop().await;
-    let outcome = rig.tiers[1].call_durable(&activity("app", "other")).await;
+    rig.services[0].stop().await;
+    let outcome = rig.services[1].call_durable(&activity("app", "other")).await;
     assert_eq!(outcome, DurableOutcome::TryAgain("no reachable node hosts the app".into()));
 }

@@ -110,12 +110,12 @@ impl Core {
         let shared = self.shared.clone();
         let member = self.member.clone();
         let protocol = self.protocol();
-        let told = EventPayload { member, protocol, event, is_stream };
+        let payload = EventPayload { member, protocol, event, is_stream };
         Some(Box::pin(async move {
-            let reply = shared.events.tell(told).await;
+            let reply = shared.events.tell(payload).await;
             match id {
                 Some(id) => Done::Answer { id, reply },
-                None => Done::Told,
+                None => Done::Delivered,
             }
         }))
     }

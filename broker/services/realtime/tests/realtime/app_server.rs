@@ -28,7 +28,7 @@ pub(crate) use items;
 pub fn token(world: &World, node: &Node, path: &str, mut claims: serde_json::Value) -> String {
     claims["aud"] = json!(format!("{ENDPOINT}{path}"));
     claims["exp"] = json!(world.now_secs() + 3_600);
-    raw_token(&node.tier, &json!({ "alg": "HS256" }), &claims)
+    raw_token(&node.service, &json!({ "alg": "HS256" }), &claims)
 }
 
 /// A hub message with one argument.
@@ -61,7 +61,7 @@ impl AppServer {
             format!("ws://hub.test/server/?hub={hub}&cid=1").into_client_request().expect("url");
         request.headers_mut().insert("authorization", format!("Bearer {token}").parse().expect("header"));
         request.headers_mut().insert("x-asrs-server-id", name.parse().expect("header"));
-        match tokio_tungstenite::client_async(request, connect(&node.tier)).await {
+        match tokio_tungstenite::client_async(request, connect(&node.service)).await {
             Ok((socket, _)) => Ok(AppServer { socket, frames: Frames::new(1 << 24), name: name.to_owned() }),
             Err(Error::Http(response)) => Err(response.status().as_u16()),
             Err(error) => panic!("{error}"),

@@ -26,14 +26,14 @@ async fn records_and_twins_reach_groups() {
     world.append(3, &RecordRef { device: b"truck-0", body: b"{}", ..RecordRef::default() });
     world.set(SETTING, setting.to_string());
     for node in &nodes {
-        while node.tier.connection_string().is_none_or(|string| !string.contains("AccessKey=p;")) {
+        while node.service.connection_string().is_none_or(|string| !string.contains("AccessKey=p;")) {
             tokio::task::yield_now().await;
         }
     }
     let (id, token) = negotiate(&world, &nodes[1], "fleet", None).await;
     let mut client = Client::with(&world, &nodes[1], &Wants { id: Some(&token), ..Wants::of("fleet") }).await;
     let add = GroupAction::AddConnection { connection: id, group: "device/truck-7".into() };
-    assert_eq!(nodes[1].tier.group_action("fleet", add).await, Ok(true));
+    assert_eq!(nodes[1].service.group_action("fleet", add).await, Ok(true));
     // Followers begin at the end that they see.
     world.reads(1, 3).await;
     world.reads(3, 5).await;

@@ -29,37 +29,37 @@ use super::world::{ENDPOINT, Node, World};
 const PIPE: usize = 64 << 10;
 
 /// A pipe to the front of a node.
-pub fn connect(tier: &Arc<Realtime>) -> DuplexStream {
-    connect_with(tier, PIPE)
+pub fn connect(service: &Arc<Realtime>) -> DuplexStream {
+    connect_with(service, PIPE)
 }
 
 /// A pipe that holds as many bytes.
-pub fn connect_with(tier: &Arc<Realtime>, bytes: usize) -> DuplexStream {
+pub fn connect_with(service: &Arc<Realtime>, bytes: usize) -> DuplexStream {
     let (ours, theirs) = duplex(bytes);
-    serve(tier, theirs);
+    serve(service, theirs);
     ours
 }
 
 /// Serves a connection as the node's front does.
-pub fn serve<I>(tier: &Arc<Realtime>, io: I)
+pub fn serve<I>(service: &Arc<Realtime>, io: I)
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let tier = tier.clone();
+    let service = service.clone();
     let peer =
         PeerInfo { address: ([127, 0, 0, 1], 1).into(), certificate: None, chained: Arc::new(|_| false) };
     tokio::spawn(async move {
         let answer = move |request: Request<Incoming>| {
-            let tier = tier.clone();
+            let service = service.clone();
             let peer = peer.clone();
             async move {
-                assert!(tier.claims(request.method(), request.uri().path()));
-                Ok::<_, std::convert::Infallible>(tier.answer(request, peer).await)
+                assert!(service.claims(request.method(), request.uri().path()));
+                Ok::<_, std::convert::Infallible>(service.answer(request, peer).await)
             }
         };
-        let service = hyper::service::service_fn(answer);
+        let handler = hyper::service::service_fn(answer);
         let builder = hyper::server::conn::http1::Builder::new();
-        let _ = builder.serve_connection(TokioIo::new(io), service).with_upgrades().await;
+        let _ = builder.serve_connection(TokioIo::new(io), handler).with_upgrades().await;
     });
 }
 
@@ -82,8 +82,8 @@ impl Reply {
 }
 
 /// Sends a request and reads the whole answer.
-pub async fn send(tier: &Arc<Realtime>, request: Request<Full<Bytes>>) -> Reply {
-    let io = TokioIo::new(connect(tier));
+pub async fn send(service: &Arc<Realtime>, request: Request<Full<Bytes>>) -> Reply {
+    let io = TokioIo::new(connect(service));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.expect("http");
     tokio::spawn(connection);
     let response = sender.send_request(request).await.expect("answer");
@@ -101,13 +101,13 @@ pub fn request(method: &str, path: &str, token: Option<&str>, body: &str) -> Req
 }
 
 /// The key of the hub's connection string.
-pub fn access_key(tier: &Realtime) -> access_key::AccessKey {
-    let text = tier.connection_string().expect("keys");
+pub fn access_key(service: &Realtime) -> access_key::AccessKey {
+    let text = service.connection_string().expect("keys");
     let parsed = ConnectionString::parse(&text).expect("connection string");
     access_key::AccessKey::new(&parsed.access_key.expect("key")).expect("key")
 }
 
-fn token(world: &World, tier: &Realtime, audience: &str, user: Option<&str>, claims: &[Claim]) -> String {
+fn token(world: &World, service: &Realtime, audience: &str, user: Option<&str>, claims: &[Claim]) -> String {
     let grant = Grant {
         audience,
         user_id: user,
@@ -116,27 +116,27 @@ fn token(world: &World, tier: &Realtime, audience: &str, user: Option<&str>, cla
         lifetime_secs: 3_600,
         close_at_secs: None,
     };
-    mint(&access_key(tier), access_key::Algorithm::Hs256, &grant)
+    mint(&access_key(service), access_key::Algorithm::Hs256, &grant)
 }
 
 /// The token of a client.
-pub fn client_token(world: &World, tier: &Realtime, hub: &str, user: Option<&str>) -> String {
-    client_token_with(world, tier, hub, user, &[])
+pub fn client_token(world: &World, service: &Realtime, hub: &str, user: Option<&str>) -> String {
+    client_token_with(world, service, hub, user, &[])
 }
 
 pub fn client_token_with(
     world: &World,
-    tier: &Realtime,
+    service: &Realtime,
     hub: &str,
     user: Option<&str>,
     claims: &[Claim],
 ) -> String {
-    token(world, tier, &client_audience(ENDPOINT, hub), user, claims)
+    token(world, service, &client_audience(ENDPOINT, hub), user, claims)
 }
 
 /// Sends a request of a backend.
 pub async fn rest(world: &World, node: &Node, method: &str, path: &str, body: &str) -> Reply {
-    send(&node.tier, rest_request(world, node, method, path, body)).await
+    send(&node.service, rest_request(world, node, method, path, body)).await
 }
 
 /// The same, not sent yet.
@@ -148,15 +148,15 @@ pub fn rest_request(
     body: &str,
 ) -> Request<Full<Bytes>> {
     let without_query = path.split('?').next().unwrap_or_default();
-    let token = token(world, &node.tier, &format!("{ENDPOINT}{without_query}"), None, &[]);
+    let token = token(world, &node.service, &format!("{ENDPOINT}{without_query}"), None, &[]);
     request(method, path, Some(&token), body)
 }
 
 /// Negotiates and gives connection id and token.
 pub async fn negotiate(world: &World, node: &Node, hub: &str, user: Option<&str>) -> (String, String) {
-    let token = client_token(world, &node.tier, hub, user);
+    let token = client_token(world, &node.service, hub, user);
     let path = format!("/client/negotiate?hub={hub}&negotiateVersion=1");
-    let reply = send(&node.tier, request("POST", &path, Some(&token), "")).await;
+    let reply = send(&node.service, request("POST", &path, Some(&token), "")).await;
     assert_eq!(reply.status, 200, "{:?}", reply.body);
     let text = |name: &str| reply.json()[name].as_str().expect("text").to_owned();
     (text("connectionId"), text("connectionToken"))
@@ -206,12 +206,12 @@ pub async fn open(
     wants: &Wants<'_>,
 ) -> Result<WebSocketStream<DuplexStream>, u16> {
     let Wants { hub, user, id, pipe, claims, .. } = wants;
-    let minted = || client_token_with(world, &node.tier, hub, *user, claims);
+    let minted = || client_token_with(world, &node.service, hub, *user, claims);
     let token = wants.token.clone().unwrap_or_else(minted);
     let id = id.map(|id| format!("&id={id}")).unwrap_or_default();
     let url = format!("ws://hub.test/client/?hub={hub}{id}&app=1&access_token={token}");
     let request = url.into_client_request().expect("url");
-    match tokio_tungstenite::client_async(request, connect_with(&node.tier, *pipe)).await {
+    match tokio_tungstenite::client_async(request, connect_with(&node.service, *pipe)).await {
         Ok((socket, _)) => Ok(socket),
         Err(tokio_tungstenite::tungstenite::Error::Http(response)) => Err(response.status().as_u16()),
         Err(error) => panic!("{error}"),
@@ -301,8 +301,8 @@ impl Client {
 }
 
 /// Writes bytes and reads until the other side closes, or has said `until`.
-pub async fn raw(tier: &Arc<Realtime>, bytes: &[u8], until: &str) -> String {
-    let mut pipe = connect(tier);
+pub async fn raw(service: &Arc<Realtime>, bytes: &[u8], until: &str) -> String {
+    let mut pipe = connect(service);
     pipe.write_all(bytes).await.expect("written");
     let mut read = Vec::new();
     let mut chunk = [0; 4_096];
@@ -317,8 +317,8 @@ pub async fn raw(tier: &Arc<Realtime>, bytes: &[u8], until: &str) -> String {
 }
 
 /// A token that says exactly this, signed with the hub's key as a backend's library would.
-pub fn raw_token(tier: &Realtime, header: &Value, payload: &Value) -> String {
-    let text = tier.connection_string().expect("keys");
+pub fn raw_token(service: &Realtime, header: &Value, payload: &Value) -> String {
+    let text = service.connection_string().expect("keys");
     let key = ConnectionString::parse(&text).expect("connection string").access_key.expect("key");
     let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
     let signed = format!("{}.{}", part(header), part(payload));

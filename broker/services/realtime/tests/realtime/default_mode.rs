@@ -169,12 +169,12 @@ async fn a_hub_in_default_mode_has_no_serverless_clients() {
     }
     rest(&world, &late, "POST", "/api/v1/hubs/other", r#"{"target":"m","arguments":[7]}"#).await;
     assert_eq!(other.number().await, 7);
-    assert_eq!(late.tier.health_issues()[0].subject, "chat");
+    assert_eq!(late.service.health_issues()[0].subject, "chat");
     AppServer::start(&world, &nodes[0], "a").await.client(&world, &late).await;
-    assert_eq!(late.tier.health_issues(), []);
+    assert_eq!(late.service.health_issues(), []);
     // No client has come to this node since the repair.
     tokio::time::sleep(Duration::from_secs(50)).await;
-    assert_eq!(nodes[1].tier.health_issues(), []);
+    assert_eq!(nodes[1].service.health_issues(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -196,11 +196,11 @@ async fn long_queues_share_a_budget_in_which_a_broadcast_counts_once() {
         server.send(items![7, items![id.as_str()], message.clone()]).await;
         if index == 60 {
             assert_eq!(server.status(items![25, "nobody", 1]).await, 2);
-            assert_eq!(node.tier.counts().slow_clients, 0);
+            assert_eq!(node.service.counts().slow_clients, 0);
         }
     }
     assert!(server.text(5, 2).await.contains("fast enough"));
-    assert!(node.tier.counts().slow_clients <= 30);
+    assert!(node.service.counts().slow_clients <= 30);
 }
 
 #[tokio::test(start_paused = true)]
@@ -390,14 +390,14 @@ async fn new_clients_avoid_a_silent_app_server_on_every_node() {
                 healthy.opened().await;
             }
         }
-        let issues = nodes[0].tier.health_issues();
+        let issues = nodes[0].service.health_issues();
         assert_eq!(
             Vec::from_iter(issues.iter().map(|issue| issue.id.as_str())),
             ["signalr-app-server-silent"]
         );
         // The app server responds again, and has the fewest clients.
         assert_eq!(frozen.status(items![25, "nobody", 1]).await, 2);
-        assert_eq!(nodes[0].tier.health_issues(), []);
+        assert_eq!(nodes[0].service.health_issues(), []);
         clients.push(knock(&world, &nodes[0], json!({})).await);
         frozen.opened().await;
         drop(clients);
@@ -411,11 +411,11 @@ async fn a_silent_app_server_is_the_last_resort_and_a_health_issue() {
     tokio::time::sleep(Duration::from_secs(13)).await;
     let _first = knock(&world, &nodes[0], json!({})).await;
     slow.opened().await;
-    assert_eq!(nodes[0].tier.health_issues()[0].subject, "chat");
-    assert_eq!(nodes[0].tier.health_issues()[0].id, "signalr-no-app-server");
+    assert_eq!(nodes[0].service.health_issues()[0].subject, "chat");
+    assert_eq!(nodes[0].service.health_issues()[0].id, "signalr-no-app-server");
     assert_eq!(slow.status(items![25, "nobody", 1]).await, 2);
     let _second = slow.client(&world, &nodes[0]).await;
-    assert_eq!(nodes[0].tier.health_issues(), []);
+    assert_eq!(nodes[0].service.health_issues(), []);
 }
 
 #[tokio::test(start_paused = true)]

@@ -73,10 +73,10 @@ fn completion(id: &str, outcome: Outcome) -> Result<Message, u16> {
 }
 
 #[tokio::test]
-async fn functions_are_told_and_answer() {
+async fn functions_receive_events_and_answer() {
     let (world, nodes) = World::cluster(1).await;
     let (functions, mut events) = functions();
-    nodes[0].tier.on_client_event(functions);
+    nodes[0].service.on_client_event(functions);
     let claims =
         vec![fleetline_realtime_protocol::token::Claim { kind: "role".into(), value: "driver".into() }];
     let wants = Wants { user: Some("u"), claims, ..Wants::of("chat") };
@@ -135,7 +135,7 @@ async fn functions_are_told_and_answer() {
 async fn streams_of_clients_are_arguments() {
     let (world, nodes) = World::cluster(1).await;
     let (functions, _events) = functions();
-    nodes[0].tier.on_client_event(functions);
+    nodes[0].service.on_client_event(functions);
     for protocol in [Protocol::Json, Protocol::MessagePack] {
         let mut client = Client::with(&world, &nodes[0], &Wants { protocol, ..Wants::of("chat") }).await;
         let streams = |call: Invocation, ids: &[&str]| Invocation {
@@ -179,13 +179,13 @@ async fn answers_that_nobody_reads_are_bounded() {
     options.limits.queue_bytes_max = 50_000;
     let node = world.start(1, options).await;
     let (functions, mut events) = functions();
-    node.tier.on_client_event(functions);
+    node.service.on_client_event(functions);
     let mut client = Client::with(&world, &node, &Wants { pipe: 4_096, ..Wants::of("chat") }).await;
     for number in 0..14 {
         client.say(&Message::Invocation(call(Some(&number.to_string()), "big", "[]"))).await;
     }
     let start = tokio::time::Instant::now();
-    while node.tier.stats().slow_clients == 0 && start.elapsed().as_secs() < 100 {
+    while node.service.stats().slow_clients == 0 && start.elapsed().as_secs() < 100 {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(start.elapsed().as_secs(), 30);
@@ -200,7 +200,7 @@ async fn answers_that_nobody_reads_are_bounded() {
 async fn messagepack_clients_are_answered_in_theirs() {
     let (world, nodes) = World::cluster(1).await;
     let (functions, _events) = functions();
-    nodes[0].tier.on_client_event(functions);
+    nodes[0].service.on_client_event(functions);
     let wants = Wants { protocol: Protocol::MessagePack, ..Wants::of("chat") };
     let mut client = Client::with(&world, &nodes[0], &wants).await;
     client.say(&Message::Invocation(call(Some("1"), "echo", "[1,\"a\"]"))).await;
@@ -217,7 +217,7 @@ async fn messagepack_clients_are_answered_in_theirs() {
 async fn a_slow_function_holds_up_only_its_client() {
     let (world, nodes) = World::cluster(1).await;
     let (functions, mut events) = functions();
-    nodes[0].tier.on_client_event(functions.clone());
+    nodes[0].service.on_client_event(functions.clone());
     let mut client = Client::join(&world, &nodes[0], "chat", None).await;
     client.say(&Message::Invocation(call(Some("w"), "wait", "[]"))).await;
     for _ in 0..100 {
@@ -305,7 +305,7 @@ async fn upstreams_are_called_with_a_signature() {
         "upstreams": [{ "UrlTemplate": format!("http://{}/{{hub}}/{{category}}/{{event}}?code=x", server.address) }],
     });
     world.set(SETTING, setting.to_string());
-    while nodes[0].tier.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
+    while nodes[0].service.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
         tokio::task::yield_now().await;
     }
     let mut client = Client::join(&world, &nodes[0], "chat", Some("u")).await;
@@ -348,7 +348,7 @@ async fn upstreams_are_called_with_a_signature() {
     let (head, body) = server.requests.recv().await.expect("request");
     assert!(head.starts_with("POST /chat/connections/disconnected"), "{head}");
     assert_eq!(body, br#"{"type":11}"#);
-    assert_eq!(nodes[0].tier.stats().upstream_failed, 2);
+    assert_eq!(nodes[0].service.stats().upstream_failed, 2);
 }
 
 #[tokio::test]
@@ -360,7 +360,7 @@ async fn an_upstream_that_is_not_there_counts_as_500() {
         "upstreams": [{ "UrlTemplate": format!("http://{free}/") , "CategoryPattern": "messages" }],
     });
     world.set(SETTING, setting.to_string());
-    while nodes[0].tier.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
+    while nodes[0].service.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
         tokio::task::yield_now().await;
     }
     let mut client = Client::join(&world, &nodes[0], "chat", None).await;
@@ -376,7 +376,7 @@ async fn an_upstream_that_refuses_its_credentials_is_a_health_issue() {
     let upstream =
         json!({ "UrlTemplate": format!("http://{}/", server.address), "CategoryPattern": "messages" });
     world.set(SETTING, json!({ "accessKeys": { "primary": "first" }, "upstreams": [upstream] }).to_string());
-    while nodes[0].tier.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
+    while nodes[0].service.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
         tokio::task::yield_now().await;
     }
     let mut client = Client::join(&world, &nodes[0], "chat", None).await;
@@ -386,7 +386,7 @@ async fn an_upstream_that_refuses_its_credentials_is_a_health_issue() {
     assert_eq!(client.message().await, completion("1", expected));
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(10)).await;
-    let issues = nodes[0].tier.health_issues();
+    let issues = nodes[0].service.health_issues();
     assert!(matches!(&issues[..], [issue] if issue.id == "signalr-upstream-failing"), "{issues:?}");
 }
 
@@ -398,7 +398,7 @@ async fn upstreams_are_paused_after_a_restore() {
     world.set(PAUSED_SETTING, "2027-03-01T11:58:00Z");
     let upstream = json!({ "UrlTemplate": format!("http://{}/{{event}}", server.address) });
     world.set(SETTING, json!({ "accessKeys": { "primary": "first" }, "upstreams": [upstream] }).to_string());
-    while nodes[0].tier.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
+    while nodes[0].service.connection_string().is_none_or(|string| !string.contains("AccessKey=first;")) {
         tokio::task::yield_now().await;
     }
     let mut client = Client::join(&world, &nodes[0], "chat", Some("u")).await;

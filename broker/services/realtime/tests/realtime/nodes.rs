@@ -32,7 +32,7 @@ async fn a_message_reaches_members_on_every_node() {
     for node in &nodes {
         for to in [all(), Destination::User("u".into())] {
             number += 1;
-            node.tier.publish("chat", &to, message("m", number)).expect("room");
+            node.service.publish("chat", &to, message("m", number)).expect("room");
             for client in &mut clients {
                 assert_eq!(client.number().await, number);
             }
@@ -49,7 +49,10 @@ async fn only_nodes_with_members_are_called() {
     // The leaders know of both now. Each message needs at most the way to the leader and from there to node 2.
     let before = world.calls();
     for number in 0..10 {
-        nodes[0].tier.publish("chat", &Destination::User("one".into()), message("m", number)).expect("room");
+        nodes[0]
+            .service
+            .publish("chat", &Destination::User("one".into()), message("m", number))
+            .expect("room");
         assert_eq!(one.number().await, number);
     }
     let calls = world.calls() - before;
@@ -57,9 +60,12 @@ async fn only_nodes_with_members_are_called() {
     // Nobody has this user: the leader is asked and tells nobody.
     let before = world.calls();
     for number in 0..10 {
-        nodes[0].tier.publish("chat", &Destination::User("none".into()), message("m", number)).expect("room");
+        nodes[0]
+            .service
+            .publish("chat", &Destination::User("none".into()), message("m", number))
+            .expect("room");
     }
-    while nodes[0].tier.stats().waiting_bytes > 0 {
+    while nodes[0].service.stats().waiting_bytes > 0 {
         tokio::task::yield_now().await;
     }
     assert!(world.calls() - before <= 10);
@@ -72,7 +78,7 @@ async fn a_publishers_order_holds_while_leaders_change() {
     for node in &nodes {
         clients.push(Client::join(&world, node, "chat", None).await);
     }
-    let publisher = nodes[0].tier.clone();
+    let publisher = nodes[0].service.clone();
     let moving = world.clone();
     let publishing = tokio::spawn(async move {
         for number in 0..3_000_u64 {
@@ -108,7 +114,7 @@ async fn members_that_join_while_leaders_change_miss_nothing_after() {
         let name = format!("u{}", round % 5);
         let node = &nodes[(round % 3) as usize];
         clients.push(Client::join(&world, node, "chat", Some(&name)).await);
-        nodes[((round + 1) % 3) as usize].tier.publish("chat", &all(), message("m", round)).expect("room");
+        nodes[((round + 1) % 3) as usize].service.publish("chat", &all(), message("m", round)).expect("room");
         for client in &mut clients {
             assert_eq!(client.number().await, round);
         }
@@ -127,9 +133,9 @@ async fn a_lost_node_takes_only_its_members() {
     // Node 3 leads partitions, and is gone before anybody else is elected.
     world.lose(3);
     for number in 0..20 {
-        nodes[0].tier.publish("chat", &all(), message("m", number)).expect("room");
+        nodes[0].service.publish("chat", &all(), message("m", number)).expect("room");
         nodes[0]
-            .tier
+            .service
             .publish("chat", &Destination::User(format!("{number}")), message("no", 0))
             .expect("room");
         assert_eq!(here.number().await, number);
@@ -139,7 +145,7 @@ async fn a_lost_node_takes_only_its_members() {
         world.lead(PartitionId(partition), Some(2));
     }
     let mut late = Client::join(&world, &nodes[0], "chat", None).await;
-    nodes[1].tier.publish("chat", &all(), message("m", 99)).expect("room");
+    nodes[1].service.publish("chat", &all(), message("m", 99)).expect("room");
     for client in [&mut here, &mut there, &mut late] {
         assert_eq!(client.number().await, 99);
     }
@@ -156,13 +162,13 @@ async fn a_cut_between_leader_and_members_is_gone_around() {
     world.link(2, 3, false);
     let mut late = Client::join(&world, &nodes[2], "other", None).await;
     for number in 0..5 {
-        nodes[0].tier.publish("chat", &all(), message("m", number)).expect("room");
-        nodes[0].tier.publish("other", &all(), message("m", number)).expect("room");
+        nodes[0].service.publish("chat", &all(), message("m", number)).expect("room");
+        nodes[0].service.publish("other", &all(), message("m", number)).expect("room");
         assert_eq!(member.number().await, number);
         assert_eq!(late.number().await, number);
     }
     world.link(2, 3, true);
-    nodes[0].tier.publish("chat", &all(), message("m", 9)).expect("room");
+    nodes[0].service.publish("chat", &all(), message("m", 9)).expect("room");
     assert_eq!(member.number().await, 9);
 }
 
@@ -176,13 +182,15 @@ async fn connections_are_found_by_id_wherever_they_are() {
     let mut number = 0;
     for node in &nodes {
         number += 1;
-        node.tier.publish("chat", &Destination::Connection(id.clone()), message("m", number)).expect("room");
+        node.service
+            .publish("chat", &Destination::Connection(id.clone()), message("m", number))
+            .expect("room");
         assert_eq!(client.number().await, number);
-        assert_eq!(node.tier.has_connection("chat", &id).await, Ok(true));
-        assert_eq!(node.tier.has_connection("other", &id).await, Ok(false));
+        assert_eq!(node.service.has_connection("chat", &id).await, Ok(true));
+        assert_eq!(node.service.has_connection("other", &id).await, Ok(false));
         let add = GroupAction::AddConnection { connection: id.clone(), group: format!("g{number}") };
-        assert_eq!(node.tier.group_action("chat", add).await, Ok(true));
-        nodes[2].tier.publish("chat", &group(&format!("g{number}")), message("m", 10)).expect("room");
+        assert_eq!(node.service.group_action("chat", add).await, Ok(true));
+        nodes[2].service.publish("chat", &group(&format!("g{number}")), message("m", 10)).expect("room");
         assert_eq!(client.number().await, 10);
     }
     // Nobody else may have the id meanwhile.
@@ -192,10 +200,10 @@ async fn connections_are_found_by_id_wherever_they_are() {
     }
     // The node that the id names is gone: all are asked.
     world.lose(1);
-    nodes[2].tier.publish("chat", &Destination::Connection(id.clone()), message("m", 20)).expect("room");
+    nodes[2].service.publish("chat", &Destination::Connection(id.clone()), message("m", 20)).expect("room");
     assert_eq!(client.number().await, 20);
     let remove = GroupAction::RemoveConnection { connection: id, group: "g1".to_owned() };
-    assert_eq!(nodes[2].tier.group_action("chat", remove).await, Ok(true));
+    assert_eq!(nodes[2].service.group_action("chat", remove).await, Ok(true));
 }
 
 /// Orders for two connections in one batch: of the first, the node in its id knows nothing any more.
@@ -212,12 +220,12 @@ async fn a_batch_that_comes_in_parts_comes_whole() {
     // Nothing runs between the two, so they go in one batch.
     for (id, number) in [(&first, 1), (&second, 2)] {
         nodes[2]
-            .tier
+            .service
             .publish("chat", &Destination::Connection(id.clone()), message("m", number))
             .expect("room");
     }
     assert_eq!(two.number().await, 2);
-    nodes[2].tier.publish("chat", &Destination::Connection(first), message("m", 3)).expect("room");
+    nodes[2].service.publish("chat", &Destination::Connection(first), message("m", 3)).expect("room");
     assert_eq!(one.number().await, 1);
     assert_eq!(one.number().await, 3);
 }
@@ -230,15 +238,15 @@ async fn users_are_put_into_groups_on_all_nodes() {
         clients.push(Client::join(&world, node, "chat", Some("u")).await);
     }
     let add = GroupAction::AddUser { user: "u".into(), group: "g".into(), ttl: None };
-    assert_eq!(nodes[2].tier.group_action("chat", add).await, Ok(true));
-    nodes[0].tier.publish("chat", &group("g"), message("m", 1)).expect("room");
+    assert_eq!(nodes[2].service.group_action("chat", add).await, Ok(true));
+    nodes[0].service.publish("chat", &group("g"), message("m", 1)).expect("room");
     for client in &mut clients {
         assert_eq!(client.number().await, 1);
     }
     let reply = rest(&world, &nodes[1], "DELETE", "/api/v1/hubs/chat/groups/g/users/u", "").await;
     assert_eq!(reply.status, 202);
-    nodes[0].tier.publish("chat", &group("g"), message("m", 2)).expect("room");
-    nodes[0].tier.publish("chat", &all(), message("m", 3)).expect("room");
+    nodes[0].service.publish("chat", &group("g"), message("m", 2)).expect("room");
+    nodes[0].service.publish("chat", &all(), message("m", 3)).expect("room");
     for client in &mut clients {
         assert_eq!(client.number().await, 3);
     }
@@ -252,7 +260,7 @@ async fn a_node_catches_up_with_the_groups_of_its_users() {
         world.lead(PartitionId(partition), Some(1));
     }
     let mut client = Client::join(&world, &nodes[1], "chat", Some("u")).await;
-    let change = async |action| nodes[0].tier.group_action("chat", action).await.expect("changed");
+    let change = async |action| nodes[0].service.group_action("chat", action).await.expect("changed");
     let add = |name: &str, ttl| GroupAction::AddUser { user: "u".into(), group: name.into(), ttl };
     change(add("removed", None)).await;
     change(add("not stored", Some(Duration::ZERO))).await;
@@ -265,7 +273,7 @@ async fn a_node_catches_up_with_the_groups_of_its_users() {
     tokio::time::sleep(Duration::from_secs(10)).await;
 
     for (number, name) in [(1, "removed"), (2, "added"), (3, "not stored")] {
-        nodes[0].tier.publish("chat", &group(name), message("m", number)).expect("room");
+        nodes[0].service.publish("chat", &group(name), message("m", number)).expect("room");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!([client.number().await, client.number().await], [2, 3]);
@@ -282,7 +290,7 @@ async fn a_node_without_a_lease_keeps_its_clients() {
         client.say(&fleetline_realtime_protocol::Message::Ping).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
     }
-    assert_eq!(node.tier.is_watched("chat").await, Ok(true));
+    assert_eq!(node.service.is_watched("chat").await, Ok(true));
 }
 
 /// A user is taken out of a group while a connection of it joins with what it has read before.
@@ -291,7 +299,7 @@ async fn who_is_taken_out_meanwhile_is_out() {
     let (world, nodes) = World::cluster(1).await;
     let node = &nodes[0];
     let add = GroupAction::AddUser { user: "u".into(), group: "g".into(), ttl: None };
-    assert_eq!(node.tier.group_action("chat", add).await, Ok(true));
+    assert_eq!(node.service.group_action("chat", add).await, Ok(true));
     // Its read of the user's groups is in flight when the user leaves a group.
     let release = world.hub.questions.hold_answer(Fate::done());
     let joining = Client::join(&world, node, "chat", Some("u"));
@@ -300,12 +308,12 @@ async fn who_is_taken_out_meanwhile_is_out() {
             tokio::task::yield_now().await;
         }
         let remove = GroupAction::RemoveUser { user: "u".into(), group: "g".into() };
-        assert_eq!(node.tier.group_action("chat", remove).await, Ok(true));
+        assert_eq!(node.service.group_action("chat", remove).await, Ok(true));
         release.send(()).expect("read");
     };
     let (mut client, ()) = futures::join!(joining, removing);
-    node.tier.publish("chat", &group("g"), message("m", 1)).expect("room");
-    node.tier.publish("chat", &all(), message("m", 2)).expect("room");
+    node.service.publish("chat", &group("g"), message("m", 1)).expect("room");
+    node.service.publish("chat", &all(), message("m", 2)).expect("room");
     assert_eq!(client.number().await, 2);
 }
 
@@ -337,8 +345,8 @@ async fn a_restarted_node_begins_anew() {
     nodes.push(world.start(3, RealtimeOptions::new(ENDPOINT)).await);
     let mut new = Client::join(&world, &nodes[2], "chat", None).await;
     for number in 0..5 {
-        nodes[2].tier.publish("chat", &all(), message("m", number)).expect("room");
-        nodes[1].tier.publish("chat", &group("nobody"), message("m", number)).expect("room");
+        nodes[2].service.publish("chat", &all(), message("m", number)).expect("room");
+        nodes[1].service.publish("chat", &group("nobody"), message("m", number)).expect("room");
         assert_eq!(other.number().await, number);
         assert_eq!(new.number().await, number);
     }
@@ -362,20 +370,20 @@ async fn nobody_waits_for_a_silent_node() {
         world.stall(3);
         let begun = tokio::time::Instant::now();
         for number in 0..10 {
-            nodes[0].tier.publish("chat", &all(), message("m", number)).expect("room");
+            nodes[0].service.publish("chat", &all(), message("m", number)).expect("room");
             assert_eq!(healthy.number().await, number);
             assert_eq!(moved.number().await, number);
         }
         assert!(begun.elapsed() < Duration::from_secs(1), "leader {leader}: {:?}", begun.elapsed());
-        nodes[0].tier.publish("chat", &Destination::Connection(id), message("m", 10)).expect("room");
+        nodes[0].service.publish("chat", &Destination::Connection(id), message("m", 10)).expect("room");
         assert_eq!(moved.number().await, 10);
         assert!(begun.elapsed() < Duration::from_secs(2), "leader {leader}: {:?}", begun.elapsed());
         world.resume(3);
-        nodes[0].tier.publish("chat", &all(), message("m", 10)).expect("room");
+        nodes[0].service.publish("chat", &all(), message("m", 10)).expect("room");
         for number in 0..=10 {
             assert_eq!(frozen.number().await, number);
         }
-        assert_eq!(nodes[0].tier.stats().lost, 0);
+        assert_eq!(nodes[0].service.stats().lost, 0);
     }
 }
 
@@ -395,7 +403,7 @@ async fn joining_does_not_wait_for_a_silent_leader() {
     };
     let (mut client, ()) = tokio::join!(Client::join(&world, &nodes[0], "chat", Some("u")), elected);
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
-    nodes[1].tier.publish("chat", &Destination::User("u".into()), message("m", 1)).expect("room");
+    nodes[1].service.publish("chat", &Destination::User("u".into()), message("m", 1)).expect("room");
     assert_eq!(client.number().await, 1);
 }
 
@@ -408,20 +416,20 @@ async fn registrations_are_refreshed() {
         tokio::time::sleep(Duration::from_secs(10)).await;
         client.say(&fleetline_realtime_protocol::Message::Ping).await;
     }
-    let known: usize = nodes.iter().map(|node| node.tier.stats().directory_keys).sum();
+    let known: usize = nodes.iter().map(|node| node.service.stats().directory_keys).sum();
     assert!(known <= 2, "{known}");
     let before = world.calls();
     for number in 0..100 {
         let nobody = Destination::User(format!("nobody {number}"));
-        nodes[0].tier.publish("chat", &nobody, message("m", 0)).expect("room");
-        while nodes[0].tier.stats().waiting_bytes > 0 {
+        nodes[0].service.publish("chat", &nobody, message("m", 0)).expect("room");
+        while nodes[0].service.stats().waiting_bytes > 0 {
             tokio::task::yield_now().await;
         }
     }
     // The leader is asked, if it is another node, and asks nobody: all have told that they have nobody.
     let calls = world.calls() - before;
     assert!((50..=120).contains(&calls), "{calls}");
-    nodes[0].tier.publish("chat", &Destination::User("u".into()), message("m", 1)).expect("room");
+    nodes[0].service.publish("chat", &Destination::User("u".into()), message("m", 1)).expect("room");
     assert_eq!(client.number().await, 1);
 }
 
@@ -438,7 +446,7 @@ async fn publishers_are_held_up_not_members() {
     let mut taken = Vec::new();
     let mut busy = 0;
     for number in 0..1_000 {
-        match nodes[0].tier.publish("chat", &all(), message("m", number)) {
+        match nodes[0].service.publish("chat", &all(), message("m", number)) {
             Ok(()) => taken.push(number),
             Err(_) => {
                 busy += 1;
@@ -466,10 +474,10 @@ async fn calls_that_mean_nothing_are_refused() {
             })
             .collect();
         // Some are calls by chance; none may do harm.
-        drop(nodes[0].tier.on_call(NodeId(9), Bytes::from(bytes)).await);
+        drop(nodes[0].service.on_call(NodeId(9), Bytes::from(bytes)).await);
     }
-    assert!(nodes[0].tier.on_call(NodeId(9), Bytes::from_static(b"\xff\xff\xff")).await.is_err());
-    assert!(nodes[0].tier.on_call(NodeId(9), Bytes::new()).await.is_err(), "no call at all");
-    nodes[0].tier.publish("chat", &all(), message("m", 1)).expect("room");
+    assert!(nodes[0].service.on_call(NodeId(9), Bytes::from_static(b"\xff\xff\xff")).await.is_err());
+    assert!(nodes[0].service.on_call(NodeId(9), Bytes::new()).await.is_err(), "no call at all");
+    nodes[0].service.publish("chat", &all(), message("m", 1)).expect("room");
     assert_eq!(client.number().await, 1);
 }

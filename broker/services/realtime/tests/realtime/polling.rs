@@ -31,18 +31,18 @@ struct Poller<'a> {
 impl<'a> Poller<'a> {
     async fn new(world: &World, owner: &Node, node: &'a Node) -> Poller<'a> {
         let (_, id) = negotiate(world, owner, "chat", Some("u")).await;
-        let token = client_token(world, &node.tier, "chat", Some("u"));
+        let token = client_token(world, &node.service, "chat", Some("u"));
         Poller { node, path: format!("/client/?hub=chat&id={id}"), token }
     }
 
     async fn ask(&self, method: &str, body: &str) -> Reply {
-        send(&self.node.tier, request(method, &self.path, Some(&self.token), body)).await
+        send(&self.node.service, request(method, &self.path, Some(&self.token), body)).await
     }
 
     fn hang(&self) -> JoinHandle<Reply> {
-        let tier = self.node.tier.clone();
+        let service = self.node.service.clone();
         let request = request("GET", &self.path, Some(&self.token), "");
-        tokio::spawn(async move { send(&tier, request).await })
+        tokio::spawn(async move { send(&service, request).await })
     }
 
     async fn open(&self) {
@@ -73,7 +73,7 @@ async fn long_polling(owner: usize, asked: usize) {
     let (world, nodes) = World::cluster(3).await;
     let poller = Poller::new(&world, &nodes[owner], &nodes[asked]).await;
     poller.open().await;
-    let publish = |number| nodes[2].tier.publish("chat", &all(), message("m", number)).expect("room");
+    let publish = |number| nodes[2].service.publish("chat", &all(), message("m", number)).expect("room");
     let hanging = poller.hang();
     publish(1);
     let reply = hanging.await.expect("answer");
@@ -92,7 +92,7 @@ async fn long_polling(owner: usize, asked: usize) {
 
     // Another user gets none of it.
     let mut stranger = Poller { node: poller.node, path: poller.path.clone(), token: String::new() };
-    stranger.token = client_token(&world, &nodes[asked].tier, "chat", Some("other"));
+    stranger.token = client_token(&world, &nodes[asked].service, "chat", Some("other"));
     assert_eq!(stranger.ask("GET", "").await.status, 403);
     assert_eq!(stranger.ask("POST", "x").await.status, 403);
 
@@ -123,7 +123,7 @@ async fn a_poll_is_filled_with_the_backlog() {
     let poller = Poller::new(&world, &nodes[0], &nodes[0]).await;
     poller.open().await;
     for number in 0..2_000 {
-        nodes[0].tier.publish("chat", &all(), message("m", number)).expect("room");
+        nodes[0].service.publish("chat", &all(), message("m", number)).expect("room");
     }
     // The paused clock advances only after all messages have reached the outbox.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -142,7 +142,7 @@ async fn a_delete_without_a_poll_ends_the_connection_at_once() {
         poller.open().await;
         let start = tokio::time::Instant::now();
         assert_eq!(poller.ask("DELETE", "").await.status, 202);
-        assert_eq!((nodes[0].tier.stats().connections, start.elapsed().as_secs()), (0, 0));
+        assert_eq!((nodes[0].service.stats().connections, start.elapsed().as_secs()), (0, 0));
     }
 }
 
@@ -151,7 +151,7 @@ async fn a_delete_without_a_poll_ends_the_connection_at_once() {
 async fn what_is_refused_is_not_done_later() {
     let (world, nodes) = World::cluster(2).await;
     let (functions, mut seen) = functions();
-    nodes[0].tier.on_client_event(functions.clone());
+    nodes[0].service.on_client_event(functions.clone());
     let poller = Poller::new(&world, &nodes[0], &nodes[1]).await;
     poller.open().await;
     let hanging = poller.hang();
@@ -184,7 +184,7 @@ async fn a_new_poll_takes_the_place_of_the_old_one() {
     let either = futures::future::select(poller.hang(), poller.hang()).await;
     let (ended, hanging) = either.factor_first();
     assert_eq!(ended.expect("answer").status, 204);
-    nodes[0].tier.publish("chat", &all(), message("m", 1)).expect("room");
+    nodes[0].service.publish("chat", &all(), message("m", 1)).expect("room");
     assert_eq!(numbers(&hanging.await.expect("answer").body), [1]);
 }
 
@@ -197,7 +197,7 @@ async fn polls_that_nobody_needs_end() {
     let reply = poller.ask("GET", "").await;
     assert_eq!((reply.status, reply.body.len(), start.elapsed().as_secs()), (200, 0, 90));
     // Nobody asks any more.
-    while nodes[0].tier.stats().connections > 0 {
+    while nodes[0].service.stats().connections > 0 {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     assert!((105..107).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
@@ -205,29 +205,29 @@ async fn polls_that_nobody_needs_end() {
 }
 
 /// The issuer of the token sets how long its client may take until the next poll.
-async fn patience(asked: usize) {
+async fn poll_timeout(asked: usize) {
     let (world, nodes) = World::cluster(2).await;
     let mut poller = Poller::new(&world, &nodes[0], &nodes[asked]).await;
     let claims = json!({
         "aud": client_audience(ENDPOINT, "chat"), "exp": world.now_secs() + 3_600, "nameid": "u", "asrs.s.ttl": 60,
     });
-    poller.token = raw_token(&nodes[0].tier, &json!({ "alg": "HS256" }), &claims);
+    poller.token = raw_token(&nodes[0].service, &json!({ "alg": "HS256" }), &claims);
     poller.open().await;
     let start = tokio::time::Instant::now();
-    while nodes[0].tier.stats().connections > 0 {
+    while nodes[0].service.stats().connections > 0 {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     assert!((60..62).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn tokens_say_how_patient_their_owner_is() {
-    patience(0).await;
+async fn tokens_set_the_poll_timeout_on_the_owner() {
+    poll_timeout(0).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn tokens_say_how_patient_another_node_is() {
-    patience(1).await;
+async fn tokens_set_the_poll_timeout_through_another_node() {
+    poll_timeout(1).await;
 }
 
 #[tokio::test]
@@ -237,7 +237,7 @@ async fn binary_messages_over_long_polling() {
     poller.ask("GET", "").await;
     assert_eq!(poller.ask("POST", "{\"protocol\":\"messagepack\",\"version\":1}\u{1e}").await.status, 200);
     assert_eq!(&poller.ask("GET", "").await.body[..], b"{}\x1e");
-    nodes[0].tier.publish("chat", &all(), message("m", 1)).expect("room");
+    nodes[0].service.publish("chat", &all(), message("m", 1)).expect("room");
     let reply = poller.ask("GET", "").await;
     assert_eq!(reply.header("content-type"), "application/octet-stream");
     let mut decoder = Decoder::new(Protocol::MessagePack, Limits::default());
@@ -248,29 +248,29 @@ async fn binary_messages_over_long_polling() {
 async fn events(owner: usize, asked: usize) {
     let (world, nodes) = World::cluster(3).await;
     let (_, id) = negotiate(&world, &nodes[owner], "chat", None).await;
-    let token = client_token(&world, &nodes[asked].tier, "chat", None);
+    let token = client_token(&world, &nodes[asked].service, "chat", None);
     let path = format!("/client/?hub=chat&id={id}");
     let head = format!(
         "GET {path}&access_token={token} HTTP/1.1\r\nhost: hub.test\r\naccept: text/event-stream\r\n\r\n"
     );
-    let mut pipe = connect(&nodes[asked].tier);
+    let mut pipe = connect(&nodes[asked].service);
     pipe.write_all(head.as_bytes()).await.expect("written");
     let mut seen = String::new();
     read_until(&mut pipe, &mut seen, ":\r\n\r\n").await;
     assert!(seen.starts_with("HTTP/1.1 200") && seen.contains("content-type: text/event-stream"), "{seen}");
-    let posted = send(&nodes[asked].tier, request("POST", &path, Some(&token), HANDSHAKE)).await;
+    let posted = send(&nodes[asked].service, request("POST", &path, Some(&token), HANDSHAKE)).await;
     assert_eq!(posted.status, 200);
     read_until(&mut pipe, &mut seen, "data: {}\u{1e}\r\n\r\n").await;
     for number in 1..20 {
-        nodes[2].tier.publish("chat", &all(), message("m", number)).expect("room");
+        nodes[2].service.publish("chat", &all(), message("m", number)).expect("room");
         read_until(&mut pipe, &mut seen, &format!("\"arguments\":[{number}]}}\u{1e}\r\n\r\n")).await;
     }
     // The same request again isn't another reader.
-    let again = raw(&nodes[asked].tier, head.as_bytes(), "\r\n\r\n").await;
+    let again = raw(&nodes[asked].service, head.as_bytes(), "\r\n\r\n").await;
     assert!(again.starts_with("HTTP/1.1 409"), "{again}");
     drop(pipe);
     if owner == asked {
-        while nodes[owner].tier.stats().connections > 0 {
+        while nodes[owner].service.stats().connections > 0 {
             tokio::task::yield_now().await;
         }
     }
@@ -300,25 +300,25 @@ async fn events_at_another_node() {
 async fn a_reader_of_events_that_does_not_read_is_dropped() {
     let (world, nodes) = World::cluster(1).await;
     let (_, id) = negotiate(&world, &nodes[0], "chat", None).await;
-    let token = client_token(&world, &nodes[0].tier, "chat", None);
+    let token = client_token(&world, &nodes[0].service, "chat", None);
     let path = format!("/client/?hub=chat&id={id}");
     let head =
         format!("GET {path}&access_token={token} HTTP/1.1\r\nhost: x\r\naccept: text/event-stream\r\n\r\n");
-    let mut pipe = connect(&nodes[0].tier);
+    let mut pipe = connect(&nodes[0].service);
     pipe.write_all(head.as_bytes()).await.expect("written");
     read_until(&mut pipe, &mut String::new(), ":\r\n\r\n").await;
-    assert_eq!(send(&nodes[0].tier, request("POST", &path, Some(&token), HANDSHAKE)).await.status, 200);
+    assert_eq!(send(&nodes[0].service, request("POST", &path, Some(&token), HANDSHAKE)).await.status, 200);
     read_until(&mut pipe, &mut String::new(), "{}\u{1e}").await;
     let text = format!("[\"{}\"]", "x".repeat(20_000));
-    while nodes[0].tier.stats().slow_clients == 0 {
+    while nodes[0].service.stats().slow_clients == 0 {
         let big = fleetline_realtime::Encoded::invocation("big", Bytes::from(text.clone())).expect("json");
-        nodes[0].tier.publish("chat", &all(), big).expect("room");
-        while nodes[0].tier.stats().waiting_bytes > 0 {
+        nodes[0].service.publish("chat", &all(), big).expect("room");
+        while nodes[0].service.stats().waiting_bytes > 0 {
             tokio::task::yield_now().await;
         }
     }
     drop(pipe);
-    while nodes[0].tier.stats().connections > 0 {
+    while nodes[0].service.stats().connections > 0 {
         tokio::task::yield_now().await;
     }
 }

@@ -228,7 +228,7 @@ async fn errors_and_notices() {
     assert_eq!((reply.status, reply.header("x-ms-error-code")), (404, "Error.Connection.NotExisted"));
     let reply = scene.ask("DELETE", &format!("/api/hubs/chat/users/u/groups/none?{V}"), "").await;
     assert_eq!((reply.status, reply.header("x-ms-error-code")), (204, "Info.User.NotInGroup"));
-    let reply = send(&scene.nodes[0].tier, request("HEAD", &format!("/api/health?{V}"), None, "")).await;
+    let reply = send(&scene.nodes[0].service, request("HEAD", &format!("/api/health?{V}"), None, "")).await;
     assert_eq!(reply.status, 200, "health needs no token");
 }
 
@@ -236,11 +236,12 @@ async fn errors_and_notices() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_manual_has_all_routes() {
     let (_world, nodes) = World::cluster(1).await;
-    let routes = fleetline_hub::http::mount::HttpMount::routes(&*nodes[0].tier);
+    let routes = fleetline_hub::http::mount::HttpMount::routes(&*nodes[0].service);
     for route in &routes {
         let method = if route.method == ANY_METHOD { "POST" } else { route.method };
         let target = route.path.replace('*', ":send").replace("{hub}", "chat");
-        let reply = send(&nodes[0].tier, request(method, &format!("{target}?hub=chat&{V}"), None, "")).await;
+        let reply =
+            send(&nodes[0].service, request(method, &format!("{target}?hub=chat&{V}"), None, "")).await;
         assert_eq!(reply.status, if route.auth == Auth::Public { 200 } else { 401 }, "{method} {target}");
     }
     fleetline_hub::manual::check_routes("realtime", routes);
@@ -256,7 +257,7 @@ async fn finished_messages() {
     let mut request = crate::integration::client::rest_request(&scene.world, node, "POST", &path, "");
     *request.body_mut() = http_body_util::Full::new(body.into());
     request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/octet-stream"));
-    assert_eq!(send(&node.tier, request).await.status, 202);
+    assert_eq!(send(&node.service, request).await.status, 202);
     assert_eq!(scene.client.number().await, 7);
 }
 
@@ -271,7 +272,7 @@ async fn applications_have_hubs_of_their_own() {
 }
 
 #[tokio::test]
-async fn partitions_without_a_leader_are_said() {
+async fn partitions_without_a_leader_are_reported() {
     let scene = Scene::new(1).await;
     *scene.world.hub.asks.failing.lock() =
         Some(fleetline_hub::stream::HubError::Unavailable("partition".to_owned()));

@@ -22,7 +22,7 @@ async fn what_was_missed_comes_again() {
     let wants = Wants { id: Some(&token), version: 2, ..Wants::of("chat") };
     let mut client = Client::with(&world, node, &wants).await;
     for number in 1..=3 {
-        node.tier.publish("chat", &all(), message("m", number)).expect("room");
+        node.service.publish("chat", &all(), message("m", number)).expect("room");
     }
     for number in 1..=3 {
         assert_eq!(client.number().await, number);
@@ -30,11 +30,11 @@ async fn what_was_missed_comes_again() {
     client.say(&Message::Ack { sequence_id: 2 }).await;
     client.say(&Message::Ping).await;
     // Acknowledgements have been read when the next message is there.
-    node.tier.publish("chat", &Destination::Connection(id.clone()), message("m", 4)).expect("room");
+    node.service.publish("chat", &Destination::Connection(id.clone()), message("m", 4)).expect("room");
     assert_eq!(client.number().await, 4);
     drop(client);
     for number in 5..=6 {
-        node.tier.publish("chat", &all(), message("m", number)).expect("room");
+        node.service.publish("chat", &all(), message("m", number)).expect("room");
     }
     let socket = open(&world, node, &wants).await.expect("switched over");
     let mut client = Client::on(socket, Protocol::Json);
@@ -44,9 +44,9 @@ async fn what_was_missed_comes_again() {
     for number in sequence_id..=6 {
         assert_eq!(client.number().await, number);
     }
-    node.tier.publish("chat", &all(), message("m", 7)).expect("room");
+    node.service.publish("chat", &all(), message("m", 7)).expect("room");
     assert_eq!(client.number().await, 7);
-    assert_eq!(node.tier.stats().connections, 1);
+    assert_eq!(node.service.stats().connections, 1);
     // Over a socket that is still there, too: the old one is let go.
     let socket = open(&world, node, &wants).await.expect("switched over");
     let mut newer = Client::on(socket, Protocol::Json);
@@ -63,7 +63,7 @@ async fn who_stays_away_is_gone() {
     let wants = Wants { id: Some(&token), version: 2, ..Wants::of("chat") };
     drop(Client::with(&world, node, &wants).await);
     let start = tokio::time::Instant::now();
-    while node.tier.stats().connections > 0 {
+    while node.service.stats().connections > 0 {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(start.elapsed().as_secs(), 15);
@@ -79,10 +79,10 @@ async fn who_never_reads_is_dropped() {
     let mut client =
         Client::with(&world, node, &Wants { id: Some(&token), version: 2, ..Wants::of("chat") }).await;
     let text = format!("[\"{}\"]", "x".repeat(20_000));
-    while node.tier.stats().slow_clients == 0 {
+    while node.service.stats().slow_clients == 0 {
         let big = fleetline_realtime::Encoded::invocation("big", text.clone().into()).expect("json");
-        node.tier.publish("chat", &all(), big).expect("room");
-        while node.tier.stats().waiting_bytes > 0 {
+        node.service.publish("chat", &all(), big).expect("room");
+        while node.service.stats().waiting_bytes > 0 {
             tokio::task::yield_now().await;
         }
     }
@@ -108,11 +108,11 @@ async fn who_reads_need_not_acknowledge() {
     let wants = Wants { id: Some(&token), version: 2, ..Wants::of("chat") };
     let mut client = Client::with(&world, &node, &wants).await;
     for number in 1..=5_000 {
-        node.tier.publish("chat", &all(), message("m", number)).expect("room");
+        node.service.publish("chat", &all(), message("m", number)).expect("room");
         assert_eq!(client.number().await, number);
     }
     drop(client);
-    node.tier.publish("chat", &all(), message("m", 5_001)).expect("room");
+    node.service.publish("chat", &all(), message("m", 5_001)).expect("room");
     let mut client = Client::on(open(&world, &node, &wants).await.expect("switched over"), Protocol::Json);
     client.say(&Message::Sequence { sequence_id: 1 }).await;
     let Ok(Message::Sequence { sequence_id }) = client.message().await else { panic!("no sequence") };
@@ -120,7 +120,7 @@ async fn who_reads_need_not_acknowledge() {
     for number in sequence_id..=5_001 {
         assert_eq!(client.number().await, number);
     }
-    assert_eq!(node.tier.stats().slow_clients, 0);
+    assert_eq!(node.service.stats().slow_clients, 0);
 }
 
 /// The client's call is answered while it is away and its replay buffer is full.
@@ -131,12 +131,14 @@ async fn an_answer_waits_for_a_client_that_is_away() {
     options.session.replay_bytes_max = 100;
     let node = world.start(1, options).await;
     let (functions, _events) = functions();
-    node.tier.on_client_event(functions.clone());
+    node.service.on_client_event(functions.clone());
     let (_, token) = negotiate(&world, &node, "chat", None).await;
     let wants = Wants { id: Some(&token), version: 2, ..Wants::of("chat") };
     let mut client = Client::with(&world, &node, &wants).await;
     let big = format!("[\"{}\"]", "x".repeat(200));
-    node.tier.publish("chat", &all(), Encoded::invocation("big", big.into()).expect("json")).expect("room");
+    node.service
+        .publish("chat", &all(), Encoded::invocation("big", big.into()).expect("json"))
+        .expect("room");
     assert_eq!(client.call().await.0, "big");
     client.say(&Message::Invocation(call(Some("1"), "wait", "[]"))).await;
     // The paused clock moves only when everything else is done.

@@ -33,10 +33,10 @@ async fn everybody_gets_what_is_for_them_in_both_protocols() {
     let mut msgpack = Client::with(&world, node, &msgpack).await;
     let mut other = Client::join(&world, node, "other", Some("alice")).await;
 
-    node.tier.publish("chat", &all(), message("first", 1)).expect("room");
-    node.tier.publish("CHAT", &Destination::User("alice".into()), message("alice", 2)).expect("room");
-    node.tier.publish("chat", &all(), message("last", 3)).expect("room");
-    node.tier.publish("other", &all(), message("other", 4)).expect("room");
+    node.service.publish("chat", &all(), message("first", 1)).expect("room");
+    node.service.publish("CHAT", &Destination::User("alice".into()), message("alice", 2)).expect("room");
+    node.service.publish("chat", &all(), message("last", 3)).expect("room");
+    node.service.publish("other", &all(), message("other", 4)).expect("room");
     assert_eq!(json.call().await, ("first".to_owned(), json!([1])));
     assert_eq!(json.call().await, ("alice".to_owned(), json!([2])));
     assert_eq!(json.call().await, ("last".to_owned(), json!([3])));
@@ -59,10 +59,10 @@ async fn groups_exclusions_and_connections() {
     }
     for id in &ids[..2] {
         let add = GroupAction::AddConnection { connection: id.clone(), group: "g".to_owned() };
-        assert_eq!(node.tier.group_action("chat", add).await, Ok(true));
+        assert_eq!(node.service.group_action("chat", add).await, Ok(true));
     }
     let publish =
-        |to: &Destination, number| node.tier.publish("chat", to, message("m", number)).expect("room");
+        |to: &Destination, number| node.service.publish("chat", to, message("m", number)).expect("room");
     publish(&Destination::Group { name: "g".into(), excluded: vec![ids[0].clone()] }, 1);
     publish(&Destination::Connection(ids[2].clone()), 2);
     publish(&Destination::Connection("nobody".into()), 3);
@@ -78,7 +78,7 @@ async fn groups_exclusions_and_connections() {
         got.push(numbers);
     }
     assert_eq!(got, [vec![4, 5, 6], vec![1, 5, 6], vec![2, 4, 6]]);
-    assert_eq!(node.tier.stats().connections, 3);
+    assert_eq!(node.service.stats().connections, 3);
 }
 
 #[tokio::test]
@@ -90,7 +90,7 @@ async fn each_client_gets_a_publishers_messages_in_order() {
         clients.push(Client::join(&world, node, "chat", None).await);
     }
     for number in 0..2_000 {
-        node.tier.publish("chat", &all(), message("m", number)).expect("room");
+        node.service.publish("chat", &all(), message("m", number)).expect("room");
     }
     for client in &mut clients {
         for number in 0..2_000 {
@@ -110,11 +110,11 @@ async fn a_slow_client_is_dropped_and_others_go_on() {
     let text = format!("[\"{}\"]", "x".repeat(10_000));
     for number in 0..200 {
         let big = Encoded::invocation("big", Bytes::from(text.clone())).expect("json");
-        node.tier.publish("chat", &all(), big).expect("room");
+        node.service.publish("chat", &all(), big).expect("room");
         let (target, _) = fast.call().await;
         assert_eq!(target, "big", "{number}");
     }
-    assert_eq!(node.tier.stats().slow_clients, 1);
+    assert_eq!(node.service.stats().slow_clients, 1);
     let end = loop {
         match slow.message().await {
             Ok(Message::Close { error, allow_reconnect }) => break (error, allow_reconnect),
@@ -123,7 +123,7 @@ async fn a_slow_client_is_dropped_and_others_go_on() {
         }
     };
     assert_eq!(end, (Some("the client does not read fast enough".to_owned()), true));
-    node.tier.publish("chat", &all(), message("after", 1)).expect("room");
+    node.service.publish("chat", &all(), message("after", 1)).expect("room");
     assert_eq!(fast.call().await.0, "after");
 }
 
@@ -138,7 +138,7 @@ async fn silence_is_broken_by_pings_and_ended() {
     client.say(&Message::Ping).await;
     // A message is as good as a ping.
     tokio::time::sleep(Duration::from_secs(10)).await;
-    node.tier.publish("chat", &all(), message("m", 1)).expect("room");
+    node.service.publish("chat", &all(), message("m", 1)).expect("room");
     assert_eq!(client.number().await, 1);
     let before = tokio::time::Instant::now();
     assert_eq!(client.message().await, Ok(Message::Ping));
@@ -174,7 +174,7 @@ async fn a_token_may_end_its_connection() {
     let payload = json!({
         "aud": format!("{ENDPOINT}/client/?hub=chat"), "exp": now + 20, "asrs.s.coae": "true", "sub": "u",
     });
-    let token = raw_token(&nodes[0].tier, &json!({ "alg": "HS256" }), &payload);
+    let token = raw_token(&nodes[0].service, &json!({ "alg": "HS256" }), &payload);
     let mut client =
         Client::with(&world, &nodes[0], &Wants { token: Some(token), ..Wants::of("chat") }).await;
     let start = tokio::time::Instant::now();
@@ -189,18 +189,18 @@ async fn closing_tells_the_reason() {
     let (world, nodes) = World::cluster(1).await;
     let node = &nodes[0];
     let mut client = Client::join(&world, node, "chat", Some("u")).await;
-    node.tier.publish("chat", &all(), message("m", 1)).expect("room");
-    node.tier.close("chat", &Destination::User("u".into()), Some("go".to_owned())).expect("room");
+    node.service.publish("chat", &all(), message("m", 1)).expect("room");
+    node.service.close("chat", &Destination::User("u".into()), Some("go".to_owned())).expect("room");
     assert_eq!(client.number().await, 1);
     let close = Message::Close { error: Some("go".to_owned()), allow_reconnect: false };
     assert_eq!(client.message().await, Ok(close));
     assert_eq!(client.frame().await, Err(1000));
-    while node.tier.stats().connections > 0 {
+    while node.service.stats().connections > 0 {
         tokio::task::yield_now().await;
     }
 
     let mut client = Client::join(&world, node, "chat", None).await;
-    node.tier.shut_down();
+    node.service.shut_down();
     assert!(matches!(client.message().await, Ok(Message::Close { allow_reconnect: true, .. })));
 }
 
@@ -216,10 +216,10 @@ async fn clients_leave_with_and_without_a_word() {
     let mut says = Client::join(&world, node, "chat", None).await;
     says.say(&Message::Close { error: None, allow_reconnect: false }).await;
     assert_eq!(says.frame().await, Err(1000));
-    while node.tier.stats().connections > 0 {
+    while node.service.stats().connections > 0 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(node.tier.stats().hubs, Vec::<String>::new());
+    assert_eq!(node.service.stats().hubs, Vec::<String>::new());
 }
 
 #[tokio::test]
@@ -243,7 +243,7 @@ async fn hostile_input_ends_only_its_connection() {
         assert!(refusal.starts_with(b"{\"error\":"), "{refusal:?}");
         assert_eq!(client.frame().await, Err(1000));
     }
-    node.tier.publish("chat", &all(), message("m", 7)).expect("room");
+    node.service.publish("chat", &all(), message("m", 7)).expect("room");
     assert_eq!(good.number().await, 7);
 }
 
@@ -263,7 +263,7 @@ async fn frames_of_any_cut_are_one_stream() {
         }
     };
     assert_eq!(pong, "echo");
-    nodes[0].tier.publish("chat", &all(), message("m", 1)).expect("room");
+    nodes[0].service.publish("chat", &all(), message("m", 1)).expect("room");
     assert_eq!(client.number().await, 1);
 }
 
@@ -276,7 +276,7 @@ async fn connections_are_bounded() {
     let second = Client::join(&world, &node, "chat", None).await;
     assert_eq!(open(&world, &node, &Wants::of("chat")).await.err(), Some(503));
     drop(second);
-    while node.tier.stats().connections > 1 {
+    while node.service.stats().connections > 1 {
         tokio::task::yield_now().await;
     }
     let _third = Client::join(&world, &node, "chat", None).await;
@@ -291,12 +291,12 @@ async fn users_get_their_groups_when_they_come() {
     for (group, ttl) in
         [("year", None), ("short", Some(Duration::from_secs(60))), ("now", Some(Duration::ZERO))]
     {
-        assert_eq!(node.tier.group_action("chat", add(group, ttl)).await, Ok(true));
+        assert_eq!(node.service.group_action("chat", add(group, ttl)).await, Ok(true));
     }
     let mut after = Client::join(&world, node, "chat", Some("u")).await;
     let send = |group: &str, number| {
         let to = Destination::Group { name: group.into(), excluded: Vec::new() };
-        node.tier.publish("chat", &to, message("m", number)).expect("room");
+        node.service.publish("chat", &to, message("m", number)).expect("room");
     };
     send("now", 1);
     send("short", 2);
@@ -304,27 +304,27 @@ async fn users_get_their_groups_when_they_come() {
     assert_eq!([before.number().await, before.number().await, before.number().await], [1, 2, 3]);
     assert_eq!([after.number().await, after.number().await], [2, 3]);
     for (group, is_in) in [("year", true), ("short", true), ("now", true), ("none", false)] {
-        assert_eq!(node.tier.is_user_in_group("chat", "u", group).await, Ok(is_in), "{group}");
+        assert_eq!(node.service.is_user_in_group("chat", "u", group).await, Ok(is_in), "{group}");
     }
 
     world.pass(Duration::from_secs(61));
     let gone = async {
-        while node.tier.is_user_in_group("chat", "u", "short").await != Ok(false) {
+        while node.service.is_user_in_group("chat", "u", "short").await != Ok(false) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     gone.await;
     send("short", 4);
     let remove = GroupAction::RemoveUser { user: "u".into(), group: "year".into() };
-    assert_eq!(node.tier.group_action("chat", remove.clone()).await, Ok(true));
-    assert_eq!(node.tier.group_action("chat", remove).await, Ok(false));
+    assert_eq!(node.service.group_action("chat", remove.clone()).await, Ok(true));
+    assert_eq!(node.service.group_action("chat", remove).await, Ok(false));
     send("year", 5);
     send("now", 6);
     assert_eq!(before.number().await, 6);
     let remove = GroupAction::RemoveUserFromAll { user: "u".into() };
-    node.tier.group_action("chat", remove).await.expect("done");
+    node.service.group_action("chat", remove).await.expect("done");
     send("now", 7);
-    node.tier.publish("chat", &all(), message("m", 8)).expect("room");
+    node.service.publish("chat", &all(), message("m", 8)).expect("room");
     assert_eq!(before.number().await, 8);
     assert_eq!(after.number().await, 8);
 }
@@ -336,14 +336,14 @@ async fn a_full_lane_says_busy() {
     let node = world.start(1, RealtimeOptions { limits, ..RealtimeOptions::new(ENDPOINT) }).await;
     // Nothing is worked off in between: this test never yields.
     let results: Vec<_> =
-        (0..100).map(|number| node.tier.publish("chat", &all(), message("m", number))).collect();
+        (0..100).map(|number| node.service.publish("chat", &all(), message("m", number))).collect();
     let taken = results.iter().take_while(|result| result.is_ok()).count();
     assert!((10..40).contains(&taken), "{taken}");
     assert!(results[taken..].iter().all(|result| result.is_err()));
-    while node.tier.stats().waiting_bytes > 0 {
+    while node.service.stats().waiting_bytes > 0 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(node.tier.publish("chat", &all(), message("m", 1)), Ok(()));
+    assert_eq!(node.service.publish("chat", &all(), message("m", 1)), Ok(()));
 }
 
 /// A stream that holds bytes back until it is flushed, and whose flush has to be tried again, as TLS over a full
@@ -396,15 +396,15 @@ async fn a_stream_that_holds_bytes_back_is_flushed() {
     let (world, nodes) = World::cluster(1).await;
     let node = &nodes[0];
     let (ours, theirs) = tokio::io::duplex(64 << 10);
-    serve(&node.tier, HoldsBack { pipe: theirs, held: Vec::new(), refused: false });
-    let token = client_token(&world, &node.tier, "chat", None);
+    serve(&node.service, HoldsBack { pipe: theirs, held: Vec::new(), refused: false });
+    let token = client_token(&world, &node.service, "chat", None);
     let url = format!("ws://hub.test/client/?hub=chat&access_token={token}");
     let (socket, _) = tokio_tungstenite::client_async(url, ours).await.expect("switched over");
     let mut client = Client::on(socket, Protocol::Json);
     let start = tokio::time::Instant::now();
     client.handshake(1).await;
     for number in 0..10 {
-        node.tier.publish("chat", &all(), message("m", number)).expect("room");
+        node.service.publish("chat", &all(), message("m", number)).expect("room");
         assert_eq!(client.number().await, number);
     }
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());

@@ -16,13 +16,13 @@ async fn the_example_works() {
     let mut setting: Value = serde_json::from_str(taught.example).expect("json");
     taught.complete(&mut setting, &Value::Null, &mut || "taught".to_owned());
     world.set(SETTING, setting.to_string());
-    while nodes[0].tier.connection_string().is_none_or(|string| !string.contains("AccessKey=taught;")) {
+    while nodes[0].service.connection_string().is_none_or(|string| !string.contains("AccessKey=taught;")) {
         tokio::task::yield_now().await;
     }
     let (id, token) = negotiate(&world, &nodes[0], "fleet", None).await;
     let mut client = Client::with(&world, &nodes[0], &Wants { id: Some(&token), ..Wants::of("fleet") }).await;
     let add = GroupAction::AddConnection { connection: id, group: "device/truck-7".into() };
-    assert_eq!(nodes[0].tier.group_action("fleet", add).await, Ok(true));
+    assert_eq!(nodes[0].service.group_action("fleet", add).await, Ok(true));
     world.reads(1, 3).await;
     let system = [(SystemProperty::MessageSource as u8, &b"twinChangeEvents"[..])];
     for device in [&b"truck-8"[..], b"truck-7"] {

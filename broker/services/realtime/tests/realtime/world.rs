@@ -34,12 +34,12 @@ impl World {
     pub async fn start(&self, node: u64, options: RealtimeOptions) -> Node {
         self.hub.start(node);
         let cluster = self.hub.node(node);
-        let tier = Realtime::new(cluster.clone(), options);
-        let running = tokio::spawn(tier.clone().run());
-        while tier.connection_string().is_none() {
+        let service = Realtime::new(cluster.clone(), options);
+        let running = tokio::spawn(service.clone().run());
+        while service.connection_string().is_none() {
             tokio::task::yield_now().await;
         }
-        Node { tier, cluster, running }
+        Node { service, cluster, running }
     }
 
     /// Starts nodes 1 to `count`; leaders go round.
@@ -129,7 +129,7 @@ impl World {
 
 /// A node of the world.
 pub struct Node {
-    pub tier: Arc<Realtime>,
+    pub service: Arc<Realtime>,
     pub cluster: Arc<MemoryNode>,
     running: JoinHandle<()>,
 }

@@ -234,10 +234,10 @@ mod tests {
     #[test]
     fn only_repeated_takeovers_are_reported() {
         let closed = BridgeError::from(RemoteError::Closed);
-        let told = BridgeError::from(RemoteError::Disconnected(reason::SESSION_TAKEN_OVER));
+        let taken_over = BridgeError::from(RemoteError::Disconnected(reason::SESSION_TAKEN_OVER));
         let other = BridgeError::from(RemoteError::Disconnected(reason::UNSPECIFIED_ERROR));
         let mut takeovers = Takeovers::default();
-        let ends = [(&told, false), (&closed, false), (&other, true), (&closed, true), (&closed, true)];
+        let ends = [(&taken_over, false), (&closed, false), (&other, true), (&closed, true), (&closed, true)];
         let reports = ends.map(|(error, is_unprovoked)| takeovers.note(error, is_unprovoked));
         assert_eq!(reports, [false, false, false, false, true]);
     }

@@ -110,7 +110,7 @@ async fn catch_up(tails: &Tails, behind: &BTreeMap<u32, u64>) -> Vec<PartitionId
 struct Own {
     interest: Interest,
     /// The part of it that the other nodes know.
-    told: Interest,
+    announced: Interest,
 }
 
 #[derive(Default)]
@@ -160,7 +160,7 @@ impl Forwarder {
         let interest = Interest { incarnation, ..Interest::default() };
         Arc::new(Forwarder {
             cluster,
-            own: Mutex::new(Own { interest, told: interest }),
+            own: Mutex::new(Own { interest, announced: interest }),
             telling: tokio::sync::Mutex::default(),
             forwarder: Mutex::default(),
             routes: Mutex::default(),
@@ -174,9 +174,9 @@ impl Forwarder {
 
     /// The routes for a partition's messages; `None` if they have to be stored.
     pub(crate) fn open(self: &Arc<Self>, partition: PartitionId) -> Option<Arc<Routes>> {
-        let is_told_apart = partition.number_of_topics().is_some_and(|number| number < PARTITIONS_MAX);
+        let has_own_bit = partition.number_of_topics().is_some_and(|number| number < PARTITIONS_MAX);
         let routes = self.routes();
-        (is_told_apart && routes.stored & bit(partition) == 0).then_some(routes)
+        (has_own_bit && routes.stored & bit(partition) == 0).then_some(routes)
     }
 
     /// Queues a message for the nodes that want its partition, and returns whether there are any. They deliver it after the
@@ -359,13 +359,13 @@ impl Forwarder {
         let wanted = partitions.iter().map(|partition| bit(*partition)).fold(0, |all, one| all | one);
         let placed = if placed { wanted } else { 0 };
         let is_known = |known: &Interest| wanted & !known.wanted == 0 && placed & !known.placed == 0;
-        if is_known(&self.own.lock().told) {
+        if is_known(&self.own.lock().announced) {
             return;
         }
         let _turn = self.telling.lock().await;
         let interest = {
             let mut own = self.own.lock();
-            if is_known(&own.told) {
+            if is_known(&own.announced) {
                 return;
             }
             own.interest.version += 1;
@@ -377,8 +377,8 @@ impl Forwarder {
         join_all(others.iter().map(|peer| self.tell(peer, Bytes::new(), BTreeMap::new()))).await;
         let mut own = self.own.lock();
         // A partition that was withdrawn meanwhile has to be announced again.
-        own.told.wanted = interest.wanted & own.interest.wanted;
-        own.told.placed = interest.placed & own.interest.placed;
+        own.announced.wanted = interest.wanted & own.interest.wanted;
+        own.announced.placed = interest.placed & own.interest.placed;
     }
 
     /// Notes that no subscriber here needs a partition's messages stored any more.
@@ -387,7 +387,7 @@ impl Forwarder {
         if own.interest.placed & bit(partition) != 0 {
             own.interest.version += 1;
             own.interest.placed &= !bit(partition);
-            own.told.placed &= own.interest.placed;
+            own.announced.placed &= own.interest.placed;
         }
     }
 
@@ -422,7 +422,7 @@ impl Forwarder {
             // A new subscriber checks under this lock whether its partition is announced.
             if tails.tail(partition).subscriptions() == 0 && own.interest.wanted & bit(partition) != 0 {
                 own.interest.wanted &= !bit(partition);
-                own.told.wanted &= own.interest.wanted;
+                own.announced.wanted &= own.interest.wanted;
                 own.interest.version += 1;
             }
         }

@@ -239,7 +239,7 @@ mod tests {
         let subscriber = Subscriber { mailbox: Arc::default(), number: 1 };
         let since: BTreeMap<_, _> = open.subscribe(filter, &subscriber).await.unwrap().into_iter().collect();
         let mut wanted = RetainedCursor::new(open, filter);
-        let mut told = BTreeMap::new();
+        let mut received = BTreeMap::new();
         let mut first = None;
         while open
             .retained
@@ -249,10 +249,10 @@ mod tests {
         {
             first.get_or_insert(wanted.page.clone());
             while let Some((_, message)) = wanted.take() {
-                told.insert(message.topic().to_owned(), message.payload().clone());
+                received.insert(message.topic().to_owned(), message.payload().clone());
             }
         }
-        (told, first.unwrap())
+        (received, first.unwrap())
     }
 
     /// Only the beginnings of large branches that the filter doesn't match are read.
@@ -267,8 +267,8 @@ mod tests {
         for number in [1, 10, 2] {
             say(&topics, number, "wanted").await;
         }
-        let (told, _) = come(&topics, "site/+/state").await;
-        assert_eq!(Vec::from_iter(told.keys()), ["site/1/state", "site/10/state", "site/2/state"]);
+        let (received, _) = come(&topics, "site/+/state").await;
+        assert_eq!(Vec::from_iter(received.keys()), ["site/1/state", "site/10/state", "site/2/state"]);
         // One in each branch, the other sites, and the end.
         assert_eq!(topics.opened().unwrap().retained.cache.state.lock().known.len(), 4);
     }

@@ -108,7 +108,7 @@ async fn stop_lets_what_runs_end() {
 }
 
 #[tokio::test]
-async fn a_memory_hog_is_told_its_limit() {
+async fn a_memory_error_names_the_limit() {
     let options = WasmOptions { memory_bytes_max: 1 << 20, ..WasmOptions::default() };
     let host = WasmHost::new(options).unwrap();
     let body = "(loop $again (drop (memory.grow (i32.const 1))) (br $again)) (unreachable)";

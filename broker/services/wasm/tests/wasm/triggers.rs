@@ -149,7 +149,7 @@ async fn a_function_says_that_it_failed() {
 }
 
 #[tokio::test]
-async fn the_try_is_told() {
+async fn the_attempt_number_is_passed() {
     // Traps unless `attempt` at 28 is 3.
     let body = format!(
         "(if (i32.ne (i32.load offset=28 (local.get $batch)) (i32.const 3)) (then (unreachable))) {NOTHING}"

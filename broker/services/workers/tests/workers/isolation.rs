@@ -59,7 +59,7 @@ app.generic('act', {
 "#;
 
 /// An app that does what it is told, in a folder of its own.
-fn told(folder: &std::path::Path, settings: &[(&str, &str)]) -> AppFolder {
+fn scripted_app(folder: &std::path::Path, settings: &[(&str, &str)]) -> AppFolder {
     use std::os::unix::fs::PermissionsExt;
     std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o755)).unwrap();
     AppFolder { root: folder.to_owned(), ..with_settings("python_v2", settings) }
@@ -68,11 +68,11 @@ fn told(folder: &std::path::Path, settings: &[(&str, &str)]) -> AppFolder {
 fn python(settings: &[(&str, &str)]) -> (tempfile::TempDir, AppFolder) {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("function_app.py"), PYTHON).unwrap();
-    let app = told(folder.path(), settings);
+    let app = scripted_app(folder.path(), settings);
     (folder, app)
 }
 
-async fn said(worker: &dyn Worker, command: &str) -> String {
+async fn reply_to(worker: &dyn Worker, command: &str) -> String {
     match acted(worker, command).await {
         Value::Text(text) => text,
         other => panic!("{command}: {other:?}"),
@@ -91,11 +91,11 @@ async fn apps_are_apart() {
         let home = about["environment"]["HOME"].as_str().unwrap();
         let (_folder, second) = python(&named(1).into_iter().collect::<Vec<_>>());
         let second = node.try_app(second).await.unwrap();
-        assert!(said(&*second, "read /proc/self/environ").await.contains("HOME="), "it can read its own");
+        assert!(reply_to(&*second, "read /proc/self/environ").await.contains("HOME="), "it can read its own");
         for command in
             [format!("read /proc/{}/environ", about["pid"]), format!("list {home}"), "list /tmp".into()]
         {
-            assert_eq!(said(&*second, &command).await, "closed", "{command}");
+            assert_eq!(reply_to(&*second, &command).await, "closed", "{command}");
         }
         if rustix::process::geteuid().is_root() {
             assert_eq!(about["uid"] == 65534, names[0].is_empty());
@@ -118,12 +118,12 @@ async fn data_below_tmp_stays_closed() {
         std::fs::write(path("node.json"), "{}").unwrap();
         let options = Options { run_as, ..Options::of_prefix(&path("functions/workers"), &prefix()) };
         let workers = Workers::start_for_node(options, data.path()).await.unwrap();
-        let app = told(&path("functions/apps/own"), &[(APP, "own")]);
+        let app = scripted_app(&path("functions/apps/own"), &[(APP, "own")]);
         let node = Node { scratch: tempfile::tempdir().unwrap(), workers, sink: Arc::default() };
         let worker = node.try_app(app).await.unwrap();
 
         let is_other_user = run_as == RunAs::Auto && rustix::process::geteuid().is_root();
-        let in_tmp = said(&*worker, &format!("write {}.txt", data.path().display())).await;
+        let in_tmp = reply_to(&*worker, &format!("write {}.txt", data.path().display())).await;
         assert_eq!(in_tmp, if is_other_user { "written" } else { "closed" });
         for (verb, name) in [
             ("read", "node.json"),
@@ -132,7 +132,7 @@ async fn data_below_tmp_stays_closed() {
             ("list", ""),
         ] {
             let command = format!("{verb} {}", path(name).display());
-            assert_eq!(said(&*worker, &command).await, "closed", "{run_as:?}: {command}");
+            assert_eq!(reply_to(&*worker, &command).await, "closed", "{run_as:?}: {command}");
         }
     }
 }
@@ -143,7 +143,7 @@ async fn workers_are_killed_first() {
     let node = Node::start().await;
     let (_folder, app) = python(&[]);
     let worker = node.try_app(app).await.unwrap();
-    assert_eq!(said(&*worker, "read /proc/self/oom_score_adj").await, "1000\n");
+    assert_eq!(reply_to(&*worker, "read /proc/self/oom_score_adj").await, "1000\n");
 }
 
 /// An app with a name doesn't reach what this process listens on, unless its setting says so; one without, which was
@@ -154,7 +154,8 @@ async fn ports_of_the_node_are_closed() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let command = format!("connect {}", listener.local_addr().unwrap().port());
     let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("package.json"), r#"{ "name": "told", "main": "index.js" }"#).unwrap();
+    std::fs::write(folder.path().join("package.json"), r#"{ "name": "scripted", "main": "index.js" }"#)
+        .unwrap();
     std::fs::write(folder.path().join("index.js"), NODE).unwrap();
     for (settings, expected) in [
         (&[(APP, "a")][..], "closed"),
@@ -162,9 +163,9 @@ async fn ports_of_the_node_are_closed() {
         (&[], "connected"),
     ] {
         let (_folder, python) = python(settings);
-        for app in [python, told(folder.path(), settings)] {
+        for app in [python, scripted_app(folder.path(), settings)] {
             let worker = node.try_app(app).await.unwrap();
-            assert_eq!(said(&*worker, &command).await, expected, "{settings:?}");
+            assert_eq!(reply_to(&*worker, &command).await, expected, "{settings:?}");
         }
     }
 }
@@ -203,8 +204,8 @@ fn addresses_that_are_closed() {
             .current_dir(launchers.join(folder))
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&done.stdout);
-        assert_eq!(said.trim(), expected, "{folder}: {}", String::from_utf8_lossy(&done.stderr));
+        let stdout = String::from_utf8_lossy(&done.stdout);
+        assert_eq!(stdout.trim(), expected, "{folder}: {}", String::from_utf8_lossy(&done.stderr));
     }
 }
 

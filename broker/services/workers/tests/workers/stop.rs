@@ -52,7 +52,7 @@ async fn stopping_ends_what_hangs() {
 
 /// A worker that handles it is told to end, and its hooks run.
 #[tokio::test]
-async fn a_worker_is_told_to_end() {
+async fn a_worker_is_asked_to_end() {
     let node = Node::start().await;
     let worker = node.app("node_v4").await;
     worker.stop(LONG).await;

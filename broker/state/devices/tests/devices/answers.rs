@@ -10,9 +10,9 @@ fn answers(hub: &Hub) -> Answers<'_> {
     Answers { head: hub.state.head(), query: hub.query(), now_ms: hub.now }
 }
 
-fn judge(hub: &Hub, key: &DeviceKey, shown: Shown) -> Result<Verified, Option<ErrorCode>> {
-    let judged = answers(hub).judge(7, key, &Proof { shown: Some(shown) }).unwrap();
-    judged.map_err(|refusal| ErrorCode::from_number(refusal.code))
+fn verify(hub: &Hub, key: &DeviceKey, shown: Shown) -> Result<Verified, Option<ErrorCode>> {
+    let result = answers(hub).verify_proof(7, key, &Proof { shown: Some(shown) }).unwrap();
+    result.map_err(|refusal| ErrorCode::from_number(refusal.code))
 }
 
 /// A policy that may see all hears what is missing; anybody else hears the same of an id that isn't there and
@@ -23,11 +23,11 @@ fn ids_cannot_be_probed() {
     let (d, x, m) = (DeviceKey::device("d"), DeviceKey::device("x"), DeviceKey::module("d", "m"));
     let stranger = || Shown::Token("SharedAccessSignature sr=a&sig=b&se=1".into());
     for key in [&d, &x, &m] {
-        assert_eq!(judge(&hub, key, stranger()), Err(Some(ErrorCode::IotHubUnauthorized)), "{key:?}");
+        assert_eq!(verify(&hub, key, stranger()), Err(Some(ErrorCode::IotHubUnauthorized)), "{key:?}");
     }
-    assert_eq!(judge(&hub, &x, Shown::Policy(true)), Err(Some(ErrorCode::DeviceNotFound)));
-    assert_eq!(judge(&hub, &m, Shown::Policy(true)), Err(Some(ErrorCode::ModuleNotFound)));
-    let verified = judge(&hub, &d, Shown::Policy(true)).unwrap();
+    assert_eq!(verify(&hub, &x, Shown::Policy(true)), Err(Some(ErrorCode::DeviceNotFound)));
+    assert_eq!(verify(&hub, &m, Shown::Policy(true)), Err(Some(ErrorCode::ModuleNotFound)));
+    let verified = verify(&hub, &d, Shown::Policy(true)).unwrap();
     assert_eq!((verified.auth_version, verified.epoch), (hub.auth(&d), (7 << 8) | 0xff));
 }
 
@@ -37,11 +37,11 @@ fn modules_of_a_disabled_device() {
     let mut hub = Hub::with(&["d"]);
     let (d, m) = (DeviceKey::device("d"), DeviceKey::module("d", "m"));
     hub.ok(put(m.clone(), Condition::absent()));
-    assert!(judge(&hub, &m, Shown::Policy(true)).is_ok());
+    assert!(verify(&hub, &m, Shown::Policy(true)).is_ok());
     hub.ok(disable(d.clone(), true));
     for key in [&d, &m] {
-        assert_eq!(judge(&hub, key, Shown::Policy(true)), Err(Some(ErrorCode::DeviceDisabled)));
-        let stranger = judge(&hub, key, Shown::Token("no token".into()));
+        assert_eq!(verify(&hub, key, Shown::Policy(true)), Err(Some(ErrorCode::DeviceDisabled)));
+        let stranger = verify(&hub, key, Shown::Token("no token".into()));
         assert_eq!(stranger, Err(Some(ErrorCode::IotHubUnauthorized)));
     }
 }
@@ -54,7 +54,7 @@ fn an_edge_device_signs_for_its_system_modules() {
     let check = |hub: &Hub, module: &str, key: &str| {
         let resource = format!("h/devices/d/modules/{module}");
         let token = generate_token(&resource, &SasKey::from_base64(key).unwrap(), 99, None);
-        judge(hub, &DeviceKey::module("d", module), Shown::Token(token)).err().flatten()
+        verify(hub, &DeviceKey::module("d", module), Shown::Token(token)).err().flatten()
     };
     let refused = Some(ErrorCode::IotHubUnauthorized);
     let mut hub = Hub::new();

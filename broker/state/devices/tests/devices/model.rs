@@ -17,7 +17,7 @@ type Refused<T> = Result<T, ErrorCode>;
 
 /// The predicted parts of a reply.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Said {
+struct ReplySummary {
     etag: Option<(u64, bool)>,
     twin: Option<(u64, Value, Value)>,
     number: u64,
@@ -142,7 +142,7 @@ impl Model {
         }
     }
 
-    fn put(&mut self, put: &PutDevice) -> Refused<Said> {
+    fn put(&mut self, put: &PutDevice) -> Refused<ReplySummary> {
         let key = &put.key;
         let given = &put.spec.auth;
         let proof = |old: Option<&Identity>| {
@@ -174,7 +174,7 @@ impl Model {
             if fenced {
                 self.end_sessions(key);
             }
-            return Ok(Said { etag: Some((old.etag + 1, false)), ..Said::default() });
+            return Ok(ReplySummary { etag: Some((old.etag + 1, false)), ..ReplySummary::default() });
         }
         let missing = if key.is_module() { ErrorCode::ModuleNotFound } else { ErrorCode::DeviceNotFound };
         if !matches!(put.condition.kind, Condition::ABSENT | Condition::UPSERT) {
@@ -202,10 +202,10 @@ impl Model {
             ..Identity::default()
         };
         self.identities.insert(key.clone(), identity);
-        Ok(Said { etag: Some((1, true)), ..Said::default() })
+        Ok(ReplySummary { etag: Some((1, true)), ..ReplySummary::default() })
     }
 
-    fn delete(&mut self, delete: &DeleteDevice) -> Refused<Said> {
+    fn delete(&mut self, delete: &DeleteDevice) -> Refused<ReplySummary> {
         let etag = self.existing(&delete.key)?.etag;
         Self::tag(&delete.condition, etag)?;
         let goes = |key: &DeviceKey| {
@@ -213,10 +213,10 @@ impl Model {
         };
         self.identities.retain(|key, _| !goes(key));
         self.ended.retain(|(key, ..)| !goes(key));
-        Ok(Said::default())
+        Ok(ReplySummary::default())
     }
 
-    fn patch(&mut self, patch: &PatchTwin) -> Refused<Said> {
+    fn patch(&mut self, patch: &PatchTwin) -> Refused<ReplySummary> {
         let identity = self.existing(&patch.key)?;
         Self::tag(&patch.condition, identity.version)?;
         let tags = parsed(&patch.tags)?;
@@ -230,20 +230,20 @@ impl Model {
         }
         identity.version += 1;
         let twin = (identity.version, identity.tags.clone(), identity.desired.1.clone());
-        Ok(Said { twin: Some(twin), ..Said::default() })
+        Ok(ReplySummary { twin: Some(twin), ..ReplySummary::default() })
     }
 
-    fn report(&mut self, patch: &PatchReported) -> Refused<Said> {
+    fn report(&mut self, patch: &PatchReported) -> Refused<ReplySummary> {
         let identity = self.live(&patch.key, patch.epoch)?;
         if patch.if_version != 0 && patch.if_version != identity.reported.0 {
             return Err(ErrorCode::PreconditionFailed);
         }
         let change = parsed(&patch.patch)?.unwrap();
         identity.reported = (identity.reported.0 + 1, changed(&identity.reported.1, &change, false));
-        Ok(Said { number: identity.reported.0, ..Said::default() })
+        Ok(ReplySummary { number: identity.reported.0, ..ReplySummary::default() })
     }
 
-    fn open(&mut self, open: &OpenSession) -> Refused<Said> {
+    fn open(&mut self, open: &OpenSession) -> Refused<ReplySummary> {
         self.entitled(&open.key, open.auth_version)?;
         let at = self.at;
         let identity = self.existing(&open.key)?;
@@ -251,10 +251,10 @@ impl Model {
         let present = old.is_some();
         let subscriptions = old.map(|old| old.3).unwrap_or_default();
         identity.session = Some((at, true, open.clean, subscriptions.clone()));
-        Ok(Said { opened: Some((at, present, subscriptions)), ..Said::default() })
+        Ok(ReplySummary { opened: Some((at, present, subscriptions)), ..ReplySummary::default() })
     }
 
-    fn close(&mut self, close: &CloseSession) -> Refused<Said> {
+    fn close(&mut self, close: &CloseSession) -> Refused<ReplySummary> {
         let identity = self.live(&close.key, close.epoch)?;
         if let Some((_, connected, clean, subscriptions)) = &mut identity.session {
             *connected = false;
@@ -262,17 +262,17 @@ impl Model {
                 subscriptions.clear();
             }
         }
-        Ok(Said::default())
+        Ok(ReplySummary::default())
     }
 
-    fn subscribe(&mut self, subscribe: &Subscribe) -> Refused<Said> {
+    fn subscribe(&mut self, subscribe: &Subscribe) -> Refused<ReplySummary> {
         let identity = self.live(&subscribe.key, subscribe.epoch)?;
         if let Some((.., subscriptions)) = &mut identity.session {
             let added: Vec<String> = subscribe.add.iter().map(|row| row.filter.clone()).collect();
             subscriptions.retain(|filter| !subscribe.remove.contains(filter) && !added.contains(filter));
             subscriptions.extend(added);
         }
-        Ok(Said::default())
+        Ok(ReplySummary::default())
     }
 
     fn end(&mut self, key: &DeviceKey, command: &Waiting, outcome: Outcome) {
@@ -299,7 +299,7 @@ impl Model {
         }
     }
 
-    fn send(&mut self, send: &SendCommand) -> Refused<Said> {
+    fn send(&mut self, send: &SendCommand) -> Refused<ReplySummary> {
         let key = &send.key;
         let given = &send.command;
         let now = self.now;
@@ -320,10 +320,10 @@ impl Model {
         let id = given.message_id.clone();
         let expires = if given.expires_ms == 0 { now + 3_600_000 } else { given.expires_ms };
         queue.push(Waiting { id: id.clone(), sequence: at, expires, ack: given.ack, count: 0, lock: None });
-        Ok(Said { command: Some((id, 0)), ..Said::default() })
+        Ok(ReplySummary { command: Some((id, 0)), ..ReplySummary::default() })
     }
 
-    fn lock(&mut self, lock: &LockCommand) -> Refused<Said> {
+    fn lock(&mut self, lock: &LockCommand) -> Refused<ReplySummary> {
         if lock.token.is_empty() {
             return Err(ErrorCode::ArgumentInvalid);
         }
@@ -336,10 +336,10 @@ impl Model {
             command.lock = Some((lock.token.clone(), now + lock.lock_ms));
             (command.id.clone(), command.count)
         });
-        Ok(Said { command, ..Said::default() })
+        Ok(ReplySummary { command, ..ReplySummary::default() })
     }
 
-    fn settle(&mut self, settle: &SettleCommand) -> Refused<Said> {
+    fn settle(&mut self, settle: &SettleCommand) -> Refused<ReplySummary> {
         let key = &settle.key;
         let now = self.now;
         let found = if settle.token.is_empty() {
@@ -362,24 +362,24 @@ impl Model {
             _ => {
                 queue[place].count += 1;
                 queue[place].lock = None;
-                return Ok(Said::default());
+                return Ok(ReplySummary::default());
             }
         };
         let command = queue.remove(place);
         self.end(key, &command, outcome);
-        Ok(Said::default())
+        Ok(ReplySummary::default())
     }
 
-    fn purge(&mut self, key: &DeviceKey) -> Refused<Said> {
+    fn purge(&mut self, key: &DeviceKey) -> Refused<ReplySummary> {
         let queue = std::mem::take(&mut self.existing(key)?.queue);
         for command in &queue {
             self.end(key, command, Outcome::Purged);
         }
-        Ok(Said { number: queue.len() as u64, ..Said::default() })
+        Ok(ReplySummary { number: queue.len() as u64, ..ReplySummary::default() })
     }
 
     /// `None` for commands that it says nothing about.
-    fn apply(&mut self, op: &Op) -> Option<Refused<Said>> {
+    fn apply(&mut self, op: &Op) -> Option<Refused<ReplySummary>> {
         Some(match op {
             Op::PutDevice(put) => self.put(put),
             Op::DeleteDevice(delete) => self.delete(delete),
@@ -394,19 +394,19 @@ impl Model {
             Op::PurgeCommands(purge) => self.purge(&purge.key),
             Op::ExpireCommands(expire) => {
                 expire.keys.iter().for_each(|key| self.expire(key));
-                Ok(Said::default())
+                Ok(ReplySummary::default())
             }
             _ => return None,
         })
     }
 }
 
-fn said(reply: &DeviceReply) -> Refused<Said> {
+fn summarize(reply: &DeviceReply) -> Refused<ReplySummary> {
     if let Some(error) = &reply.error {
         return Err(ErrorCode::from_number(error.code).unwrap());
     }
     let document = |section: &[u8]| Value::Object(Section::decode(section).unwrap().document);
-    Ok(Said {
+    Ok(ReplySummary {
         etag: reply.device.as_ref().map(|row| (row.etag, reply.created)),
         twin: reply.twin.as_ref().map(|row| (row.version, json(&row.tags), document(&row.desired))),
         number: reply.number,
@@ -470,7 +470,7 @@ proptest! {
             let reply = hub.apply(op.clone());
             (model.now, model.at) = (hub.now, hub.index << 8);
             if let Some(predicted) = model.apply(&op) {
-                assert_eq!(said(&reply), predicted, "{op:?}");
+                assert_eq!(summarize(&reply), predicted, "{op:?}");
             }
             check_rows(&hub, &model);
         }

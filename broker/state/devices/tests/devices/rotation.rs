@@ -35,7 +35,7 @@ fn hub_with(auth: AuthRow) -> Hub {
 
 fn login(hub: &Hub, key: &DeviceKey, shown: Shown, continues: u64) -> Op {
     let answers = Answers { head: hub.state.head(), query: hub.query(), now_ms: hub.now };
-    let verified = answers.judge(hub.index, key, &Proof { shown: Some(shown) }).unwrap().unwrap();
+    let verified = answers.verify_proof(hub.index, key, &Proof { shown: Some(shown) }).unwrap().unwrap();
     Op::OpenSession(verified.admit(OpenSession { key: key.clone(), continues, ..OpenSession::default() }))
 }
 

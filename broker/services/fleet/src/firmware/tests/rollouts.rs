@@ -88,7 +88,7 @@ async fn reported_failures_stop_a_rollout_and_withdraw_its_offers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_device_is_judged_when_its_own_time_is_over() {
+async fn each_device_is_evaluated_when_its_own_time_is_over() {
     let cluster = Cluster::new(1);
     cluster.devices(5);
     let stop = json!({ "failedPercent": 50, "minDevices": 3 });

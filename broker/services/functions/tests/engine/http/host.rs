@@ -7,9 +7,11 @@ const PAGE: &str = "https://page.example";
 /// Deploys the first app of a rig, and waits until every node hosts it.
 async fn host(rig: &Rig, app: &str, archive: Bytes, settings: &[(&str, &str)]) {
     let settings = settings.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-    rig.tiers[0].deploy_with(app, archive, settings).await.unwrap();
+    rig.services[0].deploy_with(app, archive, settings).await.unwrap();
     rig.world
-        .until(|| rig.tiers.iter().all(|tier| tier.list()["apps"][0]["functions"].as_u64() > Some(0)))
+        .until(|| {
+            rig.services.iter().all(|service| service.list()["apps"][0]["functions"].as_u64() > Some(0))
+        })
         .await;
 }
 
@@ -50,7 +52,7 @@ async fn the_master_key_runs_a_timer_now() {
         { "name": "web", "bindings": [{ "type": "httpTrigger", "name": "r" }] },
     ]);
     host(&rig, "app", rig.archive(&functions, &json!({})), &[]).await;
-    let web = Web { tier: rig.tiers[1].clone() };
+    let web = Web { service: rig.services[1].clone() };
     let keys = web.manage("GET", "/functions/apps/app/keys", "").await.json();
     let (master, ordinary) = (keys["master"].as_str().unwrap(), keys["host"]["default"].as_str().unwrap());
     for (method, path, key, status) in [
@@ -67,7 +69,8 @@ async fn the_master_key_runs_a_timer_now() {
     }
     rig.world.until(|| rig.workers.seen.lock().iter().any(|seen| seen.0 == 1 && seen.1 == "rare")).await;
     assert!(
-        web.tier.owns("app.hub.example", "/admin/host/status") && !web.tier.owns(HOST, "/admin/host/status")
+        web.service.owns("app.hub.example", "/admin/host/status")
+            && !web.service.owns(HOST, "/admin/host/status")
     );
     let headers = [("host", "app.hub.example"), ("x-functions-key", master)];
     assert_eq!(web.call("GET", "/admin/host/status", &headers, "").await.json()["state"], "Running");
@@ -85,11 +88,14 @@ async fn apps_keep_paths_that_the_hub_uses_too() {
         host(&rig, "hub", rig.archive(&functions, &host_json), &[]).await;
         let path = format!("/{prefix}/own");
         for name in [HOST, "hub.other.example"] {
-            assert!(web.tier.owns(name, &path), "{name}{path}");
+            assert!(web.service.owns(name, &path), "{name}{path}");
             assert_eq!(web.call("GET", &path, &[("host", name)], "").await.status, 204, "{name}{path}");
         }
-        assert!(!web.tier.owns("localhost", &path) && !web.tier.owns(HOST, &format!("/{prefix}/other/path")));
-        assert!(!web.tier.claims(&Method::POST, "/streams/alarms/api/events"));
+        assert!(
+            !web.service.owns("localhost", &path)
+                && !web.service.owns(HOST, &format!("/{prefix}/other/path"))
+        );
+        assert!(!web.service.claims(&Method::POST, "/streams/alarms/api/events"));
     }
 }
 
@@ -98,8 +104,8 @@ async fn a_local_app_answers_under_every_host_name() {
     let (rig, web) = rig(handler(|_, _| outputs(&[]))).await;
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("functions.json"), functions().to_string()).unwrap();
-    let task = tokio::spawn(web.tier.clone().run_local("dev", folder.path().to_owned(), Arc::new(|_| {})));
-    rig.world.until(|| web.tier.owns("localhost:7071", "/api/hello/anna")).await;
+    let task = tokio::spawn(web.service.clone().run_local("dev", folder.path().to_owned(), Arc::new(|_| {})));
+    rig.world.until(|| web.service.owns("localhost:7071", "/api/hello/anna")).await;
     let reply = web.call("GET", "/api/hello/anna", &[("host", "localhost:7071")], "").await;
     assert_eq!((reply.status, reply.headers.get("content-security-policy")), (204, None));
     task.abort();
@@ -112,9 +118,9 @@ async fn uploads_are_limited_in_size_and_idle_time() {
         http_body_timeout: std::time::Duration::from_secs(1),
         ..options
     });
-    let web = Web { tier: rig.tiers[0].clone() };
+    let web = Web { service: rig.services[0].clone() };
     assert!(
-        web.tier.deploy("app", "abcde".into()).await.unwrap_err().to_string().contains("limit of 4 bytes")
+        web.service.deploy("app", "abcde".into()).await.unwrap_err().to_string().contains("limit of 4 bytes")
     );
     for (length, status) in [(5, b"HTTP/1.1 413"), (4, b"HTTP/1.1 408")] {
         let (mut client, _server) = web.serve();
@@ -145,7 +151,8 @@ async fn a_streamed_response_waits_for_outputs() {
         ]);
         host(&rig, "app", rig.archive(&json!([{ "name": "f", "bindings": bindings }]), &json!({})), &[])
             .await;
-        let reply = Web { tier: rig.tiers[0].clone() }.call("POST", "/apps/app/api/f", &[], "echo").await;
+        let reply =
+            Web { service: rig.services[0].clone() }.call("POST", "/apps/app/api/f", &[], "echo").await;
         assert_eq!((reply.status, reply.text() == "echo"), (status, status == 200), "{kind}");
         assert_eq!(rig.world.records_from("functionOutput").len(), usize::from(!fails));
     }

@@ -12,13 +12,13 @@ fn node() -> (Rig, Web) {
     let answer = handler(|_, _| responds(HttpMessage { status: Some(200), ..HttpMessage::default() }));
     let day = Duration::from_secs(24 * 60 * 60);
     let rig = Rig::with(1, 2, "fake", answer, |options| FunctionsOptions { backoff: (day, day), ..options });
-    let web = Web { tier: rig.tiers[0].clone() };
+    let web = Web { service: rig.services[0].clone() };
     (rig, web)
 }
 
 async fn deploy(rig: &Rig) {
     rig.deploy("app", functions()).await;
-    rig.world.until(|| rig.tiers[0].list()["apps"][0]["functions"] == 5).await;
+    rig.world.until(|| rig.services[0].list()["apps"][0]["functions"] == 5).await;
 }
 
 fn install(rig: &Rig, installation: Option<u64>) {
@@ -29,7 +29,7 @@ fn install(rig: &Rig, installation: Option<u64>) {
 async fn an_app_can_be_deployed_once_its_runtime_is_installed() {
     let (rig, web) = node();
     install(&rig, None);
-    rig.tiers[0].deploy("app", rig.archive(&functions(), &json!({}))).await.unwrap_err();
+    rig.services[0].deploy("app", rig.archive(&functions(), &json!({}))).await.unwrap_err();
     install(&rig, Some(1));
     deploy(&rig).await;
     assert_eq!(web.call("GET", HELLO, &[], "").await.status, 200);

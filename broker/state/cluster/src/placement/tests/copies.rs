@@ -118,8 +118,8 @@ fn changes_of_the_replication_factor_are_checked() {
         (1, true, &all[..4], "node 5 doesn't answer"),
     ];
     for (replicas, fewer, alive, expected) in table {
-        let said = state.check_replication_factor(replicas, fewer, &nodes(alive)).err().unwrap_or_default();
-        assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{replicas}: {said}");
+        let error = state.check_replication_factor(replicas, fewer, &nodes(alive)).err().unwrap_or_default();
+        assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{replicas}: {error}");
     }
     drain(&mut state, 1);
     let changes = plan(&state, &BTreeSet::new(), 4);
