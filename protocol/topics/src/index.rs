@@ -132,6 +132,17 @@ impl<T: PartialEq> Index<T> {
         listed.into_iter().chain(find_filter(&self.wild, "", &test)).min()
     }
 
+    /// The values of all filters, in no particular order.
+    pub fn values(&self) -> Vec<&T> {
+        let mut values: Vec<&T> = self.exact.values().chain(self.deep.values()).flatten().collect();
+        let mut levels = vec![&self.wild];
+        while let Some(level) = levels.pop() {
+            values.extend(level.here.iter().chain(&level.below));
+            levels.extend(level.named.values().chain(level.any.as_deref()));
+        }
+        values
+    }
+
     /// Gives the values of all filters that match a topic; one comes as often as it has matching filters.
     pub fn matching<'a>(&'a self, topic: &str, found: &mut Vec<&'a T>) {
         if let Some(values) = self.exact.get(topic) {
@@ -245,6 +256,7 @@ mod tests {
                     prop_assert!(!index.remove(&filter, &at));
                 }
             }
+            prop_assert_eq!(index.values().len(), index.len());
             for topic in &topics {
                 let mut found = Vec::new();
                 index.matching(topic, &mut found);

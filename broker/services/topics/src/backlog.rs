@@ -5,6 +5,7 @@
 //!                  ─► trim     only after that has succeeded
 //! a reader finds its offset deleted ─► store    gives it the messages of its queue, and then it continues in the log
 //! every few seconds ─► review  deletes what nobody waits for, and finds the health issues
+//! every minute ─► missed   finds the offline sessions whose messages were deleted without a copy
 //! ```
 //!
 //! A copy keeps its offset, so cursors, packet IDs and the order of delivery don't depend on where a message is stored. Copies
@@ -18,11 +19,12 @@
 //! 3. The stored state of a waiter is never ahead of its client. So what it needs is a superset of what the client needs, and the
 //!    reader still checks each message's filters, permissions and expiry.
 //!
-//! Not here: device partitions, whose telemetry only follows retention, and the cursors of bridges and of `topic-streams`.
+//! Not here: copies of device telemetry, which only follows retention, and the cursors of bridges and of `topic-streams`.
 
 pub(crate) mod count;
 pub(crate) mod keep;
 mod matcher;
+mod missed;
 pub(crate) mod review;
 pub(crate) mod rows;
 pub(crate) mod store;

@@ -109,7 +109,9 @@ impl Broker {
         let recent = ReadFrom::Time(TimestampMs(started_ms.saturating_sub(QUIET_MS)));
         self.check_unused(&planned, &filter, (recent, false)).await?;
         if !ignore_stored {
+            // In this order, because a message is copied before it leaves the log.
             self.check_log(&filter, ReadFrom::Earliest).await?;
+            self.check_backlogs(&filter).await?;
         }
 
         self.devices.put_setting(SETTING, planned.stored.encode(), current.version).await?;
@@ -172,6 +174,21 @@ impl Broker {
                 Err(in_use(&format!("every node must confirm it, and node {} doesn't answer", node.0)))
             }
         }
+    }
+
+    /// Refuses if a backlog keeps a message for the filter. Newer messages in another partition could overtake it.
+    async fn check_backlogs(&self, filter: &str) -> Result<(), TopicsError> {
+        let advice = "connect or delete the sessions that are behind, or pass --ignore-stored";
+        for partition in self.reached(filter) {
+            let Ok(found) = timeout(LOG_SEARCH_TIMEOUT, self.backlogs.find_topic(partition, filter)).await
+            else {
+                return Err(in_use(&format!("searching the waiting messages takes too long; {advice}")));
+            };
+            if let Some(topic) = found? {
+                return Err(in_use(&format!("a message of {topic:?} waits for a session; {advice}")));
+            }
+        }
+        Ok(())
     }
 
     /// Refuses if the log has a message for the filter from `from` on.

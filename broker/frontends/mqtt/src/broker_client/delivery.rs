@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::PacketId;
 use fleetline_topics::Message;
@@ -342,6 +343,8 @@ impl Delivery {
         };
         let read = match client.broker.read(partition, at, filters.into_iter()).await {
             Err(HubError::OffsetGone { start, .. }) => {
+                // The stored cursor ends the health issue of a loss, also if there is nothing to send.
+                session.save_later();
                 Box::pin(read_backlog(client, session.is_persistent(), partition, at..start)).await
             }
             read => read,
@@ -385,11 +388,14 @@ async fn read_backlog(
     partition: PartitionId,
     gone: Range<Offset>,
 ) -> Result<Page, HubError> {
+    static LOG: LogLimit = LogLimit::new();
     let (page, has_lost) = client.broker.read_backlog(&client.id, partition, gone).await?;
     // Nothing is kept for subscriptions that aren't stored.
     if has_lost || !is_persistent && page.messages.is_empty() {
         metrics::counter!("fleetline_topics_missed_total").increment(1);
-        tracing::warn!(client = ?client.id, %partition, "messages were deleted by retention or lost to disk damage before their subscriber got them");
+        if let Some(suppressed) = LOG.allow(&*client.id) {
+            tracing::warn!(client = ?client.id, %partition, suppressed, "messages were deleted by retention or lost to disk damage before their subscriber got them");
+        }
     }
     Ok(page)
 }

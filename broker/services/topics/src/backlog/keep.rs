@@ -380,7 +380,8 @@ impl<'a> Pass<'a> {
         let change = |earlier: Option<&CheckedRow>| {
             let from = earlier.filter(|earlier| earlier.to >= start).map_or(start, |earlier| earlier.from);
             let to = earlier.map_or(end, |earlier| earlier.to.max(end));
-            Ok::<_, AskError>(Some(CheckedRow { from: from.max(readable_from), to }))
+            let has_gap = earlier.is_some_and(|earlier| earlier.has_gap || earlier.to < start);
+            Ok::<_, AskError>(Some(CheckedRow { from: from.max(readable_from), to, has_gap }))
         };
         CHECKED.update(&*self.backlogs.devices, self.partition, "", change).await.map(drop).map_err(hub_error)
     }

@@ -3,6 +3,7 @@
 //! The issues follow from the documents alone, so they outlast restarts and changes of the leader.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::time::Duration;
 
 use fleetline_devices::Condition;
@@ -17,6 +18,7 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::missed;
 use super::rows::{COPIES, Owner, QUEUES, Queue, offset_of_copy};
 use super::store::{AT_ONCE, Backlogs};
 use super::waiter::Waiter;
@@ -27,6 +29,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// A pause is also this many times as long as the review before it, up to [`INTERVAL_MAX`].
 const PAUSE_FACTOR: u32 = 10;
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
+/// The search for missed messages reads all sessions, so only one in this many reviews includes it.
+const REVIEWS_PER_SEARCH: u64 = 6;
 /// Health warns at this share of a limit.
 const WARNING_PERCENT: u64 = 80;
 
@@ -43,17 +47,19 @@ impl BacklogIssues {
 /// Reviews the backlogs until it is cancelled.
 pub(crate) async fn run_reviews(backlogs: &Backlogs, issues: &BacklogIssues) {
     let mut pause = INTERVAL;
+    let mut earlier: BTreeMap<PartitionId, Earlier> = BTreeMap::new();
     loop {
         sleep(pause).await;
         let begun = Instant::now();
         for partition in backlogs.documents.partitions() {
             if !backlogs.are_enabled() || leading_term(&*backlogs.devices, partition).is_none() {
+                earlier.remove(&partition);
                 if issues.0.lock().remove(&partition).is_some() {
                     set_gauges(partition, BacklogUsage::default());
                 }
                 continue;
             }
-            match review(backlogs, partition).await {
+            match review(backlogs, partition, earlier.entry(partition).or_default()).await {
                 Ok(found) => {
                     issues.0.lock().insert(partition, found);
                 }
@@ -83,13 +89,63 @@ impl Owners {
     }
 }
 
+/// What the earlier reviews of a partition have found.
+#[derive(Default)]
+pub(super) struct Earlier {
+    reviews: u64,
+    /// The start of the log at the last review.
+    start: u64,
+    /// The result of the last search for missed messages.
+    missed: Option<Finding>,
+}
+
 /// Reviews one partition, and returns its health issues.
-pub(super) async fn review(backlogs: &Backlogs, partition: PartitionId) -> Result<Vec<Finding>, HubError> {
+pub(super) async fn review(
+    backlogs: &Backlogs,
+    partition: PartitionId,
+    earlier: &mut Earlier,
+) -> Result<Vec<Finding>, HubError> {
+    let mut found = review_queues(backlogs, partition, &mut earlier.start).await?;
+    if earlier.reviews.is_multiple_of(REVIEWS_PER_SEARCH) {
+        match missed_issue(backlogs, partition).await {
+            Ok(missed) => earlier.missed = missed,
+            Err(error) => tracing::debug!(%partition, %error, "the search for missed messages has failed"),
+        }
+    }
+    earlier.reviews += 1;
+    found.extend(earlier.missed.clone());
+    Ok(found)
+}
+
+async fn missed_issue(backlogs: &Backlogs, home: PartitionId) -> Result<Option<Finding>, HubError> {
+    let mut owners = Owners::default();
+    missed::search(backlogs, home, |owner| owners.add(owner)).await?;
+    Ok(owners.describe().map(|owners| {
+        issue(
+            "mqtt-backlog-missed",
+            &home.to_string(),
+            format!(
+                "retention has deleted records that {owners} had yet to read; device telemetry is never kept for sessions, and \
+                 a nearly full disk may keep no messages"
+            ),
+            "connect the clients, or delete unused sessions (`fleetline mqtt sessions` lists them); to keep more, raise the \
+             retention or add disk space",
+        )
+    }))
+}
+
+/// Prunes the queues and the copies, and returns their health issues. `last_start` is the start of the log at the last call.
+async fn review_queues(
+    backlogs: &Backlogs,
+    partition: PartitionId,
+    last_start: &mut u64,
+) -> Result<Vec<Finding>, HubError> {
     let mut usage = backlogs.usage(partition).await?;
     if usage == BacklogUsage::default() {
         return Ok(Vec::new());
     }
     let start = backlogs.hub.resolve(partition, ReadFrom::Earliest).await?.0;
+    let earlier_start = replace(last_start, start);
     let messages_max = u64::from(backlogs.devices.settings().get(&MQTT).max_queued_messages);
     let (mut nearly_full, mut losing) = (Owners::default(), Owners::default());
     // The offsets that queues list. Its first `distinct` ones were sorted and distinct.
@@ -98,10 +154,10 @@ pub(super) async fn review(backlogs: &Backlogs, partition: PartitionId) -> Resul
     let mut memory = backlogs.memory.charge(0);
     let mut scan = QUEUES.scan(&*backlogs.devices, partition, "").page_size(AT_ONCE as u32);
     while let Some(page) = scan.next_page().await.map_err(hub_error)? {
-        let prunings: Vec<_> = page.into_iter().map(|entry| prune(backlogs, partition, entry)).collect();
+        let prunings: Vec<_> =
+            page.into_iter().map(|entry| prune(backlogs, partition, entry, earlier_start)).collect();
         for (queue, length) in try_join_all(prunings).await? {
             listed.extend(queue.messages.iter().map(|queued| queued.offset));
-            // A connected client is catching up, and may be further than its session says.
             let Some(length) = length else { continue };
             if (1..=start).contains(&queue.lost_before) {
                 losing.add(&queue.owner);
@@ -141,12 +197,13 @@ fn sort(offsets: &mut Vec<u64>) -> usize {
     offsets.len()
 }
 
-/// Removes from a queue what its owner doesn't wait for. Returns the queue and, if its owner has no connection, the
+/// Removes from a queue what its owner doesn't wait for. Returns the queue and, if its owner is certainly behind, the
 /// length that counts toward the limit.
 async fn prune(
     backlogs: &Backlogs,
     partition: PartitionId,
     entry: Entry<Queue>,
+    earlier_start: u64,
 ) -> Result<(Queue, Option<usize>), HubError> {
     let Entry { key, version, value: stored, .. } = entry;
     let waiters = Waiter::find(backlogs, &stored.owner).await?;
@@ -156,8 +213,11 @@ async fn prune(
         Some(waiter) => waiter.prune(&mut queue, backlogs.devices.now_ms()),
         None => queue = Queue::new(stored.owner.clone()),
     }
+    // A connected client may be further than its session says, but it saves its progress between two reviews.
+    let is_old = queue.messages.first().is_some_and(|first| first.offset < earlier_start)
+        || (1..=earlier_start).contains(&queue.lost_before);
     let length = waiter
-        .filter(|waiter| !waiter.is_connected)
+        .filter(|waiter| !waiter.is_connected || is_old && !waiter.is_unsaved)
         .and_then(|waiter| waiter.lengths(&queue).into_iter().max());
     if queue == stored && !queue.is_empty() {
         return Ok((stored, length));

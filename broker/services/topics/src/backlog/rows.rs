@@ -179,6 +179,9 @@ pub(super) struct CheckedRow {
     pub(super) from: u64,
     #[prost(uint64, tag = "2")]
     pub(super) to: u64,
+    /// Since the first check, records before `from` were deleted without a check.
+    #[prost(bool, tag = "3")]
+    pub(super) has_gap: bool,
 }
 
 /// A restore moves the records that the log still has. If such a record was copied already, its reader would get it twice.
@@ -199,5 +202,5 @@ pub(crate) fn restored_checked(
 ) -> Option<Bytes> {
     let row = CheckedRow::decode(value.clone()).ok()?;
     let [from, to] = [row.from, row.to].map(|offset| restored_position(offsets, partition.0, offset));
-    Some(CheckedRow { from, to }.encode_to_vec().into())
+    Some(CheckedRow { from, to, ..row }.encode_to_vec().into())
 }

@@ -12,10 +12,11 @@ use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_topics::Message;
 use fleetline_topics::backlog::BacklogUsage;
+use fleetline_topics::matching::matches;
 use fleetline_topics::message::of_document;
 use fleetline_types::{Feature, Offset, PartitionId};
 
-use super::rows::{CHECKED, COPIES, Owner, PART_BYTES, QUEUES, Queue, USAGE, copy_key};
+use super::rows::{CHECKED, COPIES, Owner, PART_BYTES, QUEUES, Queue, USAGE, copy_key, offset_of_copy};
 use crate::delivery::tails::Tails;
 use crate::delivery::topic_index::Page;
 use crate::document_store::DocumentStore;
@@ -108,6 +109,28 @@ impl Backlogs {
             }
             found => found,
         }
+    }
+
+    /// The topic of a partition's first copy that matches a filter.
+    pub(crate) async fn find_topic(
+        &self,
+        partition: PartitionId,
+        filter: &str,
+    ) -> Result<Option<String>, HubError> {
+        let mut scan = COPIES.scan(&*self.devices, partition, "");
+        while let Some(parts) = scan.next_page().await.map_err(hub_error)? {
+            for part in parts {
+                let message = match offset_of_copy(&part.key) {
+                    Some(offset) if part.key != copy_key(offset, 0) => None,
+                    Some(offset) if part.value.len() >= PART_BYTES => self.copy(partition, offset).await?,
+                    _ => of_document(&part.value),
+                };
+                if let Some(message) = message.filter(|message| matches(filter, message.topic())) {
+                    return Ok(Some(message.topic().to_owned()));
+                }
+            }
+        }
+        Ok(None)
     }
 
     async fn copy(&self, partition: PartitionId, offset: u64) -> Result<Option<Message>, HubError> {

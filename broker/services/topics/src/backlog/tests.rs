@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_devices::ConnectionPlace;
@@ -15,10 +16,11 @@ use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId, TimestampMs};
 use prost::Message as _;
 use serde_json::{Value, json};
 
-use super::review::review;
+use super::review::{Earlier, review};
 use super::rows::{CheckedRow, Owner, PART_BYTES, Queue, Queued};
 use crate::broker::Broker;
 use crate::clients::rows::ClientRow;
+use crate::delivery::tail::Subscriber;
 use crate::documents::DOCUMENTS;
 use crate::http::sessions::list;
 use crate::positions::CursorRow;
@@ -26,6 +28,7 @@ use crate::service::{Topics, TopicsOptions};
 use crate::sessions::rows::{Extension, SESSION, SessionRow, SubscriptionRow, encode};
 use crate::sessions::{InFlightRow, NEVER_EXPIRES};
 use crate::shared_subscriptions::rows::{SHARES, ShareRow};
+use crate::topic_rules::placement::Change;
 
 const PARTITION: PartitionId = PartitionId(PartitionId::TOPICS);
 const SESSIONS: Table<Bytes> = Table::new(SESSION, Codec::RAW);
@@ -116,7 +119,11 @@ impl World {
 
     /// Reviews the backlogs, and returns the IDs of the health issues.
     async fn issues(&self) -> Vec<String> {
-        let found = review(&self.broker().backlogs, PARTITION).await.unwrap();
+        self.issues_after(&mut Earlier::default()).await
+    }
+
+    async fn issues_after(&self, earlier: &mut Earlier) -> Vec<String> {
+        let found = review(&self.broker().backlogs, PARTITION, earlier).await.unwrap();
         found.into_iter().map(|issue| issue.id).collect()
     }
 
@@ -141,7 +148,7 @@ fn the_stored_forms_are_pinned() {
     assert_eq!(queue.encode(), &value[..]);
     assert_eq!(queue.owner.key(), "sca978112ca1bbdcafac231b39a23dc4d");
     assert_eq!(Queue::decode(queue.encode()), Ok(queue));
-    assert_eq!(CheckedRow { from: 1, to: 2 }.encode_to_vec(), [8, 1, 16, 2]);
+    assert_eq!(CheckedRow { from: 1, to: 2, has_gap: true }.encode_to_vec(), [8, 1, 16, 2, 24, 1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -204,6 +211,84 @@ async fn a_connected_client_causes_no_issue() {
     world.put("fast", &session(&["a"], 3)).await;
     assert_eq!(world.issues().await, NO_ISSUES);
     assert_eq!(world.copies().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connected_client_that_stays_behind_is_reported() {
+    let world = World::new(r#"{"maxQueuedMessages":1}"#);
+    let connected = |next| SessionRow { owner: Some(ConnectionPlace::default()), ..session(&["a"], next) };
+    let mut earlier = Earlier::default();
+    world.put("slow", &connected(0)).await;
+    world.publish("a", 1);
+    world.trim().await;
+    assert_eq!(world.issues_after(&mut earlier).await, NO_ISSUES);
+    assert_eq!(world.issues_after(&mut earlier).await, ["mqtt-backlog-limit"]);
+    world.publish("a", 1);
+    world.trim().await;
+    assert_eq!(world.issues_after(&mut earlier).await, ["mqtt-backlog-lost"]);
+    world.put("slow", &connected(3)).await;
+    assert_eq!(world.issues_after(&mut earlier).await, NO_ISSUES);
+}
+
+/// A node that was frozen finds the next offset of its tail deleted. Its subscribers must not move past their backlogs.
+#[tokio::test(start_paused = true)]
+async fn a_tail_behind_retention_sends_its_subscribers_to_their_backlogs() {
+    let world = World::new("{}");
+    let subscriber = Subscriber { mailbox: Arc::default(), number: 1 };
+    world.broker().subscribe("orders/#", &subscriber).await.unwrap();
+    // The tail doesn't run before the next `await`.
+    world.publish("orders/new", 3);
+    world.hub.trim(1, 2);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(subscriber.mailbox.behind(), Some((PARTITION, Offset(0))));
+    assert_eq!(world.broker().position(PARTITION, &subscriber.mailbox), Some(Offset(0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_prevents_the_change_of_its_topic_rule() {
+    let world = World::new("{}");
+    world.put("archive", &session(&["#"], 0)).await;
+    world.publish("acme/plant1/pump", 1);
+    world.trim().await;
+    let change = Change { prefix: "acme/plant1".to_owned(), levels: Some(3) };
+    let error = world.broker().change_rule(change, false).await.unwrap_err().to_string();
+    assert!(error.contains("waits for a session"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_telemetry_of_an_offline_session_is_reported() {
+    let world = World::new("{}");
+    let row = |next| {
+        let cursors = vec![CursorRow { partition: 0, next, done: Vec::new() }];
+        let mut row = session(&["$hub/devices/#"], 0);
+        row.subscriptions[0].since.clone_from(&cursors);
+        SessionRow { cursors, ..row }
+    };
+    world.put("archive", &row(0)).await;
+    for _ in 0..2 {
+        let batch = Outgoing { topic: "pump", ..Outgoing::default() }.batch(TimestampMs(1)).unwrap();
+        world.hub.store(PartitionId(0), batch).unwrap();
+    }
+    assert_eq!(world.issues().await, NO_ISSUES);
+    world.hub.trim(0, 1);
+    assert_eq!(world.issues().await, ["mqtt-backlog-missed"]);
+    world.put("archive", &row(1)).await;
+    assert_eq!(world.issues().await, NO_ISSUES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trim_without_copies_is_an_issue_until_the_client_returns() {
+    let world = World::new("{}");
+    world.put("pump", &session(&["orders"], 0)).await;
+    world.publish("orders", 1);
+    world.trim().await;
+    world.publish("orders", 1);
+    world.hub.trim(1, world.due().end.0);
+    assert_eq!(world.issues().await, ["mqtt-backlog-missed"]);
+    world.trim().await;
+    assert_eq!(world.issues().await, ["mqtt-backlog-missed"]);
+    world.put("pump", &session(&["orders"], 4)).await;
+    assert_eq!(world.issues().await, NO_ISSUES);
 }
 
 #[tokio::test(start_paused = true)]

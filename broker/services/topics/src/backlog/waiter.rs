@@ -48,6 +48,8 @@ pub(crate) struct Waiter {
     pub(super) partition: PartitionId,
     /// A connection has the session, so its client may be further than the document says.
     pub(super) is_connected: bool,
+    /// The session ends with its connection, which therefore never saves its progress.
+    pub(super) is_unsaved: bool,
     pub(super) filters: Vec<Filter>,
     /// The unfinished messages that were sent, in order. They are needed whatever the filters are.
     pub(super) open: Vec<u64>,
@@ -84,6 +86,7 @@ impl Waiters {
             owner: self.owner.clone(),
             partition: PartitionId(partition),
             is_connected: false,
+            is_unsaved: false,
             filters: Vec::new(),
             open: Vec::new(),
             next: u64::MAX,
@@ -129,6 +132,7 @@ impl Waiter {
         }
         for waiter in waiters.by_partition.values_mut() {
             waiter.is_connected = row.owner.is_some();
+            waiter.is_unsaved = row.expiry_secs == 0;
             waiter.anonymous_from = extension.anonymous_from.as_str().into();
             if extension.login_is_identity {
                 waiter.login = row.login.as_str().into();

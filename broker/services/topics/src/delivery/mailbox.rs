@@ -353,6 +353,15 @@ impl Mailbox {
         self.wake();
     }
 
+    /// Makes a live subscriber read a partition itself, because the tail has skipped the offsets from `at` on.
+    pub(crate) fn fall_behind(&self, partition: PartitionId, at: Offset) {
+        let mut waiting = self.waiting.lock();
+        let mode = waiting.modes.entry(partition).or_insert(ReadMode::Live(at));
+        if let ReadMode::Live(from) = *mode {
+            *mode = ReadMode::Behind(from.max(at));
+        }
+    }
+
     /// Makes the subscriber get a partition's messages from the tail, from this offset on.
     pub(crate) fn live_from(&self, partition: PartitionId, at: Offset) {
         self.waiting.lock().modes.insert(partition, ReadMode::Live(at));

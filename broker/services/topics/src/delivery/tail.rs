@@ -298,7 +298,7 @@ impl Tail {
             match self.hub.read(self.partition, from, READ_BYTES, IDLE_READ_TIMEOUT).await {
                 Ok(reply) => self.distribute(from, reply),
                 Err(HubError::OffsetGone { start, .. }) => {
-                    tracing::warn!(partition = %self.partition, %from, %start, "messages were deleted by retention or lost to disk damage before subscribers got them");
+                    tracing::warn!(partition = %self.partition, %from, %start, "messages were deleted by retention or lost to disk damage before this node read them, so its subscribers get only what their backlogs keep");
                     self.move_on(from, start);
                 }
                 Err(error) => {
@@ -309,11 +309,20 @@ impl Tail {
         }
     }
 
+    /// Skips offsets that the log no longer has. Each subscriber reads them itself, because its backlog may have the messages.
     fn move_on(&self, from: Offset, to: Offset) {
         let mut state = self.state.lock();
-        if state.next == Some(from) {
-            (state.next, state.changed) = (Some(to), to);
+        if state.next != Some(from) {
+            return;
         }
+        (state.next, state.changed) = (Some(to), to);
+        let mut mailboxes: Vec<Arc<Mailbox>> =
+            state.index.values().into_iter().map(|subscriber| subscriber.mailbox.clone()).collect();
+        mailboxes.sort_by_key(|mailbox| mailbox.number);
+        mailboxes.dedup_by_key(|mailbox| mailbox.number);
+        mailboxes.iter().for_each(|mailbox| mailbox.fall_behind(self.partition, from));
+        drop(state);
+        mailboxes.iter().for_each(|mailbox| mailbox.wake());
     }
 
     /// Puts the messages of a read into the matching mailboxes.

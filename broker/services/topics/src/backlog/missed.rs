@@ -1,0 +1,81 @@
+//! Finds the offline sessions and the shared subscriptions that still need records which retention has deleted without a copy.
+//!
+//! That happens to device telemetry, which is never copied, and to topics on a nearly full disk. The records are gone, so it is
+//! unknown whether one of them matched a filter.
+
+use std::collections::BTreeMap;
+
+use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_types::PartitionId;
+
+use super::rows::{CHECKED, Owner};
+use super::store::Backlogs;
+use super::waiter::Waiter;
+use crate::error::hub_error;
+use crate::shared_subscriptions::rows::SHARES;
+
+/// For each partition, the offset after the last record that was deleted without a copy. A partition is asked only if a session
+/// reads it, so that idle partitions stay quiescent.
+struct Gaps<'a> {
+    backlogs: &'a Backlogs,
+    ends: BTreeMap<PartitionId, u64>,
+}
+
+impl Gaps<'_> {
+    async fn end(&mut self, partition: PartitionId) -> Result<u64, HubError> {
+        if let Some(end) = self.ends.get(&partition) {
+            return Ok(*end);
+        }
+        let mut end = self.backlogs.hub.resolve(partition, ReadFrom::Earliest).await?.0;
+        if partition.number_of_topics().is_some() {
+            end = match CHECKED.get(&*self.backlogs.devices, partition, "").await.map_err(hub_error)?.value {
+                Some(checked) if checked.to < end => end,
+                Some(checked) if checked.has_gap => checked.from,
+                // The trims before feature level 4 are no issue.
+                _ => 0,
+            };
+        }
+        self.ends.insert(partition, end);
+        Ok(end)
+    }
+
+    /// The owner of the waiters, if one of them needs an offset in a gap.
+    async fn affected(&mut self, waiters: Vec<Waiter>) -> Result<Option<Owner>, HubError> {
+        for waiter in waiters {
+            if waiter.first() < self.end(waiter.partition).await? {
+                return Ok(Some(waiter.owner));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Calls `found` for each such owner whose document is in the partition `home`.
+pub(super) async fn search(
+    backlogs: &Backlogs,
+    home: PartitionId,
+    mut found: impl FnMut(&Owner),
+) -> Result<(), HubError> {
+    let mut gaps = Gaps { backlogs, ends: BTreeMap::new() };
+    let mut sessions = backlogs.sessions.scan(home, "");
+    while let Some(page) = sessions.next_page().await? {
+        for stored in page {
+            // The cursor of a connected client stays behind while nothing is sent to it.
+            if stored.row.owner.is_none() {
+                let waiters = Waiter::of_stored(backlogs, stored).await?;
+                if let Some(owner) = gaps.affected(waiters).await? {
+                    found(&owner);
+                }
+            }
+        }
+    }
+    let mut shares = SHARES.scan(&*backlogs.devices, home, "");
+    while let Some(page) = shares.next_page().await.map_err(hub_error)? {
+        for share in page {
+            if let Some(owner) = gaps.affected(Waiter::of_share(&share.key, &share.value)).await? {
+                found(&owner);
+            }
+        }
+    }
+    Ok(())
+}
