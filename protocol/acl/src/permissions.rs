@@ -39,7 +39,7 @@ impl Rules {
     }
 }
 
-/// What one connection may do: rules with their variables replaced.
+/// The permissions of one connection: rules with their variables replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Permissions(Rules);
 

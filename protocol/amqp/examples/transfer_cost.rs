@@ -1,5 +1,5 @@
-//! What one transfer costs to read, here and in `serde_amqp`: `cargo run --release -p fleetline-amqp
-//! --example transfer_cost`. And what a whole delivery costs the engine, with its outcome.
+//! Measures the cost of reading one transfer, here and in `serde_amqp`: `cargo run --release -p fleetline-amqp
+//! --example transfer_cost`. Also measures the engine's cost for a whole delivery, with its outcome.
 
 use std::hint::black_box;
 use std::time::Instant;

@@ -1,15 +1,15 @@
-//! Names of error conditions: of the standard (2.8.15 to 2.8.18), and those of the public hubs that
-//! their SDKs map to errors of their own.
+//! Names of error conditions: those of the standard (2.8.15 to 2.8.18), and those of Azure IoT Hub and Event Hubs,
+//! which their SDKs map to their own errors.
 
 /// A failure inside; worth another try.
 pub const INTERNAL_ERROR: &str = "amqp:internal-error";
 /// No such node.
 pub const NOT_FOUND: &str = "amqp:not-found";
-/// Not proved, or not enough rights.
+/// The peer is not authenticated, or lacks a permission.
 pub const UNAUTHORIZED_ACCESS: &str = "amqp:unauthorized-access";
 /// Bytes can't be decoded.
 pub const DECODE_ERROR: &str = "amqp:decode-error";
-/// A bound is reached.
+/// A limit is reached.
 pub const RESOURCE_LIMIT_EXCEEDED: &str = "amqp:resource-limit-exceeded";
 /// Not allowed here.
 pub const NOT_ALLOWED: &str = "amqp:not-allowed";
@@ -60,7 +60,7 @@ pub const SERVER_BUSY: &str = "com.microsoft:server-busy";
 pub const DEVICE_CONTAINER_THROTTLED: &str = "com.microsoft:device-container-throttled";
 /// The command's lock is gone.
 pub const MESSAGE_LOCK_LOST: &str = "com.microsoft:message-lock-lost";
-/// The same device has connected anew elsewhere.
+/// The same device has opened a newer connection elsewhere.
 pub const LINK_CREATION_CONFLICT: &str = "com.microsoft:link-creation-conflict";
 /// A version doesn't fit.
 pub const MS_PRECONDITION_FAILED: &str = "com.microsoft:precondition-failed";

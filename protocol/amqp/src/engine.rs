@@ -54,7 +54,7 @@ pub struct Refusal {
     pub address: Option<String>,
 }
 
-/// What a connection is like on our side.
+/// The local options of a connection.
 #[derive(Clone, Debug)]
 pub struct EngineOptions {
     /// Our container's name.
@@ -81,7 +81,7 @@ pub struct SentId {
     id: u64,
 }
 
-/// What settling a delivery of the peer takes.
+/// The handle that is needed to settle a delivery of the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
     /// Its link.
@@ -98,11 +98,11 @@ pub struct Received<'a> {
     pub receipt: Receipt,
     /// See [`crate::message`].
     pub format: u32,
-    /// What it carries.
+    /// The payload.
     pub payload: Cow<'a, [u8]>,
 }
 
-/// What an `open` said.
+/// The fields of an `open`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpenInfo {
     /// The peer's name.
@@ -111,7 +111,7 @@ pub struct OpenInfo {
     pub hostname: Option<String>,
 }
 
-/// What the caller has to know, or to decide.
+/// An event that the caller must handle, or a decision that it must make.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event<'a> {
     /// Decide with [`Engine::sasl_outcome`] or [`Engine::sasl_challenge`]; nothing is read before.
@@ -143,14 +143,14 @@ pub enum Event<'a> {
     Detached {
         /// The link.
         link: LinkId,
-        /// What was wrong, if something was.
+        /// The error, if any.
         error: Option<Error>,
     },
     /// A session is gone; its links were told of before.
     Ended(u16),
     /// The connection is over: write what there is, then close the socket.
     Closed {
-        /// What was wrong, if something was.
+        /// The error, if any.
         error: Option<Error>,
         /// The peer has closed it.
         by_peer: bool,
@@ -221,7 +221,7 @@ enum Phase {
     Over,
 }
 
-/// What went wrong, by what it ends.
+/// A fault, classified by the scope that it ends.
 #[derive(Clone, Debug)]
 enum Fault {
     Connection(Error),
@@ -301,8 +301,8 @@ impl Engine {
         }
     }
 
-    /// Handles what the socket has brought, up to the next event. What isn't a whole frame stays in
-    /// `input`; the caller keeps it, and gives it again with what comes behind it.
+    /// Processes received bytes up to the next event. An incomplete frame stays in `input`; the caller keeps it, and
+    /// passes it again with the following bytes.
     pub fn next<'a>(&mut self, now: u64, input: &mut &'a [u8]) -> Option<Event<'a>> {
         self.now = now;
         loop {
@@ -337,8 +337,8 @@ impl Engine {
         Some(self.deferred.due.map_or(next, |due| next.min(due)))
     }
 
-    /// Looks at the time: says that it is there to a peer that wants to hear so, and gives up on one that
-    /// is silent. What comes of it is told by [`Engine::next`].
+    /// Runs the timers: sends a heartbeat if the peer has asked for them, and gives up on a silent peer.
+    /// [`Engine::next`] returns the resulting events.
     pub fn tick(&mut self, now: u64) {
         self.now = now;
         if matches!(self.phase, Phase::Over) {
@@ -363,7 +363,7 @@ impl Engine {
         self.heard = self.heard.max(now);
     }
 
-    /// What goes to the socket; the caller takes it off the front.
+    /// The bytes to write to the socket; the caller removes them from the start.
     pub fn output(&mut self) -> &mut Vec<u8> {
         self.flush_accepted();
         &mut self.out

@@ -8,8 +8,7 @@
 //!   big-endian · size counts itself · doff in words of four bytes · type 0 AMQP, 1 SASL
 //! ```
 //!
-//! [`frame_len`] believes a size only up to the bound that the caller gives, so a caller buffers no more
-//! than that.
+//! [`frame_len`] accepts a size only up to the limit that the caller gives, so a caller buffers no more than that.
 
 use crate::error::FrameError;
 
@@ -18,7 +17,7 @@ pub const HEADER_BYTES: usize = 8;
 /// Every peer takes frames of this size (2.8.1).
 pub const MIN_MAX_FRAME_SIZE: u32 = 512;
 
-/// What a frame holds.
+/// The type of a frame's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameType {
     /// A performative of a connection.
@@ -30,7 +29,7 @@ pub enum FrameType {
 /// A whole frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// What it holds.
+    /// The type of a frame's content.
     pub kind: FrameType,
     /// Its channel; without meaning in SASL.
     pub channel: u16,
@@ -115,7 +114,7 @@ impl Protocol {
 mod tests {
     use super::*;
 
-    /// Sizes 0 to 7 and those above the bound are refused before anything is buffered.
+    /// Sizes 0 to 7 and those above the limit are refused before anything is buffered.
     #[test]
     fn sizes() {
         for size in 0..8u32 {

@@ -3,7 +3,8 @@
 /// Bounds of one connection.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Bytes of a frame that is taken, as `open` tells the peer. What SDKs expect of the public hubs.
+    /// Bytes of a frame that is taken, as `open` tells the peer. SDKs expect this size from Azure IoT Hub and Event
+    /// Hubs.
     pub frame_bytes_max: u32,
     /// Bytes of a frame that is sent, whatever the peer takes: one delivery shall not fill the output.
     pub sent_frame_bytes_max: u32,

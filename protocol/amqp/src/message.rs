@@ -25,11 +25,11 @@ pub struct Message<'a> {
     /// Annotations for everybody on the way.
     pub message_annotations: Map<'a>,
     properties: List<'a>,
-    /// What the application has attached.
+    /// The application properties.
     pub application_properties: Map<'a>,
-    /// What it is all about.
+    /// The body.
     pub body: Body<'a>,
-    /// What its sender has computed over the rest.
+    /// The footer, which the sender computes over the rest of the message.
     pub footer: Map<'a>,
 }
 
@@ -98,11 +98,11 @@ pub struct Header {
 pub struct Properties<'a> {
     /// A ulong, uuid, binary or string.
     pub message_id: Value<'a>,
-    /// Who made it.
+    /// The user that created the message.
     pub user_id: Option<&'a [u8]>,
     /// Where it goes to.
     pub to: Option<&'a str>,
-    /// What it is about.
+    /// The subject.
     pub subject: Option<&'a str>,
     /// Where answers go to.
     pub reply_to: Option<&'a str>,
@@ -299,7 +299,7 @@ impl<'a> Message<'a> {
     }
 }
 
-/// What a section of a message is.
+/// The kind of a message section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum SectionKind {
@@ -317,11 +317,11 @@ pub enum SectionKind {
 /// A section of a message.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Section<'a> {
-    /// What it is.
+    /// The kind of a message section.
     pub kind: SectionKind,
     /// The whole section as it was written.
     pub raw: &'a [u8],
-    /// What is in it.
+    /// The section's content.
     pub value: Value<'a>,
 }
 
@@ -455,7 +455,7 @@ impl<'b> MessageWriter<'b> {
         self
     }
 
-    /// What the application attaches; keys and values in turn.
+    /// Writes the application properties, as alternating keys and values.
     pub fn application_properties(&mut self, fill: impl FnOnce(&mut Writer<'_>)) -> &mut Self {
         self.map(APPLICATION_PROPERTIES, fill)
     }

@@ -10,7 +10,7 @@ use crate::write::Writer;
 /// `sasl-init`.
 #[derive(Clone, Copy, PartialEq)]
 pub struct SaslInit<'a> {
-    /// What the client picked.
+    /// The mechanism that the client chose.
     pub mechanism: &'a str,
     /// Its first word.
     pub initial_response: Option<&'a [u8]>,
@@ -28,7 +28,7 @@ impl std::fmt::Debug for SaslInit<'_> {
     }
 }
 
-/// What `sasl-outcome` says.
+/// The result code of `sasl-outcome`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum SaslCode {
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
     use crate::frame::read_frame;
 
-    /// What clients of PLAIN send.
+    /// The initial responses of PLAIN clients.
     #[test]
     fn plain_passwords() {
         assert_eq!(plain(b"\0u\0p"), Some(("u", "p")));

@@ -87,7 +87,7 @@ impl<'a> DeliveryState<'a> {
     }
 }
 
-/// What becomes of a delivery by our word.
+/// The outcome that we give to a delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// Taken.
@@ -108,8 +108,8 @@ impl Outcome {
     }
 }
 
-/// What a peer made of a delivery of ours, without what only it can read: one word may be on thousands
-/// of deliveries, so it holds no texts.
+/// The outcome that a peer gave to one of our deliveries. One disposition may cover thousands of deliveries, so this
+/// type holds no strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerOutcome {
     /// Taken.

@@ -12,7 +12,7 @@ pub struct Source<'a> {
     pub address: Option<&'a str>,
     /// The peer shall make a node.
     pub dynamic: bool,
-    /// What to select from it.
+    /// The filters that select messages from the source.
     pub filter: Option<Map<'a>>,
     /// Extensions.
     pub capabilities: Symbols<'a>,
@@ -83,7 +83,7 @@ impl Target<'_> {
     }
 }
 
-/// What messages go to.
+/// The target of a link's messages.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Terminus<'a> {
     /// A node.

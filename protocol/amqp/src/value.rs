@@ -1,13 +1,11 @@
 //! Values of the AMQP type system (part 1), read in place.
 //!
-//! [`Value::read`] takes one value off the front of a slice. What lies inside a list, map, array or
-//! described value is checked at the same time, so that walking it later can't fail and can't be
-//! surprised. Nothing is copied and nothing is allocated.
+//! [`Value::read`] takes one value off the front of a slice. The contents of a list, map, array or described value are
+//! checked at the same time, so that walking it later can't fail. Nothing is copied and nothing is allocated.
 //!
-//! Why not `serde_amqp`: version 0.18 reads nested values by recursion without a bound, so that a value
-//! of 63 kB ends the process by a stack overflow, which a peer could send before it is known; and reading
-//! a transfer costs nearly three times as much (`examples/transfer_cost.rs`). It serves as the other side
-//! of differential tests instead.
+//! Why not `serde_amqp`: version 0.18 reads nested values by recursion without a limit, so that a value of 63 kB ends
+//! the process by a stack overflow, which a peer could send before it is known; and reading a transfer costs nearly
+//! three times as much (`examples/transfer_cost.rs`). It serves as the other side of differential tests instead.
 //!
 //! Invariants:
 //! 1. Any bytes give a value or a [`DecodeError`]; never a panic, never a read over the end.
@@ -106,12 +104,12 @@ pub struct Described<'a> {
 }
 
 impl<'a> Described<'a> {
-    /// What describes it.
+    /// The descriptor.
     pub fn descriptor(&self) -> Value<'a> {
         again(self.descriptor)
     }
 
-    /// What is described.
+    /// The described value.
     pub fn value(&self) -> Value<'a> {
         again(self.value)
     }
@@ -429,7 +427,7 @@ fn array(mut raw: &[u8], count: u32, depth: u32) -> Result<Array<'_>, DecodeErro
 mod tests {
     use super::*;
 
-    /// Nesting beyond the bound is refused, in whatever form it comes.
+    /// Nesting beyond the limit is refused, in whatever form it comes.
     #[test]
     fn depth_is_bounded() {
         let mut list = vec![0x45];

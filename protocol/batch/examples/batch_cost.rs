@@ -1,4 +1,4 @@
-//! What a record costs: `cargo run --release -p fleetline-batch --example batch_cost`.
+//! Measures the cost of a record: `cargo run --release -p fleetline-batch --example batch_cost`.
 //!
 //! Prints nanoseconds of CPU per record of 100 bytes for filling a batch, for the leader's check, for
 //! restamping and for iterating, with batches of 16 and 64 KiB, of few devices and of a device per

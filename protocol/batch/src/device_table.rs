@@ -118,8 +118,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// The table finds what a plain map finds, gives indices in order of first use, and begins
-        /// anew after each clear.
+        /// The table finds what a plain map finds, gives indices in order of first use, and starts empty after each
+        /// clear.
         #[test]
         fn like_a_map(rounds in prop::collection::vec(prop::collection::vec(0u32..400, 0..600), 1..3)) {
             let mut table = DeviceTable::new();

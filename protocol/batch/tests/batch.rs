@@ -1,4 +1,4 @@
-//! What a batch promises: records come back as they went, damage is seen, hostile bytes harm nobody.
+//! The guarantees of a batch: records round-trip, damage is detected, and hostile input is harmless.
 
 use bytes::Bytes;
 use fleetline_batch::limits::{
@@ -100,7 +100,7 @@ fn sample(compression: Compression) -> Bytes {
 }
 
 proptest! {
-    /// Who only looks at records sees what their readers see.
+    /// Inspecting records gives the same results as reading them.
     #[test]
     fn looking(records in prop::collection::vec(record(), 1..30), number: u8) {
         let mut builder = BatchBuilder::default();
@@ -249,8 +249,8 @@ fn golden() {
     assert_eq!(hex, include_str!("golden-v1.hex").trim());
 }
 
-/// What the builder takes, a reader reads: a record over a reader's bounds is refused before it spoils
-/// the batch of everybody else in it.
+/// A reader can read every record that the builder accepts: a record over a reader's limits is refused before it spoils
+/// the whole batch.
 #[test]
 fn builders_make_no_unreadable_batch() {
     let mut builder = BatchBuilder::default();
@@ -275,7 +275,7 @@ fn builders_make_no_unreadable_batch() {
     assert_eq!(BatchReader::new(batch).unwrap().filter(Result::is_ok).count(), 1);
 }
 
-/// At the bounds exactly, records are taken and read back.
+/// At the limits exactly, records are taken and read back.
 #[test]
 fn records_at_the_bounds() {
     let long = vec![7u8; PROPERTY_BYTES_MAX];
@@ -389,7 +389,7 @@ fn changed_bytes_are_seen() {
     fleetline_codec::kit::assert_flips_detected(&batch, 0..batch.len(), BatchHeader::verify);
 }
 
-/// What is handed out lies in the batch's memory.
+/// Returned slices point into the batch's memory.
 #[test]
 fn reading_does_not_copy() {
     let batch = sample(Compression::None);

@@ -16,9 +16,9 @@ pub fn checksum_combine(first: u32, second: u32, second_len: usize) -> u32 {
     crc32c::crc32c_combine(first, second, second_len)
 }
 
-/// The checksum after the beginning of what `crc` covers was replaced by another one of the same
-/// length, without reading the `rest_len` bytes behind it. Damage in the rest stays visible: its
-/// part of the checksum is carried over, not made anew.
+/// The checksum after the beginning of what `crc` covers was replaced by another one of the same length, without
+/// reading the `rest_len` bytes behind it. Damage in the rest stays visible: its part of the checksum is carried over,
+/// not recomputed.
 pub fn checksum_replace_prefix(crc: u32, old: &[u8], new: &[u8], rest_len: usize) -> u32 {
     debug_assert_eq!(old.len(), new.len());
     // Linear: crc(prefix ++ rest) = shift(crc(prefix), rest_len) ^ crc(rest), so the difference of

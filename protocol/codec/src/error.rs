@@ -15,14 +15,14 @@ pub enum DecodeError {
         /// Bytes left in the input.
         have: usize,
     },
-    /// A length, count or number is above its bound.
+    /// A length, count or number is above its limit.
     #[error("{what} is {value}, at most {limit} is allowed")]
     OverLimit {
         /// The field.
         what: &'static str,
-        /// What came.
+        /// The actual value.
         value: u64,
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// A varint is longer than ten bytes or its value needs more than 64 bits, or it isn't in its
@@ -39,10 +39,10 @@ pub enum DecodeError {
         what: &'static str,
         /// The format's number.
         expected: u32,
-        /// What came.
+        /// The number that was read.
         found: u32,
     },
-    /// The input was damaged on its way or on disk.
+    /// The input was damaged in transit or on disk.
     #[error("{what} is damaged: its checksum is {found:#010x}, but its bytes give {expected:#010x}")]
     BadChecksum {
         /// The format.
@@ -57,7 +57,7 @@ pub enum DecodeError {
     UnknownVersion {
         /// The format.
         what: &'static str,
-        /// What came.
+        /// The version that was read.
         found: u32,
         /// The highest version known here.
         highest: u32,
@@ -67,7 +67,7 @@ pub enum DecodeError {
     UnknownKind {
         /// The format.
         what: &'static str,
-        /// What came.
+        /// The number that was read.
         found: u32,
     },
     /// A known form holds something that this release gives no meaning.

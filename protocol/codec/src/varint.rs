@@ -107,7 +107,7 @@ mod tests {
             prop_assert_eq!(decode(&buf[..len]), Ok((value, len)));
         }
 
-        /// What decodes is the shortest form: encoding gives the same bytes.
+        /// Only the shortest form decodes, so encoding gives the same bytes.
         #[test]
         fn one_form(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
             if let Ok((value, len)) = decode(&bytes) {

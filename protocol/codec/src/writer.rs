@@ -98,7 +98,7 @@ mod tests {
     use crate::Reader;
 
     proptest! {
-        /// What is written is read back, from both kinds of buffer.
+        /// Written values are read back, from both kinds of buffer.
         #[test]
         fn round_trip(a: u8, b: u16, c: u32, d: u64, e: u64, f: i64, g: bool, h: Vec<u8>, i: String) {
             let mut vec = Vec::new();

@@ -47,7 +47,7 @@ pub struct Enrollment {
     /// Whether devices may register.
     #[serde(deserialize_with = "or_default")]
     pub provisioning_status: ProvisioningStatus,
-    /// What happens when a device registers again.
+    /// The policy for a device that registers again.
     #[serde(deserialize_with = "or_default")]
     pub reprovision_policy: ReprovisionPolicy,
     /// How a hub is chosen.
@@ -148,7 +148,7 @@ pub struct InitialProperties {
     pub desired: Map<String, Value>,
 }
 
-/// What happens when a device registers again.
+/// The policy for a device that registers again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReprovisionPolicy {
@@ -339,14 +339,14 @@ pub struct CertificateInfo {
 /// Changes several individual enrollments, or several groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkOperation {
-    /// What to do with each enrollment.
+    /// The operation to apply to each enrollment.
     pub mode: BulkMode,
     /// The enrollments.
     #[serde(alias = "enrollmentGroups")]
     pub enrollments: Vec<Enrollment>,
 }
 
-/// What a [`BulkOperation`] does.
+/// The operation that a [`BulkOperation`] applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum BulkMode {

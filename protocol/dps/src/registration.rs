@@ -62,7 +62,7 @@ pub enum Status {
     Disabled,
 }
 
-/// What a registration has done with the device's twin.
+/// The effect of a registration on the device's twin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Substatus {
@@ -92,7 +92,7 @@ pub struct RegistrationState {
     pub device_id: Option<String>,
     /// The status.
     pub status: Status,
-    /// What has happened to the twin.
+    /// The effect of a registration on the device's twin.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub substatus: Option<Substatus>,
     /// The code of the error, if the registration has failed.

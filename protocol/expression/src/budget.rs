@@ -12,7 +12,7 @@ pub const BYTES_MAX: usize = 16 << 20;
 /// Reading this many bytes of a value counts as one operation.
 pub(crate) const BYTES_PER_OPERATION: usize = 64;
 
-/// What an evaluation has used so far. Several evaluations can share a budget.
+/// The resources that an evaluation has used so far. Several evaluations can share a budget.
 #[derive(Clone, Debug, Default)]
 pub struct Budget {
     operations: usize,

@@ -43,7 +43,7 @@ pub struct Access {
     pub optional: bool,
 }
 
-/// What a string in a definition means.
+/// The meaning of a string in a definition.
 #[derive(Clone, Debug)]
 pub enum Text {
     /// `@expression`, which keeps its type. A string without expressions is a literal.

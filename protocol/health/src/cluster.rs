@@ -187,7 +187,7 @@ mod tests {
         (partition, info)
     }
 
-    /// Who is silent, what is known of partitions, whether all were asked; and the ids that are found.
+    /// Each row has the silent nodes, the partitions' states, whether all nodes were asked, and the expected issue IDs.
     #[test]
     fn what_is_found() {
         let all = [1, 2, 3];
@@ -201,7 +201,7 @@ mod tests {
             (&[3], well(), true, &["node-away"]),
             (&[2], well(), true, &["partition-without-leader", "node-away"]),
             (&[], BTreeMap::from([info(0, Some(1), &[1, 2], 2)]), false, &["replicas-missing", "damaged"]),
-            // Who is left may still hold itself for the leader.
+            // The remaining node may still consider itself the leader.
             (
                 &[2, 3],
                 well(),

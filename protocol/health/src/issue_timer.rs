@@ -37,15 +37,15 @@ impl Watch {
             let lasts_s = now.saturating_sub(self.since[&key(&finding)]).as_secs();
             Finding { lasts_s, ..finding }
         });
-        let patience =
+        let report_after_s =
             |id: &str| GRACE_PERIODS_S.iter().find(|(other, _)| *other == id).map_or(0, |(_, limit)| *limit);
         let mut findings: Vec<Finding> =
-            lasting.filter(|finding| finding.lasts_s >= patience(&finding.id)).collect();
+            lasting.filter(|finding| finding.lasts_s >= report_after_s(&finding.id)).collect();
         findings.sort_by_key(|finding| finding.state);
         findings
     }
 
-    /// The worst of some findings.
+    /// The worst state among some health issues.
     pub fn worst(findings: &[Finding]) -> Option<State> {
         findings.iter().map(|finding| finding.state).min()
     }
@@ -55,15 +55,16 @@ impl Watch {
 mod tests {
     use super::*;
 
-    /// An election isn't spoken of, a partition that stays without a leader is. Who comes back begins anew.
+    /// An election is not reported, but a partition that stays without a leader is. The timer restarts when an issue
+    /// returns.
     #[test]
     fn what_lasts() {
         let orphan = || Finding::new("partition-without-leader", State::Unavailable, "", "");
         let full = || Finding::new("disk-full-soon", State::Degraded, "", "");
         let mut watch = Watch::default();
         let mut ids = |found: Vec<Finding>, at: u64| {
-            let told = watch.look(found, Duration::from_secs(at));
-            told.into_iter().map(|finding| (finding.id, finding.lasts_s)).collect::<Vec<_>>()
+            let reported = watch.look(found, Duration::from_secs(at));
+            reported.into_iter().map(|finding| (finding.id, finding.lasts_s)).collect::<Vec<_>>()
         };
         assert_eq!(ids(vec![full(), orphan()], 100), [("disk-full-soon".to_owned(), 0)]);
         let both = [("partition-without-leader".to_owned(), 10), ("disk-full-soon".to_owned(), 10)];

@@ -6,14 +6,14 @@ use fleetline_types::NodeId;
 
 use crate::{Certificate, Finding, State};
 
-/// A part of a bound from which on it is spoken of.
+/// The fraction of a limit at which usage is reported.
 const NEAR_LIMIT_RATIO: f64 = 0.8;
 /// Seconds that a clock may be off.
 const CLOCK_S: f64 = 5.0;
 /// The issues that concern the whole hub, and that every node therefore reports.
 const OF_HUB: [&str; 2] = ["authority-ends", "releases-differ"];
 
-/// A figure with a bound.
+/// A measurement with a limit.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bound {
     /// Its metric.
@@ -41,7 +41,7 @@ pub struct Node {
     pub reserve_bytes: u64,
     /// Bytes that a day takes from it, at the pace of the last hours.
     pub bytes_a_day: u64,
-    /// All figures that have a bound.
+    /// All measurements that have a limit.
     pub bounds: Vec<Bound>,
     /// How far the machine's clock is ahead of the hub's time, in seconds.
     pub clock_ahead_s: f64,

@@ -4,7 +4,7 @@
 //! crate opens no socket, reads no clock and keeps no state. Time is an argument, and every function is pure.
 //!
 //! Invariants:
-//! 1. No input panics. What came from a peer is bounded before it is copied.
+//! 1. No input panics. Input from a peer is checked against a limit before it is copied.
 //! 2. [`topics::parse_publish`] and [`bag::parse_into`] borrow from the topic; they allocate only for a
 //!    percent escape that really has to be decoded.
 //! 3. Ids are compared byte by byte and never decoded twice, so `a%2Fb` and `a/b` stay two names. The one exception is

@@ -1,4 +1,4 @@
-//! The bounds that devices and services can notice. Those of Azure IoT Hub unless a line says that it is ours.
+//! The limits that devices and services can notice. They are those of Azure IoT Hub, unless a line says otherwise.
 //!
 //! Each limit is defined here. `broker/state/devices` and `broker/state/twins` enforce the limits during apply, and
 //! the front ends and this crate's parsers enforce them on input. They are not configurable. The table in

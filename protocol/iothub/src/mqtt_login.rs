@@ -29,9 +29,9 @@ pub enum LoginError {
     /// The user name is longer than anything an SDK sends.
     #[error("user name has {bytes} bytes, at most {limit} are allowed")]
     TooLong {
-        /// What came.
+        /// The actual length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// The user name doesn't begin with a host name and a `/`.
@@ -47,7 +47,7 @@ pub enum LoginError {
 pub struct Login<'a> {
     /// The host name that the client believes to talk to, without port, in the client's spelling.
     pub host: &'a str,
-    /// Who the client says it is.
+    /// The identity that the client claims.
     pub identity: Identity<'a>,
     /// `api-version`.
     pub api_version: Option<Cow<'a, str>>,
@@ -74,7 +74,7 @@ pub fn parse<'a>(client_id: &'a str, username: &'a str) -> Result<Login<'a>, Log
     Ok(login)
 }
 
-/// What follows the client id; `None` when it isn't this client id that stands there.
+/// The text after the client ID; `None` if `rest` names another client ID.
 fn query_of<'a>(rest: &'a str, client_id: &str) -> Option<&'a str> {
     let after = rest.strip_prefix(client_id)?;
     let Some(tail) = after.strip_prefix('/') else { return after.is_empty().then_some("") };

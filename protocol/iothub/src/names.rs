@@ -27,9 +27,9 @@ pub enum NameError {
     TooLong {
         /// The kind of name.
         what: &'static str,
-        /// What came.
+        /// The actual length.
         count: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// A character that the kind of name doesn't have.
@@ -83,7 +83,7 @@ fn is_id_character(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-:.+%_#*?!(),=@;$'".contains(&byte)
 }
 
-/// Who a connection speaks for: a device, or one of its modules. Borrowed.
+/// The identity of a connection: a device, or one of its modules. Borrowed.
 ///
 /// [`Identity::parse`] checks both ids; an `Identity` made from its fields is as good as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

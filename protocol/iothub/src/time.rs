@@ -10,7 +10,7 @@
 
 pub use fleetline_types::utc::{format_time, parse_time};
 
-/// How the public hub writes "never". Readers map it to their own least date; [`parse_time`] gives `None`.
+/// How Azure IoT Hub writes "never". Readers map it to their own least date; [`parse_time`] gives `None`.
 pub const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Writes milliseconds since 1970 as `2026-11-24T06:15:38+00:00`. Java's parser of some moments takes no

@@ -1,4 +1,4 @@
-//! What a packet costs: `cargo run --release -p fleetline-mqtt --example packet_cost`.
+//! Measures the cost of a packet: `cargo run --release -p fleetline-mqtt --example packet_cost`.
 //!
 //! Prints nanoseconds of CPU for framing and decoding, and for encoding, of a PUBLISH of 256 bytes with
 //! QoS 1 in three forms, and of its PUBACK. Each figure is the best of several rounds, so that a busy

@@ -19,13 +19,13 @@ pub struct ConnAck<'a> {
     pub code: u8,
     /// Seconds that the session will last; absent: as asked for.
     pub session_expiry: Option<u32>,
-    /// Messages with QoS 1 and 2 that may be on their way to the server; absent: 65,535.
+    /// Messages with QoS 1 and 2 that may be in flight to the server; absent: 65,535.
     pub receive_maximum: Option<u16>,
     /// The highest QoS to publish with, 0 or 1; absent: 2.
     pub maximum_qos: Option<QoS>,
     /// Whether messages can be retained; absent: yes.
     pub retain_available: Option<bool>,
-    /// Bytes of a packet that the server takes; absent: no bound.
+    /// Bytes of a packet that the server takes; absent: no limit.
     pub maximum_packet_size: Option<u32>,
     /// The client's name, if it came without one.
     pub assigned_client_id: Option<&'a str>,
@@ -47,7 +47,7 @@ pub struct ConnAck<'a> {
     pub server_reference: Option<&'a str>,
     /// The method of an authentication with AUTH.
     pub authentication_method: Option<&'a str>,
-    /// What that method says last.
+    /// The final data of the authentication method.
     pub authentication_data: Option<&'a [u8]>,
     /// The server's own.
     pub user_properties: UserProperties<'a>,

@@ -39,7 +39,7 @@ pub struct Connect<'a> {
     pub password: Option<&'a [u8]>,
     /// Published if the client leaves without DISCONNECT.
     pub will: Option<Will<'a>>,
-    /// What holds on 3.1.1 is what MQTT 5 would say for it.
+    /// For 3.1.1, these are the equivalent MQTT 5 properties.
     pub properties: ConnectProperties<'a>,
 }
 
@@ -60,13 +60,13 @@ pub struct Will<'a> {
     pub properties: PublishProperties<'a>,
 }
 
-/// What CONNECT of MQTT 5 says beside its fixed fields, with the standard's defaults filled in.
+/// The properties of an MQTT 5 CONNECT, with the standard's defaults filled in.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ConnectProperties<'a> {
     /// Seconds that the session outlives the connection; `u32::MAX`: for ever. For 3.1.1 that is
     /// `u32::MAX` if the session is to be kept and 0 if it is clean.
     pub session_expiry: u32,
-    /// Messages with QoS 1 and 2 that may be on their way to the client, at least 1.
+    /// Messages with QoS 1 and 2 that may be in flight to the client, at least 1.
     pub receive_maximum: u16,
     /// Bytes of a packet that the client takes, at least 1.
     pub maximum_packet_size: Option<u32>,
@@ -78,7 +78,7 @@ pub struct ConnectProperties<'a> {
     pub request_response_information: bool,
     /// The client wants to authenticate with AUTH.
     pub authentication_method: Option<&'a str>,
-    /// What that method says first; only with a method.
+    /// The initial data of the authentication method; only with a method.
     pub authentication_data: Option<&'a [u8]>,
     /// The application's own.
     pub user_properties: UserProperties<'a>,
@@ -217,7 +217,7 @@ impl<'a> Connect<'a> {
     }
 }
 
-/// What another broker adds to the level of 3.1 or 3.1.1.
+/// The flag that a bridging broker adds to the protocol level of 3.1 or 3.1.1.
 pub(crate) const BRIDGE: u8 = 0x80;
 
 /// [MQTT-3.1.2-1], [MQTT-3.1.2-2], [MQTT5-3.1.2-1], [MQTT5-3.1.2-2]: protocol name and level; and whether it is a bridge.
@@ -291,7 +291,7 @@ impl<'a> Will<'a> {
 }
 
 impl<'a> ConnectProperties<'a> {
-    /// What a 3.1.1 CONNECT amounts to (MQTT 5 section 3.1.2.11.2).
+    /// The properties that are equivalent to a 3.1.1 CONNECT (MQTT 5 section 3.1.2.11.2).
     fn of_v311(clean_session: bool) -> ConnectProperties<'a> {
         let session_expiry = if clean_session { 0 } else { NEVER_EXPIRES };
         ConnectProperties { session_expiry, ..ConnectProperties::default() }

@@ -3,7 +3,7 @@
 use crate::reader::Reader;
 use crate::{DecodeError, Limits, PacketId, PacketType, Version};
 
-/// What decoding a packet's body needs to know beside the body.
+/// The context that is needed to decode a packet's body.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'l> {
     pub version: Version,

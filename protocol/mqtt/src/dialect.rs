@@ -12,8 +12,8 @@ use crate::version::V31;
 use crate::{DecodeError, Dialect, Limits, Packet, Version, frame, packet};
 
 impl Dialect {
-    /// What the CONNECT at the start of `bytes` announces. The packet may be incomplete or otherwise malformed. `None` if the
-    /// protocol name and level are missing or unknown.
+    /// The version and dialect of the CONNECT at the start of `bytes`. The packet may be incomplete or otherwise
+    /// malformed. `None` if the protocol name and level are missing or unknown.
     pub fn of_connect(bytes: &[u8]) -> Option<(Version, Dialect)> {
         let (first, rest) = bytes.split_first()?;
         let (_, length_bytes) = frame::remaining_length(rest).ok()??;

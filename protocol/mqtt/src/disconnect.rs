@@ -39,7 +39,7 @@ pub struct Auth<'a> {
     pub reason: u8,
     /// The method, the one of CONNECT. Absent only in a success without properties.
     pub authentication_method: Option<&'a str>,
-    /// What the method says next.
+    /// The next data of the authentication method.
     pub authentication_data: Option<&'a [u8]>,
     /// Words for a person.
     pub reason_string: Option<&'a str>,

@@ -18,7 +18,7 @@ use writer::{frame, properties, put_string, put_varint, varint_len};
 
 pub use client::{connect, pingreq, subscribe, unsubscribe};
 
-/// What [`publish`] takes: a decoded PUBLISH has the same form.
+/// The argument of [`publish`]; a decoded PUBLISH has the same form.
 pub type PublishOut<'a> = Publish<'a>;
 
 /// The largest remaining length.
@@ -205,7 +205,7 @@ pub fn disconnect(out: &mut Vec<u8>, version: Version, reason: u8) {
     }
 }
 
-/// What [`disconnect_v5`] takes.
+/// The argument of [`disconnect_v5`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DisconnectOut<'a> {
     /// The reason code.

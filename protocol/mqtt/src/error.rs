@@ -36,7 +36,7 @@ pub enum DecodeError {
     TooLarge {
         /// Bytes of the packet with its header.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// The slice isn't the one packet that its header announces: the caller has cut it wrongly.
@@ -69,7 +69,7 @@ pub enum DecodeError {
     BadQoS {
         /// The field.
         what: &'static str,
-        /// What came.
+        /// The received value.
         value: u8,
     },
     /// The packet id is zero.
@@ -96,13 +96,13 @@ pub enum DecodeError {
     /// CONNECT of another version of MQTT. MQTT 3.1 needs its [`crate::Dialect`].
     #[error("protocol level {level} is not supported, only 4 and 5 are")]
     UnsupportedVersion {
-        /// What came.
+        /// The received protocol level.
         level: u8,
     },
     /// The flags of CONNECT contradict each other, or the reserved one is set.
     #[error("the connect flags are wrong: {fault}")]
     ConnectFlags {
-        /// What is wrong.
+        /// A description of the problem.
         fault: &'static str,
     },
     /// MQTT 3.1.1: no client id, but a session that is to be kept.
@@ -177,7 +177,7 @@ pub enum DecodeError {
     PropertyValue {
         /// The property.
         property: &'static str,
-        /// What came.
+        /// The received value.
         value: u32,
     },
     /// Topic alias 0.
@@ -194,7 +194,7 @@ pub enum DecodeError {
     BadReason {
         /// The packet.
         packet: PacketType,
-        /// What came.
+        /// The received value.
         value: u8,
     },
     /// The acknowledge flags of CONNACK are wrong.
@@ -206,9 +206,9 @@ pub enum DecodeError {
     /// More of something than [`crate::Limits`] allows.
     #[error("{what}: over the limit of {limit}")]
     OverLimit {
-        /// What is counted, or the topic whose bytes are.
+        /// The name of the counted items, or of the topic whose bytes are counted.
         what: &'static str,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
 }

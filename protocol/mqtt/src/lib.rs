@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! 1. Decoding borrows from the input and takes no memory; lists ([`FilterIter`], [`UserProperties`])
-//!    are walked in place. What [`decode`] returns is valid throughout, so walking can't fail.
+//!    are walked in place. The result of [`decode`] is valid throughout, so walking can't fail.
 //! 2. Any bytes give a packet or a [`DecodeError`], never a panic, never a read over the end.
 //! 3. Encoding appends to the caller's buffer and leaves it as it was on an error.
 //! 4. A packet that only the other side may send is refused ([`Limits::sender`]).

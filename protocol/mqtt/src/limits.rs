@@ -16,8 +16,8 @@ pub struct Limits {
     pub user_properties_max: usize,
     /// Filters in one SUBSCRIBE or UNSUBSCRIBE. Default: 128.
     pub filters_max: usize,
-    /// Who sends what is decoded. Default: [`Sender::Client`], so decoding as a broker does; a
-    /// client must say [`Sender::Server`].
+    /// The sender of the decoded packets. Default: [`Sender::Client`], so decoding as a broker does; a client must say
+    /// [`Sender::Server`].
     pub sender: Sender,
 }
 

@@ -41,7 +41,7 @@ pub struct PublishProperties<'a> {
     pub response_topic: Option<&'a str>,
     /// By which the asker knows the answer.
     pub correlation_data: Option<&'a [u8]>,
-    /// What the payload is, in the application's words.
+    /// The content type of the payload, as defined by the application.
     pub content_type: Option<&'a str>,
     /// The application's own; they are forwarded in order ([MQTT5-3.3.2-18]).
     pub user_properties: UserProperties<'a>,

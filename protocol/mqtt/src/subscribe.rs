@@ -12,7 +12,7 @@ pub struct Subscribe<'a> {
     pub packet_id: PacketId,
     /// MQTT 5: a number, 1 to 268,435,455, that messages of these subscriptions are to carry.
     pub subscription_id: Option<u32>,
-    /// What is subscribed to, at least one; all are valid.
+    /// The topic filters: at least one, and all valid.
     pub filters: FilterIter<'a>,
 }
 

@@ -622,7 +622,7 @@ mod tests {
         assert_eq!(names.len(), 20);
     }
 
-    /// What is missing, unknown or too long is refused with the name of the field.
+    /// A missing, unknown or overlong field is refused, and the error names it.
     #[test]
     fn bad_calls_are_refused() {
         assert_eq!(

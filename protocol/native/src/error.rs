@@ -26,7 +26,7 @@ pub enum HubError {
     /// There is no leader or no quorum now; nothing was done.
     #[error("{0} has no quorum now, nothing was done; try again")]
     Unavailable(String),
-    /// A bound was reached; nothing was done.
+    /// A limit was reached; nothing was done.
     #[error("busy: {reason}; try again in {retry_after_ms} ms")]
     Busy {
         /// Which bound.
@@ -62,7 +62,7 @@ pub enum HubError {
     /// A newer epoch exists: this producer, member or owner is no longer valid.
     #[error("fenced: {what} has epoch {current}, the request carries {given}")]
     Fenced {
-        /// Who.
+        /// The producer, member or owner that is fenced.
         what: String,
         /// The epoch that is valid.
         current: u64,
@@ -180,7 +180,7 @@ pub enum ProtocolError {
         /// Which field.
         what: &'static str,
     },
-    /// A value is outside its bounds.
+    /// A value is outside its allowed range.
     #[error("{what} has {found}, the limit is {max}")]
     OverLimit {
         /// Which value.

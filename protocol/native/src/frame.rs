@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(FrameKind::from_code(0), None);
     }
 
-    /// Lengths outside the bounds are refused from the length field alone, before any memory.
+    /// Lengths outside the limits are refused from the length field alone, before any memory.
     #[test]
     fn lengths_are_checked_first() {
         for (len, expected) in [

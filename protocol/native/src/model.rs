@@ -165,7 +165,7 @@ pub struct Metadata {
     /// Increases with each recovery from a lost majority and each restore from a backup. Earlier entries may be gone,
     /// and their indexes may have been reused.
     pub era: u32,
-    /// Bytes a second that a node sends at the most to fill replicas at others; 0: no bound.
+    /// The maximum bytes per second that a node sends to fill replicas on other nodes; 0: no limit.
     pub move_rate: u64,
 }
 
@@ -386,7 +386,7 @@ pub struct JoinRequest {
     pub peer_address: String,
     /// Failure zone, or empty.
     pub zone: String,
-    /// The random id of the new node's data folder, so that a repeated request gives the same id.
+    /// The random id of the new node's data directory, so that a repeated request gives the same id.
     pub disk_id: String,
     /// The highest format level that the new node knows.
     pub feature_level: u32,

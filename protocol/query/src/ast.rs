@@ -9,7 +9,7 @@ use serde_json::Value;
 pub struct Query {
     /// Which rows are asked.
     pub source: Source,
-    /// What they must fulfil; all rows match without one.
+    /// The condition that rows must meet; without one, all rows match.
     pub condition: Option<Condition>,
 }
 

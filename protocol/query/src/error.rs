@@ -26,9 +26,9 @@ pub enum QueryError {
     Syntax {
         /// Where.
         at: usize,
-        /// What could have stood there.
+        /// The expected tokens.
         expected: &'static str,
-        /// What stands there, shortened.
+        /// The text that was found, shortened.
         found: String,
     },
     /// A string, number, quoted name or comment is malformed.
@@ -36,9 +36,9 @@ pub enum QueryError {
     BadToken {
         /// Where it begins.
         at: usize,
-        /// What it seems to be.
+        /// The apparent kind of token.
         what: &'static str,
-        /// What is wrong with it.
+        /// The reason why the token is invalid.
         reason: &'static str,
     },
     /// The language has it, but this hub doesn't answer it.
@@ -46,7 +46,7 @@ pub enum QueryError {
     Unsupported {
         /// Where.
         at: usize,
-        /// What, as it is called in the language.
+        /// The unsupported feature, by its name in the language.
         what: String,
     },
 }
@@ -77,7 +77,7 @@ pub struct InvalidQuery {
     pub line: usize,
     /// The column of the mistake.
     pub column: usize,
-    /// What is wrong.
+    /// A description of the problem.
     pub message: String,
 }
 

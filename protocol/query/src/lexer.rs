@@ -9,7 +9,7 @@ use crate::{QueryError, shown};
 pub(super) enum Token {
     /// A name or keyword, as it is spelt.
     Word(String),
-    /// What stood between quotes.
+    /// A quoted string.
     Text(String),
     /// A number without sign.
     Number(Value),

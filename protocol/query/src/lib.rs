@@ -80,7 +80,7 @@ pub use statement::Statement;
 /// Characters of a foreign text that a message shows.
 const SHOWN_CHARS_MAX: usize = 64;
 
-/// What came from outside, fit for a message: short, printable, without a semicolon.
+/// Makes external input fit for an error message: short, printable, without a semicolon.
 pub fn shown(text: &str) -> String {
     let mut out: String = text
         .chars()

@@ -377,7 +377,7 @@ impl<'a> Parser<'a> {
         Ok(Expr::constant(value))
     }
 
-    /// What follows a minus sign.
+    /// Parses the operand of a minus sign.
     fn negative(&mut self) -> Result<Expr, QueryError> {
         if let Token::Number(number) = &self.token {
             let negated = serde_json::from_str(&format!("-{number}")).unwrap_or_else(|_| number.clone());

@@ -109,7 +109,7 @@ impl Statement {
         !self.group_by.is_empty() || self.columns.iter().any(|column| column.aggregate.is_some())
     }
 
-    /// What the condition implies about every matching row.
+    /// The requirement that the condition implies for every matching row.
     pub fn requirement(&self) -> Requirement<'_> {
         self.condition.as_ref().map_or(Requirement::Nothing, Requirement::of)
     }

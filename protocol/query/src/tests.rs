@@ -154,7 +154,7 @@ fn lists_functions_and_bare_values() {
         ("STARTS_WITH(deviceId, 'd')", true),
         ("startswith(deviceId, 'd1')", true),
         ("STARTSWITH(deviceId, '1')", false),
-        // As samples of the public hub's SDKs call it.
+        // The spelling in the samples of the Azure IoT Hub SDKs.
         ("STARTSWITH(id, 'd')", true),
         ("devices.id = 'd1' AND tags.id != 1", false),
         ("STARTSWITH(deviceId, '')", true),

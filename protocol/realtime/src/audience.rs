@@ -6,7 +6,7 @@
 
 use crate::query;
 
-/// What a token's `aud` has to say.
+/// The required value of a token's `aud`.
 #[derive(Clone, Copy, Debug)]
 pub enum Audience<'a> {
     /// Anything: a development server, as the public emulator has it.

@@ -16,9 +16,9 @@ pub enum ConnectionStringError {
     /// Longer than any real one.
     #[error("connection string has {bytes} bytes, at most {limit} are allowed")]
     TooLong {
-        /// What came.
+        /// The actual length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// A part between two `;` isn't `name=value`.

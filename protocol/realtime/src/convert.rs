@@ -58,7 +58,7 @@ fn walk_json<S: Sink>(text: &str, sink: &mut S) -> Result<(), ValueError> {
     walked.map_err(|error| ValueError::BadJson { detail: error.to_string() })
 }
 
-/// Who takes the items of a JSON text.
+/// A consumer of the items of a JSON text.
 trait Sink {
     fn nil(&mut self) {}
     fn bool(&mut self, _: bool) {}

@@ -29,7 +29,7 @@ pub struct Decoder {
     limits: Limits,
     /// The start of a message whose end hasn't come. invariant: holds no whole frame once `next` said `None`.
     kept: BytesMut,
-    /// What follows on `kept`.
+    /// The bytes after `kept`.
     input: Bytes,
     failed: Option<DecodeError>,
 }

@@ -19,7 +19,7 @@ pub struct Encoded(Arc<Shared>);
 
 struct Shared {
     message: Message,
-    /// The arguments in MessagePack, where they aren't those of `message` written anew.
+    /// The arguments in MessagePack, if they differ from a fresh encoding of those in `message`.
     packed: Option<Bytes>,
     json: OnceLock<Bytes>,
     msgpack: OnceLock<Bytes>,
@@ -85,7 +85,7 @@ impl Encoded {
         self.0.message.is_sequenced()
     }
 
-    /// What is written.
+    /// The message that is encoded.
     pub fn as_message(&self) -> &Message {
         &self.0.message
     }

@@ -9,9 +9,9 @@ pub enum DecodeError {
     /// Longer than [`crate::Limits::message_bytes_max`].
     #[error("the message has at least {bytes} bytes, at most {limit} are allowed")]
     TooLong {
-        /// What is known of its length.
+        /// The known minimum of its length.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// The length prefix goes on after its fifth byte, or over 31 bits.
@@ -20,7 +20,7 @@ pub enum DecodeError {
     /// Deeper than [`crate::Limits::depth_max`].
     #[error("the message has more than {limit} levels")]
     TooDeep {
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// More of something than is allowed.
@@ -28,19 +28,19 @@ pub enum DecodeError {
     TooMany {
         /// Of what.
         what: &'static str,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// Not JSON, or a property has a wrong type.
     #[error("the message is not json of a hub message: {detail}")]
     BadJson {
-        /// What the parser says: the place and what it expected, never the text.
+        /// The parser's error: the position and the expected token, never the text.
         detail: String,
     },
     /// Not MessagePack, or a field has a wrong type.
     #[error("the message is not messagepack of a hub message: {what}")]
     BadMsgpack {
-        /// What was expected.
+        /// The expected element.
         what: &'static str,
     },
     /// Bytes follow behind the message inside its frame.
@@ -74,19 +74,19 @@ pub enum ValueError {
     /// Not JSON, a number beyond what a double holds, or a broken surrogate in a string.
     #[error("not json that can be read: {detail}")]
     BadJson {
-        /// What the parser says: the place, never the text.
+        /// The parser's error: the position, never the text.
         detail: String,
     },
     /// Not one value of MessagePack.
     #[error("not messagepack: {what}")]
     BadMsgpack {
-        /// What was expected.
+        /// The expected element.
         what: &'static str,
     },
     /// Deeper than [`crate::limits::DEPTH_MAX`].
     #[error("the value has more than {limit} levels")]
     TooDeep {
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// Arguments aren't an array.
@@ -106,7 +106,7 @@ pub enum ValueError {
     TooLong {
         /// Its bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
 }

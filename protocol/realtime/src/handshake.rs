@@ -4,8 +4,8 @@
 //!   client  {"protocol":"messagepack","version":1}␞      server  {}␞   or  {"error":"…"}␞ and the end
 //! ```
 //!
-//! What follows the separator in the same frame belongs to the hub protocol. A request is read by its
-//! meaning: Python writes a space behind each colon.
+//! The bytes after the separator in the same frame belong to the hub protocol. A request is read by its meaning: Python
+//! writes a space behind each colon.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::Deserialize;
@@ -22,7 +22,7 @@ pub enum HandshakeError {
     /// No separator within [`HANDSHAKE_BYTES_MAX`].
     #[error("handshake request has more than {limit} bytes")]
     TooLong {
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// The first message isn't a handshake request.
@@ -34,7 +34,7 @@ pub enum HandshakeError {
     /// A version above ours.
     #[error("version {version} of the protocol is not supported, the highest is {limit}")]
     Version {
-        /// What was asked for.
+        /// The requested version.
         version: i64,
         /// The highest.
         limit: i64,
@@ -44,7 +44,7 @@ pub enum HandshakeError {
     Timeout,
 }
 
-/// What a client asks for.
+/// A client's handshake request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HandshakeRequest {
     /// How its messages are written.

@@ -6,7 +6,7 @@
 //! random bytes are arguments.
 //!
 //! Invariants:
-//! 1. No input panics, and nothing that a peer sends is kept beyond a bound of [`limits`].
+//! 1. No input panics, and nothing that a peer sends is kept beyond a limit of [`limits`].
 //! 2. Values (arguments, results, items) are opaque slices of the frame that they came in; they are
 //!    converted only for a peer that speaks the other protocol.
 //! 3. All bytes that come out are ready for a socket: separator or length included.

@@ -47,10 +47,10 @@ pub const REPLAY_MESSAGES_MAX: usize = 16_384;
 pub const ACK_INTERVAL_MS: u64 = 1_000;
 /// Invocations of one client that wait for their completion.
 pub const OPEN_INVOCATIONS_DEFAULT: usize = 100;
-/// Bytes of an invocation's id. Clients count in decimal digits; a bound keeps open ids small.
+/// Bytes of an invocation's id. Clients count in decimal digits; a limit keeps open ids small.
 pub const INVOCATION_ID_BYTES_MAX: usize = 256;
 
-/// Bytes of a JSON web token. The public service takes 4 KiB in a URL; headers may hold more claims.
+/// Bytes of a JSON web token. Azure SignalR Service takes 4 KiB in a URL; headers may hold more claims.
 pub const TOKEN_BYTES_MAX: usize = 16 * 1_024;
 /// Seconds by which the clock of a token's maker may be ahead of ours.
 pub const CLOCK_SKEW_SECS: u64 = 300;
@@ -61,7 +61,7 @@ pub const CONNECTION_STRING_BYTES_MAX: usize = 4_096;
 
 /// Bytes of the body of a REST request.
 pub const REST_BODY_BYTES_MAX: usize = 1_024 * 1_024;
-/// Bytes of path and query of a REST request: the public service takes 16 KB of headers.
+/// Bytes of path and query of a REST request: Azure SignalR Service takes 16 KB of headers.
 pub const REST_TARGET_BYTES_MAX: usize = 16 * 1_024;
 /// Characters of a hub's or application's name.
 pub const HUB_CHARS_MAX: usize = 128;
@@ -92,7 +92,7 @@ pub const POLL_GRACE_MS_DEFAULT: u64 = 15_000;
 /// Bytes of the answer to a poll, unless a single message is longer.
 pub const POLL_BYTES_DEFAULT: usize = 64 * 1_024;
 
-/// What a decoder lets through.
+/// The limits that a decoder enforces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of a message without its frame. At least 1, at most [`FRAME_BYTES_MAX`].

@@ -43,7 +43,7 @@ impl Default for PollOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Poll(u64);
 
-/// What becomes of a GET.
+/// The action to take for a GET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnGet {
     /// Answer 200 without a body now: the client waits for it before it sends its handshake.
@@ -59,7 +59,7 @@ pub enum OnGet {
     Ended,
 }
 
-/// What a deadline brings.
+/// The action to take at a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnDeadline {
     /// Nothing is due.

@@ -35,7 +35,7 @@ pub enum Message {
     Ping,
     /// 7: the sender is about to end the connection.
     Close {
-        /// What went wrong, if anything.
+        /// The error, if any.
         error: Option<String>,
         /// Whether the client may come back by itself.
         allow_reconnect: bool,
@@ -55,7 +55,7 @@ pub enum Message {
 /// A call of a method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invocation {
-    /// Whom to answer; `None` if no answer is wanted. Never empty.
+    /// The ID for the response; `None` if no response is wanted. Never empty.
     pub invocation_id: Option<String>,
     /// The method.
     pub target: String,
@@ -84,7 +84,7 @@ pub struct StreamItem {
 /// The end of an invocation or of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completion {
-    /// What ends.
+    /// The ID of the invocation that ends.
     pub invocation_id: String,
     /// How.
     pub outcome: Outcome,

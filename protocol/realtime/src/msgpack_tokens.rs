@@ -28,7 +28,7 @@ pub(crate) enum Token<'a> {
 /// Why bytes aren't MessagePack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UnpackError {
-    /// What was expected.
+    /// The expected element.
     Bad(&'static str),
     /// More levels than allowed.
     TooDeep,
@@ -262,8 +262,8 @@ impl Pack {
         self.len() - 1
     }
 
-    /// Puts `head` (written by `head` into an empty buffer) where [`Pack::open`] left room. What has been
-    /// written behind it moves if there are more than 15 elements.
+    /// Puts `head` (written by `head` into an empty buffer) where [`Pack::open`] left room. The bytes after it move if
+    /// there are more than 15 elements.
     pub(crate) fn close(&mut self, at: usize, head: impl FnOnce(&mut Pack)) {
         let mut bytes = Pack::default();
         head(&mut bytes);

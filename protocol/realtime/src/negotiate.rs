@@ -57,7 +57,7 @@ impl Transport {
     }
 }
 
-/// What a client asks for in its query.
+/// The parameters in a client's negotiate query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NegotiateRequest {
     /// The version to answer with: the client's, or ours if that is lower.

@@ -59,23 +59,23 @@ pub enum RestError {
     /// Path and query are too long.
     #[error("the url has {bytes} bytes, at most {limit} are allowed")]
     TargetTooLong {
-        /// What came.
+        /// The actual length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// The body is too long.
     #[error("the body has {bytes} bytes, at most {limit} are allowed")]
     BodyTooLong {
-        /// What came.
+        /// The actual length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// The body isn't a message.
     #[error("the body is not a message with target and arguments: {detail}")]
     BadMessage {
-        /// What the parser says: the place, never the text.
+        /// The parser's error: the position, never the text.
         detail: String,
     },
     /// The arguments can't be sent.
@@ -113,7 +113,7 @@ pub enum Scope {
     Connection(String),
 }
 
-/// What a backend wants.
+/// The call that a backend makes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestCall {
     /// Is the service there?
@@ -122,12 +122,12 @@ pub enum RestCall {
     Hub {
         /// Which.
         hub: HubName,
-        /// What.
+        /// The action.
         action: Action,
     },
 }
 
-/// What a backend wants with a hub.
+/// The action that a backend requests on a hub.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Send the message in the body. Nobody to send to is no error.
@@ -139,7 +139,7 @@ pub enum Action {
     },
     /// Call a method of one client by the message in the body, and give back what it answers.
     Invoke {
-        /// Whom.
+        /// The connection's ID.
         connection: String,
     },
     /// A token for a client.
@@ -155,14 +155,14 @@ pub enum Action {
         scope: Scope,
         /// Connections that stay.
         excluded: Vec<String>,
-        /// What the clients are told.
+        /// The reason that is sent to the clients.
         reason: Option<String>,
     },
     /// Close one connection.
     CloseConnection {
         /// Which.
         connection: String,
-        /// What the client is told.
+        /// The reason that is sent to the client.
         reason: Option<String>,
     },
     /// Whether there is a connection: of a user, in a group, or this one. 404 if not.
@@ -236,7 +236,7 @@ pub enum Action {
 pub struct RestRequest {
     /// Which API it speaks.
     pub api_version: ApiVersion,
-    /// What it wants.
+    /// The call that a backend makes.
     pub call: RestCall,
 }
 

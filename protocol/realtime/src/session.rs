@@ -4,15 +4,15 @@
 //!   handshake ──good──► open ◄──► lost (resumable only)          any ──► closed
 //! ```
 //!
-//! The shell calls one method with what happened (`receive`, `send`, `on_deadline`, …), then
-//! [`Session::poll`] until it answers `None`, then waits until [`Session::deadline_ms`]. Messages are decoded
-//! one a poll, so a payload with a thousand of them takes no memory beyond itself; a shell whose
-//! consumer is busy stops polling. What a caller sends is queued until the next poll.
+//! The shell calls one method with what happened (`receive`, `send`, `on_deadline`, …), then [`Session::poll`] until it
+//! answers `None`, then waits until [`Session::deadline_ms`]. Messages are decoded one a poll, so a payload with a
+//! thousand of them takes no memory beyond itself; a shell whose consumer is busy stops polling. Outgoing messages are
+//! queued until the next poll.
 //!
 //! Invariants:
 //! 1. Behind [`Output::Close`] comes nothing, and nothing is taken any more.
 //! 2. A peer that breaks the protocol is told so in a Close message (or in the answer to its handshake).
-//! 3. What is kept for a peer is bounded: unacknowledged messages by [`Options::replay_bytes_max`], open
+//! 3. The state kept for a peer is limited: unacknowledged messages by [`Options::replay_bytes_max`], open
 //!    invocations by [`Options::open_invocations_max`]. A sender is told ([`Sent::Full`]) and learns
 //!    when there is room ([`Event::Drained`]).
 //! 4. An invocation is answered at most once.
@@ -223,7 +223,7 @@ impl Session {
 
     /// The socket is gone. A resumable connection waits for another one; any other ends.
     pub fn on_socket_lost(&mut self, now_ms: u64) {
-        // What was not written is kept in the replay buffer, or may be lost.
+        // Unwritten messages are kept in the replay buffer, or may be lost.
         self.outputs.retain(|output| !matches!(output, Output::Send(_)));
         match &mut self.state {
             State::Open(open) if open.replay.is_some() => {

@@ -28,7 +28,7 @@ pub enum SequenceError {
     /// It acknowledges what was never sent.
     #[error("ack of message {acked}, {sent} were sent")]
     AckAhead {
-        /// What it acknowledges.
+        /// The acknowledged number.
         acked: u64,
         /// The last number that was sent.
         sent: u64,
@@ -46,7 +46,7 @@ pub enum SequenceError {
     SequenceZero,
 }
 
-/// What to do with a message that came.
+/// The action to take for a received message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// It is new.
@@ -55,7 +55,8 @@ pub(crate) enum Verdict {
     Drop,
 }
 
-/// How often the bounds are kept in all: once not acknowledged, once acknowledged behind a new socket.
+/// The buffer's total size as a multiple of its limits: once for unacknowledged messages, and once for messages
+/// acknowledged after a reconnect.
 const KEPT_TIMES: usize = 2;
 
 #[derive(Debug)]
@@ -100,7 +101,7 @@ impl Replay {
         }
     }
 
-    /// Whether nothing more should be sent. One message may go over the bound, so that any can be sent.
+    /// Whether nothing more should be sent. One message may go over the limit, so that any can be sent.
     pub(crate) fn is_full(&self) -> bool {
         self.unacked_bytes >= self.unacked_bytes_max || self.unacked() >= REPLAY_MESSAGES_MAX as u64
     }
@@ -132,7 +133,7 @@ impl Replay {
         self.sent() - self.acked
     }
 
-    /// Takes back what the peer has processed. An older acknowledgement changes nothing.
+    /// Releases the messages that the peer has processed. An older acknowledgement changes nothing.
     pub(crate) fn on_ack(&mut self, acked: u64) -> Result<(), SequenceError> {
         let sent = self.sent();
         if acked > sent {
@@ -162,7 +163,8 @@ impl Replay {
         }
     }
 
-    /// Starts anew on another socket: what to send, in order, behind a Sequence of the number.
+    /// Resumes on another socket. Returns the number for the Sequence message, and the messages to send after it, in
+    /// order.
     pub(crate) fn resume(&mut self) -> (u64, impl Iterator<Item = &Bytes>) {
         self.awaits_sequence = true;
         self.fresh = self.sent() + 1;

@@ -23,9 +23,9 @@ pub enum TokenError {
     /// Longer than any real one.
     #[error("token has {bytes} bytes, at most {limit} are allowed")]
     TooLong {
-        /// What came.
+        /// The actual length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// Not three parts of Base64 with JSON objects in the first two.
@@ -52,7 +52,7 @@ pub enum TokenError {
     /// More claims than are looked at.
     #[error("token has more than {limit} claims")]
     TooManyClaims {
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
 }
@@ -66,10 +66,10 @@ pub struct Claim {
     pub value: String,
 }
 
-/// What a good token says.
+/// The claims of a valid token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
-    /// Who the user is: the first of `asrs.s.uid`, `nameid`, `sub` and the long `…/nameidentifier`.
+    /// The user ID: the first of `asrs.s.uid`, `nameid`, `sub` and the long `…/nameidentifier`.
     pub user_id: Option<String>,
     /// The user's claims, without those of the service and of the token itself.
     pub items: Vec<Claim>,
@@ -277,14 +277,14 @@ fn is_true(value: &Value) -> bool {
     }
 }
 
-/// What a token shall say.
+/// The claims to put into a token.
 #[derive(Clone, Copy, Debug)]
 pub struct Grant<'a> {
     /// The URL that it is for: [`crate::audience::client_audience`], or that of a REST request.
     pub audience: &'a str,
-    /// Who the user is.
+    /// The user ID.
     pub user_id: Option<&'a str>,
-    /// What else is known of the user.
+    /// Further claims about the user.
     pub claims: &'a [Claim],
     /// Unix seconds from which on it is valid.
     pub issued_at_secs: u64,

@@ -5,7 +5,7 @@
 
 use crate::negotiate::Transport;
 
-/// What a request to the hub's URL wants.
+/// The purpose of a request to the hub's URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
     /// Take messages over this transport.
@@ -32,7 +32,7 @@ impl Wish {
     }
 }
 
-/// What is known of the connection that a request names.
+/// The state of the connection that a request names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Connection {
     /// There is no such connection (any more).

@@ -28,7 +28,7 @@ pub enum UpstreamError {
     TooMany {
         /// How many.
         count: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// A template isn't `http://host…` or `https://host…`, or has a placeholder in its host.
@@ -45,7 +45,7 @@ pub enum UpstreamError {
     },
 }
 
-/// One upstream, as it stands in settings. Names are those of the public service.
+/// One upstream, as it stands in settings. Names are those of Azure SignalR Service.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct UpstreamSettings {
@@ -69,7 +69,7 @@ fn any() -> String {
     "*".to_owned()
 }
 
-/// What a call is about.
+/// The category of an upstream call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Category {
     /// A connection came or went.
@@ -88,7 +88,7 @@ impl Category {
     }
 }
 
-/// What a pattern lets through. There is no case in it.
+/// The names that a pattern matches. Matching ignores case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Pattern {
     Any,
@@ -202,7 +202,7 @@ fn checked(value: &str) -> Result<&str, UpstreamError> {
     }
 }
 
-/// What happened at a connection.
+/// An event on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UpstreamEvent {
     /// It came.
@@ -270,7 +270,7 @@ pub struct Caller<'a> {
     pub connection_id: &'a str,
     /// Its user, if known.
     pub user_id: Option<&'a str>,
-    /// What its token says of the user.
+    /// The user's claims from the connection's token.
     pub claims: &'a [Claim],
     /// The query that it connected with, without its `?` and without tokens.
     pub query: &'a str,
@@ -318,8 +318,8 @@ fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
 }
 
-/// What the client is answered, whose invocation had `invocation_id`, for an upstream's reply. An upstream
-/// that could not be reached counts as status 500.
+/// Converts an upstream's reply into the client's result for the invocation `invocation_id`. An upstream that could not
+/// be reached counts as status 500.
 pub fn outcome(protocol: Protocol, invocation_id: &str, status: u16, body: Bytes) -> Outcome {
     if !(200..300).contains(&status) {
         return Outcome::Error(format!("Invocation failed, status code {status}"));

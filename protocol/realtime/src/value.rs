@@ -44,7 +44,7 @@ impl Value {
         Value { protocol, raw }
     }
 
-    /// What the bytes are.
+    /// The protocol in which the bytes are encoded.
     pub fn protocol(&self) -> Protocol {
         self.protocol
     }

@@ -92,7 +92,7 @@ pub(crate) fn original(message: &Message) -> Option<JsonText> {
     if has_unpaired_surrogate(&text) { None } else { JsonText::parse(&text) }
 }
 
-/// What `select` makes of a whole body that isn't JSON: a string for a text, and `{"base64":"…"}` for other bytes.
+/// The value of `select` for a whole body that isn't JSON: a string for a text, and `{"base64":"…"}` for other bytes.
 pub(crate) fn wrapped(message: &Message) -> Option<JsonText> {
     let body = &message.record.body[..];
     let json = match std::str::from_utf8(body) {

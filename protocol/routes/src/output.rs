@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use crate::stored::StoredOutput;
 use crate::{Message, Origin, body};
 
-/// What a route sends to an endpoint. Its serde form is the stored form of a parked message.
+/// The output that a route sends to an endpoint. Its serde form is the stored form of a parked message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(into = "StoredOutput", try_from = "StoredOutput")]
 pub struct Output {

@@ -33,7 +33,7 @@ pub(crate) struct Rule {
     filters_items: bool,
 }
 
-/// What a route makes of a message.
+/// The result of applying a route to a message.
 pub(crate) enum Outcome {
     NoMatch,
     /// The message matches a route without `select`.

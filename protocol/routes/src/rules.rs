@@ -26,7 +26,7 @@ const OUTPUT_BYTES_MAX: usize = 8 << 20;
 #[error("{0}")]
 pub struct InvalidRule(pub(crate) String);
 
-/// What a route has done.
+/// The counters of a route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouteCount {
     /// Messages that matched.

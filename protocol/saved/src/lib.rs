@@ -94,13 +94,13 @@ mod tests {
         ] {
             assert_eq!(text(&saved).unwrap(), written, "{saved:x?}");
         }
-        for (saved, told) in [
+        for (saved, expected) in [
             (&b"{\n\"a\": \"\xe9\"}"[..], "line 2: there is a character that is not UTF-8"),
             (b"\xff\xfe{", "this looks like UTF-16"),
             (b"0\x82\x01\xf3", "this is a binary DER file"),
         ] {
             let error = text(saved).unwrap_err();
-            assert!(error.starts_with(told), "{error}");
+            assert!(error.starts_with(expected), "{error}");
         }
         assert_eq!(text(b"").unwrap(), "");
     }

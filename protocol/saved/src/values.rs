@@ -82,10 +82,10 @@ mod tests {
         assert_eq!(read("", ""), Ok(None));
         assert_eq!(read("'direct'", ""), Ok(Some("direct".to_owned())));
         assert_eq!(read("", &path("full")), Ok(Some("from-file".to_owned())));
-        for (direct, file, told) in
+        for (direct, file, expected) in
             [("x", "full", "both A and A_FILE"), ("", "empty", "is empty"), ("", "none", "A_FILE = ")]
         {
-            assert!(read(direct, &path(file)).unwrap_err().contains(told), "{file}");
+            assert!(read(direct, &path(file)).unwrap_err().contains(expected), "{file}");
         }
     }
 }

@@ -63,7 +63,7 @@ pub fn is_setting(section: &Setting) -> bool {
     crate::find(section.name).is_some()
 }
 
-/// What replaces the path in an entry's field `source`, in a request and in an export.
+/// The content that replaces the path in an entry's field `source`, in a request and in an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceForm {
     /// `{"sha256": …}` of an archive. After an upload, it also has `id` and `size`.

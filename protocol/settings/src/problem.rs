@@ -7,7 +7,7 @@ use std::fmt;
 pub struct Problem {
     /// The path of the field, such as `reader.rights[0]`. Empty for the setting as a whole.
     pub place: String,
-    /// What is wrong, and what is expected.
+    /// A description of the problem and of the expected value.
     pub text: String,
     /// Whether the field is unknown. A node ignores such fields in stored values, because a later release may define them. In a
     /// new value, they are usually typing errors.

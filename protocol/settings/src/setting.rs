@@ -16,7 +16,7 @@ use crate::{short_keys, url_credentials};
 pub struct Setting<T = Value> {
     /// The name under which the setting is stored. It is always accepted in `/hub/settings/{name}`.
     pub name: &'static str,
-    /// What the setting is for, in one line.
+    /// The purpose of the setting, in one line.
     pub purpose: &'static str,
     /// The structure of its value.
     pub form: Form,

@@ -163,7 +163,7 @@ fn without_leading_zeros(serial: &[u8]) -> &[u8] {
 mod tests {
     use super::*;
 
-    /// What `openssl ca -gencrl` writes without `crlnumber`. `CN=root` has revoked the serial number 0xC8.
+    /// The output of `openssl ca -gencrl` without `crlnumber`. `CN=root` has revoked the serial number 0xC8.
     const VERSION_1: &str = "-----BEGIN X509 CRL-----
 MIGqMFIwCgYIKoZIzj0EAwIwDzENMAsGA1UEAwwEcm9vdBcNMjYxMjI2MTkyMDUx
 WhcNMjcwMTI1MTkyMDUxWjAVMBMCAgDIFw0yNjAxMDEwMDAwMDBaMAoGCCqGSM49

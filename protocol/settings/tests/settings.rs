@@ -52,7 +52,7 @@ fn errors_name_their_field() {
         }
         problems(name, &whole)
     };
-    for (name, place, value, told) in [
+    for (name, place, value, expected) in [
         (
             "policies",
             "/dashboard/rights/0",
@@ -162,7 +162,7 @@ fn errors_name_their_field() {
         ("sign-in", "/services/audiences", json!([]), "services.audiences: is missing"),
     ] {
         let found = changed(name, place, value);
-        assert!(found.len() == 1 && found[0].starts_with(told), "{name} {place}: {found:?}");
+        assert!(found.len() == 1 && found[0].starts_with(expected), "{name} {place}: {found:?}");
     }
     for setting in SETTINGS {
         assert!(!setting.problems(&json!([])).is_empty(), "{}", setting.name);

@@ -15,7 +15,7 @@ pub const COPIES: &str = "mqtt/backlog/copy/";
 pub const BACKLOG_USAGE: &str = "mqtt/backlog/usage";
 
 const VERSION: u8 = 1;
-/// What a document of a copy counts beside its value.
+/// The bytes that each document of a copy counts in addition to its value.
 const OVERHEAD_BYTES: u64 = 64;
 
 /// The counters of one partition.
@@ -34,7 +34,7 @@ pub fn is_backlog(name: &str) -> bool {
     name.starts_with("mqtt/backlog/")
 }
 
-/// What one part of a copy counts toward the byte limit.
+/// The bytes that one part of a copy counts toward the byte limit.
 pub fn footprint(part: &[u8]) -> u64 {
     part.len() as u64 + OVERHEAD_BYTES
 }

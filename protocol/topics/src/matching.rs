@@ -189,7 +189,7 @@ mod tests {
             prop_assert!(overlap(&one, &other) || !(matches(&one, &topic) && matches(&other, &topic)));
         }
 
-        /// What lies within a filter matches nothing that the filter doesn't.
+        /// A filter that is contained in another matches nothing that the outer filter doesn't.
         #[test]
         fn nothing_gets_out(outer in "([ab+]/){0,3}[ab+#]", inner in "([ab+]/){0,3}[ab+#]", topic in "([ab]/){0,3}[ab]") {
             if covers(&outer, &inner) && matches(&inner, &topic) {

@@ -35,7 +35,7 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    /// They double up to the longest and stay there; a success begins anew.
+    /// Delays double up to the maximum and stay there; a success resets them.
     #[test]
     fn backoff() {
         let millis = Duration::from_millis;

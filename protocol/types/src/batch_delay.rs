@@ -32,8 +32,8 @@ pub struct Gather {
 }
 
 impl Gather {
-    /// A round is answered that `took` so long. Gives how long the next may wait until `expected` are there.
-    pub fn patience(&mut self, now: Duration, took: Duration, expected: usize) -> Option<Duration> {
+    /// Returns how long the next round may wait for `expected` messages, after a round that `took` this long.
+    pub fn next_delay(&mut self, now: Duration, took: Duration, expected: usize) -> Option<Duration> {
         if expected < 2 || now < self.from {
             return None;
         }
@@ -44,7 +44,7 @@ impl Gather {
         Some((took * DELAY_LIMIT.0).min(DELAY_LIMIT.1))
     }
 
-    /// They haven't come in that time.
+    /// Records that the expected messages did not arrive within the delay.
     pub fn in_vain(&mut self, now: Duration) {
         self.pause = (self.pause * 2).clamp(SUSPENSION.0, SUSPENSION.1);
         (self.from, self.waited) = (now + self.pause, 0);
@@ -67,10 +67,10 @@ mod tests {
         while now < Duration::from_secs(60) {
             now += ROUND;
             let needed = ROUND * last / 10;
-            let patience = gather.patience(now, ROUND, 10 + last as usize);
-            let waits = patience.unwrap_or_default().min(needed);
+            let delay = gather.next_delay(now, ROUND, 10 + last as usize);
+            let waits = delay.unwrap_or_default().min(needed);
             (now, held, last) = (now + waits, held + waits, 10 + waits.as_micros() as u32 / 100);
-            if patience.is_some_and(|patience| patience < needed) {
+            if delay.is_some_and(|delay| delay < needed) {
                 gather.in_vain(now);
             }
         }
@@ -83,10 +83,12 @@ mod tests {
         let mut gather = Gather::default();
         (0..20).for_each(|_| gather.in_vain(Duration::ZERO));
         let now = SUSPENSION.1;
-        assert!((0..=ROUNDS_TO_RESET).all(|_| gather.patience(now, ROUND, 3) == Some(ROUND * DELAY_LIMIT.0)));
+        assert!(
+            (0..=ROUNDS_TO_RESET).all(|_| gather.next_delay(now, ROUND, 3) == Some(ROUND * DELAY_LIMIT.0))
+        );
         gather.in_vain(now);
-        assert_eq!(gather.patience(now, ROUND, 3), None);
-        assert_eq!(gather.patience(now + SUSPENSION.0, Duration::from_secs(1), 3), Some(DELAY_LIMIT.1));
-        assert_eq!(gather.patience(now + SUSPENSION.0, ROUND, 1), None);
+        assert_eq!(gather.next_delay(now, ROUND, 3), None);
+        assert_eq!(gather.next_delay(now + SUSPENSION.0, Duration::from_secs(1), 3), Some(DELAY_LIMIT.1));
+        assert_eq!(gather.next_delay(now + SUSPENSION.0, ROUND, 1), None);
     }
 }

@@ -71,7 +71,7 @@ impl GroupId {
     }
 }
 
-/// What a partition holds, and its position among the partitions of its kind.
+/// The kind of data in a partition, and its position among the partitions of its kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PartitionKind {
@@ -101,7 +101,7 @@ impl PartitionId {
         PartitionId(PartitionId::STREAMS + PartitionId::IDS_PER_STREAM * number + index)
     }
 
-    /// What the partition holds.
+    /// The kind of data in the partition.
     pub fn kind(self) -> PartitionKind {
         match (self.0.checked_sub(PartitionId::STREAMS), self.0.checked_sub(PartitionId::TOPICS)) {
             (Some(position), _) => PartitionKind::Stream {

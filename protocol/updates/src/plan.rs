@@ -26,7 +26,7 @@ pub struct Plan {
     /// How long a device may take after it has started, and how long after its installation `healthy` is tested.
     #[serde(default = "Period::hour")]
     pub within: Period,
-    /// What must be true of a device after the update.
+    /// The condition that a device must meet after the update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healthy: Option<Condition>,
     /// The time of day at which offers are made.
@@ -49,12 +49,12 @@ pub struct Plan {
 pub struct Stage {
     /// The share of the target that gets the update.
     pub percent: Percent,
-    /// What the next stage waits for. By default, it waits for [`Plan::within`].
+    /// The condition for starting the next stage. By default, it waits for [`Plan::within`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<Wait>,
 }
 
-/// What the next stage waits for.
+/// The condition for starting the next stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Wait {
@@ -123,7 +123,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// What the stage after this stage waits for. Stages are counted from 0.
+    /// The condition for starting the stage after this stage. Stages are counted from 0.
     pub fn wait_after(&self, stage: usize) -> Wait {
         self.stages.get(stage).and_then(|stage| stage.wait).unwrap_or(Wait::For(self.within))
     }

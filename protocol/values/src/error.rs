@@ -16,7 +16,7 @@ impl InvalidValue {
         Self { text: text.chars().take(Self::MAX_QUOTED).collect(), expected }
     }
 
-    /// What a valid value is, such as "a size such as 512MiB".
+    /// A description of a valid value, such as "a size such as 512MiB".
     pub fn expected(&self) -> &'static str {
         self.expected
     }

@@ -56,7 +56,7 @@ fn plain_value() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    /// What a worker with all capabilities is sent reads back as it was, over the wire's bytes.
+    /// Values that are sent to a worker with all capabilities round-trip through the wire format.
     #[test]
     fn values_come_back(value in plain_value()) {
         let sent = typed_data(value.clone(), modern()).encode_to_vec();

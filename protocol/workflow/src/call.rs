@@ -33,7 +33,7 @@ pub struct Call {
     pub step: StepId,
     /// The name of the step's action.
     pub action: String,
-    /// What is called.
+    /// The target of a call.
     pub target: Target,
     /// Why it is called.
     pub purpose: Purpose,
@@ -53,7 +53,7 @@ pub struct Call {
     pub suppress_headers: bool,
 }
 
-/// What a call reaches.
+/// The target of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// The URL in `inputs.uri`.

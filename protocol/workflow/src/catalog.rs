@@ -289,7 +289,7 @@ pub(crate) fn is_computed(value: &Value) -> bool {
     value.as_str().is_some_and(|text| text.starts_with('@') || text.contains("@{"))
 }
 
-/// What is wrong with a field, as far as that is known without evaluating it.
+/// The problem with a field, as far as it is known without evaluating the field.
 fn check_field(field: &Field, step: &Value) -> Option<String> {
     let name = field.name;
     let mut value = step;

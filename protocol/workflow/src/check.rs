@@ -24,7 +24,7 @@ use crate::trigger::Trigger;
 type CheckUrl<'a> = &'a dyn Fn(&str) -> Result<(), String>;
 type HasFunction<'a> = &'a dyn Fn(&str, &str) -> bool;
 
-/// What the checks know about the app and its hub.
+/// The information that the checks have about the app and its hub.
 #[derive(Default)]
 pub struct Bindings<'a> {
     /// The app's name.
@@ -181,7 +181,7 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// What expressions can read at deployment.
+/// The values that expressions can read at deployment.
 struct Configuration<'a> {
     plan: &'a Plan,
     secrets: &'a Secrets,

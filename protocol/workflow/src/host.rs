@@ -1,4 +1,4 @@
-//! What the interpreter needs from the program that runs it.
+//! The interface between the interpreter and the program that runs it.
 
 use fleetline_expression::Value;
 

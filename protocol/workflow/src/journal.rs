@@ -15,7 +15,7 @@ const VERSION: u8 = 1;
 #[error("the stored run can't be read: {0}")]
 pub struct Damaged(pub String);
 
-/// What a trigger gives to one run.
+/// The input that a trigger gives to one run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Firing {
@@ -76,7 +76,7 @@ pub(crate) struct Origin {
     pub firing: Firing,
 }
 
-/// What a step does between its beginning and its end.
+/// The work of a step between its beginning and its end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Work {

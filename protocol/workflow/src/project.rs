@@ -57,7 +57,7 @@ pub struct Inputs {
     pub settings: Object,
 }
 
-/// What the files of an app say.
+/// The parsed files of an app.
 #[derive(Clone, Debug, Default)]
 pub struct Project {
     pub workflows: Vec<WorkflowFile>,

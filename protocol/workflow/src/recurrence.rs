@@ -41,7 +41,7 @@ pub struct Recurrence {
     schedule: Box<Schedule>,
 }
 
-/// What an empty list leaves open is taken from the anchor.
+/// An empty list takes its value from the anchor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Schedule {
     hours: Vec<i8>,

@@ -181,7 +181,7 @@ impl Run {
         self.state.ending.error.as_ref()
     }
 
-    /// What started the run.
+    /// The trigger firing that started the run.
     pub fn firing(&self) -> &Firing {
         &self.state.origin.firing
     }

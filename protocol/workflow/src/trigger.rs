@@ -1,4 +1,4 @@
-//! What starts the runs of a workflow. `check` compiles triggers, and the engine fires them.
+//! Triggers, which start the runs of a workflow. `check` compiles triggers, and the engine fires them.
 
 use fleetline_expression::{Budget, Context, Source, Template, Value, time};
 
@@ -182,7 +182,7 @@ pub(crate) fn describe(name: &str, outputs: &Value, time_ms: i64) -> Value {
     ])
 }
 
-/// What the expressions of a trigger can read.
+/// The values that the expressions of a trigger can read.
 struct TriggerEvent<'a> {
     name: &'a str,
     plan: &'a Plan,

@@ -48,7 +48,7 @@ pub(crate) struct Proposals {
 
 #[derive(Default)]
 struct State {
-    /// On their way and not committed.
+    /// In flight and not committed.
     open: usize,
     waiting: Vec<(Command, oneshot::Sender<Outcome>)>,
     /// Of those that wait.
@@ -132,12 +132,12 @@ impl Proposals {
         let now = self.origin.elapsed();
         let (sent, count) = state.last;
         let expected = state.waiting.len() + count;
-        let Some(patience) = state.gather.patience(now, now.saturating_sub(sent), expected) else { return };
+        let Some(delay) = state.gather.next_delay(now, now.saturating_sub(sent), expected) else { return };
         let Ok(runtime) = Handle::try_current() else { return };
         let this = Arc::downgrade(self);
         let round = state.rounds;
         let timer = runtime.spawn(async move {
-            sleep(patience).await;
+            sleep(delay).await;
             let Some(this) = this.upgrade() else { return };
             let mut state = this.state.lock();
             if state.rounds == round {

@@ -63,7 +63,7 @@ impl Engine {
         }
     }
 
-    /// Ends a link. What is open on it is forgotten.
+    /// Ends a link. Its unsettled deliveries are forgotten.
     pub fn detach(&mut self, id: LinkId, error: Option<&Error>) {
         let Some(link) = self.link(id) else { return };
         match link.state {
@@ -105,8 +105,7 @@ impl Engine {
         self.events.push_back(Event::Detached { link: id, error: Some(error) });
     }
 
-    /// Settles a delivery of the peer. What comes of it is told in order; accepted ones in a row take one
-    /// frame.
+    /// Settles a delivery of the peer. Outcomes are sent in order; consecutive accepted deliveries share one frame.
     pub fn settle(&mut self, receipt: Receipt, outcome: &Outcome) {
         if let Outcome::Rejected(error) = outcome {
             self.note_refusal(error, None);
@@ -191,8 +190,8 @@ impl Engine {
         link.filter(|link| link.serial == id.serial).map_or(0, |link| link.unsettled)
     }
 
-    /// Sends a delivery. What the session's window doesn't take now is kept, and goes before anything
-    /// else of the session.
+    /// Sends a delivery. Frames that don't fit into the session's window are queued, and are sent before anything else
+    /// of the session.
     ///
     /// # Errors
     /// What it waits for; nothing was sent then.
@@ -206,7 +205,7 @@ impl Engine {
         link.delivery_count = link.delivery_count.wrapping_add(1);
         if !send.settled {
             link.unsettled += 1;
-            session.sent.insert(delivery, Sent { handle: id.handle, serial: id.serial, told: false });
+            session.sent.insert(delivery, Sent { handle: id.handle, serial: id.serial, has_outcome: false });
             self.unsettled += 1;
         }
         let first = Transfer {
@@ -315,7 +314,7 @@ impl Engine {
         self.finish(start);
     }
 
-    /// What is open on a link counts no more.
+    /// Stops counting the unsettled deliveries of a link.
     fn forget_open(&mut self, id: LinkId) {
         let Some(session) = self.sessions.get_mut(&id.channel) else { return };
         let Some(link) = session.links.get_mut(&id.handle) else { return };

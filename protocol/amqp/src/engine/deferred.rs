@@ -34,7 +34,7 @@ struct Pending {
     answer: Answer,
 }
 
-/// What is written when a link stops waiting.
+/// The reply that is written when a link stops waiting.
 #[derive(Debug)]
 pub(super) enum Answer {
     /// The answer to the peer's detach.

@@ -11,7 +11,7 @@ use crate::performative::{Attach, Begin, Detach, Disposition, Flow, Open, PeerEr
 use crate::sasl::{self, Sasl, SaslInit};
 use crate::state::PeerOutcome;
 
-/// Refused links beyond the bound of links that may wait for the peer's detach.
+/// The number of refused links beyond the link limit that may wait for the peer's detach.
 const TURNED_AWAY_MAX: usize = 64;
 /// Bytes of an attach that refuses a link, beside its name.
 const ATTACH_BYTES: usize = 64;
@@ -207,8 +207,8 @@ impl Engine {
         Ok(Step::Again)
     }
 
-    /// The session of a channel; none while our `end` waits for the peer's, as frames that were on their
-    /// way then count for nothing (2.5.5).
+    /// The session of a channel; none while our `end` waits for the peer's, as frames that were in flight then are
+    /// ignored (2.5.5).
     pub(super) fn session(&mut self, channel: u16) -> Result<Option<&mut Session>, Fault> {
         match self.sessions.get_mut(&channel) {
             Some(session) => Ok(Some(session).filter(|session| !session.ending)),
@@ -374,18 +374,18 @@ impl Engine {
         let outcome = PeerOutcome::of(disposition.state.as_ref());
         let Some(session) = self.session(channel)? else { return Ok(Step::Again) };
         let mut settled = Vec::new();
-        let mut told = Vec::new();
+        let mut outcomes = Vec::new();
         for (id, sent) in session.sent_between(first, last) {
-            let fresh = !sent.told;
-            sent.told |= outcome.is_some();
+            let fresh = !sent.has_outcome;
+            sent.has_outcome |= outcome.is_some();
             if disposition.settled {
                 settled.push((id, sent.handle));
             }
             // An outcome counts once; settling one that was told of before is only the end of it.
             match &outcome {
-                Some(outcome) if fresh => told.push((id, sent.handle, sent.serial, *outcome)),
+                Some(outcome) if fresh => outcomes.push((id, sent.handle, sent.serial, *outcome)),
                 None if disposition.settled && fresh => {
-                    told.push((id, sent.handle, sent.serial, PeerOutcome::None));
+                    outcomes.push((id, sent.handle, sent.serial, PeerOutcome::None));
                 }
                 _ => {}
             }
@@ -398,7 +398,7 @@ impl Engine {
         }
         self.unsettled -= settled.len();
         let is_settled = disposition.settled;
-        self.events.extend(told.into_iter().map(|(id, handle, serial, outcome)| Event::Outcome {
+        self.events.extend(outcomes.into_iter().map(|(id, handle, serial, outcome)| Event::Outcome {
             link: LinkId { channel, handle, serial },
             id: SentId { channel, id },
             outcome,

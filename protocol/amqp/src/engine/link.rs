@@ -3,7 +3,7 @@
 use super::LinkId;
 use crate::performative::{Attach, Flow, ReceiverSettle, Role, SenderSettle};
 
-/// What an attach asked for, until it is answered.
+/// The parameters of an attach that has not been answered yet.
 #[derive(Clone, Debug)]
 pub(super) struct Wanted {
     pub(super) name: String,
@@ -88,8 +88,8 @@ impl Link {
         LinkId { channel, handle, serial: self.serial }
     }
 
-    /// 2.6.7: link-credit(sender) = delivery-count(receiver) + link-credit(receiver) −
-    /// delivery-count(sender). What is on its way is taken off, never below zero.
+    /// 2.6.7: link-credit(sender) = delivery-count(receiver) + link-credit(receiver) − delivery-count(sender).
+    /// Deliveries in flight are subtracted, never below zero.
     pub(super) fn on_receiver_flow(&mut self, flow: &Flow) {
         let Some(credit) = flow.link_credit else { return };
         // "not set" before the receiver has seen our attach: then it has seen no delivery.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::link::Link;
 use crate::performative::{Begin, Flow};
 
-/// What we say we may send; what we really send follows the peer's window.
+/// The announced outgoing window; the peer's window limits the actual transfers.
 pub(super) const OUTGOING_WINDOW: u32 = 0x7fff_ffff;
 
 /// A delivery of ours without an outcome.
@@ -14,7 +14,7 @@ pub(super) struct Sent {
     pub(super) handle: u32,
     pub(super) serial: u64,
     /// The caller has heard its outcome.
-    pub(super) told: bool,
+    pub(super) has_outcome: bool,
 }
 
 /// The rest of a delivery whose session has taken only a part.
@@ -75,8 +75,8 @@ impl Session {
         self.remote_window = flow.incoming_window.saturating_sub(on_the_way);
     }
 
-    /// Our deliveries between two numbers of the wire, which may have begun anew at zero. The work is
-    /// bounded by what waits for an outcome, whatever range the peer names.
+    /// Our deliveries between two numbers of the wire, which may have wrapped around to zero. The work is bounded by
+    /// what waits for an outcome, whatever range the peer names.
     pub(super) fn sent_between(&mut self, first: u32, last: u32) -> impl Iterator<Item = (u64, &mut Sent)> {
         let distance = first.wrapping_sub(self.next_delivery as u32) as i32;
         let start = self.next_delivery as i64 + i64::from(distance);
@@ -95,11 +95,12 @@ mod tests {
     fn session(next_delivery: u64, sent: &[u64]) -> Session {
         let mut session = Session::new(&Begin::default(), 8);
         session.next_delivery = next_delivery;
-        session.sent = sent.iter().map(|id| (*id, Sent { handle: 0, serial: 0, told: false })).collect();
+        session.sent =
+            sent.iter().map(|id| (*id, Sent { handle: 0, serial: 0, has_outcome: false })).collect();
         session
     }
 
-    /// Numbers begin anew at 2³²; ranges over that, foreign ones and the largest possible one.
+    /// Numbers wrap around at 2³². Covers ranges across that point, unknown ranges and the largest possible range.
     #[test]
     fn ranges() {
         const WRAP: u64 = 1 << 32;
@@ -120,7 +121,7 @@ mod tests {
         assert_eq!(young.sent_between(1, 1).count(), 1);
     }
 
-    /// What is on its way counts against the window; one that lies about what it has seen gains nothing.
+    /// Transfers in flight count against the window; a peer that misreports its position gains nothing.
     #[test]
     fn windows() {
         let mut session = session(0, &[]);

@@ -61,7 +61,7 @@ impl Engine {
         };
         let id = link.id(channel, transfer.handle);
         match link.state {
-            // It was on its way when the link was ended here.
+            // It was in flight when the link was ended here.
             LinkState::Detaching => return Ok(None),
             _ if link.peer == Role::Receiver => {
                 return Err(Fault::Link(
@@ -190,7 +190,7 @@ impl Engine {
     }
 }
 
-/// Judges the first transfer of a delivery.
+/// Validates the first transfer of a delivery.
 fn begin_delivery(
     link: &mut Link,
     id: LinkId,

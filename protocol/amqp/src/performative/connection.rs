@@ -9,7 +9,7 @@ use crate::write::Writer;
 /// `open` (2.7.1).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Open<'a> {
-    /// Who sends it.
+    /// The sender's container ID.
     pub container_id: &'a str,
     /// The name of the host that it wants to reach.
     pub hostname: Option<&'a str>,

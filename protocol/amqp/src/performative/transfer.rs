@@ -15,7 +15,7 @@ pub struct Transfer<'a> {
     pub delivery_id: Option<u32>,
     /// The sender's name of the delivery. The engine doesn't use it, so it may be missing or have any length.
     pub delivery_tag: Option<&'a [u8]>,
-    /// What the payload is; 0 is the standard's message.
+    /// The format of the payload; 0 is the standard's message.
     pub message_format: Option<u32>,
     /// The sender has settled it.
     pub settled: Option<bool>,
@@ -69,7 +69,7 @@ pub struct Disposition<'a> {
     pub last: Option<u32>,
     /// Its sender has settled them.
     pub settled: bool,
-    /// What became of them.
+    /// The state of the deliveries.
     pub state: Option<DeliveryState<'a>>,
 }
 

@@ -7,7 +7,7 @@ use fleetline_amqp::performative::{
 use fleetline_amqp::terminus::{Source, Target};
 use fleetline_amqp::{Accept, Engine, EngineOptions, Event, Limits, LinkId};
 
-/// What a test keeps for ever.
+/// Leaks bytes, so that a test can borrow them for its whole duration.
 pub fn leak(bytes: Vec<u8>) -> &'static [u8] {
     Box::leak(bytes.into_boxed_slice())
 }
@@ -100,7 +100,7 @@ impl World {
         self.bytes(&frame(channel, &Performative::Transfer(transfer), payload))
     }
 
-    /// What the engine has sent since the last call.
+    /// The frames that the engine has sent since the last call.
     pub fn sent(&mut self) -> Vec<Sent> {
         parse(leak(std::mem::take(self.engine.output())))
     }

@@ -49,7 +49,7 @@ fn refusing() {
         }
         let Performative::Detach(detach) = &sent[1].performative else { panic!() };
         assert!(detach.closed && detach.error.unwrap().condition == "amqp:not-found");
-        // What was on its way counts not; the peer's detach makes the handle free.
+        // Frames in flight are ignored; the peer's detach frees the handle.
         assert!(world.send(0, credit_flow(0, 0, 5)).is_empty());
         assert!(!world.engine.accept(link, &accept()));
         assert!(world.send(0, Performative::Detach(Detach { handle: 0, ..Detach::default() })).is_empty());
@@ -98,7 +98,7 @@ fn handles() {
     assert_eq!(world.engine.can_send(link), Ok(()));
 }
 
-/// Names, sources and targets are kept, so they are bounded; so are links. Who is beyond is refused, and the
+/// Names, sources and targets are kept, so they are bounded; so are links. A link beyond a limit is refused, and the
 /// session's other links live on.
 #[test]
 fn bounds() {
@@ -124,7 +124,7 @@ fn bounds() {
         world.attach(0, handle, Role::Sender);
     }
     world.sent();
-    // Whoever doesn't answer refusals has an end, too.
+    // A peer that doesn't answer refusals reaches a limit too.
     for handle in 3..67 {
         world.send(0, attach(handle, Role::Sender));
         assert_eq!(world.last_error(), "detach amqp:resource-limit-exceeded");

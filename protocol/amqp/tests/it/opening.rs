@@ -35,7 +35,7 @@ fn with_and_without_sasl() {
         &mut init,
         &SaslInit { mechanism: "PLAIN", initial_response: Some(b"\0u\0p"), hostname: None },
     );
-    // What comes behind init waits for the word on it.
+    // The bytes after init wait until the login has been decided.
     init.extend_from_slice(&Protocol::Amqp.header());
     let events = world.bytes(&init);
     assert!(matches!(&events[..], [Event::Sasl(SaslInit { mechanism: "PLAIN", .. })]));
@@ -229,7 +229,7 @@ fn closing() {
     assert!(world.bytes(b"anything").is_empty());
 }
 
-/// What nobody has authenticated is kept small.
+/// Unauthenticated peers have small limits.
 #[test]
 fn unknown_peers() {
     let mut world = World::new();

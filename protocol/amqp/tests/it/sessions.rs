@@ -42,7 +42,7 @@ fn wrong_begins() {
     assert_eq!(world.last_error(), "close amqp:not-allowed");
 }
 
-/// One session's error leaves the other as it is, and what is on its way to the ended one counts not.
+/// An error in one session doesn't affect another, and frames in flight to the ended session are ignored.
 #[test]
 fn errors_stay_inside() {
     let mut world = World::open();

@@ -44,7 +44,7 @@ fn aborted() {
     assert_eq!(&received(world.transfer(0, delivery(0, 2), b"c")).payload[..], b"c");
 }
 
-/// What is given up leaves no hole in the window: its credit comes back.
+/// An aborted delivery leaves no hole in the window: its credit is returned.
 #[test]
 fn aborted_credit() {
     let mut world = World::open();
@@ -122,7 +122,7 @@ fn message_size() {
     }
 }
 
-/// Endless deliveries in parts hold no more than the bound, and end their own link.
+/// Endless deliveries in parts hold no more than the limit, and end their own link.
 #[test]
 fn partial_bytes() {
     let limits = Limits { partial_bytes_max: 100, ..Limits::default() };
@@ -133,7 +133,7 @@ fn partial_bytes() {
     world.transfer(0, Transfer { more: true, ..delivery(1, 1) }, &[0; 41]);
     assert_eq!(world.last_error(), "detach amqp:resource-limit-exceeded");
     assert_eq!(received(world.transfer(0, part(0, false), &[0; 40])).payload.len(), 100);
-    // What was whole, or ended, is free again.
+    // The memory of completed and ended deliveries is free again.
     world.incoming(0, 2, 5);
     world.transfer(0, Transfer { more: true, ..delivery(2, 2) }, &[0; 100]);
     assert_eq!(received(world.transfer(0, part(2, false), &[])).payload.len(), 100);
@@ -150,7 +150,7 @@ fn outcomes_are_joined() {
         let outcome = if at == 3 { Outcome::Released } else { Outcome::Accepted };
         world.engine.settle(receipt, &outcome);
     }
-    let told: Vec<(u32, Option<u32>)> = world
+    let ranges: Vec<(u32, Option<u32>)> = world
         .sent()
         .iter()
         .map(|sent| match &sent.performative {
@@ -158,10 +158,10 @@ fn outcomes_are_joined() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(told, [(0, Some(2)), (3, None), (4, Some(5))]);
+    assert_eq!(ranges, [(0, Some(2)), (3, None), (4, Some(5))]);
 }
 
-/// What we send is cut to the peer's frames, and put together it is what was sent.
+/// A sent message is split to fit the peer's frame size, and its parts add up to the original.
 #[test]
 fn sending_in_parts() {
     for frame_max in [512, 513, 600, 4096] {

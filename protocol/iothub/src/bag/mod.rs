@@ -38,7 +38,7 @@ pub enum BagError {
     /// More properties than a message may have.
     #[error("message has more than {limit} properties")]
     TooMany {
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// A property without a name.

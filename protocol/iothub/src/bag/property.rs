@@ -82,7 +82,7 @@ system_properties! {
     ModelId = 14, None, None, Some("dt-dataschema");
     /// Which outcomes of a cloud-to-device message its sender wants to hear of.
     Ack = 15, Some("iothub-ack"), Some("iothub-ack"), None;
-    /// What kind of operation the message is.
+    /// The kind of operation that the message represents.
     Operation = 16, Some("iothub-operation"), Some("iothub-operation"), None;
     /// The device that sent it; the server's word.
     ConnectionDeviceId = 17, Some("$.cdid"), None, Some("iothub-connection-device-id");
@@ -96,7 +96,7 @@ system_properties! {
     ConnectionAuthMethod = 21, None, None, Some("iothub-connection-auth-method");
     /// Generation of the sender's identity; the server's word.
     ConnectionGenerationId = 22, None, None, Some("iothub-connection-auth-generation-id");
-    /// What part of the hub it comes from; the server's word.
+    /// The part of the hub that the message comes from; set by the server.
     MessageSource = 23, None, None, Some("iothub-message-source");
     /// When the server took it; the server's word.
     EnqueuedTime = 24, None, Some("iothub-enqueuedtime"), Some("iothub-enqueuedtime");
@@ -104,7 +104,8 @@ system_properties! {
     DeliveryCount = 25, None, Some("iothub-deliverycount"), None;
     /// Place of a cloud-to-device message in its queue; the server's word.
     SequenceNumber = 26, None, Some("iothub-sequencenumber"), None;
-    /// What texts don't tell of an event that came over AMQP; bytes, for readers of AMQP. Release 0.1.0 leaves it out.
+    /// The parts of an AMQP event that text properties can't represent, as bytes for AMQP readers. Release 0.1.0 leaves
+    /// it out.
     Original = 27, None, None, None;
 }
 
@@ -157,7 +158,7 @@ impl SystemProperty {
         SystemProperty::ALL.iter().copied().find(is_named)
     }
 
-    /// Whether only the server may say this. What a device says there is dropped.
+    /// Whether only the server may set this property. A device's value for it is dropped.
     pub fn is_server_stamped(self) -> bool {
         matches!(
             self,

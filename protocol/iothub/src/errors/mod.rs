@@ -16,7 +16,7 @@ pub use self::code::ErrorCode;
 /// The header that repeats the name of the code.
 pub const ERROR_CODE_HEADER: &str = "iothub-errorcode";
 
-/// What the name of a code stands behind.
+/// The prefix before the name of an error code.
 const NAME_PREFIX: &str = "ErrorCode:";
 
 /// The body of an HTTP error: `{"Message":"{…}","ExceptionMessage":""}`. The message is JSON itself:

@@ -21,7 +21,7 @@ pub struct ExportImportDevice {
     /// The identity's etag; note the spelling.
     #[serde(rename = "eTag", alias = "etag", skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
-    /// What to do.
+    /// The operation to apply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub import_mode: Option<ImportMode>,
     /// Whether it may connect.
@@ -42,7 +42,7 @@ pub struct ExportImportDevice {
     /// Sections of the twin.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub properties: Option<ExportImportProperties>,
-    /// What it can do.
+    /// The device's capabilities.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub capabilities: Option<Capabilities>,
     /// The Edge scope that it is in.
@@ -72,10 +72,10 @@ pub struct BulkRegistryOperationResult {
     /// Whether all of it was done.
     #[serde(deserialize_with = "null_default")]
     pub is_successful: bool,
-    /// What wasn't.
+    /// The operations that failed.
     #[serde(deserialize_with = "null_default")]
     pub errors: Vec<DeviceRegistryOperationError>,
-    /// What was, with a doubt.
+    /// The operations that succeeded with a warning.
     #[serde(deserialize_with = "null_default")]
     pub warnings: Vec<DeviceRegistryOperationWarning>,
 }
@@ -94,7 +94,7 @@ pub struct DeviceRegistryOperationError {
     pub error_status: Option<String>,
     /// The module, if it is one.
     pub module_id: Option<String>,
-    /// What was asked for.
+    /// The requested operation.
     pub operation: Option<String>,
 }
 
@@ -120,7 +120,7 @@ fn read_code<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Er
     })
 }
 
-/// What is doubtful about one identity of a bulk request.
+/// A warning about one identity of a bulk request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DeviceRegistryOperationWarning {

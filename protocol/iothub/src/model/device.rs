@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::values::{AuthenticationType, ConnectionState, DeviceStatus, Timestamp, non_empty, null_default};
 
-/// A device. What the server alone may set is marked *server*; a request's value there is to be ignored.
+/// A device. Fields that only the server may set are marked *server*; a request's value there is to be ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Device {
@@ -38,7 +38,7 @@ pub struct Device {
     /// How it proves itself.
     #[serde(deserialize_with = "null_default")]
     pub authentication: Authentication,
-    /// What it can do.
+    /// The device's capabilities.
     #[serde(deserialize_with = "null_default")]
     pub capabilities: Capabilities,
     /// The Edge scope that it is in.
@@ -55,7 +55,7 @@ pub struct Module {
     /// Its id.
     #[serde(deserialize_with = "null_default")]
     pub module_id: String,
-    /// Who looks after it, such as `IotEdge`.
+    /// The manager of the identity, such as `IotEdge`.
     pub managed_by: Option<String>,
     /// The device that it is on.
     #[serde(deserialize_with = "null_default")]
@@ -149,7 +149,7 @@ pub struct X509Thumbprint {
     pub secondary_thumbprint: Option<String>,
 }
 
-/// What a device can do.
+/// The capabilities of a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Capabilities {

@@ -25,7 +25,7 @@ pub fn parse_twin_etag(etag: &str) -> Option<u64> {
     Some(u64::from_be_bytes(bytes))
 }
 
-/// What an `If-Match` header asks for.
+/// The condition of an `If-Match` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IfMatch {
     /// `*`: whatever is there.

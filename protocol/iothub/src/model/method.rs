@@ -24,7 +24,7 @@ pub struct CloudToDeviceMethod {
 }
 
 impl CloudToDeviceMethod {
-    /// What the device gets: the payload, or `null`, as Node can't take an empty one.
+    /// The text that the device receives: the payload, or `null`, because the Node SDK rejects an empty payload.
     pub fn payload_text(&self) -> &str {
         self.payload.as_ref().map_or("null", |payload| payload.get())
     }
@@ -42,7 +42,7 @@ fn connect_secs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Er
     Ok(number_or_text(deserializer)?.unwrap_or_default())
 }
 
-/// What a device answered.
+/// A device's response to a method call.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CloudToDeviceMethodResult {

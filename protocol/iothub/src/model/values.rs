@@ -98,7 +98,7 @@ words! {
 }
 
 words! {
-    /// What a bulk operation does with an identity.
+    /// The operation that a bulk request applies to an identity.
     ImportMode, "import mode" {
         /// Creates or overwrites it.
         CreateOrUpdate = "createOrUpdate",

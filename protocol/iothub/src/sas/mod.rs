@@ -1,8 +1,8 @@
 //! Shared access signatures: the tokens that devices and services prove themselves with.
 //!
-//! A front end parses the token of a CONNECT, a CBS put-token or an `Authorization` header, and finds the key by
-//! policy or identity. It then calls [`SasToken::verify`], [`SasToken::is_expired`] and [`SasToken::covers`]. All
-//! three checks are required, and none implies another.
+//! A protocol handler parses the token of a CONNECT, a CBS put-token or an `Authorization` header, and finds the key by
+//! policy or identity. It then calls [`SasToken::verify`], [`SasToken::is_expired`] and [`SasToken::covers`]. All three
+//! checks are required, and none implies another.
 //!
 //! ```text
 //! SharedAccessSignature sr={resource}&sig={base64 of HMAC-SHA256}&se={unix seconds}[&skn={policy}]
@@ -40,9 +40,9 @@ pub enum SasError {
     /// Longer than any token that an SDK makes.
     #[error("token has {bytes} bytes, at most {limit} are allowed")]
     TooLong {
-        /// What came.
+        /// The actual length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// The token doesn't begin with `SharedAccessSignature` and a space.
@@ -139,8 +139,8 @@ impl SasToken {
 
     /// Whether the token is for `identity`, for one that the identity's own key has signed: [`SasToken::covers`], and
     /// the other forms that device clients sign. Those are `{host}/{client id}`, and a query behind the resource
-    /// (`…/devices/{d}/api-version=2016-11-14`). What lies below a device is no query: a token for that alone
-    /// isn't the device's.
+    /// (`…/devices/{d}/api-version=2016-11-14`). A path below a device is not a query: a token for only that path isn't
+    /// the device's.
     ///
     /// Ids may also be in lower case, as IoT Hub's manual describes, or escaped twice, as the .NET SDK writes them. That is
     /// safe only because the key decides whose token it is. With a policy's key, `d` would open `D`, and `a%3Ab` would open `a:b`.

@@ -9,7 +9,7 @@ use fleetline_types::percent;
 
 use crate::names::Identity;
 
-/// What a bearer asks for, below the host. Ids are as in the registry, not escaped.
+/// The resource that a token's bearer requests, below the host. Ids are as in the registry, not escaped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResourcePath<'a> {
     /// The hub as a whole.

@@ -7,7 +7,7 @@ use crate::names::Identity;
 /// The filter of method calls. Sessions of all protocols hold it while their device listens for calls.
 pub const METHODS_FILTER: &str = "$iothub/methods/POST/#";
 
-/// What a filter asks for. A session stores these instead of text.
+/// The subscription that a filter requests. A session stores these instead of text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Subscription {
     /// `devices/{d}/messages/devicebound/#`: messages to a device.
@@ -38,7 +38,7 @@ impl Subscription {
         Subscription::ModuleCommands,
     ];
 
-    /// What stands behind the identity, if the filter has one, or the whole filter.
+    /// The part of the filter after the identity, or the whole filter if it has no identity.
     fn text(self) -> &'static str {
         match self {
             Subscription::Commands | Subscription::ModuleCommands => "messages/devicebound/#",
@@ -62,7 +62,7 @@ impl Subscription {
     }
 }
 
-/// What the filter of a SUBSCRIBE or UNSUBSCRIBE asks for. Exact spelling, own identity only.
+/// Parses the filter of a SUBSCRIBE or UNSUBSCRIBE. Exact spelling, own identity only.
 pub fn parse_filter(filter: &str, identity: Identity<'_>) -> Result<Subscription, TopicError> {
     let is_own = |subscription: &Subscription| subscription.is_for(identity);
     let Some(rest) = filter.strip_prefix("devices/") else {

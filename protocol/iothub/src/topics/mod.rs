@@ -31,9 +31,9 @@ pub enum TopicError {
     /// Longer than MQTT can carry.
     #[error("topic has {bytes} bytes, at most {limit} are allowed")]
     TooLong {
-        /// What came.
+        /// The actual length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// No topic of the protocol.

@@ -60,7 +60,7 @@ fn telemetry<'a>(rest: &'a str, identity: Identity<'_>) -> Result<DeviceTopic<'a
     }
 }
 
-/// What follows the identity's own segments, and the `/` behind them, in a topic after `devices/`.
+/// The rest of a topic after `devices/`, the identity's own segments and the following `/`.
 pub(super) fn after_identity<'a>(rest: &'a str, identity: Identity<'_>) -> Option<&'a str> {
     let rest = rest.strip_prefix(identity.device)?.strip_prefix('/')?;
     match identity.module {

@@ -59,9 +59,9 @@ pub fn input_topic(
 
 /// Appends `$iothub/methods/POST/{name}/?$rid={rid}`. Nothing may follow the request id.
 ///
-/// `name` is escaped, which changes nothing for names that
-/// [`check_method_name`](crate::names::check_method_name) took: .NET and C look for the raw `*` of a component's
-/// command. `rid` is the caller's: letters, digits and `-`, as the Python SDK escapes and splits it on its way back.
+/// `name` is escaped, which changes nothing for names that [`check_method_name`](crate::names::check_method_name) took:
+/// .NET and C look for the raw `*` of a component's command. `rid` is the caller's: letters, digits and `-`, as the
+/// Python SDK escapes and splits it in its response.
 pub fn method_request_topic(out: &mut String, name: &str, rid: &str) {
     out.push_str("$iothub/methods/POST/");
     for (index, part) in name.split('*').enumerate() {

@@ -38,7 +38,7 @@ pub fn connect(out: &mut Vec<u8>, connect: &Connect<'_>) -> Result<(), EncodeErr
     })
 }
 
-/// What differs from the standard's defaults.
+/// Writes the properties that differ from the standard's defaults.
 fn connect_properties(out: &mut Vec<u8>, found: &ConnectProperties<'_>) -> Result<(), EncodeError> {
     let default = ConnectProperties::default();
     let changed = |value, default| if value == default { None } else { Some(value) };

@@ -21,7 +21,7 @@ pub(super) fn frame(
     done
 }
 
-/// What `body` writes, behind its length.
+/// Writes the output of `body`, preceded by its length.
 fn with_length(
     out: &mut Vec<u8>,
     what: &'static str,

@@ -324,7 +324,7 @@ fn disconnect_auth_and_pings() {
     check(&cases);
 }
 
-/// What a client refuses of a server.
+/// The server's packets that a client refuses.
 #[test]
 fn answers_of_a_server() {
     use PacketType::{ConnAck, SubAck, UnsubAck};
@@ -388,7 +388,7 @@ fn limits() {
     assert_eq!(frame_len(&[0x30, 39], &limits), Err(error));
 }
 
-/// What can't be encoded leaves the buffer as it was.
+/// A packet that can't be encoded leaves the buffer unchanged.
 #[test]
 fn encoding_refuses_what_does_not_fit() {
     let long = "x".repeat(65_536);

@@ -1,5 +1,5 @@
-//! Agreement with another implementation, `mqtt-protocol-core`: valid packets and mutations of their
-//! bodies go through both. What one accepts the other accepts, but for the differences listed here.
+//! Agreement with another implementation, `mqtt-protocol-core`: valid packets and mutations of their bodies go through
+//! both. Both accept the same packets, except for the differences listed here.
 
 use std::collections::BTreeMap;
 
@@ -116,7 +116,7 @@ fn change() -> impl Strategy<Value = Change> {
     (any::<Index>(), 0..3_usize, vec(prop_oneof![0..48_u8, any::<u8>()], 0..3))
 }
 
-/// What came out of the comparisons.
+/// The results of the comparisons.
 #[derive(Default)]
 struct Outcomes {
     /// How often each outcome came.

@@ -1,5 +1,5 @@
-//! What bytes of an attacker may do: be refused. They never make decoding panic, loop or read over
-//! the end; the walk over what was decoded is part of that.
+//! Hostile input is refused. It never makes decoding panic, loop or read past the end, and neither does iterating over
+//! a decoded packet.
 
 use fleetline_mqtt::{DecodeError, Limits, Packet, Sender, Version, decode, frame_len};
 use proptest::collection::vec;

@@ -1,4 +1,4 @@
-//! What is encoded decodes to itself, in both versions.
+//! Encoded packets decode to themselves, in both versions.
 
 use fleetline_mqtt::{
     Ack, Limits, Packet, Publish, Sender, SubscribeOptions, Version, decode, encode, frame_len,

@@ -1,4 +1,5 @@
-//! What a relay must know about the bytes between a client and its app server: the handshake and message boundaries.
+//! The parts of the stream between a client and its app server that a relay must parse: the handshake and message
+//! boundaries.
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};

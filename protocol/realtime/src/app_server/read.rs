@@ -123,7 +123,7 @@ pub enum AppMessage<'a> {
     },
     /// A question.
     Check {
-        /// What is asked.
+        /// The requested check.
         check: Check<'a>,
         /// The ID for the acknowledgement.
         ack: i64,

@@ -120,7 +120,7 @@ fn call(protocol: Protocol, framed: Bytes) -> Result<Invocation, RestError> {
     }
 }
 
-/// What a REST answer may say besides its status.
+/// A notice that a REST response may carry besides its status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// The connection isn't there: nothing was sent to it.
@@ -143,9 +143,9 @@ pub struct ServiceResponse {
     pub code: String,
     /// `Info`, `Warning` or `Error`.
     pub level: &'static str,
-    /// What it is about.
+    /// The scope of the notice.
     pub scope: &'static str,
-    /// What is the matter with it.
+    /// The kind of error.
     pub error_kind: &'static str,
     /// For people.
     pub message: String,

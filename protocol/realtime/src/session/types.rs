@@ -15,7 +15,7 @@ use crate::stateful_reconnect::SequenceError;
 /// How a connection behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// What its messages may be.
+    /// The limits for the client's messages.
     pub limits: Limits,
     /// Time for the handshake.
     pub handshake_timeout_ms: u64,
@@ -55,7 +55,7 @@ pub enum StatefulReconnect {
     Negotiated,
 }
 
-/// What the shell has to do next.
+/// The next action for the shell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Write these bytes: whole messages, in one frame or with others.
@@ -66,7 +66,7 @@ pub enum Output {
     Close(CloseReason),
 }
 
-/// What the client did.
+/// An event from the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Its handshake is good; it may be sent messages from now on.
@@ -98,7 +98,7 @@ pub enum Event {
     },
     /// Its socket is gone, but it may come back: [`Session::on_new_socket`].
     Suspended,
-    /// It is back; what it missed is on its way.
+    /// The client has reconnected, and the messages that it missed are being sent.
     Resumed,
     /// There is room again behind a [`Sent::Full`].
     Drained,
@@ -121,7 +121,7 @@ pub enum CloseReason {
     InvocationId {
         /// Its bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
     /// The client asks for more refusals than it acknowledges.
@@ -133,7 +133,7 @@ pub enum CloseReason {
     /// The client said so.
     #[error("client closed the connection")]
     ClientClosed {
-        /// What it gave as the reason.
+        /// The reason that the client gave.
         error: Option<String>,
     },
     /// We said so ([`Session::close`]).
@@ -144,11 +144,11 @@ pub enum CloseReason {
     SocketLost,
 }
 
-/// What became of something to send.
+/// The result of sending a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Sent {
-    /// It is on its way, or kept for a client that may come back.
+    /// The message is being sent, or is kept for a client that may reconnect.
     Taken,
     /// The client hasn't acknowledged enough: it wasn't taken. [`Event::Drained`] says when to try again.
     Full,

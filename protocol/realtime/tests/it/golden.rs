@@ -272,8 +272,8 @@ fn limits_are_kept() {
     }
 }
 
-/// A bound holds before anything of the message is kept: for JSON by what has come, for MessagePack
-/// by what the length says.
+/// The limit applies before any part of the message is kept: for JSON to the received bytes, for MessagePack to the
+/// length prefix.
 #[test]
 fn a_long_message_is_refused_before_it_has_come() {
     let limits = Limits { message_bytes_max: 8, ..Limits::default() };
@@ -313,7 +313,7 @@ fn encoded_shares_its_bytes() {
     assert_eq!((ping.json(), ping.is_sequenced()), (Bytes::from_static(b"{\"type\":6}\x1e"), false));
 }
 
-/// What one protocol couldn't say is refused before anything is sent in the other.
+/// A message that one protocol can't represent is refused before anything is sent in the other.
 #[test]
 fn encoded_takes_only_what_both_can_say() {
     for bad in ["", "1", "{}", "[", "[1]]", "[\"\\ud800\"]", "[1e999]", "[-1e999]", "[nan]", "[\"\u{1}\"]"] {

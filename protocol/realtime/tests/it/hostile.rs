@@ -61,7 +61,7 @@ proptest! {
             let mut decoder = Decoder::new(protocol, wide());
             decoder.feed(bytes.clone().into());
             drain(&mut decoder);
-            // What was read in spite of the damage can be written again, in its own protocol.
+            // A message that was read despite the damage can be written again, in its own protocol.
             for message in decode(protocol, &bytes).unwrap_or_default() {
                 let again = message.to_bytes(protocol).unwrap();
                 prop_assert_eq!(decode(protocol, &again), Ok(vec![message]));
@@ -72,7 +72,7 @@ proptest! {
     #[test]
     fn json_texts(text in "[\\[\\]{}\",:\\\\u0-9a-etrufalsn. -]{0,60}") {
         let is_value = Value::json(text.clone().into()).is_ok();
-        // What a strict parser that builds values refuses, we refuse; and the other way round.
+        // We refuse exactly the texts that a strict parser refuses.
         prop_assert_eq!(is_value, serde_json::from_str::<serde_json::Value>(&text).is_ok());
     }
 

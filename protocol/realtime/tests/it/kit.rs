@@ -1,4 +1,4 @@
-//! What the modules share: short ways to write messages, and a generator of any.
+//! Shared helpers: short ways to write messages, and a generator of any.
 
 use bytes::Bytes;
 use fleetline_signalr::{

@@ -298,7 +298,7 @@ fn messages() {
     );
 }
 
-/// What .NET sends once a hub protocol was added: each protocol's own bytes reach its clients.
+/// The format that .NET sends once a hub protocol was added: each protocol's own bytes reach its clients.
 #[test]
 fn packed_messages() {
     let map = |entries: &[(&str, &[u8])]| {

@@ -90,7 +90,7 @@ fn missed_messages_are_sent_again_behind_sequence() {
     assert_eq!(say(&mut session, 1, &[ack(1)]), [Output::Event(Event::Ack { sequence_id: 1 })]);
     session.on_socket_lost(10);
     assert_eq!(drain(&mut session, 10), [Output::Event(Event::Suspended)]);
-    // What is sent meanwhile is kept.
+    // Messages that are sent meanwhile are kept.
     assert_eq!(session.send(11, &call(3)), Sent::Taken);
     assert_eq!(drain(&mut session, 11), []);
     session.on_new_socket(20).unwrap();
@@ -131,7 +131,7 @@ fn what_was_sent_again_is_kept_until_something_new_is_acknowledged() {
     assert_eq!(resume(&mut session), [sent(&sequence(4))]);
 }
 
-/// A client that never gets that far doesn't fill the memory: at twice the bound the old ones go.
+/// A client that never gets that far doesn't fill the memory: at twice the limit the old ones go.
 #[test]
 fn what_is_kept_is_bounded() {
     let length = call(1).json().len();
@@ -197,7 +197,7 @@ fn full_buffer_holds_senders_back() {
     assert_eq!(session.send(0, &call(1)), Sent::Taken);
     assert_eq!(session.send(0, &call(2)), Sent::Taken);
     assert_eq!(session.send(0, &call(3)), Sent::Full);
-    // What doesn't count is sent all the same.
+    // Messages without a sequence number are still sent.
     assert_eq!(session.send(0, &Encoded::message(Message::Ping).unwrap()), Sent::Taken);
     assert_eq!(drain(&mut session, 0).len(), 3);
     let acked = Output::Event(Event::Ack { sequence_id: 1 });
@@ -348,7 +348,7 @@ enum Step {
     ToServer(Index),
     ClientAcks,
     ServerAcks,
-    /// What is under way is lost.
+    /// Messages in flight are lost.
     Break,
 }
 

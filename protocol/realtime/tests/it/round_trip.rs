@@ -1,4 +1,4 @@
-//! What is written is read again, however it is cut.
+//! Written messages are read back, however the bytes are split.
 
 use bytes::Bytes;
 use fleetline_signalr::{Arguments, Decoder, Encoded, List, Message, Protocol, Value};

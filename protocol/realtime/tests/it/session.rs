@@ -126,7 +126,7 @@ fn keep_alive() {
 }
 
 #[test]
-fn silent_client_is_told_to_come_back() {
+fn silent_client_is_asked_to_reconnect() {
     let mut session = opened();
     session.on_deadline(29 * SECOND);
     assert_eq!(drain(&mut session, 29 * SECOND), [send("{\"type\":6}\x1e")]);

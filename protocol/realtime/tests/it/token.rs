@@ -28,7 +28,7 @@ fn token(header: &str, payload: &str, key: &str) -> String {
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
 }
 
-/// What a token with these claims (and an expiry) says.
+/// The parsed claims of a token with these claims and an expiry.
 fn claims(more: &str) -> Claims {
     let payload = format!(r#"{{"exp":4600{more}}}"#);
     verify(&token(r#"{"alg":"HS256"}"#, &payload, KEY), &keys(), Audience::Any, NOW).unwrap()
@@ -167,19 +167,19 @@ fn audiences() {
 #[test]
 fn who_the_user_is() {
     let long = "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/nameidentifier";
-    let mut said = format!(r#","{long}":"d""#);
+    let mut fields = format!(r#","{long}":"d""#);
     assert_eq!(claims("").user_id, None);
-    assert_eq!(claims(&said).user_id.as_deref(), Some("d"));
+    assert_eq!(claims(&fields).user_id.as_deref(), Some("d"));
     for (kind, value) in [("sub", "c"), ("nameid", "b"), ("asrs.s.uid", "a")] {
-        said = format!(r#"{said},"{kind}":"{value}""#);
-        assert_eq!(claims(&said).user_id.as_deref(), Some(value), "{kind}");
+        fields = format!(r#"{fields},"{kind}":"{value}""#);
+        assert_eq!(claims(&fields).user_id.as_deref(), Some(value), "{kind}");
     }
     assert_eq!(claims(r#","asrs.s.uid":"","sub":7"#).user_id.as_deref(), Some("7"));
     assert_eq!(claims(r#","nameid":["x","y"]"#).user_id.as_deref(), Some("x"));
 }
 
 #[test]
-fn what_else_is_said() {
+fn other_claims() {
     let claims = claims(
         r#","aud":"x","iat":1,"nbf":2,"asrs.s.sn":"server","asrs.u.exp":"mine","iss":"me","list":["a","b"],"n":7,"t":true,"o":{"k":[1]},"none":null,"role":"r1","teams":["r2"],"asrs.s.rt":"teams","groups":["g"]"#,
     );
@@ -205,8 +205,8 @@ fn what_else_is_said() {
 }
 
 #[test]
-fn what_the_service_is_told() {
-    for (said, expected) in [
+fn claims_for_the_service() {
+    for (fields, expected) in [
         ("", None),
         (r#","asrs.s.aeo":3000"#, None),
         (r#","asrs.s.coae":"false","asrs.s.aeo":3000"#, None),
@@ -214,7 +214,7 @@ fn what_the_service_is_told() {
         (r#","asrs.s.coae":true,"asrs.s.aeo":3000"#, Some(3_000)),
         (r#","asrs.s.coae":1,"asrs.s.aeo":"3000""#, Some(3_000)),
     ] {
-        assert_eq!(claims(said).close_at_secs, expected, "{said}");
+        assert_eq!(claims(fields).close_at_secs, expected, "{fields}");
     }
     for (secs, expected) in [("0", None), ("1", Some(1_000)), ("\"30\"", Some(30_000)), ("31", None)] {
         assert_eq!(claims(&format!(r#","asrs.s.cht":{secs}"#)).handshake_timeout_ms, expected, "{secs}");
@@ -230,7 +230,7 @@ fn what_the_service_is_told() {
 fn minted_tokens_are_good() {
     let audience = client_audience("https://h", "Chat");
     assert_eq!(audience, "https://h/client/?hub=chat");
-    let said: Vec<Claim> =
+    let user_claims: Vec<Claim> =
         [("role", "a"), ("role", "b"), ("exp", "mine"), ("asrs.s.uid", "admin"), ("sub", "s")]
             .into_iter()
             .map(|(kind, value)| Claim { kind: kind.to_owned(), value: value.to_owned() })
@@ -242,7 +242,7 @@ fn minted_tokens_are_good() {
             let grant = Grant {
                 audience: &audience,
                 user_id,
-                claims: &said,
+                claims: &user_claims,
                 issued_at_secs: NOW,
                 lifetime_secs: 60,
                 close_at_secs,

@@ -81,7 +81,7 @@ setting_struct! {
         pub endpoints: BTreeMap<String, Endpoint> => Schema::map("ENDPOINT", checks::name, &endpoints::ENDPOINT, 64),
         /// Application properties that are added to messages at delivery.
         pub enrichments: Vec<Enrichment> => Schema::list(&Enrichment::SCHEMA, 100).keyed("key"),
-        /// What Event Hubs and Kafka clients read from the built-in endpoint.
+        /// The messages that Event Hubs and Kafka clients read from the built-in endpoint.
         pub built_in: BuiltIn => BuiltIn::SCHEMA,
         /// Sends device messages that match no route to the built-in endpoint, if `builtIn` is `routed`.
         pub fallback_route: FallbackRoute => FallbackRoute::SCHEMA,
@@ -97,7 +97,7 @@ impl Routing {
 }
 
 setting_enum! {
-    /// What the built-in endpoint contains.
+    /// The contents of the built-in endpoint.
     pub enum BuiltIn {
         /// All telemetry, whatever the routes do.
         All,

@@ -105,7 +105,7 @@ const ENROLLMENT: Schema = object![
     ),
     Property::new("initialTwin", "The twin of a new device.", TWIN),
     Property::new("capabilities", "The capabilities of a new device.", CAPABILITIES),
-    Property::new("reprovisionPolicy", "What happens when a device registers again.", REPROVISIONING),
+    Property::new("reprovisionPolicy", "The policy for a device that registers again.", REPROVISIONING),
     Property::new(
         "allocationPolicy",
         "How a device's hub is chosen.",

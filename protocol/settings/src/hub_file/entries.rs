@@ -62,7 +62,7 @@ fn with_kept_fields(given: &Value, current: Option<&Value>) -> Value {
     value
 }
 
-/// What remains of a pruned member of a map. A SignalR hub stays in default mode, which its app server has set.
+/// The remainder of a pruned member of a map. A SignalR hub stays in default mode, which its app server has set.
 fn after_pruning(member: &Value) -> Option<Value> {
     (member["mode"] == "default").then(|| json!({ "mode": "default" }))
 }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use crate::Problem;
 
-/// What applying a file would do, or has done. It contains no secret.
+/// The planned or completed changes of applying a file. It contains no secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {
@@ -34,7 +34,7 @@ pub struct FileProblem {
     pub name: String,
     /// The path inside the entry or the setting, such as `routes[2].condition`.
     pub place: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub text: String,
 }
 
@@ -52,13 +52,13 @@ pub struct Change {
     pub section: String,
     /// The entry, such as `reader` or `routes.hot`. Empty for the plain fields of a hub setting.
     pub name: String,
-    /// What happens to the entry.
+    /// The action that is applied to an entry.
     pub action: ChangeAction,
     /// The fields that change. Empty for a deletion.
     pub fields: Vec<FieldChange>,
 }
 
-/// What happens to an entry.
+/// The action that is applied to an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ChangeAction {

@@ -19,7 +19,7 @@ pub(super) struct Use {
     pub connection: String,
     pub usage: Usage,
     need: Need,
-    /// What the hub does for the operation. `resolve` sets it.
+    /// The hub's implementation of an operation. `resolve` sets it.
     pub served: Option<Served>,
 }
 

@@ -29,7 +29,7 @@ pub enum ConnectionKind {
     Request,
 }
 
-/// What the name of a connection is bound to.
+/// The target that the name of a connection is bound to.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub enum Connection {

@@ -48,7 +48,7 @@ pub enum ReceiveShape {
     EventHubsBuiltIn,
 }
 
-/// What the hub does for an operation.
+/// The hub's implementation of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Served {
     /// Sends a mail.
@@ -130,7 +130,7 @@ impl Served {
 }
 
 impl ConnectionKind {
-    /// What a connection of this kind does for an operation, or `None` if it doesn't serve the operation.
+    /// The implementation of an operation by a connection of this kind, or `None` if it doesn't serve the operation.
     ///
     /// `function` and `url` serve triggers as `request` does, because a definition often uses one connection for its
     /// trigger and for its actions.

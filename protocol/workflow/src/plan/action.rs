@@ -16,7 +16,7 @@ pub(crate) struct Action {
     /// The action as it is written.
     pub source: Value,
     pub kind: Kind,
-    /// What is evaluated when the action begins, and the path of that field.
+    /// The template that is evaluated when the action begins, and the path of that field.
     pub inputs: Template,
     pub inputs_field: &'static str,
     pub limit: Template,

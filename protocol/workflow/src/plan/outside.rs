@@ -61,7 +61,7 @@ impl Channel {
         }
     }
 
-    /// What evaluated inputs name.
+    /// The target that evaluated inputs name.
     pub fn target(self, inputs: &Value) -> Result<Target, String> {
         let part = self.target_key().map_or(inputs, |key| &inputs[key]);
         Ok(match self {

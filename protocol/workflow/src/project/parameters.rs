@@ -97,7 +97,7 @@ fn names_read(definition: &Value) -> Option<BTreeSet<String>> {
     calls.map(literal).collect()
 }
 
-/// What is known about one parameter so far.
+/// The information collected about one parameter so far.
 #[derive(Default)]
 struct Parameter<'a> {
     given: Given<'a>,

@@ -1,4 +1,5 @@
-//! What the built-in actions compute from their evaluated inputs. The checks use some of this for constant inputs.
+//! Computes the results of built-in actions from their evaluated inputs. The checks use some of this for constant
+//! inputs.
 
 use fleetline_expression::{Template, Value, time};
 

@@ -33,7 +33,7 @@ pub(crate) struct Step {
     pub attempts: Vec<(i64, i64, Failure)>,
 }
 
-/// What is only needed until a step ends.
+/// State that is only needed until a step ends.
 pub(crate) struct Active {
     pub work: Work,
     pub deadline_ms: Option<i64>,

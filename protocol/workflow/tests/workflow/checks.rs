@@ -1,4 +1,4 @@
-//! What deployment refuses, and what it warns of.
+//! The errors and warnings of deployment.
 
 use fleetline_workflow::connectors::ConnectionKind;
 use fleetline_workflow::project::Problem;

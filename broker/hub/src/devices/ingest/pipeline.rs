@@ -333,7 +333,7 @@ impl<'a> Sender<'a> {
         let now = Instant::now();
         let mut open = self.pipeline.open.lock();
         let goal = open.builder.count() + sent.count;
-        if let Some(wait) = self.gather.patience(now - self.origin, now - self.started, goal as usize) {
+        if let Some(wait) = self.gather.next_delay(now - self.origin, now - self.started, goal as usize) {
             open.goal = goal;
             self.until = Some(now + wait);
         }

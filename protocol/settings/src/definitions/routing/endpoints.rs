@@ -179,7 +179,7 @@ endpoint_struct! {
         pub password: String,
         /// `name` or `schema.name`.
         pub table: String,
-        /// What happens to a row that violates a unique constraint.
+        /// The handling of a row that violates a unique constraint.
         pub on_conflict: OnConflict,
         /// The CA certificates of the server (PEM).
         pub authority: String,
@@ -187,7 +187,7 @@ endpoint_struct! {
 }
 
 setting_enum! {
-    /// What happens to a row that violates a unique constraint.
+    /// The handling of a row that violates a unique constraint.
     pub enum OnConflict {
         /// The message becomes a dead letter.
         Fail,
