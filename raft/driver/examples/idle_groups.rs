@@ -1,7 +1,7 @@
-//! What a replica costs in memory that nobody uses: many groups of three replicas in one process, on virtual time.
-//! Prints KiB a replica right after the groups have a leader, and after each of some virtual minutes: queues of fixed
-//! size cost nothing until they have been gone round. An unoptimised build takes a minute for a minute, and its replicas
-//! are larger.
+//! Measures the memory of an idle replica: many groups of three replicas in one process, on virtual time. Prints KiB a
+//! replica right after the groups have a leader, and after each of some virtual minutes: queues of fixed size cost
+//! nothing until they have been gone round. An unoptimised build takes a minute for a minute, and its replicas are
+//! larger.
 //!
 //! `cargo run --release -p fleetline-raft-driver --example idle_groups [groups] [minutes]`
 #![allow(clippy::unwrap_used)] // a tool for engineers: any failure ends it

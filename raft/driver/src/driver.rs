@@ -232,7 +232,7 @@ impl Driver {
         self.transfer_slots.set_limit(per_peer);
     }
 
-    /// Bounds how many bytes a second this node sends to fill replicas at others; 0: no bound.
+    /// Limits how many bytes a second this node sends to fill replicas at others; 0: no limit.
     pub fn fill_replicas_at(&self, bytes_per_second: u64) {
         self.pace.set(bytes_per_second);
     }
@@ -350,26 +350,26 @@ impl Driver {
     /// `nodes` and the local replica.
     ///
     /// # Errors
-    /// If none of them is a leader that responds within `patience`.
+    /// If none of them is a leader that responds within `time_limit`.
     pub async fn confirm(
         self: &Arc<Self>,
         group: GroupId,
         nodes: &BTreeSet<NodeId>,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Confirmed, String> {
-        leader_confirmation::ask(self, group, nodes, patience).await
+        leader_confirmation::ask(self, group, nodes, time_limit).await
     }
 
-    /// Proposes a command on the group's leader. Tries this node, the known leader and `candidates` until `patience`
+    /// Proposes a command on the group's leader. Tries this node, the known leader and `candidates` until `time_limit`
     /// has elapsed.
     pub async fn propose_anywhere(
         &self,
         group: GroupId,
         command: Command,
         candidates: &BTreeSet<NodeId>,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Reply, ForwardError> {
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + time_limit;
         let mut hint = None;
         let mut reason = "nobody is known to have a replica".to_owned();
         loop {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::adaptive_throttle::{AdaptiveThrottle, Syncs};
 
-/// The bound, and how far it is used up.
+/// The limit, and how far it is used up.
 pub(crate) struct TransferRate {
     log: Arc<dyn NodeLog>,
     now: Mutex<Now>,
@@ -49,7 +49,7 @@ impl TransferRate {
         TransferRate { log, now: Mutex::default() }
     }
 
-    /// 0: no bound.
+    /// 0: no limit.
     pub(crate) fn set(&self, bytes_per_second: u64) {
         self.now.lock().allowed = (bytes_per_second > 0).then_some(bytes_per_second);
         metrics::gauge!("fleetline_peer_fill_rate_max").set(bytes_per_second as f64);
@@ -80,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    /// Transfers share the bound, pauses aren't made up for, and without a bound nobody waits.
+    /// Transfers share the limit, pauses aren't made up for, and without a limit nobody waits.
     #[tokio::test(start_paused = true)]
     async fn transfers_share_the_bound() {
         let pace = TransferRate::new(Arc::new(MemLog::new()));

@@ -106,7 +106,7 @@ impl GroupConfig {
 mod tests {
     use super::*;
 
-    /// What safety rests on isn't left to openraft's defaults: a restarted leader must be elected anew,
+    /// Settings that safety depends on aren't left to openraft's defaults: a restarted leader must be elected again,
     /// and a node that was away must not disturb a leader that has a majority.
     #[test]
     fn safety_switches() {

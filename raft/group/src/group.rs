@@ -330,14 +330,14 @@ impl Group {
         self.read_barrier().await?;
         let metrics = self.raft.metrics().borrow_watched().clone();
         let settled = metrics.membership_config.log_id() == metrics.committed_membership_config.log_id();
-        let unsaid = |reason: &str| ProposeError::Refused { group: self.group, reason: reason.to_owned() };
+        let refused = |reason: &str| ProposeError::Refused { group: self.group, reason: reason.to_owned() };
         if !settled || before.log_id() != metrics.membership_config.log_id() {
             situation("a leader is asked how far its log goes while its members change");
-            return Err(unsaid("its members are changing"));
+            return Err(refused("its members are changing"));
         }
         let set_at = *before.log_id();
         let (Some(membership), Some(last)) = (set_at, self.log.state(self.group).last) else {
-            return Err(unsaid("it has no members yet"));
+            return Err(refused("it has no members yet"));
         };
         Ok(Confirmed { membership, config: before.membership().clone(), last })
     }

@@ -58,8 +58,9 @@ pub trait Machine: Send + Sync + 'static {
         Spare::Durable
     }
 
-    /// Tells the machine that the entries of `lost` are skipped, which only a forced recovery does. The range is empty when a
-    /// recovery continues after earlier losses. The following commands were judged with the lost changes in place.
+    /// Tells the machine that the entries of `lost` are skipped, which only a forced recovery does. The range is empty
+    /// when a recovery continues after earlier losses. The following commands were validated with the lost changes in
+    /// place.
     fn entries_lost(&mut self, _lost: Range<LogIndex>) {}
 
     /// Like [`Machine::entries_lost`], for entries that are known to have held commands of the kind [`Spare::None`].

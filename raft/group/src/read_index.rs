@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(rounds.read().await, Some(4));
     }
 
-    /// A round that panics leaves nobody waiting, and the next read begins anew.
+    /// A round that panics leaves nobody waiting, and the next read starts a new round.
     #[tokio::test]
     async fn a_panic_ends_the_wait() {
         let shared: Arc<ReadRounds<u64>> = ReadRounds::new();

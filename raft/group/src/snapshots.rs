@@ -93,7 +93,7 @@ impl SnapshotStore {
         &self.dir
     }
 
-    /// The holds on the group's log. Whoever reads a source must hold its entries.
+    /// The holds on the group's log. A reader of a source must hold its entries.
     pub fn holds(&self) -> &LogHolds {
         &self.holds
     }

@@ -9,7 +9,7 @@
 //!   state machine here has a mark of its own, that says that everything is.
 //! - `get_initial_state_log_ids` isn't run: it purges entries that were never applied, and then wants a
 //!   snapshot up to there. Our snapshots are of what is applied, and retention purges nothing else; a
-//!   state machine that made one of nothing would lose those entries. What the rule says of term ends is
+//!   state machine that made one of nothing would lose those entries. The rule's part about term ends is
 //!   tested in `log_store`.
 //! - `transfer_snapshot` isn't run: it hands the snapshot that one state machine made to another as
 //!   openraft's handle. Our handle is no bytes: they come by `raft/driver`'s transfer, and

@@ -1,5 +1,5 @@
-//! What a peer request costs: 16 KiB requests, pipelined over TLS on the loopback interface, between
-//! two transports of this process. Prints throughput, and the CPU time of both sides together.
+//! Measures the cost of a peer request: 16 KiB requests, pipelined over TLS on the loopback interface, between two
+//! transports of this process. Prints throughput, and the CPU time of both sides together.
 //!
 //! `cargo run --release -p fleetline-raft-transport --example peer_cost [seconds] [in flight]`
 #![allow(clippy::unwrap_used)] // a tool for engineers: any failure ends it

@@ -74,7 +74,7 @@ pub enum TransportError {
     /// There is no connection, and one could not be made now.
     #[error("node {node} can't be reached: {reason}")]
     Unreachable {
-        /// Whom.
+        /// The destination node.
         node: NodeId,
         /// Why.
         reason: String,

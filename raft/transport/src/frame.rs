@@ -85,9 +85,9 @@ pub enum RefusedReason {
     Slow = 8,
     /// Too many connections that have not said who they are.
     TooMany = 9,
-    /// The node runs already, and this is a second process with a copy of its data folder.
+    /// The node runs already, and this is a second process with a copy of its data directory.
     Twin = 10,
-    /// The node was here with a later state of its data folder.
+    /// The node was here with a later state of its data directory.
     OldCopy = 11,
     /// The cluster was recovered without the node, after it had lost a majority.
     GivenUp = 12,

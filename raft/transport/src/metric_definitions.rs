@@ -3,7 +3,7 @@
 //! | Name | Unit | Meaning |
 //! |---|---|---|
 //! | `fleetline_peer_queue_bytes{lane}` | bytes | frames that wait to be written, over all peers |
-//! | `fleetline_peer_queue_bytes_max{lane}` | bytes | the bound of that queue, per peer |
+//! | `fleetline_peer_queue_bytes_max{lane}` | bytes | the limit of that queue, per peer |
 //! | `fleetline_peer_sent_bytes_total{lane}` | bytes | plaintext written |
 //! | `fleetline_peer_sent_frames_total{lane}` | frames | requests and answers written |
 //! | `fleetline_peer_received_bytes_total{lane}` | bytes | plaintext read |
@@ -14,7 +14,7 @@
 //! | `fleetline_peer_answers_overflow_total{lane}` | connections | closed because the peer doesn't read its answers |
 //! | `fleetline_peer_refused_total{reason}` | connections | connections that this node refused |
 //! | `fleetline_peer_unauthenticated_connections` | connections | those that have not finished the handshake |
-//! | `fleetline_peer_unauthenticated_connections_max` | connections | the bound of that number |
+//! | `fleetline_peer_unauthenticated_connections_max` | connections | the limit of that number |
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

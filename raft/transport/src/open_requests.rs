@@ -97,7 +97,7 @@ mod tests {
         assert!(open.take(kept).is_none());
     }
 
-    /// A peer that never answers meets the bound; a broken connection takes nothing more.
+    /// A peer that never answers meets the limit; a broken connection takes nothing more.
     #[test]
     fn bound_and_break() {
         let mut open = OpenRequests::new();

@@ -17,7 +17,7 @@
 //!
 //! Invariants:
 //! 1. The caller stores a changed history durably before it sends the result, or uses the connection.
-//! 2. Starts that a peer was never told of change nothing in how that peer's sightings are judged.
+//! 2. Starts that a peer was never told of change nothing in how that peer's sightings are checked.
 //! 3. The number of a start exceeds that of every earlier start that a peer was told of. Releases 0.2.0 and 0.3.0
 //!    compare only these numbers.
 //!
@@ -61,14 +61,14 @@ impl Start {
 
 /// The starts of this directory that one peer may remember.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Told {
+struct AnnouncedStarts {
     /// The peer has known this start. It remembers an earlier start only if it was itself put back to a copy.
     known: Start,
     /// Later starts that were claimed, oldest first.
     offered: Vec<Start>,
 }
 
-impl Told {
+impl AnnouncedStarts {
     fn newest(&self) -> &Start {
         self.offered.last().unwrap_or(&self.known)
     }
@@ -101,7 +101,7 @@ pub struct Claim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outdated;
 
-/// What becomes of a retired directory. In both cases the node stops, and has lost acknowledged entries.
+/// The fate of a retired directory. In both cases the node stops, and has lost acknowledged entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retired {
     /// The next start takes the original's place, and its replicas are rebuilt before they vote.
@@ -110,7 +110,7 @@ pub enum Retired {
     Duplicate,
 }
 
-/// What a data directory knows of its own starts and of those of its peers. See the module.
+/// A data directory's record of its own starts and of those of its peers. See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StartHistory {
@@ -118,7 +118,8 @@ pub struct StartHistory {
     current: Start,
     /// Sightings up to this start are accepted from every peer. They predate this history, or were replaced by a rebuild.
     floor: Start,
-    told: BTreeMap<u64, Told>,
+    #[serde(rename = "told")]
+    announced: BTreeMap<u64, AnnouncedStarts>,
     /// The number of a start that a peer has seen and this directory lacks.
     overtaken_by: Option<u64>,
     /// Another process was connected as this node, and no peer has admitted this directory since.
@@ -137,9 +138,9 @@ impl StartHistory {
 
     /// Begins a start of the directory with the id `disk`. `nonce` must be random.
     pub fn begin(&mut self, disk: &str, nonce: u64) {
-        let told = self.told.values().map(|told| told.newest().number);
+        let numbers = self.announced.values().map(|starts| starts.newest().number);
         let counted = if only_counts() { self.current.number } else { 0 };
-        let last = told.fold(self.floor.number.max(counted), u64::max);
+        let last = numbers.fold(self.floor.number.max(counted), u64::max);
         disk.clone_into(&mut self.disk);
         self.current = Start { number: last.saturating_add(1), nonce: format!("{nonce:016x}") };
     }
@@ -177,7 +178,7 @@ impl StartHistory {
             let Incarnation { disk, start } = Incarnation::parse(&sighting.incarnation);
             let Some((number, nonce)) = start.filter(|_| disk == self.disk) else { continue };
             let start = Start { number, nonce };
-            if !self.has_told(sighting.witness.unwrap_or(peer.0), &start) {
+            if !self.was_announced(sighting.witness.unwrap_or(peer.0), &start) {
                 situation("a peer has seen a start that a directory lacks");
                 self.overtaken_by = self.overtaken_by.max(Some(number));
             } else if sighting.witness.is_none() {
@@ -221,12 +222,12 @@ impl StartHistory {
     /// If the directory is known to be a copy.
     pub fn announce(&mut self, peer: NodeId) -> Result<(), Outdated> {
         self.check_current()?;
-        self.told.insert(peer.0, Told { known: self.current.clone(), offered: Vec::new() });
+        self.announced.insert(peer.0, AnnouncedStarts { known: self.current.clone(), offered: Vec::new() });
         self.limit_peers();
         Ok(())
     }
 
-    /// Remembers the start of a peer of an earlier release, which makes no claim. Only its number can be judged.
+    /// Remembers the start of a peer of an earlier release, which makes no claim. Only its number can be checked.
     ///
     /// # Errors
     /// If the peer's directory is an old copy.
@@ -253,7 +254,7 @@ impl StartHistory {
         let newest = self.current.number.max(self.overtaken_by.take().unwrap_or(0));
         let number = (newest / GENERATION + 1).saturating_mul(GENERATION).max(self.floor.number);
         self.floor = Start { number, nonce: self.current.nonce.clone() };
-        self.told.clear();
+        self.announced.clear();
         if std::mem::take(&mut self.has_rival) { Retired::Duplicate } else { Retired::Rebuild }
     }
 
@@ -279,38 +280,40 @@ impl StartHistory {
     }
 
     /// Whether `witness` can have `start` from this directory.
-    fn has_told(&self, witness: u64, start: &Start) -> bool {
+    fn was_announced(&self, witness: u64, start: &Start) -> bool {
         if only_counts() {
             return self.current.covers(start);
         }
-        let has = |told: &Told| told.known.covers(start) || told.offered.contains(start);
-        *start == self.current || self.floor.covers(start) || self.told.get(&witness).is_some_and(has)
+        let has = |starts: &AnnouncedStarts| starts.known.covers(start) || starts.offered.contains(start);
+        *start == self.current || self.floor.covers(start) || self.announced.get(&witness).is_some_and(has)
     }
 
     fn offer(&mut self, peer: NodeId, remembered: Option<Start>) {
-        let told = self.told.entry(peer.0).or_default();
-        if let Some(known) = remembered.filter(|start| start.number > told.known.number) {
-            told.offered.retain(|start| start.number > known.number);
-            told.known = known;
+        let starts = self.announced.entry(peer.0).or_default();
+        if let Some(known) = remembered.filter(|start| start.number > starts.known.number) {
+            starts.offered.retain(|start| start.number > known.number);
+            starts.known = known;
         }
-        if *told.newest() != self.current {
-            told.offered.push(self.current.clone());
+        if *starts.newest() != self.current {
+            starts.offered.push(self.current.clone());
         }
-        if told.offered.len() > OFFERED_MAX {
-            told.offered.remove(0);
+        if starts.offered.len() > OFFERED_MAX {
+            starts.offered.remove(0);
         }
         self.limit_peers();
     }
 
-    /// Stops tracking the peer that has been away longest. What it may remember is accepted from then on.
+    /// Stops tracking the peer that has been away longest. Any start that it may remember is accepted from then on.
     fn limit_peers(&mut self) {
-        if self.told.len() <= PEERS_MAX {
+        if self.announced.len() <= PEERS_MAX {
             return;
         }
-        let oldest = self.told.iter().min_by_key(|(_, told)| told.newest().number);
-        let Some((peer, newest)) = oldest.map(|(peer, told)| (*peer, told.newest().clone())) else { return };
+        let oldest = self.announced.iter().min_by_key(|(_, starts)| starts.newest().number);
+        let Some((peer, newest)) = oldest.map(|(peer, starts)| (*peer, starts.newest().clone())) else {
+            return;
+        };
         if newest != self.current {
-            self.told.remove(&peer);
+            self.announced.remove(&peer);
             if newest.number > self.floor.number {
                 self.floor = newest;
             }

@@ -202,7 +202,7 @@ impl TcpTransport {
     /// Binds the listener and begins to take connections.
     ///
     /// # Errors
-    /// When the address can't be bound, or a bound is zero or beyond what a frame can say.
+    /// When the address can't be bound, or a limit is zero or beyond what a frame can say.
     pub fn start(options: TcpOptions, handler: Arc<dyn PeerHandler>) -> io::Result<Arc<TcpTransport>> {
         TcpTransport::listen(options, handler, None)
     }

@@ -326,7 +326,7 @@ async fn removed_peer(pair: impl Pair) {
     assert_eq!(unknown.unwrap_err(), TransportError::UnknownPeer(NodeId(2)));
 }
 
-/// Answers queue up to a bound; beyond it the requester is disconnected, not waited for.
+/// Answers queue up to a limit; beyond it the requester is disconnected, not waited for.
 async fn unread_answers_are_bounded(pair: impl Pair) {
     let transport = pair.transport(1);
     let second = pair.recorder(2);
@@ -369,7 +369,7 @@ async fn a_frozen_node_is_not_up() {
     let first = TcpTransport::start(options(1), Arc::new(Recorder::default())).unwrap();
     let second = options(2);
     let (tell, address) = tokio::sync::oneshot::channel();
-    // What comes here blocks the only thread of node 2 until its other end is dropped.
+    // A receiver sent here blocks the only thread of node 2 until its sender is dropped.
     let (freeze, frozen) = std::sync::mpsc::channel::<std::sync::mpsc::Receiver<()>>();
     let node = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

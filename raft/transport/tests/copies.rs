@@ -125,7 +125,7 @@ async fn a_start_that_cannot_be_stored_is_not_admitted() {
 }
 
 #[tokio::test]
-async fn a_peer_of_an_earlier_release_is_judged_by_its_number() {
+async fn a_peer_of_an_earlier_release_is_checked_by_its_number() {
     let authority = Authority::new();
     let directory = Arc::<Directory>::default();
     let node = Node::start(&authority, 1, &directory, 1);

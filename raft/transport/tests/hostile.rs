@@ -1,5 +1,5 @@
-//! Strangers and broken peers at the door of the real transport. Frames are built by hand from the
-//! drawing in `frame.rs`, so a change of the layout shows here.
+//! Unknown and broken peers that connect to the real transport. Frames are built by hand from the drawing in
+//! `frame.rs`, so a change of the layout shows here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +98,7 @@ impl Door {
     }
 }
 
-/// What came until the end, which may be a clean one or a reset.
+/// Reads all bytes until the connection ends, cleanly or with a reset.
 async fn read_to_end<S: AsyncReadExt + Unpin>(stream: &mut S) -> Vec<u8> {
     let mut all = Vec::new();
     let mut buf = [0; 4096];
@@ -136,7 +136,7 @@ async fn strangers() {
     door.still_works().await;
 }
 
-/// A certificate of the authority that names no node is refused, and is told why.
+/// A certificate of the CA that names no node is refused, and is told why.
 #[tokio::test]
 async fn a_client_is_no_node() {
     let door = Door::new();
@@ -252,7 +252,7 @@ async fn half_a_hello_held_open() {
     assert!(door.recorder.heard().is_empty());
 }
 
-/// More strangers than the bound are closed at once; when they are gone, peers get in again.
+/// More strangers than the limit are closed at once; when they are gone, peers get in again.
 #[tokio::test]
 async fn many_connections() {
     let door = Door::new();

@@ -1,4 +1,4 @@
-//! What only the network in memory does: faults on purpose, repeatable from a seed.
+//! Features of only the in-memory network: faults on purpose, repeatable from a seed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -17,7 +17,7 @@ pub fn allowed() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Raises that number to the highest that needs no rights; gives it.
+/// Raises that number to the highest that needs no privileges, and returns it.
 ///
 /// # Errors
 /// The operating system's error. The old limit stays in effect.
@@ -51,7 +51,7 @@ pub fn is_lacking(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
-    /// Whatever is open counts, and the bound is never lowered.
+    /// Whatever is open counts, and the limit is never lowered.
     #[test]
     fn open_files_count() {
         let before = allowed();

@@ -1,4 +1,4 @@
-//! What the disk in memory loses, keeps and breaks on request: power cuts, faults, rot, a full disk.
+//! The failures that the in-memory disk simulates: power cuts, faults, rot, a full disk.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IoSlice};

@@ -1,5 +1,5 @@
-//! What the durable mark costs: MB/s and syncs/s of the log on a real folder for each policy,
-//! policies taking turns so that a busy machine hits all alike.
+//! Measures the cost of the durable mark: MB/s and syncs/s of the log on a real folder for each policy, policies taking
+//! turns so that a busy machine hits all alike.
 //!
 //! `cargo run --release -p fleetline-log --example mark_cost -- FOLDER [seconds per turn] [turns]`
 #![allow(clippy::unwrap_used)]

@@ -153,8 +153,8 @@ pub trait NodeLog: Send + Sync + Debug + 'static {
     /// late to refuse; see [`NodeLog::admit`].
     fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: Done) -> Result<(), LogError>;
 
-    /// Whether new user data may be proposed now: the reserve is untouched, the log isn't poisoned, and
-    /// the queue is within its bound. Cheap: called per proposal.
+    /// Whether new user data may be proposed now: the reserve is untouched, the log isn't poisoned, and the queue is
+    /// within its limit. Cheap: called per proposal.
     ///
     /// # Errors
     /// `DiskFull` and `Busy`, both to be tried again later; `Poisoned`.

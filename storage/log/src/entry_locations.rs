@@ -26,7 +26,7 @@ pub(crate) struct Loc {
 }
 
 impl Loc {
-    /// On its way to the disk; readable from memory.
+    /// Not yet written to the disk; readable from memory.
     pub(crate) const PENDING: Loc = Loc { segment: u32::MAX, pos: 0, len: 0 };
     /// Damaged or not yet installed.
     pub(crate) const MISSING: Loc = Loc { segment: u32::MAX - 1, pos: 0, len: 0 };

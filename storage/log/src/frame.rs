@@ -286,7 +286,7 @@ mod tests {
         (frame, bytes)
     }
 
-    /// What is encoded is decoded; any flipped bit, cut or other place is refused.
+    /// Frames round-trip; a flipped bit, a truncation or a wrong position is refused.
     #[test]
     fn frames_are_checked_bit_by_bit() {
         let (frame, bytes) = sample();

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use super::sync::{Condvar, Mutex};
 
-/// A queue of requests with a bound on their bytes.
+/// A queue of requests with a limit on their bytes.
 #[derive(Debug)]
 pub(crate) struct ByteQueue<T> {
     state: Mutex<State<T>>,
@@ -42,8 +42,8 @@ impl<T> ByteQueue<T> {
         ByteQueue { state: Mutex::new(state), work, room, bytes_max, blocking }
     }
 
-    /// Waits until `bytes` fit, or the queue is empty (so that a request larger than the bound
-    /// still goes through), or it is closed.
+    /// Waits until `bytes` fit, or the queue is empty (so that a request larger than the limit still goes through), or
+    /// it is closed.
     pub(crate) fn reserve(&self, bytes: u64) {
         let mut state = self.state.lock();
         while self.blocking && !state.closed && state.bytes > 0 && state.bytes + bytes > self.bytes_max {

@@ -557,7 +557,7 @@ mod tests {
         disk
     }
 
-    /// What a later release has written is neither damage nor skipped: the log isn't opened, nor changed.
+    /// Data from a later release is neither treated as damage nor skipped: the log isn't opened or changed.
     #[test]
     fn later_formats_are_refused() {
         let known = SegmentHead::default().encode();

@@ -200,8 +200,8 @@ mod tests {
         log.core().cells().iter().map(|cell| cell.state.lock().index.memory()).sum()
     }
 
-    /// What an entry costs in memory is far less than a byte once its segment is sealed, also after a start; before
-    /// that it is its place. Nothing that is read depends on it.
+    /// An entry costs far less than a byte of memory once its segment is sealed, also after a start; before that, it
+    /// costs its location. Reads are not affected.
     #[test]
     fn memory_of_sealed_entries() {
         let (disk, log) = filled();
@@ -231,7 +231,7 @@ mod tests {
         assert!(log.core().find(GROUPS[0]).unwrap().state.lock().index.filed(0).is_some());
     }
 
-    /// When an index can't be read, its segment is: the entries are what they were, and the index is written anew.
+    /// When an index can't be read, its segment is scanned: the entries are unchanged, and the index is rebuilt.
     #[test]
     fn lost_indexes() {
         for corrupt in [true, false] {

@@ -465,7 +465,7 @@ mod tests {
         }
     }
 
-    /// What release 0.1.0 wrote is read.
+    /// The format of release 0.1.0 is readable.
     #[test]
     fn the_first_form() {
         let vote =

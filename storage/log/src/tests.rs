@@ -4,7 +4,7 @@ mod loom_models;
 
 use crate::queue::ByteQueue;
 
-/// A round takes at least one item and otherwise keeps to its bound; bytes are given back.
+/// A round takes at least one item and otherwise keeps to its limit; bytes are given back.
 #[test]
 fn rounds_keep_to_their_bound() {
     let queue = ByteQueue::new(100, false);

@@ -430,7 +430,7 @@ impl Writer {
         }
     }
 
-    /// Brings the cache back under its bound, oldest entries first.
+    /// Brings the cache back under its limit, oldest entries first.
     fn evict(&mut self) {
         let used = &self.core.cache_bytes;
         let max = self.core.options.cache_bytes;

@@ -386,7 +386,7 @@ fn installing_a_snapshot_of_the_same_history() {
     });
 }
 
-/// What was stored before an orderly end is there afterwards, to the bit.
+/// Data stored before a clean shutdown is identical afterwards.
 #[test]
 fn reopening() {
     on_every_log(|subject| {

@@ -1,7 +1,7 @@
 //! Power cuts: random operations against the model, and every crash point of a recorded run.
 //!
-//! What must hold after any cut: the log is what some prefix of the requested frames makes, that
-//! prefix contains everything acknowledged, and nothing is reported as damaged or forgotten.
+//! The invariant after any power cut: the log is what some prefix of the requested frames makes, that prefix contains
+//! everything acknowledged, and nothing is reported as damaged or forgotten.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -252,7 +252,7 @@ fn every_crash_point() {
         let disk = MemDisk::new();
         let mut source = Source::new(seed + 1000);
         let options = || options("/log", segment_bytes(seed, 2048));
-        // What a first life left, so that the start itself is cut as well.
+        // Data from an earlier run, so that the startup is interrupted as well.
         let first = open(&disk, options()).0;
         let mut steps = Vec::new();
         for _ in 0..20 {

@@ -1,5 +1,5 @@
-//! Damage: rot, lost and replaced files. What is known to be lost reads as unavailable and can be
-//! repaired; what may have been a vote gives amnesia; nothing is skipped, and no wrong byte is read.
+//! Damage: rot, lost and replaced files. An entry that is known to be lost reads as unavailable and can be repaired;
+//! damage that may have hit a vote causes amnesia; nothing is skipped, and no wrong byte is read.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -177,7 +177,7 @@ fn flipped_bits_in_the_live_segment() {
 
 /// The tail of the log, once acknowledged, is cut off or rots: only the mark can tell.
 #[test]
-fn lost_tails_are_told_by_the_mark() {
+fn lost_tails_are_detected_by_the_mark() {
     let id = last_segment(&filled());
     let len = filled().contents(&segment(id)).unwrap().len() as u64;
     for cut in (0..len).step_by(29) {
@@ -233,8 +233,9 @@ fn what_is_known_from_elsewhere() {
     for (row, (disk, past, forgotten)) in table.into_iter().enumerate() {
         for past in [past, Past::Unknown] {
             let (log, report) = reopen(&disk, past);
-            let told = [log.state(GROUPS[0]).amnesia, log.state(GroupId(77)).amnesia, log.doubts_unknown()];
-            assert_eq!(told, [forgotten; 3], "row {row}, {past:?}: {report:?}");
+            let reported =
+                [log.state(GROUPS[0]).amnesia, log.state(GroupId(77)).amnesia, log.doubts_unknown()];
+            assert_eq!(reported, [forgotten; 3], "row {row}, {past:?}: {report:?}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! What real disks and kernels do: a page cache that outlives the process, pages that are clean after a failed sync, and
-//! unreadable blocks. Also what damage costs before and after a checkpoint.
+//! The behavior of real disks and kernels: a page cache that outlives the process, pages that are clean after a failed
+//! sync, and unreadable blocks. Also covers the cost of damage before and after a checkpoint.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -108,7 +108,7 @@ fn disk_full_is_refused_before_it_happens() {
     assert!((10..12).contains(&accepted), "{accepted}");
     settle(&log);
     assert!(log.admit(5_000).is_err());
-    // What was taken elsewhere may still come, and readers go on; the last eighth is for votes.
+    // Entries accepted elsewhere may still arrive, and readers continue; the last eighth is for votes.
     assert_eq!(log.admit_for(Purpose::Readers, 5_000), Ok(()));
     assert!(log.admit_for(Purpose::Readers, 25_000).is_err());
     assert_eq!(log.admit_revocation(25_000), Ok(()));
@@ -123,7 +123,7 @@ fn disk_full_is_refused_before_it_happens() {
     assert!(log.stats().free_bytes > 100_000);
 }
 
-/// The bound of the queue refuses, too, and says so; one request always fits into an empty one.
+/// The limit of the queue refuses, too, and says so; one request always fits into an empty one.
 #[test]
 fn a_full_queue_is_refused() {
     let disk = MemDisk::new();
@@ -293,8 +293,8 @@ fn retention_and_copy_forward() {
     }
 }
 
-/// A group that keeps its entries shares all segments with one that doesn't. What the disk holds is half as much
-/// again as what is kept, and some segments; nothing of it is lost.
+/// A group that keeps its entries shares all segments with one that doesn't. The disk holds 1.5 times the retained
+/// data, plus some segments; no retained entry is lost.
 #[test]
 fn few_bytes_are_held_by_others() {
     const SEGMENT: u64 = 32 << 10;
@@ -356,8 +356,8 @@ fn copies_do_not_fill_a_full_disk() {
     assert_eq!(collect(&*log)[&laggard].1.iter().filter(|read| read.is_ok()).count(), 40);
 }
 
-/// What announces the end of segments takes room as well. Of many that end at a time, on a full disk the first make
-/// it for the others.
+/// The frames that announce the removal of segments need space too. When many segments end at once on a full disk, the
+/// first ones free space for the others.
 #[test]
 fn many_segments_can_end_on_a_full_disk() {
     let disk = MemDisk::new();
@@ -382,7 +382,7 @@ fn many_segments_can_end_on_a_full_disk() {
     assert!(segments(&disk) <= 3, "{} segments", segments(&disk));
 }
 
-/// What a segment restates may be longer than segments are meant to be. Copying forward still comes to an end.
+/// The state that a segment repeats at its start may exceed the segment size. Copying forward still comes to an end.
 #[test]
 fn copies_end_although_segments_begin_with_much() {
     let disk = MemDisk::new();
@@ -422,7 +422,7 @@ fn restarts_do_not_pile_up_segments() {
     assert!(segments(&disk) <= 4, "{} segments", segments(&disk));
 }
 
-/// The cache gives up what is durable when over its bound, and never what is not.
+/// A cache over its limit evicts durable entries, and never other entries.
 #[test]
 fn the_cache_keeps_what_is_not_durable() {
     let disk = MemDisk::new();

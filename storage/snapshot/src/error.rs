@@ -83,7 +83,7 @@ pub enum SnapshotError {
         what: &'static str,
         /// The value.
         value: u64,
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// The bytes are sound but are not the snapshot that was announced.

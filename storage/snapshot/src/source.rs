@@ -240,7 +240,8 @@ impl SnapshotSource {
         Ok(frame)
     }
 
-    /// What is sent instead of a lost entry. If its term is lost too, it gets the term of the closest entry before it.
+    /// The placeholder that is sent instead of a lost entry. If its term is lost too, it gets the term of the closest
+    /// entry before it.
     fn placeholder(&self, index: LogIndex) -> LogEntry {
         let id = if index == self.meta.last.index {
             self.meta.last

@@ -398,7 +398,7 @@ mod tests {
         assert!(matches!(&error, SnapshotError::Damaged { reason, .. } if reason.contains(why)), "{error}");
     }
 
-    /// What is built rightly is read; each rule of the whole, broken behind right checksums, is seen.
+    /// A valid snapshot is read; each violation of a structural rule is detected, even with correct checksums.
     #[test]
     fn every_rule_of_the_whole_is_checked() {
         let chunks = Built::new().rows(&["a", "b"]).rows(&["c"]).entries(&[(2, 10), (3, 11)]).end().unwrap();
@@ -462,7 +462,7 @@ mod tests {
 
     /// A newer version or kind of row says so, so that an operator upgrades and doesn't search for rot.
     #[test]
-    fn newer_formats_are_told_from_damage() {
+    fn newer_formats_are_distinguished_from_damage() {
         let mut built = Built::new();
         built.bytes[6] = 2;
         let found = read(&built.bytes).unwrap_err();

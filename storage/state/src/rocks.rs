@@ -11,8 +11,8 @@
 //!   key:               group u32 BE | kind u8 | key bytes          kind 0xff is never given
 //! ```
 //!
-//! Scans set bounds of (group, kind) instead of a prefix extractor: every seek is then in total
-//! order, and range tombstones of retention end where the bound is.
+//! Scans set bounds of (group, kind) instead of a prefix extractor: every seek is then in total order, and range
+//! tombstones of retention end at those bounds.
 //!
 //! Invariants:
 //! 1. No write goes to a WAL; no two families are ever flushed apart.

@@ -80,8 +80,7 @@ mod rocks {
             self.store.clone().unwrap()
         }
 
-        /// What a killed process leaves is what is in the files; closing would flush, so the files
-        /// are copied first.
+        /// A killed process leaves only the contents of its files; closing would flush, so the files are copied first.
         fn restart(&mut self) {
             let copy = tempfile::tempdir().unwrap();
             for (name, content) in files_at_one_moment(self.dir.path()) {
@@ -459,7 +458,7 @@ mod rocks_only {
         let found = store.scan(G, INDEX, b"", usize::MAX);
         assert!(matches!(found, Err(StateError::Damaged(_))), "{found:?}");
         assert_eq!((store.damaged(), RocksState::known_damage(rocks.dir.path())), (vec![G], None));
-        // Its replica starts anew: what is damaged is in nobody's way.
+        // Its replica is rebuilt: the damaged rows don't get in the way.
         store.write(batch(|b| b.delete_group(G))).unwrap();
         store.write(batch(|b| b.put(G, INDEX, "00007", "new"))).unwrap();
         assert_eq!(store.scan(G, INDEX, b"", usize::MAX).unwrap().len(), 1);

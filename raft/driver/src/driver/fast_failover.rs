@@ -35,13 +35,13 @@ use crate::resend;
 
 /// How long the peer has to prove that it lives.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the heirs that are needed for a majority have to say how long their logs are.
+/// How long the successors that are needed for a majority have to report the length of their logs.
 const MAJORITY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum extra time for the other voters to respond. A voter that does not respond is left out of the
 /// comparison.
 const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a campaign may take on a fast network before the heirs compare again: syncs of two votes. Each next campaign
-/// may take twice as long.
+/// How long a campaign may take on a fast network before the successors compare again: syncs of two votes. Each next
+/// campaign may take twice as long.
 const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often the voters compare logs. All rounds together take about one election timeout.
 const ROUNDS: u32 = 3;
@@ -72,7 +72,7 @@ pub(crate) fn peer_died(driver: &Arc<Driver>, dead: NodeId) {
 /// Campaigns whenever this node is the best successor, until a leader exists in a term after `term`.
 async fn succeed(driver: Arc<Driver>, group: Group, dead: NodeId, term: Term) {
     for round in 0..ROUNDS {
-        let first = is_first_heir(&driver, &group, dead, round).await;
+        let first = is_first_successor(&driver, &group, dead, round).await;
         situation(if first {
             "campaigning to replace a dead leader"
         } else {
@@ -92,17 +92,17 @@ async fn succeed(driver: Arc<Driver>, group: Group, dead: NodeId, term: Term) {
 /// Whether this node has the longest log among the voters that respond. Ties are broken by an order that rotates per
 /// group, so that one node does not inherit every group, and per round, so that an inactive node does not block the
 /// election. A node that cannot reach a majority is never chosen, because its campaign would only raise the term.
-async fn is_first_heir(driver: &Arc<Driver>, group: &Group, dead: NodeId, round: u32) -> bool {
+async fn is_first_successor(driver: &Arc<Driver>, group: &Group, dead: NodeId, round: u32) -> bool {
     if !driver.voting_entry(group.id()).is_ok_and(|entry| entry.torn.is_over()) {
         return false;
     }
     let status = group.status();
-    let heirs: Vec<NodeId> = status.voters.iter().copied().filter(|node| *node != dead).collect();
-    let Some(place) = heirs.iter().position(|node| *node == driver.node()) else {
+    let successors: Vec<NodeId> = status.voters.iter().copied().filter(|node| *node != dead).collect();
+    let Some(place) = successors.iter().position(|node| *node == driver.node()) else {
         return false;
     };
     let last = driver.log().state(group.id()).last;
-    let turn = |place: usize| Reverse((place + group.id().0 as usize + round as usize) % heirs.len());
+    let turn = |place: usize| Reverse((place + group.id().0 as usize + round as usize) % successors.len());
     let term = status.term;
     let compare = async |(other, node): (usize, NodeId)| {
         let ask = || last_of(driver, node, group.id(), term, last);
@@ -110,7 +110,7 @@ async fn is_first_heir(driver: &Arc<Driver>, group: &Group, dead: NodeId, round:
             resend::until_answered(ask, || sleep(CAMPAIGN_TIMEOUT).map(|()| true)).await;
         theirs.map(|theirs| ((theirs, turn(other)) < (last, turn(place)), round_trip))
     };
-    let others = heirs.iter().copied().enumerate().filter(|(other, _)| *other != place);
+    let others = successors.iter().copied().enumerate().filter(|(other, _)| *other != place);
     let mut answers: FuturesUnordered<_> = others.map(compare).collect();
     let mut votes_missing = status.voters.len() / 2;
     let mut deadline = Instant::now() + MAJORITY_RESPONSE_TIMEOUT;

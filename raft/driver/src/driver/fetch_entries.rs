@@ -104,7 +104,7 @@ impl EntryFetcher for PeerFetcher {
             if starting && let Some(settled) = settle(&driver, group, index, gone).await {
                 return Ok(settled);
             }
-            let Some(said) = maybe.filter(|_| !self.is_lost(group, index)) else {
+            let Some(failure) = maybe.filter(|_| !self.is_lost(group, index)) else {
                 if starting {
                     continue;
                 }
@@ -114,7 +114,7 @@ impl EntryFetcher for PeerFetcher {
                 }
                 return Ok(Fetched::OnlyAsState);
             };
-            reason = said;
+            reason = failure;
         }
         situation("no peer could give what is damaged here");
         Err(reason)
@@ -131,11 +131,11 @@ impl EntryFetcher for PeerFetcher {
 /// is not part of the majority that confirms the leader. The leader therefore has every committed entry.
 async fn settle(driver: &Arc<Driver>, group: GroupId, index: LogIndex, gone: bool) -> Option<Fetched> {
     let peers = driver.peers_of(group).into_iter().collect();
-    let said = driver.confirm(group, &peers, PEER_TIMEOUT).await.ok()?;
+    let confirmed = driver.confirm(group, &peers, PEER_TIMEOUT).await.ok()?;
     if gone {
         Some(Fetched::OnlyAsState)
     } else {
-        (said.last.index < index).then_some(Fetched::NeverCommitted)
+        (confirmed.last.index < index).then_some(Fetched::NeverCommitted)
     }
 }
 

@@ -266,12 +266,12 @@ async fn answer_heartbeats(
 }
 
 /// openraft answers a heartbeat only when all earlier entries are synced. On a slow disk, the leader would lose its lease and
-/// fail its reads after each write. So after `patience`, a heartbeat that only waits for the sync is confirmed here.
-async fn answer_heartbeat(group: &Group, request: AppendRequest, patience: Duration) -> pb::AppendResponse {
+/// fail its reads after each write. So after `time_limit`, a heartbeat that only waits for the sync is confirmed here.
+async fn answer_heartbeat(group: &Group, request: AppendRequest, time_limit: Duration) -> pb::AppendResponse {
     let (term, leader, _) = vote_parts(&request.vote);
     let named = request.prev_log_id.as_ref().map(log_id_from_raft);
     let mut answer = pin!(group.raft().append_entries(request));
-    let answer = match tokio::time::timeout(patience, answer.as_mut()).await {
+    let answer = match tokio::time::timeout(time_limit, answer.as_mut()).await {
         Ok(answer) => answer,
         Err(_) if group.may_confirm_before_sync((term, leader), named) => Ok(AppendResponse::Success),
         Err(_) => answer.await,
@@ -375,7 +375,7 @@ fn on_fetch(
         leader_confirmation::answer(driver, group, replier);
         return Ok(());
     }
-    if log_rollback::is_told(&head) {
+    if log_rollback::is_notice(&head) {
         log_rollback::hear(driver, from, group, replier);
         return Ok(());
     }

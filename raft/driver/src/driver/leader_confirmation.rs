@@ -41,16 +41,16 @@ pub(crate) fn is_asked(head: &pb::FetchEntries) -> bool {
 pub(crate) fn answer(driver: &Arc<Driver>, group: GroupId, replier: Replier) {
     let entry = driver.entry(group);
     tokio::spawn(async move {
-        let said = match entry {
+        let confirmed = match entry {
             Some(entry) => entry.group.confirm().await.map_err(|error| error.to_string()),
             None => Err(not_here(group)),
         };
         let mut head = pb::FetchEntriesResponse::default();
         let mut body = Vec::new();
-        match said {
-            Ok(said) => {
+        match confirmed {
+            Ok(confirmed) => {
                 situation("a leader says how far its log goes");
-                for entry in to_entries(said) {
+                for entry in to_entries(confirmed) {
                     let (meta, payload) = messages::entry_parts(entry);
                     head.entries.push(meta);
                     body.extend([payload.head, payload.body].into_iter().filter(|part| !part.is_empty()));
@@ -68,7 +68,7 @@ pub(crate) async fn ask(
     driver: &Arc<Driver>,
     group: GroupId,
     nodes: &BTreeSet<NodeId>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<Confirmed, String> {
     let here = driver
         .group(group)
@@ -79,8 +79,8 @@ pub(crate) async fn ask(
     if asked.is_empty() {
         return Err(format!("no node is known to have a replica of group {group}"));
     }
-    match tokio::time::timeout(patience, select_ok(asked)).await {
-        Ok(Ok((said, _))) => Ok(said),
+    match tokio::time::timeout(time_limit, select_ok(asked)).await {
+        Ok(Ok((confirmed, _))) => Ok(confirmed),
         Ok(Err(reason)) => Err(reason),
         Err(_) => Err(format!("no leader of group {group} answered in time")),
     }
@@ -100,9 +100,9 @@ async fn ask_peer(driver: &Driver, peer: NodeId, group: GroupId) -> Result<Confi
     from_entries(entries).ok_or_else(|| format!("{peer} gave no membership"))
 }
 
-fn to_entries(said: Confirmed) -> [LogEntry; 2] {
-    let set = Entry { log_id: said.membership, payload: EntryPayload::Membership(said.config) };
-    [entry_to_log(set), LogEntry { id: said.last, kind: ID_ONLY, payload: Payload::default() }]
+fn to_entries(confirmed: Confirmed) -> [LogEntry; 2] {
+    let set = Entry { log_id: confirmed.membership, payload: EntryPayload::Membership(confirmed.config) };
+    [entry_to_log(set), LogEntry { id: confirmed.last, kind: ID_ONLY, payload: Payload::default() }]
 }
 
 fn from_entries(entries: Vec<LogEntry>) -> Option<Confirmed> {

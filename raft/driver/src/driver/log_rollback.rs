@@ -107,7 +107,7 @@ pub(crate) fn tell(driver: &Weak<Driver>, peer: NodeId, group: GroupId, upto: Lo
 }
 
 /// Whether a fetch is such a notice.
-pub(crate) fn is_told(head: &pb::FetchEntries) -> bool {
+pub(crate) fn is_notice(head: &pb::FetchEntries) -> bool {
     head.first == ROLLBACK_NOTICE_INDEX
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn watch(driver: &Arc<Driver>, group: Group) {
         return;
     }
     if known.removed {
-        // Drained and taken back, mostly.
+        // Usually, the node was drained and then returned to service.
         tracing::info!(group = %group.id(), "a replica that was removed earlier is rebuilt on this node")
     } else {
         tracing::error!(
@@ -61,11 +61,11 @@ pub(crate) fn watch(driver: &Arc<Driver>, group: Group) {
 /// Returns once the replica is refilled; `None` when it or the driver has ended before.
 pub(crate) async fn refill(driver: &Weak<Driver>, group: &Group) -> Option<()> {
     loop {
-        let said = ask_leader(&driver.upgrade()?, group).await;
-        if let Ok(said) = said {
+        let confirmed = ask_leader(&driver.upgrade()?, group).await;
+        if let Ok(confirmed) = confirmed {
             let mut applied = group.applied();
             let covers = |applied: &Option<LogId>| {
-                let refilled = |id: LogId| id.index >= said.last.index || id.term > said.last.term;
+                let refilled = |id: LogId| id.index >= confirmed.last.index || id.term > confirmed.last.term;
                 applied.is_some_and(refilled) || mutant("a replica votes again before it is refilled")
             };
             match tokio::time::timeout(CATCH_UP_TIMEOUT, applied.wait_for(covers)).await {

@@ -42,7 +42,7 @@ pub enum CallError {
     /// It was not sent, or the other node refused it: nothing has happened.
     #[error("the request could not be sent to node {node}: {reason}")]
     NotSent {
-        /// Whom.
+        /// The destination node.
         node: NodeId,
         /// Why.
         reason: String,
@@ -50,7 +50,7 @@ pub enum CallError {
     /// It was sent and may have been done.
     #[error("the request was sent to node {node}, but its outcome is unknown: {reason}")]
     Unknown {
-        /// Whom.
+        /// The destination node.
         node: NodeId,
         /// Why.
         reason: String,

@@ -83,7 +83,7 @@ impl Resting {
 
     /// How long the replica of `group` on `node` waits for a leader that is silent: as long as a follower does, and
     /// each another time, so that not all campaign at once.
-    fn patience(&self, node: NodeId, group: GroupId) -> Duration {
+    fn leader_timeout(&self, node: NodeId, group: GroupId) -> Duration {
         let (min, max) = self.election;
         max + min + (max - min) * ((node.0 as u32).wrapping_add(group.0) % 8) / 8
     }
@@ -110,11 +110,11 @@ impl Resting {
 
     /// Handles a peer's announcement that the groups it leads are idle. Quiesces and returns the groups whose local
     /// replicas agree.
-    pub(crate) fn hear(&self, driver: &Driver, from: NodeId, told: Vec<pb::RestingGroup>) -> Vec<u32> {
+    pub(crate) fn hear(&self, driver: &Driver, from: NodeId, offers: Vec<pb::RestingGroup>) -> Vec<u32> {
         let now = Instant::now();
-        let mut agreed = Vec::with_capacity(told.len());
+        let mut agreed = Vec::with_capacity(offers.len());
         let mut state = self.state.lock();
-        for pb::RestingGroup { group: id, term, last } in told {
+        for pb::RestingGroup { group: id, term, last } in offers {
             let Some(group) = driver.group(GroupId(id)) else { continue };
             let last = last.map(|last| LogId { term: Term(last.term), index: LogIndex(last.index) });
             let agrees = group
@@ -141,7 +141,7 @@ impl Resting {
         let mut state = self.state.lock();
         state.followed.retain(|id, followed| {
             let Some(group) = driver.group(*id) else { return false };
-            let is_heard = now - followed.heard < self.patience(node, *id);
+            let is_heard = now - followed.heard < self.leader_timeout(node, *id);
             let stays = group.rests() && is_heard && group.leader() == (Some(followed.leader), followed.term);
             if !is_heard {
                 situation("a replica wakes, as it hears no more of its leader");
@@ -247,11 +247,11 @@ impl Driver {
 /// the gap for silence.
 async fn tell(driver: Weak<Driver>, resting: Arc<Resting>, peer: NodeId, offered: Vec<(GroupId, Standing)>) {
     let sent = Instant::now();
-    let told = offered.iter().map(|(group, standing)| {
+    let groups = offered.iter().map(|(group, standing)| {
         let last = pb::LogId { term: standing.last.term.0, index: standing.last.index.0 };
         pb::RestingGroup { group: group.0, term: standing.term.0, last: Some(last) }
     });
-    let frame = pb::Heartbeats { resting: told.collect(), ..pb::Heartbeats::default() };
+    let frame = pb::Heartbeats { resting: groups.collect(), ..pb::Heartbeats::default() };
     if let Some(driver) = driver.upgrade() {
         let heartbeats = driver.heartbeats().clone();
         let limit = driver.config().reply_timeout();

@@ -61,7 +61,7 @@ impl Incoming {
     }
 }
 
-/// What a follower answers to an offered snapshot.
+/// A follower's response to an offered snapshot.
 #[derive(Debug)]
 pub(super) enum Accepted {
     /// It needs the bytes from this offset on.

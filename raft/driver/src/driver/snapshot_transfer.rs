@@ -70,9 +70,9 @@ impl Sender<'_> {
         kind: MessageKind,
         head: &impl Message,
         body: Bytes,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<A, StreamingError<TypeConfig>> {
-        answer_of(self.send(kind, head, body).await?, patience).await
+        answer_of(self.send(kind, head, body).await?, time_limit).await
     }
 
     /// Returns once the message is queued after the earlier messages.
@@ -91,15 +91,15 @@ impl Sender<'_> {
 }
 
 /// How long a follower may take to install so many bytes. Its answer may be lost, so there is an end.
-fn patience_for(bytes: u64) -> Duration {
+fn finish_timeout(bytes: u64) -> Duration {
     STEP_TIMEOUT + Duration::from_secs(bytes / INSTALLED_PER_SECOND)
 }
 
 async fn answer_of<A: Message + Default>(
     reply: ReplyFuture,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<A, StreamingError<TypeConfig>> {
-    let answer = tokio::time::timeout(patience, reply).await;
+    let answer = tokio::time::timeout(time_limit, reply).await;
     let answer = answer.map_err(|_| broken("follower did not answer in time"))?.map_err(broken)?;
     messages::decode(&answer).map_err(broken)
 }
@@ -257,7 +257,8 @@ pub(crate) async fn send(
     open.fewer_than(1).await?;
     watched.install();
     let finish = pb::SnapshotFinish { vote: Some(messages::vote_to_pb(&vote)), snapshot_id: meta.id };
-    let answer = sender.call(MessageKind::SnapshotFinish, &finish, Bytes::new(), patience_for(offset)).await;
+    let answer =
+        sender.call(MessageKind::SnapshotFinish, &finish, Bytes::new(), finish_timeout(offset)).await;
     holds.transfer_progressed(target, meta.first_retained);
     let answer: pb::SnapshotFinishResponse = answer?;
     accepted(&answer.refused)?;
@@ -367,7 +368,7 @@ mod tests {
     /// A partition of the usual size has three quarters of an hour on a slow disk, and a small one is tried again soon.
     #[test]
     fn large_installs_have_more_time() {
-        assert!(patience_for(10 << 30) > Duration::from_secs(45 * 60));
-        assert_eq!(patience_for(1 << 20), STEP_TIMEOUT);
+        assert!(finish_timeout(10 << 30) > Duration::from_secs(45 * 60));
+        assert_eq!(finish_timeout(1 << 20), STEP_TIMEOUT);
     }
 }

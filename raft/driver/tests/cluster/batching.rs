@@ -1,4 +1,4 @@
-//! Proposals that come while others are on their way.
+//! Proposals that arrive while others are in flight.
 
 use bytes::Bytes;
 use fleetline_raft_group::{Command, Group};
@@ -29,7 +29,7 @@ fn order_stays() {
     });
 }
 
-/// Whoever gives up holds up nobody: neither one that is on its way nor one that waits.
+/// An abandoned proposal delays no other proposal, whether it is in flight or waiting.
 #[test]
 fn the_next_follow_those_that_nobody_waits_for() {
     on_virtual_time(async {

@@ -1,4 +1,4 @@
-//! Who follows a leader whose process has died, and how soon.
+//! The successor of a leader whose process has died, and the time until it takes over.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ fn a_dead_leader_is_succeeded_at_once() {
     });
 }
 
-/// That holds whichever of its heirs has the shorter log: it doesn't take a term from the other one.
+/// That holds whichever of its successors has the shorter log: it doesn't take a term from the other one.
 #[test]
 fn the_longest_log_succeeds() {
     for which in 0..2 {
@@ -68,9 +68,9 @@ fn the_longest_log_succeeds() {
     }
 }
 
-/// Heirs who don't hear each other at first try again, long before the election time-out.
+/// Successors that don't hear each other at first try again, long before the election time-out.
 #[test]
-fn heirs_try_again() {
+fn successors_try_again() {
     on_virtual_time(async {
         let mut cluster = TestCluster::start(3).await;
         cluster.put("a", "1").await;
@@ -92,11 +92,11 @@ fn heirs_try_again() {
 #[test]
 fn an_amnesiac_succeeds_nobody() {
     for which in 0..2 {
-        on_virtual_time(amnesiac_heir(which));
+        on_virtual_time(amnesiac_successor(which));
     }
 }
 
-async fn amnesiac_heir(which: usize) {
+async fn amnesiac_successor(which: usize) {
     let mut cluster = TestCluster::start(3).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;

@@ -73,8 +73,8 @@ fn the_best_copy_fills_the_other() {
     });
 }
 
-/// What stands behind a damaged entry goes, and is told; a copy that has forgotten votes again; a group of which
-/// nothing is here begins empty.
+/// Entries after a damaged entry are dropped and reported; a replica that has lost its log votes again; a group without
+/// local data starts empty.
 #[test]
 fn what_remains() {
     on_virtual_time(async {

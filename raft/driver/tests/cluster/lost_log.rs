@@ -119,7 +119,7 @@ fn who_was_not_reached_is_asked_again() {
     });
 }
 
-/// A state that is lost while the log has let go of what came before: the replica starts anew, but not before a leader
+/// A state that is lost while the log has let go of what came before: the replica is rebuilt, but not before a leader
 /// is there who can refill it. Until then nothing of its log is deleted.
 #[test]
 fn a_lost_state_comes_from_the_leader() {
@@ -152,8 +152,8 @@ fn a_lost_state_comes_from_the_leader() {
     });
 }
 
-/// A crash keeps a snapshot from being installed, and the disk damages it: the replica starts anew once a leader is there
-/// who sends another one. Until then it waits, and nothing of it is deleted.
+/// A crash keeps a snapshot from being installed, and the disk damages it: the replica is rebuilt once a leader is
+/// there who sends another one. Until then it waits, and nothing of it is deleted.
 #[test]
 fn a_damaged_snapshot_comes_again() {
     on_virtual_time(async {

@@ -195,7 +195,7 @@ fn on_virtual_time(test: impl Future<Output = ()>) {
     runtime.block_on(test);
 }
 
-/// What is acknowledged is on every replica, in one order.
+/// Acknowledged entries are on every replica, in the same order.
 #[test]
 fn replicates() {
     on_virtual_time(async {
@@ -284,8 +284,8 @@ fn fills_a_replica_by_snapshot() {
     });
 }
 
-/// The pieces of a long snapshot are on their way together: it takes fewer round trips than it has pieces. Operators may
-/// bound how many go in a second.
+/// The pieces of a long snapshot are in flight together: it takes fewer round trips than it has pieces. Operators may
+/// limit how many go in a second.
 #[test]
 fn how_long_a_long_snapshot_takes() {
     const PIECES: u32 = 24;
@@ -322,7 +322,7 @@ async fn fills_a_replica(pieces: u32, way: Duration, rate: u64) -> Duration {
     began.elapsed()
 }
 
-/// What a leader's disk has damaged of its log comes from a follower, so that a replica can still be filled.
+/// Entries that are damaged on a leader's disk are fetched from a follower, so that a replica can still be filled.
 #[test]
 fn fills_a_replica_although_the_leader_has_damage() {
     on_virtual_time(async {
@@ -427,7 +427,7 @@ fn a_full_replica_makes_room_for_a_snapshot() {
             node.log.retain_from(GROUP, LogIndex(50)).unwrap();
         }
         cluster.network.heal_all();
-        // What it has flushed can go; the last of it says where the log ends.
+        // Flushed entries can be deleted; the last of them records where the log ends.
         while full.log.state(GROUP).first_retained < LogIndex(30) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -511,7 +511,7 @@ fn damage_that_nobody_has_noticed_is_settled_before_the_start() {
     });
 }
 
-/// Its peers may keep only what came of the entry: then it starts anew, from a snapshot.
+/// Its peers may keep only what came of the entry: then it is rebuilt, from a snapshot.
 #[test]
 fn a_starting_replica_is_refilled_when_the_damaged_is_compacted() {
     on_virtual_time(async {
@@ -541,18 +541,24 @@ fn a_replica_that_has_lost_terms_can_lead() {
             cluster.put(&format!("k{i}"), "v").await;
         }
         let leader = cluster.leader().await;
-        let heir = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-        cluster.wait_value(heir, "k9", "v").await;
-        let node = &cluster.nodes[&heir];
+        let successor = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
+        cluster.wait_value(successor, "k9", "v").await;
+        let node = &cluster.nodes[&successor];
         node.driver.stop_group(GROUP).await;
         (3..9).for_each(|index| node.log.damage_with_term(GROUP, LogIndex(index)));
         node.start_group().await;
         let state = node.log.state(GROUP);
         assert_eq!((state.purged, state.first_retained), (state.last, LogIndex(0)));
         cluster.put("a", "1").await;
-        cluster.wait_value(heir, "a", "1").await;
-        cluster.nodes[&leader].group().transfer_leader(heir).await.unwrap();
-        cluster.nodes[&heir].group().raft().wait(None).current_leader(heir.0, "it leads").await.unwrap();
+        cluster.wait_value(successor, "a", "1").await;
+        cluster.nodes[&leader].group().transfer_leader(successor).await.unwrap();
+        cluster.nodes[&successor]
+            .group()
+            .raft()
+            .wait(None)
+            .current_leader(successor.0, "it leads")
+            .await
+            .unwrap();
         cluster.put("b", "2").await;
         cluster.wait_value(leader, "b", "2").await;
     });
@@ -619,7 +625,7 @@ fn an_amnesiac_votes_only_when_refilled() {
     });
 }
 
-/// A group that this disk may have forgotten isn't made anew; one that can't have been here is.
+/// A group that this disk may have forgotten isn't recreated; one that can't have been here is.
 #[test]
 fn a_forgotten_group_is_not_made_anew() {
     on_virtual_time(async {
@@ -666,17 +672,17 @@ async fn with_a_leaver(isolated: bool) -> (TestCluster, NodeId, NodeId) {
     cluster.wait_value(NodeId(4), "a", "1").await;
     let others: BTreeSet<NodeId> = cluster.nodes.keys().copied().collect();
     let leaving = &cluster.nodes[&followers[0]].driver;
-    let said = leaving.confirm(GROUP, &others, Duration::from_secs(5)).await.unwrap();
-    assert!(said.has_member(followers[0]) && said.has_member(NodeId(4)));
+    let confirmed = leaving.confirm(GROUP, &others, Duration::from_secs(5)).await.unwrap();
+    assert!(confirmed.has_member(followers[0]) && confirmed.has_member(NodeId(4)));
     group.change_voters(&BTreeSet::from([leader, NodeId(4)])).await.unwrap();
     leaving.stop_group(GROUP).await;
-    let said = leaving.confirm(GROUP, &others, Duration::from_secs(5)).await.unwrap();
-    assert!(!said.has_member(followers[0]) && said.has_member(leader));
+    let confirmed = leaving.confirm(GROUP, &others, Duration::from_secs(5)).await.unwrap();
+    assert!(!confirmed.has_member(followers[0]) && confirmed.has_member(leader));
     (cluster, leader, followers[0])
 }
 
-/// A replica that was removed leaves nothing behind but its vote, also when its rows outlived a crash;
-/// should it be placed here again, it is filled anew and votes again.
+/// A replica that was removed leaves nothing behind but its vote, also when its rows outlived a crash; should it be
+/// placed here again, it is filled again and votes again.
 #[test]
 fn a_removed_replica_can_come_back() {
     on_virtual_time(async {

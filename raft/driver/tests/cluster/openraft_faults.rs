@@ -40,7 +40,7 @@ const REAL: NodeId = NodeId(1);
 const PLAYED: NodeId = NodeId(2);
 /// Enough for a few round trips, and much shorter than a heartbeat interval.
 const MOMENT: Duration = Duration::from_millis(10);
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
 async fn until(what: &str, is_met: impl Fn() -> bool) {
     let wait = async {
@@ -48,7 +48,7 @@ async fn until(what: &str, is_met: impl Fn() -> bool) {
             sleep(Duration::from_millis(1)).await;
         }
     };
-    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never happened: {what}"));
+    timeout(WAIT_LIMIT, wait).await.unwrap_or_else(|_| panic!("never happened: {what}"));
 }
 
 /// How the played node treats appends.
@@ -146,7 +146,7 @@ struct Pair {
 
 impl Pair {
     async fn start(appends: Appends) -> Pair {
-        let config = GroupConfig { append_timeout: PATIENCE * 10, ..GroupConfig::default() };
+        let config = GroupConfig { append_timeout: WAIT_LIMIT * 10, ..GroupConfig::default() };
         let cluster = TestCluster::start_with(1, &config, MemOptions::default()).await;
         let (learner, _transport) = Played::join(&cluster.network);
         learner.0.lock().appends = appends;
@@ -204,7 +204,7 @@ impl Pair {
         pair.caught_up().await;
         pair.learner.0.lock().appends = Appends::Refuse;
         let last = pair.write(10).await;
-        pair.leader.compact(last.index, PATIENCE).await.unwrap();
+        pair.leader.compact(last.index, WAIT_LIMIT).await.unwrap();
         pair.answer_is_held().await;
         pair.learner.0.lock().appends = Appends::Accept;
         pair
@@ -324,7 +324,7 @@ fn a_snapshot_that_is_installed_after_a_rollback_is_not_sent_again() {
 fn a_purge_after_a_rollback_does_not_stop_the_leader() {
     on_virtual_time(async {
         let (pair, last) = Pair::with_a_waiting_stream().await;
-        let mut purge = Box::pin(pair.leader.compact(last.index, PATIENCE));
+        let mut purge = Box::pin(pair.leader.compact(last.index, WAIT_LIMIT));
         assert!(timeout(MOMENT, &mut purge).await.is_err(), "the purge waits for the stream");
         pair.lose_log().await;
         purge.await.unwrap();
@@ -345,7 +345,7 @@ fn a_stream_whose_entries_are_deleted_ends() {
         pair.learner.0.lock().appends = Appends::Accept;
         pair.learner.send_held();
         // openraft postpones this while the stream runs.
-        pair.leader.compact(last.index, PATIENCE).await.unwrap();
+        pair.leader.compact(last.index, WAIT_LIMIT).await.unwrap();
         pair.answer_is_held().await;
     });
 }
@@ -439,7 +439,7 @@ fn a_second_snapshot_is_not_taken_while_the_first_is_installed() {
         let call = async |kind: MessageKind, head: Vec<u8>, body: Vec<Bytes>| {
             let message = PeerMessage { group: GROUP, kind: kind as u8, head: head.into(), body };
             let answer = leader.send(REAL, Lane::Bulk, message).await.unwrap();
-            timeout(PATIENCE, answer).await.ok().map(Result::unwrap)
+            timeout(WAIT_LIMIT, answer).await.ok().map(Result::unwrap)
         };
         let is_taken = async |meta: &SnapshotMeta| {
             let begin = pb::SnapshotBegin { vote, snapshot_id: meta.id.clone(), ..Default::default() };

@@ -62,8 +62,8 @@ fn a_command_wakes_its_group() {
     });
 }
 
-/// Who leads a resting group is missed as soon as another leader: at once when its process dies, and after an
-/// election's time-out when it is only silent.
+/// The loss of a quiesced group's leader is noticed as quickly as that of any leader: at once when its process dies,
+/// and after an election timeout when it is only silent.
 #[test]
 fn a_lost_leader_is_replaced() {
     for dies in [true, false] {

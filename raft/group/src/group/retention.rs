@@ -26,18 +26,18 @@ impl Group {
 
     /// Moves the logical purge point up to `upto`, which the state store must have flushed: a start applies
     /// again what comes behind that.
-    pub async fn compact(&self, upto: LogIndex, patience: Duration) -> Result<(), GroupError> {
+    pub async fn compact(&self, upto: LogIndex, time_limit: Duration) -> Result<(), GroupError> {
         let raft_error = |error: &dyn fmt::Display| GroupError::Raft(error.to_string());
         self.raft.trigger().snapshot().await.map_err(|e| raft_error(&e))?;
         let target = Some(upto.0);
         self.raft
-            .wait(Some(patience))
+            .wait(Some(time_limit))
             .metrics(|m| m.snapshot.map(|id| id.index) >= target, "snapshot made")
             .await
             .map_err(|e| raft_error(&e))?;
         self.raft.trigger().purge_log(upto.0).await.map_err(|e| raft_error(&e))?;
         self.raft
-            .wait(Some(patience))
+            .wait(Some(time_limit))
             .metrics(|m| m.purged.map(|id| id.index) >= target, "log purged")
             .await
             .map(drop)
@@ -48,8 +48,8 @@ impl Group {
     /// again, and those that are held. Needs no free space.
     ///
     /// # Errors
-    /// If consensus has stopped, takes longer than `patience`, or the disk fails. The caller should retry.
-    pub async fn release(&self, first: LogIndex, patience: Duration) -> Result<(), GroupError> {
+    /// If consensus has stopped, takes longer than `time_limit`, or the disk fails. The caller should retry.
+    pub async fn release(&self, first: LogIndex, time_limit: Duration) -> Result<(), GroupError> {
         let Some(flushed) = self.flushed() else {
             return Ok(());
         };
@@ -84,7 +84,7 @@ impl Group {
         }
         let purge_to = LogIndex(first.0 - 1);
         if state.purged.is_none_or(|purged| purged.index < purge_to) {
-            self.compact(purge_to, patience).await?;
+            self.compact(purge_to, time_limit).await?;
         }
         // A hold may have begun during the purge.
         self.log.retain_from(self.group, first.min(allowed()))?;

@@ -11,7 +11,7 @@ pub struct MemOptions {
     pub faults: LinkFaults,
     /// As on the real transport. Default 16 MiB.
     pub frame_bytes_max: usize,
-    /// As on the real transport; small values reach the bound in a simulation. Default 8 MiB.
+    /// As on the real transport; small values reach the limit in a simulation. Default 8 MiB.
     pub lane_queue_bytes_max: usize,
     /// How long a send waits for its first connection over a cut link. Default 3 s.
     pub connect_timeout: Duration,

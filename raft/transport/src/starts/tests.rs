@@ -204,7 +204,7 @@ fn the_number_of_tracked_peers_is_limited() {
         hub.start(0);
         hub.nodes[0].claim(NodeId(peer), &[]).unwrap();
     }
-    assert_eq!(hub.nodes[0].told.len(), PEERS_MAX);
+    assert_eq!(hub.nodes[0].announced.len(), PEERS_MAX);
     assert_eq!(hub.meet(0, 1), Ok(()));
 }
 
@@ -277,7 +277,7 @@ proptest! {
 
     /// A directory is refused exactly if a peer knows of a start that the directory has neither claimed nor replaced.
     #[test]
-    fn the_limited_history_judges_like_a_complete_history(steps in steps()) {
+    fn the_limited_history_decides_like_a_complete_history(steps in steps()) {
         let mut hub = Hub::new();
         let mut truth = Truth::default();
         (1..3).for_each(|peer| truth.note_claim(&hub, peer));

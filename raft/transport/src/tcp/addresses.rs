@@ -1,4 +1,4 @@
-//! What is known about the IP addresses of peers, apart from what DNS says.
+//! The known IP addresses of peers, apart from the results of DNS.
 //!
 //! A node that restarts in a container often gets a new IP address, and DNS caches keep the old one for a while.
 //! `accept` records where a peer connects from, `broker/node` passes on what peers report, and `dial` records

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Invariants:
-//! 1. What is in the queue costs at most `queue_bytes_max` plus one frame.
+//! 1. The queue holds at most `queue_bytes_max` plus one frame.
 //! 2. Requests that were read and not answered cost at most `INBOUND_BYTES_MAX` plus one frame;
 //!    beyond that the connection is not read.
 //! 3. Once closed, every open request has failed and no new one is taken.

@@ -205,7 +205,7 @@ async fn join_by_claim(
     claim: Claim,
 ) -> Result<Joined, Refusal> {
     let joined =
-        shared.presence.join_judged(hello.node, hello.lane, &hello.disk_incarnation).map_err(refused)?;
+        shared.presence.join_validated(hello.node, hello.lane, &hello.disk_incarnation).map_err(refused)?;
     starts.admit(shared, hello.node, claim).await?;
     Ok(joined)
 }
@@ -216,7 +216,7 @@ async fn join_by_number(shared: &Shared, hello: &Hello) -> Result<Joined, Refusa
         return shared.presence.join(*node, *lane, disk_incarnation).map_err(refused);
     };
     starts.admit_by_number(shared, *node, disk_incarnation.clone()).await?;
-    shared.presence.join_judged(*node, *lane, disk_incarnation).map_err(refused)
+    shared.presence.join_validated(*node, *lane, disk_incarnation).map_err(refused)
 }
 
 fn refused((reason, text): (RefusedReason, String)) -> Refusal {
@@ -237,7 +237,7 @@ fn own_hello(shared: &Shared, versions: (u32, u32), lane: Lane) -> Hello {
         versions,
         node: shared.node,
         lane,
-        cluster: told_cluster(&shared.cluster, shared.era),
+        cluster: cluster_with_era(&shared.cluster, shared.era),
         disk_incarnation: shared.disk_incarnation.clone(),
     }
 }
@@ -269,15 +269,15 @@ fn check_certificate(shared: &Shared, stream: &Stream, peer: NodeId) -> Result<(
 }
 
 /// A cluster's name with its era; release 0.1.0 knows the first one alone, without a number.
-fn told_cluster(cluster: &str, era: u32) -> String {
+fn cluster_with_era(cluster: &str, era: u32) -> String {
     match era {
         0 => cluster.to_owned(),
         era => format!("{cluster}+{era}"),
     }
 }
 
-fn check_cluster(shared: &Shared, told: &str, peer: NodeId) -> Result<(), Refusal> {
-    let (cluster, era) = told.split_once('+').unwrap_or((told, "0"));
+fn check_cluster(shared: &Shared, claimed: &str, peer: NodeId) -> Result<(), Refusal> {
+    let (cluster, era) = claimed.split_once('+').unwrap_or((claimed, "0"));
     let era: Option<u32> = era.parse().ok().filter(|_| cluster == shared.cluster);
     let given_up = |node: NodeId| format!("cluster {cluster} was recovered without node {node}");
     match era {
@@ -298,7 +298,7 @@ fn check_cluster(shared: &Shared, told: &str, peer: NodeId) -> Result<(), Refusa
             Err(refusal(RefusedReason::Cluster, text))
         }
         None => {
-            let text = format!("peer belongs to cluster {told:?}, this node to {:?}", shared.cluster);
+            let text = format!("peer belongs to cluster {claimed:?}, this node to {:?}", shared.cluster);
             Err(refusal(RefusedReason::Cluster, text))
         }
     }

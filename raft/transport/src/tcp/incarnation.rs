@@ -5,13 +5,13 @@
 //!  <disk>/<start>/<nonce>     the start's number, and what only this start has
 //! ```
 //!
-//! [`crate::starts`] creates and judges it. Release 0.1.0 compares only the whole text, and only with open connections.
-//! Releases 0.2.0 and 0.3.0 compare the numbers: a smaller number marks an old copy, and equal numbers with different
-//! nonces mark two clones.
+//! [`crate::starts`] creates and validates it. Release 0.1.0 compares only the whole text, and only with open
+//! connections. Releases 0.2.0 and 0.3.0 compare the numbers: a smaller number marks an old copy, and equal numbers
+//! with different nonces mark two clones.
 
 use std::fmt;
 
-/// Which start of which data folder a node is.
+/// Which start of which data directory a node is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incarnation {
     /// Random id of the folder.
@@ -65,7 +65,8 @@ impl fmt::Display for Incarnation {
 mod tests {
     use super::*;
 
-    /// What is told reads back; a release that tells only its disk is never behind, nor is anybody behind it.
+    /// An incarnation's text round-trips; a release that sends only its disk ID is neither behind nor ahead of any
+    /// other.
     #[test]
     fn texts_and_order() {
         for text in ["d", "d/7/ab", "d/x/ab", "d/7"] {

@@ -147,9 +147,10 @@ impl Link {
             let reason = format!("{} (next attempt in {} ms)", state.last_error, wait.as_millis());
             return Err(TransportError::Unreachable { node: self.peer, reason });
         }
-        let (told, outcome) = watch::channel(None);
+        let (outcome_sender, outcome) = watch::channel(None);
         let address = state.address.clone();
-        let attempt = tokio::spawn(self.clone().attempt(shared.clone(), address, told)).abort_handle();
+        let attempt =
+            tokio::spawn(self.clone().attempt(shared.clone(), address, outcome_sender)).abort_handle();
         state.current = Current::Connecting { outcome: outcome.clone(), attempt };
         Ok(Err(outcome))
     }
@@ -158,7 +159,7 @@ impl Link {
         self: Arc<Self>,
         shared: Arc<Shared>,
         address: String,
-        told: watch::Sender<Option<Outcome>>,
+        outcome_sender: watch::Sender<Option<Outcome>>,
     ) {
         let _alive = shared.alive();
         let made = timeout(shared.connect_timeout, self.dialer.connect(&shared, &address)).await;
@@ -169,7 +170,7 @@ impl Link {
             Ok(met) => self.on_connected(&shared, met),
             Err(reason) => self.on_failed(&shared, reason),
         };
-        told.send_replace(Some(outcome));
+        outcome_sender.send_replace(Some(outcome));
     }
 
     fn on_connected(&self, shared: &Arc<Shared>, met: Met) -> Outcome {

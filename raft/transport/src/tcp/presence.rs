@@ -96,7 +96,7 @@ impl Presence {
         newest: &BTreeMap<NodeId, String>,
         remember: Remember,
     ) -> Presence {
-        let newest = newest.iter().map(|(node, told)| (*node, Incarnation::parse(told))).collect();
+        let newest = newest.iter().map(|(node, claimed)| (*node, Incarnation::parse(claimed))).collect();
         Presence {
             handler,
             silence,
@@ -115,29 +115,29 @@ impl Presence {
         self: &Arc<Self>,
         node: NodeId,
         lane: Lane,
-        told: &str,
+        claimed: &str,
     ) -> Result<Joined, (RefusedReason, String)> {
-        self.check_rival(node, told)?;
-        self.check_newest(node, &Incarnation::parse(told))?;
-        self.join_judged(node, lane, told)
+        self.check_rival(node, claimed)?;
+        self.check_newest(node, &Incarnation::parse(claimed))?;
+        self.join_validated(node, lane, claimed)
     }
 
     /// Refuses an incarnation while another process is connected as this node.
-    pub(crate) fn check_rival(&self, node: NodeId, told: &str) -> Result<(), (RefusedReason, String)> {
+    pub(crate) fn check_rival(&self, node: NodeId, claimed: &str) -> Result<(), (RefusedReason, String)> {
         let peers = self.peers.lock();
         peers
             .get(&node)
-            .map_or(Ok(()), |present| self.check_present(node, present, &Incarnation::parse(told)))
+            .map_or(Ok(()), |present| self.check_present(node, present, &Incarnation::parse(claimed)))
     }
 
-    /// Like [`Presence::join`], for a start that is judged by its history.
-    pub(crate) fn join_judged(
+    /// Like [`Presence::join`], for a start that is checked by its history.
+    pub(crate) fn join_validated(
         self: &Arc<Self>,
         node: NodeId,
         lane: Lane,
-        told: &str,
+        claimed: &str,
     ) -> Result<Joined, (RefusedReason, String)> {
-        let incarnation = Incarnation::parse(told);
+        let incarnation = Incarnation::parse(claimed);
         let telling = self.telling.lock();
         let (first, heard) = {
             let mut peers = self.peers.lock();
@@ -269,12 +269,12 @@ mod tests {
     }
 
     fn presence(handler: Arc<Heard>, newest: &[&str]) -> Arc<Presence> {
-        let newest = newest.iter().map(|told| (NODE, (*told).to_owned())).collect();
+        let newest = newest.iter().map(|claimed| (NODE, (*claimed).to_owned())).collect();
         Arc::new(Presence::new(handler, SILENCE, &newest, Arc::new(|_, _| {})))
     }
 
-    fn refused(presence: &Arc<Presence>, told: &str) -> Option<RefusedReason> {
-        presence.join(NODE, Lane::Control, told).err().map(|(reason, _)| reason)
+    fn refused(presence: &Arc<Presence>, claimed: &str) -> Option<RefusedReason> {
+        presence.join(NODE, Lane::Control, claimed).err().map(|(reason, _)| reason)
     }
 
     /// Only the first join and the last leave are told; another disk is refused meanwhile only.
@@ -297,22 +297,22 @@ mod tests {
     /// idle, and so may a connection that nobody keeps awake.
     #[tokio::test(start_paused = true)]
     async fn silence_is_no_presence() {
-        for (told, lane, up) in
+        for (claimed, lane, up) in
             [("d/1/a", Lane::Control, false), ("d", Lane::Control, true), ("d/1/a", Lane::Bulk, true)]
         {
             let presence = presence(Arc::default(), &[]);
-            let joined = presence.join(NODE, lane, told).ok().unwrap();
+            let joined = presence.join(NODE, lane, claimed).ok().unwrap();
             tokio::time::advance(Duration::from_millis(900)).await;
             assert!(presence.is_up(NODE));
             tokio::time::advance(Duration::from_millis(200)).await;
-            assert_eq!(presence.is_up(NODE), up, "{told}");
+            assert_eq!(presence.is_up(NODE), up, "{claimed}");
             joined.heard().touch(Instant::now());
             assert!(presence.is_up(NODE), "it is back");
         }
     }
 
     /// A second process on a copy of the folder waits until the first has gone or is silent. An older copy than was
-    /// here before isn't let in at all, also by a node that has been started anew since.
+    /// here before is always refused, also by a node that has restarted since.
     #[tokio::test(start_paused = true)]
     async fn copies_of_a_folder() {
         let presence = presence(Arc::default(), &["d/6/x"]);

@@ -1,4 +1,4 @@
-//! What the tests of both transports share: a recording handler and a throw-away authority.
+//! Shared helpers for the tests of both transports: a recording handler and a throw-away CA.
 #![allow(dead_code)] // the example `peer_cost` uses only a part
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub const HOLD: u8 = 2;
 /// The handler answers with as many bytes as the request's head says (u32, little-endian).
 pub const GROW: u8 = 3;
 
-/// What a handler heard.
+/// An event that a handler received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
     Request { from: u64, lane: Lane, number: u32, len: usize },
@@ -96,7 +96,7 @@ impl PeerHandler for Recorder {
         }
         let heard = Heard::Request { from: from.0, lane, number: message.group.0, len: message.len() };
         if message.kind == HOLD {
-            // Whoever waits for what was heard finds the replier there.
+            // A test that waits for the event must find the replier already stored.
             self.held.lock().push((message, replier));
             return self.record(heard);
         }
@@ -147,7 +147,7 @@ pub struct Leaf {
     key: Vec<u8>,
 }
 
-/// An authority for tests, and the certificates it gave.
+/// A CA for tests, and the certificates that it issued.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     names: Arc<Mutex<BTreeMap<Vec<u8>, NodeId>>>,

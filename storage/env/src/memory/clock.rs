@@ -69,7 +69,7 @@ mod tests {
 
     /// The wall clock jumps both ways, the monotonic one never goes back, small steps add up.
     #[test]
-    fn moves_only_when_told() {
+    fn moves_only_when_advanced() {
         let clock = ManualClock::new(TimestampMs(1_000));
         let other = clock.clone();
         for _ in 0..4 {

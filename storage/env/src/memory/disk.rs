@@ -132,7 +132,7 @@ impl MemDisk {
         self.state.lock().recording.as_ref().map_or(0, |recording| recording.changes.len())
     }
 
-    /// What change `n` (from 0) of the recording was, for messages of tests.
+    /// Describes change `n` (from 0) of the recording, for messages of tests.
     pub fn describe(&self, n: usize) -> String {
         let state = self.state.lock();
         let change = state.recording.as_ref().and_then(|recording| recording.changes.get(n));

@@ -1,4 +1,4 @@
-//! What the tests of the log share: entries, options, and a picture of everything a log holds.
+//! Shared helpers for the log's tests: entries, options, and a picture of everything a log holds.
 #![allow(dead_code)]
 
 use std::collections::BTreeMap;

@@ -60,7 +60,7 @@ pub(crate) struct PendingFile {
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) meta: SnapshotMeta,
     pub(crate) cut: Option<Cut>,
-    /// What is left to install, in the order of the file.
+    /// The sections that remain to be installed, in the order of the file.
     pub(crate) sections: Vec<Section>,
 }
 

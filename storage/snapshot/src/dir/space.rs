@@ -66,7 +66,7 @@ struct Waiter {
     short: Option<(Instant, u64)>,
 }
 
-/// Who has been promised space, and who waits for it.
+/// The space reservations, and the transfers that wait for space.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     transfers: BTreeMap<GroupId, Weak<Claim>>,

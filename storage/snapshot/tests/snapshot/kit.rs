@@ -379,7 +379,7 @@ pub fn receiver() -> Node {
     node
 }
 
-/// What `receiver` must hold once the snapshot of `sender` is installed.
+/// The contents that `receiver` must have once the snapshot of `sender` is installed.
 pub fn expected(
     sender: &Node,
     receiver: &Node,

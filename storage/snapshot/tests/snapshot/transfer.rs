@@ -51,7 +51,7 @@ fn a_pending_snapshot_can_be_discarded() {
     assert_eq!((restarted.dir().pending_installs().unwrap(), restarted.contents()), (vec![], before));
 }
 
-/// What does the work may move between threads.
+/// The types that do the work can move between threads.
 #[test]
 fn moves_between_threads() {
     fn check<T: Send>() {}

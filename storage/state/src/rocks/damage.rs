@@ -42,7 +42,7 @@ const SYSTEM_ERRORS: [&str; 5] = [
 const ADVICE: &str = "The next start rebuilds the state from its spare copy, the log or other nodes. If none has its data, \
      restore a backup with `fleetline restore`";
 
-/// What the store was doing when it failed.
+/// The operation during which the store failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum During {
     Open,

@@ -73,7 +73,8 @@ mod tests {
         batch
     }
 
-    /// Rounds are taken up to the bound, and only the last value of a row is left of them, also after a write that failed.
+    /// Rounds are taken up to the limit, and only the last value of a row is left of them, also after a write that
+    /// failed.
     #[test]
     fn rounds_are_held_up_to_a_bound() {
         let mut held = Held::default();
