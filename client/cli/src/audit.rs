@@ -31,8 +31,9 @@ pub struct AuditArgs {
 pub(crate) async fn run(context: &ContextArgs, args: &AuditArgs) -> Result<(), CliError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let since = TimestampMs(now.saturating_sub(args.since).as_millis() as u64);
-    let told = context.connect().await?.admin().audit(since, args.lines).await?;
-    let reports = told.into_iter().map(|(node, text)| (node.node.0, text.map_err(|error| error.to_string())));
+    let responses = context.connect().await?.admin().audit(since, args.lines).await?;
+    let reports =
+        responses.into_iter().map(|(node, text)| (node.node.0, text.map_err(|error| error.to_string())));
     let (lines, gaps) = merge(reports);
     for line in &lines {
         if args.json { say!("{line}") } else { say!("{}", show(line)) }

@@ -425,16 +425,20 @@ impl Status {
 
 async fn gather(admin: &Admin) -> Result<Status, CliError> {
     let metadata = admin.metadata().await?;
-    let told = admin.partitions().await?.into_iter().map(|told| (told.node.node, told.partitions.ok()));
-    Ok(summarize(metadata, told))
+    let reports =
+        admin.partitions().await?.into_iter().map(|report| (report.node.node, report.partitions.ok()));
+    Ok(summarize(metadata, reports))
 }
 
 /// Combines the nodes' reports. A node may still list replicas that were moved away from it, so replicas are counted
 /// from the leaders' reports.
-fn summarize(metadata: Metadata, told: impl Iterator<Item = (NodeId, Option<Vec<PartitionInfo>>)>) -> Status {
+fn summarize(
+    metadata: Metadata,
+    reports: impl Iterator<Item = (NodeId, Option<Vec<PartitionInfo>>)>,
+) -> Status {
     let mut partitions: BTreeMap<u32, (bool, PartitionInfo)> = BTreeMap::new();
     let mut silent = Vec::new();
-    for (node, infos) in told {
+    for (node, infos) in reports {
         let Some(infos) = infos else {
             silent.push(node);
             continue;
@@ -656,13 +660,13 @@ mod tests {
     /// partition has left are not believed, and the latter counts as empty.
     #[test]
     fn the_newest_leader_speaks() {
-        let told = [
+        let reports = [
             (NodeId(1), Some(vec![info(Some(1), 3, &[1, 2, 3])])),
             (NodeId(2), Some(vec![info(Some(2), 4, &[2, 3, 4])])),
             (NodeId(3), None),
             (NodeId(4), Some(vec![info(Some(2), 4, &[2, 3])])),
         ];
-        let status = summarize(metadata(&[1], &[2, 3, 4]), told.into_iter());
+        let status = summarize(metadata(&[1], &[2, 3, 4]), reports.into_iter());
         assert_eq!(ids(&status.partitions[&0].voters), [2, 3, 4]);
         assert_eq!(status.replicas.get(&NodeId(1)), None);
         assert_eq!(status.leads, BTreeMap::from([(NodeId(2), 1)]));

@@ -33,7 +33,7 @@ pub(crate) struct FakeResponse {
 }
 
 /// An answer; status 0 ends the connection instead.
-pub(crate) fn said(status: u16, body: &str) -> FakeResponse {
+pub(crate) fn fake_response(status: u16, body: &str) -> FakeResponse {
     FakeResponse { status, body: body.to_owned(), headers: HeaderMap::new(), closes: false }
 }
 
@@ -148,7 +148,7 @@ async fn serve(
 
 async fn answer(
     request: Request<Incoming>,
-    said: FakeResponse,
+    scripted: FakeResponse,
     connection: usize,
     sender: mpsc::UnboundedSender<RecordedRequest>,
 ) -> Result<Response<Full<Bytes>>, CutOff> {
@@ -156,13 +156,13 @@ async fn answer(
     let body = body.collect().await.unwrap().to_bytes().to_vec();
     let line = format!("{} {}", head.method, head.uri);
     drop(sender.send(RecordedRequest { line, headers: head.headers, body, connection }));
-    if said.status == 0 {
+    if scripted.status == 0 {
         return Err(CutOff);
     }
-    let mut response = Response::new(Full::new(Bytes::from(said.body)));
-    *response.status_mut() = said.status.try_into().unwrap();
-    *response.headers_mut() = said.headers;
-    if said.closes {
+    let mut response = Response::new(Full::new(Bytes::from(scripted.body)));
+    *response.status_mut() = scripted.status.try_into().unwrap();
+    *response.headers_mut() = scripted.headers;
+    if scripted.closes {
         response.headers_mut().insert("connection", "close".parse().unwrap());
     }
     Ok(response)

@@ -279,7 +279,7 @@ impl HubFile {
     }
 }
 
-/// The machines of the nodes that a context folder names, beside this one.
+/// The machines of the nodes that a context directory names, beside this one.
 fn other_hosts(folder: &Path, host: &str) -> Vec<String> {
     let text = fleetline_saved::read(folder.join("endpoints")).unwrap_or_default();
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
@@ -394,7 +394,7 @@ mod tests {
         HubArgs::default()
     }
 
-    /// The folder of a node is enough, also after it was copied: the authority beside the file counts.
+    /// The folder of a node is enough, also after it was copied: the CA beside the file counts.
     #[test]
     fn a_folder_is_enough() {
         let (_folder, context) = folder();

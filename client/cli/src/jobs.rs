@@ -300,12 +300,12 @@ async fn list(rest: &mut Rest, status: Option<&str>, is_json: bool) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     #[tokio::test]
     async fn an_unfinished_job_is_not_retried() {
         let job = r#"{"status":"running","deviceJobStatistics":{"succeededCount":0,"failedCount":0}}"#;
-        let hub = FakeHub::start(vec![said(200, job)]).await;
+        let hub = FakeHub::start(vec![fake_response(200, job)]).await;
         let schedule = Schedule { id: None, start: None, within: None, rate: None, wait: false, yes: true };
         let error = retry(&mut hub.rest(), "j", &schedule).await.unwrap_err();
         assert!(error.to_string().contains("has not finished yet"), "{error}");

@@ -21,12 +21,12 @@ fn explain(text: &str, error: &serde_json::Error) -> String {
     if text.trim().is_empty() {
         return "the input is empty".to_owned();
     }
-    let told = error.to_string();
-    let told = told.rsplit_once(" at line ").map_or(told.as_str(), |(told, _)| told);
+    let message = error.to_string();
+    let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(message, _)| message);
     let line = text.split('\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
     let at = (0..error.column().min(line.len())).rev().find(|at| line.is_char_boundary(*at));
     let found = at.and_then(|at| line[at..].chars().next());
-    let cause = match (found, told) {
+    let cause = match (found, message) {
         (_, "trailing comma") => "there is a trailing comma after the last item: remove it".to_owned(),
         (Some(quote @ ('“' | '”' | '„' | '‟' | '«' | '»' | '‘' | '’' | '\'' | '`')), _) => {
             format!("{quote} is not a JSON quote: write \" around names and strings")
@@ -35,14 +35,14 @@ fn explain(text: &str, error: &serde_json::Error) -> String {
         (Some(hidden), _) if !hidden.is_ascii() && !hidden.is_alphanumeric() => {
             format!("there is a character that is not valid in JSON ({}): remove it", hidden.escape_unicode())
         }
-        (_, told) if told.starts_with("control character") => {
+        (_, message) if message.starts_with("control character") => {
             "a string continues past the end of its line: write \\n for a line break".to_owned()
         }
         (_, "invalid escape") => "a \\ in a string has to be doubled: \\\\".to_owned(),
-        (_, told) if told.starts_with("EOF") => {
+        (_, message) if message.starts_with("EOF") => {
             "it ends too early: a quote or bracket isn't closed".to_owned()
         }
-        (_, told) => told.to_owned(),
+        (_, message) => message.to_owned(),
     };
     format!("line {}, column {}: {cause}", error.line(), error.column())
 }
@@ -117,7 +117,7 @@ mod tests {
     /// A mistake is told with its place and its cause.
     #[test]
     fn mistakes() {
-        for (written, told) in [
+        for (written, expected) in [
             ("", "the input is empty"),
             (" \r\n", "the input is empty"),
             ("{\"a\": 1,\n}", "line 2, column 1: there is a trailing comma after the last item"),
@@ -137,7 +137,7 @@ mod tests {
             ("{a: 1}", "line 1, column 2: key must be a string"),
         ] {
             let error = json(written).unwrap_err();
-            assert!(error.starts_with(told), "{written:?}: {error}");
+            assert!(error.starts_with(expected), "{written:?}: {error}");
         }
         let all = "[null, true, -1, 18446744073709551615, 1.5, \"a\", {\"b\": {}}]";
         assert_eq!(json(all).unwrap(), serde_json::from_str::<Value>(all).unwrap());

@@ -233,7 +233,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     #[derive(Parser)]
     struct Tool {
@@ -253,7 +253,7 @@ mod tests {
     #[tokio::test]
     async fn creating_and_updating_send_only_the_given_limits() {
         let stream = r#"{"name":"alarms","keepAll":false,"effectiveRetentionMs":172800000,"effectiveRetentionBytes":1048576}"#;
-        let mut hub = FakeHub::start(vec![said(201, stream), said(200, stream)]).await;
+        let mut hub = FakeHub::start(vec![fake_response(201, stream), fake_response(200, stream)]).await;
         let created = run(&hub, "create alarms --retention 2d").await.unwrap();
         assert_eq!(created, "created the stream alarms, with the retention 2d or 1MiB per partition");
         let request = hub.asked().await;

@@ -22,7 +22,7 @@ fn choose(data: &Path, name: &str, own: PathBuf) -> PathBuf {
 mod tests {
     use super::*;
 
-    /// What lies in the current folder goes before the service's.
+    /// Files in the current directory take precedence over the service's.
     #[test]
     fn own_folder_first() {
         let folder = tempfile::tempdir().unwrap();

@@ -95,14 +95,17 @@ pub(crate) fn parse_rate(text: &str) -> Result<f64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     #[tokio::test]
     async fn a_preview_counts_and_names_the_devices() {
         let examples = r#"[{"deviceId":"a"},{"deviceId":"b"},{"deviceId":"c"}]"#;
-        let mut hub =
-            FakeHub::start(vec![said(200, r#"[{"n":12}]"#), said(200, examples), said(200, r#"[{"n":0}]"#)])
-                .await;
+        let mut hub = FakeHub::start(vec![
+            fake_response(200, r#"[{"n":12}]"#),
+            fake_response(200, examples),
+            fake_response(200, r#"[{"n":0}]"#),
+        ])
+        .await;
         let mut rest = hub.rest();
         let preview = describe(&mut rest, "devices", "tags.a = 1").await.unwrap();
         assert_eq!(preview, (12, "12 devices match, such as a, b, c".to_owned()));

@@ -101,13 +101,14 @@ async fn explain(rest: &mut Rest, query: &str) -> Result<String, CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     /// A projection can have the fields by which `device list` recognizes a twin.
     #[tokio::test]
     async fn a_projection_is_printed_as_json() {
         let row = r#"{"deviceId":"d","status":"enabled"}"#;
-        let hub = FakeHub::start(vec![said(200, &format!("[{row}]")).with("x-ms-item-type", "Raw")]).await;
+        let hub =
+            FakeHub::start(vec![fake_response(200, &format!("[{row}]")).with("x-ms-item-type", "Raw")]).await;
         let mut lines = Vec::new();
         let count = print_rows(&mut hub.rest(), "q", false, &mut |line| lines.push(line)).await.unwrap();
         assert_eq!((count, lines), (1, vec![row.to_owned()]));
@@ -115,9 +116,9 @@ mod tests {
 
     #[tokio::test]
     async fn explain_reads_one_page() {
-        let first = said(200, "[{},{}]").with("x-ms-continuation", "t");
+        let first = fake_response(200, "[{},{}]").with("x-ms-continuation", "t");
         let first = first.with("x-fleetline-plan", "scan").with("x-fleetline-examined", "9");
-        let hub = FakeHub::start(vec![first, said(200, "[]")]).await;
+        let hub = FakeHub::start(vec![first, fake_response(200, "[]")]).await;
         let mut rest = hub.rest();
         let expected = "plan:           scan\nrows examined:  9\nrows returned:  2, and more pages follow";
         assert_eq!(explain(&mut rest, "q").await.unwrap(), expected);

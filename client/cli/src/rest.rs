@@ -437,14 +437,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::fake_hub::{FakeHub, KEY, said};
+    use crate::fake_hub::{FakeHub, KEY, fake_response};
 
     /// A request carries version, token, condition and body; ids are escaped. A second one goes over the
     /// same connection, a third opens another when the hub has closed it.
     #[tokio::test]
     async fn requests() {
-        let mut fake =
-            FakeHub::start(vec![said(200, "{\"a\":1}"), said(204, "").closing(), said(200, "[]")]).await;
+        let mut fake = FakeHub::start(vec![
+            fake_response(200, "{\"a\":1}"),
+            fake_response(204, "").closing(),
+            fake_response(200, "[]"),
+        ])
+        .await;
         let mut rest = fake.rest();
         let put =
             Call::new(Method::PUT, &["devices", "a#b/é"]).json(&json!({"x": 1})).if_match("AA==").unwrap();
@@ -471,7 +475,8 @@ mod tests {
     /// Parameters are escaped; an answer that goes on is given in pieces, and a refusal as everywhere.
     #[tokio::test]
     async fn pieces() {
-        let mut fake = FakeHub::start(vec![said(200, "one\ntwo\n"), said(404, "gone")]).await;
+        let mut fake =
+            FakeHub::start(vec![fake_response(200, "one\ntwo\n"), fake_response(404, "gone")]).await;
         let mut rest = fake.rest();
         let call = || Call::new(Method::GET, &["logs"]).query("of", "a&b").query("last", "7");
         let mut text = Vec::new();
@@ -489,7 +494,7 @@ mod tests {
     /// An answer that is cut off leaves a change unknown and a read failed; nobody there is always failed.
     #[tokio::test]
     async fn lost_answers() {
-        let fake = FakeHub::start(vec![said(0, ""), said(0, "")]).await;
+        let fake = FakeHub::start(vec![fake_response(0, ""), fake_response(0, "")]).await;
         let mut rest = fake.rest();
         let put = rest.call(Call::new(Method::PUT, &["devices", "d"])).await.unwrap_err();
         assert_eq!(put.exit_code(), 3, "{put}");
@@ -504,7 +509,7 @@ mod tests {
     /// When the hub's machine is down another one of the cluster is asked; each change once.
     #[tokio::test]
     async fn another_machine() {
-        let mut fake = FakeHub::start(vec![said(204, "")]).await;
+        let mut fake = FakeHub::start(vec![fake_response(204, "")]).await;
         let mut hub = fake.rest().hub().clone();
         // The same port of another address of this machine, where whoever connects is sent away.
         let down = tokio::net::TcpListener::bind(("127.0.0.2", hub.port)).await.unwrap();
@@ -518,7 +523,7 @@ mod tests {
     /// A hub with another authority's certificate hears no request.
     #[tokio::test]
     async fn strangers_are_not_trusted() {
-        let fake = FakeHub::start(vec![said(200, "")]).await;
+        let fake = FakeHub::start(vec![fake_response(200, "")]).await;
         let other = FakeHub::start(Vec::new()).await;
         let mut rest = fake.rest_trusting(&other);
         let refused = rest.call(Call::new(Method::GET, &["devices"])).await.unwrap_err();

@@ -163,13 +163,13 @@ async fn produce(client: &Client, args: &ProduceArgs) -> Result<(), CliError> {
     let bar = progress.clone();
     let collecting = tokio::spawn(async move {
         let mut outcomes = Outcomes::default();
-        let mut is_told = false;
+        let mut is_reported = false;
         while let Some(receipt) = receipts.recv().await {
             let mut receipt = std::pin::pin!(receipt);
             let outcome = match tokio::time::timeout(NO_ACK_HINT_DELAY, &mut receipt).await {
                 Ok(outcome) => outcome,
                 Err(_) => {
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut is_reported, true) {
                         bar.suspend(|| eprintln!("{WAITING}"));
                     }
                     receipt.await

@@ -97,7 +97,7 @@ impl TriggerArgs {
     }
 }
 
-/// What a command prints. It can have a result and still fail, as a run does.
+/// The output of a command. It can have a result and still fail, as a run does.
 #[derive(Debug, Default)]
 struct Report {
     text: String,

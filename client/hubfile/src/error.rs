@@ -5,7 +5,7 @@
 pub struct FileError {
     /// The line, from 1.
     pub line: usize,
-    /// What is wrong, and what is expected.
+    /// A description of the problem and of the expected value.
     pub text: String,
 }
 

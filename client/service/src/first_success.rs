@@ -15,8 +15,8 @@ pub(crate) async fn first_success<T, E>(
     let mut errors = Vec::new();
     loop {
         running.extend(waiting.next());
-        let patience = if waiting.len() > 0 { head_start } else { Duration::MAX };
-        match tokio::time::timeout(patience, running.next()).await {
+        let wait = if waiting.len() > 0 { head_start } else { Duration::MAX };
+        match tokio::time::timeout(wait, running.next()).await {
             Ok(Some(Ok(value))) => return Ok(value),
             Ok(Some(Err(error))) => errors.push(error),
             Ok(None) => return Err(errors),

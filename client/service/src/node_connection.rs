@@ -134,7 +134,7 @@ pub(crate) struct NodeConnection {
     checks: Arc<Mutex<IdentityChecks>>,
 }
 
-/// What `stream_identity` has learned about the hub behind one QUIC connection.
+/// The facts that `stream_identity` has learned about the hub behind one QUIC connection.
 #[derive(Default)]
 pub(crate) struct IdentityChecks {
     /// The numbers of the named streams that are confirmed.

@@ -203,7 +203,7 @@ fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, O
 #[derive(Debug, Error)]
 #[allow(clippy::exhaustive_enums, reason = "released")]
 pub enum OptionsError {
-    /// A file of the context folder can't be read.
+    /// A file of the context directory can't be read.
     #[error("{path}: {error}; is this a directory written by `fleetline serve`?", path = path.display())]
     File {
         /// Which.

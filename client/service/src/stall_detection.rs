@@ -43,11 +43,11 @@ pub(crate) struct StallDetector {
 }
 
 impl StallDetector {
-    /// Creates a detector that reports a stall within `patience`.
-    pub(crate) fn new(patience: Duration) -> StallDetector {
+    /// Creates a detector that reports a stall within `stall_timeout`.
+    pub(crate) fn new(stall_timeout: Duration) -> StallDetector {
         let now = Instant::now();
         StallDetector {
-            quiet: (patience / 2).max(QUIET_MIN),
+            quiet: (stall_timeout / 2).max(QUIET_MIN),
             heard: now,
             asked: now,
             asking: None,
@@ -76,9 +76,9 @@ impl StallDetector {
             }
             sleep_until(self.asked + self.quiet).await;
             let asking = self.asking.get_or_insert_with(|| ask_in_task(cluster.clone(), partition).shared());
-            let said = asking.clone().await;
+            let reported = asking.clone().await;
             (self.asked, self.asking) = (Instant::now(), None);
-            self.more = said.filter(|more| more.end > next);
+            self.more = reported.filter(|more| more.end > next);
         }
     }
 }

@@ -35,9 +35,9 @@ pub(super) async fn tokens(admin: &Admin, revoke: Option<String>) -> Result<(), 
         say!("join token {id} is revoked");
         return Ok(());
     }
-    let told = rows(admin, Report::JoinTokens).await?;
+    let tokens = rows(admin, Report::JoinTokens).await?;
     say!("{:<16}  {:<20}  nodes that may join", "id", "until");
-    for row in told.as_array().into_iter().flatten() {
+    for row in tokens.as_array().into_iter().flatten() {
         let left = row["left"].as_u64().map_or("any".to_owned(), |left| left.to_string());
         let text = |name: &str| row[name].as_str().unwrap_or_default().to_owned();
         say!("{:<16}  {:<20}  {left}", text("id"), text("until"));
@@ -49,10 +49,10 @@ pub(super) async fn tokens(admin: &Admin, revoke: Option<String>) -> Result<(), 
 pub(super) async fn check_own(context: &ContextArgs, admin: &Admin, node: u64) -> Result<(), CliError> {
     let own = fleetline_saved::read(context.context.join("client.pem")).unwrap_or_default();
     let own = crate::client_certificates::serial_of(&own).unwrap_or_default();
-    let told = rows(admin, Report::Certificates).await?;
+    let certificates = rows(admin, Report::Certificates).await?;
     let is_own =
         |row: &Value| row["serial"] == own.as_str() && row["node"] == node && row["revoked"] == false;
-    if told.as_array().into_iter().flatten().any(is_own) {
+    if certificates.as_array().into_iter().flatten().any(is_own) {
         Err(CliError::Usage(format!(
             "the certificate that you use belongs to node {node}, and is revoked with it. Create your \
              own certificate first: `fleetline client create NAME --admin`, then `fleetline \
@@ -83,24 +83,24 @@ pub(super) async fn authority(admin: &Admin, step: Option<AuthorityStep>) -> Res
         };
         admin.change(ClusterChange::RenewAuthority(step)).await?;
     }
-    let told = rows(admin, Report::Authority).await?;
-    say!("{}", progress(&told));
+    let rotation = rows(admin, Report::Authority).await?;
+    say!("{}", progress(&rotation));
     Ok(())
 }
 
 /// Describes the progress of a CA rotation and its next step.
-fn progress(told: &Value) -> String {
-    let text = |name: &str| told[name].as_str().unwrap_or_default();
+fn progress(rotation: &Value) -> String {
+    let text = |name: &str| rotation[name].as_str().unwrap_or_default();
     let mut lines = vec![
         text("state").to_owned(),
         format!("the signing CA: SHA-256 {}, valid until {}", text("fingerprint"), text("until")),
     ];
-    if told["ours"] == false {
+    if rotation["ours"] == false {
         lines.push("the cluster uses an external CA, so rotate it with your own PKI".to_owned());
         return lines.join("\n");
     }
     let waits: Vec<String> =
-        told["waitsFor"].as_array().into_iter().flatten().map(Value::to_string).collect();
+        rotation["waitsFor"].as_array().into_iter().flatten().map(Value::to_string).collect();
     let before = match text("next") {
         "use" => {
             "Give clients and devices the files authority.pem and hub-authority.pem from a node's \
@@ -129,14 +129,14 @@ mod tests {
     /// The next step is suggested only when all nodes have applied the last step.
     #[test]
     fn what_comes_next() {
-        let told = |next: &str, waits: &[u64]| {
+        let progress_text = |next: &str, waits: &[u64]| {
             progress(&json!({ "state": "s", "next": next, "waitsFor": waits, "ours": true }))
         };
-        assert!(told("begin", &[]).ends_with("cluster ca begin"));
-        assert!(told("use", &[2, 3]).ends_with("waiting for nodes 2, 3 to apply the last step"));
+        assert!(progress_text("begin", &[]).ends_with("cluster ca begin"));
+        assert!(progress_text("use", &[2, 3]).ends_with("waiting for nodes 2, 3 to apply the last step"));
         assert!(
-            told("use", &[]).ends_with("cluster ca use")
-                && told("finish", &[]).ends_with("cluster ca finish")
+            progress_text("use", &[]).ends_with("cluster ca use")
+                && progress_text("finish", &[]).ends_with("cluster ca finish")
         );
         assert!(progress(&json!({ "ours": false })).ends_with("with your own PKI"));
     }

@@ -26,7 +26,7 @@ pub(super) async fn run(admin: &Admin, wait: Duration, as_json: bool) -> Result<
         admin.metadata().await?.leaders.iter().map(|(partition, ..)| u64::from(partition.0)).collect();
     let begun = Instant::now();
     let mut found = BTreeMap::new();
-    let mut told = 0;
+    let mut printed = 0;
     let mut silent;
     loop {
         silent = Vec::new();
@@ -46,9 +46,9 @@ pub(super) async fn run(admin: &Admin, wait: Duration, as_json: bool) -> Result<
         if found.len() >= all.len() || begun.elapsed() >= wait {
             break;
         }
-        if found.len() > told {
-            told = found.len();
-            eprintln!("{told} of {} partitions", all.len());
+        if found.len() > printed {
+            printed = found.len();
+            eprintln!("{printed} of {} partitions", all.len());
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -119,10 +119,10 @@ mod tests {
         };
         assert_eq!(row(json!({})), None);
         assert_eq!(row(json!({ "replicas": 1, "compared": 0, "notCompared": "there is only one" })), None);
-        let said = |more: Value, text: &str| row(more).unwrap().contains(text);
-        assert!(said(json!({ "differ": [2] }), "partition 3: the replica of node 2 differs"));
-        assert!(said(json!({ "unclear": true }), "no majority agrees"));
-        assert!(said(json!({ "compared": 2 }), "only 2 of 3"));
-        assert!(said(json!({ "notCompared": "no leader" }), "wasn't compared: no leader"));
+        let row_contains = |more: Value, text: &str| row(more).unwrap().contains(text);
+        assert!(row_contains(json!({ "differ": [2] }), "partition 3: the replica of node 2 differs"));
+        assert!(row_contains(json!({ "unclear": true }), "no majority agrees"));
+        assert!(row_contains(json!({ "compared": 2 }), "only 2 of 3"));
+        assert!(row_contains(json!({ "notCompared": "no leader" }), "wasn't compared: no leader"));
     }
 }

@@ -90,7 +90,7 @@ enum Next {
 
 /// Chooses the next step. `asked` means that this or an earlier request may have been applied although its response
 /// was lost.
-fn judge(error: &ClientError, asked: bool, member: Member) -> Next {
+fn next_after_error(error: &ClientError, asked: bool, member: Member) -> Next {
     let unknown_node = matches!(error, ClientError::Hub(HubError::NotFound(_)));
     match (error.is_definite(), member) {
         (_, Member::Gone) if asked => Next::Done,
@@ -114,7 +114,7 @@ pub(super) async fn ask(
     let begun = Instant::now();
     let waits = matches!(change, ClusterChange::Remove { force: false, .. });
     let mut asked = false;
-    let mut told = false;
+    let mut is_announced = false;
     loop {
         let error = match admin.change(change.clone()).await {
             Ok(()) => return Ok(()),
@@ -127,14 +127,14 @@ pub(super) async fn ask(
             Some(Some(info)) if info.draining && waits => Member::Leaving,
             _ => Member::There,
         };
-        match judge(&error, asked, member) {
+        match next_after_error(&error, asked, member) {
             Next::Done => return Ok(()),
             Next::Again if begun.elapsed() < wait => {}
             Next::Again | Next::Refused => return Err(error.into()),
         }
-        if !told && member == Member::Leaving {
+        if !is_announced && member == Member::Leaving {
             eprintln!("node {} is not empty yet, waiting (draining continues if you press Ctrl-C)", node.0);
-            told = true;
+            is_announced = true;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -184,12 +184,12 @@ mod tests {
             (refused(), false, Member::Leaving, Next::Again),
             (refused(), false, Member::There, Next::Refused),
             (refused(), true, Member::There, Next::Refused),
-            // Who answers may not have heard of the removal yet.
+            // The responding node may not know of the removal yet.
             (missing(), true, Member::Leaving, Next::Done),
             (missing(), false, Member::Gone, Next::Refused),
         ];
         for (row, (error, asked, member, expected)) in table.into_iter().enumerate() {
-            assert_eq!(judge(&error, asked, member), expected, "row {row}");
+            assert_eq!(next_after_error(&error, asked, member), expected, "row {row}");
         }
     }
 }

@@ -32,8 +32,8 @@ fn show_unchecked(nodes: &[u64]) -> String {
     nodes.iter().map(|node| format!("; node {node} was not checked, because it gave no report")).collect()
 }
 
-fn show(told: &ReportedIssue, answered: usize, metadata: &Metadata) -> String {
-    let ReportedIssue { finding, by } = told;
+fn show(issue: &ReportedIssue, answered: usize, metadata: &Metadata) -> String {
+    let ReportedIssue { finding, by } = issue;
     let label = |node: u64| metadata.label(NodeId(node));
     let node = finding.node.map_or(String::new(), |node| format!("node {}: ", label(node)));
     let nodes: Vec<String> = by.iter().copied().map(label).collect();
@@ -71,17 +71,18 @@ mod tests {
         assert!(show_unchecked(&[3]).starts_with("; node 3 was not checked"));
     }
 
-    /// What several see is told once; what one node alone sees of the hub is told as its word.
+    /// An issue that several nodes see is shown once; an issue of the hub that only one node sees is attributed to that
+    /// node.
     #[test]
     fn who_sees_what() {
-        let mut told = vec![from_here(finding("a", None, 0))];
-        merge(&mut told, NodeId(1), vec![finding("a", None, 130), finding("disk", Some(1), 0)]);
+        let mut issues = vec![from_here(finding("a", None, 0))];
+        merge(&mut issues, NodeId(1), vec![finding("a", None, 130), finding("disk", Some(1), 0)]);
         merge(
-            &mut told,
+            &mut issues,
             NodeId(2),
             vec![finding("a", None, 70), finding("disk", Some(2), 0), finding("b", None, 0)],
         );
-        let shown: Vec<String> = told.iter().map(|told| show(told, 2, &metadata(&[], &[]))).collect();
+        let shown: Vec<String> = issues.iter().map(|issue| show(issue, 2, &metadata(&[], &[]))).collect();
         assert_eq!(
             shown,
             [

@@ -154,8 +154,8 @@ mod tests {
     #[test]
     fn the_command_waits_for_other_leaders_where_there_can_be_any() {
         let pending_for = |node: u64, leader: Option<u64>, voters: &[u64]| {
-            let told = [(NodeId(2), Some(vec![info(leader, 3, voters)]))];
-            pending(&summarize(metadata(&[], voters), told.into_iter()), NodeId(node))
+            let reports = [(NodeId(2), Some(vec![info(leader, 3, voters)]))];
+            pending(&summarize(metadata(&[], voters), reports.into_iter()), NodeId(node))
         };
         assert_eq!(pending_for(1, Some(1), &[1, 2, 3]), ["the control group", "partition 0"]);
         assert_eq!(pending_for(2, None, &[1, 2, 3]), ["partition 0"]);

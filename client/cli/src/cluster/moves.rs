@@ -76,8 +76,8 @@ mod tests {
 
     use super::*;
 
-    /// With a pace there is a time; a replica that only follows the log tells how far it is behind. What it waits for comes
-    /// last.
+    /// With a pace there is a time; a replica that only follows the log tells how far it is behind. The reason for
+    /// waiting comes last.
     #[test]
     fn lines() {
         let mut one = json!({

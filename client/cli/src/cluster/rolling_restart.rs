@@ -92,7 +92,7 @@ async fn wait_until_well(
     limit: Duration,
 ) -> Result<Survey, CliError> {
     let begun = Instant::now();
-    let mut told = String::new();
+    let mut last_reason = String::new();
     loop {
         let reason = if turn.hold().await? {
             match Survey::take(turn.admin).await {
@@ -108,9 +108,9 @@ async fn wait_until_well(
         if begun.elapsed() >= limit {
             return Err(CliError::Failed(format!("the cluster isn't healthy: {reason}")));
         }
-        if reason != told {
+        if reason != last_reason {
             eprintln!("waiting: {reason}");
-            told = reason;
+            last_reason = reason;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -148,26 +148,26 @@ async fn execute(
     }
 }
 
-/// Waits until the node has restarted. Gives up after `patience` if it still runs as before, and after `limit` if it
+/// Waits until the node has restarted. Gives up after `stop_wait` if it still runs as before, and after `limit` if it
 /// doesn't answer.
 async fn wait_for_restart(
     turn: &mut Turn<'_>,
     node: NodeId,
     restart: &mut Restart,
-    patience: Duration,
+    stop_wait: Duration,
     limit: Duration,
 ) -> Result<(), CliError> {
     let begun = Instant::now();
-    let mut told = false;
+    let mut is_announced = false;
     loop {
         let answers = look(turn, node, restart).await;
-        if restart.has_begun || (answers && begun.elapsed() >= patience) {
+        if restart.has_begun || (answers && begun.elapsed() >= stop_wait) {
             return Ok(());
         }
         if begun.elapsed() >= limit {
             return Err(CliError::Failed(format!("node {} is down", node.0)));
         }
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut is_announced, true) {
             eprintln!("waiting: node {} has not restarted yet", node.0);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -205,8 +205,8 @@ pub(super) async fn run(
         }
     };
     let ended = Instant::now();
-    let patience = if status.success() { STOP_WAIT } else { STOP_WAIT_AFTER_FAILURE };
-    let mut well = wait_for_restart(&mut turn, id, &mut restart, limit.min(patience), limit).await;
+    let stop_wait = if status.success() { STOP_WAIT } else { STOP_WAIT_AFTER_FAILURE };
+    let mut well = wait_for_restart(&mut turn, id, &mut restart, limit.min(stop_wait), limit).await;
     let mut reserved = Duration::ZERO;
     if well.is_ok() && restart.has_begun {
         well = wait_until_well(&mut turn, None, limit.saturating_sub(ended.elapsed())).await.map(drop);

@@ -151,10 +151,10 @@ impl Verdict {
 }
 
 /// Puts a needed recovery first, and replaces the advice to wait for an election that will never happen.
-fn explain_missing_leaders(told: &mut [ReportedIssue]) {
-    let Some(at) = told.iter().position(|told| told.finding.id == "needs-recovery") else { return };
-    told[..=at].rotate_right(1);
-    for other in told.iter_mut().filter(|told| told.finding.todo == WAIT_FOR_ELECTION) {
+fn explain_missing_leaders(issues: &mut [ReportedIssue]) {
+    let Some(at) = issues.iter().position(|issue| issue.finding.id == "needs-recovery") else { return };
+    issues[..=at].rotate_right(1);
+    for other in issues.iter_mut().filter(|issue| issue.finding.todo == WAIT_FOR_ELECTION) {
         "run the recovery that is named above".clone_into(&mut other.finding.todo);
     }
 }
@@ -165,13 +165,13 @@ pub(super) fn from_here(finding: Finding) -> ReportedIssue {
 
 /// Adds a node's health issues. A known issue is listed once, with the longest duration that any node reports. A node's own
 /// description of an issue replaces that of its peers.
-pub(super) fn merge(told: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<Finding>) {
+pub(super) fn merge(issues: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<Finding>) {
     for finding in findings {
         let is_same = |other: &&mut ReportedIssue| {
             let other = &other.finding;
             (&other.id, &other.subject, other.node) == (&finding.id, &finding.subject, finding.node)
         };
-        match told.iter_mut().find(is_same) {
+        match issues.iter_mut().find(is_same) {
             Some(same) => {
                 let lasts_s = same.finding.lasts_s.max(finding.lasts_s);
                 if finding.node == Some(node.0) {
@@ -182,7 +182,7 @@ pub(super) fn merge(told: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<F
                     same.by.insert(node.0);
                 }
             }
-            None => told.push(ReportedIssue { finding, by: BTreeSet::from([node.0]) }),
+            None => issues.push(ReportedIssue { finding, by: BTreeSet::from([node.0]) }),
         }
     }
 }
@@ -203,8 +203,8 @@ mod tests {
 
     #[test]
     fn an_issue_of_one_node_fails_the_check() {
-        let told = (1..=4).map(|id| (NodeId(id), Some(vec![info(Some(1), 3, &[1, 2, 3])])));
-        let status = summarize(metadata(&[], &[1, 2, 3]), told);
+        let reports = (1..=4).map(|id| (NodeId(id), Some(vec![info(Some(1), 3, &[1, 2, 3])])));
+        let status = summarize(metadata(&[], &[1, 2, 3]), reports);
         assert!(Verdict::of(&status, Vec::new()).check().is_ok());
         let full = Finding::new("disk-full", State::Unavailable, "its disk is full", "free space");
         let verdict = Verdict::of(&status, vec![(NodeId(2), vec![Finding { node: Some(2), ..full }])]);
@@ -239,11 +239,11 @@ mod tests {
     #[test]
     fn starting_nodes_is_advised_only_if_a_node_is_down() {
         let leaderless = |silent: Option<u64>| {
-            let told =
+            let reports =
                 (1..=4).map(|id| (NodeId(id), (silent != Some(id)).then(|| vec![info(None, 3, &[1, 2, 3])])));
             summarize(
                 fleetline_client::model::Metadata { control_leader: None, ..metadata(&[], &[1, 2, 3]) },
-                told,
+                reports,
             )
         };
         let electing = leaderless(None);
@@ -258,7 +258,7 @@ mod tests {
     /// All is well in one line; what isn't is named with what to do, the worst first.
     #[test]
     fn verdicts() {
-        let told = |silent: &[u64], leader: Option<u64>, voters: &[u64]| {
+        let summary_text = |silent: &[u64], leader: Option<u64>, voters: &[u64]| {
             let nodes = (1..=4).map(|id| {
                 let tells = !silent.contains(&id);
                 (NodeId(id), tells.then(|| vec![info(leader, 3, voters)]))
@@ -266,28 +266,28 @@ mod tests {
             of(&summarize(metadata(&[], &[1, 2, 3]), nodes)).join("\n")
         };
         assert_eq!(
-            told(&[], Some(1), &[1, 2, 3]),
+            summary_text(&[], Some(1), &[1, 2, 3]),
             "healthy: all 4 nodes answer, all partitions have a leader"
         );
-        let away = told(&[2], Some(1), &[1, 2, 3]);
+        let away = summary_text(&[2], Some(1), &[1, 2, 3]);
         assert!(
             away.starts_with("degraded: node 2 (n2) is down") && away.contains("replace 2 NEW"),
             "{away}"
         );
         assert!(away.ends_with("rebuilt on other nodes"), "{away}");
-        let orphan = told(&[2, 3], None, &[1, 2, 3]);
+        let orphan = summary_text(&[2, 3], None, &[1, 2, 3]);
         assert!(orphan.starts_with("unavailable: partition 0 has no leader"), "{orphan}");
         assert_eq!((orphan.lines().count(), orphan.contains("rebuilt on")), (3, false));
-        // Who is left may still hold itself for the leader.
-        let lonely = told(&[2, 3], Some(1), &[1, 2, 3]);
+        // The remaining node may still consider itself the leader.
+        let lonely = summary_text(&[2, 3], Some(1), &[1, 2, 3]);
         assert!(lonely.starts_with("unavailable: partition 0 has no leader"), "{lonely}");
-        assert!(told(&[], Some(1), &[1, 2]).contains("missing replicas"));
+        assert!(summary_text(&[], Some(1), &[1, 2]).contains("missing replicas"));
 
         let mut three = metadata(&[], &[1, 2, 3]);
         three.nodes.truncate(3);
         let alone = |silent: &[u64]| {
-            let told = (1..=3).map(|id| (NodeId(id), (!silent.contains(&id)).then(Vec::new)));
-            no_changes(&summarize(three.clone(), told))
+            let reports = (1..=3).map(|id| (NodeId(id), (!silent.contains(&id)).then(Vec::new)));
+            no_changes(&summarize(three.clone(), reports))
         };
         assert_eq!(alone(&[2]), None);
         let lost = alone(&[2, 3]).unwrap();

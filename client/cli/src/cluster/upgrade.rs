@@ -47,12 +47,12 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    fn of(told: Vec<NodeRelease>) -> Upgrade {
-        let told: Vec<(NodeId, Option<Release>)> =
-            told.into_iter().map(|node| (node.node.node, node.release.ok())).collect();
+    fn of(releases: Vec<NodeRelease>) -> Upgrade {
+        let releases: Vec<(NodeId, Option<Release>)> =
+            releases.into_iter().map(|node| (node.node.node, node.release.ok())).collect();
         // Nodes follow the control group, so the highest reported level is the most recent.
         let newest =
-            told.iter().filter_map(|(_, release)| release.as_ref()).max_by_key(|release| release.level);
+            releases.iter().filter_map(|(_, release)| release.as_ref()).max_by_key(|release| release.level);
         let newest = newest.cloned().unwrap_or_default();
         let known: BTreeMap<NodeId, u32> = newest.known.iter().copied().collect();
         let node = |(id, release): (NodeId, Option<Release>)| {
@@ -60,7 +60,7 @@ impl Upgrade {
                 .map(|release| if release.version.is_empty() { FIRST.to_owned() } else { release.version });
             (id, Node { version, knows: known.get(&id).copied().unwrap_or(1) })
         };
-        Upgrade { level: newest.level.max(1), nodes: told.into_iter().map(node).collect() }
+        Upgrade { level: newest.level.max(1), nodes: releases.into_iter().map(node).collect() }
     }
 
     fn known_by_all(&self) -> Result<u32, CliError> {
@@ -138,7 +138,7 @@ mod tests {
         Upgrade { nodes: nodes.iter().enumerate().map(node).collect(), level }
     }
 
-    /// What comes next, from the first node to the risen level.
+    /// The next step of an upgrade, from the first node to the raised level.
     #[test]
     fn what_comes_next() {
         let old = (Some("0.9.1"), 1);

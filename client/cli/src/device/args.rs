@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(args.thumbprint.as_deref(), Some("AABBCCDDEEFF00112233445566778899AABBCCDD"));
     }
 
-    /// What makes no sense is refused here, with a word on why, and never reaches the hub.
+    /// Invalid arguments are refused with a reason, and never reach the hub.
     #[test]
     fn bad_lines() {
         for (line, part) in [

@@ -80,15 +80,20 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     #[tokio::test]
     async fn only_a_complete_export_replaces_the_file() {
         let folder = tempfile::tempdir().unwrap();
         let args = ExportArgs { file: folder.path().join("devices.txt"), exclude_keys: false };
-        let first = |text| said(200, text).with("x-ms-continuation", "1.a");
-        let mut hub =
-            FakeHub::start(vec![first("a\nb\n"), said(200, "c\n"), first("x\n"), said(503, "")]).await;
+        let first = |text| fake_response(200, text).with("x-ms-continuation", "1.a");
+        let mut hub = FakeHub::start(vec![
+            first("a\nb\n"),
+            fake_response(200, "c\n"),
+            first("x\n"),
+            fake_response(503, ""),
+        ])
+        .await;
         let mut rest = hub.rest();
         assert_eq!(run(&mut rest, &args).await.unwrap(), 3);
         assert!(!hub.asked().await.line.contains("continuation"));

@@ -143,7 +143,7 @@ pub(super) async fn show(rest: &mut Rest, id: &str, json: bool) -> Result<String
         ("etag", text("etag")),
         ("connects with", format!("`fleetline connection-string --device {}`", text("deviceId"))),
     ];
-    let refused = last_refusal(rest, id).await.map(|told| ("last refused", told));
+    let refused = last_refusal(rest, id).await.map(|refusal| ("last refused", refusal));
     let lines = lines.into_iter().chain(refused);
     Ok(lines.map(|(name, value)| format!("{name:<17} {value}")).collect::<Vec<_>>().join("\n"))
 }
@@ -151,9 +151,9 @@ pub(super) async fn show(rest: &mut Rest, id: &str, json: bool) -> Result<String
 /// When, where and why a device was last refused. `None` if no node has a record, or the hub's release does not
 /// report it.
 async fn last_refusal(rest: &mut Rest, id: &str) -> Option<String> {
-    let told = rest.call(Call::new(Method::GET, &["hub", "refusals", id])).await.ok()?.json().ok()?;
-    let text = |name: &str| told[name].as_str();
-    Some(format!("{} at node {}, {}", text("time")?, told["node"], text("reason")?))
+    let refusal = rest.call(Call::new(Method::GET, &["hub", "refusals", id])).await.ok()?.json().ok()?;
+    let text = |name: &str| refusal[name].as_str();
+    Some(format!("{} at node {}, {}", text("time")?, refusal["node"], text("reason")?))
 }
 
 /// Updates a device and returns the text to print.
@@ -249,7 +249,7 @@ fn table(modules: &Value) -> String {
 mod tests {
     use super::super::parsed;
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     const DEVICE: &str = r#"{"deviceId":"d","etag":"AAAAAAAAAAE=","status":"enabled","statusReason":null,
         "connectionState":"Disconnected","connectionStateUpdatedTime":"0001-01-01T00:00:00Z",
@@ -261,7 +261,7 @@ mod tests {
     /// A device with a key: the hub makes it, and its string names hub and device.
     #[tokio::test]
     async fn create_with_keys() {
-        let mut hub = FakeHub::start(vec![said(200, DEVICE), said(200, DEVICE)]).await;
+        let mut hub = FakeHub::start(vec![fake_response(200, DEVICE), fake_response(200, DEVICE)]).await;
         let mut rest = hub.rest();
         let line = create(&mut rest, &parsed(&["d"])).await.unwrap();
         assert_eq!(line, "HostName=localhost;DeviceId=d;SharedAccessKey=b25l");
@@ -283,7 +283,7 @@ mod tests {
     async fn create_with_certificates() {
         let own = r#"{"deviceId":"d","authentication":{"type":"selfSigned"}}"#;
         let of_authority = r#"{"deviceId":"d","authentication":{"type":"certificateAuthority"}}"#;
-        let mut hub = FakeHub::start(vec![said(200, own), said(200, of_authority)]).await;
+        let mut hub = FakeHub::start(vec![fake_response(200, own), fake_response(200, of_authority)]).await;
         let mut rest = hub.rest();
         let print = "AA".repeat(32);
         let line = create(&mut rest, &parsed(&["d", "--thumbprint", &print])).await.unwrap();
@@ -300,7 +300,7 @@ mod tests {
     #[tokio::test]
     async fn updates_keep_the_rest() {
         let off = DEVICE.replace("\"enabled\"", "\"disabled\"");
-        let mut hub = FakeHub::start(vec![said(200, DEVICE), said(200, &off)]).await;
+        let mut hub = FakeHub::start(vec![fake_response(200, DEVICE), fake_response(200, &off)]).await;
         let args = parsed(&["d", "--disable", "--reason", "stolen"]);
         assert_eq!(update(&mut hub.rest(), &args).await.unwrap(), "d is disabled");
         assert_eq!(hub.asked().await.line, "GET /devices/d?api-version=2021-04-12");
@@ -316,9 +316,12 @@ mod tests {
     #[tokio::test]
     async fn keys_roll() {
         let mut hub = FakeHub::start(vec![
-            said(200, DEVICE),
-            said(200, DEVICE),
-            said(200, r#"{"authentication":{"type":"selfSigned","symmetricKey":{"primaryKey":null}}}"#),
+            fake_response(200, DEVICE),
+            fake_response(200, DEVICE),
+            fake_response(
+                200,
+                r#"{"authentication":{"type":"selfSigned","symmetricKey":{"primaryKey":null}}}"#,
+            ),
         ])
         .await;
         let mut rest = hub.rest();
@@ -334,11 +337,16 @@ mod tests {
         assert_eq!(update(&mut rest, &args).await.unwrap_err().exit_code(), 2);
     }
 
-    /// What people see has no key; JSON has what the hub gives.
+    /// The text output has no key; the JSON output is the hub's response.
     #[tokio::test]
     async fn shown_without_secrets() {
         let refused = r#"{"deviceId":"d","time":"2026-12-21T13:00:00.000Z","node":2,"reason":"MQTT: token has expired"}"#;
-        let hub = FakeHub::start(vec![said(200, DEVICE), said(200, refused), said(200, DEVICE)]).await;
+        let hub = FakeHub::start(vec![
+            fake_response(200, DEVICE),
+            fake_response(200, refused),
+            fake_response(200, DEVICE),
+        ])
+        .await;
         let mut rest = hub.rest();
         let shown = show(&mut rest, "d", false).await.unwrap();
         assert!(!shown.contains("b25l"), "{shown}");
@@ -354,7 +362,7 @@ mod tests {
     #[tokio::test]
     async fn deletions() {
         let gone = r#"{"Message":"ErrorCode:DeviceNotFound;device x is not registered"}"#;
-        let mut hub = FakeHub::start(vec![said(204, ""), said(404, gone)]).await;
+        let mut hub = FakeHub::start(vec![fake_response(204, ""), fake_response(404, gone)]).await;
         let mut rest = hub.rest();
         assert_eq!(delete(&mut rest, "d", None).await.unwrap(), "d is removed");
         let asked = hub.asked().await;
@@ -372,10 +380,10 @@ mod tests {
         let module = r#"{"deviceId":"d","moduleId":"m","connectionState":"Connected",
             "authentication":{"type":"sas","symmetricKey":{"primaryKey":"b25l"}}}"#;
         let mut hub = FakeHub::start(vec![
-            said(200, module),
-            said(200, &format!("[{module}]")),
-            said(200, module),
-            said(204, ""),
+            fake_response(200, module),
+            fake_response(200, &format!("[{module}]")),
+            fake_response(200, module),
+            fake_response(204, ""),
         ])
         .await;
         let mut rest = hub.rest();

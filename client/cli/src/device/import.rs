@@ -193,7 +193,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::fake_hub::{FakeHub, FakeResponse, said};
+    use crate::fake_hub::{FakeHub, FakeResponse, fake_response};
 
     /// A file of two pieces. The second piece has the line `last`.
     fn two_pieces(folder: &tempfile::TempDir) -> ImportArgs {
@@ -204,7 +204,10 @@ mod tests {
 
     fn checked(lines: usize, identity: &str, errors: &serde_json::Value) -> FakeResponse {
         let valid = json!([{"line": 1, "identity": identity, "action": "write"}]);
-        said(200, &json!({"lines": lines, "valid": valid, "errors": errors, "notes": {}}).to_string())
+        fake_response(
+            200,
+            &json!({"lines": lines, "valid": valid, "errors": errors, "notes": {}}).to_string(),
+        )
     }
 
     #[tokio::test]
@@ -227,7 +230,7 @@ mod tests {
     async fn modules_follow_all_devices_and_failures_are_named() {
         let folder = tempfile::tempdir().unwrap();
         let imported = |created: u64, errors| {
-            said(
+            fake_response(
                 200,
                 &json!({"created": created, "updated": 0, "deleted": 0, "skipped": [], "errors": errors})
                     .to_string(),

@@ -23,7 +23,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     async fn lines(rest: &mut Rest, query: &str, json: bool) -> Vec<String> {
         let mut lines = Vec::new();
@@ -38,9 +38,9 @@ mod tests {
         let twin = r#"[{"deviceId":"d","status":"enabled","connectionState":"Connected","authenticationType":"sas",
             "cloudToDeviceMessageCount":3,"lastActivityTime":"0001-01-01T00:00:00Z"}]"#;
         let mut hub = FakeHub::start(vec![
-            said(200, twin).with("x-ms-continuation", "one"),
-            said(200, "[]").with("x-ms-continuation", "two"),
-            said(200, &twin.replace("\"d\"", "\"e\",\"moduleId\":\"m\"")),
+            fake_response(200, twin).with("x-ms-continuation", "one"),
+            fake_response(200, "[]").with("x-ms-continuation", "two"),
+            fake_response(200, &twin.replace("\"d\"", "\"e\",\"moduleId\":\"m\"")),
         ])
         .await;
         let lines = lines(&mut hub.rest(), "SELECT * FROM devices", false).await;
@@ -60,8 +60,8 @@ mod tests {
     #[tokio::test]
     async fn other_rows() {
         let hub = FakeHub::start(vec![
-            said(200, r#"[{"n":7}]"#),
-            said(200, r#"[{"deviceId":"d","status":"enabled"}]"#),
+            fake_response(200, r#"[{"n":7}]"#),
+            fake_response(200, r#"[{"deviceId":"d","status":"enabled"}]"#),
         ])
         .await;
         let mut rest = hub.rest();
@@ -73,7 +73,7 @@ mod tests {
     /// A query changes nothing: without an answer it has failed, not "perhaps happened".
     #[tokio::test]
     async fn a_lost_answer_is_a_failure() {
-        let hub = FakeHub::start(vec![said(0, "")]).await;
+        let hub = FakeHub::start(vec![fake_response(0, "")]).await;
         let args = ListArgs { query: "x".to_owned(), json: false };
         assert_eq!(run(&mut hub.rest(), &args, &mut drop).await.unwrap_err().exit_code(), 1);
     }

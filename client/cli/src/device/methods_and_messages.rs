@@ -109,14 +109,17 @@ fn body(args: &SendArgs) -> Result<Bytes, CliError> {
 mod tests {
     use super::super::parsed;
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     /// A call goes out with both times; what the device says comes back whole.
     #[tokio::test]
     async fn methods() {
         let answer = r#"{"status":404,"payload":{"why":"no such thing"}}"#;
-        let mut hub =
-            FakeHub::start(vec![said(200, answer), said(200, "{\"status\":200,\"payload\":null}")]).await;
+        let mut hub = FakeHub::start(vec![
+            fake_response(200, answer),
+            fake_response(200, "{\"status\":200,\"payload\":null}"),
+        ])
+        .await;
         let mut rest = hub.rest();
         let line =
             ["d", "setPoint", "{\"c\": 21}", "--timeout", "10", "--connect-timeout", "60", "--module", "m"];
@@ -137,8 +140,8 @@ mod tests {
     #[tokio::test]
     async fn silent_devices() {
         let hub = FakeHub::start(vec![
-            said(404, r#"{"Message":"ErrorCode:DeviceNotOnline;device d is not online"}"#),
-            said(504, r#"{"Message":"ErrorCode:GatewayTimeout;no answer in 30 s"}"#),
+            fake_response(404, r#"{"Message":"ErrorCode:DeviceNotOnline;device d is not online"}"#),
+            fake_response(504, r#"{"Message":"ErrorCode:GatewayTimeout;no answer in 30 s"}"#),
         ])
         .await;
         let mut rest = hub.rest();
@@ -154,8 +157,8 @@ mod tests {
     /// Properties travel as headers, the body as it is; the hub says which id the message has.
     #[tokio::test]
     async fn messages() {
-        let made = said(201, "").with("iothub-messageid", "made-by-hub");
-        let mut hub = FakeHub::start(vec![made, said(201, "")]).await;
+        let made = fake_response(201, "").with("iothub-messageid", "made-by-hub");
+        let mut hub = FakeHub::start(vec![made, fake_response(201, "")]).await;
         let mut rest = hub.rest();
         let line = send(&mut rest, &parsed(&["d", "hello"])).await.unwrap();
         assert_eq!(line, "message made-by-hub waits for d");
@@ -207,7 +210,7 @@ mod tests {
     /// Seconds from now become a moment; what is too long for a message is refused here.
     #[tokio::test]
     async fn limits() {
-        let mut hub = FakeHub::start(vec![said(201, "")]).await;
+        let mut hub = FakeHub::start(vec![fake_response(201, "")]).await;
         let call = message(&parsed(&["d", "x", "--expires", "60"]), 951_827_445_250).unwrap();
         hub.rest().call(call).await.unwrap();
         assert_eq!(hub.asked().await.header("iothub-expiry"), "2000-02-29T12:31:45.2500000Z");

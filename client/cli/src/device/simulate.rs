@@ -63,13 +63,18 @@ mod tests {
     use fleetline_iothub::sas::{SasKey, SasToken};
 
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     /// The registry is asked as the policy, telemetry is sent as the device.
     #[tokio::test]
     async fn speaks_as_the_device() {
         let device = r#"{"deviceId":"d","authentication":{"symmetricKey":{"primaryKey":"b25l"}}}"#;
-        let mut hub = FakeHub::start(vec![said(200, device).closing(), said(204, ""), said(204, "")]).await;
+        let mut hub = FakeHub::start(vec![
+            fake_response(200, device).closing(),
+            fake_response(204, ""),
+            fake_response(204, ""),
+        ])
+        .await;
         let args = SimulateArgs { id: "d".to_owned(), every: 1, count: Some(2) };
         let mut lines = Vec::new();
         run(&mut hub.rest(), &args, &mut |line| lines.push(line)).await.unwrap();
@@ -91,7 +96,8 @@ mod tests {
     /// A device with a certificate can't be played.
     #[tokio::test]
     async fn needs_a_key() {
-        let hub = FakeHub::start(vec![said(200, r#"{"authentication":{"type":"selfSigned"}}"#)]).await;
+        let hub =
+            FakeHub::start(vec![fake_response(200, r#"{"authentication":{"type":"selfSigned"}}"#)]).await;
         let args = SimulateArgs { id: "d".to_owned(), every: 1, count: Some(1) };
         assert!(run(&mut hub.rest(), &args, &mut drop).await.unwrap_err().to_string().contains("has no key"));
     }

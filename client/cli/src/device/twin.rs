@@ -43,7 +43,7 @@ fn object(what: &str, text: &str) -> Result<Value, CliError> {
 mod tests {
     use super::super::parsed;
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     /// Nothing to change only reads; else the parts that are given go out, merged or replaced, under the
     /// etag or any.
@@ -71,7 +71,7 @@ mod tests {
                 r#"{"properties":{"desired":{}},"tags":{}}"#,
             ),
         ];
-        let mut hub = FakeHub::start(rows.iter().map(|_| said(200, twin)).collect()).await;
+        let mut hub = FakeHub::start(rows.iter().map(|_| fake_response(200, twin)).collect()).await;
         let mut rest = hub.rest();
         for (line, request, condition, body) in rows {
             assert_eq!(run(&mut rest, &parsed(line)).await.unwrap()["version"], 1);

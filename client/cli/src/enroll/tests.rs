@@ -1,14 +1,19 @@
 //! Tests of `fleetline enroll` against a fake hub.
 
 use super::*;
-use crate::fake_hub::{FakeHub, said};
+use crate::fake_hub::{FakeHub, fake_response};
 
 const SCOPES: &str = r#"{"hostName":"hub","scopes":["0ne1"]}"#;
 
 #[tokio::test]
 async fn a_change_keeps_other_fields_and_depends_on_the_etag() {
     let stored = r#"{"etag":"e","attestation":{"type":"x509"},"initialTwin":{"tags":{"a":1}}}"#;
-    let mut hub = FakeHub::start(vec![said(200, stored), said(200, "{}"), said(200, SCOPES)]).await;
+    let mut hub = FakeHub::start(vec![
+        fake_response(200, stored),
+        fake_response(200, "{}"),
+        fake_response(200, SCOPES),
+    ])
+    .await;
     let fields = Fields { desired: object(r#"{"rate":5}"#).ok(), ..Fields::default() };
     enroll(&mut hub.rest(), [GROUPS, "plant"], &fields, ("attestation", None)).await.unwrap();
     hub.asked().await;
@@ -30,7 +35,9 @@ async fn only_the_certificate_of_a_file_is_sent() {
     let file = folder.path().join("pump.pem");
     let saved = format!("\u{feff}{}\n{}", key.serialize_pem(), certificate.pem()).replace('\n', "\r\n");
     std::fs::write(&file, saved).unwrap();
-    let mut hub = FakeHub::start(vec![said(404, "{}"), said(200, "{}"), said(200, SCOPES)]).await;
+    let mut hub =
+        FakeHub::start(vec![fake_response(404, "{}"), fake_response(200, "{}"), fake_response(200, SCOPES)])
+            .await;
     let fields = Fields { certificate: vec![file.clone()], ..Fields::default() };
     enroll(&mut hub.rest(), [INDIVIDUALS, "pump"], &fields, ("deviceId", None)).await.unwrap();
     hub.asked().await;
@@ -51,8 +58,11 @@ async fn only_the_certificate_of_a_file_is_sent() {
 
 #[tokio::test]
 async fn a_list_continues_after_an_empty_page() {
-    let mut hub =
-        FakeHub::start(vec![said(200, "[]").with("x-ms-continuation", "3:k"), said(200, "[1,2]")]).await;
+    let mut hub = FakeHub::start(vec![
+        fake_response(200, "[]").with("x-ms-continuation", "3:k"),
+        fake_response(200, "[1,2]"),
+    ])
+    .await;
     let mut found = Vec::new();
     list::for_each(&mut hub.rest(), Call::new(Method::POST, &["x"]), || (), |one| found.push(one.clone()))
         .await
@@ -64,7 +74,7 @@ async fn a_list_continues_after_an_empty_page() {
 
 #[tokio::test]
 async fn a_list_has_no_heading_before_an_error() {
-    let hub = FakeHub::start(vec![said(503, "{}"), said(200, "[]")]).await;
+    let hub = FakeHub::start(vec![fake_response(503, "{}"), fake_response(200, "[]")]).await;
     let mut rest = hub.rest();
     for succeeds in [false, true] {
         let mut has_begun = false;

@@ -340,7 +340,7 @@ pub(crate) mod tests {
         assert!(error(&folder(&[("a.py", "")])).contains("no host.json"));
         let round = folder(&[("host.json", "{}")]);
         std::os::unix::fs::symlink(".", round.path().join("again")).unwrap();
-        // Either the system or the bound on depth ends it.
+        // Either the system or the limit on depth ends it.
         assert!(error(&round).contains("again/again/again"));
         let large = folder(&[("host.json", "{}")]);
         // Noise, which doesn't get smaller.

@@ -3,7 +3,7 @@
 use clap::Parser;
 
 use super::*;
-use crate::fake_hub::{FakeHub, said};
+use crate::fake_hub::{FakeHub, fake_response};
 
 #[derive(Parser, Debug)]
 struct Tool {
@@ -29,11 +29,13 @@ const RUNS: &str = r#"{"name":"a","activeVersion":7,"functions":[{"name":"f","st
 #[tokio::test]
 async fn deploys() {
     let app = pack::tests::folder(&[("host.json", "{}"), ("f.py", "x")]);
-    let gone = said(404, "{}");
-    let made = said(201, r#"{"name":"a","version":7}"#);
-    let old = said(200, &RUNS.replace("\"activeVersion\":7", "\"activeVersion\":6"));
-    let starting = said(200, r#"{"activeVersion":7,"functions":[]}"#);
-    let mut hub = FakeHub::start(vec![gone, made, old, starting, said(200, RUNS), said(200, RUNS)]).await;
+    let gone = fake_response(404, "{}");
+    let made = fake_response(201, r#"{"name":"a","version":7}"#);
+    let old = fake_response(200, &RUNS.replace("\"activeVersion\":7", "\"activeVersion\":6"));
+    let starting = fake_response(200, r#"{"activeVersion":7,"functions":[]}"#);
+    let mut hub =
+        FakeHub::start(vec![gone, made, old, starting, fake_response(200, RUNS), fake_response(200, RUNS)])
+            .await;
     let line = format!("deploy {} --app a --setting LIMIT=7", app.path().display());
     let shown = done(&mut hub.rest(), &line).await.unwrap();
     assert!(shown.starts_with("a is deployed as version 7\na, version 7\n"), "{shown}");
@@ -45,18 +47,17 @@ async fn deploys() {
     assert_eq!(names, ["f.py", "host.json"]);
 }
 
-/// What is deployed already isn't sent again, unless it is asked for.
+/// An app that is already deployed isn't sent again, unless that is requested.
 #[tokio::test]
 async fn deploys_once() {
     let app = pack::tests::folder(&[("host.json", "{}")]);
     let same = RUNS.replace("SUM", &pack::pack(app.path()).unwrap().sha256);
-    let said = |status, text: &str| said(status, text);
     let mut hub = FakeHub::start(vec![
-        said(200, &same),
-        said(200, &same),
-        said(201, r#"{"version":8}"#),
-        said(200, &same.replace('7', "8")),
-        said(200, &same.replace('7', "8")),
+        fake_response(200, &same),
+        fake_response(200, &same),
+        fake_response(201, r#"{"version":8}"#),
+        fake_response(200, &same.replace('7', "8")),
+        fake_response(200, &same.replace('7', "8")),
     ])
     .await;
     let mut rest = hub.rest();
@@ -75,9 +76,9 @@ async fn a_lost_answer_is_looked_up() {
     let app = pack::tests::folder(&[("host.json", "{}")]);
     let same = RUNS.replace("SUM", &pack::pack(app.path()).unwrap().sha256);
     let line = format!("deploy {} --app a", app.path().display());
-    for lost in [said(0, ""), said(504, "{}")] {
-        let mut answers = vec![said(404, "{}"), lost, said(200, RUNS)];
-        answers.extend((0..3).map(|_| said(200, &same)));
+    for lost in [fake_response(0, ""), fake_response(504, "{}")] {
+        let mut answers = vec![fake_response(404, "{}"), lost, fake_response(200, RUNS)];
+        answers.extend((0..3).map(|_| fake_response(200, &same)));
         let mut hub = FakeHub::start(answers).await;
         let shown = done(&mut hub.rest(), &line).await.unwrap();
         assert!(shown.starts_with("a is deployed as version 7"), "{shown}");
@@ -85,16 +86,18 @@ async fn a_lost_answer_is_looked_up() {
             assert!(hub.asked().await.line.starts_with(method));
         }
     }
-    let hub = FakeHub::start(vec![said(0, ""), said(200, &same)]).await;
+    let hub = FakeHub::start(vec![fake_response(0, ""), fake_response(200, &same)]).await;
     let forced = done(&mut hub.rest(), &format!("{line} --force")).await;
     assert!(matches!(forced, Err(CliError::Unknown(_))), "{forced:?}");
 }
 
-/// An older version with the same archive isn't the active one: it is deployed anew.
+/// An older version with the same archive isn't the active one: it is deployed again.
 #[tokio::test]
 async fn an_older_version_is_not_active() {
     let text = r#"{"activeVersion":2,"versions":[{"version":1,"sha256":"s"},{"version":2,"sha256":"t"}]}"#;
-    let hub = FakeHub::start(vec![said(200, text), said(200, text), said(404, "{}")]).await;
+    let hub =
+        FakeHub::start(vec![fake_response(200, text), fake_response(200, text), fake_response(404, "{}")])
+            .await;
     let mut rest = hub.rest();
     assert_eq!(active(&mut rest, "a", "s").await.unwrap(), None);
     assert_eq!(active(&mut rest, "a", "t").await.unwrap(), Some(2));
@@ -109,16 +112,16 @@ async fn refused_and_broken_apps() {
     let broken = RUNS.replace("\"enabled\"", "\"broken\",\"reason\":\"no such binding\"");
     let refusal = r#"{"error":"no worker takes this app"}"#;
     let hub = FakeHub::start(vec![
-        said(404, "{}"),
-        said(400, refusal),
-        said(404, "{}"),
-        said(201, r#"{"version":7}"#),
-        said(200, &broken),
-        said(200, &broken),
-        said(200, RUNS),
-        said(201, r#"{"version":7}"#),
-        said(200, &broken),
-        said(200, &broken.replace(r#""versions":["#, r#""versions":[{"version":6},"#)),
+        fake_response(404, "{}"),
+        fake_response(400, refusal),
+        fake_response(404, "{}"),
+        fake_response(201, r#"{"version":7}"#),
+        fake_response(200, &broken),
+        fake_response(200, &broken),
+        fake_response(200, RUNS),
+        fake_response(201, r#"{"version":7}"#),
+        fake_response(200, &broken),
+        fake_response(200, &broken.replace(r#""versions":["#, r#""versions":[{"version":6},"#)),
     ])
     .await;
     let mut rest = hub.rest();
@@ -134,7 +137,7 @@ async fn refused_and_broken_apps() {
 #[tokio::test]
 async fn a_lost_deployment_is_unknown() {
     let app = pack::tests::folder(&[("host.json", "{}")]);
-    let hub = FakeHub::start(vec![said(404, "{}"), said(0, "")]).await;
+    let hub = FakeHub::start(vec![fake_response(404, "{}"), fake_response(0, "")]).await;
     let line = format!("deploy {} --app a", app.path().display());
     assert_eq!(done(&mut hub.rest(), &line).await.unwrap_err().exit_code(), 3);
 }
@@ -154,7 +157,7 @@ async fn requests() {
         ("disable a f", "", "POST /functions/apps/a/functions/f/disable", "f of a is disabled"),
         ("enable a f", "", "POST /functions/apps/a/functions/f/enable", "f of a is enabled"),
     ] {
-        let mut hub = FakeHub::start(vec![said(200, answer)]).await;
+        let mut hub = FakeHub::start(vec![fake_response(200, answer)]).await;
         let found = done(&mut hub.rest(), line).await.unwrap();
         assert!(found.contains(shown), "{line}: {found}");
         let request = hub.asked().await;
@@ -172,7 +175,9 @@ async fn requests() {
 #[tokio::test]
 async fn settings_are_merged() {
     let there = r#"{"A":"1","B":"2"}"#;
-    let mut hub = FakeHub::start(vec![said(200, there), said(204, ""), said(200, there)]).await;
+    let mut hub =
+        FakeHub::start(vec![fake_response(200, there), fake_response(204, ""), fake_response(200, there)])
+            .await;
     let mut rest = hub.rest();
     let shown = done(&mut rest, "settings a B=3 C=x=y --remove A").await.unwrap();
     assert_eq!(shown, "B=3\nC=x=y");
@@ -188,7 +193,8 @@ async fn settings_are_merged() {
 #[tokio::test]
 async fn lines_of_logs() {
     let lines = r#"{"lines":[{"atMs":0,"node":1,"level":"error","function":"f","message":"x"}]}"#;
-    let mut hub = FakeHub::start(vec![said(200, lines), said(200, "one\ntw\u{1b}o\nrest")]).await;
+    let mut hub =
+        FakeHub::start(vec![fake_response(200, lines), fake_response(200, "one\ntw\u{1b}o\nrest")]).await;
     let mut rest = hub.rest();
     let shown = done(&mut rest, "logs a --function f --tail 5").await.unwrap();
     assert_eq!(shown, "1970-01-01T00:00:00Z n1 error       f: x");
@@ -198,7 +204,7 @@ async fn lines_of_logs() {
     assert!(hub.asked().await.line.ends_with("tail=100&follow=true"));
 }
 
-/// What makes no sense is refused here, with a word on why.
+/// Invalid arguments are refused with a reason.
 #[test]
 fn bad_lines() {
     for (line, part) in [

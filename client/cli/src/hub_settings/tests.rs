@@ -3,7 +3,7 @@
 use clap::Parser;
 
 use super::*;
-use crate::fake_hub::{FakeHub, FakeResponse, said};
+use crate::fake_hub::{FakeHub, FakeResponse, fake_response};
 
 #[derive(Parser, Debug)]
 struct Tool {
@@ -32,15 +32,15 @@ const POLICIES: &str =
 const ACCESS: &str = r#"{"ipRules":[],"tls13Only":false,"hostNames":["old"]}"#;
 
 fn stored(text: &str) -> FakeResponse {
-    said(200, text).with("etag", "\"4\"")
+    fake_response(200, text).with("etag", "\"4\"")
 }
 
-/// What comes of a change: done, not seen yet, seen.
+/// The responses during a change: accepted, not visible yet, visible.
 fn changes() -> [FakeResponse; 3] {
-    [said(204, ""), stored("{}"), said(200, "{}").with("etag", "\"5\"")]
+    [fake_response(204, ""), stored("{}"), fake_response(200, "{}").with("etag", "\"5\"")]
 }
 
-/// What `show` prints is what `set` takes, without keys; they stay.
+/// `set` accepts the output of `show`, which has no keys; the stored keys are kept.
 #[tokio::test]
 async fn there_and_back() {
     let folder = tempfile::tempdir().unwrap();
@@ -145,12 +145,12 @@ async fn policies() {
     assert_eq!(done(&mut rest, &["show", "policies", "owner.primaryKey", "--keys"]).await.unwrap(), "a2V5");
 }
 
-/// What can't be isn't sent; each mistake says where it is and what to write.
+/// Invalid values aren't sent; each error names its location and the correction.
 #[tokio::test]
 async fn mistakes() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let name = file.path().to_str().unwrap();
-    for (written, words, told) in [
+    for (written, words, expected) in [
         (
             "{\"ipRules\": [],\n}",
             &["access", name][..],
@@ -181,7 +181,7 @@ async fn mistakes() {
         let now = if words[0] == "access" { ACCESS } else { "{}" };
         let hub = FakeHub::start(vec![stored(now)]).await;
         let error = done(&mut hub.rest(), &[&["set"][..], words].concat()).await.unwrap_err().to_string();
-        assert!(error.contains(told), "{words:?} {written}: {error}");
+        assert!(error.contains(expected), "{words:?} {written}: {error}");
     }
     let error = parse(&["show", "polices"]).unwrap_err();
     assert!(error.contains("policies") && error.contains("authorities"), "{error}");
@@ -203,12 +203,13 @@ fn forms() {
 async fn authorities_are_proved() {
     let pem = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(pem.path(), "\u{feff}-----BEGIN").unwrap();
-    let mut hub = FakeHub::start(vec![said(200, r#"{"code":"AB12"}"#), said(204, "")]).await;
+    let mut hub =
+        FakeHub::start(vec![fake_response(200, r#"{"code":"AB12"}"#), fake_response(204, "")]).await;
     let mut rest = hub.rest();
-    let told = done(&mut rest, &["prove", "plant"]).await.unwrap();
+    let output = done(&mut rest, &["prove", "plant"]).await.unwrap();
     assert!(
-        told.contains("-subj /CN=AB12") && told.ends_with("fleetline hub verify-ca plant proof.pem"),
-        "{told}"
+        output.contains("-subj /CN=AB12") && output.ends_with("fleetline hub verify-ca plant proof.pem"),
+        "{output}"
     );
     assert_eq!(hub.asked().await.line, "POST /hub/authorities/plant/code?api-version=2021-04-12");
     done(&mut rest, &["prove", "plant", pem.path().to_str().unwrap()]).await.unwrap();
@@ -221,9 +222,9 @@ async fn authorities_are_proved() {
 #[tokio::test]
 async fn loudest() {
     let found = r#"[{"deviceId":"d1","node":2,"messagesPerSecond":700,"bytesPerSecond":90000}]"#;
-    let mut hub = FakeHub::start(vec![said(200, found)]).await;
-    let told = done(&mut hub.rest(), &["loudest"]).await.unwrap();
-    let lines: Vec<Vec<&str>> = told.lines().map(|line| line.split_whitespace().collect()).collect();
+    let mut hub = FakeHub::start(vec![fake_response(200, found)]).await;
+    let output = done(&mut hub.rest(), &["loudest"]).await.unwrap();
+    let lines: Vec<Vec<&str>> = output.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(lines[0], ["messages/s", "bytes/s", "node", "device"]);
     assert_eq!(lines[1], ["700", "90000", "2", "d1"]);
     assert_eq!(hub.asked().await.line, "GET /hub/loudest?api-version=2021-04-12");

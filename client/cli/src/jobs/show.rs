@@ -98,7 +98,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::fake_hub::{FakeHub, said};
+    use crate::fake_hub::{FakeHub, fake_response};
 
     #[test]
     fn nothing_waits_in_a_cancelled_job() {
@@ -114,9 +114,11 @@ mod tests {
             "cloudToDeviceMethod": { "methodName": "reboot", "payload": null },
             "deviceJobStatistics": { "succeededCount": 0, "failedCount": 1, "runningCount": 0, "pendingCount": 2 },
         });
-        let hub =
-            FakeHub::start(vec![said(200, r#"[{"deviceId":"d","error":{"description":"no\nanswer"}}]"#)])
-                .await;
+        let hub = FakeHub::start(vec![fake_response(
+            200,
+            r#"[{"deviceId":"d","error":{"description":"no\nanswer"}}]"#,
+        )])
+        .await;
         let shown = details(&mut hub.rest(), &job).await;
         let expected = "job      j\nstatus   running, 0 succeeded, 1 failed, 2 waiting\nwhere    *\nmethod   reboot\n\
                         start    2027-01-01T10:00:00Z\nfailed   d: no";

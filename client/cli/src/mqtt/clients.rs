@@ -18,7 +18,7 @@ use crate::{CliError, ContextArgs};
 
 /// The topics of a new client that is given no permissions.
 const OWN_TOPICS: &str = "clients/%u/#";
-/// The port of MQTT over TLS, where the context folder doesn't say.
+/// The port of MQTT over TLS, where the context directory doesn't say.
 const MQTT_PORT: u16 = 8883;
 
 /// Commands for MQTT clients.

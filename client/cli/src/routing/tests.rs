@@ -3,7 +3,7 @@
 use clap::Parser;
 
 use super::*;
-use crate::fake_hub::{FakeHub, FakeResponse, said};
+use crate::fake_hub::{FakeHub, FakeResponse, fake_response};
 
 #[derive(Parser)]
 struct Tool {
@@ -25,12 +25,13 @@ fn setting() -> Value {
 }
 
 fn at_version(value: &Value, version: u64) -> FakeResponse {
-    said(200, &value.to_string()).with("etag", &format!("\"{version}\""))
+    fake_response(200, &value.to_string()).with("etag", &format!("\"{version}\""))
 }
 
 /// Runs a command that changes the setting, and returns the value that it writes.
 async fn written(stored: &Value, line: &str) -> Value {
-    let mut hub = FakeHub::start(vec![at_version(stored, 4), said(204, ""), at_version(stored, 5)]).await;
+    let mut hub =
+        FakeHub::start(vec![at_version(stored, 4), fake_response(204, ""), at_version(stored, 5)]).await;
     run(&hub, line).await.unwrap();
     hub.asked().await;
     let put = hub.asked().await;
@@ -143,7 +144,7 @@ async fn a_test_sends_an_exported_setting_without_its_version() {
         "routes": [{ "name": "meters", "matched": 2, "errors": 1 }],
         "endpoints": [{ "name": "db", "outputs": 2, "defects": 0, "samples": [{ "route": "meters", "defect": null, "message": { "body": 1 } }] }],
     });
-    let mut hub = FakeHub::start(vec![said(200, &result.to_string())]).await;
+    let mut hub = FakeHub::start(vec![fake_response(200, &result.to_string())]).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), r#"{"$version": 4, "routes": []}"#).unwrap();
     let report = run(&hub, &format!("route|test|{}|--since|2m", file.path().display())).await.unwrap();
@@ -163,7 +164,7 @@ async fn a_test_sends_an_exported_setting_without_its_version() {
 #[tokio::test]
 async fn dead_letters_are_read_page_by_page_and_stay_on_their_lines() {
     let page = |id: &str, next: Option<&str>| {
-        said(
+        fake_response(
             200,
             &json!({ "items": [{ "id": id, "key": "pump", "reason": "400:\nno" }], "next": next })
                 .to_string(),
@@ -182,7 +183,10 @@ async fn dead_letters_are_read_page_by_page_and_stay_on_their_lines() {
 
 #[tokio::test]
 async fn doing_less_than_was_asked_is_an_error() {
-    let answers = vec![said(200, r#"{"count":1,"notFound":["9-9-9"]}"#), said(200, r#"{"partitions":[]}"#)];
+    let answers = vec![
+        fake_response(200, r#"{"count":1,"notFound":["9-9-9"]}"#),
+        fake_response(200, r#"{"partitions":[]}"#),
+    ];
     let mut hub = FakeHub::start(answers).await;
     let error = run(&hub, "dead-letter|resend|db|0-1-0|9-9-9").await.unwrap_err();
     assert_eq!(error.to_string(), "dead letters queued for delivery: 1; not found: 9-9-9");
@@ -193,7 +197,7 @@ async fn doing_less_than_was_asked_is_an_error() {
 
 #[tokio::test]
 async fn the_outcome_of_a_skip_is_unknown_if_a_node_does_not_answer() {
-    let hub = FakeHub::start(vec![said(200, r#"{"partitions":[],"missingNodes":[2]}"#)]).await;
+    let hub = FakeHub::start(vec![fake_response(200, r#"{"partitions":[],"missingNodes":[2]}"#)]).await;
     let error = run(&hub, "endpoint|skip|db").await.unwrap_err();
     assert!(matches!(&error, CliError::Unknown(text) if text.ends_with("skip a message: 2")), "{error}");
 }

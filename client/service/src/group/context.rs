@@ -1,4 +1,4 @@
-//! What the application's handle and all tasks of one member share, and the calls that several of them make.
+//! The state that the application's handle and all tasks of one member share, and the calls that several of them make.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -1,4 +1,4 @@
-//! What a group's member tells the application: events and errors.
+//! The events and errors that a group's member reports to the application.
 
 use fleetline_types::{Offset, PartitionId};
 use thiserror::Error;

@@ -339,7 +339,7 @@ mod tests {
 
     /// A loss is told only for partitions that the application knew, and never for a newer epoch.
     #[tokio::test]
-    async fn losses_are_told_to_who_knew() {
+    async fn only_announced_ownerships_are_reported_as_lost() {
         let ownership = ownership(&[(0, OWNED), (1, OWNED), (2, Phase::Claiming)]);
         let _ = ownership.next_announcement();
         ownership.lose(PartitionId(0), 7);
@@ -348,8 +348,8 @@ mod tests {
         assert_eq!(announcements(&ownership), ["Lost(PartitionId(0))"]);
     }
 
-    /// What a former ownership has read doesn't come behind the new one's announcement, although the
-    /// epoch is the same: a member that was away for a moment gets the same grant again.
+    /// Records read under a former ownership are not delivered after the new one's announcement, although the epoch is
+    /// the same: a member that was away for a moment gets the same grant again.
     #[tokio::test]
     async fn former_ownerships_are_over() {
         let owned = Phase::Owned { next: Some(Offset(5)), announced: true };

@@ -32,12 +32,12 @@ impl Trouble {
     pub(super) fn on_error(&mut self, context: &Context, took: Duration, error: ClientError) {
         let now = Instant::now();
         let attempt = (now.checked_sub(took).unwrap_or(now), now);
-        if let Some(failure) = self.judge(attempt, error, context.options.outage_timeout) {
+        if let Some(failure) = self.classify(attempt, error, context.options.outage_timeout) {
             context.ownership.fail(failure);
         }
     }
 
-    fn judge(
+    fn classify(
         &mut self,
         (began, now): (Instant, Instant),
         error: ClientError,
@@ -82,7 +82,7 @@ mod tests {
         let (start, mut trouble) = (Instant::now(), Trouble::default());
         (0..600).find(|second| {
             let now = start + Duration::from_secs(*second);
-            trouble.judge((now, now), error(*second), outage_timeout).is_some()
+            trouble.classify((now, now), error(*second), outage_timeout).is_some()
         })
     }
 

@@ -84,7 +84,7 @@ async fn foreign_nodes_are_refused() {
     assert!(error.to_string().contains("certificate"), "{error}");
 }
 
-/// A context folder as `fleetline serve` writes it is all that a client needs.
+/// A context directory as `fleetline serve` writes it is all that a client needs.
 #[tokio::test]
 async fn a_context_folder_is_enough() {
     let nodes = Nodes::start(1, 1);

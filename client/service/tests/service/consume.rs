@@ -62,9 +62,9 @@ async fn credit_bounds_what_is_pushed() {
     }
 }
 
-/// What retention removed is told with the new start, and never skipped silently.
+/// Records removed by retention are reported with the new start, and never skipped silently.
 #[tokio::test]
-async fn a_gap_is_told() {
+async fn a_gap_is_reported() {
     let nodes = Nodes::start(1, 1);
     let client = nodes.client().await;
     let producer = client.producer(ProducerOptions::default()).unwrap();
@@ -143,7 +143,7 @@ async fn a_reader_survives_its_node() {
     drop(nodes);
 }
 
-/// What can't be read says so after a while: a partition that does not exist, a place behind the end.
+/// An impossible read fails after a while: a partition that does not exist, or an offset past the end.
 #[tokio::test]
 async fn what_cannot_be_read_says_so() {
     let nodes = Nodes::start(1, 1);
@@ -181,7 +181,7 @@ async fn what_a_node_withholds_comes_from_another() {
 
 /// When every replica withholds them, the reader says so, with the offsets. At the true end it goes on waiting.
 #[tokio::test]
-async fn what_all_nodes_withhold_is_told() {
+async fn records_that_all_nodes_withhold_are_reported() {
     let nodes = Nodes::start(2, 1);
     let client = nodes.client().await;
     send_numbers(&client.producer(ProducerOptions::default()).unwrap(), "d", 0..10).await;

@@ -19,7 +19,7 @@ use fleetline_types::ProducerId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// What goes wrong with one append.
+/// A fault that affects one append.
 #[derive(Clone, Debug)]
 pub enum Fault {
     /// Answered with this error; nothing is stored.
@@ -35,7 +35,7 @@ pub enum Fault {
     HangThenStore,
 }
 
-/// What a node gives readers instead of records.
+/// The response that a node gives readers instead of records.
 #[derive(Clone, Copy, Debug)]
 pub enum Withheld {
     /// Nothing, as if this were the end.
@@ -366,7 +366,7 @@ impl Partition {
 }
 
 impl Group {
-    /// Gives each partition to a member in turn. What has to move is revoked first.
+    /// Gives each partition to a member in turn. Partitions that must move are revoked first.
     fn balance(&mut self, partitions: u32) {
         let members: Vec<MemberId> = self.members.keys().copied().collect();
         if members.is_empty() {
@@ -424,7 +424,7 @@ impl Drop for Queued<'_> {
 }
 
 impl Store {
-    /// What the partition does at once, in the order in which appends are first polled.
+    /// The immediate part of an append, which runs in the order in which appends are first polled.
     fn begin_append(&self, node: NodeId, partition: PartitionId, batch: &Bytes) -> Next {
         let mut state = self.state.lock();
         state.appends += 1;

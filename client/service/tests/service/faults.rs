@@ -1,5 +1,4 @@
-//! What a producer makes of errors, lost answers and dead nodes: every record once and in order, or
-//! an honest outcome.
+//! A producer's handling of errors, lost answers and dead nodes: every record once and in order, or an honest outcome.
 
 use std::time::Duration;
 

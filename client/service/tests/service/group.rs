@@ -18,7 +18,7 @@ async fn fill(producer: &Producer, from: u32, count: u32) {
     }
 }
 
-/// What a member saw.
+/// The observations of a member.
 #[derive(Default)]
 struct Seen {
     /// How often each record came, by partition and offset.
@@ -181,7 +181,7 @@ async fn a_slow_member_reads_no_more_than_its_bound() {
         if let GroupEvent::Batch(batch) = a.next().await.unwrap() {
             records += batch.len();
             bytes += batch.records().map(|r| r.unwrap().body.len() as u64).sum::<u64>();
-            // Credit, one read beyond it, one batch in the channel and one on its way into it.
+            // Credit, one read beyond it, one batch in the channel and one waiting to enter it.
             let bound = bytes + 100_000 + 100_000 + 2 * 65_536;
             assert!(nodes.store.bytes_read() <= bound * 102 / 100);
         }

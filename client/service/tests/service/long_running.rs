@@ -1,4 +1,5 @@
-//! What a producer meets in a long-running service: large records, many partitions, partitions that forget it, and new nodes.
+//! Situations that a producer meets in a long-running service: large records, many partitions, partitions that forget
+//! it, and new nodes.
 
 use std::time::Duration;
 

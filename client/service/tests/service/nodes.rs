@@ -1,5 +1,5 @@
-//! Nodes of a test: certificates, QUIC fronts on loopback in runtimes of their own (so that one can
-//! be killed without a word), and clients for them.
+//! Nodes of a test: certificates, QUIC listeners on loopback in runtimes of their own (so that one can be killed
+//! without a word), and clients for them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use crate::integration::fake::{FakeNode, Store};
 /// Credit that a node gives a reader at the most: less than readers ask for.
 pub const READ_CREDIT_MAX: u64 = 1024 * 1024;
 
-/// An authority, and what it signed.
+/// A CA, and the certificates that it signed.
 pub struct Authority {
     pub pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -123,14 +123,14 @@ impl Members for Directory {
     }
 }
 
-/// One node: a front in a runtime of its own.
+/// One node: a listener in a runtime of its own.
 pub struct Node {
     pub id: NodeId,
     pub address: SocketAddr,
     running: Option<(Runtime, QuicFront)>,
 }
 
-/// A cluster of fronts over one store.
+/// A cluster of listeners over one store.
 pub struct Nodes {
     pub store: Arc<Store>,
     pub authority: Authority,

@@ -1,4 +1,4 @@
-//! What a node does for clients up to release 0.3.0, seen by a bare QUIC connection with their settings.
+//! A node's support for clients up to release 0.3.0, seen by a bare QUIC connection with their settings.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Sending and reading back when nothing goes wrong, and the bounds of sending.
+//! Sending and reading back when nothing goes wrong, and the limits of sending.
 
 use std::collections::BTreeMap;
 
@@ -122,7 +122,7 @@ async fn memory_is_bounded() {
             None => refusals += 1,
         }
         assert!(receipts.len() * body.len() <= 256 * 1024, "more than the buffer was accepted");
-        // Gives the pipeline its turn, and this task a new share of the scheduler's patience.
+        // Lets the pipeline run, and resets this task's cooperative scheduling budget.
         tokio::task::yield_now().await;
     }
     assert!(receipts.len() * body.len() > 192 * 1024, "the buffer is used: {}", receipts.len());

@@ -75,7 +75,7 @@ async fn close_code(connection: &Connection) -> Option<CloseCode> {
     }
 }
 
-/// What does not begin with a good hello is closed with a code that says why.
+/// A connection that doesn't begin with a valid hello is closed with a code that gives the reason.
 #[tokio::test]
 async fn only_a_good_hello_opens() {
     let nodes = Nodes::start(1, 1);

@@ -218,7 +218,7 @@ fn resolve(all: Vec<Entry<'_>>, report: &mut Report) -> (Vec<String>, Vec<String
         let earlier = entries[..at].iter().find(contradicts);
         let later = entries[at..].iter().find(contradicts);
         match (entry.condition, earlier, later) {
-            // What no rule allows is denied anyway.
+            // Anything that no rule allows is denied anyway.
             (Some(_), _, None) | (None, Some(_), None) => {}
             (Some(condition), _, Some(_)) => report.error(
                 &entry.rule.place,

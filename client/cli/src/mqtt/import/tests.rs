@@ -6,7 +6,7 @@ use fleetline_topics::matching::matches;
 
 use super::rules::{Acl, Rule, Who};
 use super::*;
-use crate::fake_hub::{FakeHub, said};
+use crate::fake_hub::{FakeHub, fake_response};
 
 const HASH: &str = "$7$101$c2FsdA==$aGFzaA==";
 const SHA256: &str = "b6c743545a7817ae8c8f624371d5f5f0373234bb0ff36b8ffbf19bce0e06ab75";
@@ -283,9 +283,10 @@ async fn a_dry_run_and_an_error_write_nothing() {
     let passwd = format!("a:{HASH}");
     let (_folder, args) =
         arguments(&[("passwd", &passwd)], ImportArgs { dry_run: true, ..ImportArgs::default() });
-    run(&mut FakeHub::start(vec![said(200, "[]")]).await.rest(), &args).await.unwrap();
+    run(&mut FakeHub::start(vec![fake_response(200, "[]")]).await.rest(), &args).await.unwrap();
     let (_folder, args) =
         arguments(&[("passwd", &passwd), ("acl", "user b\ntopic deny c")], ImportArgs::default());
-    let error = run(&mut FakeHub::start(vec![said(200, "[]")]).await.rest(), &args).await.unwrap_err();
+    let error =
+        run(&mut FakeHub::start(vec![fake_response(200, "[]")]).await.rest(), &args).await.unwrap_err();
     assert!(error.to_string().ends_with("Nothing was imported."), "{error}");
 }
