@@ -455,7 +455,7 @@ impl Group {
             metrics.vote
         };
         if vote_parts(&vote).0 > term {
-            situation("an heir campaigns anew, behind a vote for another");
+            situation("a successor campaigns again after voting for another");
             let elect = self.raft.trigger().elect(false).await;
             return elect.map_err(|error| self.stopped(error.to_string()));
         }

@@ -61,7 +61,7 @@ pub(crate) fn peer_died(driver: &Arc<Driver>, dead: NodeId) {
         if driver.heartbeats().probe(dead, PROBE_TIMEOUT).await {
             return;
         }
-        situation("the heirs of a dead leader campaign");
+        situation("the successors of a dead leader campaign");
         tracing::info!(%dead, groups = orphaned.len(), "a leader's process died; electing new leaders");
         for (group, term) in orphaned {
             tokio::spawn(succeed(driver.clone(), group, dead, term));
@@ -85,7 +85,7 @@ async fn succeed(driver: Arc<Driver>, group: Group, dead: NodeId, term: Term) {
         if group.led_after(term, group.stretch(CAMPAIGN_TIMEOUT) * 2_u32.pow(round)).await {
             return;
         }
-        situation("the heirs of a dead leader try again");
+        situation("the successors of a dead leader try again");
     }
 }
 
