@@ -45,7 +45,7 @@ fn devices() -> usize {
     grown(DEVICES).min(4_000)
 }
 
-/// What a case does.
+/// The work of a case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Work {
     /// All devices send.
@@ -69,7 +69,7 @@ struct Broker {
     access: Access,
     /// Where each device sends to.
     targets: Vec<String>,
-    /// What consumers read: partitions or queues.
+    /// The sources of the consumers: partitions or queues.
     sources: Vec<String>,
 }
 

@@ -18,7 +18,7 @@ use crate::report::Line;
 use crate::{Arguments, Outcome, Report, System};
 
 const FLOOD: &str = "flood-4KiB-r1";
-/// Bytes of a message. With what is in flight they fill more batches than a partition has on their way.
+/// Bytes of a message. The messages in flight fill more batches than a partition has in flight.
 const BYTES: usize = 4096;
 const DEVICES: usize = 64;
 /// PUBLISHes in flight, over all devices or of the one that floods.

@@ -26,7 +26,7 @@ const UNITS_IN_FLIGHT: usize = 48;
 /// How long a record that only prepares a case may take, so that a busy machine can still run the case.
 const FILL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a read may bring nothing.
-const READ_PATIENCE: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Partitions of the hub that is appended to.
 #[must_use]
@@ -280,7 +280,7 @@ pub async fn read_bodies(
             let mut consumer = client.consumer(partition, ReadFrom::Earliest, ConsumerOptions::default());
             let mut count = 0u64;
             while count < end.0 {
-                let batch = tokio::time::timeout(READ_PATIENCE, consumer.next_batch()).await??;
+                let batch = tokio::time::timeout(READ_TIMEOUT, consumer.next_batch()).await??;
                 for record in batch.records() {
                     visit(&record?.body);
                     count += 1;

@@ -22,12 +22,12 @@ const VERSION: &str = "4.1.1";
 const TOPIC: &str = "bench";
 /// As our own hub has.
 const PARTITIONS: usize = 6;
-/// Bytes of records that a producer sends together, and how many such units are on their way: as our own eager producer.
+/// Bytes of records that a producer sends together, and how many such units are in flight: as our own eager producer.
 const UNIT_BYTES: usize = 60_000;
 const UNITS_IN_FLIGHT: usize = 48;
 /// Until then the virtual machines are busy with compiling what they run.
 const WARM_UP: Duration = Duration::from_secs(30);
-/// What `kafka-server-start.sh` gives the virtual machine.
+/// The JVM options of `kafka-server-start.sh`.
 const JAVA: [&str; 6] = [
     "-Xms1G",
     "-Xmx1G",
@@ -71,7 +71,7 @@ fn classes() -> Outcome<PathBuf> {
     Ok(folder)
 }
 
-/// What one of the nodes is told. Nodes are numbered from 1 on.
+/// The configuration of one node. Nodes are numbered from 1 on.
 fn properties(node: usize, data: &Path, clients: &[u16], controllers: &[u16], syncs: bool) -> String {
     let voters: Vec<String> =
         controllers.iter().zip(1..).map(|(port, node)| format!("{node}@127.0.0.1:{port}")).collect();

@@ -1,4 +1,4 @@
-//! What people see live: broadcasts to many clients, the way from a device to a browser, and functions.
+//! Real-time benchmarks: broadcasts to many clients, the way from a device to a browser, and functions.
 //!
 //! `main` runs these cases. In broadcasts, Fleetline, `ws` and Socket.IO take turns with the same clients
 //! (`listen`); what differs is how their clients begin and what stands around a message.
@@ -45,7 +45,7 @@ const FUNCTIONS: [(Kind, [&str; 3]); 6] = [
 const BATCHES: [usize; 2] = [100, 1_000];
 const SYSTEMS: [System; 3] = [System::Fleetline, System::Ws, System::SocketIo];
 
-/// What an answer or an arrival says about durability.
+/// The durability that a response or a delivery implies.
 const MEMORY: &str = "memory";
 const FSYNC: &str = "fsync";
 

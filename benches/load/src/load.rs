@@ -1,7 +1,7 @@
 //! The work: a saturating phase for rate and CPU, then open loops for latency, at half that rate and at a common rate.
 //!
-//! Used by each system's module with a [`Target`] of its own, and by `mqtt`, which brings [`Phases`] of
-//! its own. Several workers share the units, so that one core's worth of client code is no bound.
+//! Used by each system's module with a [`Target`] of its own, and by `mqtt`, which brings [`Phases`] of its own.
+//! Several workers share the units, so that one core's worth of client code is not the bottleneck.
 //!
 //! Invariants:
 //! 1. In the open loop each unit has an intended time; latency counts from there, so a server that
@@ -28,14 +28,14 @@ use crate::process::Servers;
 
 /// Tasks that send.
 const WORKERS: usize = 4;
-/// How long a phase waits for what is still on its way when its time is over.
+/// How long a phase waits for the units still in flight when its time is over.
 pub const DRAIN: Duration = Duration::from_secs(30);
 /// The open loop looks this often for units that are due; latency in it is too high by up to this.
 const TICK: Duration = Duration::from_millis(1);
 /// How long a system is worked before it is measured.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// How much is on its way at a time.
+/// The amount in flight at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flight {
     /// As much as suits the system: what an eager producer of it does.
@@ -46,14 +46,14 @@ pub enum Flight {
     One,
 }
 
-/// What to do.
+/// The load to generate.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// Bytes of a record's body.
     pub bytes: usize,
     /// How long each phase takes.
     pub duration: Duration,
-    /// How much is on its way while saturating.
+    /// The amount in flight while saturating.
     pub flight: Flight,
     /// Records per second in the last phase, the same for all systems. Without it, that phase is left out.
     pub common_per_s: Option<u32>,
@@ -66,7 +66,7 @@ impl Load {
     }
 }
 
-/// What came out.
+/// The results.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
     /// Acknowledged records per second at saturation (with one in flight: at that).
@@ -120,7 +120,7 @@ pub fn times() -> Outcome<Histogram<u64>> {
     Ok(Histogram::new_with_bounds(1, 120_000_000, 3)?)
 }
 
-/// What happened to the units of a phase.
+/// The outcomes of the units of a phase.
 pub struct Tally {
     done: u64,
     errors: u64,
@@ -259,8 +259,8 @@ async fn closed_worker(
     }
 }
 
-/// Sends units at a fixed rate, whatever comes back. What is on its way is bounded by the length of the
-/// phase only: that is what makes the loop open.
+/// Sends units at a fixed rate, whatever comes back. The number in flight is limited by the length of the phase only:
+/// that is what makes the loop open.
 async fn open_loop(target: &impl Target, per_s: f64, duration: Duration) -> Outcome<Tally> {
     let gap = Duration::from_secs_f64(1.0 / per_s.max(1.0));
     let begun = Instant::now();
@@ -329,7 +329,7 @@ pub trait Phases {
 pub struct Units<T> {
     /// Where they go.
     pub target: T,
-    /// How many are on their way while saturating.
+    /// How many are in flight while saturating.
     pub in_flight: usize,
 }
 

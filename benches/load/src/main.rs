@@ -1,9 +1,9 @@
 //! `fleetline-bench`: measures Fleetline and its peers with the same work in one run.
 //!
-//! Standard output: one JSON object a line, nothing else. Standard error: progress. Systems take turns
-//! within each case and round; servers and load share the machine, so rates mostly tell who got the CPU:
-//! look at `server_cpu_s_per_million`, and at ratios within a run. What the cases are and how to read
-//! them: `benches/README.md`.
+//! Standard output: one JSON object a line, nothing else. Standard error: progress. Systems take turns within each case
+//! and round; servers and load share the machine, so rates mostly tell who got the CPU: look at
+//! `server_cpu_s_per_million`, and at ratios within a run. The cases and their results are described in
+//! `benches/README.md`.
 
 mod amqp;
 mod catch_up;
@@ -54,15 +54,15 @@ enum What {
     Live,
     /// AMQP: reading by Event Hubs consumers, ingest of many devices on one connection.
     Amqp,
-    /// What a device that floods costs others.
+    /// The cost of a flooding device to other devices.
     Fair,
-    /// Free topics over MQTT: from one to many, from many to one, in pairs.
+    /// MQTT topics: from one to many, from many to one, in pairs.
     Topics,
     /// Backups, restores, a node that is emptied.
     Operations,
     /// Queries, jobs, configurations and imports on a large registry.
     Fleet,
-    /// What routes cost ingest, and how fast endpoints take a backlog.
+    /// The cost of routes to ingest, and how fast endpoints take a backlog.
     Routes,
     /// Apache Kafka's Java producer and consumer.
     Kafka,
@@ -154,7 +154,7 @@ impl Arguments {
     }
 }
 
-/// What was printed so far.
+/// The lines printed so far.
 #[derive(Default)]
 struct Report {
     lines: usize,
@@ -174,7 +174,7 @@ impl Report {
     }
 }
 
-/// What can be measured.
+/// The systems that can be measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum System {
     Fleetline,
@@ -223,7 +223,7 @@ impl System {
         }
     }
 
-    /// What an answer to an append means.
+    /// The durability that the acknowledgement of an append implies.
     fn durability(self, nodes: usize) -> &'static str {
         match (self, nodes) {
             (System::KafkaDefaults | System::NodeRed, 1) => "memory",
@@ -277,7 +277,7 @@ async fn main() -> Outcome<()> {
     growth::set(usize::from(arguments.times));
     drop(rustls::crypto::ring::default_provider().install_default());
     let mut terminate = signal(SignalKind::terminate())?;
-    // What ends early drops the cases that run, and they kill their servers.
+    // An early exit drops the running cases, which kill their servers.
     tokio::select! {
         outcome = run(&arguments) => outcome,
         _ = tokio::signal::ctrl_c() => Err("interrupted".into()),

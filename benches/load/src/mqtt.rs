@@ -94,7 +94,7 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     Ok(())
 }
 
-/// What a PUBACK means.
+/// The durability that a PUBACK implies.
 fn durability(system: System, nodes: usize) -> &'static str {
     match (system, nodes) {
         (System::Mosquitto | System::FlashMq | System::Rumqttd, _) => "memory",

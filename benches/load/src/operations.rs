@@ -1,4 +1,4 @@
-//! What operators do to a hub that has data: how quick it is, and what devices notice of it.
+//! Operations on a hub that has data: their duration, and their effect on devices.
 //!
 //! Each case has a hub of its own, real commands of the binary, and files that the kernel has forgotten, as those of a hub
 //! that has run for weeks are.
@@ -117,7 +117,7 @@ fn forget(folder: &Path) -> Outcome<u64> {
     Ok(bytes)
 }
 
-/// What the disk reads of a folder by itself, in MiB a second.
+/// The raw read rate of the disk for a directory, in MiB per second.
 fn disk_mib_per_s(folder: &Path) -> Outcome<f64> {
     let bytes = forget(folder)?;
     let begun = Instant::now();
@@ -292,7 +292,7 @@ async fn replace(partitions: u32, gib: u64, duration: Duration) -> Outcome<Moved
     let mut busy = Tally::new()?;
     let mut replacing = std::pin::pin!(replacing);
     let took = loop {
-        // What is published at the end is waited for, whatever it costs the time.
+        // Waits for the messages published at the end, however long that takes.
         let (tally, took) = tokio::join!(load.open(PUBLISHED, duration), async {
             tokio::time::timeout(duration, &mut replacing).await
         });

@@ -222,7 +222,7 @@ impl Servers {
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        // What they have started first, as nobody would know of it afterwards.
+        // Their child processes come first, because they can't be found afterwards.
         for pid in self.family().unwrap_or_default().into_iter().skip(self.children.len()) {
             if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
                 // It may have ended by itself.
@@ -244,7 +244,7 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     (11..15).map(|at| fields.get(at)?.parse::<u64>().ok()).sum()
 }
 
-/// Whose child a process is, in the same file.
+/// The parent of a process, from the same file.
 fn parent(stat: &str) -> Option<u32> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
@@ -343,7 +343,7 @@ mod tests {
         assert!(!Path::new(&format!("/proc/{pid}")).exists() && !root.exists());
     }
 
-    /// What a server starts counts as the server, and ends with it.
+    /// A server's child processes count as the server, and end with it.
     #[test]
     fn families_belong_together() {
         let mut servers = Servers::new().unwrap();
@@ -359,7 +359,7 @@ mod tests {
         drop(servers);
         let is_alive = || {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", family[1])).unwrap_or_default();
-            // Whoever took the orphan may not have buried it yet.
+            // The orphan's new parent may not have reaped it yet.
             !stat.is_empty() && !stat.contains(") Z ")
         };
         while is_alive() {

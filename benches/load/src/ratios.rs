@@ -16,7 +16,7 @@ type Rounds = BTreeMap<Figure, Vec<f64>>;
 /// By system, and what its acknowledgements mean.
 type Systems = BTreeMap<(String, &'static str), Rounds>;
 
-/// What has been measured, by case.
+/// The measurements, by case.
 #[derive(Default)]
 pub struct Ratios {
     /// In the order in which they ran.

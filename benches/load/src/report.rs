@@ -1,4 +1,4 @@
-//! What is printed.
+//! The printed report.
 
 use std::io::Write;
 
@@ -68,7 +68,7 @@ pub struct Line {
     skipped: Option<String>,
 }
 
-/// What systems are compared by.
+/// A figure by which systems are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Figure {
     /// Units per second.
@@ -260,7 +260,7 @@ impl Line {
         }
     }
 
-    /// What tells lines of one case apart, where it has several.
+    /// The label that distinguishes the lines of one case, if it has several.
     #[must_use]
     pub fn label(&self) -> String {
         let part =
@@ -268,19 +268,19 @@ impl Line {
         format!("{}{}{}", self.case, part("batch ", self.batch), part("x", self.connections))
     }
 
-    /// What was measured.
+    /// The measured system.
     #[must_use]
     pub fn system(&self) -> &str {
         &self.system
     }
 
-    /// What its acknowledgements mean.
+    /// The durability that its acknowledgements imply.
     #[must_use]
     pub fn durability(&self) -> &'static str {
         self.durability
     }
 
-    /// What there is to compare; nothing when there is no result.
+    /// The figures to compare; none if there is no result.
     pub fn figures(&self) -> impl Iterator<Item = (Figure, f64)> + use<> {
         let all = [
             (Figure::Rate, self.per_s as f64),

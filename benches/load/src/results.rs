@@ -41,7 +41,7 @@ pub struct Moved {
     pub devices: usize,
     /// In that time.
     pub took: Duration,
-    /// What the disk reads by itself, in MiB a second.
+    /// The raw read rate of the disk, in MiB per second.
     pub disk_mib_per_s: Option<f64>,
     /// From the start of a restored node to its first device.
     pub first_device: Option<Duration>,
@@ -49,7 +49,7 @@ pub struct Moved {
     pub publishing: Option<(f64, f64)>,
 }
 
-/// What clients noticed when a node was killed.
+/// The effect of killing a node on the clients.
 #[derive(Debug, Default, PartialEq)]
 pub struct Noticed {
     /// Messages that were acknowledged, each once.

@@ -109,7 +109,7 @@ mod tests {
 
     /// A moment before now and one behind it are told as far apart as they are.
     #[test]
-    fn moments_are_told() {
+    fn timestamps_are_read() {
         let moment = Instant::now();
         let second = Duration::from_secs(1);
         let before = of(moment - second);

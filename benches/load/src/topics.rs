@@ -1,4 +1,4 @@
-//! Free topics: from one to many, from many to one, in pairs, and what is kept; Fleetline beside Mosquitto and NATS.
+//! MQTT topics: from one to many, from many to one, in pairs, and stored messages; Fleetline beside Mosquitto and NATS.
 //!
 //! `main` runs these cases. Every system gets the same bytes from the same clients (`live/listen`, `mqtt/packet`). A
 //! unit is a delivery, and every one has to arrive.
@@ -35,7 +35,7 @@ const BYTES: usize = 100;
 /// Servers of most cases.
 const NODES: usize = 1;
 
-/// Who sends what to whom.
+/// The publishers, messages and subscribers of a case.
 struct Case {
     name: &'static str,
     publishers: usize,
@@ -47,7 +47,7 @@ struct Case {
     qos: u8,
     /// How many get each message.
     receivers: u64,
-    /// Deliveries on their way while saturating.
+    /// Deliveries in flight while saturating.
     window: u64,
     /// The common rate in deliveries per second, well below the maximum of the slowest system.
     common_per_s: u32,
@@ -143,7 +143,7 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
     kept::run(arguments, report).await
 }
 
-/// What an acknowledgement means, or what lies behind a delivery.
+/// The durability that an acknowledgement or a delivery implies.
 fn durability(system: System, qos: u8) -> &'static str {
     match (system, qos) {
         (System::Fleetline | System::Nats, 1) => "fsync",
@@ -207,7 +207,7 @@ struct Publishers {
     all: Vec<(OwnedWriteHalf, Publish)>,
     given: usize,
     out: Vec<u8>,
-    /// What servers answer is read and says nothing: a message that doesn't arrive is counted.
+    /// The servers' responses are read and ignored: a message that doesn't arrive is counted.
     readers: JoinSet<()>,
 }
 
@@ -228,7 +228,7 @@ impl Source for Publishers {
         let at = self.given % self.all.len();
         let (stream, publish) = &mut self.all[at];
         self.out.clear();
-        // Far more identifiers than are on their way.
+        // Far more identifiers than are in flight.
         publish.append(&mut self.out, (turn % 60_000) as u16 + 1, intended);
         self.given += 1;
         Ok(stream.write_all(&self.out).await?)

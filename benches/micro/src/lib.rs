@@ -38,9 +38,9 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// What a person waits for: some seconds in a release build.
+    /// The effort for a manual run: some seconds in a release build.
     pub const FULL: Effort = Effort { operations: 50_000, rounds: 7 };
-    /// What a test waits for.
+    /// The effort for a test.
     pub const TINY: Effort = Effort { operations: 40, rounds: 2 };
 
     /// Operations in a round when each is `times` as large as a small one.
@@ -52,9 +52,9 @@ impl Effort {
 /// One line of the result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Figure {
-    /// What was measured.
+    /// The name of the measurement.
     pub name: String,
-    /// What one operation is.
+    /// A description of one operation.
     pub operation: &'static str,
     /// Operations in a round.
     pub operations: u64,

@@ -13,7 +13,7 @@ use fleetline_types::{GroupId, LogId, LogIndex};
 
 use crate::{Outcome, Report, bytes_like_data, same, timed};
 
-/// Entries on their way at a time.
+/// Entries in flight at a time.
 const WINDOW: u64 = 64;
 const GROUP: GroupId = GroupId(1);
 
@@ -48,7 +48,7 @@ impl Completions {
 
     fn append(&self, log: &SegLog, entry: LogEntry) -> Outcome<()> {
         let done = self.done.clone();
-        // Never full: no more than a window is on its way.
+        // Never full: no more than a window is in flight.
         Ok(log.append(GROUP, vec![entry], Box::new(move |outcome| drop(done.try_send(outcome))))?)
     }
 

@@ -37,7 +37,7 @@ const CHANNEL: u16 = 0;
 pub struct Access {
     /// Where it listens.
     pub address: SocketAddr,
-    /// What clients need for TLS; none where it is plain.
+    /// The clients' TLS connector; `None` for plain TCP.
     pub tls: Option<TlsConnector>,
     /// Its name.
     pub host: String,
@@ -49,7 +49,7 @@ pub struct Access {
 pub struct Attached {
     /// For each handle of the peer ours.
     pub by_peer: Vec<u32>,
-    /// What it has said of credit meanwhile.
+    /// The flow frames that were received meanwhile.
     pub flows: Vec<Flow>,
 }
 
@@ -57,7 +57,7 @@ pub struct Attached {
 pub struct Connection {
     stream: Box<dyn Stream>,
     input: Vec<u8>,
-    /// What is to be written by [`Connection::flush`].
+    /// The bytes that [`Connection::flush`] will write.
     pub out: Vec<u8>,
     /// Transfers that the peer takes at first.
     pub window: u32,

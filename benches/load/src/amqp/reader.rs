@@ -12,7 +12,7 @@ use crate::Outcome;
 /// Deliveries that a link may get; told again when half of them came.
 const CREDIT: u32 = 2_000;
 
-/// What all consumers have got, of what there is.
+/// The number of messages that all consumers have received, and the total.
 pub struct Progress {
     /// Messages that are to come.
     pub wanted: u64,
@@ -69,8 +69,8 @@ impl Reader {
             })?;
             self.transfers = self.transfers.wrapping_add(transfers);
             for link in 0..self.links.len() {
-                let (received, told) = self.links[link];
-                if received - told >= CREDIT / 2 {
+                let (received, credited) = self.links[link];
+                if received - credited >= CREDIT / 2 {
                     self.give_credit(link);
                 }
             }

@@ -19,7 +19,7 @@ const SLOTS: usize = 8 * 1024;
 /// Bytes that are put together for one write.
 const WRITE_BYTES: usize = 64 * 1024;
 
-/// What the peer allows on a link.
+/// The credit that the peer has granted on a link.
 #[derive(Clone, Copy, Default)]
 struct Link {
     sent: u32,

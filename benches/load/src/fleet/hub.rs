@@ -29,7 +29,7 @@ const RETENTION: [&str; 2] = ["1d", "128MiB"];
 const PIECE_LINES: usize = 900;
 const PIECES_IN_FLIGHT: usize = 6;
 /// How long a request or a change of many devices may take.
-const PATIENCE: Duration = Duration::from_secs(1800);
+const WAIT_LIMIT: Duration = Duration::from_secs(1800);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A rate that the hub doesn't reach, so it doesn't rest between the steps of a job.
 pub const HIGHEST_RATE: u32 = 1_000_000;
@@ -64,7 +64,7 @@ pub async fn import(cluster: &Cluster, numbers: Range<usize>, line: impl Fn(usiz
             for start in starts {
                 let piece: String = (start..end.min(start + PIECE_LINES)).map(line).collect();
                 let call = Call::new(Method::POST, &["hub", "devices", "import"]).bytes(piece.into());
-                let outcome = rest.call(call.hub_waits(PATIENCE)).await?.json()?;
+                let outcome = rest.call(call.hub_waits(WAIT_LIMIT)).await?.json()?;
                 if outcome["errors"] != json!([]) {
                     return Err(format!("the import failed: {}", outcome["errors"][0]).into());
                 }
@@ -119,7 +119,7 @@ impl Hub {
 
     /// Sends a request to the first node. A null body is left out, and an empty response is null.
     pub async fn call(&mut self, method: Method, path: &[&str], body: Value) -> Outcome<Value> {
-        let call = Call::new(method, path).hub_waits(PATIENCE);
+        let call = Call::new(method, path).hub_waits(WAIT_LIMIT);
         let reply = self.rest.call(if body.is_null() { call } else { call.json(&body) }).await?;
         Ok(if reply.body.is_empty() { Value::Null } else { reply.json()? })
     }
@@ -127,7 +127,7 @@ impl Hub {
     /// Reads a resource until `is_done` is true of it, and returns it.
     pub async fn wait_for(&mut self, path: &[&str], is_done: impl Fn(&Value) -> bool) -> Outcome<Value> {
         let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < WAIT_LIMIT {
             let found = self.call(Method::GET, path, Value::Null).await?;
             if is_done(&found) {
                 return Ok(found);

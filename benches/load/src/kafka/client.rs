@@ -1,6 +1,6 @@
 //! As much of Kafka's protocol as a producer needs: Metadata version 4, Produce version 7, record batches of magic 2.
 //!
-//! One connection a partition, to its leader; a batch holds whatever has come while the last one was on its way.
+//! One connection a partition, to its leader; a batch holds whatever has come while the last one was in flight.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ const PRODUCE: (i16, i16) = (0, 7);
 const METADATA: (i16, i16) = (3, 4);
 /// Bytes of records that one batch takes of those who wait.
 const BATCH_BYTES: usize = 60_000;
-/// Batches of a connection that are on their way: with more they are smaller.
+/// Batches of a connection that are in flight: with more they are smaller.
 const IN_FLIGHT: usize = 2;
 /// How long the server may wait for replicas.
 const TIMEOUT_MS: i32 = 30_000;
@@ -53,7 +53,7 @@ impl Partition {
         let (units, waiting) = mpsc::unbounded_channel();
         let topic = topic.to_owned();
         tokio::spawn(async move {
-            // Whoever waits hears of it, as their answers are dropped.
+            // Waiting senders notice the error, because their reply channels are dropped.
             if let Err(error) = run(stream, waiting, &topic, partition, &body).await {
                 eprintln!("  kafka: {error}");
             }
@@ -201,7 +201,7 @@ fn produce(topic: &str, partition: i32, batch: &[u8]) -> Vec<u8> {
     request(PRODUCE, &body)
 }
 
-/// What the answer to the only batch of a request says.
+/// Parses the response to the only batch of a request.
 fn produced(mut answer: Bytes) -> Result<(), String> {
     let mut code = || {
         answer.try_get_i32()?;

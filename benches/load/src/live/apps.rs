@@ -1,7 +1,7 @@
 //! Small function apps, the same in each kind of worker.
 //!
-//! Components are written as text with the canonical layout of `broker/services/wasm/wit/fleetline.wit`, so that none of a
-//! language's runtime is in them: what is measured is the tier, not a compiler.
+//! Components are written as text with the canonical layout of `broker/services/wasm/wit/fleetline.wit`, so that none
+//! of a language's runtime is in them: the benchmark measures the functions service, not a compiler.
 //!
 //! The sources in C#, Java and Go are in `apps/`, and `toolchain` compiles them.
 
@@ -17,7 +17,7 @@ use crate::Outcome;
 /// The consumer group of functions that read the stream.
 pub const GROUP: &str = "bench";
 
-/// What runs a function.
+/// The runtime of a function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A component inside of the node.
@@ -34,14 +34,14 @@ pub enum Kind {
     Go,
 }
 
-/// What an app does.
+/// The job of an app.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Job {
     /// Answers HTTP requests to `/api/hello`.
     Hello,
     /// Takes records from the stream and does nothing with them.
     Take,
-    /// Sends the body of each record to all clients of the realtime hub, as the arguments of a call.
+    /// Sends the body of each record to all clients of the SignalR hub, as the arguments of a call.
     Forward,
 }
 

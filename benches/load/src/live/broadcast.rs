@@ -11,7 +11,7 @@ use super::clients::Clients;
 use crate::Outcome;
 use crate::load::{Phases, Tally};
 
-/// Deliveries on their way while saturating …
+/// Deliveries in flight while saturating …
 const IN_FLIGHT: u64 = 32_000;
 /// … and messages at least, however many clients there are.
 const MESSAGES_MIN: u64 = 4;
@@ -33,7 +33,7 @@ pub struct Broadcast<S> {
     pub source: S,
     /// How many of them get each message.
     pub receivers: u64,
-    /// Deliveries that may be on their way.
+    /// Deliveries that may be in flight.
     pub window: u64,
 }
 

@@ -17,11 +17,11 @@ use crate::load::{DRAIN, Tally};
 
 /// Connections that one process holds: files are limited, and so is what one core reads.
 const PER_PROCESS: usize = 9_000;
-/// Processes of many clients, so that one thread that reads is no bound.
+/// The number of client processes, so that one reading thread is not the bottleneck.
 const PROCESSES: usize = 2;
 const ENDED: &str = "a client process has ended; see above";
 
-/// What all have got, and whether all are there.
+/// The messages that all clients have received, and whether all clients are connected.
 #[derive(Clone, Copy, Default)]
 struct Progress {
     received: u64,
@@ -122,7 +122,7 @@ async fn start(
     let stdout = child.stdout.take().ok_or(ENDED)?;
     let order = serde_json::to_string(order)? + "\n";
     child.stdin.as_mut().ok_or(ENDED)?.write_all(order.as_bytes()).await?;
-    let (seen, told) = mpsc::channel(1);
+    let (seen, reports) = mpsc::channel(1);
     let (opened, is_open) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut lines = BufReader::new(stdout).lines();
@@ -139,5 +139,5 @@ async fn start(
         }
         progress.send_modify(|all| all.ended = true);
     });
-    Ok((Process { child, seen: told }, is_open))
+    Ok((Process { child, seen: reports }, is_open))
 }

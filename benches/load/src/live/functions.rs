@@ -1,4 +1,4 @@
-//! What functions cost: the first call of an app, calls of one that is there, and records from the stream.
+//! The cost of functions: the first call of an app, calls of a running app, and records from the stream.
 
 use std::path::PathBuf;
 use std::time::Duration;

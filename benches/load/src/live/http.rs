@@ -80,7 +80,7 @@ mod tests {
 
     /// An answer is read to its end; another one is an error.
     #[test]
-    fn answers_are_judged() {
+    fn responses_are_checked() {
         let whole = |text: &str| is_whole(text.as_bytes()).map_err(|error| error.to_string());
         let head = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n";
         assert_eq!(whole(head), Ok(false));

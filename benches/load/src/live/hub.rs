@@ -1,4 +1,4 @@
-//! Fleetline with its real-time tier and functions: one node, and what callers of it need.
+//! Fleetline with its SignalR service and functions: one node, and the helpers to call it.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::fleetline::{self, Cluster, partitions};
 use crate::process::{Servers, beside};
 use crate::{Outcome, stamp};
 
-/// The realtime hub.
+/// The SignalR hub.
 pub const HUB: &str = "bench";
 /// The method of its clients that is called.
 pub const TARGET: &str = "m";
@@ -39,7 +39,7 @@ pub struct Hub {
     pub https: SocketAddr,
     /// Its management.
     pub rest: Rest,
-    /// What signs tokens for the realtime hub.
+    /// The key that signs tokens for the SignalR hub.
     key: AccessKey,
 }
 
@@ -83,7 +83,7 @@ impl Hub {
         mint(&self.key, Algorithm::Hs256, &grant)
     }
 
-    /// How a client of the realtime hub begins: without negotiation, as SignalR's own clients may.
+    /// How a client of the SignalR hub begins: without negotiation, as SignalR's own clients may.
     pub fn opening(&self) -> Opening {
         let token = self.token(&client_audience(&format!("http://{}", self.http), HUB));
         Opening {
@@ -153,7 +153,7 @@ pub async fn broadcast(count: usize, bytes: usize) -> Outcome<(Servers, Broadcas
     Ok((hub.cluster.servers, Broadcast::to_all(clients, publisher)))
 }
 
-/// Waits until the node has made keys for its realtime hubs.
+/// Waits until the node has made keys for its SignalR hubs.
 async fn realtime_connection(context: &Path, servers: &mut Servers) -> Outcome<ConnectionString> {
     for _ in 0..300 {
         servers.check()?;

@@ -54,7 +54,7 @@ impl From<Opening> for Beginning {
     }
 }
 
-/// What a process holds.
+/// The clients that a process holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
     /// The server.
@@ -67,7 +67,7 @@ pub struct Order {
     pub count: usize,
 }
 
-/// What came since the last question.
+/// The messages received since the last query.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Seen {
     /// Microseconds from the time in a message to its arrival, and how many had that.
@@ -148,13 +148,13 @@ impl Listener {
     /// When a connection ends, or nobody listens.
     pub fn run(mut self, questions: &Receiver<String>, out: &mut impl Write) -> Outcome<()> {
         writeln!(out, "0")?;
-        let mut told = 0;
-        let mut told_at = Instant::now();
+        let mut reported = 0;
+        let mut reported_at = Instant::now();
         loop {
-            self.read(if told < self.count { REPORT_INTERVAL } else { INPUT_POLL_INTERVAL })?;
-            if told < self.count && told_at.elapsed() >= REPORT_INTERVAL {
+            self.read(if reported < self.count { REPORT_INTERVAL } else { INPUT_POLL_INTERVAL })?;
+            if reported < self.count && reported_at.elapsed() >= REPORT_INTERVAL {
                 writeln!(out, "{}", self.count)?;
-                (told, told_at) = (self.count, Instant::now());
+                (reported, reported_at) = (self.count, Instant::now());
             }
             match questions.try_recv() {
                 Ok(_) => writeln!(out, "{}", serde_json::to_string(&self.seen())?)?,
@@ -187,7 +187,7 @@ impl Listener {
                     *count += 1;
                 });
                 if let Some(answers) = &mut client.answers {
-                    // What waits for a server is less than a socket holds.
+                    // The pending output is smaller than a socket's buffer.
                     client.stream.write_all(answers.to(&self.input[..read]))?;
                 }
                 // A short read has emptied the socket: the kernel tells when there is more (epoll(7)).
@@ -220,7 +220,7 @@ impl Listener {
     }
 }
 
-/// What the process does.
+/// The main loop of a client process.
 ///
 /// # Errors
 /// When a connection can't be opened, or ends.

@@ -37,7 +37,7 @@ const DRAIN_SILENCE: Duration = Duration::from_secs(2);
 /// How long the path is used before it is measured.
 const WARM_UP: Duration = Duration::from_secs(2);
 
-/// Who brings messages from the stream to the realtime hub.
+/// The component that forwards messages from the stream to the SignalR hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
     /// A function that is a component.

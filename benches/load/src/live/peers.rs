@@ -10,7 +10,7 @@ use super::websocket::Opening;
 use crate::process::{Servers, free_ports};
 use crate::{Outcome, System, install, stamp};
 
-/// What is installed.
+/// The packages to install.
 const PACKAGES: [&str; 2] = ["ws@8.23.3", "socket.io@4.8.4"];
 
 const WS: &str = "
@@ -37,7 +37,7 @@ http.listen(Number(process.argv[2]), '127.0.0.1', 1024);
 /// When its packages can't be had, or it doesn't answer.
 pub async fn start(system: System, count: usize, bytes: usize) -> Outcome<(Servers, Broadcast<Publisher>)> {
     let text = stamp::text(bytes);
-    let (program, opening, said) = match system {
+    let (program, opening, frame_text) = match system {
         System::Ws => (WS, Opening { path: "/".to_owned(), ..Opening::default() }, text),
         System::SocketIo => {
             let opening = Opening {
@@ -59,6 +59,6 @@ pub async fn start(system: System, count: usize, bytes: usize) -> Outcome<(Serve
     servers.start(&node, [script.as_os_str(), port.to_string().as_ref()])?;
     servers.wait_listening(address).await?;
     let clients = Clients::open(address, &opening.clone().into(), count).await?;
-    let publisher = Publisher::open(address, &Entrance::Frame(opening, said)).await?;
+    let publisher = Publisher::open(address, &Entrance::Frame(opening, frame_text)).await?;
     Ok((servers, Broadcast::to_all(clients, publisher)))
 }

@@ -1,4 +1,4 @@
-//! Whoever gives messages to a server so that it sends them to all clients: a WebSocket client of its own, or a
+//! A publisher gives messages to a server so that it sends them to all clients: a WebSocket client of its own, or a
 //! backend that posts.
 
 use std::net::SocketAddr;

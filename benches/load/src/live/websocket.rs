@@ -11,7 +11,7 @@ use crate::Outcome;
 
 /// Bytes of an answer's head, and of what a server says first.
 const ANSWER_BYTES_MAX: usize = 16 * 1024;
-/// What ends a head.
+/// The end of an HTTP head.
 const HEAD_END: &[u8] = b"\r\n\r\n";
 
 /// How a client of one system opens its connection.

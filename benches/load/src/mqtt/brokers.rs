@@ -1,6 +1,6 @@
 //! The servers of one system with their MQTT listeners, started for one case and gone after it.
 //!
-//! `systems` starts them. What is particular to each system is in the module of its name, and in `hub`.
+//! `systems` starts them. Code that is specific to a system is in the module of its name, and in `hub`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use super::dial::{self, HOST, Login};
 use crate::Outcome;
 use crate::process::Servers;
 
-/// What a listener speaks.
+/// The transport of a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// MQTT over TCP.
@@ -20,7 +20,7 @@ pub enum Transport {
     Tls,
 }
 
-/// What is to be started.
+/// The brokers to start.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
     /// How many servers.
@@ -31,7 +31,7 @@ pub struct Wanted {
     pub devices: usize,
 }
 
-/// Who can be asked what was kept.
+/// The store that can be asked which messages were kept.
 pub enum Store {
     /// Nothing is kept.
     None,
@@ -49,23 +49,23 @@ pub struct Brokers {
     pub addresses: Vec<SocketAddr>,
     /// How devices log in.
     pub login: Login,
-    /// Whom to trust, where listeners speak TLS.
+    /// The CA to trust, if listeners use TLS.
     pub authority_pem: Option<String>,
-    /// Who knows what was kept.
+    /// The store that can be asked which messages were kept.
     pub store: Store,
 }
 
 impl Brokers {
-    /// What clients need for the listeners; none where they are plain.
+    /// The clients' TLS connector for the listeners; `None` for plain TCP.
     ///
     /// # Errors
-    /// When the authority is no certificate.
+    /// When the CA is no certificate.
     pub fn tls(&self) -> Outcome<Option<TlsConnector>> {
         self.authority_pem.as_deref().map(dial::trust).transpose()
     }
 }
 
-/// A server certificate and its key as files, for peers; it is its own authority.
+/// A server certificate and its key as files, for peers; it is its own CA.
 pub struct Certificate {
     /// The certificate's text.
     pub pem: String,

@@ -68,7 +68,7 @@ async fn again_and_again(
         let mut stream = dial::any(address, Some(&tls), &connect).await?;
         tally.acknowledged(begun.elapsed());
         stream.write_all(&DISCONNECT).await?;
-        // Whoever is faster closes; both are well [MQTT-3.14.4-1, MQTT-3.14.4-3].
+        // Either side may close first; both cases are valid [MQTT-3.14.4-1, MQTT-3.14.4-3].
         drop(stream.shutdown().await);
         if Instant::now() >= end {
             return Ok(tally);

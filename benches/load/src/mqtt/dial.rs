@@ -25,7 +25,7 @@ use crate::Outcome;
 const KEEP_ALIVE_S: u16 = 1700;
 /// How long one connection may take.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// What certificates of all servers are for.
+/// The host name in the certificates of all servers.
 pub const HOST: &str = "localhost";
 
 /// Both directions of a connection.
@@ -70,7 +70,7 @@ pub fn device(number: usize) -> String {
     format!("dev{number}")
 }
 
-/// The key of all devices: 32 bytes, as IoT Hub makes them. What it is doesn't matter to what is measured.
+/// The key of all devices: 32 bytes, as IoT Hub makes them. Its value doesn't affect the measurement.
 pub fn key() -> String {
     STANDARD.encode([7; 32])
 }
@@ -80,7 +80,7 @@ pub fn topic(number: usize) -> String {
     format!("devices/{}/messages/events/", device(number))
 }
 
-/// What a client of these servers trusts.
+/// A TLS connector that trusts these servers.
 ///
 /// # Errors
 /// When the text holds no certificate.

@@ -58,7 +58,7 @@ fn open_files(limits: &str) -> Option<usize> {
     }
 }
 
-/// What a process holds.
+/// The clients that a process holds.
 #[derive(Serialize, Deserialize)]
 struct Order {
     address: SocketAddr,
@@ -67,7 +67,7 @@ struct Order {
     /// Number of the first device.
     first: usize,
     count: usize,
-    /// What each subscribes to; `{n}` is its number.
+    /// The filter that each client subscribes to; `{n}` is its number.
     filter: Option<String>,
 }
 
@@ -157,7 +157,7 @@ pub async fn measure(
     })
 }
 
-/// What a client process does.
+/// The main loop of a client process.
 ///
 /// # Errors
 /// When a connection can't be opened.

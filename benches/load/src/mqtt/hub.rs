@@ -14,11 +14,11 @@ use crate::Outcome;
 use crate::fleetline::{self, Cluster, partitions};
 use crate::process::Servers;
 
-/// What a node writes into `client/hub.json`, the fields that are used.
+/// The used fields of the `client/hub.json` that a node writes.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Hub {
-    /// File with the authority's certificate.
+    /// File with the CA's certificate.
     authority: String,
     connection_strings: ConnectionStrings,
 }
@@ -50,7 +50,7 @@ pub async fn start(wanted: Wanted) -> Outcome<Brokers> {
     })
 }
 
-/// Makes devices by a node's HTTPS; how they log in, and the authority that its clients trust.
+/// Makes devices by a node's HTTPS; how they log in, and the CA that its clients trust.
 ///
 /// # Errors
 /// When the node has no hub, or refuses them.
@@ -65,7 +65,7 @@ pub async fn make_devices(
     Ok((Login::Sas { host: owner.host, key }, pem))
 }
 
-/// Who may make devices in a node's hub, and the authority that its clients trust.
+/// The owner, who may create devices in a node's hub, and the CA that its clients trust.
 ///
 /// # Errors
 /// When the node has no hub.

@@ -102,7 +102,7 @@ impl Pace {
     }
 }
 
-/// What became of a packet identifier.
+/// The state of a packet identifier.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Slot {
     Free,
@@ -370,7 +370,7 @@ mod tests {
         assert!((1980.0..=2400.0).contains(&tally.millis(0.995)), "{}", tally.millis(0.995));
     }
 
-    /// Who has the last answer before the end of a phase waits for that, and no longer.
+    /// A sender waits for its last response before the end of a phase, and no longer.
     #[tokio::test(start_paused = true)]
     async fn little_to_do_ends_in_time() {
         let (mut link, theirs) = pair(1 << 20);

@@ -1,7 +1,7 @@
 //! The few MQTT 3.1.1 packets that the load needs, as bytes.
 //!
-//! Used by `link` and `dial`. Written here and not taken from `protocol/mqtt`, so that the load judges our
-//! server with code of its own, and so that a PUBLISH costs one copy and two patched bytes.
+//! Used by `link` and `dial`. Written here and not taken from `protocol/mqtt`, so that the load tests our server with
+//! code of its own, and so that a PUBLISH costs one copy and two patched bytes.
 //!
 //! Invariant: what is read is exactly what the load may expect; any other packet is an error, never skipped.
 //!
@@ -22,7 +22,7 @@ pub const PUBACK_BYTES: usize = 4;
 /// Largest value of the remaining length (2.2.3).
 const REMAINING_MAX: usize = 268_435_455;
 
-/// What a client says about itself in CONNECT.
+/// The fields of a client's CONNECT.
 pub struct Connect<'a> {
     /// Client identifier.
     pub client: &'a str,

@@ -1,7 +1,7 @@
 //! Clients that subscribe: how they begin, and the acknowledgements that they owe.
 //!
-//! `live/listen` holds them. What comes to one isn't taken apart beyond its packets' heads; messages are counted by the
-//! times in them (`stamp`).
+//! `live/listen` holds them. Only the headers of received packets are parsed; messages are counted by the times in them
+//! (`stamp`).
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -12,10 +12,10 @@ use super::packet::{
 };
 use crate::Outcome;
 
-/// What stands for the client's number in a filter.
+/// The placeholder for the client's number in a filter.
 pub const NUMBER: &str = "{n}";
 
-/// What each client of a case wants.
+/// The subscription of each client of a case.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Subscriber {
     /// Its filter; [`NUMBER`] is its own number.

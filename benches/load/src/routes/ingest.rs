@@ -1,5 +1,5 @@
-//! What routes cost the devices that send: MQTT ingest on three nodes with and without routes, and the memory that a dead
-//! endpoint's backlog takes.
+//! The cost of routes to the devices that send: MQTT ingest on three nodes with and without routes, and the memory that
+//! a dead endpoint's backlog takes.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;

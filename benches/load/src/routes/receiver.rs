@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::Outcome;
 
-/// What a receiver has got.
+/// The messages that a receiver has received.
 #[derive(Default)]
 pub struct Received {
     /// Connections, for a receiver that never answers.

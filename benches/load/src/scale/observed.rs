@@ -1,4 +1,4 @@
-//! What the simulated devices have observed. The gateways write it, and `connected` reads it.
+//! The observations of the simulated devices. The gateways write it, and `connected` reads it.
 //!
 //! Invariant: a message belongs to the window in which it was due, however late its acknowledgement is.
 

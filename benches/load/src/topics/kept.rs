@@ -1,4 +1,5 @@
-//! What a broker keeps for clients that aren't there yet: retained messages, and those of sessions that come back.
+//! The messages that a broker keeps for clients that aren't there yet: retained messages, and those of sessions that
+//! come back.
 //!
 //! `topics` runs these cases. Everything is published before, with QoS 1, so the time is that of clients who come.
 
@@ -41,7 +42,8 @@ const WINDOW: usize = 500;
 /// How long a server may be silent.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is published while sessions are away. Each session has one topic, and may have a sibling topic that it doesn't want.
+/// The topics that are published to while sessions are offline. Each session has one topic, and may have a sibling
+/// topic that it doesn't want.
 struct Tree {
     /// Of session [`NUMBER`].
     wanted: &'static str,

@@ -1,5 +1,5 @@
-//! What a cluster's clients notice when its nodes are killed one after the other: messages that are lost or come twice, and
-//! how long nothing is acknowledged.
+//! The effect on a cluster's clients when its nodes are killed one after the other: messages that are lost or come
+//! twice, and how long nothing is acknowledged.
 //!
 //! `topics` runs this case, with three nodes of each system that has clusters. Clients keep their sessions, and go on at
 //! the next node that takes them, as the standard wants it.
@@ -37,7 +37,7 @@ const DRAIN_SILENCE: Duration = Duration::from_secs(10);
 struct Group {
     name: &'static str,
     publishers: usize,
-    /// What each reader subscribes to.
+    /// The filters that each reader subscribes to.
     filters: &'static [&'static str],
     qos: QoS,
 }
@@ -198,7 +198,7 @@ async fn publish(
     }
 }
 
-/// Who counts what comes.
+/// A subscriber that counts the messages that it receives.
 struct Reader {
     group: usize,
     filter: &'static str,
@@ -243,7 +243,7 @@ impl Reader {
 mod tests {
     use super::*;
 
-    /// What a reader didn't ask for isn't missed, and what came twice isn't lost.
+    /// Messages that a reader didn't subscribe to aren't missing, and duplicates aren't lost.
     #[test]
     fn losses_are_counted() {
         let sent = BTreeMap::from([("a/0".to_owned(), 4), ("a/1".to_owned(), 2), ("b/0".to_owned(), 9)]);
