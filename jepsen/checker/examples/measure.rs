@@ -1,7 +1,7 @@
 //! How long checking takes: `cargo run --release -p fleetline-checker --example measure -- [millions]`.
 //!
-//! For each checker a valid history of about that many million operations is made and judged; then one
-//! operation is spoilt, which must be found.
+//! For each checker a valid history of about that many million operations is made and checked; then one operation is
+//! spoilt, which must be found.
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -35,7 +35,7 @@ fn main() -> ExitCode {
     if all.into_iter().all(|good| good) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Judges a valid history, and the same with one operation spoilt.
+/// Checks a valid history, and the same with one operation spoilt.
 fn measure(name: &str, history: History, check: impl Fn(&History) -> Verdict) -> bool {
     let begin = Instant::now();
     let verdict = check(&history);
@@ -46,7 +46,7 @@ fn measure(name: &str, history: History, check: impl Fn(&History) -> Verdict) ->
     let spoilt = (middle..history.len()).find(|&i| is_seen(&history.records()[i]));
     let mut records = history.records().to_vec();
     if let Some(record) = spoilt.and_then(|at| records.get_mut(at)) {
-        // What nobody sent, and an old session.
+        // A value that nobody sent, and an old session.
         (record.value, record.process) = (!record.value, record.process.saturating_sub(1));
     }
     let begin = Instant::now();

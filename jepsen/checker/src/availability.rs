@@ -24,7 +24,7 @@ use crate::history::{History, Kind, Outcome, Record};
 use crate::sort::{LeastAbove, sorted_by};
 use crate::verdict::{Verdict, Violation, ViolationKind};
 
-/// What a run with faults must reach.
+/// The availability that a run with faults must reach.
 #[derive(Clone, Copy, Debug)]
 pub struct AvailabilityRules {
     /// A longer gap than this breaks the promise, in nanoseconds. Default 2 s.
@@ -57,7 +57,7 @@ impl Gap {
     }
 }
 
-/// What a fault did.
+/// The effect of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recovery {
     /// The fault.
@@ -173,7 +173,7 @@ fn is_change(r: &Record) -> bool {
 fn gaps(records: &[Record], ops: &[u32]) -> Vec<Gap> {
     let record = |op: u32| &records[op as usize];
     let step = |&op: &u32| (record(op).complete, record(op).invoke, op);
-    // Who was waiting behind a moment, and since when.
+    // The operations that were waiting after a given time, and since when.
     let waiting = LeastAbove::new(ops.iter().map(step).collect());
     let partition = record(ops[0]).partition;
     let mut last = None;

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Checked, per register:
-//! 1. What was read had been stored by a checkpoint of the same or a lower epoch that can have taken
+//! 1. A value that was read had been stored by a checkpoint of the same or a lower epoch that can have taken
 //!    effect before the read ended (unknown ones count).
 //! 2. Whatever was confirmed before an operation began is not above what that operation saw or made.
 //! 3. A lower epoch's confirmed checkpoint lies below every later epoch's reading, also when the two
@@ -26,7 +26,7 @@ use crate::history::{History, Kind, Record};
 use crate::sort::{ConfirmedMax, sorted_by};
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 
-/// What a history of checkpoints must show to mean anything.
+/// The minimum that a history of checkpoints must contain to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointRules {
     /// Fewer accepted checkpoints than this are vacuous. Default 1.

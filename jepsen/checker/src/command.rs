@@ -8,16 +8,15 @@
 //! ```
 //!
 //! Checked, per (queue, command):
-//! 1. What is delivered was sent, with this body.
+//! 1. A delivered command was sent, with this body.
 //! 2. A lock token stands for one delivery, settles it once, and only until a later delivery.
-//! 3. A confirmed end is the only one, nothing is delivered behind it, and whoever is told of the end
-//!    (feedback) is told the truth.
+//! 3. A confirmed end is the only one, nothing is delivered behind it, and feedback reports the true end.
 //! 4. Once the queue is drained, every acknowledged command has ended.
 //!
 //! Rules for recorders: an id is sent once (an attempt to repeat gets a new id); `ended` is recorded for
 //! what expired, as nothing else tells it from a loss; `drained` comes once per queue, after the last fault.
 //!
-//! Not here: whether a command was dead-lettered too early, which needs the deliveries that got lost on their way.
+//! Not here: whether a command was dead-lettered too early, which needs the deliveries that got lost in transit.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +24,7 @@ use crate::history::{Ended, History, Kind, Record};
 use crate::sort::{ConfirmedMax, sorted_by};
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 
-/// What a history of commands must show to mean anything.
+/// The minimum that a history of commands must contain to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandRules {
     /// Fewer acknowledged commands than this are vacuous. Default 1.
@@ -175,17 +174,19 @@ impl Command {
             let message = "a command was delivered that had ended".to_owned();
             found.add(ViolationKind::DeliveredAfterEnd, vec![*first, *again], message);
         }
-        for told in self.confirmed(&[Kind::Ended]) {
-            let cause = match end(told) {
+        for feedback in self.confirmed(&[Kind::Ended]) {
+            let cause = match end(feedback) {
                 Some(Ended::Completed) => Kind::Complete,
                 Some(Ended::Rejected) => Kind::Reject,
                 Some(_) => continue,
                 None => Kind::Ended,
             };
-            let may_be = |r: &Record| r.kind == cause && r.may_have_happened() && r.invoke <= told.complete;
+            let may_be =
+                |r: &Record| r.kind == cause && r.may_have_happened() && r.invoke <= feedback.complete;
             if cause == Kind::Ended || !self.ops.iter().any(may_be) {
-                let message = format!("a command is said to have ended as {:?}, which nobody did", end(told));
-                found.add(ViolationKind::WrongEnd, vec![*told], message);
+                let message =
+                    format!("a command is said to have ended as {:?}, which nobody did", end(feedback));
+                found.add(ViolationKind::WrongEnd, vec![*feedback], message);
             }
         }
     }

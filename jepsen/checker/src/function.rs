@@ -1,5 +1,5 @@
-//! What functions make of records (P15): for a function that counts the records of each device in the
-//! partition's own state, the count is the number of records that were sent, each once.
+//! Checks how functions process records (P15): for a function that counts the records of each device in the partition's
+//! own state, the count is the number of records that were sent, each once.
 //!
 //! Checked, per (partition, device), against the `send`s of the same history:
 //! 1. A total is at most the number of sends that can have happened by then.
@@ -18,7 +18,7 @@ use crate::history::{History, Kind, Record};
 use crate::sort::{ConfirmedMax, sorted_by};
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 
-/// What a history of functions must show to mean anything.
+/// The minimum that a history of functions must contain to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct FunctionRules {
     /// Fewer totals than this are vacuous. Default 1.

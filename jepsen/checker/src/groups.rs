@@ -14,7 +14,7 @@ use std::ops::Range;
 use serde::Serialize;
 use thiserror::Error;
 
-/// What happened to one group on one stream.
+/// The history of one group on one stream.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct GroupHistory {
     /// Whether the group starts at the end of each partition instead of offset 0.
@@ -72,17 +72,17 @@ pub enum GroupFailure {
     #[error("the group has not reached offset {offset} of partition {partition}")]
     Behind { partition: u32, offset: u64 },
     #[error("member {member} was not told that the stream is deleted")]
-    NotTold { member: u32 },
+    NotNotified { member: u32 },
 }
 
 impl GroupFailure {
     /// Whether a guarantee is certainly broken. Otherwise the history may only have ended too early.
     pub fn is_violation(&self) -> bool {
-        !matches!(self, GroupFailure::Behind { .. } | GroupFailure::NotTold { .. })
+        !matches!(self, GroupFailure::Behind { .. } | GroupFailure::NotNotified { .. })
     }
 }
 
-/// What became of the records that a group was owed.
+/// The outcomes of the records that a group had to receive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupAccount {
     /// The records that a member got at least once.
@@ -109,7 +109,7 @@ pub fn check_group(history: &GroupHistory) -> Result<GroupAccount, GroupFailure>
         }
     }
     match replay.running.first().filter(|_| replay.is_deleting) {
-        Some(member) => Err(GroupFailure::NotTold { member: *member }),
+        Some(member) => Err(GroupFailure::NotNotified { member: *member }),
         None => Ok(account),
     }
 }

@@ -1,7 +1,7 @@
 //! The history: one fixed-size record an operation, in the order of invocation.
 //!
-//! Recorders (simulator, local cluster, load tools) collect [`Record`]s in any order and make a
-//! [`History`] of them. What each field means depends on the kind of operation:
+//! Recorders (simulator, local cluster, load tools) collect [`Record`]s in any order and make a [`History`] of them.
+//! The meaning of each field depends on the kind of operation:
 //!
 //! | kind             | key            | value              | offset                    | epoch          |
 //! |------------------|----------------|--------------------|---------------------------|----------------|
@@ -55,7 +55,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::verdict::Verdict;
 
-/// What a client did.
+/// The kind of a client's operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
@@ -75,7 +75,7 @@ pub enum Kind {
     CheckpointRead,
     /// Did what only the owner of an epoch may do: was handed a record, or handed in a result.
     Use,
-    /// What an object was before the run; without one it didn't exist.
+    /// The state of an object before the run; without one it didn't exist.
     Init,
     /// Read an object.
     Get,
@@ -107,7 +107,7 @@ pub enum Kind {
     Act,
     /// Found the will of a session in the log; the process is the session's.
     Will,
-    /// Took an identity's rights away.
+    /// Revoked an identity's permissions.
     Disable,
     /// Gave them back.
     Enable,
@@ -172,7 +172,7 @@ pub enum Outcome {
 pub struct Record {
     /// Which client thread; see the rules in the module header.
     pub process: u32,
-    /// What it did.
+    /// The kind of a client's operation.
     #[serde(rename = "op")]
     pub kind: Kind,
     /// On which partition (or queue).

@@ -42,7 +42,7 @@ pub enum HistoryError {
     Line {
         /// Its number, from 1.
         line: u64,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
 }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
     use crate::history::{Kind, Outcome};
 
-    /// What is written is read again, with the largest numbers too.
+    /// Written records are read back, with the largest numbers too.
     #[test]
     fn round_trip() {
         let history = History::from_records(vec![

@@ -8,11 +8,11 @@
 //! - [`check_checkpoints`]: a checkpoint is a linearizable register that only grows (P8).
 //! - [`check_ownership`]: one valid owner of a partition in a consumer group at a time (P8).
 //! - [`check_registers`]: twins, identities and other objects are linearizable (P9, P10).
-//! - [`check_sessions`]: one live session a device, and none without rights (P11, P12).
+//! - [`check_sessions`]: one live session a device, and none without permissions (P11, P12).
 //! - [`check_commands`]: a command ends once, and is delivered until then (P13).
 //! - [`check_methods`]: a call reaches its device once at the most, and gets its own answer (P14).
 //! - [`check_functions`]: a function counts every record once (P15).
-//! - [`check_topics`]: what is published reaches whoever has subscribed (P6, P22, P23, P25).
+//! - [`check_topics`]: published messages reach all subscribers (P6, P22, P23, P25).
 //! - [`check_availability`]: how long nothing was acknowledged (P17).
 //!
 //! The binary `fleetline-checker` does the same for a file; `docs/history-format.md` describes it.

@@ -1,7 +1,7 @@
 //! `fleetline-checker FILE`: the verdict on a history in a file.
 //!
-//! The format, the options and the exit codes are in `docs/history-format.md`. Everything that judges is
-//! in the library; this reads, prints, and turns the worst verdict into an exit code.
+//! The format, the options and the exit codes are in `docs/history-format.md`. All checks are in the library; this
+//! reads, prints, and turns the worst verdict into an exit code.
 
 use std::fs::File;
 use std::io::{self, BufReader, Write};
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
         let gaps = available.map(|verdict| format!("gaps: {verdict}\n")).unwrap_or_default();
         format!("{} operations\n{report}{gaps}verdict: {}\n", history.len(), name(&worst))
     };
-    // Whoever closed the pipe has read enough; the exit code still says it.
+    // A reader that closed the pipe has read enough; the exit code still gives the verdict.
     let _ = io::stdout().write_all(text.as_bytes());
     ExitCode::from(match worst {
         Verdict::Valid => 0,
@@ -88,7 +88,7 @@ fn read(path: &str) -> Result<History, HistoryError> {
     }
 }
 
-/// A broken promise is worst, then what couldn't be judged, then what says too little.
+/// A violation is worst, then an unknown verdict, then a vacuous one.
 fn worst(report: &Report, available: Option<&Verdict>) -> Verdict {
     let worst = report.worst();
     match available {

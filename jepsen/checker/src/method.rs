@@ -6,7 +6,7 @@
 //!
 //! Checked, per call:
 //! 1. It reaches the device once at the most, however it ended.
-//! 2. What reaches a device was called by somebody before, and not refused for good.
+//! 2. A call that reaches a device was made by somebody before, and not refused for good.
 //! 3. An answer is the one that the device gave to this call, and no other.
 //!
 //! A call with an unknown outcome may reach its device later, or never.
@@ -15,7 +15,7 @@ use crate::history::{History, Kind, Record};
 use crate::sort::sorted_by;
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 
-/// What a history of methods must show to mean anything.
+/// The minimum that a history of methods must contain to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct MethodRules {
     /// Fewer answered calls than this are vacuous. Default 1.

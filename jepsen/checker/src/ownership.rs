@@ -1,9 +1,8 @@
 //! Ownership: per (partition, consumer group) at most one owner has a valid epoch.
 //!
-//! An epoch is valid from the moment its claim is confirmed until the claim of a higher one is. In
-//! between its owner may store checkpoints and be handed records (`use`); once a higher claim was
-//! confirmed, an operation that begins under a lower epoch must be refused. What overlaps the
-//! confirmation may have gone either way.
+//! An epoch is valid from the moment its claim is confirmed until the claim of a higher one is. In between its owner
+//! may store checkpoints and be handed records (`use`); once a higher claim was confirmed, an operation that begins
+//! under a lower epoch must be refused. An operation that overlaps the confirmation may have gone either way.
 //!
 //! ```text
 //!   epoch 1  ├─claim─┤═══════ valid ═══════╪ ─ ─ ─ nothing may be accepted ─ ─ ─
@@ -16,7 +15,7 @@ use crate::history::{History, Kind, Record};
 use crate::sort::{ConfirmedMax, sorted_by};
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 
-/// What a history of owners must show to mean anything.
+/// The minimum that a history of owners must contain to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnershipRules {
     /// Fewer confirmed claims than this are vacuous. Default 1; a run with rebalancing wants more.

@@ -12,11 +12,11 @@
 //!
 //! where c is how many changes are open at a time; unknown ones stay open as long as they can matter.
 //!
-//! Rules for recorders: an object that is deleted and made again with versions from 1 on gets a new
-//! key; a deletion is a change to 0. What a condition refused is a `mismatch`, what was refused for
-//! another reason is a failed `write` or `swap`. A subscriber that reconnects is a new process.
+//! Rules for recorders: an object that is deleted and made again with versions from 1 on gets a new key; a deletion is
+//! a change to 0. A change that a condition refused is a `mismatch`; a change refused for another reason is a failed
+//! `write` or `swap`. A subscriber that reconnects is a new process.
 //!
-//! Not promised: with versions, refusals are judged one by one; two that exclude each other may pass.
+//! Not promised: with versions, refusals are checked one by one; two that exclude each other may pass.
 
 mod search;
 mod versioned;
@@ -26,7 +26,7 @@ use crate::history::{History, Kind, Record};
 use crate::sort::sorted_by;
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 
-/// What a history of objects must show to mean anything, and how long to search.
+/// The minimum that a history of objects must contain to be meaningful, and how long to search.
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterRules {
     /// Fewer accepted changes than this are vacuous. Default 1.
@@ -68,7 +68,7 @@ pub fn register_violations(history: &History) -> Vec<Violation> {
     check(history, &RegisterRules::default()).0
 }
 
-/// Violations, and the first reason for which an object could not be judged.
+/// Violations, and the first reason for which an object could not be checked.
 fn check(history: &History, rules: &RegisterRules) -> (Vec<Violation>, Option<String>) {
     use Kind::{Get, Init, Mismatch, Notice, Swap, Write};
     let wanted = |r: &Record| matches!(r.kind, Init | Get | Write | Swap | Mismatch | Notice);
@@ -84,7 +84,7 @@ fn check(history: &History, rules: &RegisterRules) -> (Vec<Violation>, Option<St
     (found.into_vec(), open)
 }
 
-/// What an object is at some moment.
+/// The state of an object at some moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     version: u64,
@@ -146,8 +146,9 @@ impl<'a> Object<'a> {
 
     /// A subscriber is told of every version behind what it has read or been told of.
     fn notices(&self, found: &mut Found) {
-        let told = |r: &Record| r.is_ok() && r.offset.is_some() && matches!(r.kind, Kind::Get | Kind::Notice);
-        let mut ops: Vec<u32> = self.iter().filter(|(_, r)| told(r)).map(|(i, _)| i).collect();
+        let shows_version =
+            |r: &Record| r.is_ok() && r.offset.is_some() && matches!(r.kind, Kind::Get | Kind::Notice);
+        let mut ops: Vec<u32> = self.iter().filter(|(_, r)| shows_version(r)).map(|(i, _)| i).collect();
         if !ops.iter().any(|&i| self.records[i as usize].kind == Kind::Notice) {
             return;
         }
@@ -165,7 +166,7 @@ impl<'a> Object<'a> {
                     let message = format!("told of version {version} after {before}, and of none between");
                     found.add(ViolationKind::NoticeMissed, vec![last, record], message);
                 }
-                // A reading counts only until the first notice: it may be ahead of those on their way.
+                // A reading counts only until the first notice: it may be ahead of those in flight.
                 if record.kind == Kind::Notice || last.is_none() {
                     last = Some(record);
                 }

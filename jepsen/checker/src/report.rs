@@ -15,7 +15,7 @@ use crate::stream::{StreamRules, check_stream};
 use crate::topic::{TopicRules, check_topics};
 use crate::verdict::Verdict;
 
-/// What the checkers say of one history; each is `None` when the history has nothing for it.
+/// The checkers' verdicts on one history; each is `None` when the history has nothing for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The log of each partition.
@@ -28,13 +28,13 @@ pub struct Report {
     pub registers: Option<Verdict>,
     /// Commands.
     pub commands: Option<Verdict>,
-    /// Sessions and rights.
+    /// Sessions and permissions.
     pub sessions: Option<Verdict>,
     /// Calls of methods.
     pub methods: Option<Verdict>,
-    /// What functions made of records.
+    /// The processing of records by functions.
     pub functions: Option<Verdict>,
-    /// What was published to topics.
+    /// The messages published to topics.
     pub topics: Option<Verdict>,
     /// Figures, which are no verdict; see [`crate::check_availability`] for one.
     pub availability: Availability,

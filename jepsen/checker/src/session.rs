@@ -1,5 +1,5 @@
-//! Sessions and rights: a device has one live session at most (P12), and an identity whose rights were
-//! taken away has none (P11).
+//! Sessions and permissions: a device has one live session at most (P12), and an identity whose permissions were
+//! revoked has none (P11).
 //!
 //! ```text
 //!   session 1  ├connect┤══════ may act ══════╪ ─ ─ nothing may be accepted ─ ─ ─
@@ -7,15 +7,15 @@
 //!   rights                                         ├─disable─┤ ─ ─ ─ ├enable┤ new sessions may act
 //! ```
 //!
-//! Both are looked at from two sides. *In time*: nothing that began after the newer session (or the end of
-//! the rights) was confirmed is accepted. *In the log*: `connect` and `disable` may name the end of the
-//! log by then as their offset; nothing older stands at it or behind, whenever it was sent.
+//! Both are looked at from two sides. *In time*: nothing that began after the newer session (or the end of the
+//! permissions) was confirmed is accepted. *In the log*: `connect` and `disable` may name the end of the log by then as
+//! their offset; nothing older stands at it or behind, whenever it was sent.
 //!
 //! A session is newer than another one when its number (`epoch`) is higher, or when it was asked for after
 //! the other one had been confirmed. Overlapping ones without numbers may have come in either order.
 //!
-//! Rules for recorders: each connection is a process of its own. An `act` without a `connect` of its
-//! process (a request with a token) is judged by rights alone.
+//! Rules for recorders: each connection is a process of its own. An `act` without a `connect` of its process (a request
+//! with a token) is checked by permissions alone.
 
 use std::collections::BTreeMap;
 
@@ -23,12 +23,12 @@ use crate::history::{History, Kind, Record};
 use crate::sort::{LeastAbove, sorted_by};
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 
-/// What a history of sessions must show to mean anything.
+/// The minimum that a history of sessions must contain to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionRules {
     /// Fewer accepted acts than this are vacuous. Default 1.
     pub acts_min: u64,
-    /// Fewer ends (sessions behind the first of a device, rights taken away) than this are vacuous. Default 1.
+    /// Fewer ends (sessions behind the first of a device, permissions revoked) than this are vacuous. Default 1.
     pub ends_min: u64,
 }
 
@@ -38,7 +38,7 @@ impl Default for SessionRules {
     }
 }
 
-/// Checks the sessions and rights of every identity in `history` (P11, P12).
+/// Checks the sessions and permissions of every identity in `history` (P11, P12).
 pub fn check_sessions(history: &History, rules: &SessionRules) -> Verdict {
     if let Some(unknown) = history.impossible() {
         return unknown;
@@ -74,8 +74,8 @@ fn check(history: &History) -> (Vec<Violation>, u64) {
     (found.into_vec(), takeovers)
 }
 
-/// What ended others: for all that came above a bound, when was the first confirmed, and where did the
-/// log end by then?
+/// The operations that ended others. For all that are above a threshold: when was the first confirmed, and where did
+/// the log end by then?
 struct Ends {
     confirmed: LeastAbove,
     /// By partition.
@@ -116,9 +116,9 @@ struct Identity<'a> {
     /// Sessions by when they were asked for, and by number.
     opened: Ends,
     numbered: Ends,
-    /// Ends of rights by when they were asked for.
+    /// Ends of permissions by when they were asked for.
     disabled: Ends,
-    /// When rights may have come back: (invoke, latest deadline of any up to here).
+    /// When permissions may have come back: (invoke, latest deadline of any up to here).
     enabled: Vec<(u64, u64)>,
 }
 
@@ -198,7 +198,7 @@ impl<'a> Identity<'a> {
     }
 
     fn has_rights(&self, act: Record, found: &mut Found) {
-        // A session is over with the rights that it began with, also when they come back.
+        // A session is over with the permissions that it began with, also when they come back.
         let session = self.sessions.get(&act.process).map(|&op| self.records[op as usize]);
         if let Some(session) = session
             && let Some(end) = self.disabled.before(Some(session.deadline()), &act)
@@ -209,7 +209,7 @@ impl<'a> Identity<'a> {
         }
         let enabled = self.enabled.partition_point(|(invoke, _)| *invoke <= act.complete);
         let back_until = enabled.checked_sub(1).map(|at| self.enabled[at].1);
-        // Every end of rights counts that began after they can have come back for the last time.
+        // Every end of permissions counts that began after they can have come back for the last time.
         if let Some(end) = self.disabled.before(back_until, &act) {
             let message = format!("{:?} of an identity whose rights had been taken away", act.kind);
             found.add(ViolationKind::Revoked, vec![self.records[end as usize], act], message);

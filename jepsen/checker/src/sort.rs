@@ -42,8 +42,8 @@ impl<V: Ord + Copy> ConfirmedMax<V> {
     }
 }
 
-/// A minimum over everything behind a place: of all entries with a key above a bound, which has the
-/// smallest value? The keys are times of invocation or epochs, the values times or offsets.
+/// A minimum over everything behind a place: of all entries with a key above a threshold, which has the smallest value?
+/// The keys are times of invocation or epochs, the values times or offsets.
 #[derive(Debug)]
 pub(crate) struct LeastAbove {
     /// (key, smallest value at it and behind it, the operation that has it), by key.

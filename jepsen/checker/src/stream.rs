@@ -28,7 +28,7 @@ use crate::sort::sorted_by;
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 use slots::{Slots, join_sends};
 
-/// What a history of a stream must show to mean anything.
+/// The minimum that a history of a stream must contain to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamRules {
     /// Fewer acknowledged sends than this are vacuous. Default 1.

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Invariants:
-//! 1. The window follows from what was sent. What the cluster says about its retention is checked, never trusted.
+//! 1. The window follows from what was sent. The retention that the cluster reports is checked, never trusted.
 //! 2. No record leaves the window before its second read, because [`StreamingChecker::send`] holds the producer back.
 //!    So retention never excuses a missing record, and a first read alone never verifies one.
 //! 3. Only the window, the unmatched outcomes and the first violation are remembered.
@@ -25,7 +25,7 @@ use thiserror::Error;
 /// The size of each record's body.
 pub const BODY_BYTES: usize = 16;
 
-/// What the producer was told about a batch.
+/// The outcome of a batch, as reported to the producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendOutcome {
     /// It is stored, starting at this offset.

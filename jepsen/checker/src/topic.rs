@@ -5,9 +5,9 @@
 //!   audience      ├subscribe┤              2        (1)    quiet
 //! ```
 //!
-//! Above 2 has to come, 1 may, and 3 may. What was published before an audience came, and with QoS 1, may be repeated to it at
-//! any time. An *audience* is whoever should get a message once among them: a session, or all
-//! members of a shared subscription. It is one process, whatever connections it has.
+//! Above 2 has to come, 1 may, and 3 may. A message that was published before an audience came, and with QoS 1, may be
+//! repeated to it at any time. An *audience* is the clients that should get a message once among them: a session, or
+//! all members of a shared subscription. It is one process, whatever connections it has.
 //!
 //! Rules for recorders:
 //! - `publish`: the process is the publisher, the `partition` the order in which the message stands (one publisher's messages
@@ -18,14 +18,14 @@
 //! - `quiet`: after the last fault nothing more has come to the audience for long. Without it nobody knows what is lost.
 //! - A will is published by the server: from when it is due (`invoke`), `ok` if it must come, `failed` if it may not.
 //!
-//! What topics retain are objects (`register.rs`): a publication that is retained is a `write`, too.
+//! Retained messages are objects (`register.rs`): a publication that is retained is a `write`, too.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::history::{History, Kind, Outcome, Record};
 use crate::verdict::{Found, Verdict, Violation, ViolationKind};
 
-/// What a history of topics must show to mean anything.
+/// The minimum that a history of topics must contain to be meaningful.
 #[derive(Clone, Copy, Debug)]
 pub struct TopicRules {
     /// Fewer messages that arrived than this are vacuous. Default 1.
@@ -69,7 +69,7 @@ pub fn topic_violations(history: &History) -> Vec<Violation> {
     found.into_vec()
 }
 
-/// What one audience has seen.
+/// The messages that one audience has seen.
 #[derive(Default)]
 struct Audience {
     /// By topic.

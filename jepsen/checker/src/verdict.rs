@@ -1,4 +1,4 @@
-//! What a checker answers, and the names of what can be wrong.
+//! The verdicts of checkers, and the kinds of violations.
 
 use std::fmt;
 
@@ -50,7 +50,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// What can be wrong. The order is the order of preference between explanations of equal size.
+/// The kinds of violations. The order is the order of preference between explanations of equal size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ViolationKind {
     /// P2: a record was read that nobody sent.
@@ -121,7 +121,7 @@ pub enum ViolationKind {
     OldSession,
     /// P12: the will of one session was sent twice.
     WillTwice,
-    /// P11: an identity was accepted after its rights had been taken away.
+    /// P11: an identity was accepted after its permissions had been revoked.
     Revoked,
     /// P14: one call reached its device more than once.
     CalledTwice,
@@ -193,7 +193,7 @@ impl ViolationKind {
 /// A broken promise, with the operations that show it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// What is wrong.
+    /// The kind of violation.
     pub kind: ViolationKind,
     /// The operations that can't all be true of a correct cluster.
     pub ops: Vec<Record>,
@@ -224,7 +224,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Collects violations up to a bound: a broken run may hold millions, and a few explain it.
+/// Collects violations up to a limit: a broken run may hold millions, and a few explain it.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     violations: Vec<Violation>,

@@ -220,7 +220,7 @@ fn message_seeds() -> Vec<Vec<u8>> {
     vec![one, batch]
 }
 
-/// What a client sends, and where the pieces end in which it arrives.
+/// The input is a client's bytes, and the ends of the pieces in which they arrive.
 fn engine(data: &[u8], seen: &mut Seen) {
     let mut input = Input::new(data);
     let pieces: Vec<usize> = (0..input.below(6)).map(|_| 1 + input.below(256) * input.below(8)).collect();
@@ -310,7 +310,7 @@ fn answer(connection: &mut Connection, input: &mut &[u8], events: &mut Vec<Strin
     }
 }
 
-/// What goes to the peer is whole frames that it can read.
+/// The output consists of whole frames that the peer can read.
 fn check_output(mut output: &[u8]) {
     while !output.is_empty() {
         if output.starts_with(b"AMQP") {

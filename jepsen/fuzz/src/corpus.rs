@@ -55,7 +55,7 @@ pub fn write(folder: &Path, target: &Target, fuzzer: &Fuzzer, bytes_max: usize) 
     let mut bytes = 0;
     let mut count = 0;
     while count < INPUTS_MAX {
-        // Whoever shows most that is new; of equals the shortest.
+        // Picks the input that shows the most new behavior; among equals, the shortest.
         inputs.retain_mut(|(input, shown)| {
             shown.retain(|feature| !seen.contains(feature));
             !shown.is_empty() && bytes + input.len() <= bytes_max

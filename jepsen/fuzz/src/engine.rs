@@ -1,8 +1,8 @@
 //! Mutation with feedback by behaviour: a fuzzer of a few lines that needs no special build.
 //!
-//! It keeps inputs that showed something that none before did ([`Seen`]), and makes new ones of them by
-//! small changes and by grafting one on another. Everything comes from a seed: the same seed finds the
-//! same. What it lacks beside libFuzzer is the sight of branches.
+//! It keeps inputs that showed something that none before did ([`Seen`]), and makes new ones of them by small changes
+//! and by grafting one on another. Everything comes from a seed: the same seed finds the same. Unlike libFuzzer, it has
+//! no branch coverage.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -19,7 +19,7 @@ const SHRINK_TRIES: usize = 4000;
 const NUMBERS: [u64; 9] = [0, 1, 127, 128, 255, 65_535, u32::MAX as u64, i64::MAX as u64, u64::MAX];
 
 thread_local! {
-    /// What the first panic of the execution at hand said, and where; `None` when this thread runs none.
+    /// The message and location of the current execution's first panic; `None` when this thread runs none.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
@@ -28,7 +28,7 @@ thread_local! {
 pub struct Failure {
     /// The input that shows it.
     pub input: Vec<u8>,
-    /// What the panic said, and where.
+    /// The panic's message and location.
     pub message: String,
 }
 
@@ -173,9 +173,9 @@ pub fn run(target: &Target, input: &[u8]) -> Result<Vec<u64>, String> {
     let mut seen = Seen::new();
     PANIC.set(Some(String::new()));
     let outcome = catch_unwind(AssertUnwindSafe(|| (target.run)(input, &mut seen)));
-    let said = PANIC.take().unwrap_or_default();
+    let panic_text = PANIC.take().unwrap_or_default();
     // A panic inside of a task is caught by the runtime, and is one all the same.
-    if outcome.is_err() || !said.is_empty() { Err(said) } else { Ok(seen.take()) }
+    if outcome.is_err() || !panic_text.is_empty() { Err(panic_text) } else { Ok(seen.take()) }
 }
 
 /// The smallest input found that fails at the same place.
@@ -213,12 +213,12 @@ fn listen_to_panics() {
         std::panic::set_hook(Box::new(move |info| {
             let place = info.location().map(ToString::to_string).unwrap_or_default();
             let text = info.payload_as_str().unwrap_or("panic");
-            let is_ours = PANIC.with_borrow_mut(|said| match said {
-                Some(said) if said.is_empty() => {
-                    *said = format!("{place}\n{text}");
+            let is_ours = PANIC.with_borrow_mut(|panic_text| match panic_text {
+                Some(panic_text) if panic_text.is_empty() => {
+                    *panic_text = format!("{place}\n{text}");
                     true
                 }
-                said => said.is_some(),
+                panic_text => panic_text.is_some(),
             });
             if !is_ours {
                 before(info);

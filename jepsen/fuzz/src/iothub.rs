@@ -47,7 +47,7 @@ fn texts(data: &[u8], seen: &mut Seen) {
             let Ok(device) = model::from_object::<Device>(bytes) else { return };
             let auth = &device.authentication;
             seen.note("device", &(auth.resolved_type(), device.status, device.capabilities.iot_edge));
-            // What isn't said has a default, which is said.
+            // A missing field gets a default, which is then written.
             let once = serde_json::to_string(&device).unwrap();
             let read: Device = model::from_object(once.as_bytes()).unwrap();
             assert_eq!(serde_json::to_string(&read).unwrap(), once);
@@ -76,7 +76,7 @@ fn topics(text: &str, seen: &mut Seen) {
     }
 }
 
-/// What a bag says is written and read to the same; what only the server may say is never in it.
+/// A bag's properties round-trip, and never include a property that only the server may set.
 fn bags(text: &str, seen: &mut Seen) {
     let mut found = Bag::new();
     if let Err(error) = bag::parse_into(text, &mut found) {

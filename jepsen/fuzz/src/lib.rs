@@ -11,8 +11,8 @@
 //!   state that is read from its rows is the state that wrote them;
 //! - a log or snapshot whose bytes were touched gives what was written, or says that it can't.
 //!
-//! Decoders take the bytes as they are. Where checksums or structure keep random bytes at the door, the
-//! target reads its input as a plan ([`input`]) and builds something of the right form from it.
+//! Decoders take the bytes as they are. Where checksums or structure reject random bytes early, the target reads its
+//! input as a plan ([`input`]) and builds something of the right form from it.
 //!
 //! `corpus/` holds a few inputs a target that each show something the others don't. An input that once
 //! broke a promise stays there under a name that says which.
@@ -55,7 +55,7 @@ mod workflows;
 #[allow(dead_code)]
 #[path = "../../../raft/transport/src/frame.rs"]
 mod peer_frame;
-// What that file knows as its crate's own.
+// The types that the included file expects in its crate's root.
 use fleetline_raft_transport::{Lane, PeerMessage};
 
 // The world in which the MQTT front is tested: hub, clients and all. One world, so that it can't be
@@ -76,7 +76,7 @@ pub use seen::Seen;
 pub struct Target {
     /// Its name on the command line and in `corpus/`.
     pub name: &'static str,
-    /// What it holds to what, in a few words.
+    /// The checked property, in a few words.
     pub about: &'static str,
     /// Panics when the input breaks a promise; notes what happened otherwise.
     pub run: fn(&[u8], &mut Seen),

@@ -147,12 +147,12 @@ impl World {
                 let _ = self.log.install_begin(group, prefix, nobody());
             }
             _ => {
-                // Whoever comes back after that doesn't vote, and rightly.
+                // A replica that returns after that correctly doesn't vote.
                 self.removed.insert(group);
                 let _ = self.log.remove_group(group, nobody());
             }
         }
-        // What of this is durable is a matter of luck until the log is settled again.
+        // It is unknown how much of this is durable until the log is settled again.
         self.settled.remove(&group);
     }
 

@@ -1,9 +1,9 @@
 //! `fleetline-fuzz`: runs targets for as long as one wants, and replays what they found.
 //!
-//! A run begins with the seeds and the corpus, prints a line every ten seconds, and stops at the first
-//! broken promise: the input is made smaller, stored, and named with the command that shows it again. What
-//! can't be caught (a stack or the memory that overflows, a loop without end) leaves its input in a file
-//! `fleetline-fuzz-<target>.last`, in `/dev/shm` or `target/fuzz`, which is written before each execution.
+//! A run begins with the seeds and the corpus, prints a line every ten seconds, and stops at the first broken promise:
+//! the input is made smaller, stored, and named with the command that shows it again. A failure that can't be caught (a
+//! stack or the memory that overflows, a loop without end) leaves its input in a file `fleetline-fuzz-<target>.last`,
+//! in `/dev/shm` or `target/fuzz`, which is written before each execution.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -146,7 +146,7 @@ fn run_one(target: &'static Target, fuzzer: &mut Fuzzer, options: &Options) -> i
         }
     }
     let begin = Instant::now();
-    let mut told = 0;
+    let mut reported_s = 0;
     let tell = |fuzzer: &Fuzzer| {
         let count = fuzzer.executions;
         let shown = fuzzer.features();
@@ -160,8 +160,8 @@ fn run_one(target: &'static Target, fuzzer: &mut Fuzzer, options: &Options) -> i
                 return Ok(Some(failure));
             }
         }
-        if begin.elapsed().as_secs() >= told + 10 {
-            told = begin.elapsed().as_secs();
+        if begin.elapsed().as_secs() >= reported_s + 10 {
+            reported_s = begin.elapsed().as_secs();
             tell(fuzzer);
         }
     }

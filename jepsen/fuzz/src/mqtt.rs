@@ -90,7 +90,7 @@ fn write(out: &mut Vec<u8>, version: Version, packet: &Packet<'_>) {
     }
 }
 
-/// What we take on purpose and the other implementation refuses.
+/// Whether we accept the packet on purpose, although the other implementation refuses it.
 fn laxer(packet: &Packet<'_>) -> bool {
     match packet {
         // MQTT 5 section 3.1.2.9 allows a password without a user name. The bit of bridges stands in no standard.

@@ -1,4 +1,5 @@
-//! What a device sends to the provisioning service before it is authenticated: names, requests and TPM structures.
+//! The input that a device sends to the provisioning service before it is authenticated: names, requests and TPM
+//! structures.
 
 use fleetline_dps::enrollment::Enrollment;
 use fleetline_dps::names::{Address, check_id, check_scope};

@@ -1,4 +1,4 @@
-//! What an execution has shown: small numbers that tell behaviours apart.
+//! The coverage of an execution: small numbers that tell behaviours apart.
 //!
 //! Targets note which error came, which packet decoded, which command was refused for what. The mutation
 //! engine keeps an input that shows something new, which is feedback without an instrumented build.

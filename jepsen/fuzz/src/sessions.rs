@@ -96,7 +96,7 @@ async fn play(mut input: Input<'_>, seen: &mut Seen) {
             assert_eq!(good.next().await, format!("puback {beats}"), "the good device suffers");
         }
     }
-    // Whoever waits for an answer gets it or is disconnected.
+    // A client that waits for a response gets it or is disconnected.
     for mut party in parties {
         while !party.waiting.is_empty() && !party.wild && party.first != b"over" {
             let line = party.client.next().await;
@@ -236,7 +236,7 @@ fn know_version(party: &mut Party, bytes: &[u8]) {
     }
 }
 
-/// What the front says to a client.
+/// Handles a line that the server sent to a client.
 fn hear(party: &mut Party, line: &str, acked: &mut Vec<String>, seen: &mut Seen) {
     seen.note("line", &format_args!("{line}"));
     if line == "end" {

@@ -120,7 +120,7 @@ fn reads(replica: &Replica, input: &mut Input<'_>) {
     query.consumer_groups().unwrap();
 }
 
-/// What a leader proposes when retention has something to forget.
+/// The command that a leader proposes when retention has something to delete.
 fn retention(replica: &Replica, input: &mut Input<'_>) -> StreamCommand {
     let query = StreamQuery::new(&replica.store, PARTITION);
     let point = query.trim_point(TimestampMs(input.number()), input.number()).unwrap();

@@ -1,4 +1,4 @@
-//! What language workers say: the messages of their stream, and functions' own descriptions.
+//! The input from language workers: the messages of their stream, and functions' own descriptions.
 
 use fleetline_worker::convert::{
     function_from, function_json, invocation_result, log_line, metadata_to, typed_data, value_from,
@@ -37,8 +37,8 @@ fn messages(data: &[u8], seen: &mut Seen) {
             for metadata in &response.function_metadata_results {
                 match function_from(metadata) {
                     Ok(function) => {
-                        let told = metadata_to(&function, "", "python");
-                        let found = function_from(&told).unwrap();
+                        let encoded = metadata_to(&function, "", "python");
+                        let found = function_from(&encoded).unwrap();
                         assert_eq!(found.bindings.len(), function.bindings.len());
                     }
                     Err(error) => seen.note("metadata", &error),
@@ -54,7 +54,7 @@ fn messages(data: &[u8], seen: &mut Seen) {
     }
 }
 
-/// What a worker that knows everything is told reads back as it was.
+/// A value sent to a worker with all capabilities round-trips.
 fn again(value: &Value) {
     let modern =
         Capabilities { collections: true, body_only: true, body_bytes: true, ..Capabilities::default() };

@@ -1,4 +1,4 @@
-//! A device on MQTT 3.1.1 over plain TCP, as small as one can be: one message on its way at a time.
+//! A device on MQTT 3.1.1 over plain TCP, as small as one can be: one message in flight at a time.
 //!
 //! Tests use it where it counts what a device sees of a fault, and when. Its calls block; time-outs are the caller's.
 //!
@@ -39,8 +39,8 @@ impl Device {
     /// # Errors
     /// When the command fails.
     pub fn create(cluster: &LocalCluster, name: &str) -> io::Result<Device> {
-        let said = cluster.fleetline(&["device", "create", name])?;
-        let line = said.lines().find(|line| line.contains("HostName=")).unwrap_or_default();
+        let output = cluster.fleetline(&["device", "create", name])?;
+        let line = output.lines().find(|line| line.contains("HostName=")).unwrap_or_default();
         let parsed = ConnectionString::parse(line.trim()).map_err(wrong)?;
         let key = SasKey::from_base64(&parsed.shared_access_key.unwrap_or_default()).map_err(wrong)?;
         let hub = parsed.host_name.split(':').next().unwrap_or_default().to_owned();
@@ -57,11 +57,11 @@ impl Device {
     /// Logs in at a node.
     ///
     /// # Errors
-    /// When the port is closed, the connection ends, nothing comes for `patience`, or the hub refuses: then the error
+    /// When the port is closed, the connection ends, nothing comes for `time_limit`, or the hub refuses: then the error
     /// is `PermissionDenied` and names the code.
-    pub fn connect(&self, node: NodeAddresses, patience: Duration) -> io::Result<DeviceLink> {
-        let stream = TcpStream::connect_timeout(&node.mqtt, patience)?;
-        stream.set_read_timeout(Some(patience))?;
+    pub fn connect(&self, node: NodeAddresses, time_limit: Duration) -> io::Result<DeviceLink> {
+        let stream = TcpStream::connect_timeout(&node.mqtt, time_limit)?;
+        stream.set_read_timeout(Some(time_limit))?;
         stream.set_nodelay(true)?;
         let topic = format!("devices/{}/messages/events/", self.name);
         let mut link = DeviceLink { stream, input: Vec::new(), last_id: 0, topic };

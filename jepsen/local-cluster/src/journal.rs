@@ -1,8 +1,8 @@
 //! Records what producers, readers and members of consumer groups do, as a history for
 //! `fleetline-checker`, and asks it for a verdict.
 //!
-//! All clients of a run live in one process and stamp through one [`Journal`], so they share a clock. A
-//! history that was saved is judged again by `cargo run -p fleetline-checker -- FILE`.
+//! All clients of a run live in one process and stamp through one [`Journal`], so they share a clock. A history that
+//! was saved is checked again by `cargo run -p fleetline-checker -- FILE`.
 //!
 //! Not here: `use` operations. Reads aren't fenced: a member may be handed records that it read before
 //! another one claimed the partition (at least once), and only its checkpoints are refused.
@@ -182,12 +182,12 @@ impl Journal {
     }
 
     /// The checker's verdict.
-    pub fn judge(&mut self) -> Report {
+    pub fn verify(&mut self) -> Report {
         self.add_unseen_claims();
         check_all(&self.recorder.history())
     }
 
-    /// Writes the history as it is, for whoever wants to judge it again.
+    /// Saves the history unchanged, so that it can be checked again.
     ///
     /// # Errors
     /// When it can't be written.
@@ -204,7 +204,7 @@ mod tests {
 
     /// A history in which an acknowledged record is in nobody's reading doesn't pass, neither once it is saved.
     #[test]
-    fn a_saved_history_is_judged_alike() {
+    fn a_saved_history_gets_the_same_verdict() {
         let mut journal = Journal::default();
         let process = journal.process();
         let partition = PartitionId(0);
@@ -215,7 +215,7 @@ mod tests {
         journal.read_to_end(process, partition, 2);
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("history.jsonl");
-        assert!(!journal.judge().passed());
+        assert!(!journal.verify().passed());
         journal.save(&path).unwrap();
         let file = std::io::BufReader::new(std::fs::File::open(&path).unwrap());
         let report = check_all(&History::read_json_lines(file).unwrap());

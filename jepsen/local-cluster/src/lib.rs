@@ -1,10 +1,10 @@
 //! Real `fleetline` processes on one machine, under faults.
 //!
-//! Used by the tests in `tests/` and by the campaigns of `jepsen/run`. A [`LocalCluster`] starts nodes of
-//! the real binary, each at its [`Place`] or under one temporary directory, waits until they are ready, and
-//! can kill, pause, resume and restart them. What clients see is recorded in a [`Journal`], a history that
-//! `fleetline-checker` judges; `readers.rs` has the clients that read, `device.rs` a
-//! device, `succession.rs` what it sees when a leader falls.
+//! Used by the tests in `tests/` and by the campaigns of `jepsen/run`. A [`LocalCluster`] starts nodes of the real
+//! binary, each at its [`Place`] or under one temporary directory, waits until they are ready, and can kill, pause,
+//! resume and restart them. The clients' observations are recorded in a [`Journal`], a history that `fleetline-checker`
+//! checks; `readers.rs` has the clients that read, `device.rs` a device, `succession.rs` what it sees when a leader
+//! falls.
 //!
 //! Not here: what to do with a cluster (tests, campaigns).
 
@@ -45,7 +45,7 @@ pub struct ClusterOptions {
 pub struct Layout {
     /// The binary under test.
     pub binary: PathBuf,
-    /// Where nodes live: each at the first place that nobody has. What lies in its folder is removed.
+    /// Where nodes live: each at the first place that nobody has. Its directory is emptied.
     pub places: Vec<Place>,
     /// How many replicas each partition gets, as far as there are nodes: 1, 3 or 5.
     pub replicas: usize,

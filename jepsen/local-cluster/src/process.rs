@@ -36,7 +36,7 @@ pub struct NodeAddresses {
 /// Where a node lives, when a plain folder and 127.0.0.1 aren't enough.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// Its data folder; its log file lies beside it.
+    /// Its data directory; its log file lies beside it.
     pub folder: PathBuf,
     /// Where it listens; free ports of 127.0.0.1 when nothing is said.
     pub addresses: Option<NodeAddresses>,
@@ -143,7 +143,7 @@ impl NodeProcess {
         self.addresses
     }
 
-    /// Its data folder.
+    /// Its data directory.
     pub fn folder(&self) -> &Path {
         &self.place.folder
     }
@@ -187,7 +187,7 @@ impl NodeProcess {
         self.place.folder.with_extension("log")
     }
 
-    /// What it has logged.
+    /// Its log output.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap_or_default()
     }

@@ -1,7 +1,7 @@
-//! Who reads while faults happen: followers of one partition, members of a consumer group, and a looker-on
-//! who asks for checkpoints. All record what they learn in the run's journal.
+//! The readers during faults: followers of one partition, members of a consumer group, and an observer that asks for
+//! checkpoints. All record what they learn in the run's journal.
 //!
-//! What a run does with the records that a group has read is its own affair ([`Processing`]).
+//! Each run defines how it processes the records that a group has read ([`Processing`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The name of the consumer group.
 pub const GROUP: &str = "readers";
 
-/// What a consumer group is for.
+/// The processing that a consumer group does.
 pub trait Processing: Send + Sync + 'static {
     /// Whether each record of the partition belongs into the journal. Sends have to be there too, then.
     fn journalled(&self, partition: PartitionId) -> bool;

@@ -11,7 +11,7 @@ use crate::{ClusterOptions, Device, DeviceLink, Layout, LocalCluster};
 /// Longer than anything takes here.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What befalls a leader.
+/// A fault that hits a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderFault {
     /// SIGKILL: its sockets close.

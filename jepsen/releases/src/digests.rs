@@ -1,4 +1,4 @@
-//! What stands in a node's folder, in lines that can be compared, and kept.
+//! The contents of a node's directory, as lines that can be compared and stored.
 
 use std::collections::BTreeSet;
 

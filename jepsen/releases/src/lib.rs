@@ -1,4 +1,4 @@
-//! What each release has stored, opened and applied again by today's code.
+//! The stored data of each release, opened and applied again by the current code.
 //!
 //! `packaging/releases/<version>/` is what a stopped node of that release left behind after [`script`], which uses
 //! every command and every kind of row, and `digests.txt` says what stood in it. The test opens each folder and
@@ -40,8 +40,8 @@ fn releases() -> Vec<PathBuf> {
     fs::read_dir(kept()).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()).collect()
 }
 
-/// Copies the files that a node needs. What RocksDB writes for people and for itself (its log, the options that it
-/// ran with, the lock) names the machine.
+/// Copies the files that a node needs. RocksDB's auxiliary files (its log, the options that it ran with, the lock) name
+/// the machine.
 fn copy(from: &Path, to: &Path) -> u64 {
     fs::create_dir_all(to).unwrap();
     let mut bytes = 0;
@@ -62,7 +62,7 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
 
-/// Opens a node's folder, compares it with its digests, and has the log applied anew.
+/// Opens a node's folder, compares it with its digests, and has the log applied again.
 fn check(folder: &Path) {
     let name = folder.display();
     let expected = fs::read_to_string(folder.join(DIGESTS)).unwrap();
@@ -89,7 +89,7 @@ fn check(folder: &Path) {
     assert_eq!(again, rows, "{name}: today's code applies these entries otherwise than that release did");
 }
 
-/// What earlier releases stored opens, and its entries still mean what they meant.
+/// The data of earlier releases opens, and its entries keep their meaning.
 #[test]
 fn kept_releases() {
     let releases = releases();

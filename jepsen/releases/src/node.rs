@@ -1,4 +1,4 @@
-//! One node of storage, consensus and state machines, without fronts: all that stored forms go through.
+//! One node of storage, consensus and state machines, without listeners: all that stored forms go through.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! What a node of each release does before its folder is kept: every command, and a row of every kind left behind.
+//! The script that a node of each release runs before its folder is kept: every command, and a row of every kind left
+//! behind.
 //!
 //! A command that is added to one of the enums doesn't compile here until it has a name in [`names`], and the test
 //! fails until the script uses it. Times are the script's own, so that rows come out alike.

@@ -10,11 +10,11 @@
 //!   read           sender 3: records  900..2100 at offsets 50900..52100     every acknowledged one is there
 //! ```
 //!
-//! Judged: P1 an acknowledged record is at its offset; P2 nothing is read that wasn't sent or whose send
-//! failed definitely, and bodies are bit-equal; P3 offsets have no hole; P4 a sender's records stand in the
-//! order of sending; P5 each is stored once.
+//! Checked: P1 an acknowledged record is at its offset; P2 nothing is read that wasn't sent or whose send failed
+//! definitely, and bodies are bit-equal; P3 offsets have no hole; P4 a sender's records stand in the order of sending;
+//! P5 each is stored once.
 //!
-//! Not here: real-time order and checkpoints, which `fleetline-checker` judges on a partition of its own.
+//! Not here: real-time order and checkpoints, which `fleetline-checker` checks on a partition of its own.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,7 +45,7 @@ impl Run {
     }
 }
 
-/// What became of the records of one sender.
+/// The outcomes of the records of one sender.
 #[derive(Debug, Default)]
 struct Sent {
     partition: u32,
@@ -56,7 +56,7 @@ struct Sent {
     failed: Vec<Range<u64>>,
 }
 
-/// What was sent.
+/// The records that were sent.
 #[derive(Debug, Default)]
 pub struct Account {
     senders: Vec<Sent>,
@@ -101,7 +101,7 @@ impl Account {
     }
 
     /// Compares with what was read of all partitions; those without a sender are somebody else's affair.
-    pub fn judge(&self, read: &[Reading]) -> Findings {
+    pub fn verify(&self, read: &[Reading]) -> Findings {
         let mut findings = Findings::default();
         let mut stored: BTreeMap<u32, Vec<Run>> = BTreeMap::new();
         let has_sender = |partition| self.senders.iter().any(|sent| sent.partition == partition);
@@ -130,7 +130,7 @@ impl Account {
         }
         for (number, sent) in (0..).zip(&self.senders) {
             let mut runs = stored.remove(&number).unwrap_or_default();
-            findings.judge_sender(number, sent, &mut runs);
+            findings.verify_sender(number, sent, &mut runs);
         }
         findings
     }
@@ -146,7 +146,7 @@ fn extend(runs: &mut Vec<Run>, run: Run) {
     }
 }
 
-/// What is wrong, by promise, in records.
+/// The number of records that violate each guarantee.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Findings {
     /// Acknowledged and not at their offset (P1).
@@ -179,7 +179,7 @@ impl Findings {
     }
 
     /// `stored`: the sender's runs in the order of offsets.
-    fn judge_sender(&mut self, number: u32, sent: &Sent, stored: &mut [Run]) {
+    fn verify_sender(&mut self, number: u32, sent: &Sent, stored: &mut [Run]) {
         for pair in stored.windows(2).filter(|pair| pair[1].first < pair[0].first) {
             self.reordered += pair[1].count;
             self.say(format!("sender {number}: record {} stands behind {}", pair[1].first, pair[0].first));
@@ -228,7 +228,7 @@ fn found_at(run: &Run, stored: &[Run]) -> u64 {
     same_place.map(|other| common(&(run.first..run.end()), &(other.first..other.end()))).sum()
 }
 
-/// What was read of one partition, from its first offset up.
+/// The records read from one partition, from its first offset up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reading {
     /// Sender and run, in the order of offsets.
@@ -329,17 +329,17 @@ mod tests {
 
     const SOUND: [(u32, u64); 6] = [(0, 0), (0, 1), (1, 0), (1, 1), (0, 2), (0, 3)];
 
-    fn judged(records: &[(u32, u64)]) -> Findings {
-        Findings { texts: Vec::new(), ..account().judge(&[reading(records)]) }
+    fn findings_of(records: &[(u32, u64)]) -> Findings {
+        Findings { texts: Vec::new(), ..account().verify(&[reading(records)]) }
     }
 
-    /// What was acknowledged is there; what is unknown may be there or not.
+    /// Acknowledged records are there; records with an unknown outcome may be there or not.
     #[test]
     fn sound_readings_pass() {
         assert_eq!(account().totals(), (6, 1, 1));
-        assert_eq!(judged(&SOUND), Findings::default());
+        assert_eq!(findings_of(&SOUND), Findings::default());
         let with_unknown: Vec<_> = SOUND.into_iter().chain([(1, 2)]).collect();
-        assert_eq!(judged(&with_unknown), Findings::default());
+        assert_eq!(findings_of(&with_unknown), Findings::default());
     }
 
     /// Each kind of violation is found and counted.
@@ -347,16 +347,16 @@ mod tests {
     fn planted_violations_are_found() {
         let with =
             |more: &[(u32, u64)]| -> Vec<_> { SOUND.into_iter().chain(more.iter().copied()).collect() };
-        assert_eq!(judged(&SOUND[..5]).lost, 1, "the last one is missing");
+        assert_eq!(findings_of(&SOUND[..5]).lost, 1, "the last one is missing");
         let mut swapped = SOUND;
         swapped.swap(1, 2);
-        assert_eq!(judged(&swapped).lost, 2, "two stand at each other's offset");
-        assert_eq!(judged(&with(&[(1, 3)])).phantom, 1, "its send had failed");
-        assert_eq!(judged(&with(&[(1, 4)])).phantom, 1, "it was never sent");
-        assert_eq!(judged(&with(&[(7, 0)])).phantom, 1, "there is no such sender");
-        let twice = judged(&with(&[(0, 3)]));
+        assert_eq!(findings_of(&swapped).lost, 2, "two stand at each other's offset");
+        assert_eq!(findings_of(&with(&[(1, 3)])).phantom, 1, "its send had failed");
+        assert_eq!(findings_of(&with(&[(1, 4)])).phantom, 1, "it was never sent");
+        assert_eq!(findings_of(&with(&[(7, 0)])).phantom, 1, "there is no such sender");
+        let twice = findings_of(&with(&[(0, 3)]));
         assert_eq!((twice.duplicated, twice.lost), (1, 0));
-        assert!(judged(&with(&[(0, 1)])).reordered > 0);
+        assert!(findings_of(&with(&[(0, 1)])).reordered > 0);
     }
 
     /// A flipped bit anywhere in a body is seen.

@@ -1,5 +1,5 @@
-//! A campaign from beginning to end: cluster, clients, faults, then everything is healed, read back from
-//! every replica, and judged. The episodes follow (`episodes.rs`).
+//! A campaign from beginning to end: cluster, clients, faults, then everything is healed, read back from every replica,
+//! and checked. The episodes follow (`episodes.rs`).
 
 use std::io;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use crate::load::{Group, JOURNALLED, Progress, Shared, follow_bulk, send, send_j
 use crate::mixed::Mixed;
 use crate::nemesis::Nemesis;
 use crate::observer::{Demands, Observer};
-use crate::read_back::{PROGRESS_TIMEOUT, connect, ends, judge, read_replicas, wait_read};
+use crate::read_back::{PROGRESS_TIMEOUT, connect, ends, read_replicas, verify, wait_read};
 use crate::report::About;
 use crate::schedule::Schedule;
 use crate::setup::Ground;
@@ -39,7 +39,7 @@ const JOURNALLED_MAX: u64 = 300_000;
 /// Journalled sends a second, at the most.
 const JOURNALLED_RATE: u64 = 200;
 
-/// What a campaign is to do.
+/// The parameters of a campaign.
 #[derive(Clone, Debug)]
 pub struct Campaign {
     /// How long the rounds of faults go on.
@@ -54,7 +54,7 @@ pub struct Campaign {
     pub calm: Duration,
     /// Repeats the schedule.
     pub seed: u64,
-    /// What may happen.
+    /// The allowed faults.
     pub nemeses: Vec<Nemesis>,
     /// Why this runs outside of namespaces, if it does.
     pub outside: Option<String>,
@@ -80,28 +80,28 @@ pub struct Campaign {
     pub report: PathBuf,
 }
 
-/// What a campaign has shown.
+/// The results of a campaign.
 pub struct Shown {
-    /// What happened when.
+    /// The timeline of events.
     pub summary: Summary,
-    /// What is wrong with records.
+    /// The violations in the records.
     pub findings: Findings,
     /// Against `valid`.
     pub reasons: Reasons,
     /// (acknowledged, unknown, failed) records.
     pub totals: (u64, u64, u64),
-    /// Operations that the checker judged, and what it says.
-    pub judged: (usize, String),
+    /// The number of operations that the checker examined, and its report.
+    pub checked: (usize, String),
     /// Nemeses without their tools.
     pub not_run: Vec<String>,
     /// Replicas that were read back completely.
     pub replicas_read: usize,
-    /// What the episodes have shown.
+    /// The results of the episodes.
     pub played: Played,
 }
 
 impl Campaign {
-    /// What a report says of it.
+    /// The campaign's description for a report.
     pub fn about(&self) -> About {
         let option = |name: &str, values: Vec<String>| {
             if values.is_empty() { String::new() } else { format!(" --{name} {}", values.join(",")) }
@@ -140,7 +140,7 @@ impl Campaign {
                 findings: Findings::default(),
                 reasons: Reasons::default(),
                 totals: (0, 0, 0),
-                judged: (0, String::new()),
+                checked: (0, String::new()),
                 not_run: Vec::new(),
                 replicas_read: 0,
                 played: Played::default(),
@@ -243,8 +243,8 @@ impl Campaign {
             let ended = schedule.run(&mut world, &stop);
             (world, ended)
         });
-        let patience = self.lasts + ROUND_MAX;
-        if timeout(patience, self.show_progress(&load, &rounds)).await.is_err() {
+        let time_limit = self.lasts + ROUND_MAX;
+        if timeout(time_limit, self.show_progress(&load, &rounds)).await.is_err() {
             return Err(io::Error::other("the last round of faults doesn't end: a node or a tool hangs"));
         }
         let (mut world, ended) = rounds.await.map_err(io::Error::other)?;
@@ -269,15 +269,15 @@ impl Campaign {
 
     async fn show_progress<T>(&self, load: &Load, rounds: &JoinHandle<T>) {
         let mut last = 0;
-        let mut said = Instant::now();
+        let mut reported_at = Instant::now();
         while !rounds.is_finished() {
             sleep(Duration::from_millis(100)).await;
-            if said.elapsed() >= Duration::from_secs(10) {
+            if reported_at.elapsed() >= Duration::from_secs(10) {
                 let (acked, unknown, _) = load.shared.account.lock().totals();
-                let rate = (acked - last) as f64 / said.elapsed().as_secs_f64();
+                let rate = (acked - last) as f64 / reported_at.elapsed().as_secs_f64();
                 let at = load.shared.timeline.now().as_secs();
                 eprintln!("{at:6} s    {acked} acknowledged, {rate:.0}/s now, {unknown} unknown");
-                (last, said) = (acked, Instant::now());
+                (last, reported_at) = (acked, Instant::now());
             }
         }
     }
@@ -382,7 +382,7 @@ impl Load {
         })
     }
 
-    /// Ends the senders, waits until everything is read, and judges it.
+    /// Ends the senders, waits until everything is read, and checks it.
     async fn finish(
         self,
         campaign: &Campaign,
@@ -394,12 +394,12 @@ impl Load {
         for sender in self.senders {
             reasons.unknown.extend(sender.await.map_err(io::Error::other)?.err());
         }
-        // What follows moves leaders about, to read from each node.
+        // The next steps move leaders, to read from each node.
         let summary = timeline.summary();
         for device in self.devices {
             device.await.map_err(io::Error::other)?;
         }
-        reasons.invalid.extend(self.topics.judge().await);
+        reasons.invalid.extend(self.topics.verify().await);
         reasons.unknown.extend(devices::drain(&self.shared, doors).await.err());
         if let Some(groups) = self.groups {
             groups.finish(&campaign.report, &mut reasons).await?;
@@ -426,19 +426,19 @@ impl Load {
         if skipped > 0 {
             reasons.invalid.push(format!("the consumer group was not given {skipped} records"));
         }
-        let account = self.shared.account.lock().judge(&readings);
+        let account = self.shared.account.lock().verify(&readings);
         if read && !account.clean() {
             reasons.invalid.extend(account.texts.iter().cloned());
         }
         if campaign.functions {
-            match devices::functions::judge(client, doors, &ends).await {
+            match devices::functions::verify(client, doors, &ends).await {
                 Ok(wrong) => reasons.invalid.extend(wrong),
                 Err(why) => reasons.invalid.push(why),
             }
         }
         let replicas_read =
             if read { read_replicas(&doors.context, &readings, timeline, &mut reasons).await? } else { 0 };
-        let judged = judge(client, &self.shared.journal, ends[0], &campaign.report, &mut reasons).await?;
+        let checked = verify(client, &self.shared.journal, ends[0], &campaign.report, &mut reasons).await?;
         // The timeline counts the journalled ones too.
         let (_, unknown, failed) = self.shared.account.lock().totals();
         let totals = (summary.seconds.iter().map(|second| second.acked).sum(), unknown, failed);
@@ -447,7 +447,7 @@ impl Load {
             findings: account,
             reasons,
             totals,
-            judged,
+            checked,
             not_run: Vec::new(),
             replicas_read,
             played: Played::default(),

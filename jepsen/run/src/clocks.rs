@@ -75,8 +75,8 @@ pub fn set_ahead(folder: &Path, ahead: Duration) -> io::Result<()> {
     std::fs::write(file(folder), format!("+{}", ahead.as_secs()))
 }
 
-/// What the library is told, and how people say it: a clock that goes wrong, or one that jumps by minutes, days or
-/// years, as a bad time server, a restored machine and an empty battery make it do.
+/// The library's setting, and its description: a clock that goes wrong, or one that jumps by minutes, days or years, as
+/// a bad time server, a restored machine and an empty battery make it do.
 fn draw(random: &mut Random) -> (String, String) {
     match random.below(8) {
         0 => return ("+0 x1.05".to_owned(), "5 % fast".to_owned()),

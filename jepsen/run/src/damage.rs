@@ -10,21 +10,21 @@ use crate::random::Random;
 /// A zeroed block.
 const BLOCK: u64 = 4096;
 
-/// Which files of a data folder.
+/// Which files of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// Segments of the log.
     Log,
     /// Tables of the state.
     State,
-    /// Snapshots, also those that are on their way.
+    /// Snapshots, also those that are in flight.
     Snapshots,
     /// The durable mark of the log.
     Mark,
 }
 
 impl Part {
-    /// Its files in a data folder.
+    /// Its files in a data directory.
     fn files(self, data: &Path) -> io::Result<Vec<PathBuf>> {
         let (folder, end) = match self {
             Part::Log => ("log", ".seg"),

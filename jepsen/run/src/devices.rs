@@ -1,10 +1,10 @@
-//! Devices and services: twins, commands and rights over HTTPS, all on one partition; telemetry and methods over
-//! MQTT and AMQP, on another one. Clients of free topics beside them (`topics`).
+//! Devices and services: twins, commands and permissions over HTTPS, all on one partition; telemetry and methods over
+//! MQTT and AMQP, on another one. Clients of MQTT topics beside them (`topics`).
 //!
-//! Every operation is journalled; `fleetline-checker` judges that a twin is one linearizable object (P9), that
-//! a command ends once and is delivered until then (P13), that nothing is accepted from a device that was
-//! disabled (P11) or has connected anew (P12), and that a call reaches its device once at the most (P14). Each
-//! client goes to another node when one doesn't answer; only telemetry without an answer is sent twice.
+//! Every operation is journalled; `fleetline-checker` checks that a twin is one linearizable object (P9), that a
+//! command ends once and is delivered until then (P13), that nothing is accepted from a device that was disabled (P11)
+//! or has reconnected (P12), and that a call reaches its device once at the most (P14). Each client goes to another
+//! node when one doesn't answer; only telemetry without an answer is sent twice.
 
 mod amqp;
 mod commands;
@@ -98,14 +98,14 @@ pub fn pause(lasts: Duration) -> Duration {
     (lasts * ASKERS / ASKED_MAX).max(RETRY_DELAY)
 }
 
-/// Who asks, over one connection, of one node after the other.
+/// A client that sends requests over one connection, to one node after the other.
 struct Asker {
     hubs: Vec<Hub>,
     at: usize,
     rest: Option<Rest>,
 }
 
-/// What came of a request.
+/// The result of a request.
 enum Answer {
     /// It was done.
     Done(Reply),

@@ -181,7 +181,7 @@ impl Disk {
         }
     }
 
-    /// What is removed leaves the image too.
+    /// Removed files leave the image too.
     fn mount(&self) -> io::Result<()> {
         run(&[
             "mount",

@@ -290,7 +290,7 @@ impl Endurance {
         self.loads.iter().any(|load| load.checker.lock().anomaly().is_some())
     }
 
-    /// What must still happen before the campaign can end.
+    /// The goals that must still be met before the campaign can end.
     fn unmet_goals(&self) -> Vec<String> {
         let faults = self.timeline.fault_counts();
         let kinds = self.ground.nemeses.iter().map(|nemesis| nemesis.name());

@@ -33,7 +33,7 @@ use fleetline_client::PartitionId;
 use serde::Serialize;
 
 use self::ledger::PARTITIONS;
-use self::testbed::{PATIENCE, Shape, Testbed, failure};
+use self::testbed::{Shape, Testbed, WAIT_LIMIT, failure};
 use crate::account::Findings;
 use crate::clocks;
 use crate::disks::Disk;
@@ -73,7 +73,7 @@ pub enum Episode {
     SlowSnapshot,
     /// A node is killed while it installs a snapshot. The other nodes are lost, and it is recovered.
     Survivor,
-    /// All clocks step ahead by months and back. Tokens must be judged by the new time within two minutes.
+    /// All clocks step ahead by months and back. Tokens must be validated against the new time within two minutes.
     ClockStep,
     /// The syncs of a leader don't return.
     StalledDisk,
@@ -150,7 +150,7 @@ impl Episode {
     }
 }
 
-/// What the episodes of a campaign are to do.
+/// The parameters of a campaign's episodes.
 #[derive(Clone, Debug)]
 pub struct Episodes {
     /// Which may run.
@@ -171,7 +171,7 @@ pub struct Episodes {
     pub outside: Option<String>,
 }
 
-/// What the episodes have shown.
+/// The results of the episodes.
 #[derive(Debug, Default, Serialize)]
 pub struct Played {
     /// How often each episode that can run here has taken effect.
@@ -186,11 +186,11 @@ pub struct Played {
     pub findings: Findings,
     /// The violations, in words.
     pub invalid: Vec<String>,
-    /// What can't run here, and why.
+    /// The parts that can't run here, and why.
     pub not_run: Vec<String>,
 }
 
-/// What all clusters of the episodes share.
+/// The resources that all clusters of the episodes share.
 struct Machine {
     demands: Demands,
     old_binary: Option<PathBuf>,
@@ -319,7 +319,7 @@ fn play_observed(bed: &mut Testbed<'_>, episode: Episode, turn: u64) -> io::Resu
     let probed = (0..PARTITIONS).map(PartitionId).collect();
     bed.observer = Some(Observer::start(&mut bed.cluster, &bed.demands, probed, PARTITIONS)?);
     let missing = |bed: &Testbed<'_>| bed.observer.as_ref().and_then(Observer::missing);
-    if !bed.wait(PATIENCE, |bed| missing(bed).is_none())? {
+    if !bed.wait(WAIT_LIMIT, |bed| missing(bed).is_none())? {
         return failure(format!("before any fault: {}", missing(bed).unwrap_or_default()));
     }
     if let Some(observer) = bed.observer.as_ref().filter(|_| !episode.is_about_operations()) {

@@ -41,14 +41,14 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the looks at `stop` come, at least.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// What all clients share.
+/// The state that all clients share.
 #[derive(Clone)]
 pub struct Shared {
     /// The connection.
     pub client: Client,
-    /// What was sent in bulk.
+    /// The records that were sent in bulk.
     pub account: Arc<Mutex<Account>>,
-    /// What happened when.
+    /// The timeline of events.
     pub timeline: Arc<Timeline>,
     /// The history of partition 0 and of the consumer group.
     pub journal: SharedJournal,
@@ -99,7 +99,7 @@ pub async fn send(shared: Shared, partition: PartitionId, rate: u64, bytes: usiz
         let sender = shared.account.lock().sender(partition.0);
         let (open, receipts) = mpsc::channel(RECEIPTS_MAX);
         let settling = tokio::spawn(settle(shared.clone(), sender, partition, receipts));
-        // Whoever learns of an unknown outcome goes on as a new sender.
+        // After an unknown outcome, the client continues as a new sender.
         while !*shared.stop.borrow() && !settling.is_finished() {
             let due = Duration::from_secs_f64(handed_over as f64 / rate as f64);
             if let Some(early) = due.checked_sub(begun.elapsed()) {
@@ -275,7 +275,7 @@ pub fn take_in(reading: &mut Reading, batch: &ReceivedBatch, end: u64) {
     }
 }
 
-/// What the consumer group is for: to miss nothing, whoever has a partition.
+/// The consumer group's processing, which must miss no record, whichever member owns a partition.
 #[derive(Debug)]
 pub struct Group {
     /// Up to where all is processed.

@@ -70,7 +70,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs a campaign of faults against a cluster of real processes on this machine, and judges it.
+    /// Runs a campaign of faults against a cluster of real processes on this machine, and checks it.
     ///
     /// Example: `fleetline-jepsen run --minutes 10`. As root everything can run; else, or where a tool is
     /// missing, the report lists what couldn't. Ctrl-C (SIGINT) ends it early, with a verdict.
@@ -83,7 +83,7 @@ enum Command {
     ///
     /// Prints one line of JSON: times in ms, and the machine's load before and after.
     Succession(SuccessionArgs),
-    /// Sends very many messages of QoS 2 through free topics while nodes are killed: each has to come once, in order.
+    /// Sends very many messages of QoS 2 through MQTT topics while nodes are killed: each has to come once, in order.
     ///
     /// Prints one line of JSON. Example: `fleetline-jepsen once --messages 10000000`.
     Once(OnceArgs),

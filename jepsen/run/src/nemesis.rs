@@ -1,7 +1,7 @@
-//! What can go wrong: each nemesis by name, what it needs, and how a campaign chooses among them.
+//! The faults: each nemesis by name, what it needs, and how a campaign chooses among them.
 //!
-//! A [`Plan`] is drawn from the seed alone, so a seed repeats the schedule: which nemesis, whom, how strong,
-//! how long. Who leads at that moment, and how the processes interleave, it can't repeat.
+//! A [`Plan`] is drawn from the seed alone, so a seed repeats the schedule: which nemesis, whom, how strong, how long.
+//! It can't repeat which node leads at that moment, or how the processes interleave.
 //!
 //! Not here: how it is done (`world.rs`), when (`schedule.rs`).
 
@@ -185,7 +185,7 @@ pub struct Plan {
     pub lasts: Duration,
 }
 
-/// What one nemesis does in a round.
+/// The action of one nemesis in a round.
 #[derive(Clone, Debug)]
 pub struct Planned {
     /// Which.

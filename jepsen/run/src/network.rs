@@ -7,7 +7,7 @@
 //! ```
 //! A namespace lives as long as its holder, a process that waits for the end of its input: it goes when the
 //! campaign does. A cut is a set of source addresses that a node's namespace drops, so it can be one-way. While a
-//! link is bad, it leads through a [`Switch`]; addresses stay, so nobody has to learn anything anew.
+//! link is bad, it leads through a [`Switch`]; addresses stay, so nobody has to learn new ones.
 //!
 //! Only for use inside [`crate::sandbox`], where names of links are nobody else's.
 
@@ -96,7 +96,7 @@ impl Network {
         Ok(())
     }
 
-    /// What to put in front of a command that is to run in a node's namespace.
+    /// The prefix for a command that runs in a node's namespace.
     pub fn enter(&self, place: usize) -> Vec<String> {
         vec!["nsenter".to_owned(), format!("--net=/proc/{}/ns/net", self.hosts[place].id())]
     }

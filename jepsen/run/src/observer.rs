@@ -30,7 +30,7 @@ use tokio::task::JoinSet;
 use self::credentials::Kind;
 use crate::verdict::Reasons;
 
-/// What a campaign demands of the hub.
+/// A campaign's demands on the hub.
 #[derive(Clone, Debug)]
 pub struct Demands {
     /// The binary that runs the operator's commands.
@@ -43,7 +43,7 @@ pub struct Demands {
     pub has_time_limits: bool,
 }
 
-/// What the observer's tasks share.
+/// The state that the observer's tasks share.
 struct Shared {
     demands: Demands,
     /// The administrator's context directory.
@@ -141,7 +141,7 @@ impl Observer {
         self.shared.observed.lock().faults.iter_mut().for_each(|fault| fault.to = fault.to.min(now));
     }
 
-    /// What hasn't been observed yet, although a check needs it. Faults should wait until this is `None`.
+    /// An observation that a check needs and that is still missing. Faults should wait until this is `None`.
     pub fn missing(&self) -> Option<String> {
         self.results().into_iter().find_map(|(_, result)| match result {
             Err(Failure::Vacuous(why)) => Some(why),

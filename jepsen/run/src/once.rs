@@ -1,4 +1,4 @@
-//! `fleetline-jepsen once`: very many messages of QoS 2 through free topics, while one node after the other is killed.
+//! `fleetline-jepsen once`: very many messages of QoS 2 through MQTT topics, while one node after the other is killed.
 //!
 //! ```text
 //!   publisher n ── QoS 2 ──► once/n/… ── QoS 2 ──► reader n, whose session is kept
@@ -36,7 +36,7 @@ const DUPLICATE_WAIT: Duration = Duration::from_secs(5);
 /// Between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 
-/// What is asked for.
+/// The parameters of the run.
 pub struct Wanted {
     /// The binary under test.
     pub binary: Option<PathBuf>,
@@ -94,7 +94,7 @@ pub async fn run(wanted: Wanted) -> io::Result<Value> {
         |of: fn(&Pair) -> &AtomicU64| pairs.iter().map(|pair| of(pair).load(Ordering::Relaxed)).sum::<u64>();
     let mut killed = 0;
     let mut struck = Instant::now();
-    let mut told = Instant::now();
+    let mut reported_at = Instant::now();
     let mut moved = (0, Instant::now());
     loop {
         while publishers.try_join_next().is_some() {}
@@ -109,8 +109,8 @@ pub async fn run(wanted: Wanted) -> io::Result<Value> {
             eprintln!("nothing has been acknowledged for {} s", DELIVERY_TIMEOUT.as_secs());
             break;
         }
-        if told.elapsed() >= PROGRESS_INTERVAL {
-            told = Instant::now();
+        if reported_at.elapsed() >= PROGRESS_INTERVAL {
+            reported_at = Instant::now();
             eprintln!(
                 "{} of {all} are acknowledged, {killed} nodes were killed",
                 count(|pair| &pair.acknowledged)
@@ -216,7 +216,7 @@ async fn read(
 mod tests {
     use super::*;
 
-    /// What is lost, comes twice or too early is counted, and what comes behind it isn't.
+    /// Lost, duplicate and early messages are counted, and the messages after them aren't.
     #[test]
     fn each_number_has_its_turn() {
         let count = |texts: &[&str]| {

@@ -1,10 +1,10 @@
-//! After the faults: everything is read back, from every replica, and the history is judged.
+//! After the faults: everything is read back, from every replica, and the history is checked.
 
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use fleetline_checker::Verdict as Judged;
+use fleetline_checker::Verdict as CheckerVerdict;
 use fleetline_client::model::{ClusterChange, ReadFrom};
 use fleetline_client::{Client, ClientOptions, ConsumerOptions, NodeId, PartitionId, ReceivedBatch};
 use fleetline_local_cluster::SharedJournal;
@@ -170,7 +170,7 @@ pub async fn read_replica(
 }
 
 /// Reads the journalled partition once more and asks the checker. The history goes to the report's folder.
-pub async fn judge(
+pub async fn verify(
     client: &Client,
     journal: &SharedJournal,
     end: u64,
@@ -199,23 +199,23 @@ pub async fn judge(
     }
     let mut journal = journal.lock();
     journal.read_to_end(process, JOURNALLED, next);
-    let judged = journal.judge();
+    let checked = journal.verify();
     journal.save(&report.join("history.jsonl")).map_err(io::Error::other)?;
-    for (name, verdict) in judged.verdicts() {
+    for (name, verdict) in checked.verdicts() {
         let line = format!("{name}: {verdict}");
         match verdict {
-            Judged::Valid => {}
-            Judged::Invalid(_) => reasons.invalid.push(line),
-            Judged::Unknown(_) => reasons.unknown.push(line),
-            Judged::Vacuous(_) => reasons.vacuous.push(line),
+            CheckerVerdict::Valid => {}
+            CheckerVerdict::Invalid(_) => reasons.invalid.push(line),
+            CheckerVerdict::Unknown(_) => reasons.unknown.push(line),
+            CheckerVerdict::Vacuous(_) => reasons.vacuous.push(line),
         }
     }
     for name in ["stream", "checkpoints", "ownership", "registers", "commands", "sessions", "methods"] {
-        if !judged.verdicts().any(|(found, _)| found == name) {
+        if !checked.verdicts().any(|(found, _)| found == name) {
             reasons.vacuous.push(format!("{name}: no operations"));
         }
     }
-    let text = judged.to_string();
+    let text = checked.to_string();
     eprintln!("{} operations\n{text}", journal.len());
     Ok((journal.len(), text))
 }

@@ -12,7 +12,7 @@ use crate::campaign::Shown;
 use crate::chart::{colour, escape, timeline};
 use crate::verdict::Result as Outcome;
 
-/// What a page says beside the results.
+/// The information on a page besides the results.
 pub struct About {
     /// The command line that repeats the schedule.
     pub command: String,
@@ -29,7 +29,7 @@ pub fn write(folder: &Path, about: &About, outcome: &Outcome, shown: &Shown) -> 
     let (acknowledged, unknown, failed) = shown.totals;
     let all = json!({
         "result": outcome, "command": about.command, "conditions": about.conditions, "reasons": shown.reasons,
-        "findings": shown.findings, "replicas_read": shown.replicas_read, "checker": shown.judged.1,
+        "findings": shown.findings, "replicas_read": shown.replicas_read, "checker": shown.checked.1,
         "records": { "acknowledged": acknowledged, "unknown": unknown, "failed": failed },
         "timeline": shown.summary, "episodes": shown.played,
     });
@@ -153,8 +153,8 @@ fn lists(outcome: &Outcome, shown: &Shown) -> String {
         outcome.not_run.join("\n")
     };
     let _ = write!(text, "<pre>{}</pre>", escape(&not_run));
-    let (operations, judged) = &shown.judged;
-    let _ = write!(text, "<h2>Checker, over {operations} operations</h2><pre>{}</pre>", escape(judged));
+    let (operations, checked) = &shown.checked;
+    let _ = write!(text, "<h2>Checker, over {operations} operations</h2><pre>{}</pre>", escape(checked));
     text
 }
 

@@ -1,9 +1,9 @@
 //! Namespaces of our own, so that a campaign can do what it likes and leaves nothing behind.
 //!
-//! `main` calls [`enter`] first. It starts this program again under `unshare` with a network, mounts and
-//! process ids of its own; whoever isn't root becomes it inside a user namespace. Bridges, mounts and nodes
-//! live in there, and the kernel ends them with the inner program, however that ends. What remains are files
-//! in one temporary folder, which the outer program removes.
+//! `main` calls [`enter`] first. It starts this program again under `unshare` with a network, mounts and process ids of
+//! its own; whoever isn't root becomes it inside a user namespace. Bridges, mounts and nodes live in there, and the
+//! kernel ends them with the inner program, however that ends. Only files in one temporary directory remain, which the
+//! outer program removes.
 //!
 //! Where the kernel refuses, the campaign runs without: nodes on 127.0.0.1, and what needs more than kill and
 //! pause is listed as not run.
@@ -31,7 +31,7 @@ fn pass_on(unshare: u32) {
     let children = std::fs::read_to_string(format!("/proc/{unshare}/task/{unshare}/children"));
     for child in children.unwrap_or_default().split_whitespace().filter_map(|child| child.parse().ok()) {
         // It may have ended a moment ago.
-        let _told_or_gone = kill(Pid::from_raw(child), Signal::SIGINT);
+        let _signaled_or_gone = kill(Pid::from_raw(child), Signal::SIGINT);
     }
 }
 

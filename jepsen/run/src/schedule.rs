@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// How a schedule is made.
 #[derive(Clone, Debug)]
 pub struct Schedule {
-    /// What may happen.
+    /// The allowed faults.
     pub nemeses: Vec<Nemesis>,
     /// Repeats it.
     pub seed: u64,

@@ -22,7 +22,7 @@ const DISK_BYTES: u64 = 24 << 30;
 /// Small segments and frequent flushes: what is rare in life happens here all the time.
 const ODD_SIZES: [&str; 3] = ["env", "FLEETLINE_LOG_SEGMENT=16 MiB", "FLEETLINE_FLUSH_EVERY=5s"];
 
-/// What the machine gives.
+/// The resources that the machine provides.
 pub struct Ground {
     /// A network of their own for the nodes.
     pub network: Option<Network>,
@@ -132,7 +132,7 @@ impl Ground {
         if let Some(network) = &self.network {
             place.addresses = Some(network.addresses(host));
             place.enter.extend(network.enter(host));
-            // Whoever ends the campaign early with Ctrl-C doesn't end the nodes.
+            // Ending the campaign early with Ctrl-C doesn't end the nodes.
             place.enter.push("setsid".to_owned());
         }
         Ok(place)

@@ -44,7 +44,7 @@ impl Throttle {
 
 impl Drop for Throttle {
     fn drop(&mut self) {
-        // Who has ended is in no group; an empty group can go.
+        // A process that has ended is in no group; an empty group can be removed.
         drop(std::fs::write(Path::new(V1).join("cgroup.procs"), self.pid.to_string()));
         drop(std::fs::remove_dir(&self.group));
     }

@@ -1,5 +1,5 @@
-//! What happened when: acknowledgements, latencies, leaders, faults. Clients, the sampler and the nemesis
-//! write here, report and verdict read.
+//! The timeline of a campaign: acknowledgements, latencies, leaders, faults. Clients, the sampler and the nemesis write
+//! here, report and verdict read.
 //!
 //! Memory is bounded by time, not by load: one histogram of latencies, a summary for each second, and four
 //! bytes for each acknowledged batch.
@@ -27,7 +27,7 @@ pub struct Second {
 pub struct Fault {
     /// Of which nemesis.
     pub nemesis: &'static str,
-    /// Whom it hit, and how.
+    /// The fault's target and parameters.
     pub detail: String,
     /// In seconds since the beginning.
     pub from_s: f64,
@@ -62,7 +62,7 @@ pub struct Gap {
     pub ms: f64,
 }
 
-/// Who leads, as often as it changed.
+/// The leader, with an entry for each change.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Reign {
     /// Since when, in seconds.
@@ -95,7 +95,7 @@ pub struct Timeline {
     state: Mutex<State>,
 }
 
-/// Acknowledgements that come within this time of a kill were on their way already.
+/// Acknowledgements that come within this time of a kill were in flight already.
 const ON_THE_WAY: Duration = Duration::from_millis(10);
 
 impl Timeline {
@@ -231,7 +231,7 @@ fn gap(acks: &[u32], kill: Duration) -> Option<f64> {
     pairs.map(|pair| f64::from(pair[1] - pair[0]) / 10.0).reduce(f64::max)
 }
 
-/// What a campaign has seen.
+/// The observations of a campaign.
 #[derive(Clone, Debug, Serialize)]
 pub struct Summary {
     /// Second by second.
@@ -246,7 +246,7 @@ pub struct Summary {
     pub faults: Vec<Fault>,
     /// One for each partition whose leader was killed.
     pub gaps: Vec<Gap>,
-    /// What clients were told, and how often.
+    /// The errors that clients received, and their counts.
     pub errors: BTreeMap<String, u64>,
 }
 

@@ -1,4 +1,4 @@
-//! What a campaign has shown, in one word and one line of JSON.
+//! The result of a campaign, in one word and one line of JSON.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ pub struct Result {
     pub gap_ms_p50: f64,
     /// The same, 99th percentile.
     pub gap_ms_p99: f64,
-    /// What couldn't run here, and why.
+    /// The parts that can't run here, and why.
     pub not_run: Vec<String>,
     /// Where the page is.
     pub report: String,
@@ -60,9 +60,9 @@ pub struct Result {
 pub struct Reasons {
     /// Broken promises.
     pub invalid: Vec<String>,
-    /// What couldn't be looked at.
+    /// The checks that couldn't be decided.
     pub unknown: Vec<String>,
-    /// What didn't happen.
+    /// The expected events that didn't happen.
     pub vacuous: Vec<String>,
 }
 

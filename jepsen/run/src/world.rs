@@ -1,7 +1,7 @@
 //! The cluster under test and everything that can be done to it.
 //!
-//! Every fault begins with [`World::begin`]; [`World::heal`] ends all of them, whatever they were and however
-//! far they came. What goes on while a fault lasts (flapping, a storm of transfers) is done by [`World::tick`].
+//! Every fault begins with [`World::begin`]; [`World::heal`] ends all of them, whatever they were and however far they
+//! came. Activity that continues while a fault lasts (flapping, a storm of transfers) is done by [`World::tick`].
 //!
 //! Nodes have two numbers: their place in the cluster's list, which changes when one is removed, and their
 //! *host*, the number of their network and disk, which stays.
@@ -40,7 +40,7 @@ const READY_WITHIN: Duration = Duration::from_secs(180);
 const FULL_LEFT: u64 = 16 << 20;
 /// Join tokens that a new node gets at the most.
 const JOINS: u32 = 3;
-/// What a slow disk writes in a second.
+/// The bytes that a slow disk writes per second.
 const SLOW_DISK_BYTES: u64 = 2 << 20;
 
 /// See the head of the file.
@@ -55,7 +55,7 @@ pub struct World {
     pub client: Client,
     /// The runtime of `client`.
     pub runtime: Handle,
-    /// Who leads.
+    /// The timeline, which knows the leaders.
     pub timeline: Arc<Timeline>,
     /// Faults are part of the history too.
     pub journal: SharedJournal,
@@ -69,13 +69,13 @@ pub struct World {
     pub observer: Option<Observer>,
     /// Which nodes are upgraded, if some run an old release.
     pub mixed: Option<Mixed>,
-    /// What nodes did that they never should.
+    /// Forbidden behavior of nodes.
     pub complaints: Vec<String>,
     /// Hosts whose power is cut.
     pub dark: BTreeSet<usize>,
-    /// What holds a disk up.
+    /// The throttle that slows a disk.
     pub throttle: Option<Throttle>,
-    /// What [`World::tick`] goes on doing, and when next.
+    /// The activity that [`World::tick`] continues, and its next time.
     pub going_on: Option<(GoingOn, Instant)>,
     /// Whether a node may end by itself now: its disk gives errors.
     pub may_end: bool,
@@ -482,7 +482,7 @@ impl World {
             drop(self.cluster.node(place).resume());
             let host = self.host(place);
             if self.dark.contains(&host) && self.cluster.node(place).pid().is_some() {
-                // Whoever has seen errors can't know what is on its disk.
+                // A node that has seen errors can't know the contents of its disk.
                 drop(self.cluster.node(place).kill());
             }
         }
@@ -501,14 +501,14 @@ impl World {
     /// that its state is damaged.
     fn complain(&mut self, ended: &io::Error) {
         let text = ended.to_string();
-        let is_told = self.spoiled && text.contains("damaged");
-        if !self.may_end && !is_told {
+        let reports_damage = self.spoiled && text.contains("damaged");
+        if !self.may_end && !reports_damage {
             eprintln!("INVALID: {text}");
             self.complaints.push(text);
         }
     }
 
-    /// Starts who is down. Who ended by itself may be complained about.
+    /// Starts the nodes that are down. A node that ended by itself may cause a complaint.
     fn start_ended(&mut self) -> io::Result<()> {
         for place in 0..self.cluster.len() {
             if let Err(ended) = self.cluster.node(place).check_alive() {

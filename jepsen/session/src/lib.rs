@@ -1,8 +1,8 @@
 //! A client of MQTT 3.1.1 whose session outlives its connections, as the standard wants it to be. Campaigns and the
 //! simulation use it, each over a [`Door`] of its own.
 //!
-//! Written here because what is judged is the session: the usual library forgets on a reconnection which messages of QoS 2
-//! it has, and uses packet ids again that aren't done.
+//! Written here because the session itself is under test: the usual library forgets on a reconnection which messages of
+//! QoS 2 it has, and uses packet ids again that aren't done.
 //!
 //! Invariants: an id is free once its message is done ([MQTT-2.3.1-4]); behind a reconnection everything open is sent again
 //! in its order ([MQTT-4.4.0-1]); a message of QoS 2 is given once, until it is released ([MQTT-4.3.3-2]); it subscribes
@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Messages on their way, at the most.
+/// Messages in flight, at the most.
 const OPEN_MAX: usize = 100;
 const KEEP_ALIVE_SECS: u16 = 5;
 /// How often it says that it is there, and how long silence may last.
@@ -46,11 +46,11 @@ pub trait Door: Clone + Send + 'static {
 pub struct Message {
     /// The topic.
     pub topic: String,
-    /// What it says.
+    /// The message's text.
     pub text: String,
 }
 
-/// What has happened.
+/// An event of the session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The subscription stands.
@@ -99,7 +99,7 @@ pub struct Session<D: Door> {
     held: HashSet<PacketId>,
     events: VecDeque<Event>,
     heard: Instant,
-    said: Instant,
+    last_sent: Instant,
 }
 
 impl<D: Door> Session<D> {
@@ -124,7 +124,7 @@ impl<D: Door> Session<D> {
             held: HashSet::new(),
             events: VecDeque::new(),
             heard: now,
-            said: now,
+            last_sent: now,
         }
     }
 
@@ -183,7 +183,7 @@ impl<D: Door> Session<D> {
         self.next += 1;
     }
 
-    /// What happens next. May be given up at any time, and asked again.
+    /// Waits for the next event. May be given up at any time, and asked again.
     pub async fn next(&mut self) -> Event {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -217,7 +217,7 @@ impl<D: Door> Session<D> {
         (self.io, self.heard) = (Some(io), Instant::now());
         self.connections += 1;
         if !is_known {
-            // [MQTT-3.2.2-2]: both begin anew.
+            // [MQTT-3.2.2-2]: both start a new session.
             self.held.clear();
             self.is_subscribed = false;
         }
@@ -243,16 +243,16 @@ impl<D: Door> Session<D> {
         while !self.output.is_empty() {
             let written = io.write(&self.output).await.ok().filter(|written| *written > 0)?;
             self.output.drain(..written);
-            self.said = Instant::now();
+            self.last_sent = Instant::now();
         }
         tokio::select! {
             read = io.read_buf(&mut self.input) => {
                 read.ok().filter(|read| *read > 0)?;
                 self.heard = Instant::now();
             }
-            () = sleep_until(self.said + KEEP_ALIVE_INTERVAL) => {
+            () = sleep_until(self.last_sent + KEEP_ALIVE_INTERVAL) => {
                 encode::pingreq(&mut self.output);
-                self.said = Instant::now();
+                self.last_sent = Instant::now();
                 (self.heard.elapsed() < IDLE_TIMEOUT).then_some(())?;
             }
         }

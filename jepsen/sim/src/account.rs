@@ -1,4 +1,4 @@
-//! What was sent, acknowledged and read, and whether that can be.
+//! Tracks the sent, acknowledged and read records, and checks that they are consistent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ pub(crate) struct Stored {
     pub(crate) body: String,
 }
 
-/// What names of devices of the device workload begin with.
+/// The name prefix of the devices of the device workload.
 pub(crate) const THING: &str = "thing-";
 
 /// Whether a device is of the device workload.
@@ -103,7 +103,7 @@ mod tests {
         bodies.iter().zip(0..).map(stored).collect()
     }
 
-    /// What is sound passes, and each planted violation is found under its name.
+    /// A valid history passes, and each planted violation is found under its name.
     #[test]
     fn violations_are_named() {
         let account = account();

@@ -1,4 +1,4 @@
-//! What everything in a run shares: the nodes, the network, the seed's options, and whether it is over.
+//! The shared state of a run: the nodes, the network, the seed's options, and whether it is over.
 
 mod replica_checks;
 
@@ -37,7 +37,7 @@ pub(crate) struct Cluster {
     pub(crate) watch: Arc<Watch>,
     /// Where the replicas of each partition lie, or shall lie.
     pub(crate) placement: RefCell<BTreeMap<PartitionId, BTreeSet<NodeId>>>,
-    /// What the control group holds, where operators act (`operator.rs`). It has one copy that never fails.
+    /// The control group's state, where operators act (`operator.rs`). It has one copy that never fails.
     pub(crate) control: RefCell<ControlState>,
     /// Nodes whose machines were given away: they never come back.
     pub(crate) scrapped: RefCell<BTreeSet<NodeId>>,

@@ -1,5 +1,5 @@
-//! The device workload: gateways, services and devices' own clients, all through the leader, under the same
-//! faults as the stream workload. What they invoke and learn is kept in a [`History`]; `check` judges it.
+//! The device workload: gateways, services and devices' own clients, all through the leader, under the same faults as
+//! the stream workload. Their calls and results are kept in a [`History`]; `check` checks it.
 //!
 //! Each client speaks as the real one does: it asks any node, goes on to the next when that one says for sure
 //! that nothing was done, and calls everything else unknown.
@@ -52,7 +52,7 @@ const GATEWAYS: u64 = 2;
 /// Devices made in one entry.
 const MADE_AT_ONCE: usize = 50;
 
-/// What the clients of a partition's devices share.
+/// The state that the clients of a partition's devices share.
 #[derive(Clone)]
 pub(crate) struct Clients {
     pub(crate) cluster: Rc<Cluster>,
@@ -221,7 +221,7 @@ impl Clients {
     }
 }
 
-/// What replicas hold in the end.
+/// The final state of the replicas.
 impl Clients {
     fn store(&self, place: u64) -> Result<Arc<SimState>, String> {
         let running = self.cluster.node(place).running().ok_or("a node doesn't run")?;

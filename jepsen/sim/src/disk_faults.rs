@@ -21,7 +21,7 @@ const BLOCK_BYTES: u64 = 4096;
 /// A start must have succeeded or failed after this long.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What was done to a file.
+/// The damage that was done to a file.
 pub(crate) struct Damage {
     pub(crate) path: PathBuf,
     /// The file's content before the damage.

@@ -12,9 +12,9 @@ use crate::options::Fault;
 pub struct Done {
     /// Which one, in the order that the seed has drawn.
     pub number: u64,
-    /// What.
+    /// The kind of fault.
     pub fault: Fault,
-    /// Whom it was aimed at; some hit others too.
+    /// The target node; some faults hit other nodes too.
     pub node: NodeId,
     /// When, in virtual time.
     pub at: Duration,

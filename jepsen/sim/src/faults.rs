@@ -92,7 +92,7 @@ pub(crate) async fn run_with(
     Ok(done)
 }
 
-/// Whom it hits: in half of all cases a leader.
+/// The target node, which is a leader in half of all cases.
 fn target(cluster: &Cluster, rng: &mut Rng) -> u64 {
     let partition = PartitionId(rng.below(u64::from(cluster.options.partitions)) as u32);
     let place = rng.below(cluster.count());
@@ -192,9 +192,9 @@ pub(crate) async fn one(
                 let Some(replica) = cluster.replica(leader, partition) else { continue };
                 let others = replica.group().status().voters.into_iter().filter(|node| node.0 != leader + 1);
                 let others: Vec<NodeId> = others.collect();
-                if let Some(heir) = others.get(rng.below(others.len() as u64) as usize) {
+                if let Some(successor) = others.get(rng.below(others.len() as u64) as usize) {
                     // One that isn't up to it stays what it is.
-                    let _asked_or_not = timeout(HAND_OVER, replica.group().transfer_leader(*heir)).await;
+                    let _asked_or_not = timeout(HAND_OVER, replica.group().transfer_leader(*successor)).await;
                 }
             }
             Ok(())
@@ -309,7 +309,7 @@ async fn rot(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), Str
     let earlier = ends(node);
     sleep(Duration::from_millis(rng.below(300))).await;
     let later = ends(node);
-    // The mark of a sync is written with the next one. What is lost before that looks torn, and nobody can know.
+    // The mark of a sync is written with the next one. Data lost before that can't be distinguished from a torn write.
     node.running().iter().for_each(|running| running.log.rest());
     cluster.die(place, false, rng.next());
     sleep(away).await;

@@ -96,9 +96,9 @@ impl StreamClients {
             if let Some(partition) = self.cluster.replica(place, self.partition) {
                 let invoke = self.journal.borrow_mut().now();
                 // Some lose their connection before the answer comes.
-                let patience =
+                let time_limit =
                     if rng.below(8) == 0 { Duration::from_millis(rng.below(60)) } else { REQUEST_TIMEOUT };
-                let answer = timeout(patience, partition.commit(commit.clone())).await;
+                let answer = timeout(time_limit, partition.commit(commit.clone())).await;
                 let known = match &answer {
                     Ok(Err(HubError::OutOfSequence { expected, .. })) => Some(*expected),
                     _ => None,
@@ -122,7 +122,7 @@ impl StreamClients {
             }
             sleep(Duration::from_millis(5 + rng.below(60))).await;
         }
-        // Whoever claims next knows how far it went.
+        // The next claim shows how far it went.
         Committed::Fenced
     }
 

@@ -1,10 +1,10 @@
 //! The history of one partition's stream workload, for `fleetline-checker`.
 //!
-//! Written by producers, readers and owners (`stream.rs`, `owners.rs`), all in virtual time; judged once,
-//! when every replica was read to its end. Its verdict stands beside that of the account (`account.rs`),
-//! which looks at what replicas hold; this looks at what clients saw, when, and in which order.
+//! Written by producers, readers and owners (`stream.rs`, `owners.rs`), all in virtual time; checked once, when every
+//! replica was read to its end. Its verdict stands beside that of the account (`account.rs`), which looks at what
+//! replicas hold; this looks at what clients saw, when, and in which order.
 //!
-//! Not here: the device workload, whose records only take up places (`devices/check.rs` judges them).
+//! Not here: the device workload, whose records only take up places (`devices/check.rs` checks them).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -99,7 +99,7 @@ impl Journal {
 
     /// Asks the checkers, once somebody has read everything, up to `end`. A history that doesn't pass is
     /// written to `kept`, if that is given.
-    pub(crate) fn judge(&mut self, end: u64, kept: Option<&Path>) -> Result<(), String> {
+    pub(crate) fn verify(&mut self, end: u64, kept: Option<&Path>) -> Result<(), String> {
         self.finish(end);
         let history = self.recorder.history();
         let verdicts = [

@@ -1,4 +1,4 @@
-//! The judge of one partition in runs that may lose records, and whose offsets a recovery may move.
+//! The checker of one partition in runs that may lose records, and whose offsets a recovery may move.
 //!
 //! Records are known by their numbers, which rise in the order of sending. A record may be missing only if its frame was
 //! damaged, if it was only on lost nodes, or if retention has deleted it. `ledger/clients.rs` has the workload.
@@ -32,7 +32,7 @@ pub(crate) fn labels(bytes: &[u8]) -> impl Iterator<Item = (usize, PartitionId, 
     })
 }
 
-/// What has happened to the records of one partition.
+/// The history of the records of one partition.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     sent: u64,

@@ -12,19 +12,20 @@
 //! and devices (`devices.rs`), retention (`upkeep.rs`), replicas that move (`placement.rs`), an operator who
 //! takes nodes away (`operator.rs`).
 //!
-//! Judges: `watch.rs` while the run goes on; `account.rs` what replicas hold, `journal.rs` what clients saw, by
-//! the history checkers, `devices/check.rs` the same for devices.
+//! Checkers: `watch.rs` checks while the run goes on, `account.rs` checks the replicas' contents, and `journal.rs`
+//! passes the clients' observations to the history checkers. `devices/check.rs` does the same for devices.
 //!
 //! A run has two phases. *Safety*: clients act, and nodes, disks and links fail (`faults.rs`). *Liveness*: faults
 //! stop for a healthy core, which must serve, then for all, which must come to hold the same within bounded
 //! virtual time: everything acknowledged, in order, once.
 //!
-//! Free topics have runs of their own ([`Options::of_topics`], `topics.rs`): real gateways and tiers over partitions in memory.
-//! So do the services of fleet management ([`Options::of_fleet_services`], `fleet.rs`), and routes ([`Options::of_routes`],
-//! `routes.rs`).
+//! MQTT topics have runs of their own ([`Options::of_topics`], `topics.rs`): real gateways and services over partitions
+//! in memory. So do the services of fleet management ([`Options::of_fleet_services`], `fleet.rs`), and routes
+//! ([`Options::of_routes`], `routes.rs`).
 //!
-//! A hub of one node has its own runs too ([`Options::of_one_node`], `one_node.rs`), and so have replicas and backups that
-//! retention overtakes ([`CatchUp`], `catch_up.rs`). Both may end in a recovery (`recovery.rs`), so `ledger.rs` judges them.
+//! A hub of one node has its own runs too ([`Options::of_one_node`], `one_node.rs`), and so have replicas and backups
+//! that retention overtakes ([`CatchUp`], `catch_up.rs`). Both may end in a recovery (`recovery.rs`), so `ledger.rs`
+//! checks them.
 //!
 //! In the runs of [`Impairment`] (`impaired.rs`), a leader half works or is removed, and availability and copies are checked.
 //!

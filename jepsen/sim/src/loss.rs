@@ -1,9 +1,9 @@
-//! What no cluster survives: in the end of some runs an entry loses its last good copy, or a majority loses the
+//! Losses that no cluster survives: in the end of some runs an entry loses its last good copy, or a majority loses the
 //! end of its logs and with it what it had voted (P18).
 //!
-//! By then everything has come together and was judged as in any run. From here on the partition may stop, or
-//! refuse what it can't give, if it says what is at stake. It may not go on with another history, readers may not
-//! be led past what is lost without being told, and partitions that lost nothing go on.
+//! By then everything has come together and was checked as in any run. From here on the partition may stop, or refuse
+//! what it can't give, if it says what is at stake. It may not go on with another history, readers may not be led past
+//! what is lost without being told, and partitions that lost nothing go on.
 //!
 //! Not here: damage that a cluster owes us to repair (`faults.rs`).
 
@@ -115,7 +115,7 @@ async fn entry(
 
 pub(crate) fn stop_all(cluster: &Cluster, rng: &mut Rng) {
     let running = cluster.nodes.iter().filter_map(|node| node.running());
-    // What was synced is to be known as synced: this is no torn write.
+    // Synced data must be marked as synced, because this is not a torn write.
     running.for_each(|running| running.log.rest());
     (0..cluster.count()).for_each(|place| cluster.die(place, true, rng.next()));
 }
@@ -177,7 +177,7 @@ fn spoil(disk: &MemDisk, bytes: &[u8], rng: &mut Rng) -> usize {
     found
 }
 
-/// What readers find on a node: what there was, or an error. Of what is lost they are told.
+/// Checks that readers on a node get the original records or an error, and that losses are reported to them.
 async fn readable(
     stream: &StreamClients,
     node: NodeId,

@@ -43,7 +43,7 @@ struct Arguments {
     /// Print the situations that were reached and those that weren't.
     #[arg(long)]
     situations: bool,
-    /// Free topics in place of everything else.
+    /// MQTT topics in place of everything else.
     #[arg(long)]
     topics: bool,
     /// Add indexes, job results and assignments to the workloads.
@@ -94,7 +94,7 @@ impl FormatTime for VirtualTime {
     }
 }
 
-/// What all runs came to.
+/// The totals of all runs.
 #[derive(Default)]
 struct Total {
     runs: u64,

@@ -1,9 +1,9 @@
 //! Members of a consumer group over all partitions, through its real coordinator: they join, own what they
 //! are given until they are asked for it back, leave, and sometimes vanish.
 //!
-//! Checked while it goes on (P8): nobody is given a partition that another member still holds, epochs of a
-//! partition grow with its owners, and nobody is taken for dead who is heard of. What is done under the epochs
-//! goes into the journals of the partitions.
+//! Checked while it goes on (P8): nobody is given a partition that another member still holds, epochs of a partition
+//! grow with its owners, and nobody is taken for dead who is heard of. Operations under the epochs go into the journals
+//! of the partitions.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ const COORDINATOR: PartitionId = PartitionId(0);
 /// How long a member may be silent.
 const SESSION: Duration = Duration::from_secs(3);
 
-/// Who was given a partition, and until when nobody else can have it unless it is let go.
+/// The member that was given a partition, and until when no other member can have it unless it is released.
 #[derive(Clone, Copy, Debug)]
 struct Held {
     member: MemberId,
@@ -46,7 +46,7 @@ struct Beat {
 }
 
 impl Beat {
-    /// A beat that was sent then and is answered now. Whoever took the member for dead while it was on its way
+    /// A beat that was sent then and is answered now. A leader that declared the member dead while it was in flight
     /// counted from the beat before.
     fn new(before: Option<Beat>, sent: Instant) -> Beat {
         let raced = before.is_some_and(|before| Instant::now() >= before.sent + SESSION);
@@ -54,7 +54,7 @@ impl Beat {
     }
 }
 
-/// What the members share.
+/// The state that the members share.
 #[derive(Clone)]
 pub(crate) struct Members {
     cluster: Rc<Cluster>,
@@ -65,7 +65,7 @@ pub(crate) struct Members {
 /// A partition that a member has been given under an epoch. It may be asked for it back, and keep it after all.
 struct Claimed {
     owner: Owner,
-    /// Where it reads on; `None` until its claim is answered, and again when it must claim anew.
+    /// Where it reads on; `None` until its claim is answered, and again when it must claim once more.
     next: Option<u64>,
 }
 

@@ -60,7 +60,7 @@ pub(crate) trait MemoryCluster {
         self.hub().lead(partition, next);
     }
 
-    /// Ends all faults, and delivers the calls that are still on their way.
+    /// Ends all faults, and delivers the calls that are still in flight.
     fn heal(&self) {
         let hub = self.hub();
         for faults in calls(hub) {
@@ -130,7 +130,7 @@ async fn one(cluster: &impl MemoryCluster, rng: &mut Rng, fault: Fault, node: u6
         Fault::Isolate => {
             let others = || (1..=cluster.nodes()).filter(|other| *other != node);
             others().for_each(|other| cluster.hub().link(node, other, false));
-            // What it has taken from clients gets to partitions late, when these have gone on elsewhere.
+            // Messages that it has accepted from clients reach partitions late, after the clients have moved elsewhere.
             cluster.hub().reach(node, rng.below(3) == 0 && away < GIVEN_UP);
             sleep(away).await;
             cluster.hub().reach(node, true);

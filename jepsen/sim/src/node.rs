@@ -1,4 +1,4 @@
-//! A node of the simulation: its disk survives, everything else is made anew at each start.
+//! A node of the simulation: its disk survives, everything else is recreated at each start.
 
 pub(crate) mod clocks;
 pub(crate) mod copies;
@@ -48,7 +48,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const START_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Nothing has happened in a group for so long before it rests: short, as clients hardly pause.
 const QUIESCE_AFTER: Duration = Duration::from_millis(300);
-/// What stays free of a disk for votes and truncations.
+/// The disk space that is reserved for votes and truncations.
 pub(crate) const RESERVE_BYTES: u64 = 64 << 10;
 /// The size of a snapshot's chunks in runs with slow transfers.
 const SLOW_CHUNK_BYTES: u64 = 1024;
@@ -92,7 +92,7 @@ pub(crate) struct SimNode {
     pub(crate) begun: Cell<bool>,
     /// The starts that its directory knows of. Each change is durable at once.
     pub(crate) history: RefCell<StartHistory>,
-    /// Its disk holds an old copy that no peer has detected yet. Only the judge knows this.
+    /// Its disk holds an old copy that no peer has detected yet. Only the checker knows this.
     pub(crate) is_copy: Cell<bool>,
     /// A peer has detected the copy, and the log has yet to record that.
     pub(crate) forgotten: Cell<bool>,
@@ -406,7 +406,7 @@ impl SimNode {
             if known.contains(&group) || placed {
                 Running::start_replica(running, partition, cluster.options.partitions).await?;
             } else if running.log.state(group).removed {
-                // What a crash has left of a replica that was removed.
+                // The remains of a removed replica after a crash.
                 running.snapshots(group).forget().await.map_err(text)?;
             }
         }

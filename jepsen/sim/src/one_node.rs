@@ -101,7 +101,8 @@ impl Hub<'_> {
     async fn rot(&self, rng: &mut Rng) -> Result<(), String> {
         let node = self.cluster.node(0);
         node.rotten.set(true);
-        // The mark of a sync is written with the next one. What is lost before that looks torn, and nobody can know.
+        // The mark of a sync is written with the next one. Data lost before that can't be distinguished from a torn
+        // write.
         node.running().iter().for_each(|running| running.log.rest());
         match rng.below(4) {
             0 => {}

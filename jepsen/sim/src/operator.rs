@@ -27,7 +27,7 @@ use crate::node::Running;
 use crate::placement::retire;
 use crate::rng::Rng;
 
-/// How long a step may take before it is looked at anew.
+/// How long a step may take before it is looked at again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node may take to show that it lives, and a leader to say who votes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +50,7 @@ pub(crate) fn start_without_commands(cluster: &Rc<Cluster>) -> Vec<JoinHandle<()
     cluster.partitions().map(follow).collect()
 }
 
-/// What the control group holds of a cluster that has just begun.
+/// The control group's state for a new cluster.
 fn found(cluster: &Cluster) {
     let options = &cluster.options;
     propose(
@@ -155,7 +155,7 @@ fn staying(cluster: &Cluster, state: &ControlState) -> u64 {
     state.nodes.iter().filter(stays).count() as u64
 }
 
-/// What the control group's leader does now and then: says where replicas shall lie, and who votes with it.
+/// The periodic work of the control group's leader: it places replicas, and chooses the group's voters.
 fn place(cluster: &Cluster, control: &mut BTreeSet<NodeId>) {
     let state = cluster.control.borrow().clone();
     let lost = BTreeSet::new();
@@ -202,7 +202,7 @@ async fn depart(
         situation("a node may not be taken away now");
         return cluster.note(why);
     }
-    // What names nobody is refused by apply.
+    // Apply refuses a command that names no node.
     let given_up = match departure {
         Departure::Remove { node, force: true } => Some(node),
         Departure::Replace { old, new } if old != new && state.nodes.contains_key(&new) => Some(old),
@@ -225,7 +225,7 @@ async fn depart(
     }
 }
 
-/// What the node sees at which the command is typed: who answers it, and who votes in what moves.
+/// The view of the node that receives the command: the nodes that respond to it, and the voters of the moving groups.
 async fn see(cluster: &Cluster, asked: u64, control: &BTreeSet<NodeId>) -> Option<Seen> {
     let driver = cluster.node(asked).running()?.driver.clone();
     let members: BTreeSet<NodeId> = cluster.control.borrow().nodes.keys().copied().collect();
@@ -235,8 +235,10 @@ async fn see(cluster: &Cluster, asked: u64, control: &BTreeSet<NodeId>) -> Optio
     let moving: Vec<PartitionId> = cluster.control.borrow().placements.iter().filter_map(in_motion).collect();
     let mut voters = BTreeMap::new();
     for partition in moving {
-        let said = driver.confirm(GroupId::of_partition(partition), &members, PROBE_TIMEOUT).await;
-        voters.extend(said.ok().map(|said| (partition, said.config.voter_ids().map(NodeId).collect())));
+        let confirmed = driver.confirm(GroupId::of_partition(partition), &members, PROBE_TIMEOUT).await;
+        voters.extend(
+            confirmed.ok().map(|confirmed| (partition, confirmed.config.voter_ids().map(NodeId).collect())),
+        );
     }
     Some(Seen { alive, control: control.clone(), moving: voters, ..Seen::default() })
 }
@@ -302,7 +304,7 @@ async fn step(cluster: &Cluster, partition: PartitionId) {
     let group = replica.group();
     let status = replica.group().status();
     let observed = observe(cluster, leader, &status).await;
-    // What isn't done now is looked at anew.
+    // An unfinished step is examined again later.
     let _done_or_not = match next_step(&placement.replicas, &BTreeSet::new(), &observed) {
         ReconcileStep::Done | ReconcileStep::Wait => Ok(Ok(())),
         ReconcileStep::AddLearner(node) => timeout(STEP_TIMEOUT, group.add_learner(node)).await,

@@ -1,5 +1,5 @@
-//! What a seed chooses: a swarm, so that each run has other sizes, other faults and other rates. What a command
-//! line changes of it is in `options/text.rs`.
+//! The options that a seed chooses: a swarm, so that each run has other sizes, other faults and other rates. Overrides
+//! from the command line are in `options/text.rs`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ pub use catch_up::CatchUp;
 pub use impairment::Impairment;
 pub use scenario::Scenario;
 
-/// What is done to nodes, disks and links.
+/// A fault of nodes, disks or links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A process is killed; what it had written stays in the page cache, synced or not.
@@ -101,7 +101,7 @@ impl Fault {
     }
 }
 
-/// What a seed chose.
+/// The options that a seed chose.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The seed.
@@ -150,7 +150,7 @@ pub struct Options {
     pub clocks_ms: u64,
     /// Whether they jump by days and years for some seconds. Nothing may be trimmed by that.
     pub jumps: bool,
-    /// Free topics and their clients, in place of everything else.
+    /// MQTT topics and their clients, in place of everything else.
     pub topics: bool,
     /// With `topics`: a directed run in place of the random clients and faults.
     pub scenario: Option<Scenario>,
@@ -240,7 +240,7 @@ impl Options {
         Options { restore, ..options }
     }
 
-    /// The options of a seed for a run with free topics. Partitions never fail there, calls to them do
+    /// The options of a seed for a run with MQTT topics. Partitions never fail there, calls to them do
     /// ([`Fault::OneWay`]).
     pub fn of_topics(seed: u64, seconds: u64) -> Options {
         let mut rng = Rng::new(seed, 60);

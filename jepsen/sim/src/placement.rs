@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::Cluster;
 use crate::node::Running;
 
-/// How long a step may take before it is looked at anew.
+/// How long a step may take before it is looked at again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A learner that lacks fewer entries may vote.
 const BEHIND_MAX: u64 = 16;
@@ -83,7 +83,7 @@ async fn step(cluster: &Cluster, partition: PartitionId) -> bool {
         {
             cluster.watch.fail(format!("P17: {comes} can't start a replica of {partition}: {error}"));
         }
-        // Also when its outcome is unknown: the next step looks anew.
+        // Also when its outcome is unknown: the next step looks again.
         let _done_or_not = timeout(STEP_TIMEOUT, group.add_learner(*comes)).await;
         return false;
     }
@@ -118,16 +118,18 @@ pub(crate) async fn retire(
     let Some(replica) = running.withdraw(partition) else { return };
     let group = GroupId::of_partition(partition);
     running.driver.stop_group(group).await;
-    let said = running.driver.confirm(group, members, STEP_TIMEOUT).await;
-    let removed = match said {
-        Ok(said) if !said.has_member(node) => match timeout(STEP_TIMEOUT, replica.group().remove()).await {
-            Ok(removed) => {
-                situation("a replica that has left is deleted");
-                removed.map_err(|error| error.to_string())
+    let confirmed = running.driver.confirm(group, members, STEP_TIMEOUT).await;
+    let removed = match confirmed {
+        Ok(confirmed) if !confirmed.has_member(node) => {
+            match timeout(STEP_TIMEOUT, replica.group().remove()).await {
+                Ok(removed) => {
+                    situation("a replica that has left is deleted");
+                    removed.map_err(|error| error.to_string())
+                }
+                // Its node has died, or its disk is stuck: a start finishes it.
+                Err(_) => return,
             }
-            // Its node has died, or its disk is stuck: a start finishes it.
-            Err(_) => return,
-        },
+        }
         _ => Running::start_replica(&running, partition, cluster.options.partitions).await,
     };
     if let Err(error) = removed

@@ -25,7 +25,7 @@ use crate::rng::Rng;
 /// The last entry that a recovery has kept of each partition.
 pub(crate) type Kept = BTreeMap<PartitionId, Option<LogId>>;
 
-/// What a recovery has decided. It is durable, and exists until the recovery has finished.
+/// The decisions of a recovery. It is durable, and exists until the recovery has finished.
 #[derive(Default)]
 struct Journal {
     damaged_at: BTreeMap<PartitionId, Offset>,
@@ -75,7 +75,7 @@ pub(crate) async fn run(cluster: &Cluster, rng: &mut Rng, place: u64) -> Result<
     }
 }
 
-/// What a stopped node has of one group.
+/// A stopped node's data of one group.
 struct Replica {
     partition: PartitionId,
     snapshots: SnapshotStore,

@@ -5,8 +5,8 @@
 //! second life   one node, restored as `broker/node` does it ── it takes records
 //! ```
 //!
-//! Checked: what was acknowledged before the backup began is there, in its order; no offset is given twice; who had lost its
-//! rights by the newer backup doesn't get in.
+//! Checked: records acknowledged before the backup began are there, in order; no offset is given twice; an identity
+//! that had lost its permissions by the newer backup is refused.
 //!
 //! Not here: where backups lie and how they are sealed (`broker/backup`), the control group, several pieces.
 
@@ -56,7 +56,7 @@ const FILE: &str = "/restore/backup";
 /// The backup of a partition.
 pub(crate) struct Backup {
     pub(crate) bytes: Vec<u8>,
-    /// What had been acknowledged before it began, and where it was.
+    /// The records that were acknowledged before it began, and their offsets.
     pub(crate) known: BTreeMap<String, u64>,
 }
 
@@ -88,7 +88,7 @@ pub(crate) async fn copy(
 ) -> Result<Vec<u8>, String> {
     let place = cluster.leader(partition).unwrap_or_else(|| rng.below(cluster.count()));
     let hosted = cluster.replica(place, partition).ok_or("a node has no replica")?;
-    // Who asks a node that dies meanwhile is never answered.
+    // A request to a node that dies meanwhile is never answered.
     let barrier =
         timeout(REQUEST_TIMEOUT, hosted.read_barrier()).await.map_err(|_| "no answer".to_owned())?;
     barrier.map_err(|error| error.to_string())?;
@@ -148,8 +148,8 @@ pub(crate) async fn run(
     restore_and_check(cluster, backups, newest).await.map(drop)
 }
 
-/// Loses all nodes, restores the `backups` with the rights of the `newest` backups, and checks the new hub. Returns the offsets
-/// of its records by their bodies.
+/// Loses all nodes, restores the `backups` with the permissions of the `newest` backups, and checks the new hub.
+/// Returns the offsets of its records by their bodies.
 pub(crate) async fn restore_and_check(
     cluster: &Cluster,
     backups: BTreeMap<PartitionId, Backup>,

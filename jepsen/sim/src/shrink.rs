@@ -1,5 +1,5 @@
-//! Makes a failing run small: less time, fewer faults, fewer clients and nodes, as long as the same promise is
-//! broken. What is left is told by one line that repeats it.
+//! Makes a failing run small: less time, fewer faults, fewer clients and nodes, as long as the same promise is broken.
+//! The result is printed as one line that repeats it.
 //!
 //! Called by `fleetline-sim` when a seed fails. A smaller run meets other interleavings, so nothing says that it
 //! fails too: each is tried, and kept only if it does.
@@ -22,9 +22,9 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Failure {
     /// How it is run.
     pub options: Options,
-    /// What it says.
+    /// The error message.
     pub error: String,
-    /// What was done to the cluster until then.
+    /// The faults that were injected until then.
     pub faults: Vec<Done>,
 }
 
@@ -35,7 +35,7 @@ impl Failure {
         Some(Failure { options: options.clone(), error, faults: run.faults.clone() })
     }
 
-    /// What is broken: a promise (`P3`), or `liveness`.
+    /// The violated property: a promise (`P3`), or `liveness`.
     pub fn promise(&self) -> &str {
         let words = self.error.split(|c: char| !c.is_ascii_alphanumeric());
         let is_promise = |word: &&str| {
@@ -44,7 +44,7 @@ impl Failure {
         words.clone().find(is_promise).or(words.clone().next()).unwrap_or_default()
     }
 
-    /// What `fleetline-sim` needs to repeat it, besides the seed.
+    /// The arguments that `fleetline-sim` needs to repeat it, besides the seed.
     pub fn arguments(&self) -> String {
         let usual = Options::from_seed(self.options.seed, self.options.seconds);
         let changes = self.options.changes_from(&usual);
@@ -115,7 +115,7 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
             return false;
         }
         let Some(run) = (self.run)(&options) else {
-            // What hangs goes on in the background: enough of that.
+            // A hanging run continues in the background, so stop shrinking.
             self.end = Instant::now();
             return false;
         };
@@ -231,7 +231,7 @@ mod tests {
         Some(Run { report, situations: Situations::new(), faults })
     }
 
-    /// What doesn't matter goes, what does stays, and another failure isn't taken for this one.
+    /// Irrelevant options are removed, relevant ones stay, and another failure isn't mistaken for this one.
     #[test]
     fn only_what_matters_is_left() {
         let options = Options { devices: 3, members: 3, producers: 3, ..Options::from_seed(1, 20) };

@@ -1,5 +1,5 @@
-//! The stream workload of one partition: producers that send until they have an answer, readers that follow
-//! the stream from its beginning. What they do is kept in the account and in the journal.
+//! The stream workload of one partition: producers that send until they have an answer, readers that follow the stream
+//! from its beginning. Their operations are kept in the account and in the journal.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -26,7 +26,7 @@ const READERS: u64 = 2;
 /// A minute without faults must be enough for anything.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the clients of a partition share.
+/// The state that the clients of a partition share.
 #[derive(Clone)]
 pub(crate) struct StreamClients {
     pub(crate) cluster: Rc<Cluster>,
@@ -41,7 +41,7 @@ pub(crate) struct StreamClients {
     pub(crate) left_out: Rc<RefCell<Vec<(u64, u64)>>>,
 }
 
-/// What a read gives.
+/// The result of a read.
 pub(crate) enum Read {
     /// Records, and where to go on.
     Records(Vec<Stored>, u64),
@@ -125,9 +125,9 @@ impl StreamClients {
     }
 
     /// Sends one record of a new producer; gives its offset, if it is taken in time.
-    pub(crate) async fn take(&self, number: u64, patience: Duration) -> Option<u64> {
+    pub(crate) async fn take(&self, number: u64, time_limit: Duration) -> Option<u64> {
         let mut rng = self.rng(number);
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + time_limit;
         let mut sender = Sender::new(self, number);
         let taken = sender.send(&mut rng, 1, |_| Instant::now() > deadline).await;
         let body = format!("{}/{:08}", sender.device, 0);
@@ -289,13 +289,13 @@ struct Sender<'a> {
     builder: BatchBuilder,
 }
 
-/// What devices are called, by partition.
+/// The names of devices, by partition.
 const KINDS: [&str; 3] = ["device", "sensor", "camera"];
 
 impl<'a> Sender<'a> {
     fn new(clients: &'a StreamClients, number: u64) -> Sender<'a> {
         let process = clients.journal.borrow_mut().process();
-        // What is damaged is found by its bytes (`loss.rs`): no two partitions may have the same.
+        // A damaged entry is found by its bytes (`loss.rs`): no two partitions may have the same.
         let kind = KINDS[clients.partition.0 as usize % KINDS.len()];
         let device = format!("{kind}-{number}");
         let id = ProducerId(number + 1);

@@ -1,4 +1,5 @@
-//! MQTT topics under faults: MQTT clients of every kind on nodes that die, over the real front, tiers and state machines.
+//! MQTT topics under faults: MQTT clients of every kind on nodes that die, over the real front end, services and state
+//! machines.
 //!
 //! ```text
 //! publishers, states, wills ─► gateway of a node ─► partitions of topics ─► gateway of another ─► readers, shares, visitors
@@ -8,10 +9,10 @@
 //! Consensus is what the other worlds of this simulation are about: here each partition is one copy that never fails. Calls to
 //! it do: they take their time, fail, are done without an answer, and come when nobody expects them any more (`crate::memory_faults`).
 //!
-//! Judged by the history checkers (`seen`): all that was acknowledged reaches each session that had subscribed, with QoS 2
-//! once, in the order of its publisher whatever its QoS; wills if they are due; and what topics retain is a register.
-//! Each run ends with a frozen node (`frozen`), a restore from a backup (`restore`), and a routed topic (`routed`).
-//! A run with [`Options::scenario`] follows a script instead (`scenarios`).
+//! Checked by the history checkers (`seen`): all that was acknowledged reaches each session that had subscribed, with
+//! QoS 2 once, in the order of its publisher whatever its QoS; wills if they are due; and a retained message is a
+//! register. Each run ends with a frozen node (`frozen`), a restore from a backup (`restore`), and a routed topic
+//! (`routed`). A run with [`Options::scenario`] follows a script instead (`scenarios`).
 
 mod clients;
 mod cluster;
@@ -45,7 +46,7 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// fifteen, and wills wait for five.
 const QUIET: Duration = Duration::from_secs(60);
 
-/// What every client of a run has.
+/// The state that every client of a run has.
 #[derive(Clone)]
 struct Parts {
     cluster: Arc<Cluster>,
@@ -67,7 +68,7 @@ impl Parts {
     }
 }
 
-/// Runs clients and faults, and judges.
+/// Runs clients and faults, and checks the result.
 pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, String> {
     if let Some(scenario) = options.scenario {
         return scenarios::run(scenario, options).await;
@@ -104,7 +105,7 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
     if !report.passed() {
         return Err(report.worst().to_string());
     }
-    idle_member.judge(&history).await?;
+    idle_member.verify(&history).await?;
     frozen::check(&parts).await?;
     restore::check(&parts, options).await?;
     routed::check(options).await?;

@@ -1,4 +1,4 @@
-//! What a node does by itself besides consensus: it flushes its state, writes checkpoints, expires silent members, trims
+//! A node's background work besides consensus: it flushes its state, writes checkpoints, expires silent members, trims
 //! streams and lets its log go.
 
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use crate::stream::StreamClients;
 
 /// Time doesn't end what is kept, bytes do: longer than any run, and shorter than what clocks are wrong by.
 pub(crate) const FOR_EVER: Duration = Duration::from_secs(12 * 60 * 60);
-/// How long letting go may take before the node looks anew.
+/// How long letting go may take before the node looks again.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts the upkeep of all nodes.

@@ -1,4 +1,4 @@
-//! What must hold at every moment, looked at while the run goes on: the first violation ends it.
+//! Invariants that are checked while the run goes on: the first violation ends it.
 //!
 //! - one leader a term, one vote a term and node ([`peers`]);
 //! - a vote and an entry that were said to be on disk are there when it is said ([`peers`]) and after every
@@ -27,7 +27,7 @@ use crate::fault_record::Done;
 pub(crate) struct Watch {
     seen: Mutex<Seen>,
     broken: Notify,
-    /// Who has just changed several things that must be durable as one, until a fault makes use of it.
+    /// The node that has just made several changes that must be durable atomically, until a fault uses that.
     weak: Mutex<Option<NodeId>>,
     weakened: Notify,
     /// Faults in the order in which they were done.
@@ -41,7 +41,7 @@ struct Seen {
     refused_transfer: Option<String>,
     leaders: BTreeMap<(GroupId, u64), NodeId>,
     votes: BTreeMap<(GroupId, u64, NodeId), NodeId>,
-    /// What the entry at an index was when it was applied first: its id, and a hash of content and answer.
+    /// The entry at an index when it was first applied: its id, and a hash of content and answer.
     applied: BTreeMap<(GroupId, u64), (LogId, u64)>,
 }
 
@@ -52,7 +52,7 @@ impl Watch {
         self.broken.notify_one();
     }
 
-    /// What was found so far.
+    /// The violation found so far, if any.
     pub(crate) fn violation(&self) -> Option<String> {
         self.seen.lock().violation.clone()
     }

@@ -33,11 +33,11 @@ pub type Situations = BTreeMap<String, u64>;
 /// A run from outside.
 #[derive(Debug)]
 pub struct Run {
-    /// What it came to, or the promise that was broken, or what did not converge.
+    /// The report, or the violated guarantee, or the state that did not converge.
     pub report: Result<Report, String>,
-    /// What was reached on the way.
+    /// The situations that the run reached.
     pub situations: Situations,
-    /// What was done to the cluster.
+    /// The faults that were injected.
     pub faults: Vec<Done>,
 }
 
@@ -284,10 +284,10 @@ impl World {
                 self.cluster.note(("read", place, held.last().map(|(_, all)| all.len())));
             }
             let end = held.first().map_or(0, |(_, all)| all.len()) as u64;
-            stream.journal.borrow_mut().judge(end, self.cluster.options.history.as_deref())?;
+            stream.journal.borrow_mut().verify(end, self.cluster.options.history.as_deref())?;
             for (place, all) in &held {
-                let judged = stream.account.borrow().check(all).and_then(|()| devices.check(*place, all));
-                judged.map_err(|error| format!("{error} (on node {})", place + 1))?;
+                let checked = stream.account.borrow().check(all).and_then(|()| devices.check(*place, all));
+                checked.map_err(|error| format!("{error} (on node {})", place + 1))?;
                 if self.cluster.options.functions {
                     let events = devices.events(*place, all)?;
                     let checkpoint = devices.processed(*place)?;

@@ -139,7 +139,7 @@ pub(crate) const OF_ROUTES: &[&str] = &[
     "an old Kafka generation may commit",
 ];
 
-/// Those that runs with free topics have to find.
+/// Those that runs with MQTT topics have to find.
 pub(crate) const OF_TOPICS: &[&str] = &[
     "a late message changes what a later connection has retained",
     "a message of QoS 2 that comes again is stored again",

@@ -1,4 +1,4 @@
-//! What a comment cites can be read: a document of this tree, a section of it, a promise, a public standard.
+//! Citations in comments must exist: a document of this tree, a section of it, a promise, a public standard.
 //!
 //! A document is cited by its path from the root or from the file's folder, a section by its anchor behind a `#`,
 //! a promise by its number in `docs/promises.md`. A section sign is for public standards, which stand on the
@@ -49,7 +49,7 @@ pub fn check(root: &Path, path: &str, text: &str, promises: &str) -> Vec<Problem
     problems
 }
 
-/// What stands behind `begin`, unless that is within a text.
+/// The text after `begin`, unless that is within a string.
 fn after<'l>(line: &'l str, begin: &str) -> Option<&'l str> {
     let is_within = |at: usize| line[..at].matches('"').count() % 2 == 1;
     line.find(begin).filter(|at| !is_within(*at)).map(|at| &line[at + begin.len()..])

@@ -9,7 +9,7 @@ pub(crate) struct Number {
     pub(crate) value: String,
 }
 
-/// What stands above a line: documentation and attributes.
+/// The documentation and attributes above a line.
 #[derive(Default)]
 struct Above {
     meaning: Vec<String>,

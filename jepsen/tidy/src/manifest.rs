@@ -45,7 +45,7 @@ const RESERVED: &[(&str, &[&str])] = &[
 /// This crate has no code. It depends on all others, whatever their layer, so that builds share one set of features.
 const FEATURES: &str = "jepsen/features/Cargo.toml";
 
-/// What must be the workspace's.
+/// The keys that must be inherited from the workspace.
 const INHERITED: &[&str] = &["version", "edition", "license", "rust-version"];
 
 /// All problems of the workspace's manifests, given as (path, text); `Cargo.toml` is the root's.

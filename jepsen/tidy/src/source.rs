@@ -28,7 +28,7 @@ const THREADS: &[(&str, &str)] = &[
     ("storage/state/src/rocks/view.rs", "holds a RocksDB snapshot, which can't leave its thread"),
 ];
 
-/// What deterministic code may not say, and what it should do.
+/// Names that deterministic code may not use, and the alternatives.
 const BANNED: &[(&str, &str)] = &[
     ("SystemTime::now", "time comes in as a value or through `fleetline_env::Clock`"),
     ("Instant::now", "time comes in as a value or through `fleetline_env::Clock`"),
@@ -43,7 +43,7 @@ const BANNED: &[(&str, &str)] = &[
 /// which saves a run of the documentation's compiler for each.
 const EXAMPLES: &[&str] = &["client/service/"];
 
-/// What may stand nowhere, tests included. Spelt in two halves, so that this file may hold it.
+/// Text that is forbidden everywhere, tests included. Spelt in two halves, so that this file may hold it.
 const LEFTOVERS: &[(&str, &str)] = &[
     (concat!("FIX", "ME"), "repair it, or say in a sentence what is missing"),
     (concat!("XX", "X"), "repair it, or say in a sentence what is missing"),

@@ -226,7 +226,7 @@ mod tests {
         vec![("a/b/limits.rs".to_owned(), text.to_owned()), ("a/c.rs".to_owned(), String::new())]
     }
 
-    /// What stands between the marks is replaced, the rest stays; written once more it is the same.
+    /// The text between the marks is replaced and the rest stays; writing again changes nothing.
     #[test]
     fn parts_are_written() {
         let sources = sources("/// Most.\npub const A: u32 = 1_000;\n");

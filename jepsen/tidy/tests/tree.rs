@@ -124,7 +124,7 @@ fn client_ports_are_published() {
     }
 }
 
-/// What comments cite.
+/// Citations in comments.
 #[test]
 fn citations() {
     let root = tree::root();

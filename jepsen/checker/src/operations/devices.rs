@@ -1,4 +1,4 @@
-//! What long-lived devices and their service saw. All times are on one monotonic clock.
+//! The observations of long-lived devices and their service. All times are on one monotonic clock.
 
 use serde::Serialize;
 use serde_json::{Map, Value};

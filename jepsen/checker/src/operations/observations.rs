@@ -122,7 +122,7 @@ pub struct Census {
     pub nodes: BTreeMap<u64, BTreeMap<u32, Replica>>,
 }
 
-/// What a replica knows of its group.
+/// A replica's view of its group.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Replica {
     /// The IDs of the voters and learners.

@@ -30,7 +30,7 @@ struct Configuration {
     done: u64,
 }
 
-/// What happens to an operation; the order is that of events at one time.
+/// An event of an operation; the order is that of events at one time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     Begins,
@@ -144,7 +144,7 @@ impl Search<'_> {
                 empty(&mut seen);
                 frontier.retain(|configuration| seen.insert(*configuration));
             }
-            // What is open hasn't changed anything: everything behind follows from this state.
+            // The open operations haven't changed anything: all later states follow from this state.
             if let [only] = frontier[..]
                 && self.changed(only).next().is_none()
             {
@@ -251,7 +251,7 @@ impl Search<'_> {
         answered.is_none_or(|answer| answer == version).then_some(State { version, value: r.value })
     }
 
-    /// What a condition names.
+    /// The value that a condition names.
     fn named(&self, state: State) -> u64 {
         if self.versions { state.version } else { state.value }
     }
@@ -277,8 +277,8 @@ fn empty(seen: &mut HashSet<Configuration>) {
     if seen.capacity() > 1024 { *seen = HashSet::new() } else { seen.clear() }
 }
 
-/// Takes away what isn't needed for the contradiction. What is left proves it by itself: a change goes
-/// only when nobody who stays can have noticed it.
+/// Removes the operations that aren't needed for the contradiction. The rest proves it by itself: a change is removed
+/// only if no remaining operation can have observed it.
 fn shrink(
     records: &[Record],
     versions: bool,

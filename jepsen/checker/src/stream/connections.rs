@@ -20,7 +20,7 @@ use super::slots::Slots;
 use crate::history::{Kind, Record};
 use crate::verdict::{Found, ViolationKind};
 
-/// What one connection sent, in order.
+/// The records that one connection sent, in order.
 struct Connection<'a> {
     sends: &'a [u32],
     /// So many at the least are stored: the acknowledged ones and those before them.

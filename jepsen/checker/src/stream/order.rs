@@ -59,7 +59,7 @@ fn jump(records: &[Record], around: (Record, Record), expected: u64, slots: &Slo
     }
 }
 
-/// What stands before what in the log: order within each session, and real time over all of them.
+/// Checks the order of the log: order within each session, and real time over all of them.
 pub(super) fn log(records: &[Record], slots: &Slots, found: &mut Found) {
     sessions(records, slots, found);
     let mut latest: Option<(u64, u32)> = None;

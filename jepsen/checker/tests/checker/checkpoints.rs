@@ -150,7 +150,7 @@ fn planted_in_checkpoints() {
     let mut late = hand_over();
     late[4].offset = None;
     assert_kind(checkpoints(late), ViolationKind::StaleCheckpoint);
-    // What nobody knows to have happened explains a reading, what was refused doesn't.
+    // An operation with an unknown outcome explains a reading; a refused operation doesn't.
     let unknown = Record { outcome: Outcome::Unknown, ..op(Kind::Checkpoint, 2, (61, 62), 2, Some(70)) };
     let seen = op(Kind::CheckpointRead, 3, (90, 91), 2, Some(70));
     let explained = |by: Record| checkpoints(hand_over().into_iter().chain([by, seen]).collect());

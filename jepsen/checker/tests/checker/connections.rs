@@ -9,7 +9,7 @@ use crate::random::Draw;
 
 const DEVICE: u64 = 17;
 
-/// What one connection sends, how many of that are acknowledged, and how many the log holds.
+/// The records that one connection sends, how many of them are acknowledged, and how many the log holds.
 struct Connection {
     sends: Vec<u64>,
     acknowledged: usize,
@@ -20,7 +20,7 @@ fn connection(sends: impl IntoIterator<Item = u64>, acknowledged: usize, stored:
     Connection { sends: sends.into_iter().collect(), acknowledged, stored }
 }
 
-/// What the log holds after these.
+/// The contents of the log after these connections.
 fn log(connections: &[Connection]) -> Vec<u64> {
     connections.iter().flat_map(|c| c.sends[..c.stored].iter().copied()).collect()
 }
@@ -68,7 +68,7 @@ fn explained(connections: &[Connection], log: &[u64]) -> bool {
         .any(|stored| log.strip_prefix(&first.sends[..stored]).is_some_and(|log| explained(rest, log)))
 }
 
-/// Random logs, right or with one or two records moved, removed or doubled, are judged as by trying everything.
+/// Random logs, right or with one or two records moved, removed or doubled, are checked as by trying everything.
 #[test]
 fn small_logs_agree_with_a_search() {
     let mut valid = 0;

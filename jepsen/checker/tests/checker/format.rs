@@ -58,7 +58,7 @@ fn wrong_usage_has_a_code_of_its_own() {
     assert_eq!(code(&["-"], "{\"history\":\"fleetline\",\"version\":1}\n"), Some(3));
 }
 
-/// A bound on gaps turns a valid history into an invalid one.
+/// A limit on gaps turns a valid history into an invalid one.
 #[test]
 fn gaps_can_be_bounded() {
     let send = |invoke: u64, complete: u64, value| {

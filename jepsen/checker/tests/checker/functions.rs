@@ -78,7 +78,7 @@ fn gaps() {
     assert!(matches!(check_availability(&calm, &AvailabilityRules::default()), Verdict::Vacuous(_)));
 }
 
-/// What never comes back is a gap too.
+/// An outage that never ends is a gap too.
 #[test]
 fn a_gap_without_end() {
     let history = History::from_records(interrupted()[..4].to_vec());

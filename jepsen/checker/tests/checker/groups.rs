@@ -161,8 +161,8 @@ fn a_group_that_is_behind_is_unfinished() {
 #[test]
 fn members_learn_of_a_deletion_and_not_before() {
     let script = || Script::earliest().assign(1, None).then(GroupStep::Ended { member: 1 }).assign(2, None);
-    let told = GroupStep::NotFound { member: 2 };
-    script().then(GroupStep::Deleting).then(told.clone()).passes(0, 0);
-    script().then(GroupStep::Deleting).leaves_open(GroupFailure::NotTold { member: 2 });
-    script().then(told).violates(GroupFailure::FalseDeletion { member: 2 });
+    let not_found = GroupStep::NotFound { member: 2 };
+    script().then(GroupStep::Deleting).then(not_found.clone()).passes(0, 0);
+    script().then(GroupStep::Deleting).leaves_open(GroupFailure::NotNotified { member: 2 });
+    script().then(not_found).violates(GroupFailure::FalseDeletion { member: 2 });
 }

@@ -225,13 +225,13 @@ fn hole_in_a_session() {
         end(1),
     ];
     assert_eq!(kind_of(pipelined.clone()), ViolationKind::Hole);
-    let mut told_before = pipelined;
-    told_before[0].complete = 2;
-    told_before[1].invoke = 3;
-    assert_eq!(verdict(told_before), Verdict::Valid);
+    let mut acknowledged_before = pipelined;
+    acknowledged_before[0].complete = 2;
+    acknowledged_before[1].invoke = 3;
+    assert_eq!(verdict(acknowledged_before), Verdict::Valid);
 }
 
-/// A front that acknowledges without an offset is held to its word too.
+/// Acknowledgements without an offset are checked too.
 #[test]
 fn acknowledged_without_offset() {
     let sent = |offset| vec![send(1, 7, (1, 3), Outcome::Ok, None), read(7, offset), end(offset + 1)];
@@ -247,8 +247,7 @@ fn acknowledged_without_offset() {
     assert_eq!(kind_of(two(3)), ViolationKind::Duplicated);
 }
 
-/// What lies behind the end of the final reading is lost when it was acknowledged; what retention
-/// removed is not.
+/// An acknowledged record after the end of the final reading is lost; a record that retention removed is not.
 #[test]
 fn ends_of_the_log() {
     let beyond = vec![

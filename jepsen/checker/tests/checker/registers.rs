@@ -8,7 +8,7 @@ use fleetline_checker::{
 
 use crate::random::Draw;
 
-/// What a generated history may hold.
+/// The possible contents of a generated history.
 #[derive(Clone, Copy)]
 struct Shape {
     versions: bool,
@@ -36,7 +36,7 @@ fn agree(shape: Shape, seeds: u64) {
         let whole = || format!("seed {seed}: {found:#?}\n{:#?}", history.records());
         // An answer without its version makes it a case for the search.
         let bare = ops.iter().any(|r| r.is_ok() && r.kind != Kind::Mismatch && r.offset.is_none());
-        // Where versions say the order, refusals are judged one by one: nothing is called invalid that isn't.
+        // Where versions say the order, refusals are checked one by one: nothing is called invalid that isn't.
         if shape.versions && shape.mismatches && !bare {
             assert!(found.is_empty() || !expected, "{}", whole());
         } else {
@@ -228,8 +228,8 @@ fn planted() {
     let failed = Record { outcome: Outcome::Failed, offset: None, ..op(Kind::Write, (40, 41), 0, 60) };
     let seen = with(failed).into_iter().chain([op(Kind::Get, (42, 43), 6, 60)]).collect();
     assert_kind(seen, ViolationKind::RefusedChangeSeen);
-    let told = Record { process: 99, ..op(Kind::Notice, (41, 41), 5, 50) };
-    assert_kind(with(told), ViolationKind::NoticeMissed);
+    let notice = Record { process: 99, ..op(Kind::Notice, (41, 41), 5, 50) };
+    assert_kind(with(notice), ViolationKind::NoticeMissed);
 }
 
 /// Without versions an order is missing as a whole; the explanation holds no more than it needs.

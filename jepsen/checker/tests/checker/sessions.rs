@@ -1,5 +1,5 @@
-//! Sessions and rights: small histories against the rules as they are written, pair by pair, and each
-//! violation by its name.
+//! Sessions and permissions: small histories against the rules as they are written, pair by pair, and each violation by
+//! its name.
 
 use fleetline_checker::{
     History, Kind, Outcome, Record, SessionRules, Verdict, ViolationKind, check_sessions, session_violations,
@@ -7,7 +7,7 @@ use fleetline_checker::{
 
 use crate::random::Draw;
 
-/// Any history, sound or not, is judged as by comparing each pair.
+/// Any history, sound or not, is checked as by comparing each pair.
 #[test]
 fn small_histories_agree_with_pairs() {
     let mut valid = 0;
@@ -55,7 +55,7 @@ fn is_wrong(records: &[Record], act: &Record) -> bool {
     };
     let ended = |kind| records.iter().filter(move |end| end.kind == kind && behind(end));
     let of_old = |end: &Record| session.is_some_and(|session| before(session, end));
-    // Rights can have come back when some enabling can stand between their end and the act.
+    // Permissions can have come back when some enabling can stand between their end and the act.
     let back = |end: &Record| {
         let between = |r: &&Record| r.kind == Kind::Enable && !before(r, end) && r.invoke <= act.complete;
         records.iter().any(|r| between(&r))

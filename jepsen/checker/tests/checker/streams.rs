@@ -140,8 +140,8 @@ fn holes_allowed(ops: &[&Record], done: &[bool]) -> bool {
     !(0..ops.len()).any(|i| (0..ops.len()).any(|j| hole(i, j)))
 }
 
-/// What one reader was given and the last reader doesn't find behind the end is lost, whether it was
-/// acknowledged or not: having been read once is no excuse.
+/// A record that one reader received, and that lies after the last reader's end, is lost, whether or not it was
+/// acknowledged.
 #[test]
 fn an_end_that_went_back_is_a_loss() {
     for outcome in [Outcome::Ok, Outcome::Unknown] {

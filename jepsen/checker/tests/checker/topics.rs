@@ -57,7 +57,7 @@ fn planted() {
     }
 }
 
-/// Who asks for less gets less: again with QoS 1, and with QoS 0 perhaps nothing.
+/// A lower QoS gives weaker guarantees: duplicates with QoS 1, and perhaps nothing with QoS 0.
 #[test]
 fn lower_qos() {
     let with = |qos: u64, extra: Vec<Record>| {

@@ -95,7 +95,7 @@ fn connection_string(key: Option<&str>) -> Outcome<String> {
     let hub: Value = serde_json::from_slice(&std::fs::read(std::env::var("INTEROP_HUB")?)?)?;
     let service = text(&hub["connectionStrings"], "service")?;
     let host = part(service, "HostName")?;
-let policy = part(service, "SharedAccessKeyName")?;
+    let policy = part(service, "SharedAccessKeyName")?;
     let key = key.map_or_else(|| part(service, "SharedAccessKey"), Ok)?;
     let name = host.split('.').next().unwrap_or(host);
     Ok(format!("Endpoint=sb://{host}/;SharedAccessKeyName={policy};SharedAccessKey={key};EntityPath={name}"))
@@ -149,14 +149,14 @@ async fn properties() -> Outcome {
     Ok(())
 }
 
-/// What a reader sees of a device's event.
+/// A device's event as a reader sees it.
 async fn layout() -> Outcome {
     let device = runner("device", json!({"prefix": "rust-layout"}))?;
     let name = text(&device, "deviceId")?;
-let body = mark("layout")?;
+    let body = mark("layout")?;
     let login = text(&device, "connectionString")?;
     let host = part(login, "HostName")?;
-let key = part(login, "SharedAccessKey")?;
+    let key = part(login, "SharedAccessKey")?;
     let expiry = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() + 3600;
     let token =
         runner("token", json!({"resource": format!("{host}/devices/{name}"), "key": key, "expiry": expiry}))?;
@@ -177,7 +177,7 @@ let key = part(login, "SharedAccessKey")?;
     let receiver = consumer.open_receiver_on_partition(record["partition"].to_string(), from).await?;
     let found = expect(&receiver, &[body]).await?;
     let event = &found[0];
-let data = found[0].event_data();
+    let data = found[0].event_data();
     equal(event.sequence_number(), record["offset"].as_i64(), "number")?;
     equal(event.partition_key().as_deref(), Some(name), "partition key")?;
     if event.offset().is_none() || event.enqueued_time().is_none() {
@@ -237,7 +237,7 @@ async fn owner_level() -> Outcome {
     let to = SendEventOptions { partition_id: Some("1".to_owned()) };
     producer.send_event(group.clone(), Some(to)).await?;
     let first = open().await?;
-let second = open().await?;
+    let second = open().await?;
     let low = first
         .open_receiver_on_partition("1".to_owned(), from(StartLocation::SequenceNumber(before), Some(1)))
         .await?;
@@ -249,7 +249,7 @@ let second = open().await?;
     let mut events = std::pin::pin!(low.stream_events());
     loop {
         match events.next().await {
-            // What was on its way when it lost its place.
+            // A batch that was in flight when the member lost its place.
             Some(Ok(_)) => {}
             Some(Err(error)) if matches!(error.kind, ErrorKind::ConsumerDisconnected(_)) => return Ok(()),
             other => return Err(format!("the lower level ends with {other:?}").into()),

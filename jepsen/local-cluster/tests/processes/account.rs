@@ -4,8 +4,8 @@
 //! P3 an offset holds one record; P4 records of one device are in the order of sending, and nothing is
 //! missing below an acknowledged one; P5 a record is stored once.
 //!
-//! Beside the account everything is recorded in a journal, of which the checker judges the same promises
-//! by other means, and more.
+//! Beside the account everything is recorded in a journal, of which the checker checks the same promises by other
+//! means, and more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -22,7 +22,7 @@ use fleetline_client::{
 use fleetline_local_cluster::{Journal, Processing, SharedJournal};
 use tokio::task::JoinSet;
 
-/// What became of records.
+/// The outcomes of records.
 #[derive(Default)]
 pub struct Account {
     /// Body → where it was acknowledged.
@@ -124,7 +124,7 @@ pub async fn produce(
             match outcome {
                 Ok(at) => drop(account.acknowledged.insert(body, (at.partition, at.offset.0))),
                 Err(SendError::Unknown(_)) => {
-                    // Whoever sends on without knowing begins anew.
+                    // A producer that continues after an unknown outcome starts a new session.
                     session.store(journal.lock().process(), Ordering::Relaxed);
                     account.unknown.insert(body);
                 }
@@ -164,8 +164,8 @@ async fn read_all(client: &Client, partition: PartitionId, journal: &mut Journal
     records
 }
 
-/// The account of a hub that was restored from a backup: `before` was acknowledged when the backup began. What came later is
-/// there or not, as if it had never been answered.
+/// The account of a hub that was restored from a backup: `before` was acknowledged when the backup began. Later records
+/// may be there or not, as if they had never been answered.
 pub async fn restored(
     client: &Client,
     account: Account,
@@ -198,8 +198,8 @@ pub async fn restored(
     (restored, journal)
 }
 
-/// Reads everything back, and has it judged by the checker, under the test's `name`, and by the account.
-/// Gives how many records were acknowledged, and the verdicts.
+/// Reads everything back, and has it checked by the checker, under the test's `name`, and by the account. Gives how
+/// many records were acknowledged, and the verdicts.
 pub async fn check(
     client: &Client,
     account: &Account,
@@ -213,7 +213,7 @@ pub async fn check(
         stored.extend(records.into_iter().map(|(offset, body)| ((partition, offset), body)));
     }
     let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("history-{name}.jsonl"));
-    let report = journal.judge();
+    let report = journal.verify();
     eprintln!("{} operations\n{report}", journal.len());
     if !report.passed() {
         journal.save(&kept).unwrap();

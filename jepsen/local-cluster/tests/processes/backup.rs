@@ -62,8 +62,8 @@ fn a_hub_comes_back() {
     std::fs::rename(&folder, folder.with_extension("lost")).unwrap();
     let refused = cluster.fleetline(&["restore", &place, "--data", data]).unwrap_err().to_string();
     assert!(refused.contains("pass the key"), "{refused}");
-    let told = cluster.fleetline(&["restore", &place, "--data", data, "--key", &key]).unwrap();
-    assert!(told.contains("2 partitions"), "{told}");
+    let output = cluster.fleetline(&["restore", &place, "--data", data, "--key", &key]).unwrap();
+    assert!(output.contains("2 partitions"), "{output}");
     cluster.forget(2);
     cluster.forget(1);
     cluster.node(0).start(&[]).unwrap();
@@ -81,8 +81,8 @@ fn a_hub_comes_back() {
     cluster.node(0).kill().unwrap();
     std::fs::remove_dir_all(&folder).unwrap();
     let arguments: [&str; 8] = ["restore", &place, "--data", data, "--key", &key, "--at", &moment.1];
-    let told = cluster.fleetline(&arguments).unwrap();
-    assert!(told.contains(&moment.1[..19]) && !told.contains("no backup has"), "{told}");
+    let output = cluster.fleetline(&arguments).unwrap();
+    assert!(output.contains(&moment.1[..19]) && !output.contains("no backup has"), "{output}");
     cluster.node(0).start(&[]).unwrap();
     cluster.node(0).wait_ready().unwrap();
     assert_eq!(held(&cluster), moment.0);
@@ -134,8 +134,8 @@ fn an_old_backup_is_reported_and_an_empty_hub_cannot_replace_it() {
     assert!(refused.contains("founded again"), "{refused}");
 }
 
-/// Producers go on while the backup is made, then all nodes are lost. What was acknowledged before it began is there, and in
-/// its order, whatever of the rest came along.
+/// Producers go on while the backup is made, then all nodes are lost. Records acknowledged before it began are there
+/// and in order, whichever later records were included.
 #[tokio::test(flavor = "multi_thread")]
 async fn made_under_load() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 4 }).unwrap();

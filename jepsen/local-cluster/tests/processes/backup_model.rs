@@ -23,7 +23,8 @@ enum Step {
     Recover,
 }
 
-/// What the hub holds. Each write has a number, which becomes the size of a record and the value of a desired property.
+/// The contents of the hub. Each write has a number, which becomes the size of a record and the value of a desired
+/// property.
 type Writes = Vec<u64>;
 
 /// A backup that reported success.

@@ -81,10 +81,10 @@ fn restart(cluster: &mut LocalCluster, place: usize) {
 fn wait_for_issue(cluster: &mut LocalCluster, place: usize, id: &str) -> String {
     loop {
         cluster.node(place).check_alive().unwrap();
-        let said =
+        let output =
             cluster.fleetline(&["cluster", "health", "--json"]).unwrap_or_else(|error| error.to_string());
-        if said.contains(id) {
-            return said;
+        if output.contains(id) {
+            return output;
         }
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -268,8 +268,8 @@ fn a_damaged_setting_keeps_later_changes() {
     lose_spares(&mut cluster, 0);
 
     cluster.node(0).start(&[]).unwrap();
-    let said = cluster.node(0).wait_end().unwrap();
-    assert!(said.contains("fleetline recover --data"), "{said}");
+    let output = cluster.node(0).wait_end().unwrap();
+    assert!(output.contains("fleetline recover --data"), "{output}");
     recover(&mut cluster, 0);
     assert!(cluster.fleetline(&["stream", "list"]).unwrap().contains("later"));
 }

@@ -15,7 +15,7 @@ fn run(name: &str, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// What `produce` writes, `consume` and `group` read.
+/// `consume` and `group` read the records that `produce` writes.
 #[test]
 fn examples_work_together() {
     let cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();

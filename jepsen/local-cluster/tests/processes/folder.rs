@@ -1,4 +1,4 @@
-//! The data folder: one process at a time, and a restart that finds everything.
+//! The data directory: one process at a time, and a restart that finds everything.
 
 use std::process::Command;
 
@@ -29,7 +29,7 @@ fn two_processes_on_one_folder() {
     cluster.wait_replicated(1).unwrap();
 }
 
-/// What the command line wrote before a clean stop it reads after the restart; wrong usage is told apart.
+/// Data that the command line wrote before a clean stop is read after the restart; wrong usage is reported separately.
 #[test]
 fn a_restart_finds_everything() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 2 }).unwrap();

@@ -97,7 +97,7 @@ async fn killed_leaders_lose_nothing() {
     let account = std::mem::take(&mut *account.lock().unwrap());
     let (acknowledged, verdicts) = check(&client, &account, &journal, "kill").await;
     assert!(acknowledged >= 18_000);
-    // The group and its checkpoints were judged too.
+    // The group and its checkpoints were checked too.
     assert!(verdicts.checkpoints.is_some());
     assert!(verdicts.ownership.is_some());
 }

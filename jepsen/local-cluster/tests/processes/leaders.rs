@@ -25,8 +25,8 @@ fn others_lead_all(status: &Value, node: u64) -> bool {
 fn maintenance_lasts_across_a_restart_until_it_is_ended() {
     let mut cluster = LocalCluster::start(&THREE).unwrap();
     cluster.wait_status(is_balanced).unwrap();
-    let said = cluster.fleetline(&["cluster", "maintenance", "1", "--wait", "10m"]).unwrap();
-    assert!(said.contains("leads nothing"), "{said}");
+    let output = cluster.fleetline(&["cluster", "maintenance", "1", "--wait", "10m"]).unwrap();
+    assert!(output.contains("leads nothing"), "{output}");
     let refused = cluster.fleetline(&["cluster", "transfer-leader", "0", "1"]).unwrap_err();
     assert!(refused.to_string().contains("is in maintenance"), "{refused}");
 

@@ -60,11 +60,11 @@ fn commands_that_would_end_a_cluster() {
     cluster.wait_status(without(2)).unwrap();
     produce(&cluster, 200);
 
-    let said = refuses_to_start(&mut cluster, lost, &[]);
-    assert!(said.contains("node 2 was removed from cluster"), "{said}");
+    let output = refuses_to_start(&mut cluster, lost, &[]);
+    assert!(output.contains("node 2 was removed from cluster"), "{output}");
     let token = cluster.join_token().unwrap();
-    let said = refuses_to_start(&mut cluster, lost, &["--join", &token]);
-    assert!(said.contains("start with an empty data directory"), "{said}");
+    let output = refuses_to_start(&mut cluster, lost, &["--join", &token]);
+    assert!(output.contains("start with an empty data directory"), "{output}");
     cluster.forget(lost);
 
     cluster.add_node().unwrap();
@@ -119,8 +119,8 @@ fn an_emptied_folder() {
 
     let other = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
     cluster.node(first).stop().unwrap();
-    let said = refuses_to_start(&mut cluster, first, &["--join", &other.join_token().unwrap()]);
-    assert!(said.contains("and the token to another cluster"), "{said}");
+    let output = refuses_to_start(&mut cluster, first, &["--join", &other.join_token().unwrap()]);
+    assert!(output.contains("and the token to another cluster"), "{output}");
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -154,8 +154,8 @@ fn an_old_copy_of_a_folder() {
     for other in (0..3).filter(|other| *other != place) {
         cluster.node(other).start(&[]).unwrap();
     }
-    let said = refuses_to_start(&mut cluster, place, &[]);
-    assert!(said.contains("this data directory is an old copy"), "{said}");
+    let output = refuses_to_start(&mut cluster, place, &[]);
+    assert!(output.contains("this data directory is an old copy"), "{output}");
     cluster.node(place).start(&[]).unwrap();
     (0..3).for_each(|place| cluster.node(place).wait_ready().unwrap());
     produce(&cluster, 50);

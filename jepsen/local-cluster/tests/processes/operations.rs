@@ -1,4 +1,4 @@
-//! What operators do, under load and with the real command line: drain, remove, transfer, replace, stop.
+//! Cluster operations, under load and with the real command line: drain, remove, transfer, replace, stop.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -38,8 +38,8 @@ async fn membership_changes_under_load() {
     assert!(cluster.fleetline(&["cluster", "remove", "3"]).is_err(), "a node with replicas isn't removed");
     cluster.fleetline(&["cluster", "remove", "2"]).unwrap();
     let removed = cluster.place_of(2).unwrap();
-    let said = tokio::task::block_in_place(|| cluster.node(removed).wait_end()).unwrap();
-    assert!(said.contains("node 2 was removed from cluster"), "{said}");
+    let output = tokio::task::block_in_place(|| cluster.node(removed).wait_end()).unwrap();
+    assert!(output.contains("node 2 was removed from cluster"), "{output}");
     cluster.forget(removed);
     wait(&mut cluster, |status| node(status, 2).is_null());
 
@@ -61,7 +61,7 @@ async fn membership_changes_under_load() {
 
     cluster.write_endpoints().unwrap();
     tokio::task::block_in_place(|| restart_in_turn(&mut cluster));
-    // What is wrong and what moves is told.
+    // Problems and replica moves are reported.
     assert!(cluster.fleetline(&["cluster", "moves", "--json"]).unwrap().starts_with('['));
     // Replicas that were filled from others have the same rows.
     let compared = cluster.fleetline(&["cluster", "compare"]).unwrap();
@@ -89,8 +89,8 @@ fn restart_in_turn(cluster: &mut LocalCluster) {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut said = BufReader::new(turn.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(said.any(|line| line.contains("node 1 has not restarted yet")));
+    let mut log_lines = BufReader::new(turn.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(log_lines.any(|line| line.contains("node 1 has not restarted yet")));
     assert!(marker.exists());
     let second = cluster.fleetline(&["cluster", "turn", "4", "--wait", "1s", "--", "true"]).unwrap_err();
     assert!(second.to_string().contains("another node holds the restart lock"), "{second}");
@@ -98,7 +98,7 @@ fn restart_in_turn(cluster: &mut LocalCluster) {
     let place = cluster.place_of(1).unwrap();
     cluster.node(place).stop().unwrap();
     cluster.node(place).start(&[]).unwrap();
-    let rest: Vec<String> = said.collect();
+    let rest: Vec<String> = log_lines.collect();
     assert!(turn.wait().unwrap().success(), "{rest:?}");
     assert_eq!(http_get(cluster.node(place).addresses().ops, "/readyz").unwrap().0, 200, "{rest:?}");
 }

@@ -51,9 +51,9 @@ fn settings_are_those_of_the_time_and_permissions_are_the_newest() {
     cluster.node(0).kill().unwrap();
     let data = cluster.node(0).folder().to_owned();
     std::fs::remove_dir_all(&data).unwrap();
-    let said =
+    let output =
         cluster.fleetline(&["restore", &place, "--data", data.to_str().unwrap(), "--at", &at]).unwrap();
-    assert!(said.contains("stream late: not restored") && !said.contains("older"), "{said}");
+    assert!(output.contains("stream late: not restored") && !output.contains("older"), "{output}");
     cluster.node(0).start(&[]).unwrap();
     cluster.node(0).wait_ready().unwrap();
     run(&cluster, "cluster resume");
@@ -91,9 +91,9 @@ fn a_restore_ends_before_a_lost_entry_and_says_so() {
     cluster.node(0).kill().unwrap();
     let data = cluster.node(0).folder().to_owned();
     std::fs::remove_dir_all(&data).unwrap();
-    let said =
+    let output =
         cluster.fleetline(&["restore", &place, "--data", data.to_str().unwrap(), "--at", &at]).unwrap();
-    assert!(said.contains("at a damaged entry"), "{said}");
+    assert!(output.contains("at a damaged entry"), "{output}");
     cluster.node(0).start(&[]).unwrap();
     cluster.node(0).wait_ready().unwrap();
     assert!(cluster.fleetline(&["stream", "consume", "--max", "2"]).unwrap().contains("second"));

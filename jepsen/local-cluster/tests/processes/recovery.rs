@@ -4,8 +4,8 @@ use fleetline_local_cluster::{ClusterOptions, LocalCluster};
 
 use crate::after_restore::{assert_offsets_rose, next_desired_version, offsets};
 
-/// What is left isn't taken for a cluster, and says what to do. Recovered, it has all records and takes new ones; a new
-/// node fills up from it; the lost ones come back and are kept out, also by two of them together.
+/// The remaining node doesn't act as a cluster, and says what to do. Recovered, it has all records and takes new ones;
+/// a new node fills up from it; the lost ones come back and are kept out, also by two of them together.
 #[test]
 fn a_lost_majority() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 2 }).unwrap();
@@ -63,8 +63,8 @@ fn a_lost_majority() {
 
     lost.iter().for_each(|place| cluster.node(*place).start(&[]).unwrap());
     for place in &lost {
-        let said = cluster.node(*place).wait_end().unwrap();
-        assert!(said.contains("was recovered without node"), "{said}");
+        let output = cluster.node(*place).wait_end().unwrap();
+        assert!(output.contains("was recovered without node"), "{output}");
     }
     lost.iter().rev().for_each(|place| cluster.forget(*place));
     cluster.write_endpoints().unwrap();

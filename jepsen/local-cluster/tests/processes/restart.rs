@@ -10,7 +10,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Devices that connect again and again while the node stops.
 const RESTLESS: usize = 4;
 
-/// Logs in again and again until the port is closed. Whoever gets as far as a login hears an answer: SDKs take an end
+/// Logs in again and again until the port is closed. A client that reaches the login gets a response: SDKs take an end
 /// within their handshake for the hub's last word, and stay away.
 fn log_in_until_closed(device: &Device, node: NodeAddresses) {
     loop {
@@ -21,14 +21,14 @@ fn log_in_until_closed(device: &Device, node: NodeAddresses) {
             // The system's own word for a port that closes at this very moment.
             Err((ErrorKind::ConnectionReset | ErrorKind::BrokenPipe, _)) => {}
             // 3: later.
-            Err((ErrorKind::PermissionDenied, said)) if said.ends_with("code 3") => {}
-            Err((kind, said)) => panic!("{kind:?}: {said}"),
+            Err((ErrorKind::PermissionDenied, reason)) if reason.ends_with("code 3") => {}
+            Err((kind, reason)) => panic!("{kind:?}: {reason}"),
         }
     }
 }
 
 /// Once the first connection ends, the node's ports are closed, it says that it isn't ready, and others lead what it
-/// led. Each connection ends in order, and its device is let in elsewhere at once.
+/// led. Each connection ends in order, and its device is accepted elsewhere at once.
 #[test]
 fn a_planned_restart() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 4 }).unwrap();

@@ -1,4 +1,4 @@
-//! Free topics with `rumqttc`, the client that most programs in Rust have, while its node is killed.
+//! MQTT topics with `rumqttc`, the client that most programs in Rust have, while its node is killed.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -91,7 +91,7 @@ async fn rumqttc_outlives_its_node() {
     receive(&mut packets, publish(&client, "calm", &all).await).await;
 
     let mut sent = publish(&client, "before", &all[1..]).await;
-    // Some are on their way in both directions.
+    // Some are in flight in both directions.
     sent.remove(&timeout(STEP_TIMEOUT, next_text(&mut packets)).await.unwrap());
     node.send_replace(cluster.node(1).addresses().mqtt);
     cluster.node(0).kill().unwrap();

@@ -2,8 +2,8 @@
 
 use fleetline_local_cluster::{ClusterOptions, LocalCluster};
 
-/// A setting is listed, shown, changed in a file and by parts; the hub then does what it says. What can't be is refused
-/// and changes nothing.
+/// A setting is listed, shown, changed in a file and by parts; the hub then does what it says. An invalid value is
+/// refused and changes nothing.
 #[test]
 fn settings_are_shown_and_changed() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
@@ -42,13 +42,13 @@ fn settings_are_shown_and_changed() {
 
     // Refused by the table before it is sent, and by the hub, which alone knows from where it is asked.
     let before = settings(&["list"]).unwrap();
-    for (wrong, told) in [
+    for (wrong, expected) in [
         (&["access", "ipRules=[{\"mask\": \"10.0.0.0/33\", \"allow\": true}]"][..], "ipRules[0].mask: "),
         (&["access", "ipRules=[{\"mask\": \"0.0.0.0/0\", \"allow\": false}]"], "would block the address"),
         (&["policies", "--remove", "iothubowner"], "no policy would be left"),
     ] {
         let error = settings(&[&["set"][..], wrong].concat()).unwrap_err().to_string();
-        assert!(error.contains(told), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
     assert_eq!(settings(&["list"]).unwrap(), before);
 }

@@ -148,8 +148,8 @@ fn a_stale_spare_is_not_used() {
     flip(&mut cluster, "MANIFEST", |_| 9);
 
     cluster.node(0).start(&[]).unwrap();
-    let said = cluster.node(0).wait_end().unwrap();
-    assert!(said.contains("doesn't continue it") && said.contains("`fleetline restore "), "{said}");
+    let output = cluster.node(0).wait_end().unwrap();
+    assert!(output.contains("doesn't continue it") && output.contains("`fleetline restore "), "{output}");
 }
 
 #[test]

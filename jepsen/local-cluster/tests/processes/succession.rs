@@ -23,7 +23,7 @@ fn a_killed_leader_is_succeeded_at_once() {
     }
 }
 
-/// A request that is on its way to a frozen leader is given up once there is another one: the device's message needs
+/// A request that is in flight to a frozen leader is given up once there is another one: the device's message needs
 /// less than the ten seconds that a node may take to answer.
 #[test]
 fn nobody_waits_for_a_frozen_leader() {

@@ -35,7 +35,7 @@ fn replace_authority(cluster: &mut LocalCluster, place: usize) {
 }
 
 /// Three empty nodes become one cluster, whichever starts first. One that comes back without its disk, with the same
-/// arguments, finds the others and takes its own place again, also after the cluster's authority was replaced.
+/// arguments, finds the others and takes its own place again, also after the cluster's CA was replaced.
 #[test]
 fn nodes_that_start_the_same_way() {
     let (mut cluster, arguments) =

@@ -1,4 +1,4 @@
-//! Rights are taken back while a cluster runs: a node in the wrong hands, certificates, the cluster's authority.
+//! Access is revoked while a cluster runs: a node in the wrong hands, certificates, the cluster's CA.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ fn copy_client(from: &Path, to: &Path) {
 }
 
 /// A running node is thrown out: it loses every right at once, and stops; the cluster loses no record, and goes on.
-/// Clients do what their certificates say, until these are revoked. Who did it is known.
+/// Clients do what their certificates say, until these are revoked. The actor is recorded.
 #[test]
 fn rights_are_taken_back() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 2 }).unwrap();
@@ -35,8 +35,8 @@ fn rights_are_taken_back() {
     with(&cluster, &stolen, &["cluster", "status"]).unwrap();
 
     cluster.fleetline(&["cluster", "expel", "3"]).unwrap();
-    let said = cluster.node(place).wait_end().unwrap();
-    assert!(said.contains("node 3 was removed from cluster"), "{said}");
+    let output = cluster.node(place).wait_end().unwrap();
+    assert!(output.contains("node 3 was removed from cluster"), "{output}");
     cluster.forget(place);
     cluster.write_endpoints().unwrap();
     std::fs::copy(cluster.context().join("endpoints"), stolen.join("endpoints")).unwrap();
@@ -65,8 +65,8 @@ fn rights_are_taken_back() {
     }
 }
 
-/// Another authority takes the former one's place step by step, and nobody who follows is ever without a node. At last
-/// the former one's certificates open nothing; a node that joins then is let in.
+/// Another CA takes the former one's place step by step, and nobody who follows is ever without a node. At last the
+/// former one's certificates open nothing; a node that joins then is accepted.
 #[test]
 fn another_authority() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
@@ -85,9 +85,9 @@ fn another_authority() {
     {
         cluster.fleetline(&["cluster", "authority", step]).unwrap();
         loop {
-            let told = cluster.fleetline(&["cluster", "authority"]).unwrap();
+            let rotation = cluster.fleetline(&["cluster", "authority"]).unwrap();
             let is_renewed = step == "begin" || key(&written) != key(&old);
-            if told.contains(next) && certificates(&authority()) == trusted && is_renewed {
+            if rotation.contains(next) && certificates(&authority()) == trusted && is_renewed {
                 break;
             }
             std::thread::sleep(std::time::Duration::from_millis(100));

@@ -14,7 +14,7 @@ use crate::account::{SharedAccount, check, connect, produce};
 /// Devices that send at the same time, and records of each that wait for an answer.
 const DEVICES: usize = 8;
 const WINDOW: usize = 400;
-/// What is measured between two restarts.
+/// The duration of the measurement between two restarts.
 const TIME_BETWEEN_RESTARTS: Duration = Duration::from_secs(3);
 /// The feature level of the current code.
 const LEVEL: u32 = 4;

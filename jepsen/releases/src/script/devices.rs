@@ -160,7 +160,7 @@ async fn sessions(script: &mut Script<'_>) {
     script.device(open(key("d1"), version, place(1, 3), true), true).await;
 }
 
-/// What is written only when the feature level has risen: how long a session is kept.
+/// Data that is written only when the feature level has risen: how long a session is kept.
 pub(super) async fn of_level_2(script: &mut Script<'_>) {
     let auth_version = script.auth_version("d1");
     let key = key("d1");

@@ -1,5 +1,5 @@
-//! What consensus alone doesn't bring into a log within a short life: entries cut off, purged, installed with a
-//! snapshot, groups that left. On groups that nobody else uses.
+//! Log operations that consensus alone doesn't bring into a log within a short life: entries cut off, purged, installed
+//! with a snapshot, groups that left. On groups that nobody else uses.
 
 use std::sync::mpsc::channel;
 

@@ -1,5 +1,5 @@
-//! Devices over AMQP: telemetry, one message after the other, each once the one before was answered. What had no
-//! answer is sent again over the next connection.
+//! Devices over AMQP: telemetry, one message after the other, each once the one before was answered. An unanswered
+//! message is sent again over the next connection.
 //!
 //! The client is as small as that needs: one session, one link. The long-lived devices use its [`Session`] too.
 //!
@@ -101,8 +101,10 @@ impl Link {
         let id = self.session.transfer(0, &payload);
         let mut until = self.until;
         let accepted = self.session.wait(|frame| match performative(frame)?.0 {
-            Performative::Disposition(said) if said.first <= id && id <= said.last.unwrap_or(said.first) => {
-                Ok(Some(matches!(said.state, Some(DeliveryState::Accepted))))
+            Performative::Disposition(disposition)
+                if disposition.first <= id && id <= disposition.last.unwrap_or(disposition.first) =>
+            {
+                Ok(Some(matches!(disposition.state, Some(DeliveryState::Accepted))))
             }
             Performative::Flow(flow) => {
                 until = room(&flow).unwrap_or(until);
@@ -255,7 +257,7 @@ fn credit(frame: &Frame<'_>) -> Done<Option<u32>> {
     }
 }
 
-/// What a flow allows: one link has the whole session.
+/// The credit that a flow grants: one link has the whole session.
 fn room(flow: &Flow) -> Option<u32> {
     let session = flow.next_incoming_id.unwrap_or(0) + flow.incoming_window;
     let link = flow.link_credit.map(|credit| flow.delivery_count.unwrap_or(0) + credit)?;

@@ -50,7 +50,7 @@ pub(super) struct Login {
     pub(super) password: String,
 }
 
-/// What the links of a device share.
+/// The state that the links of a device share.
 #[derive(Clone)]
 pub(super) struct Device {
     pub(super) shared: Shared,
@@ -66,7 +66,7 @@ impl Device {
         Device { shared: shared.clone(), login: Arc::new(login), next: Arc::default(), every }
     }
 
-    /// What its next record says.
+    /// The text of its next record.
     pub(super) fn next_text(&self) -> String {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         format!("{}/{number}", self.login.device)
@@ -103,11 +103,11 @@ struct Open {
     text: String,
     invoke: u64,
     invoked: Instant,
-    /// Its packet identifier, once it is on its way.
+    /// Its packet identifier, once it is in flight.
     id: Option<u16>,
 }
 
-/// One connection. What is unanswered when it is dropped stays unknown.
+/// One connection. Messages that are unanswered when it is dropped have an unknown outcome.
 struct Link {
     device: Device,
     process: u32,
@@ -244,12 +244,12 @@ pub(super) async fn call(
         let (process, invoke) = begin(&shared);
         let answer = asker.ask(call).await;
         let outcome = answer.outcome();
-        let said = match answer {
+        let response = match answer {
             Answer::Done(reply) => reply.json().ok(),
             _ => None,
         };
-        let said = said.as_ref().and_then(|reply| reply["payload"]["answer"].as_str());
-        let value = said.map_or(0, |said| hash_bytes(said.as_bytes()));
+        let text = response.as_ref().and_then(|reply| reply["payload"]["answer"].as_str());
+        let value = text.map_or(0, |text| hash_bytes(text.as_bytes()));
         let call = Record::new(Kind::Call, process, JOURNALLED.0);
         shared.journal.lock().complete(invoke, Record { key: number, value, outcome, ..call });
     }

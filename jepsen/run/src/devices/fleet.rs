@@ -79,7 +79,7 @@ pub struct Options {
     binary: Option<PathBuf>,
 }
 
-/// What a scenario has found.
+/// The results of a scenario.
 #[derive(Default)]
 struct Findings {
     /// Figures for the report.

@@ -128,7 +128,7 @@ pub async fn start(client: &Client, doors: &Doors) -> Result<(), String> {
 ///
 /// # Errors
 /// When it doesn't get to the end.
-pub async fn judge(client: &Client, doors: &Doors, ends: &[u64]) -> Result<Vec<String>, String> {
+pub async fn verify(client: &Client, doors: &Doors, ends: &[u64]) -> Result<Vec<String>, String> {
     let bulk = || (0..).map(PartitionId).zip(ends.iter().copied()).skip(DEVICES.0 as usize + 1);
     let mut last = 0;
     let mut since = Instant::now();

@@ -52,7 +52,7 @@ enum Protocol {
     Amqp,
 }
 
-/// What a device is and where it connects.
+/// A device's identity, and where it connects.
 struct Plan {
     login: Login,
     protocol: Protocol,
@@ -61,13 +61,13 @@ struct Plan {
     is_quiet: bool,
 }
 
-/// What the hub sends to a device, besides method calls.
+/// A message from the hub to a device, other than a method call.
 enum Update {
     Twin(Value),
     Patch(Value),
 }
 
-/// What the tasks share. A device's index is the same in `plans` and in `observed`.
+/// The state that the tasks share. A device's index is the same in `plans` and in `observed`.
 struct Shared {
     hub: String,
     plans: Vec<Plan>,

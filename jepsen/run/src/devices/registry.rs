@@ -1,4 +1,5 @@
-//! Manages devices, twins and named streams for the episodes and the group workload, which judge the answers themselves.
+//! Manages devices, twins and named streams for the episodes and the group workload, which check the answers
+//! themselves.
 
 use std::error::Error;
 use std::time::Duration;

@@ -29,13 +29,13 @@ pub(super) async fn tunnel(hub: &Hub, to: SocketAddr) -> io::Result<SocketAddr> 
             let name = name.clone();
             tokio::spawn(async move {
                 let greet = async { tls.connect(name, TcpStream::connect(to).await?).await };
-                // Whoever waits sees its connection end.
+                // The waiting client sees its connection end.
                 let Ok(Ok(node)) = timeout(GREETED_WITHIN, greet).await else { return };
-                let (mut heard, mut said) = split(client);
+                let (mut heard, mut to_client) = split(client);
                 let (mut from_node, mut to_node) = split(node);
                 tokio::select! {
                     _ = copy(&mut heard, &mut to_node) => {}
-                    _ = copy(&mut from_node, &mut said) => {}
+                    _ = copy(&mut from_node, &mut to_client) => {}
                 }
             });
         }

@@ -1,11 +1,11 @@
-//! Clients of free topics: publishers and subscribers whose sessions outlive connections and nodes.
+//! MQTT topic clients: publishers and subscribers whose sessions outlive connections and nodes.
 //!
 //! ```text
 //!   publishers, QoS 1 and 2 ── any node      what was acknowledged
 //!   readers with a session each ── any node  what came, and how often
 //!   members of a share ── any node           what came to one of them
 //! ```
-//! Judged at the end by `fleetline_checker::check_topics`: all that was acknowledged came to every reader and to each share,
+//! Checked at the end by `fleetline_checker::check_topics`: all that was acknowledged came to every reader and to each share,
 //! what was published with QoS 2 came once to the reader and the share that asked for that, each publisher's messages in order (its topics
 //! share their first two levels), and nothing that nobody has sent.
 
@@ -57,7 +57,7 @@ const SHARE: &str = "the share";
 /// A message: its publisher and its number there.
 type Name = (u64, u64);
 
-/// What was published and what came.
+/// The published and the received messages.
 #[derive(Default)]
 struct Seen {
     sent: BTreeMap<u64, u64>,
@@ -98,7 +98,7 @@ pub(super) async fn start(
         let (subscribed, mut is_subscribed) = watch::channel(false);
         let work = read(seen.clone(), door, reader, subscribed, until.clone());
         readers.push(tokio::spawn(work));
-        // What is published from now on is for it.
+        // It must receive all messages published from now on.
         drop(is_subscribed.wait_for(|is| *is).await);
     }
     let every = (lasts * PUBLISHERS as u32 / MESSAGES_MAX).max(EVERY_MIN);
@@ -163,7 +163,7 @@ fn topic_of((publisher, number): Name) -> String {
     format!("chaos/{publisher}/{}", number % TOPICS)
 }
 
-/// What a message says.
+/// Parses the name in a message.
 fn name_of(text: &str) -> Option<Name> {
     let (of, number) = text.split_once(' ')?;
     Some((of.parse().ok()?, number.parse().ok()?))
@@ -186,7 +186,7 @@ async fn read(
         };
         match event {
             Event::Subscribed => drop(subscribed.send_replace(true)),
-            // What nobody can have sent counts as such.
+            // A message that nobody can have sent is counted as such.
             Event::Came(Message { text, .. }) | Event::Kept(Message { text, .. }) => {
                 seen.lock().came.entry(audience).or_default().push(name_of(&text).unwrap_or((u64::MAX, 0)))
             }
@@ -197,7 +197,7 @@ async fn read(
 
 impl Topics {
     /// Waits until everything has come, and says what is wrong.
-    pub async fn judge(self) -> Vec<String> {
+    pub async fn verify(self) -> Vec<String> {
         for publisher in self.publishers {
             drop(publisher.await);
         }
@@ -216,7 +216,7 @@ impl Topics {
                 }
             }
         }
-        // What comes twice may come late.
+        // Duplicates may arrive late.
         sleep(Duration::from_secs(2)).await;
         self.done.send_replace(true);
         for reader in self.readers {
@@ -224,7 +224,7 @@ impl Topics {
         }
         let seen = self.seen.lock();
         eprintln!("MQTT topics: {} messages acknowledged, missing: {missing:?}", seen.acknowledged.len());
-        seen.judge()
+        seen.verify()
     }
 }
 
@@ -247,11 +247,11 @@ impl Seen {
         })
     }
 
-    fn judge(&self) -> Vec<String> {
+    fn verify(&self) -> Vec<String> {
         topic_violations(&self.history()).into_iter().map(|found| found.to_string()).collect()
     }
 
-    /// What was seen, in an order that fits: first all subscriptions, then what was published, then what came.
+    /// The observations in a valid order: all subscriptions, then the publications, then the deliveries.
     fn history(&self) -> History {
         let mut records: Vec<Record> = Vec::new();
         let mut add = |record: Record| {
@@ -281,7 +281,7 @@ impl Seen {
                 let partition = match audience {
                     // Its members take turns: what holds is the order of each topic.
                     SHARE => (came.1 % TOPICS) as u32,
-                    // What is bound to a member that is away is overtaken.
+                    // Messages that are bound to an offline member are overtaken.
                     EXACT => came.1 as u32,
                     _ => 0,
                 };
@@ -309,11 +309,11 @@ mod tests {
             let acknowledged = all.into_iter().collect();
             Seen { sent, acknowledged, came: came.into() }
         };
-        assert!(good().missing() == [0; 4] && good().judge().is_empty());
+        assert!(good().missing() == [0; 4] && good().verify().is_empty());
         let check = |change: fn(&mut Seen), expected: &str| {
             let mut seen = good();
             change(&mut seen);
-            let wrong = seen.judge();
+            let wrong = seen.verify();
             assert!(wrong.len() == 1 && wrong[0].contains(expected), "{expected}: {wrong:?}");
         };
         check(|seen| seen.came.get_mut("often").unwrap().truncate(3), "NeverArrived");

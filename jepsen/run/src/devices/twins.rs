@@ -10,7 +10,7 @@ use super::{Answer, Asker, DEVICES};
 use crate::load::Shared;
 use crate::random::Random;
 
-/// What an answer says of a twin.
+/// The state of a twin in a response.
 struct Seen {
     version: u64,
     etag: String,

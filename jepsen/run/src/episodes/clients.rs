@@ -37,7 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The running clients. They end when this is dropped.
 pub struct Clients {
-    /// What they have written and read.
+    /// The records that they have written and read.
     pub ledger: Arc<Mutex<Ledger>>,
     record_bytes: Arc<AtomicUsize>,
     _tasks: JoinSet<()>,
@@ -120,7 +120,7 @@ async fn follow(client: Client, partition: PartitionId, ledger: Arc<Mutex<Ledger
     }
 }
 
-/// What a reader got.
+/// The records that a reader received.
 #[derive(Default)]
 struct Reading {
     records: Vec<(u64, usize)>,
@@ -157,7 +157,7 @@ impl Reading {
     }
 }
 
-/// Reads a whole partition from one node, and has the ledger judge it. Returns whether the reader was told of a gap, or
+/// Reads a whole partition from one node, and has the ledger check it. Returns whether the reader was told of a gap, or
 /// `None` if the node has no replica.
 ///
 /// # Errors
@@ -189,7 +189,7 @@ pub async fn check_records(
             consumer.seek(ReadFrom::Earliest);
         }
     }
-    ledger.lock().judge(partition.0, &due, &reading.records, &reading.others);
+    ledger.lock().verify(partition.0, &due, &reading.records, &reading.others);
     Ok(Some(reading.has_gap))
 }
 

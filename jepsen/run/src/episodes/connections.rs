@@ -18,7 +18,7 @@ const LONG: [Range<u64>; 3] = [25_000..40_000, 40_000..90_000, 119_000..120_000]
 /// The time for changes in flight to reach the quiet devices before a fault, in milliseconds.
 const QUIET: Range<u64> = 1_000..1_500;
 
-/// What happens to a node.
+/// The fault that hits a node.
 #[derive(Clone, Copy)]
 enum Silence {
     Frozen,

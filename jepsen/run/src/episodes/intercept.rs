@@ -29,7 +29,7 @@ pub fn compile(folder: &Path) -> io::Result<PathBuf> {
     Ok(library)
 }
 
-/// What happens instead of a sync.
+/// The fault that replaces a sync.
 #[derive(Clone, Copy, Debug)]
 pub enum Strike {
     /// The process is killed, so its last write is only in the page cache.

@@ -1,11 +1,11 @@
-//! Keeps what the clients of the episodes wrote, and judges what they read.
+//! Keeps what the clients of the episodes wrote, and checks what they read.
 //!
 //! The history checkers assume that a record keeps its offset and that no acknowledged record is lost. Neither holds after
 //! damage to the only replica, so the episodes have this ledger instead. Each record and device has a number, which is part of
 //! its bytes ([`marker`]). The campaign can therefore tell exactly which of them a damaged frame held.
 //!
 //! Rules:
-//! 1. What was acknowledged or read stays, unless it is excused. Retention may delete the oldest records.
+//! 1. An acknowledged or read record stays, unless it is excused. Retention may delete the oldest records.
 //! 2. An offset names one record forever, and a twin version is issued once.
 //! 3. A record keeps its offset, appears once and stays in order. A recovery moves all records above all earlier offsets, and
 //!    may repeat the records of its own episode.
@@ -75,7 +75,7 @@ enum Named {
 #[derive(Debug, Default)]
 pub struct Ledger {
     items: Vec<Item>,
-    /// What each partition and offset names.
+    /// The record that each partition and offset names.
     offsets: BTreeMap<(u32, u64), Named>,
     /// By partition: the highest offset that was seen before the last recovery.
     renumbered_above: BTreeMap<u32, u64>,
@@ -220,8 +220,8 @@ impl Ledger {
         (0..self.next()).filter(|number| is_due(&self.items[*number])).collect()
     }
 
-    /// Judges a complete read of a partition: its offsets and numbers, and the offsets of events and of announced gaps.
-    pub fn judge(&mut self, partition: u32, due: &[usize], read: &[(u64, usize)], others: &[Range<u64>]) {
+    /// Checks a complete read of a partition: its offsets and numbers, and the offsets of events and of announced gaps.
+    pub fn verify(&mut self, partition: u32, due: &[usize], read: &[(u64, usize)], others: &[Range<u64>]) {
         let found: BTreeSet<usize> = read.iter().map(|(_, number)| *number).collect();
         let kept: usize = found.iter().filter_map(|number| self.items[*number].bytes).sum();
         let is_trimmed = self.retention.is_some_and(|limit| kept >= limit / 2);
@@ -291,12 +291,12 @@ mod tests {
         for (offset, number) in read {
             ledger.read(0, *offset, &body(*number, BYTES));
         }
-        ledger.judge(0, &due, read, &[gap]);
+        ledger.verify(0, &due, read, &[gap]);
         ledger.findings.texts.join("; ")
     }
 
     #[test]
-    fn only_destroyed_records_may_be_missing_and_readers_are_told() {
+    fn only_destroyed_records_may_be_missing_and_gaps_are_reported() {
         let read = [(0, 0), (2, 2), (3, 3)];
         assert_eq!(violations(|ledger| ledger.excuse(1), &read, 1..2), "");
         assert!(violations(|ledger| ledger.excuse(2), &read, 1..2).contains("record 1 at offset 1"));

@@ -19,7 +19,7 @@ use crate::random::Random;
 const LASTS: Range<u64> = 50_000..55_000;
 /// Long enough for an outage of 15 s. In milliseconds.
 const LASTS_BRIEFLY: Range<u64> = 25_000..30_000;
-/// What a full disk still has. It is less than the nodes' reserve.
+/// The free space of a full disk. It is less than the nodes' reserve.
 const FULL_LEFT: u64 = 48 << 20;
 /// The delay of a sync that never returns.
 const STALLED: Duration = Duration::from_secs(24 * 3600);

@@ -1,6 +1,6 @@
 //! The steps of the episodes with disk and clock faults, and the second fault that strikes during their repair.
 //!
-//! A script only causes faults and says what they permit. `Testbed::check` judges the result.
+//! A script only causes faults and says what they permit. `Testbed::check` checks the result.
 //!
 //! Invariant: only the first node's disk loses synced data, so a cluster of three always keeps two copies. The exception is
 //! the survivor's episode, which excuses what only the lost nodes had.
@@ -18,7 +18,7 @@ use super::clients::{LARGE, PAUSED, SMALL};
 use super::intercept::Strike;
 use super::ledger::PARTITIONS;
 use super::segments::{Damage, inflict};
-use super::testbed::{PATIENCE, Testbed, failure};
+use super::testbed::{Testbed, WAIT_LIMIT, failure};
 use crate::clocks::{self, DAY};
 use crate::devices::{Doors, Registry};
 use crate::load::device_of;
@@ -27,7 +27,7 @@ use crate::world::empty_folder;
 
 /// How long a fault gets to take effect.
 const EFFECT_WITHIN: Duration = Duration::from_secs(15);
-/// How long after a clock step tokens must be judged by the new time.
+/// How long after a clock step tokens must be validated against the new time.
 const TOKENS_WITHIN: Duration = Duration::from_secs(120);
 /// A start makes about so many syncs.
 const START_SYNCS: u64 = 25;
@@ -419,7 +419,7 @@ impl Testbed<'_> {
         intercept.arm_while(Strike::Kill, self.random.within(1..6), "/", &pending)?;
         let end = self.status_of_first_partition(1, "end");
         self.cluster.node(0).start(&[])?;
-        self.wait(PATIENCE, |bed| bed.is_down(0) || bed.status_of_first_partition(0, "end") >= end)?;
+        self.wait(WAIT_LIMIT, |bed| bed.is_down(0) || bed.status_of_first_partition(0, "end") >= end)?;
         let has_fired = intercept.disarm();
         self.kill(0)?;
         if !(has_fired && pending.exists()) {

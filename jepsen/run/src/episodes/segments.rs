@@ -25,7 +25,7 @@ const BLOCK_BYTES: usize = 4096;
 /// Half of the targets are among so many last records of their segment, which the state may not cover yet.
 const RECENT: usize = 5;
 
-/// What the disk does.
+/// The kind of disk damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
     /// One bit of a frame changes.

@@ -26,14 +26,14 @@ use crate::random::Random;
 use crate::tools::run;
 
 /// The longest time for anything that the product must do.
-pub const PATIENCE: Duration = Duration::from_secs(150);
+pub const WAIT_LIMIT: Duration = Duration::from_secs(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OPTIONS: [&str; 4] =
     ["env", "FLEETLINE_LOG_SEGMENT=4 MiB", "FLEETLINE_FLUSH_EVERY=2s", "FLEETLINE_DISK_RESERVE=64 MiB"];
 /// `fleetline recover` makes about so many syncs.
 const RECOVERY_SYNCS: u64 = 30;
 
-/// What an episode's faults permit the product to do.
+/// The behavior that an episode's faults permit.
 #[derive(Clone, Copy, Default)]
 pub struct Allowed {
     /// A node may exit by itself.
@@ -42,7 +42,7 @@ pub struct Allowed {
     pub recovery: bool,
 }
 
-/// What kind of cluster an episode needs.
+/// The kind of cluster that an episode needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     /// The number of nodes at its start.
@@ -75,13 +75,13 @@ pub struct Testbed<'a> {
     _folder: tempfile::TempDir,
     /// The network and the tools.
     pub machine: &'a Machine,
-    /// What the cluster was like at its start.
+    /// The cluster's shape at its start.
     pub shape: Shape,
-    /// What the observer demands of this cluster.
+    /// The observer's demands on this cluster.
     pub demands: Demands,
     /// The choices of the current episode.
     pub random: Random,
-    /// What the current episode permits.
+    /// The behavior that the current episode permits.
     pub allowed: Allowed,
     /// The faults of the current episode that have taken effect.
     pub effects: Vec<String>,
@@ -288,10 +288,10 @@ impl<'a> Testbed<'a> {
 
     /// Waits for something that the product must do.
     pub fn require(&mut self, what: &str, done: impl FnMut(&mut Self) -> bool) -> io::Result<()> {
-        if self.wait(PATIENCE, done)? {
+        if self.wait(WAIT_LIMIT, done)? {
             return Ok(());
         }
-        let mut text = format!("not within {} s: {what}", PATIENCE.as_secs());
+        let mut text = format!("not within {} s: {what}", WAIT_LIMIT.as_secs());
         for place in self.all() {
             let issues = self.page(place, "/health").to_string();
             text += &format!("\nhealth of node {}: {issues:.600}", self.cluster.node(place).number());
@@ -391,7 +391,7 @@ impl<'a> Testbed<'a> {
                 let ledger = ledger.clone();
                 let read =
                     runtime.spawn(async move { check_records(&context, node, partition, &ledger).await });
-                while !self.wait(PATIENCE, |_| read.is_finished())? {}
+                while !self.wait(WAIT_LIMIT, |_| read.is_finished())? {}
                 let read = runtime
                     .block_on(read)?
                     .or_else(|why| failure(format!("{partition} on {node}: {why}")))?;

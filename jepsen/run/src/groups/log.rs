@@ -13,7 +13,7 @@ pub struct Log(Arc<Mutex<State>>);
 /// How far a scenario has come. Retries and repeated deliveries don't change it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// What the scenario is doing, to follow the word "while".
+    /// The scenario's current step, phrased to follow the word "while".
     pub step: &'static str,
     /// The records that the scenario has stored according to its plan.
     pub stored: u64,

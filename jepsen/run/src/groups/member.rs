@@ -16,10 +16,10 @@ use super::log::Log;
 
 const GROUP: &str = "service";
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// What a slow handler takes for each batch.
+/// The time that a slow handler takes for each batch.
 const SLOW_BATCH: Duration = Duration::from_millis(200);
-/// What a slow handler takes for its first batch: more than the session timeout, so that unread records pile up while
-/// heartbeats are due.
+/// The time that a slow handler takes for its first batch: more than the session timeout, so that unread records pile
+/// up while heartbeats are due.
 const SLOW_FIRST_BATCH: Duration = Duration::from_secs(12);
 
 /// How long a member takes to handle its records.
@@ -47,8 +47,8 @@ pub struct Member {
 impl Member {
     /// Starts an instance on the stream of `client`.
     pub fn start(client: Client, options: MemberOptions, handler: Handler, log: Log) -> Member {
-        let (exit, told) = watch::channel(None);
-        let instance = Instance { client, options, handler, log, exit: told, batches: 0 };
+        let (exit, exit_receiver) = watch::channel(None);
+        let instance = Instance { client, options, handler, log, exit: exit_receiver, batches: 0 };
         Member { exit, task: tokio::spawn(instance.run()) }
     }
 
@@ -96,8 +96,8 @@ impl Instance {
             let is_missing =
                 matches!(ended, Err(GroupError::Client(ClientError::Hub(HubError::NotFound(_)))));
             // A node that doesn't know the new stream yet may refuse the join.
-            let is_told = is_missing && has_joined;
-            self.log.record(if is_told {
+            let is_notified = is_missing && has_joined;
+            self.log.record(if is_notified {
                 GroupStep::NotFound { member }
             } else {
                 GroupStep::Ended { member }

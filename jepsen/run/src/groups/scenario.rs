@@ -43,7 +43,7 @@ const MARKER_INTERVAL: Duration = Duration::from_secs(20);
 /// How often a partition is asked for its start before a gap counts as false. A former leader may answer at first.
 const START_ANSWERS: u32 = 120;
 
-/// What differs between scenarios.
+/// The parameters that differ between scenarios.
 #[derive(Clone, Copy)]
 pub struct Plan {
     number: u32,

@@ -1,4 +1,4 @@
-//! What can be wrong with a link, and what of it each nemesis chooses.
+//! The impairments of a link, and those that each nemesis chooses.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use crate::random::Random;
 /// Bytes of a frame before its packet.
 const ETHERNET: usize = 14;
 
-/// What is wrong with a link, in both directions. By default nothing.
+/// The impairments of a link, in both directions. By default nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Conditions {
     /// Between these two, in µs, is the time that a frame takes.

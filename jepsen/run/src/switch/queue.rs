@@ -1,4 +1,4 @@
-//! What becomes of each frame on a bad link: whether it comes, when, how often, and how it looks then.
+//! The fate of each frame on a bad link: whether it comes, when, how often, and how it looks then.
 //!
 //! Frames wait in a heap by the time at which they are due. Time and randomness come in, nothing here waits:
 //! the same frames at the same times with the same seed have the same fate.
@@ -21,7 +21,7 @@ const CONTENT: usize = 14 + 20 + 32;
 /// Ports of nodes that speak without TLS: for operators, and for devices.
 pub const PLAIN_PORTS: [u16; 2] = [4480, 1883];
 
-/// Frames on their way through a link.
+/// Frames in transit through a link.
 pub struct Queue {
     random: Random,
     ways: [Way; 2],
@@ -34,7 +34,7 @@ pub struct Queue {
 struct Way {
     /// When all that was sent so far has left.
     free: Duration,
-    /// What frames in order take, in µs, and until when that holds.
+    /// The delay of in-order frames in µs, and until when it applies.
     delay: (u64, Duration),
     /// When the last frame in order is due.
     last: Duration,

@@ -1,5 +1,5 @@
-//! What a disk loses for good: damaged files, empty folders, old copies, a folder that is gone. And what people lose
-//! with a command.
+//! Permanent losses of a disk: damaged files, empty folders, old copies, a folder that is gone. Also losses that an
+//! operator's command causes.
 //!
 //! Invariant: disks lose something on the first host that is left only. Damage to a second one could meet the same
 //! records, and nobody promises those.
@@ -17,7 +17,7 @@ use crate::tools::run;
 /// In so long a replica is refilled.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What was done to a disk stays done when its power is cut.
+/// Makes changes to a disk survive a power cut.
 fn sync(folder: &Path) -> io::Result<()> {
     run(&["sync", "-f", &folder.display().to_string()]).map(drop)
 }
@@ -66,8 +66,8 @@ impl World {
         self.cluster.node(0).start(&[])?;
         // A snapshot that arrives is there for moments only.
         let begun = Instant::now();
-        let patience = Duration::from_millis(random.within(2_000..8_000));
-        while begun.elapsed() < patience && !Part::Snapshots.is_there(&folder)? {
+        let time_limit = Duration::from_millis(random.within(2_000..8_000));
+        while begun.elapsed() < time_limit && !Part::Snapshots.is_there(&folder)? {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.start_ended()?;
@@ -146,8 +146,8 @@ impl World {
                 _ => ["cluster", "replace", living, other],
             };
             let line = words.join(" ");
-            if let Ok(said) = self.cluster.fleetline(&words) {
-                self.complaints.push(format!("`fleetline {line}` takes a living node away: {said}"));
+            if let Ok(output) = self.cluster.fleetline(&words) {
+                self.complaints.push(format!("`fleetline {line}` takes a living node away: {output}"));
             }
             typed.push(line);
         }

@@ -1,4 +1,4 @@
-//! What new replicas spent their time on, as the nodes' metrics tell.
+//! The phases in which new replicas spent their time, according to the nodes' metrics.
 //!
 //! Read before and after a node is replaced (`world.rs`). A node that doesn't answer, or has restarted in between, takes its
 //! part with it: these are figures for the report, no verdict.
@@ -47,7 +47,7 @@ impl Phases {
         }
     }
 
-    /// What has come since `before`, the longest phase first: how many replicas had it, and how long each on average.
+    /// The changes since `before`, the longest phase first: how many replicas had it, and how long each on average.
     pub(super) fn since(&self, before: &Phases) -> String {
         let new = self.0.iter().map(|(phase, (seconds, count))| {
             let (former, known) = before.0.get(phase).copied().unwrap_or_default();

@@ -166,7 +166,7 @@ impl Bug {
     }
 }
 
-/// What the searches for all bugs share.
+/// The state that the searches for all bugs share.
 struct Search<'a> {
     arguments: &'a Arguments,
     recorded: RecordedSeeds,
@@ -210,9 +210,9 @@ impl Search<'_> {
         std::thread::spawn(move || {
             sender.send(stdout.and_then(|stdout| serde_json::from_reader::<_, Value>(stdout).ok()))
         });
-        let mut patience = HANG_SUSPECTED_AFTER;
+        let mut time_limit = HANG_SUSPECTED_AFTER;
         let outcome = loop {
-            if let Ok(outcome) = output.recv_timeout(patience) {
+            if let Ok(outcome) = output.recv_timeout(time_limit) {
                 break Ok(outcome.unwrap_or_default());
             }
             // Time a new control run, because the machine's load changes.
@@ -220,8 +220,8 @@ impl Search<'_> {
             if let Err(error) = self.run_control(name, seed) {
                 break Err(error);
             }
-            patience = (control_started.elapsed() * HANG_FACTOR).saturating_sub(started.elapsed());
-            if patience.is_zero() {
+            time_limit = (control_started.elapsed() * HANG_FACTOR).saturating_sub(started.elapsed());
+            if time_limit.is_zero() {
                 let hang = || json!({ "found": "the run never ends; without the bug it does" });
                 break Ok(output.try_recv().map_or_else(|_| hang(), Option::unwrap_or_default));
             }

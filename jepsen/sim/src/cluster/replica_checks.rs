@@ -26,7 +26,7 @@ pub(crate) async fn check_flushes(cluster: Rc<Cluster>) {
     }
 }
 
-/// A replica may only stop when its disk has failed. One whose rows are damaged ends alone, and starts anew.
+/// A replica may only stop when its disk has failed. One whose rows are damaged ends alone, and is rebuilt.
 pub(crate) async fn look(cluster: Rc<Cluster>) {
     loop {
         for node in cluster.nodes.iter().filter(|node| !node.is_failing()) {

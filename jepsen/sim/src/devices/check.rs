@@ -1,4 +1,4 @@
-//! What the history and the replicas may be: promises P4, P5, P9 to P13 of the device workload.
+//! Checks the history and the replicas: promises P4, P5, P9 to P13 of the device workload.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,10 @@ use fleetline_devices::{Outcome, Settle};
 
 use super::device::LOCK_MS;
 use super::history::{History, Locked, Settled};
-use super::register::{Asked, RegisterOp, Said, check_register};
+use super::register::{Asked, RegisterOp, Response, check_register};
 use crate::account::Stored;
 
-/// What one replica holds in the end.
+/// The final state of one replica.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replica {
     /// Records of devices, in order.
@@ -36,7 +36,7 @@ pub(crate) fn check(history: &History, replica: &Replica, exact: bool) -> Result
         let invoked = u64::MAX - 1;
         let completed = Some(u64::MAX);
         let span = super::history::Span { invoked, completed };
-        ops.push(RegisterOp { span, asked: Asked::Read, said: Said::Is(*version, value.clone()) });
+        ops.push(RegisterOp { span, asked: Asked::Read, response: Response::Is(*version, value.clone()) });
         let promise = if name.starts_with("twin") { "P9" } else { "P10" };
         check_register(&ops).map_err(|error| format!("{promise}: {name}: {error}"))?;
     }
@@ -76,7 +76,7 @@ fn locks(history: &History) -> Result<(), String> {
     let taken: BTreeMap<&str, &Locked> =
         history.locked.iter().map(|locked| (locked.token.as_str(), locked)).collect();
     for settled in history.settled.iter().filter(|settled| settled.span.completed.is_some()) {
-        let late = |locked: &&&Locked| settled.said_ms > locked.ms.1 + LOCK_MS;
+        let late = |locked: &&&Locked| settled.requested_ms > locked.ms.1 + LOCK_MS;
         if let Some(locked) = taken.get(settled.token.as_str()).filter(late) {
             return Err(format!("P13: {settled:?} was accepted, the lock was over: {locked:?}"));
         }
@@ -202,13 +202,13 @@ fn commands(history: &History, replica: &Replica) -> Result<(), String> {
         if let Some(before) = ended.insert(id, *outcome) {
             return Err(format!("P13: {id} ended twice, {before:?} and {outcome:?}"));
         }
-        let said = |how: Settle| {
+        let settled_as = |how: Settle| {
             history.settled.iter().filter(move |settled| settled.id == *id && settled.how == how)
         };
         let may_be = match outcome {
-            Outcome::Success => said(Settle::Complete).count() > 0,
-            Outcome::Rejected => said(Settle::Reject).count() > 0,
-            Outcome::DeliveryCountExceeded => said(Settle::Abandon).count() >= 10,
+            Outcome::Success => settled_as(Settle::Complete).count() > 0,
+            Outcome::Rejected => settled_as(Settle::Reject).count() > 0,
+            Outcome::DeliveryCountExceeded => settled_as(Settle::Abandon).count() >= 10,
             Outcome::Expired => true,
             Outcome::Purged => false,
         };
@@ -308,7 +308,7 @@ mod tests {
             token: "t".into(),
             how: Settle::Complete,
             span: span(7, 8),
-            said_ms: 70,
+            requested_ms: 70,
         }];
         let bodies =
             ["rec/thing-0/10/0", "rec/thing-0/10/1", "{\"sequenceNumber\":\"1\"}", "rec/thing-0/40/0"];
@@ -320,7 +320,7 @@ mod tests {
         (history, Replica { records, waiting, ended, events: 1, ..Replica::default() })
     }
 
-    /// What is sound passes, and each planted violation is found under its name.
+    /// A valid history passes, and each planted violation is found under its name.
     #[test]
     fn violations_are_named() {
         let (history, replica) = sound();
@@ -371,7 +371,7 @@ mod tests {
                 history.settled.clear();
                 history.locked.push(Locked { id: "a".into(), token: "u".into(), span: span(9, 10), ms });
             }),
-            ("P13", |history, _| history.settled[0].said_ms = 5000),
+            ("P13", |history, _| history.settled[0].requested_ms = 5000),
             ("P13", |history, _| {
                 let back = Settled { id: "b".into(), how: Settle::Abandon, ..history.settled[0].clone() };
                 history.settled.extend((0..10).map(|n| Settled { token: n.to_string(), ..back.clone() }));

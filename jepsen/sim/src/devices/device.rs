@@ -57,7 +57,7 @@ async fn take(clients: &Clients, rng: &mut Rng) {
         ..SettleCommand::default()
     };
     let invoked = clients.history.borrow_mut().tick();
-    let said_ms = clients.now_ms();
+    let requested_ms = clients.now_ms();
     let answer = clients.change(rng, Op::SettleCommand(settle)).await;
     let mut history = clients.history.borrow_mut();
     let completed = match answer {
@@ -65,5 +65,5 @@ async fn take(clients: &Clients, rng: &mut Rng) {
         Answer::Unknown => None,
         Answer::Refused(_) | Answer::NotDone => return,
     };
-    history.settled.push(Settled { id, token, how, span: Span { invoked, completed }, said_ms });
+    history.settled.push(Settled { id, token, how, span: Span { invoked, completed }, requested_ms });
 }

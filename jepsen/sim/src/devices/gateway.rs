@@ -23,13 +23,13 @@ const FENCES_PAGE: usize = 2;
 /// A device's connection.
 struct Session {
     epoch: u64,
-    /// What its will says.
+    /// The text of its will.
     will: String,
     /// Number of its next record.
     next: u64,
 }
 
-/// A record on its way.
+/// A record in flight.
 struct Sent {
     device: String,
     epoch: u64,
@@ -186,7 +186,7 @@ impl Gateway {
                     self.catch_up();
                     records.retain(|sent| !self.is_over(&sent.device, sent.epoch));
                     if records.is_empty() && unknown {
-                        // What nobody waits for any more may be stored with these numbers.
+                        // Records that nobody waits for any more may still be stored with these numbers.
                         (self.epoch, self.sequence) = (self.epoch + 1, 0);
                     }
                 }
@@ -202,7 +202,7 @@ impl Gateway {
                     unknown |= !super::nothing_was_done(&error);
                     place += 1;
                     if self.rng.below(3) == 0 {
-                        // A connection breaks while its records are on their way: they stay in the batch.
+                        // A connection breaks while its records are in flight: they stay in the batch.
                         self.close().await;
                     }
                 }

@@ -1,5 +1,5 @@
-//! What the clients of the device workload invoked and learnt. Times are ticks: one a note, so that they
-//! order everything that happened.
+//! The calls and results of the device workload's clients. Times are ticks: one a note, so that they order everything
+//! that happened.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +68,7 @@ pub(crate) struct Settled {
     pub(crate) how: Settle,
     pub(crate) span: Span,
     /// When it was said, in virtual milliseconds.
-    pub(crate) said_ms: u64,
+    pub(crate) requested_ms: u64,
 }
 
 /// Everything.

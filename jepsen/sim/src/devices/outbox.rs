@@ -1,5 +1,5 @@
-//! What a leader does by itself: events of the outbox become records, and commands that are too old end. Here
-//! everybody who believes to lead does it, at once if two do; the log decides.
+//! A leader's background work: events of the outbox become records, and commands that are too old end. Here every node
+//! that believes that it leads does it, at once if two do; the log decides.
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::history::Span;
 
-/// What was asked for.
+/// The request of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Asked {
     Read,
@@ -17,9 +17,9 @@ pub(crate) enum Asked {
     },
 }
 
-/// What was answered.
+/// The response to an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Said {
+pub(crate) enum Response {
     /// The version and value behind the operation.
     Is(u64, String),
     /// Another version than the write was conditional on.
@@ -32,13 +32,13 @@ pub(crate) enum Said {
 pub(crate) struct RegisterOp {
     pub(crate) span: Span,
     pub(crate) asked: Asked,
-    pub(crate) said: Said,
+    pub(crate) response: Response,
 }
 
 impl RegisterOp {
     fn version(&self) -> Option<u64> {
-        match &self.said {
-            Said::Is(version, _) => Some(*version),
+        match &self.response {
+            Response::Is(version, _) => Some(*version),
             _ => None,
         }
     }
@@ -68,7 +68,7 @@ fn one_value_a_version(ops: &[RegisterOp]) -> Result<BTreeMap<u64, String>, Stri
     let mut values = BTreeMap::from([(1, String::new())]);
     let mut versions = BTreeMap::new();
     for op in ops {
-        let Said::Is(version, value) = &op.said else { continue };
+        let Response::Is(version, value) = &op.response else { continue };
         let known = values.entry(*version).or_insert_with(|| value.clone());
         if known != value {
             return Err(format!("version {version} is {known} and {value}"));
@@ -80,9 +80,9 @@ fn one_value_a_version(ops: &[RegisterOp]) -> Result<BTreeMap<u64, String>, Stri
     Ok(values)
 }
 
-/// Who wrote what an operation saw. A write saw what it wrote.
+/// The write whose value an operation saw. A write saw what it wrote.
 fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a RegisterOp>, String> {
-    let Said::Is(version, value) = &seen.said else { return Ok(None) };
+    let Response::Is(version, value) = &seen.response else { return Ok(None) };
     if *version == 1 {
         return Ok(None);
     }
@@ -94,9 +94,9 @@ fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a 
     if seen.is_write() && !wrote(&seen) {
         return Err(format!("{seen:?} was answered with another's value"));
     }
-    match (&writer.said, &writer.asked) {
-        (Said::OtherVersion, _) => Err(format!("{value} was refused, and is seen by {seen:?}")),
-        (Said::Is(at, _), _) if at != version => {
+    match (&writer.response, &writer.asked) {
+        (Response::OtherVersion, _) => Err(format!("{value} was refused, and is seen by {seen:?}")),
+        (Response::Is(at, _), _) if at != version => {
             Err(format!("{value} was written at {at}, seen at {version}"))
         }
         (_, Asked::Write { if_version: Some(condition), .. }) if condition + 1 != *version => {
@@ -108,16 +108,17 @@ fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a 
 
 /// A refusal needs another version: somebody must have written the next one.
 fn refusal(ops: &[RegisterOp], refused: &RegisterOp) -> Result<(), String> {
-    let (Said::OtherVersion, Asked::Write { if_version, .. }) = (&refused.said, &refused.asked) else {
+    let (Response::OtherVersion, Asked::Write { if_version, .. }) = (&refused.response, &refused.asked)
+    else {
         return Ok(());
     };
     let Some(condition) = if_version else {
         return Err(format!("{refused:?} had no condition"));
     };
-    let may_have = |op: &&RegisterOp| match &op.said {
-        Said::Is(version, _) => *version > *condition,
-        Said::Unknown => true,
-        Said::OtherVersion => false,
+    let may_have = |op: &&RegisterOp| match &op.response {
+        Response::Is(version, _) => *version > *condition,
+        Response::Unknown => true,
+        Response::OtherVersion => false,
     };
     let began = |op: &&RegisterOp| refused.span.completed.is_none_or(|completed| op.span.invoked < completed);
     if ops.iter().filter(|op| op.is_write()).filter(began).any(|op| may_have(&op)) {
@@ -138,7 +139,7 @@ fn versions_are_written(ops: &[RegisterOp], values: &BTreeMap<u64, String>) -> R
     if acknowledged.len() != count {
         return Err("two writes were acknowledged with one version".to_owned());
     }
-    let unknown = ops.iter().filter(|op| op.is_write() && op.said == Said::Unknown).count() as u64;
+    let unknown = ops.iter().filter(|op| op.is_write() && op.response == Response::Unknown).count() as u64;
     let missing = last - 1 - acknowledged.len() as u64;
     if missing <= unknown {
         Ok(())
@@ -147,7 +148,7 @@ fn versions_are_written(ops: &[RegisterOp], values: &BTreeMap<u64, String>) -> R
     }
 }
 
-/// What was over before something began is before it in the order of versions too.
+/// An operation that ended before another began also precedes it in the order of versions.
 fn real_time(ops: &[RegisterOp]) -> Result<(), String> {
     let mut ended: Vec<(u64, u64)> =
         ops.iter().filter_map(|op| Some((op.span.completed?, op.version()?))).collect();
@@ -173,21 +174,25 @@ fn real_time(ops: &[RegisterOp]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn op(span: (u64, u64), asked: Asked, said: Said) -> RegisterOp {
-        RegisterOp { span: Span { invoked: span.0, completed: (span.1 > 0).then_some(span.1) }, asked, said }
+    fn op(span: (u64, u64), asked: Asked, response: Response) -> RegisterOp {
+        RegisterOp {
+            span: Span { invoked: span.0, completed: (span.1 > 0).then_some(span.1) },
+            asked,
+            response,
+        }
     }
 
     fn write(span: (u64, u64), value: &str, if_version: Option<u64>, version: u64) -> RegisterOp {
-        let said = if version == 0 { Said::Unknown } else { Said::Is(version, value.to_owned()) };
-        op(span, Asked::Write { value: value.to_owned(), if_version }, said)
+        let response = if version == 0 { Response::Unknown } else { Response::Is(version, value.to_owned()) };
+        op(span, Asked::Write { value: value.to_owned(), if_version }, response)
     }
 
     fn read(span: (u64, u64), version: u64, value: &str) -> RegisterOp {
-        op(span, Asked::Read, Said::Is(version, value.to_owned()))
+        op(span, Asked::Read, Response::Is(version, value.to_owned()))
     }
 
     fn refused(span: (u64, u64), if_version: u64) -> RegisterOp {
-        op(span, Asked::Write { value: "r".to_owned(), if_version: Some(if_version) }, Said::OtherVersion)
+        op(span, Asked::Write { value: "r".to_owned(), if_version: Some(if_version) }, Response::OtherVersion)
     }
 
     /// Overlapping operations may go either way, and an unknown write may have been done.

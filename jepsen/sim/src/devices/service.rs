@@ -12,7 +12,7 @@ use fleetline_twins::Section;
 use tokio::time::sleep;
 
 use super::history::{Disabled, Span};
-use super::register::{Asked, RegisterOp, Said};
+use super::register::{Asked, RegisterOp, Response};
 use super::{Answer, Clients};
 use crate::rng::Rng;
 
@@ -73,7 +73,10 @@ impl Service {
         let device = identity_value(&device);
         let versions = (twin.0, device.0);
         for (name, (version, value)) in [(twin_name(&key), twin), (identity_name(&key), device)] {
-            history.register(name, RegisterOp { span, asked: Asked::Read, said: Said::Is(version, value) });
+            history.register(
+                name,
+                RegisterOp { span, asked: Asked::Read, response: Response::Is(version, value) },
+            );
         }
         Some(versions)
     }
@@ -98,8 +101,8 @@ impl Service {
             ..PatchTwin::default()
         };
         let (span, answer) = self.write(Op::PatchTwin(patch)).await;
-        let said = said(&answer, |reply| reply.twin.as_ref().map(twin_value));
-        self.note(twin_name(&key), span, value, if_version, said);
+        let response = write_response(&answer, |reply| reply.twin.as_ref().map(twin_value));
+        self.note(twin_name(&key), span, value, if_version, response);
     }
 
     /// Enables or disables a device.
@@ -122,8 +125,8 @@ impl Service {
             let disabled = Disabled { device: key.device.clone(), version, span, head: *head };
             self.clients.history.borrow_mut().disabled.push(disabled);
         }
-        let said = said(&answer, |reply| reply.device.as_ref().map(identity_value));
-        self.note(identity_name(&key), span, value, if_version, said);
+        let response = write_response(&answer, |reply| reply.device.as_ref().map(identity_value));
+        self.note(identity_name(&key), span, value, if_version, response);
     }
 
     async fn write(&mut self, op: Op) -> (Span, Answer) {
@@ -134,9 +137,16 @@ impl Service {
         (Span { invoked, completed }, answer)
     }
 
-    fn note(&self, name: String, span: Span, value: String, if_version: Option<u64>, said: Option<Said>) {
-        if let Some(said) = said {
-            let op = RegisterOp { span, asked: Asked::Write { value, if_version }, said };
+    fn note(
+        &self,
+        name: String,
+        span: Span,
+        value: String,
+        if_version: Option<u64>,
+        response: Option<Response>,
+    ) {
+        if let Some(response) = response {
+            let op = RegisterOp { span, asked: Asked::Write { value, if_version }, response };
             self.clients.history.borrow_mut().register(name, op);
         }
     }
@@ -169,15 +179,15 @@ impl Service {
     }
 }
 
-/// What a write was answered; `None` when it certainly wasn't done and says nothing.
-fn said(
+/// The response to a write; `None` if the write certainly had no effect and shows nothing.
+fn write_response(
     answer: &Answer,
     value: impl FnOnce(&fleetline_devices::DeviceReply) -> Option<(u64, String)>,
-) -> Option<Said> {
+) -> Option<Response> {
     match answer {
-        Answer::Done { reply, .. } => value(reply).map(|(version, value)| Said::Is(version, value)),
-        Answer::Refused(ErrorCode::PreconditionFailed) => Some(Said::OtherVersion),
-        Answer::Unknown => Some(Said::Unknown),
+        Answer::Done { reply, .. } => value(reply).map(|(version, value)| Response::Is(version, value)),
+        Answer::Refused(ErrorCode::PreconditionFailed) => Some(Response::OtherVersion),
+        Answer::Unknown => Some(Response::Unknown),
         Answer::Refused(_) | Answer::NotDone => None,
     }
 }

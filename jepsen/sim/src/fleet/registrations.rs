@@ -20,7 +20,7 @@ use super::cluster::{Cluster, KEY};
 const SCOPE: &str = "0ne00000A1B";
 const DEVICES: u64 = 6;
 
-/// What the clients know.
+/// The clients' knowledge.
 #[derive(Default)]
 struct Known {
     /// The generation of each identity when its registration was first acknowledged.

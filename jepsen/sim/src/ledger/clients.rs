@@ -74,7 +74,7 @@ pub(crate) async fn finish(cluster: &Cluster, all: &[LedgerClients]) -> Result<(
     Ok(())
 }
 
-/// What the clients of a partition share.
+/// The state that the clients of a partition share.
 #[derive(Clone)]
 pub(crate) struct LedgerClients {
     cluster: Rc<Cluster>,
@@ -134,8 +134,8 @@ impl LedgerClients {
         Producer { id: ProducerId(self.unique_number()), epoch: 1, first_sequence: 0 }
     }
 
-    fn expect(&self, judged: Result<(), String>) {
-        if let Err(violation) = judged {
+    fn expect(&self, checked: Result<(), String>) {
+        if let Err(violation) = checked {
             self.cluster.watch.fail(format!("{violation} in {}", self.partition));
         }
     }
@@ -176,8 +176,8 @@ impl LedgerClients {
                 Ok(Ok(appended)) => {
                     self.cluster.note(("ack", self.partition, appended.base_offset.0));
                     for (number, offset) in (first..first + count).zip(appended.base_offset.0..) {
-                        let told = self.ledger.borrow_mut().tell(offset, number);
-                        self.expect(told);
+                        let checked = self.ledger.borrow_mut().tell(offset, number);
+                        self.expect(checked);
                         self.ledger.borrow_mut().acknowledged.insert(number, applied(&leader));
                     }
                     return Ok(());
@@ -211,8 +211,8 @@ impl LedgerClients {
                 for record in records(reply, from)? {
                     let (_, _, number) =
                         labels(record.body.as_bytes()).next().ok_or("a record has no label")?;
-                    let told = self.ledger.borrow_mut().tell(record.offset, number);
-                    self.expect(told);
+                    let checked = self.ledger.borrow_mut().tell(record.offset, number);
+                    self.expect(checked);
                     found.push((record.offset, number));
                 }
                 if !found.iter().map(|(offset, _)| *offset).eq(from..next) {
@@ -283,7 +283,7 @@ impl LedgerClients {
             if !self.retains.get() {
                 continue;
             }
-            // What fails is done in the next round.
+            // A failed trim is repeated in the next round.
             let _done_or_not = timeout(REQUEST_TIMEOUT, self.trim()).await;
             for running in self.cluster.nodes.iter().filter_map(SimNode::running) {
                 // Frequent flushes let retention overtake a replica. A single node keeps more entries unflushed.

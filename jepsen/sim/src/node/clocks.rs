@@ -17,14 +17,14 @@ use crate::node::SimNode;
 use crate::options::Fault;
 use crate::rng::Rng;
 
-/// What the wall clock shows when a run begins.
+/// The wall-clock time at the start of a run.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 /// How long a clock that has jumped stays so, and what its jumps are counted in.
 const JUMP_SECONDS: u64 = 5;
 pub(crate) const DAY_MS: i64 = 24 * 60 * 60 * 1000;
 /// The interval at which nodes compare their clocks.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
-/// After this long, credentials must be judged by a clock that has stepped.
+/// After this long, credentials must be validated against a clock that has stepped.
 const CREDENTIALS_FOLLOW: Duration = Duration::from_secs(60);
 /// After this long, the hub's time must have followed too.
 const HUB_TIME_FOLLOWS: Duration = Duration::from_secs(200);

@@ -2,7 +2,7 @@
 
 use super::Options;
 
-/// What is wrong with the leader of the first partition, while all other nodes are healthy.
+/// The impairment of the first partition's leader, while all other nodes are healthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Impairment {
     /// Its log's writes never complete, but it goes on sending heartbeats.

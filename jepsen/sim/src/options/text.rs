@@ -18,7 +18,7 @@ impl Options {
         Ok(self)
     }
 
-    /// What [`Options::with`] needs to make these of `others`.
+    /// The text that [`Options::with`] needs to turn `others` into these options.
     pub fn changes_from(&self, others: &Options) -> String {
         let changes = self.named().into_iter().zip(others.named()).filter(|(this, other)| this != other);
         changes.map(|((name, value), _)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")

@@ -45,7 +45,7 @@ impl Client {
         Client { session, rng, breaks }
     }
 
-    /// What happens next; `None` when it was time for something else.
+    /// The next event; `None` when it was time for something else.
     async fn next(&mut self, until: Instant) -> Option<Event> {
         tokio::select! {
             biased;
@@ -102,7 +102,8 @@ pub(super) async fn fill(parts: &Parts) -> Result<(), String> {
         .map_err(|_| "liveness: topics can't be filled in a calm cluster".to_owned())
 }
 
-/// Who is there before anything is published, and one who comes later. Members of a share are one audience.
+/// Starts the readers that subscribe before anything is published, and one that subscribes later. Members of a share
+/// are one audience.
 pub(super) async fn readers(parts: &Parts) -> Result<Vec<JoinHandle<()>>, String> {
     let share = parts.seen.process();
     let exact = parts.seen.process();
@@ -161,7 +162,7 @@ async fn read(
     };
     let begun = seen.stamp();
     client.session.subscribe(filter, qos_of(qos));
-    // What it takes for the truth about each topic.
+    // Its view of each topic's current value.
     let mut view: HashMap<String, String> = HashMap::new();
     while !*done.borrow() {
         let event = tokio::select! {
@@ -190,7 +191,7 @@ async fn read(
             }
             Some(Event::Done(_)) | None => {}
         }
-        // Whoever hurries when nobody publishes any more has everything soon.
+        // A slow reader speeds up once publishing has stopped, so that it finishes soon.
         if slow_ms > 0 && !parts.stopped() {
             sleep(Duration::from_millis(client.rng.below(slow_ms))).await;
         }
@@ -209,7 +210,7 @@ fn change_qos(number: u64) -> u64 {
     1 + number % 2
 }
 
-/// Who publishes, and who asks what topics retain.
+/// Starts the publishers, and the clients that read retained messages.
 pub(super) fn writers(parts: &Parts) -> Vec<JoinHandle<()>> {
     let streams = (0..MIXED).map(|number| tokio::spawn(publish(parts.clone(), number)));
     let streams = streams.chain([tokio::spawn(publish_mixed(parts.clone()))]);
@@ -366,13 +367,13 @@ pub(super) async fn look_at_all(parts: &Parts) {
     let mut session = Session::new("last".to_owned(), "", Balancer(parts.cluster.clone()));
     session.subscribe("state/#", QoS::AtLeastOnce);
     let until = Instant::now() + 2 * VISIT;
-    let mut told = HashMap::new();
+    let mut retained = HashMap::new();
     while let Ok(event) = timeout(until - Instant::now(), session.next()).await {
         if let Event::Kept(message) = event {
-            told.insert(message.topic, message.text);
+            retained.insert(message.topic, message.text);
         }
     }
     for topic in states() {
-        seen.retains(process, &topic, told.get(&topic).map_or("", String::as_str), begun);
+        seen.retains(process, &topic, retained.get(&topic).map_or("", String::as_str), begun);
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes with the front and the tier of topics, over a hub in memory; and the way to one of them.
+//! Nodes with the MQTT front end and the topics service over an in-memory hub, and the connections to them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

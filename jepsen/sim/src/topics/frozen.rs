@@ -1,7 +1,7 @@
 //! A node freezes for so long that the others publish the wills of its clients, and then resumes.
 //!
-//! Checked: a connection ends if its will was published, and each will is published exactly once. This runs after the history
-//! has been judged, because the history's checkers treat a will of a connected client as a violation.
+//! Checked: a connection ends if its will was published, and each will is published exactly once. This runs after the
+//! history has been checked, because the history's checkers treat a will of a connected client as a violation.
 
 use std::time::Duration;
 

@@ -57,7 +57,7 @@ async fn member(parts: &Parts, name: &str, is_idle: bool) -> Result<JoinHandle<V
 
 impl IdleMember {
     /// Call it when the readers have been told to end.
-    pub(super) async fn judge(self, history: &History) -> Result<(), String> {
+    pub(super) async fn verify(self, history: &History) -> Result<(), String> {
         let idle = self.idle.await.map_err(|error| error.to_string())?;
         let free = self.free.await.map_err(|error| error.to_string())?;
         let is_blocked =

@@ -57,7 +57,7 @@ impl Door for Address {
     }
 }
 
-/// What the clients have seen.
+/// The clients' observations.
 #[derive(Default)]
 struct Observed {
     /// How often each audience has received each message.

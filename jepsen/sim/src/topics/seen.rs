@@ -1,4 +1,4 @@
-//! What clients of topics have seen, as a history.
+//! The observations of topic clients, as a history.
 
 use fleetline_checker::{History, Kind, Outcome, Record, Recorder, hash_bytes};
 use fleetline_session::Message;
@@ -22,7 +22,7 @@ pub(super) fn state_topic(state: u64) -> String {
     format!("state/{state}/now")
 }
 
-/// What a client with a will says of itself there.
+/// The topic on which a client with a will publishes its status.
 pub(super) fn will_topic(client: u64) -> String {
     format!("state/will{client}/now")
 }
@@ -55,7 +55,7 @@ pub(super) struct Seen {
     inner: Mutex<Inner>,
 }
 
-/// Something that was published, and is on its way.
+/// A published message that is in flight.
 pub(super) struct Sent {
     pub(super) publish: Record,
     retain: bool,
@@ -95,7 +95,7 @@ impl Seen {
         Sent { publish, retain }
     }
 
-    /// What has become of it; it may have been changed until `complete`.
+    /// Records the outcome of a publication, which may have taken effect until `complete`.
     pub(super) fn was_published(&self, sent: &Sent, outcome: Outcome, complete: u64) {
         let publish = Record { outcome, complete: complete.max(sent.publish.invoke), ..sent.publish };
         if outcome == Outcome::Ok {

@@ -63,12 +63,12 @@ async fn live(parts: Parts, number: u64) {
 }
 
 impl Left {
-    /// What must have become of it when the client is in its session again, or never comes.
+    /// The required outcome once the client has resumed its session, or never returns.
     fn outcome(&self, is_back: bool) -> Outcome {
         match (self.must_come, self.waits) {
             (Some(false), _) => Outcome::Failed,
             (Some(true), Some(_)) if self.is_doubtful => Outcome::Unknown,
-            // Back in time. Who comes about then may have been too late or not.
+            // Back in time. A client that returns near the deadline may or may not have been too late.
             (Some(true), Some(until)) if is_back && Instant::now() < until => Outcome::Failed,
             (Some(true), Some(_)) if is_back => Outcome::Unknown,
             (Some(true), _) => Outcome::Ok,
@@ -102,7 +102,7 @@ async fn life(parts: &Parts, (number, count): (u64, u64), process: u32, rng: &mu
     let birth = seen.publishes(process, &topic, &online, 1, true);
     let is_born = wire.publish(&topic, &online).await.is_some();
     for (outcome, before) in before {
-        // What it has changed may be seen until its client says something else.
+        // Its change may be visible until its client publishes something else.
         seen.was_published(&before.sent, outcome, seen.stamp());
     }
     if is_born {

@@ -23,7 +23,7 @@ use super::Watch;
 /// of the same term.
 type Vote = (u64, bool, u64);
 
-/// What a node has said of one group.
+/// A node's promises about one group.
 #[derive(Debug, Default)]
 struct Promise {
     /// Raised by what removes entries: completions of before don't count.
@@ -33,11 +33,11 @@ struct Promise {
     last: Option<LogId>,
     /// Entries that came to the disk since the start.
     synced: BTreeSet<LogId>,
-    /// What the node had and has forgotten; until it is refilled it may not vote.
+    /// The last entry that the node had and has forgotten; until it is refilled it may not vote.
     owed: Option<LogId>,
 }
 
-/// What a node has said, over all its lives.
+/// A node's promises, across all its restarts.
 #[derive(Debug, Default)]
 pub(crate) struct Promises(Mutex<BTreeMap<GroupId, Promise>>);
 
@@ -103,8 +103,8 @@ impl WatchedLog {
         self.alive.store(false, Ordering::Relaxed);
     }
 
-    /// What the log holds of a group against what was promised; `fresh` when the process has just started, and
-    /// all that the log holds is on disk.
+    /// Compares a group's log with the node's promises; `fresh` when the process has just started, and all that the log
+    /// holds is on disk.
     pub(crate) fn compare(&self, group: GroupId, fresh: bool) {
         if !self.is_alive() {
             return;
@@ -124,7 +124,8 @@ impl WatchedLog {
                 promise.owed = promise.owed.max(Some(last));
             }
             let forgotten = promise.owed.filter(|_| !state.amnesia);
-            let unsaid = forgotten.map(|id| format!("P18: {node} has forgotten entry {id} of group {group}"));
+            let unreported =
+                forgotten.map(|id| format!("P18: {node} has forgotten entry {id} of group {group}"));
             // A replica that was removed keeps its vote, whatever else it has forgotten.
             let keeps = !state.amnesia || state.removed;
             let lost = promise.vote.filter(|promised| vote < Some(*promised) && keeps);
@@ -133,7 +134,7 @@ impl WatchedLog {
                 promise.synced.clear();
                 (promise.vote, promise.last) = (vote, state.last);
             }
-            unsaid
+            unreported
                 .or(lost.map(|vote| format!("P18: {node} has forgotten its vote {vote:?} in group {group}")))
         });
         if let Some(broken) = broken {

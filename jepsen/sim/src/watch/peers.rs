@@ -1,4 +1,4 @@
-//! What a node answers to its peers, against what is on its disk.
+//! Compares a node's responses to its peers with the contents of its disk.
 
 use std::sync::Arc;
 

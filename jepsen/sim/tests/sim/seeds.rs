@@ -39,7 +39,7 @@ fn fixed_seeds_hold() {
     assert!(changes > 3_000 && records > 500, "vacuous: {changes} changes and {records} records of devices");
 }
 
-/// Free topics hold, and a seed repeats exactly.
+/// MQTT topics hold, and a seed repeats exactly.
 #[test]
 fn topics_hold() {
     let hold = |seed: u64| {

@@ -28,7 +28,7 @@ struct Seen {
 #[derive(Default)]
 struct Calls(BTreeMap<u64, Seen>);
 
-/// What the calls say about the runs.
+/// The counts of runs that the calls show.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Counts {
     /// Runs that made both calls.

@@ -64,7 +64,7 @@ impl Found {
     }
 }
 
-/// What has become of the messages.
+/// The outcomes of the messages.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Accounts {
     pub(super) acknowledged: usize,
