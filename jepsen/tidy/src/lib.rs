@@ -15,6 +15,7 @@
 //! - [`citations`]: what a comment cites can be read.
 //! - [`error_codes`]: every error code that the broker uses has a description.
 //! - [`terms`]: documents and help texts use the standard terms of the field.
+//! - [`identifiers`]: so do the names in product code.
 //!
 //! Not here: format and style, which rustfmt and clippy decide.
 #![deny(missing_docs)]
@@ -22,6 +23,7 @@
 pub mod citations;
 pub mod code_map;
 pub mod error_codes;
+pub mod identifiers;
 pub mod impl_spread;
 pub mod imports;
 mod items;

@@ -1,8 +1,8 @@
 //! The whole tree is tidy.
 
 use fleetline_tidy::{
-    Problem, citations, code_map, error_codes, impl_spread, imports, links, manifest, secrets, source,
-    targets, terms, tree, written,
+    Problem, citations, code_map, error_codes, identifiers, impl_spread, imports, links, manifest, secrets,
+    source, targets, terms, tree, written,
 };
 
 /// Reads all files that end with `suffix`; fewer than `least` means that the walk missed the tree.
@@ -85,6 +85,11 @@ fn documents() {
 #[test]
 fn standard_terms() {
     assert_tidy(read(".md", 3).iter().flat_map(|(path, text)| terms::check(path, text)).collect());
+}
+
+#[test]
+fn identifiers_use_standard_terms() {
+    assert_tidy(read(".rs", 100).iter().flat_map(|(path, text)| identifiers::check(path, text)).collect());
 }
 
 /// The page of error codes lists every code that the broker uses.
