@@ -8,7 +8,7 @@
 //!         ├─ groups: backlogs, absences, deleted streams     → verdict
 //!         ├─ schedule ── nemesis: what, whom ── world: how   → timeline
 //!         ├─ observer: devices, health, revocations, copies  → verdict
-//!         ├─ read_back: every replica, judged                → verdict, report
+//!         ├─ read_back: every replica, checked               → verdict, report
 //!         └─ episodes: longer sequences of faults            → verdict, report
 //! ```
 //! Standard output has one line of JSON, progress goes to standard error. Exit code 0 means *valid*; 1

@@ -1,7 +1,7 @@
 //! A backup at a random moment, the end of all nodes, and a restore.
 //!
 //! ```text
-//! first life    clients and faults ── backup ── clients and faults ── all is judged, a newer backup ── every disk is gone
+//! first life    clients and faults ── backup ── clients and faults ── all is checked, a newer backup ── every disk is gone
 //! second life   one node, restored as `broker/node` does it ── it takes records
 //! ```
 //!
