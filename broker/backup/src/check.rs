@@ -28,6 +28,11 @@ impl Listing {
         Ok(Listing(files.into_iter().map(|file| (file.location.to_string(), file)).collect()))
     }
 
+    /// Whether a file has the piece's name, whatever its size.
+    pub(crate) fn contains(&self, piece: &Piece) -> bool {
+        self.0.contains_key(&piece.object)
+    }
+
     /// The ETag of a piece, if the store gives one.
     ///
     /// # Errors

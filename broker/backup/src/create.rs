@@ -241,7 +241,7 @@ async fn confirm(target: Target<'_>, taken: &Taken) -> Result<BTreeMap<String, S
         let etag = listing.etag(piece).ok();
         let checked = taken.checked.as_ref().and_then(|checked| checked.etag(piece).ok());
         // Some object stores list a new object late. There, the answer to its upload has to do.
-        let is_missing = etag.is_none() && target.check == Check::Content;
+        let is_missing = etag.is_none() && (target.check == Check::Content || listing.contains(piece));
         if is_missing || checked.is_some() && checked != etag {
             return Err(ArchiveError::Unusable(format!(
                 "{} was changed or removed while the backup was being made: make it again",

@@ -16,6 +16,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
 };
+use quick_xml::events::Event;
 use reqwest::Url;
 use serde::Deserialize;
 
@@ -105,9 +106,27 @@ struct Entry {
     prefix: String,
 }
 
+/// Whether the root element is that of a listing, which stores name in several ways. `object_store` takes any other document,
+/// such as an error or a proxy's maintenance page with status 200, for an empty last page.
+fn is_listing(text: &str) -> bool {
+    let mut reader = quick_xml::Reader::from_str(text);
+    loop {
+        match reader.read_event() {
+            Ok(Event::Start(root) | Event::Empty(root)) => {
+                return root.local_name().as_ref().starts_with(b"List");
+            }
+            Ok(Event::Eof) | Err(_) => return false,
+            Ok(_) => {}
+        }
+    }
+}
+
 /// Adds a token to a truncated page that has none. `requested` is the marker with which the page was requested.
 fn with_token(page: &[u8], requested: Option<&str>) -> Result<String, AnyError> {
     let text = std::str::from_utf8(page)?;
+    if !is_listing(text) {
+        return Err("the store's response is not a listing".into());
+    }
     let page: Page = quick_xml::de::from_str(text)?;
     if !page.is_truncated.trim().eq_ignore_ascii_case("true") || !page.next_continuation_token.is_empty() {
         return Ok(text.to_owned());

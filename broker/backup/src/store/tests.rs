@@ -198,6 +198,37 @@ async fn prune_deletes_nothing_if_a_listing_cannot_be_continued() {
     assert!(error.contains("truncates its listing"), "{error}");
 }
 
+#[tokio::test]
+async fn prune_does_not_take_another_document_for_an_empty_listing() {
+    for document in ["<Error><Code>Busy</Code></Error>", "<html><body>Back soon</body></html>"] {
+        let store = bucket(RetryLimits::BACKUP, move |request| {
+            assert_eq!(request.method(), Method::GET);
+            match parameter(request, "prefix").as_deref() {
+                Some("backups/") => answer(200, document),
+                Some("groups/") => s3_page(&["groups/1/"], ""),
+                Some("groups/1/") => s3_page(&[PIECE], ""),
+                _ => s3_page(&[], ""),
+            }
+        });
+        let error = prune(&store, 0, 1 << 40).await.unwrap_err().to_string();
+        assert!(error.contains("not a listing"), "{error}");
+    }
+    let store = bucket(RetryLimits::BACKUP, |_| answer(200, "<?xml version=\"1.0\"?>\n<ListBucketResult/>"));
+    assert_eq!(prune(&store, 0, 1 << 40).await.unwrap(), Pruned::default());
+}
+
+#[tokio::test]
+async fn a_backup_fails_if_the_store_lists_a_new_piece_with_another_size() {
+    let store = bucket(RetryLimits::BACKUP, |request| match parameter(request, "prefix").as_deref() {
+        Some("groups/1/") => s3_page(&["groups/1/00000000000005-1.fls"], ""),
+        Some(_) => s3_page(&[], ""),
+        None => accept(request),
+    });
+    let options = CreateOptions { check: Check::Metadata, ..CreateOptions::default() };
+    let error = create_with(&LargeHub, &store, None, 5, options, drop).await.unwrap_err().to_string();
+    assert!(error.contains("was changed or removed"), "{error}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn only_backups_wait_minutes_for_a_busy_store() {
     let busy = |retry_limits: RetryLimits, status: u16, seconds: u64| {
