@@ -117,7 +117,9 @@ fn s3(
             builder = builder.with_config(key, value);
         }
     }
-    if let Some(keys) = key_files::aws(environment, settings) {
+    let keys = key_files::aws(environment, settings);
+    let has_key_files = keys.is_some();
+    if let Some(keys) = keys {
         builder = builder.with_credentials(keys);
     }
     let endpoint = [S3Key::S3Endpoint, S3Key::Endpoint].iter().find_map(|key| builder.get_config_value(key));
@@ -125,7 +127,7 @@ fn s3(
     check_endpoint("AWS", "AWS_ENDPOINT_URL", endpoint, allows_http)?;
     choose_tls_provider();
     let store = build_bucket(builder.with_bucket_name(bucket), Connector(retry_limits), retry_limits);
-    Ok(prefixed(store.map_err(|error| error.to_string())?, prefix))
+    Ok(prefixed(store.map_err(|error| error.to_string())?.with_key_files(has_key_files), prefix))
 }
 
 /// Opens the S3 bucket that `builder` describes, for the files of a route. All requests go through `connector`, and none is
@@ -207,11 +209,13 @@ fn azure_with(
     let allows_http = builder.get_config_value(&AzureKey::Client(ClientKey::AllowHttp));
     check_endpoint("AZURE", "AZURE_STORAGE_ENDPOINT", endpoint, allows_http)?;
     choose_tls_provider();
-    if let Some(keys) = key_files::azure(environment, settings) {
+    let keys = key_files::azure(environment, settings);
+    let has_key_files = keys.is_some();
+    if let Some(keys) = keys {
         builder = builder.with_credentials(keys);
     }
     let store = builder.with_container_name(container).build().map_err(|error| error.to_string())?;
-    Ok(prefixed(Retrying::new(Arc::new(store), None, retry_limits), prefix))
+    Ok(prefixed(Retrying::new(Arc::new(store), None, retry_limits).with_key_files(has_key_files), prefix))
 }
 
 /// A request may take any time while it makes progress, unless `AWS_TIMEOUT` or `AZURE_TIMEOUT` is set.

@@ -47,6 +47,18 @@ pub(super) fn is_transient(error: &Error) -> bool {
     says(error, &busy)
 }
 
+/// Whether the store refuses the key itself, as opposed to one operation.
+pub(super) fn is_key_refused(error: &Error) -> bool {
+    let codes = [
+        "InvalidAccessKeyId",
+        "SignatureDoesNotMatch",
+        "ExpiredToken",
+        "InvalidToken",
+        "AuthenticationFailed",
+    ];
+    matches!(error, Error::Unauthenticated { .. }) || says(error, &codes)
+}
+
 /// Whether the store doesn't have this operation.
 pub(super) fn is_unimplemented(error: &Error) -> bool {
     says(error, &["status code: 501"])

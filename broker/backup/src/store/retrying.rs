@@ -6,6 +6,7 @@
 //! Invariants:
 //! 1. A download that has received more bytes gets all its retries again. It never mixes two versions of an object.
 //! 2. An upload repeats only the part that has failed.
+//! 3. A refused key is retried only if a file can replace it, and the store has accepted a request before.
 //!
 //! Streamed listings and aborts get only the library's retries.
 
@@ -33,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::copying;
-use super::failure::{demands_checksum, is_locked, is_transient};
+use super::failure::{demands_checksum, is_key_refused, is_locked, is_transient};
 
 /// The pause between two attempts grows by a second, up to this length.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -59,16 +60,14 @@ impl RetryLimits {
     /// A backup or a restore may have run for hours.
     pub(super) const BACKUP: RetryLimits =
         RetryLimits { period: Duration::from_secs(300), part_attempts: 5, drain_max: DRAIN_TIME_MAX };
-
-    fn attempts(self, least: u32) -> Attempts {
-        Attempts { period: self.period, least, failures: 0, first_failure: None }
-    }
 }
 
 /// The failures of one request.
 struct Attempts {
     period: Duration,
     least: u32,
+    /// Whether a later attempt may be signed with a new key.
+    awaits_key: bool,
     failures: u32,
     first_failure: Option<Instant>,
 }
@@ -78,7 +77,8 @@ impl Attempts {
     async fn after(&mut self, error: Error) -> Result<()> {
         self.failures += 1;
         let failing_for = self.first_failure.get_or_insert_with(Instant::now).elapsed();
-        if !is_transient(&error) || (failing_for >= self.period && self.failures >= self.least) {
+        let may_pass = is_transient(&error) || (self.awaits_key && is_key_refused(&error));
+        if !may_pass || (failing_for >= self.period && self.failures >= self.least) {
             return Err(error);
         }
         if !self.period.is_zero() && self.failures.is_power_of_two() {
@@ -101,6 +101,9 @@ pub(super) struct Retrying {
     /// The same bucket with a checksum on each upload. Some stores refuse checksums, so they are sent only on demand.
     with_checksums: Option<Arc<dyn Cloud>>,
     needs_checksums: Arc<AtomicBool>,
+    has_key_files: bool,
+    /// Whether a request has succeeded. Until then, a refused key is more likely wrong than rotated.
+    has_succeeded: Arc<AtomicBool>,
     retry_limits: RetryLimits,
     /// Failed parts are repeated one at a time. Together they might never get through a slow link that keeps breaking.
     repeated_part: Arc<tokio::sync::Mutex<()>>,
@@ -116,9 +119,21 @@ impl Retrying {
             plain,
             with_checksums,
             needs_checksums: Arc::default(),
+            has_key_files: false,
+            has_succeeded: Arc::default(),
             retry_limits,
             repeated_part: Arc::default(),
         }
+    }
+
+    /// Says whether the keys follow files. A key can be revoked before its successor is written or noticed.
+    pub(super) fn with_key_files(self, has_key_files: bool) -> Retrying {
+        Retrying { has_key_files, ..self }
+    }
+
+    fn attempts(&self, least: u32) -> Attempts {
+        let awaits_key = self.has_key_files && self.has_succeeded.load(Ordering::Relaxed);
+        Attempts { period: self.retry_limits.period, least, awaits_key, failures: 0, first_failure: None }
     }
 
     fn current(&self) -> &dyn Cloud {
@@ -136,10 +151,13 @@ impl Retrying {
     where
         F: Future<Output = Result<T>>,
     {
-        let mut attempts = self.retry_limits.attempts(1);
+        let mut attempts = self.attempts(1);
         loop {
             match self.attempt(&request).await {
-                Ok(answer) => return Ok(answer),
+                Ok(answer) => {
+                    self.has_succeeded.store(true, Ordering::Relaxed);
+                    return Ok(answer);
+                }
                 Err(error) => attempts.after(error).await?,
             }
         }
@@ -297,7 +315,7 @@ struct Download {
 impl Download {
     async fn next_chunk(mut self) -> Result<Option<(Bytes, Download)>> {
         // Even for a waiting device, one more request is quicker than starting over.
-        let mut attempts = self.store.retry_limits.attempts(2);
+        let mut attempts = self.store.attempts(2);
         loop {
             match self.body.next().await {
                 Some(Ok(bytes)) => {
@@ -376,7 +394,7 @@ impl UploadState {
     async fn put_part(&self, index: usize, data: PutPayload) -> Result<()> {
         let store = &self.store;
         let request = || self.send_part(index, data.clone());
-        let mut attempts = store.retry_limits.attempts(store.retry_limits.part_attempts);
+        let mut attempts = store.attempts(store.retry_limits.part_attempts);
         let mut answer = store.attempt(&request).await;
         while let Err(error) = answer {
             attempts.after(error).await?;

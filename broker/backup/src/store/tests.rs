@@ -27,7 +27,7 @@ use reqwest::Url;
 use tokio::time::Instant;
 
 use super::cloud::{build_bucket, open_container};
-use super::retrying::RetryLimits;
+use super::retrying::{RetryLimits, Retrying};
 use crate::check::check_group;
 use crate::writer::{PART_BYTES_MIN, Writer};
 use crate::{
@@ -73,6 +73,13 @@ fn bucket(
     retry_limits: RetryLimits,
     script: impl Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
 ) -> Store {
+    Arc::new(retrying_bucket(retry_limits, script))
+}
+
+fn retrying_bucket(
+    retry_limits: RetryLimits,
+    script: impl Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
+) -> Retrying {
     let builder = AmazonS3Builder::new()
         .with_endpoint("https://store.invalid")
         .with_bucket_name("bucket")
@@ -80,7 +87,7 @@ fn bucket(
         .with_secret_access_key("key")
         .with_disable_bulk_delete(true)
         .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
-    Arc::new(build_bucket(builder, Scripted(Arc::new(script)), retry_limits).unwrap())
+    build_bucket(builder, Scripted(Arc::new(script)), retry_limits).unwrap()
 }
 
 fn container(script: impl Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static) -> Store {
@@ -245,6 +252,29 @@ async fn only_backups_wait_minutes_for_a_busy_store() {
     write_piece(&busy(RetryLimits::BACKUP, 503, 320)).await.unwrap_err();
     write_piece(&busy(RetryLimits::BACKUP, 403, 1)).await.unwrap_err();
     write_piece(&busy(RetryLimits::DEVICE, 503, 1)).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_backup_waits_for_the_successor_of_a_revoked_key() {
+    for (has_key_files, first_refused, code, succeeds) in [
+        (true, 1, "InvalidAccessKeyId", true),
+        (true, 3, "ExpiredToken", true),
+        (true, 0, "InvalidAccessKeyId", false),
+        (true, 1, "AccessDenied", false),
+        (false, 1, "InvalidAccessKeyId", false),
+    ] {
+        let requests = AtomicU32::new(0);
+        let store = retrying_bucket(RetryLimits::BACKUP, move |request| {
+            let number = requests.fetch_add(1, Ordering::Relaxed);
+            if (first_refused..first_refused + 10).contains(&number) {
+                refusal(403, code)
+            } else {
+                accept(request)
+            }
+        });
+        let store: Store = Arc::new(store.with_key_files(has_key_files));
+        assert_eq!(write_piece(&store).await.is_ok(), succeeds, "{has_key_files} {first_refused} {code}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
