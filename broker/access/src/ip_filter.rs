@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::networks::is_in;
+
 /// An IP rule. The first matching rule decides. An address that matches no rule is allowed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -54,7 +56,7 @@ pub fn mask_contains(mask: &str, address: IpAddr) -> Option<bool> {
     let network: IpAddr = network.parse().ok()?;
     // A stored prefix that is longer than its address means that single address.
     let bits = bits.parse::<u32>().ok()?.min(IpNet::from(network).max_prefix_len().into());
-    let is_inside = IpNet::new(network, u8::try_from(bits).ok()?).ok()?.contains(&address.to_canonical());
+    let is_inside = is_in(IpNet::new(network, u8::try_from(bits).ok()?).ok()?, address);
     (is_inside || !address.is_unspecified()).then_some(is_inside)
 }
 
@@ -71,7 +73,7 @@ mod tests {
     #[test]
     fn address_rules() {
         type Rules = &'static [(&'static str, bool)];
-        let rows: [(Rules, &str, bool); 13] = [
+        let rows: [(Rules, &str, bool); 16] = [
             (&[], "0.0.0.0", true),
             (&[("10.0.0.0/8", false)], "0.0.0.0", false),
             (&[("10.0.0.0/8", true), ("0.0.0.0/0", false)], "0.0.0.0", false),
@@ -82,6 +84,9 @@ mod tests {
             (&[("10.1.0.0/16", true), ("0.0.0.0/0", false)], "10.1.2.3", true),
             (&[("10.1.0.0/16", true), ("0.0.0.0/0", false)], "10.2.2.3", false),
             (&[("10.1.2.3", false)], "::ffff:10.1.2.3", false),
+            (&[("::ffff:10.1.2.3", false)], "::ffff:10.1.2.3", false),
+            (&[("::ffff:10.0.0.0/104", false)], "10.1.2.3", false),
+            (&[("::ffff:10.0.0.0/104", false)], "11.1.2.3", true),
             (&[("fd00::/8", false)], "fd12::1", false),
             (&[("nonsense/8", false), ("0.0.0.0/0", true)], "10.1.2.3", false),
             (&[("nonsense/8", true), ("0.0.0.0/0", false)], "10.1.2.3", false),

@@ -16,6 +16,15 @@ pub fn network_of(address: IpAddr) -> IpAddr {
     }
 }
 
+/// Whether the address is in the network. Either may be IPv4 in its IPv6 form, such as `::ffff:10.1.2.3`.
+pub(crate) fn is_in(network: IpNet, address: IpAddr) -> bool {
+    let network = match (network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
+        (first @ IpAddr::V4(_), Some(bits)) => IpNet::new(first, bits).unwrap_or(network),
+        _ => network,
+    };
+    network.contains(&address.to_canonical())
+}
+
 /// A list of networks, written like `10.0.0.0/8, fd00::/8, 192.0.2.7`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(Vec<IpNet>);
@@ -23,8 +32,7 @@ pub struct Networks(Vec<IpNet>);
 impl Networks {
     /// Whether the address is in one of them.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let address = address.to_canonical();
-        self.0.iter().any(|network| network.contains(&address))
+        self.0.iter().any(|network| is_in(*network, address))
     }
 }
 
@@ -63,6 +71,7 @@ mod tests {
             assert_eq!(networks.contains(address.parse().unwrap()), is_in, "{address}");
         }
         assert!("0.0.0.0/0".parse::<Networks>().unwrap().contains([1, 2, 3, 4].into()));
+        assert!("::ffff:10.0.0.1".parse::<Networks>().unwrap().contains([10, 0, 0, 1].into()));
         assert_eq!("".parse(), Ok(Networks::default()));
         for wrong in ["10.0.0.0/33", "10.0.0/8", "host", "::/x", "10.0.0.0/8 10.1.2.3"] {
             assert!(wrong.parse::<Networks>().is_err(), "{wrong}");
