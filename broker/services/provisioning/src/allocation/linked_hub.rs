@@ -13,7 +13,7 @@ use fleetline_iothub::sas::{SasKey, generate_token};
 use fleetline_runtime::outbound::HttpClient;
 use fleetline_settings::definitions::linked_hubs::LinkedHub;
 use fleetline_types::percent::encode_into;
-use http::{Method, Request, header};
+use http::{Method, Request, StatusCode, header};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -75,10 +75,7 @@ impl LinkedRegistry {
             // Any other 404 comes from a wrong address, and says nothing about the device.
             404 if text.contains("DeviceNotFound") || text.contains("404001") => Ok(None),
             400 if has_conflict(&body) => Err(conflict()),
-            _ => {
-                let text: String = text.chars().take(ERROR_TEXT_MAX).collect();
-                return Err(self.failed(&format!("has answered {status}: {text}")));
-            }
+            _ => return Err(self.refused(status, &text)),
         };
         self.outbound.note_success(self.destination());
         result
@@ -92,6 +89,13 @@ impl LinkedRegistry {
         let body = self.call(Method::GET, &path(collection, device_id), None).await?;
         let parsed = body.map(|body| serde_json::from_slice(&body)).transpose();
         parsed.map_err(|_| self.failed("has sent a response that can't be parsed"))
+    }
+
+    /// The response stays out of the health issue, which needs no login. It can quote a token, a key or a twin.
+    fn refused(&self, status: StatusCode, response: &str) -> DpsError {
+        let error = self.failed(&format!("has answered {status}"));
+        let text: String = response.chars().take(ERROR_TEXT_MAX).collect();
+        DpsError { message: format!("{}: {text}", error.message), ..error }
     }
 
     fn failed(&self, problem: &str) -> DpsError {
@@ -142,5 +146,24 @@ impl Registry for LinkedRegistry {
             .await?
             .map(drop)
             .ok_or_else(conflict)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_health_issue_quotes_no_response() {
+        let hub = MemoryHub::new(MemoryOptions::default());
+        let outbound = Arc::new(Outbound::new(hub.node(1)));
+        let registry = LinkedRegistry::new(outbound.clone(), &LinkedHub::default());
+        assert!(
+            registry.refused(StatusCode::UNAUTHORIZED, "secret").message.ends_with("Unauthorized: secret")
+        );
+        let issues = format!("{:?}", outbound.health_issues());
+        assert!(issues.contains("401") && !issues.contains("secret"), "{issues}");
     }
 }
