@@ -1,7 +1,7 @@
 //! A node restarts and serves devices while all its outside services fail, and its health names each of them (P44).
 //!
-//! Function bindings, provisioning, SignalR upstreams and OIDC sign-ins need workers or clients, so their own crates test their
-//! health issues.
+//! Function bindings, linked hubs and SignalR upstreams need workers or clients, and are in
+//! `jepsen/interop/functions/outside.js`. OIDC sign-ins are tested in their own crates.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
