@@ -146,6 +146,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_manifest_behind_a_broken_link_keeps_its_pieces() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        for folder in ["groups/1", "backups"] {
+            fs::create_dir_all(at(folder)).unwrap();
+        }
+        let piece = at("groups/1/00000000000005-1.fls");
+        fs::write(&piece, "rows").unwrap();
+        std::os::unix::fs::symlink(at("unmounted"), at("backups/00000000000005.json")).unwrap();
+        let store = open_existing_backups(&ObjectPlace::Folder(root.path().to_owned())).await.unwrap();
+        prune(&store, 0, u64::MAX).await.unwrap();
+        assert!(piece.exists());
+    }
+
+    #[tokio::test]
     async fn odd_files_are_kept_and_half_written_ones_are_pruned_when_old() {
         let root = tempfile::tempdir().unwrap();
         let leftovers = ["groups/1/00000000000005-1.fls#1", "backups/00000000000005.json#1"];

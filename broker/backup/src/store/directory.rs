@@ -207,7 +207,18 @@ impl ObjectStore for DirectoryStore {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.files.get_opts(location, options).await
+        let found = self.files.get_opts(location, options).await;
+        if let (Err(Error::NotFound { .. }), Some(root)) = (&found, &self.backups) {
+            // A manifest behind a broken link must not count as removed, or `prune` would delete its pieces.
+            let path = root.join(location.as_ref());
+            if blocking(move || Ok(path.is_symlink())).await? {
+                return Err(Error::Generic {
+                    store: "LocalFileSystem",
+                    source: "it is a broken link".into(),
+                });
+            }
+        }
+        found
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
