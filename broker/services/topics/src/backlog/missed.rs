@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_types::PartitionId;
 
-use super::rows::{CHECKED, Owner};
+use super::rows::{CHECKED, CheckedRow, Owner};
 use super::store::Backlogs;
 use super::waiter::Waiter;
 use crate::error::hub_error;
@@ -31,12 +31,27 @@ impl Gaps<'_> {
             end = match CHECKED.get(&*self.backlogs.devices, partition, "").await.map_err(hub_error)?.value {
                 Some(checked) if checked.to < end => end,
                 Some(checked) if checked.has_gap => checked.from,
+                Some(_) => 0,
                 // The trims before feature level 4 are no issue.
-                _ => 0,
+                None => {
+                    self.begin_checks(partition, end).await?;
+                    0
+                }
             };
         }
         self.ends.insert(partition, end);
         Ok(end)
+    }
+
+    /// Records the start of the log, so that even the partition's first trim leaves a gap if it copies nothing.
+    async fn begin_checks(&self, partition: PartitionId, start: u64) -> Result<(), HubError> {
+        let first = CheckedRow { from: start, to: start, has_gap: false };
+        // This writes nothing if a pass has created the document meanwhile.
+        CHECKED
+            .put(&*self.backlogs.devices, partition, "", 0, Some(&first))
+            .await
+            .map(drop)
+            .map_err(hub_error)
     }
 
     /// The owner of the waiters, if one of them needs an offset in a gap.

@@ -292,6 +292,18 @@ async fn a_trim_without_copies_is_an_issue_until_the_client_returns() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_first_trim_without_copies_is_an_issue() {
+    let world = World::new("{}");
+    world.put("pump", &session(&["orders"], 0)).await;
+    world.publish("orders", 1);
+    assert_eq!(world.issues().await, NO_ISSUES);
+    world.hub.trim(1, world.due().end.0);
+    assert_eq!(world.issues().await, ["mqtt-backlog-missed"]);
+    world.trim().await;
+    assert_eq!(world.issues().await, ["mqtt-backlog-missed"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_messages_are_kept_up_to_the_byte_limit() {
     let payload = vec![7; 3 * PART_BYTES];
     let world = World::new(&json!({ "maxQueuedBytes": payload.len() + 1000 }).to_string());
