@@ -272,6 +272,7 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_topics_contested_total", Unit::Count, "MQTT connections that were delayed because several clients keep using the same client ID"),
     counter("fleetline_topics_delivered_total", Unit::Count, "Messages delivered to MQTT subscribers"),
     counter("fleetline_topics_dropped_total", Unit::Count, "Unstored QoS 0 messages dropped because the queue to a subscriber or another node was full"),
+    counter("fleetline_topics_forbidden_total", Unit::Count, "Waiting MQTT messages that sessions skipped because their logins have no permission for the topics"),
     gauge("fleetline_topics_listeners", Unit::Count, "Open HTTPS subscriptions to MQTT topics"),
     gauge("fleetline_topics_logins", Unit::Count, "MQTT clients waiting for their session to open; above 2,000, new clients get the error Server busy"),
     counter("fleetline_topics_missed_total", Unit::Count, "Times that retention or disk damage removed MQTT messages before a session received them"),

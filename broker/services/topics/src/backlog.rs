@@ -22,6 +22,7 @@
 //! Not here: copies of device telemetry, which only follows retention, and the cursors of bridges and of `topic-streams`.
 
 pub(crate) mod count;
+pub(crate) mod forbidden;
 pub(crate) mod keep;
 mod matcher;
 mod missed;

@@ -68,6 +68,7 @@ pub mod shares {
     pub use crate::shared_subscriptions::rows::ShareCall;
 }
 
+pub use backlog::forbidden::report_forbidden;
 pub use broker::Broker;
 #[doc(hidden)]
 pub use compat::{Before, ContestRow, Open, Retained, Woken};

@@ -11,7 +11,7 @@ use fleetline_mqtt::PacketId;
 use fleetline_topics::Message;
 use fleetline_topics::names::is_portable;
 use fleetline_topics_service::sessions::SubscriptionRow;
-use fleetline_topics_service::{Page, RetainedCursor};
+use fleetline_topics_service::{Page, RetainedCursor, report_forbidden};
 use fleetline_types::{Offset, PartitionId, mutant};
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -197,10 +197,11 @@ impl Delivery {
         // The client's permissions may have changed since.
         if let Some(topic) = found.as_ref().map(Message::topic)
             && !client.rights.may_have(topic)
-            && self.subscriber.subscriptions.is_suspended_for(topic)
-            && self.outbound.withhold()
         {
-            return;
+            if self.subscriber.subscriptions.is_suspended_for(topic) && self.outbound.withhold() {
+                return;
+            }
+            report_forbidden(&client.id, topic, 1);
         }
         let found = found.filter(|message| client.rights.may_have(message.topic()));
         let numbers =
@@ -327,6 +328,19 @@ impl Delivery {
         sent
     }
 
+    /// Whether the client's permissions cost it a message that these subscriptions match. A suspended subscription keeps it.
+    fn is_forbidden(
+        &self,
+        client: &Client,
+        partition: PartitionId,
+        message: &Message,
+        numbers: &[u32],
+    ) -> bool {
+        let mut matching = numbers.iter().filter_map(|number| self.subscriber.subscriptions.get(number));
+        matching.clone().all(|known| !known.is_suspended && !known.lets_through(&client.rights, message))
+            && matching.any(|known| known.since.get(&partition).is_none_or(|from| message.offset >= *from))
+    }
+
     /// Reads a page of the log for a client that was offline or slow.
     async fn catch_up(
         &mut self,
@@ -359,8 +373,9 @@ impl Delivery {
         };
         for message in page.messages {
             let numbers = self.subscriber.subscriptions.matching(message.topic());
+            let was_away = self.outbound.was_away(partition, message.offset);
             // QoS 0 messages aren't queued for an offline client.
-            let is_missed = self.outbound.was_away(partition, message.offset)
+            let is_missed = was_away
                 && (message.qos() == 0
                     || numbers
                         .iter()
@@ -368,6 +383,9 @@ impl Delivery {
                         .all(|known| known.row.qos == 0));
             if numbers.is_empty() || is_missed {
                 continue;
+            }
+            if was_away && self.is_forbidden(client, partition, &message, &numbers) {
+                report_forbidden(&client.id, message.topic(), 1);
             }
             if self.deliver(client, session, partition, &message, &numbers, output) == Sending::Full {
                 self.subscriber.mailbox.read_from(partition, message.offset);

@@ -11,6 +11,7 @@ use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId};
 
 use crate::integration::broker_clients::world_with_topics;
 use crate::integration::client::{Client, id, settle};
+use crate::integration::counts::Counts;
 use crate::integration::world::World;
 
 const PARTITION: PartitionId = PartitionId(PartitionId::TOPICS);
@@ -92,6 +93,26 @@ async fn waiting_messages_outlast_retention_in_order() {
         hub.trim().await;
         assert_eq!(hub.come().await.now().await, None, "{filter}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_messages_of_forbidden_topics_are_counted() {
+    let counts = Counts::default();
+    let _guard = metrics::set_default_local_recorder(&counts);
+    let hub = Hub::new().await;
+    let mut pump = hub.come().await;
+    // The login may receive only `site/1/#`.
+    assert_eq!(pump.subscribe(1, &[("site/#", QoS::AtLeastOnce)]).await, "suback 1 [01]");
+    leave(pump).await;
+    hub.publish("site/2/order", 1, "trimmed").await;
+    hub.publish("site/1/order", 1, "a").await;
+    hub.trim().await;
+    assert_eq!(counts.of("fleetline_topics_forbidden_total"), 1);
+    hub.publish("site/2/order", 1, "logged").await;
+    hub.publish("site/1/order", 1, "b").await;
+    let mut pump = hub.come().await;
+    assert_eq!(finish(&mut pump, 2).await, ["a", "b"]);
+    assert_eq!(counts.of("fleetline_topics_forbidden_total"), 2);
 }
 
 /// The message that the client has received isn't sent again. The other message keeps its packet ID.

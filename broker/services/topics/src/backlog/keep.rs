@@ -22,8 +22,11 @@ use fleetline_topics::backlog::footprint;
 use fleetline_types::{Offset, PartitionId};
 use futures::future::try_join_all;
 
+use super::forbidden::report_forbidden;
 use super::matcher::{Hits, Matcher, Wanted};
-use super::rows::{CHECKED, COPIES, CheckedRow, PART_BYTES, QUEUES, Queue, Queued, copy_key, offset_of_copy};
+use super::rows::{
+    CHECKED, COPIES, CheckedRow, Owner, PART_BYTES, QUEUES, Queue, Queued, copy_key, offset_of_copy,
+};
 use super::store::{AT_ONCE, Backlogs};
 use super::waiter::Waiter;
 use crate::clients::permissions::Rights;
@@ -203,7 +206,12 @@ impl Addition {
     /// Takes the waiter's messages of a page, and returns their number.
     fn take_page(&mut self, waiter: &Waiter, hits: &Hits, page: &[Message], copies: &mut Copies) -> usize {
         let before = self.unwritten.len();
-        for Wanted { message, filter, is_suspended } in hits.wanted(waiter, page, self.rights.as_deref()) {
+        let permitted = hits.wanted(waiter, page, self.rights.as_deref());
+        // A connected client may have passed these messages since its session was saved.
+        if self.rights.is_some() && !waiter.is_connected {
+            report_left_out(waiter, hits.wanted(waiter, page, None), &permitted);
+        }
+        for Wanted { message, filter, is_suspended } in permitted {
             let offset = message.offset.0;
             let room = &mut self.room[usize::from(is_suspended)];
             let Some(left) = room.filter(|_| offset >= self.from) else { continue };
@@ -246,6 +254,16 @@ impl Addition {
             report_loss(waiter);
         }
         Ok(())
+    }
+}
+
+/// Reports the matching messages that aren't permitted. Both lists are in the order of their offsets.
+fn report_left_out(waiter: &Waiter, mut matching: Vec<Wanted<'_>>, permitted: &[Wanted<'_>]) {
+    matching.retain(|one| {
+        permitted.binary_search_by_key(&one.message.offset, |kept| kept.message.offset).is_err()
+    });
+    if let (Owner::Session(client), Some(first)) = (&waiter.owner, matching.first()) {
+        report_forbidden(client, first.message.topic(), matching.len());
     }
 }
 
