@@ -49,6 +49,13 @@ pub(crate) fn stable_hash(bytes: &[u8]) -> u32 {
     partition_of_key(bytes, u32::MAX).0 + 1
 }
 
+/// The paths in twins that a route can read.
+pub(crate) fn twin_paths_of(route: &ParsedRoute) -> Vec<Vec<String>> {
+    let expressions = [&route.condition, &route.each].into_iter().flatten().map(|found| found.paths());
+    let all = expressions.chain(route.select.as_ref().map(Projection::paths));
+    all.flat_map(|paths| paths.below("$twin")).collect()
+}
+
 impl Rule {
     pub(crate) fn new(route: &Route) -> Result<Rule, InvalidField> {
         let parsed = ParsedRoute::new(route)?;
@@ -75,6 +82,10 @@ impl Rule {
             Source::Stream => Origin::Stream(self.stream.clone()),
             _ => Origin::Devices,
         }
+    }
+
+    pub(crate) fn twin_paths(&self) -> Vec<Vec<String>> {
+        twin_paths_of(&self.parsed)
     }
 
     pub(crate) fn selected_names(&self) -> impl Iterator<Item = String> {

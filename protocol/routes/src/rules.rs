@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::message::into_text;
 use crate::row::MessageRow;
-use crate::rule::{Outcome, Rule, stable_hash};
+use crate::rule::{Outcome, Rule, stable_hash, twin_paths_of};
 use crate::setting::{BUILT_IN, BuiltIn, Enrichment, EnrichmentValue, ParsedRoute, Route, Routing, Source};
 use crate::{Message, Origin, Output, Scope};
 
@@ -66,6 +66,7 @@ pub struct Rules {
     fallback: Option<Fallback>,
     enrichments: Vec<(Enrichment, EnrichmentValue)>,
     hub_name: String,
+    twin_paths: Vec<Vec<String>>,
 }
 
 #[derive(Debug)]
@@ -85,7 +86,7 @@ impl Rules {
         let enabled = routing.routes.iter().filter(|route| route.is_enabled);
         let (own, others): (Vec<&Route>, Vec<&Route>) =
             enabled.partition(|route| has_endpoint(&route.endpoint_names));
-        let mut fallback = None;
+        let mut fallback: Option<Fallback> = None;
         if endpoint == BUILT_IN && routing.built_in == BuiltIn::Routed && routing.fallback_route.is_enabled {
             let condition = routing.fallback_route.condition.clone();
             let rule = parse(&Route { name: FALLBACK_ROUTE.to_owned(), condition, ..Route::default() })?;
@@ -93,13 +94,24 @@ impl Rules {
             fallback = Some(Fallback { rule, others: others.map(parse).collect::<Result<_, _>>()? });
         }
         let mut enrichments = Vec::new();
+        let mut twin_paths = Vec::new();
         for enrichment in routing.enrichments.iter().filter(|found| has_endpoint(&found.endpoint_names)) {
             let value = EnrichmentValue::parse(&enrichment.value)
                 .map_err(|error| InvalidRule(format!("enrichment {}: {error}", enrichment.key)))?;
+            if let EnrichmentValue::Twin(path) = &value {
+                twin_paths.push(path.0.clone());
+            }
             enrichments.push((enrichment.clone(), value));
         }
-        let routes = own.into_iter().map(parse).collect::<Result<_, _>>()?;
-        Ok(Rules { routes, fallback, enrichments, hub_name: hub_name.to_owned() })
+        let routes: Vec<Rule> = own.into_iter().map(parse).collect::<Result<_, _>>()?;
+        let of_fallback = fallback.iter().flat_map(|fallback| fallback.others.iter().chain([&fallback.rule]));
+        twin_paths.extend(routes.iter().chain(of_fallback).flat_map(Rule::twin_paths));
+        Ok(Rules { routes, fallback, enrichments, hub_name: hub_name.to_owned(), twin_paths })
+    }
+
+    /// The paths in twins that [`Rules::evaluate`] can read.
+    pub fn twin_paths(&self) -> &[Vec<String>] {
+        &self.twin_paths
     }
 
     /// The kinds of partitions that the routes read. The names of streams are in lower case.
@@ -195,10 +207,7 @@ pub fn twin_paths(routing: &Routing) -> Vec<Vec<String>> {
     let fallback = Route { condition: routing.fallback_route.condition.clone(), ..Route::default() };
     let mut paths = Vec::new();
     for route in routing.routes.iter().chain([&fallback]).filter_map(|route| ParsedRoute::new(route).ok()) {
-        for expression in [&route.condition, &route.each].into_iter().flatten() {
-            paths.extend(expression.paths().below("$twin"));
-        }
-        paths.extend(route.select.iter().flat_map(|select| select.paths().below("$twin")));
+        paths.extend(twin_paths_of(&route));
     }
     for enrichment in &routing.enrichments {
         if let Ok(EnrichmentValue::Twin(path)) = EnrichmentValue::parse(&enrichment.value) {

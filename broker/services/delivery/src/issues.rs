@@ -150,6 +150,14 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Findi
         let todo = "unless a disk was damaged, raise the retention above the longest expected outage; this issue ends an hour after the last loss";
         issues.push(issue("endpoint-lost-messages", name, what, todo));
     }
+    if report.last_uncertain_ms.is_some_and(|uncertain_ms| now_ms < uncertain_ms + LOSS_REPORTED_MS) {
+        let what = format!(
+            "the endpoint {name} has evaluated {} messages with later routes or twins, because the history had no room for theirs",
+            report.uncertain
+        );
+        let todo = "check the destination for missing or wrong messages, and don't let routes read twin values that change often; this issue ends an hour after the last such message";
+        issues.push(issue("endpoint-uncertain-messages", name, what, todo));
+    }
     if report.sum(|partition| partition.dead_letters) > 0 {
         let what = format!("the endpoint {name} has dead letters");
         let todo = format!("see `fleetline dead-letter list {name}`, then resend or delete the dead letters");

@@ -107,6 +107,9 @@ pub(crate) struct Report {
     pub(crate) failures: u64,
     pub(crate) lost: u64,
     pub(crate) last_lost_ms: Option<u64>,
+    /// Messages that were evaluated with later routes or a later twin.
+    pub(crate) uncertain: u64,
+    pub(crate) last_uncertain_ms: Option<u64>,
     /// Messages that had nothing to store.
     pub(crate) skipped: u64,
     /// Messages that exceeded their sender's quota.
@@ -131,6 +134,8 @@ impl Report {
         self.failures += other.failures;
         self.lost += other.lost;
         self.last_lost_ms = self.last_lost_ms.max(other.last_lost_ms);
+        self.uncertain += other.uncertain;
+        self.last_uncertain_ms = self.last_uncertain_ms.max(other.last_uncertain_ms);
         self.skipped += other.skipped;
         self.dropped += other.dropped;
         self.last_dropped_ms = self.last_dropped_ms.max(other.last_dropped_ms);
@@ -479,12 +484,33 @@ impl PartitionProgress {
     /// Counts the messages of a selection. Call this once for each record.
     pub(crate) fn count(&self, selection: &Selection) {
         self.endpoint.count_routes(&selection.counts);
+        if selection.uncertain > 0 {
+            self.count_uncertain(selection);
+        }
         if selection.undecided > 0 {
             self.count_lost(selection.undecided, "the history had no room for their routes or their twins");
         }
         let mut totals = self.endpoint.totals.lock();
         totals.matched += selection.matched;
         totals.unmatched += selection.unmatched;
+    }
+
+    fn count_uncertain(&self, selection: &Selection) {
+        let endpoint = &self.endpoint;
+        if let Some(suppressed) = LOG.allow((&endpoint.name, "uncertain")) {
+            tracing::warn!(
+                endpoint = &*endpoint.name,
+                partition = self.partition.0,
+                messages = selection.uncertain,
+                before_offset = selection.next.0,
+                suppressed,
+                "messages were evaluated with later routes or twins, and may reach the wrong endpoint"
+            );
+        }
+        let now_ms = endpoint.devices.now_ms();
+        let mut totals = endpoint.totals.lock();
+        totals.uncertain += selection.uncertain;
+        totals.last_uncertain_ms = Some(now_ms);
     }
 
     /// Counts records that were deleted or lost before the endpoint read them.

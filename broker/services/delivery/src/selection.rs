@@ -39,6 +39,17 @@ pub(crate) struct Selection {
     pub(crate) unmatched: u64,
     /// The messages without outputs that may have matched, because the history has had no room for their routes or their twin.
     pub(crate) undecided: u64,
+    /// The messages that were evaluated with later routes or a later twin for that reason, whether or not they have matched.
+    pub(crate) uncertain: u64,
+}
+
+impl Selection {
+    fn count(&mut self, has_matched: bool, is_exact: bool) {
+        self.matched += u64::from(has_matched);
+        self.unmatched += u64::from(!has_matched && is_exact);
+        self.undecided += u64::from(!has_matched && !is_exact);
+        self.uncertain += u64::from(!is_exact);
+    }
 }
 
 /// The rules of one endpoint, applied to one kind of partition.
@@ -112,12 +123,9 @@ impl<'a> Selector<'a> {
                 let counts = if is_counted { &mut selection.counts } else { &mut uncounted };
                 rules.evaluate(message, twin, &mut selection.outputs, counts);
                 selection.bytes += selection.outputs[known..].iter().map(Output::size).sum::<usize>();
-                if selection.outputs.len() > known {
-                    selection.matched += u64::from(is_counted);
-                } else if is_counted && rules.could_match(message) {
-                    let is_decided = is_exact && span.is_exact;
-                    selection.unmatched += u64::from(is_decided);
-                    selection.undecided += u64::from(!is_decided);
+                let has_matched = selection.outputs.len() > known;
+                if is_counted && (has_matched || rules.could_match(message)) {
+                    selection.count(has_matched, is_exact && span.is_exact);
                 }
             }
             if chunk.len() < CHUNK_RECORDS {
@@ -187,10 +195,11 @@ impl Twins<'_> {
             if found.is_empty() || found.len() > wanted.len() {
                 return Err(HubError::Internal("the leader has answered with other twins".to_owned()));
             }
-            for ((key, _), TwinAt { twin, until, exact_from }) in wanted.drain(..found.len()).zip(found) {
-                let twin = twin.as_ref().map(twin_history::to_json).transpose();
+            for ((key, _), answer) in wanted.drain(..found.len()).zip(found) {
+                let exact_from = twin_history::exact_from(&answer, rules.twin_paths());
+                let twin = answer.twin.as_ref().map(twin_history::to_json).transpose();
                 let twin = twin.map_err(|error| HubError::Internal(error.to_string()))?;
-                self.known.insert(key, KnownTwin { twin, until, exact_from });
+                self.known.insert(key, KnownTwin { twin, until: answer.until, exact_from });
             }
         }
         Ok(())
@@ -207,7 +216,7 @@ impl Twins<'_> {
                 break;
             }
             let twin = views.next_if(|view| view.device.key == *key).map(|view| view.twin);
-            twins.push(TwinAt { twin, until: u64::MAX, exact_from: 0 });
+            twins.push(TwinAt { twin, until: u64::MAX, exact_from: Vec::new() });
         }
         Ok(twins)
     }

@@ -1,15 +1,18 @@
 //! The earlier versions of twins, so that routes evaluate a record with the twin that its sender had when it was stored.
 //!
 //! The delivery service lists the paths that routes read, with [`watch`]. From feature level 4 on, an entry that changes such a
-//! path, or deletes an identity, keeps the old twin together with the end of the stream. Without that list, nothing is kept.
-//! [`FleetAsk::twins_at`](crate::FleetAsk::twins_at) reads the history.
+//! path keeps that part of the old twin together with the end of the stream. A deletion keeps all parts. Without that list,
+//! nothing is kept. [`FleetAsk::twins_at`](crate::FleetAsk::twins_at) reads the history.
+//!
+//! Each of the [`PARTS`] has its own history and size limit, so the reports of devices can't displace old tags. A part is kept
+//! whole, because a replay or a corrected `select` can read paths that weren't watched when it changed.
 //!
 //! Everything is stored as documents. Their names hold *positions* instead of offsets. A restore moves all offsets by the same
 //! step, so it only has to change the `Ledger`, which converts between the two.
 //!
 //! Invariants:
 //! 1. The watched paths of the twin at a stored offset never change, unless that offset is before [`TwinAt::exact_from`].
-//! 2. An old twin is deleted when retention has deleted the records before it, or when the history exceeds its size limit.
+//! 2. An old part is deleted when retention has deleted the records before it, or when its history exceeds the size limit.
 
 use std::ops::Range;
 
@@ -31,18 +34,18 @@ use crate::state::{DeviceState, decode, scan_prefix};
 
 /// The watched paths, as a JSON array of arrays of names.
 pub(crate) const WATCH: &str = "twin-history/watch";
-/// The [`Ledger`]. It exists while there are old twins.
-const LEDGER: &str = "twin-history/ledger";
-/// Followed by device, module and position: the [`OldTwin`] of the records before that position.
+/// Followed by an index in [`PARTS`]: the [`Ledger`] of that part. It exists while the part has old versions.
+const LEDGER: &str = "twin-history/ledger/";
+/// Followed by that index, device, module and position: the [`OldPart`] of the records before that position.
 const OLD: &str = "twin-history/old/";
-/// Followed by position, device and module: the size of that [`OldTwin`], as a protobuf number.
+/// Followed by that index, position, device and module: the size of that [`OldPart`], as a protobuf number.
 const ORDER: &str = "twin-history/order/";
 
-/// The most bytes of old twins in one partition.
+/// The most bytes of old versions of one part in one partition.
 const BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 256 << 20 };
-/// The bytes that an old twin is charged for its two names and rows.
+/// The bytes that an old part is charged for its two names and rows.
 const OVERHEAD_BYTES: u64 = 256;
-/// How many old twins are read at a time, and about how many one entry deletes because of retention.
+/// How many old parts are read at a time, and about how many one entry deletes because of retention.
 const PRUNE_PAGE: usize = 16;
 const PRUNE_STEP: usize = 4096;
 
@@ -57,7 +60,7 @@ pub const DOCUMENTS: &[DocumentKind] = &[
     DocumentKind { prefix: ORDER, after_restore: AfterRestore::Keep },
 ];
 
-/// The size of the history, and the relation between positions and offsets.
+/// The size of a part's history, and the relation between positions and offsets.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Ledger {
     /// The offset of the stream's first record.
@@ -66,7 +69,7 @@ struct Ledger {
     /// The position of that record.
     #[prost(uint64, tag = "2")]
     start_position: u64,
-    /// The old twins before this position are deleted.
+    /// The old parts before this position are deleted.
     #[prost(uint64, tag = "3")]
     floor: u64,
     #[prost(uint64, tag = "4")]
@@ -84,10 +87,10 @@ impl Ledger {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-struct OldTwin {
-    /// `None` if the identity didn't exist.
-    #[prost(message, optional, tag = "1")]
-    twin: Option<TwinRow>,
+struct OldPart {
+    /// As in [`TwinRow`]; `None` if the identity didn't exist.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    stored: Option<Bytes>,
 }
 
 fn move_ledger(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
@@ -124,9 +127,20 @@ fn part(twin: &TwinRow, index: usize) -> Result<Value, StateError> {
     }
 }
 
-fn only_parts(twin: &TwinRow) -> TwinRow {
-    let [tags, desired, reported] = stored_parts(twin).map(Bytes::clone);
-    TwinRow { tags, desired, reported, ..TwinRow::default() }
+/// The paths inside the part with this index, without the names that lead to the part.
+fn inside(paths: &[Vec<String>], index: usize) -> impl Iterator<Item = &[String]> {
+    let root = PARTS[index];
+    paths.iter().filter_map(move |path| {
+        let (start, rest) = path.split_at_checked(root.len())?;
+        start.iter().zip(root).all(|(name, part)| name.eq_ignore_ascii_case(part)).then_some(rest)
+    })
+}
+
+/// The first offset for which an answer is certain to have the right values at these paths.
+pub fn exact_from(found: &TwinAt, paths: &[Vec<String>]) -> u64 {
+    let offsets = (0..PARTS.len()).zip(&found.exact_from);
+    let read = offsets.filter(|(index, _)| inside(paths, *index).next().is_some());
+    read.map(|(_, offset)| *offset).max().unwrap_or(0)
 }
 
 /// Whether two values differ on the way along a path. Routes ignore the case of names, so all spellings count.
@@ -141,32 +155,29 @@ fn differ_at(old: &Value, new: &Value, names: &[String]) -> bool {
     })
 }
 
-/// Whether the twins have different values at one of these paths.
-fn differ(paths: &[Vec<String>], old: &TwinRow, new: &TwinRow) -> Result<bool, StateError> {
-    for (index, root) in PARTS.into_iter().enumerate() {
-        let is_inside = |path: &&Vec<String>| {
-            path.len() >= root.len()
-                && path.iter().zip(root).all(|(name, part)| name.eq_ignore_ascii_case(part))
-        };
-        let mut inside = paths.iter().filter(is_inside).map(|path| &path[root.len()..]).peekable();
-        if stored_parts(old)[index] == stored_parts(new)[index] || inside.peek().is_none() {
-            continue;
-        }
-        let (old, new) = (part(old, index)?, part(new, index)?);
-        if inside.any(|names| differ_at(&old, &new, names)) {
-            return Ok(true);
-        }
+/// Whether the twins have different values at one of these paths, in the part with this index.
+fn differ(paths: &[Vec<String>], index: usize, old: &TwinRow, new: &TwinRow) -> Result<bool, StateError> {
+    if inside(paths, index).next().is_none() || stored_parts(old)[index] == stored_parts(new)[index] {
+        return Ok(false);
     }
-    Ok(false)
+    let (old, new) = (part(old, index)?, part(new, index)?);
+    Ok(inside(paths, index).any(|names| differ_at(&old, &new, names)))
 }
 
-/// The start of the names of an identity's old twins. IDs contain no slash.
-fn old_prefix(key: &DeviceKey) -> String {
-    format!("{OLD}{}/{}/", key.device, key.module)
+/// The start of the names of the old versions of an identity's part. IDs contain no slash.
+fn old_prefix(index: usize, key: &DeviceKey) -> String {
+    format!("{OLD}{index}/{}/{}/", key.device, key.module)
+}
+
+fn ledger_name(index: usize) -> String {
+    format!("{LEDGER}{index}")
 }
 
 fn bad_name() -> StateError {
-    StateError::Malformed { kind: KeyKind::Document as u8, reason: "the name of an old twin".to_owned() }
+    StateError::Malformed {
+        kind: KeyKind::Document as u8,
+        reason: "the name of an old part of a twin".to_owned(),
+    }
 }
 
 /// The history's state in memory.
@@ -183,7 +194,7 @@ pub fn set_stream(state: &mut DeviceState, start: Offset, next: Offset) {
     state.twin_history.stream = start.0..next.0;
 }
 
-/// Deletes the old twins that no record needs, after an entry has moved the stream's start.
+/// Deletes the old parts that no record needs, after an entry has moved the stream's start.
 ///
 /// # Errors
 /// When rows can't be read.
@@ -191,11 +202,15 @@ pub fn trim(state: &mut DeviceState, start: Offset, out: &mut StateBatch) -> Res
     if state.level < Feature::RouteHistory.level() {
         return Ok(());
     }
-    let Some(ledger) = read_ledger(state)? else { return Ok(()) };
-    prune(state, Ledger { start: start.0, start_position: ledger.position(start.0), ..ledger }, out)
+    for index in 0..PARTS.len() {
+        let Some(ledger) = read_ledger(state, index)? else { continue };
+        let moved = Ledger { start: start.0, start_position: ledger.position(start.0), ..ledger };
+        prune(state, index, moved, out)?;
+    }
+    Ok(())
 }
 
-/// Keeps `old` if routes could tell it from `new`. `None` stands for no twin.
+/// Keeps the parts of `old` that routes could tell from those of `new`. `None` stands for no twin.
 pub(crate) fn record(
     state: &mut DeviceState,
     key: &DeviceKey,
@@ -203,65 +218,87 @@ pub(crate) fn record(
     new: Option<&TwinRow>,
     out: &mut StateBatch,
 ) -> Result<(), StateError> {
-    if state.level < Feature::RouteHistory.level() || !is_change(state, key, old, new)? {
+    if state.level < Feature::RouteHistory.level() {
         return Ok(());
     }
-    let Range { start, end } = state.twin_history.stream.clone();
-    let mut ledger = read_ledger(state)?.unwrap_or(Ledger { start, ..Ledger::default() });
-    let position = ledger.position(end);
-    let name = format!("{}{position:020}", old_prefix(key));
-    // No record was stored since the previous change.
-    if state.document(&name)?.is_some() {
-        return Ok(());
-    }
-    let kept = OldTwin { twin: old.map(only_parts) };
-    let size = kept.encoded_len() as u64 + OVERHEAD_BYTES;
-    ledger.bytes += size;
-    write(state, name, Some(kept.encode_to_vec()), out)?;
-    let order = format!("{ORDER}{position:020}/{}/{}", key.device, key.module);
-    write(state, order, Some(size.encode_to_vec()), out)?;
-    prune(state, ledger, out)
-}
-
-fn is_change(
-    state: &mut DeviceState,
-    key: &DeviceKey,
-    old: Option<&TwinRow>,
-    new: Option<&TwinRow>,
-) -> Result<bool, StateError> {
     if state.twin_history.paths.is_none() {
         let stored = state.document(WATCH)?.and_then(|row| serde_json::from_slice(&row.value).ok());
         state.twin_history.paths = Some(stored.unwrap_or_default());
     }
+    for index in 0..PARTS.len() {
+        if is_change(state, index, key, old, new)? {
+            let kept = OldPart { stored: old.map(|twin| stored_parts(twin)[index].clone()) };
+            keep(state, index, key, &kept, out)?;
+        }
+    }
+    Ok(())
+}
+
+fn keep(
+    state: &mut DeviceState,
+    index: usize,
+    key: &DeviceKey,
+    kept: &OldPart,
+    out: &mut StateBatch,
+) -> Result<(), StateError> {
+    let Range { start, end } = state.twin_history.stream.clone();
+    let mut ledger = read_ledger(state, index)?.unwrap_or(Ledger { start, ..Ledger::default() });
+    let position = ledger.position(end);
+    let name = format!("{}{position:020}", old_prefix(index, key));
+    // No record was stored since the previous change.
+    if state.document(&name)?.is_some() {
+        return Ok(());
+    }
+    let size = kept.encoded_len() as u64 + OVERHEAD_BYTES;
+    ledger.bytes += size;
+    write(state, name, Some(kept.encode_to_vec()), out)?;
+    let order = format!("{ORDER}{index}/{position:020}/{}/{}", key.device, key.module);
+    write(state, order, Some(size.encode_to_vec()), out)?;
+    prune(state, index, ledger, out)
+}
+
+fn is_change(
+    state: &DeviceState,
+    index: usize,
+    key: &DeviceKey,
+    old: Option<&TwinRow>,
+    new: Option<&TwinRow>,
+) -> Result<bool, StateError> {
     let paths = state.twin_history.paths.as_deref().unwrap_or_default();
     match (old, new) {
         _ if paths.is_empty() => Ok(false),
-        (Some(old), Some(new)) => differ(paths, old, new),
+        (Some(old), Some(new)) => differ(paths, index, old, new),
         (Some(_), None) => Ok(true),
         // Only an identity that has existed before can have earlier records.
-        (None, _) => Ok(!state.documents(&old_prefix(key), "", 1)?.is_empty()),
+        (None, _) => Ok(!state.documents(&old_prefix(index, key), "", 1)?.is_empty()),
     }
 }
 
-fn read_ledger(state: &DeviceState) -> Result<Option<Ledger>, StateError> {
-    state.document(LEDGER)?.map(|row| decode(KeyKind::Document, &row.value)).transpose()
+fn read_ledger(state: &DeviceState, index: usize) -> Result<Option<Ledger>, StateError> {
+    state.document(&ledger_name(index))?.map(|row| decode(KeyKind::Document, &row.value)).transpose()
 }
 
-/// Deletes the oldest twins while they have expired or the history is too large, and stores the ledger.
-fn prune(state: &mut DeviceState, mut ledger: Ledger, out: &mut StateBatch) -> Result<(), StateError> {
-    let mut from = format!("{ORDER}{:020}", ledger.floor);
+/// Deletes the oldest versions of a part while they have expired or its history is too large, and stores the ledger.
+fn prune(
+    state: &mut DeviceState,
+    index: usize,
+    mut ledger: Ledger,
+    out: &mut StateBatch,
+) -> Result<(), StateError> {
+    let order = format!("{ORDER}{index}/");
+    let mut from = format!("{order}{:020}", ledger.floor);
     let mut deleted = 0;
     while ledger.bytes > BYTES_MAX || (ledger.floor < ledger.start_position && deleted < PRUNE_STEP) {
-        let page = state.documents(ORDER, &from, PRUNE_PAGE)?;
+        let page = state.documents(&order, &from, PRUNE_PAGE)?;
         let mut is_done = page.is_empty();
         for (name, row) in page {
-            let (digits, sender) = name[ORDER.len()..].split_once('/').ok_or_else(bad_name)?;
+            let (digits, sender) = name[order.len()..].split_once('/').ok_or_else(bad_name)?;
             let position: u64 = digits.parse().map_err(|_| bad_name())?;
             is_done = position >= ledger.start_position && ledger.bytes <= BYTES_MAX;
             if is_done {
                 break;
             }
-            write(state, format!("{OLD}{sender}/{digits}"), None, out)?;
+            write(state, format!("{OLD}{index}/{sender}/{digits}"), None, out)?;
             ledger.bytes = ledger.bytes.saturating_sub(decode::<u64>(KeyKind::Document, &row.value)?);
             ledger.floor = position;
             deleted += 1;
@@ -273,7 +310,7 @@ fn prune(state: &mut DeviceState, mut ledger: Ledger, out: &mut StateBatch) -> R
             break;
         }
     }
-    write(state, LEDGER.to_owned(), (ledger.bytes > 0).then(|| ledger.encode_to_vec()), out)
+    write(state, ledger_name(index), (ledger.bytes > 0).then(|| ledger.encode_to_vec()), out)
 }
 
 /// Writes or deletes a document. The limits of documents don't apply, because the history has a limit of its own.
@@ -300,31 +337,63 @@ fn write(
 /// a deleted identity has its last twin.
 pub(crate) fn twin_at(query: DeviceQuery<'_>, key: &DeviceKey, offset: u64) -> Result<TwinAt, StateError> {
     // The current twin is read first. If it changes meanwhile, the later reads find its old version.
-    let current = query.twin(key)?.as_ref().map(only_parts);
-    let mut found = TwinAt { twin: current, until: u64::MAX, exact_from: 0 };
-    let Some(row) = query.row::<DocumentRow>(KeyKind::Document, LEDGER.as_bytes())? else { return Ok(found) };
-    let ledger: Ledger = decode(KeyKind::Document, &row.value)?;
-    found.exact_from = ledger.offset(ledger.floor);
-    let old_twin = |row: &[u8]| -> Result<Option<TwinRow>, StateError> {
-        let row: DocumentRow = decode(KeyKind::Document, row)?;
-        Ok(decode::<OldTwin>(KeyKind::Document, &row.value)?.twin)
+    let current = query.twin(key)?;
+    let [tags, desired, reported] = [0, 1, 2].map(|index| {
+        let stored = current.as_ref().map(|twin| stored_parts(twin)[index].clone());
+        part_at(query, index, key, offset, stored)
+    });
+    let parts = [tags?, desired?, reported?];
+    let until = parts.iter().map(|part| part.until).min().unwrap_or(u64::MAX);
+    let exact_from = parts.iter().map(|part| part.exact_from).collect();
+    let exists = parts.iter().any(|part| part.stored.is_some());
+    let [tags, desired, reported] = parts.map(|part| part.stored.unwrap_or_default());
+    let twin = exists.then(|| TwinRow { tags, desired, reported, ..TwinRow::default() });
+    Ok(TwinAt { twin, until, exact_from })
+}
+
+/// One part of a [`TwinAt`].
+struct PartAt {
+    stored: Option<Bytes>,
+    until: u64,
+    exact_from: u64,
+}
+
+fn part_at(
+    query: DeviceQuery<'_>,
+    index: usize,
+    key: &DeviceKey,
+    offset: u64,
+    current: Option<Bytes>,
+) -> Result<PartAt, StateError> {
+    let stored_ledger = || -> Result<Option<Ledger>, StateError> {
+        let row = query.row::<DocumentRow>(KeyKind::Document, ledger_name(index).as_bytes())?;
+        row.map(|row| decode(KeyKind::Document, &row.value)).transpose()
     };
-    let (prefix, position) = (old_prefix(key), ledger.position(offset));
+    let old_part = |row: &[u8]| -> Result<Option<Bytes>, StateError> {
+        let row: DocumentRow = decode(KeyKind::Document, row)?;
+        Ok(decode::<OldPart>(KeyKind::Document, &row.value)?.stored)
+    };
+    let mut found = PartAt { stored: current, until: u64::MAX, exact_from: 0 };
+    let Some(ledger) = stored_ledger()? else { return Ok(found) };
+    let (prefix, position) = (old_prefix(index, key), ledger.position(offset));
     let later = format!("{prefix}{:020}", position.saturating_add(1));
     let DeviceQuery { store, group } = query;
     let next = scan_prefix(store, group, KeyKind::Document, later.as_bytes(), prefix.as_bytes(), 1)?.pop();
     if let Some((name, row)) = next {
         let digits = std::str::from_utf8(&name[prefix.len()..]).map_err(|_| bad_name())?;
         found.until = ledger.offset(digits.parse().map_err(|_| bad_name())?);
-        found.twin = old_twin(&row)?;
+        found.stored = old_part(&row)?;
     }
-    if found.twin.is_none() {
+    if found.stored.is_none() {
         let own = format!("{prefix}{position:020}");
         let previous = store.last_at_or_below(group, KeyKind::Document, own.as_bytes())?;
         if let Some((_, row)) = previous.filter(|(name, _)| name.starts_with(prefix.as_bytes())) {
-            found.twin = old_twin(&row)?;
+            found.stored = old_part(&row)?;
         }
     }
+    // A full history may have deleted the wanted version since the ledger was read.
+    let ledger = stored_ledger()?.unwrap_or(ledger);
+    found.exact_from = ledger.offset(ledger.floor);
     Ok(found)
 }
 
@@ -336,8 +405,7 @@ mod tests {
     fn the_stored_forms_are_pinned() {
         let ledger = Ledger { start: 5, start_position: 6, floor: 7, bytes: 8 };
         assert_eq!(ledger.encode_to_vec(), [0x08, 5, 0x10, 6, 0x18, 7, 0x20, 8]);
-        let twin = TwinRow { tags: Bytes::from_static(b"{}"), version: 3, ..TwinRow::default() };
-        assert_eq!(OldTwin { twin: Some(only_parts(&twin)) }.encode_to_vec(), b"\x0a\x04\x0a\x02{}");
+        assert_eq!(OldPart { stored: Some(Bytes::from_static(b"{}")) }.encode_to_vec(), b"\x0a\x02{}");
         assert_eq!(watch(&[vec!["tags".to_owned(), "a".to_owned()]]).value, r#"[["tags","a"]]"#);
     }
 }

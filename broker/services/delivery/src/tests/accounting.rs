@@ -172,6 +172,20 @@ async fn a_backlog_keeps_the_routes_of_its_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_match_with_later_routes_is_reported() {
+    let (world, mock) = with_history();
+    change(&world, routing(json!({ "condition": "$body.n = 0" }))).await;
+    pause(&world, "out").await;
+    send_number(&world, "d", 1);
+    for limit in 2..=501 {
+        change(&world, routing(json!({ "condition": format!("$body.n < {limit}") }))).await;
+    }
+    resume(&world, 2, "out").await;
+    mock.expect(&[r#"{"n":1}"#]).await;
+    until(async || issues(&world) == ["endpoint-uncertain-messages"]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_backlog_of_a_named_stream_outlasts_its_route() {
     let (world, mock) = with_history();
     let stream =

@@ -78,9 +78,10 @@ pub struct TwinAt {
     /// The answer also holds for the stored records up to this offset, which is excluded.
     #[prost(uint64, tag = "2")]
     pub until: u64,
-    /// Records before this offset may have had another twin, which the history had no room for.
-    #[prost(uint64, tag = "3")]
-    pub exact_from: u64,
+    /// For the tags, the desired and the reported properties: records before this offset may have had another version, which the
+    /// history had no room for.
+    #[prost(uint64, repeated, tag = "3")]
+    pub exact_from: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -57,10 +57,10 @@ fn a_record_keeps_its_twin_until_retention_deletes_it() {
     assert_eq!(site_at(&hub, 4), "b");
     after(&mut hub, 5, put(key(), Condition::absent()));
     let sites: Value = (0..6).map(|offset| site_at(&hub, offset)).collect();
-    assert_eq!((sites, kept(&hub)), (json!([null, "a", "a", "b", "b", null]), 4));
+    assert_eq!((sites, kept(&hub)), (json!([null, "a", "a", "b", "b", null]), 8));
 
     trim(&mut hub, 2);
-    assert_eq!((site_at(&hub, 2), kept(&hub)), (json!("a"), 3));
+    assert_eq!((site_at(&hub, 2), kept(&hub)), (json!("a"), 7));
     trim(&mut hub, 6);
     assert_eq!(hub.query().head().unwrap().documents, 1, "only the list of paths is left");
 }
@@ -83,8 +83,27 @@ fn a_full_history_says_where_it_is_exact() {
     let mut hub = watching();
     let site = |number: u64| format!("{number:04000}");
     (1..=40).for_each(|number| after(&mut hub, number, tags(&json!({ "site": site(number) }))));
-    let exact_from = twin_history::twin_at(hub.query(), &key(), 0).unwrap().exact_from;
+    let exact_from = twin_history::twin_at(hub.query(), &key(), 0).unwrap().exact_from[0];
     assert!(kept(&hub) < 20 && (20..40).contains(&exact_from), "{exact_from}");
     assert_eq!(site_at(&hub, exact_from), site(exact_from));
     assert_ne!(site_at(&hub, exact_from - 1), site(exact_from - 1));
+}
+
+#[test]
+fn a_full_history_of_properties_leaves_the_tags_exact() {
+    let mut hub = watching();
+    let path = |names: &[&str]| names.iter().copied().map(str::to_owned).collect::<Vec<_>>();
+    let paths = [path(&["tags", "site"]), path(&["properties", "desired", "n"])];
+    hub.ok(Op::PutDocument(twin_history::watch(&paths)));
+    after(&mut hub, 0, tags(&json!({ "site": "a" })));
+    after(&mut hub, 1, tags(&json!({ "site": "b" })));
+    for number in 2..=40 {
+        let desired = json!({ "n": format!("{number:04000}") }).to_string().into();
+        let patch = PatchTwin { key: key(), desired, condition: Condition::any(), ..PatchTwin::default() };
+        after(&mut hub, number, Op::PatchTwin(patch));
+    }
+    assert_eq!(site_at(&hub, 0), "a");
+    let found = twin_history::twin_at(hub.query(), &key(), 0).unwrap();
+    assert_eq!(twin_history::exact_from(&found, &paths[..1]), 0);
+    assert!(twin_history::exact_from(&found, &paths) > 20);
 }
