@@ -129,6 +129,10 @@ impl Offsets for Conversion<'_> {
     fn applied_record(&self, partition: u32, offset: u64) -> Option<u64> {
         if self.is_unchanged(partition) { Some(offset) } else { self.shifts.record(partition, offset) }
     }
+
+    fn boundary(&self, partition: u32, offset: u64) -> u64 {
+        if self.is_unchanged(partition) { offset } else { self.shifts.position(partition, offset) }
+    }
 }
 
 #[cfg(test)]
@@ -147,6 +151,7 @@ mod tests {
         );
         assert_eq!([3, 4, 1003].map(|offset| offsets.record(0, offset)), [Some(1003), None, Some(1003)]);
         assert_eq!([4, 1004].map(|offset| offsets.applied_record(0, offset)), [Some(1004); 2]);
+        assert_eq!([3, 9, 12, 1007].map(|offset| offsets.boundary(0, offset)), [1003, 1009, 1010, 1007]);
         assert_eq!((offsets.position(1, 7), offsets.record(1, 7)), (7, Some(7)));
     }
 }

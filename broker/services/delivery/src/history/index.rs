@@ -183,7 +183,7 @@ pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn
     let mut index: Index = serde_json::from_slice(value).ok()?;
     index.setting = 0;
     for version in &mut index.versions {
-        version.from = offsets.position(partition.0, version.from);
+        version.from = offsets.boundary(partition.0, version.from);
     }
     serde_json::to_vec(&index).ok().map(Bytes::from)
 }
@@ -191,6 +191,32 @@ pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A recovery that has met damage at the offset 4.
+    struct Damaged;
+
+    impl Offsets for Damaged {
+        fn position(&self, partition: u32, offset: u64) -> u64 {
+            self.boundary(partition, offset.min(4))
+        }
+
+        fn record(&self, _: u32, _: u64) -> Option<u64> {
+            None
+        }
+
+        fn boundary(&self, _: u32, offset: u64) -> u64 {
+            offset + 1000
+        }
+    }
+
+    #[test]
+    fn a_change_of_routes_does_not_move_back_to_the_damage() {
+        let stored = |from| {
+            let versions = vec![Version { number: 2, from, parts: 1 }];
+            Bytes::from(serde_json::to_vec(&Index { versions, ..Index::default() }).unwrap())
+        };
+        assert_eq!(after_restore(&stored(90), PartitionId(0), &Damaged), Some(stored(1090)));
+    }
 
     #[test]
     fn a_record_whose_version_had_no_room_is_not_exact() {

@@ -27,6 +27,12 @@ pub trait Offsets {
     fn applied_record(&self, partition: u32, offset: u64) -> Option<u64> {
         self.record(partition, offset)
     }
+
+    /// Like [`Offsets::position`], for the first offset to which a change applies. It doesn't move back to a damaged entry, so
+    /// it is late by at most the number of lost records.
+    fn boundary(&self, partition: u32, offset: u64) -> u64 {
+        self.position(partition, offset)
+    }
 }
 
 /// Gives the new value of a document in the given partition; `None` leaves an unreadable value as it is.
