@@ -144,7 +144,7 @@ impl<'a> Attempt<'a> {
         let rest = &lane.outputs[lane.finished..];
         let count = self.outlet.batch_len(&rest[..rest.len().min(window.limit)]);
         let batch = Batch::new(self.parking.progress.partition, &rest[..count]);
-        match self.outlet.deliver(Batch { term: self.term, call_timeout: self.call_timeout, ..batch }).await {
+        match self.send(Batch { term: self.term, ..batch }, lane.finished < window.failed_end).await {
             Ok(()) => {
                 self.gate.open();
                 lane.finished += count;
@@ -172,6 +172,27 @@ impl<'a> Attempt<'a> {
             }
         }
         Ok(())
+    }
+
+    /// A destination that stores positions locks the partition's position during a call, even after the call was cancelled.
+    /// No sender can be held until then. So a retry gets the full time only after a rehearsal, which takes no lock, has ended.
+    async fn send(&self, batch: Batch<'_>, is_splitting: bool) -> Result<(), Failure> {
+        let outlet = self.outlet;
+        let Some(usual) = outlet.call_timeout().filter(|_| self.isolates && outlet.limits.stores_positions)
+        else {
+            return outlet.deliver(Batch { call_timeout: self.call_timeout, ..batch }).await;
+        };
+        let limit = if is_splitting { outlet.split_timeout() } else { usual };
+        let started = Instant::now();
+        let outcome = outlet.deliver(Batch { call_timeout: Some(limit), ..batch }).await;
+        if outcome.is_ok() || self.call_timeout.is_some() || started.elapsed() < limit {
+            return outcome;
+        }
+        match outlet.destination.rehearse(batch).await {
+            // The rehearsal of an output that is stored already can be refused.
+            Ok(()) | Err(Failure::Refused { .. }) => outlet.deliver(batch).await,
+            Err(failure) => Err(failure),
+        }
     }
 
     /// If only a call finds out that a sender's messages are refused, its next messages are sent apart. They would otherwise

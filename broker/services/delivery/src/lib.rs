@@ -23,6 +23,7 @@
 mod active;
 mod api;
 mod attempt;
+mod catch_up;
 mod cleanup;
 mod destination;
 mod documents;

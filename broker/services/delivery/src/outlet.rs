@@ -15,6 +15,8 @@ use crate::progress::Progress;
 
 /// A call is cancelled when it has taken this many times as long as the slowest recent success.
 const CALL_TIMEOUT_FACTOR: u32 = 4;
+/// The shortest time limit of a call while a failed batch is being split.
+const SPLIT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The initial estimate of the slowest success.
 const FIRST_SLOWEST: Duration = Duration::from_secs(1);
 
@@ -77,6 +79,11 @@ impl Outlet {
     /// How long a call may hold up other senders.
     pub(crate) fn call_timeout(&self) -> Option<Duration> {
         Some(self.limits.call_timeout?.max(*self.slowest.lock() * CALL_TIMEOUT_FACTOR))
+    }
+
+    /// The same while a failed batch is being split, which can take a dozen calls. Use it only if repeating a call is harmless.
+    pub(crate) fn split_timeout(&self) -> Duration {
+        SPLIT_TIMEOUT_MIN.max(*self.slowest.lock() * CALL_TIMEOUT_FACTOR)
     }
 
     /// How many of these outputs fit into the next batch. That is at least one, and a batch ends before a defect.

@@ -5,6 +5,7 @@
 //!
 //! Not here: delivering parked messages (`resend`).
 
+pub(crate) mod backlog;
 mod index;
 mod store;
 

@@ -27,11 +27,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::destination::Batch;
 use crate::failure::{Failure, Unfit};
-use crate::gate;
 use crate::outlet::Outlet;
 use crate::owner::Owner;
 use crate::parked::{Change, Parked, ParkedId, Parking, Queue, Room};
 use crate::probes::{PROBES_MAX, SUSPECT_FAILURES};
+use crate::{catch_up, gate};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two searches for due messages.
@@ -69,7 +69,7 @@ impl Resender {
 
     /// Never returns. A wake-up ends all pauses.
     pub(crate) async fn run(self, wakeups: watch::Receiver<()>) {
-        tokio::join!(biased; self.maintain(wakeups), self.schedule());
+        tokio::join!(biased; self.maintain(wakeups), self.schedule(), catch_up::run(&*self.owner, &self.parking));
     }
 
     async fn maintain(&self, mut wakeups: watch::Receiver<()>) {
@@ -291,7 +291,7 @@ impl Resender {
 
     fn finished(&self, item: &Item) -> Change {
         if item.parked.is_held {
-            self.parking.index.lock().delivered(&item.parked.key, self.parking.devices.now_ms());
+            self.parking.index.lock().delivered(&item.parked.key);
         }
         Change { id: item.id, version: item.version, parked: None }
     }
@@ -307,8 +307,7 @@ impl Resender {
         let room = if parked.is_held { self.parking.room_for_dead(&parked.key) } else { Room::Free };
         if !is_final || room == Room::Full {
             if parked.is_held {
-                let mut index = self.parking.index.lock();
-                index.failed(&parked, others_succeed, now_ms);
+                let index = self.parking.index.lock();
                 let is_set_aside =
                     failure.is_suspect() && room == Room::Free && index.is_overtaken(&parked.key, id);
                 parked.is_held = !is_set_aside;

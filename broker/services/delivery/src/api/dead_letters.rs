@@ -148,7 +148,10 @@ async fn change_everywhere(
         let mut scan = scan.page_size(BULK_DOCUMENTS).retries(READ_RETRIES);
         while let Some(page) = scan.next_page().await? {
             let mut entries = with_ids(partition, page);
-            entries.retain(|(id, _)| chosen.is_none_or(|chosen| chosen.contains(id)));
+            // A message in its sender's queue may not have been tried yet, so only its ID deletes it.
+            let is_spared = |parked: &Parked| parked.is_held && matches!(change, Change::Delete);
+            entries
+                .retain(|(id, entry)| chosen.map_or(!is_spared(&entry.value), |chosen| chosen.contains(id)));
             let (ids, ops): (Vec<ParkedId>, Vec<BulkItem>) = entries
                 .into_iter()
                 .map(|(id, entry)| (id, change.operation(entry, devices.now_ms())))

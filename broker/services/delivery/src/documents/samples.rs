@@ -26,6 +26,10 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
             r#""failedMs":4,"attempts":2,"retries":1,"nextAttemptMs":5,"isHeld":true,"output":null}"#,
         ),
     ),
+    (
+        "route/backlog/db/00000000-0000-0000-0000-000000000001",
+        r#"{"sender":"d","offset":7,"index":1,"end":12,"messages":3}"#,
+    ),
     ("route/claim/db/3", "3"),
     (
         "route/file/lake",

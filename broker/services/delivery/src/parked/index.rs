@@ -2,15 +2,17 @@
 //!
 //! Quotas count weights. A message weighs 1, and 1 more for each full 4 KiB that its document holds.
 //!
-//! Invariant: a message is dropped only while the destination accepts other messages. Otherwise it stays in the log.
+//! Invariant: a waiting message is never dropped, and a dead letter only while the destination accepts other messages.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use fleetline_routes::Output;
+use fleetline_types::PartitionId;
 
-use super::{DOCUMENT_BYTES_MAX, KEEP_MS, Parked, ParkedId};
+use super::backlog::{Backlog, Backlogs, Part};
+use super::{DOCUMENT_BYTES_MAX, KEEP_MS, Parked, ParkedId, sender_of};
 
 /// The quota of a sender for its dead letters.
 const SENDER_QUOTA: usize = 1000;
@@ -21,15 +23,11 @@ const REDUCED_QUOTA: usize = 10;
 pub(crate) const PARKED_MAX: usize = 200_000;
 /// From this total on, only a sender below the reduced quota gets room for a waiting message.
 const LONG_QUEUES_MAX: usize = 150_000;
-/// A sender's waiting messages have this many times its quota.
-const BURST_FACTOR: usize = 10;
+/// The quota of a sender for its queue.
+const QUEUE_QUOTA: usize = 10_000;
+/// A queue is refilled from its sender's backlog up to this many messages.
+const REFILL_MESSAGES: usize = 256;
 const WEIGHT_BYTES: usize = 4 << 10;
-/// A sender is failing when this many of its consecutive waiting messages were given up.
-const FAILING_STRIKES: u32 = 2;
-/// It is also failing when only other senders have succeeded for this long.
-const FAILING_MS: u64 = 15_000;
-/// A failure that has lasted this long is not taken for a partial outage.
-const LASTING_MS: u64 = 60 * 60 * 1000;
 /// A sender stays apart from the others until this many of its consecutive messages were delivered.
 const PROBATION_MESSAGES: u32 = 20;
 /// The weight that is sent in one round.
@@ -111,11 +109,8 @@ struct Sender {
     /// Resent dead letters are included.
     dead_weight: usize,
     last_dead_ms: u64,
-    last_delivered_ms: u64,
     /// Its consecutive waiting messages that were given up.
     strikes: u32,
-    /// How long it had been without a success at its latest failure, or 0 if other senders didn't succeed either.
-    failing_ms: u64,
     /// The latest held message that was tried before its turn, and the latest that was delivered in this way.
     probed: ParkedId,
     overtaken_until: ParkedId,
@@ -136,17 +131,26 @@ pub(crate) struct Index {
     held: BTreeSet<ParkedId>,
     dead: usize,
     weight: usize,
+    pub(super) backlogs: Backlogs,
 }
 
 impl Index {
     pub(crate) fn is_empty(&self) -> bool {
-        self.senders.is_empty()
+        self.senders.is_empty() && self.backlogs.is_empty()
+    }
+
+    pub(crate) fn has_backlogs(&self) -> bool {
+        !self.backlogs.is_empty()
     }
 
     /// The number of waiting messages, the number of dead letters, and since when the first held message waits.
     pub(super) fn counts(&self) -> (usize, usize, Option<u64>) {
         let first = self.held.first().and_then(|id| self.slots.get(id));
-        (self.slots.len() - self.dead, self.dead, first.map(|slot| slot.parked_ms))
+        (
+            self.slots.len() - self.dead + self.backlogs.messages() as usize,
+            self.dead,
+            first.map(|slot| slot.parked_ms),
+        )
     }
 
     /// Replaces or removes a message.
@@ -227,11 +231,11 @@ impl Index {
         self.senders.get(sender).is_some_and(|sender| {
             sender.held.first().is_some_and(|first| *first <= id)
                 || sender.probation.is_some_and(|(from, _)| from <= id)
-        })
+        }) || self.backlogs.covers(sender, id)
     }
 
     pub(crate) fn has_held(&self, sender: &str) -> bool {
-        self.senders.get(sender).is_some_and(|sender| !sender.held.is_empty())
+        self.senders.get(sender).is_some_and(|sender| !sender.held.is_empty()) || self.backlogs.has(sender)
     }
 
     pub(super) fn has_any_held(&self) -> bool {
@@ -239,11 +243,9 @@ impl Index {
     }
 
     /// Records that a held message was delivered.
-    pub(crate) fn delivered(&mut self, sender: &str, now_ms: u64) {
+    pub(crate) fn delivered(&mut self, sender: &str) {
         let Some(sender) = self.senders.get_mut(sender) else { return };
         sender.strikes = 0;
-        sender.failing_ms = 0;
-        sender.last_delivered_ms = now_ms;
         sender.probation =
             sender.probation.filter(|(_, left)| *left > 1).map(|(from, left)| (from, left - 1));
     }
@@ -258,13 +260,6 @@ impl Index {
     /// Whether the sender's latest held message was given up.
     pub(crate) fn has_strikes(&self, sender: &str) -> bool {
         self.senders.get(sender).is_some_and(|sender| sender.strikes > 0)
-    }
-
-    /// Records a failure of the sender's first held message. `others_succeed` refers to the time since its previous failure.
-    pub(crate) fn failed(&mut self, parked: &Parked, others_succeed: bool, now_ms: u64) {
-        let Some(sender) = self.senders.get_mut(parked.key.as_str()) else { return };
-        let since_ms = parked.parked_ms.max(sender.last_delivered_ms);
-        sender.failing_ms = if others_succeed { now_ms.saturating_sub(since_ms) } else { 0 };
     }
 
     /// The held messages to try after `failed` has caused a server error. At the end of the queue, they start again.
@@ -314,27 +309,72 @@ impl Index {
         }
     }
 
-    /// The room for one more held message. A sender that isn't known to be failing loses nothing: its follower waits instead.
-    /// Many senders that fail at once may be a partial outage, so only their own quotas apply to them at first.
-    pub(super) fn room_for_held(&self, sender: &str, accepted_ms: Option<u64>) -> Room {
-        let (weight, failing_ms) = self.senders.get(sender).map_or((0, 0), |sender| {
-            let is_given_up = sender.strikes >= FAILING_STRIKES;
-            (sender.held_weight, if is_given_up { u64::MAX } else { sender.failing_ms })
-        });
-        let is_lasting = failing_ms >= LASTING_MS;
-        let quota = if is_lasting { self.quota() } else { SENDER_QUOTA };
-        let is_over_quota = weight >= quota * BURST_FACTOR;
+    /// The room for one more held message. A message without room stays in the log.
+    pub(super) fn room_for_held(&self, sender: &str) -> Room {
+        let weight = self.senders.get(sender).map_or(0, |sender| sender.held_weight);
         let shared_max = if weight < REDUCED_QUOTA { PARKED_MAX } else { LONG_QUEUES_MAX };
-        if !is_over_quota && self.weight < shared_max {
-            return Room::Free;
-        }
-        let oldest = self.held.first().and_then(|id| self.slots.get(id));
-        let has_old_failure = oldest.is_some_and(|slot| slot.failed_ms >= slot.parked_ms + LASTING_MS);
-        let may_drop = is_lasting || (failing_ms >= FAILING_MS && (is_over_quota || has_old_failure));
-        if may_drop && accepted_ms.is_some() { Room::Drop } else { Room::Full }
+        if weight < QUEUE_QUOTA && self.weight < shared_max { Room::Free } else { Room::Full }
     }
 
-    /// The first messages of a queue that can be sent. Held messages must be before the offset `passed`.
+    /// How many messages of a backlog can move into the queue. An empty queue always takes one, so that no sender is left behind.
+    fn refill_room(&self, backlog: &Backlog, partition: PartitionId) -> usize {
+        let wanted = match self.weight {
+            0..LONG_QUEUES_MAX => REFILL_MESSAGES,
+            LONG_QUEUES_MAX..PARKED_MAX => REDUCED_QUOTA,
+            _ => 1,
+        };
+        let queued = |sender: &Sender| sender.held.range(..backlog.start(partition)).take(wanted).count();
+        wanted - self.senders.get(backlog.sender.as_str()).map_or(0, queued)
+    }
+
+    /// The first record before `passed` that a short queue needs.
+    pub(super) fn refill_from(&self, partition: PartitionId, passed: u64) -> Option<u64> {
+        let readable = self.backlogs.all().filter(|backlog| backlog.offset < backlog.end.min(passed));
+        readable
+            .filter(|backlog| self.refill_room(backlog, partition) > 0)
+            .map(|backlog| backlog.offset)
+            .min()
+    }
+
+    /// Keeps those outputs of the records in `read` that must be stored in queues. Returns the part that each sender's backlog
+    /// gives up for that. The outputs of a record stay together.
+    pub(super) fn plan_refill(
+        &self,
+        partition: PartitionId,
+        read: &Range<u64>,
+        outputs: &mut Vec<Output>,
+    ) -> Vec<(String, Part)> {
+        // Each part has the room that is left, and the latest record that it has taken.
+        let mut parts: BTreeMap<&str, (Part, usize, Option<u64>)> = BTreeMap::new();
+        for backlog in self.backlogs.all().filter(|backlog| read.contains(&backlog.offset)) {
+            let room = self.refill_room(backlog, partition);
+            if room > 0 && !backlog.is_empty() {
+                let part =
+                    Part { start: backlog.start(partition), until: backlog.end.min(read.end), messages: 0 };
+                parts.insert(&backlog.sender, (part, room, None));
+            }
+        }
+        outputs.retain(|output| {
+            let id = ParkedId { partition, offset: output.message.offset.0, index: output.index };
+            let Some((part, room, latest)) = parts.get_mut(&*sender_of(output)) else { return false };
+            if id < part.start || id.offset >= part.until {
+                return false;
+            }
+            if latest.replace(id.offset) != Some(id.offset) {
+                if *room == 0 {
+                    part.until = id.offset;
+                    return false;
+                }
+                part.messages += 1;
+            }
+            *room = room.saturating_sub(1);
+            !self.slots.get(&id).is_some_and(|slot| slot.is_stored)
+        });
+        parts.into_iter().map(|(sender, (part, ..))| (sender.to_owned(), part)).collect()
+    }
+
+    /// The first messages of a queue that can be sent. Held messages must be before the offset `passed`, and before
+    /// their sender's backlog.
     fn ready<'a>(
         &'a self,
         sender: &'a Sender,
@@ -342,9 +382,9 @@ impl Index {
         passed: u64,
     ) -> impl Iterator<Item = (ParkedId, &'a Slot)> + 'a {
         let ids = if is_held { &sender.held } else { &sender.resent };
-        ids.iter()
-            .filter_map(move |id| Some((*id, self.slots.get(id)?)))
-            .take_while(move |(id, slot)| slot.is_stored && (!is_held || id.offset < passed))
+        ids.iter().filter_map(move |id| Some((*id, self.slots.get(id)?))).take_while(move |(id, slot)| {
+            slot.is_stored && (!is_held || (id.offset < passed && !self.backlogs.covers(&slot.sender, *id)))
+        })
     }
 
     /// At most one due queue of each sender that isn't busy, and the time when the next queue is due. The queues with the
@@ -406,34 +446,34 @@ mod tests {
         let rooms = [None, Some(5), Some(6)].map(|accepted_ms| index.room_for_dead("odd", accepted_ms));
         assert_eq!(rooms, [Room::Full, Room::Full, Room::Drop]);
         assert_eq!(index.room_for_dead("other", None), Room::Free);
-
-        fill(&mut index, "odd", State::Held, SENDER_QUOTA * BURST_FACTOR);
-        assert_eq!(index.room_for_held("odd", Some(6)), Room::Full, "it may only be busy");
-        (0..FAILING_STRIKES).for_each(|_| index.gave_up("odd", ParkedId::default()));
-        let rooms = [None, Some(6)].map(|accepted_ms| index.room_for_held("odd", accepted_ms));
-        assert_eq!(rooms, [Room::Full, Room::Drop]);
     }
 
     #[test]
-    fn a_partial_outage_drops_only_beyond_the_quota_of_a_sender() {
+    fn a_full_queue_drops_nothing() {
         let mut index = Index::default();
-        let fail = |index: &mut Index, sender: &str, others_succeed: bool, now_ms: u64| {
-            index.failed(&Parked::held(&output(0, sender, "{}"), 0), others_succeed, now_ms);
-            index.room_for_held(sender, Some(now_ms))
-        };
         fill(&mut index, "small", State::Held, 200);
-        fill(&mut index, "big", State::Held, SENDER_QUOTA * BURST_FACTOR);
-        assert_eq!(fail(&mut index, "big", true, FAILING_MS - 1), Room::Full);
-        assert_eq!(fail(&mut index, "big", false, LASTING_MS), Room::Full);
-        assert_eq!(fail(&mut index, "big", true, FAILING_MS), Room::Drop);
+        fill(&mut index, "big", State::Held, QUEUE_QUOTA);
+        assert_eq!(["big", "small"].map(|sender| index.room_for_held(sender)), [Room::Full, Room::Free]);
+        fill(&mut index, "others", State::Held, LONG_QUEUES_MAX - QUEUE_QUOTA);
+        assert_eq!(["small", "new"].map(|sender| index.room_for_held(sender)), [Room::Full, Room::Free]);
+    }
 
-        fill(&mut index, "others", State::Held, SHARED_QUOTA);
-        assert_eq!(fail(&mut index, "small", true, LASTING_MS - 1), Room::Free);
-        assert_eq!(fail(&mut index, "small", true, LASTING_MS), Room::Drop);
-
-        fill(&mut index, "others", State::Held, LONG_QUEUES_MAX - SHARED_QUOTA);
-        assert_eq!(fail(&mut index, "small", true, LASTING_MS - 1), Room::Full);
-        assert_eq!(index.room_for_held("new", None), Room::Free);
+    #[test]
+    fn one_read_refills_several_queues_up_to_their_room() {
+        let (mut index, partition) = (Index::default(), PartitionId(0));
+        let mut outputs: Vec<Output> = (0..300)
+            .map(|offset| output(offset, if offset % 100 == 1 { "quiet" } else { "busy" }, "{}"))
+            .collect();
+        for waiting in &outputs[1..] {
+            let id = ParkedId { partition, offset: waiting.message.offset.0, index: 0 };
+            assert!(index.backlogs.add(&sender_of(waiting), id));
+        }
+        assert_eq!([1, 2].map(|passed| index.refill_from(partition, passed)), [None, Some(1)]);
+        let parts = index.plan_refill(partition, &(0..300), &mut outputs);
+        let parts: Vec<_> =
+            parts.iter().map(|(sender, part)| (sender.as_str(), part.until, part.messages)).collect();
+        assert_eq!(parts, [("busy", 260, 256), ("quiet", 202, 3)]);
+        assert_eq!(outputs.len(), 259);
     }
 
     #[test]
@@ -443,6 +483,6 @@ mod tests {
             fill(&mut index, &format!("odd{number}"), State::Dead, 500);
         }
         assert_eq!(index.room_for_dead("odd0", Some(6)), Room::Drop);
-        assert_eq!([index.room_for_dead("new", None), index.room_for_held("new", None)], [Room::Free; 2]);
+        assert_eq!([index.room_for_dead("new", None), index.room_for_held("new")], [Room::Free; 2]);
     }
 }

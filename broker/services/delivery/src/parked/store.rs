@@ -3,13 +3,15 @@
 //! Invariants:
 //! 1. The index has the result of each write that has been answered. Reading the documents again excludes writes, page by page.
 //! 2. After [`Parking::claim`], a leader of an earlier term can't park anything.
+//! 3. Backlogs change only under a claim. While it lasts, the index has their latest state.
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fleetline_devices::{Bulk, BulkItem, Condition, GuardedBulk, Op, PutDocument};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
+use fleetline_hub::grid::guid_of;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Position};
 use fleetline_runtime::documents::{Versioned, hub_error};
@@ -17,6 +19,7 @@ use fleetline_types::{Offset, Term, mutant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};
 
+use super::backlog::BACKLOGS;
 use super::index::{Index, Room, Slot, State};
 use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
 use crate::failure::{Failure, Unfit};
@@ -29,6 +32,8 @@ const BULK_BYTES: usize = 1 << 20;
 /// The handling of an output that isn't sent with those of other senders.
 pub(crate) enum Verdict {
     Wait,
+    /// It waits in the log, as a part of its sender's backlog.
+    Defer,
     /// It becomes a dead letter with this reason.
     Dead(String),
     Skip,
@@ -70,6 +75,10 @@ pub(crate) struct Parking {
     pub(crate) changed: Notify,
     /// Signals the follower that there may be room again.
     pub(crate) room: Notify,
+    /// Signals `catch_up` that a queue may have become short.
+    pub(crate) refillable: Notify,
+    /// Keeps the writes of backlogs in order.
+    saving: tokio::sync::Mutex<()>,
     /// Writers share this lock, and [`Parking::load`] takes it alone.
     writers: RwLock<()>,
     /// The claimed term, or 0.
@@ -86,6 +95,8 @@ impl Parking {
             index: Mutex::default(),
             changed: Notify::new(),
             room: Notify::new(),
+            refillable: Notify::new(),
+            saving: tokio::sync::Mutex::new(()),
             writers: RwLock::new(()),
             claimed: AtomicU64::new(0),
             passed: AtomicU64::new(0),
@@ -103,6 +114,16 @@ impl Parking {
     /// Reads the documents. An earlier leader may have written them, or an operator on another node.
     pub(crate) async fn load(&self) -> Result<(), HubError> {
         let partition = self.progress.partition;
+        // Backlogs are read first, because a message enters its queue before it leaves its backlog.
+        if self.claimed.load(Ordering::Relaxed) == 0 {
+            let _alone = self.writers.write().await;
+            let stored = BACKLOGS
+                .scan(&*self.devices, partition, &key_prefix(self.name()))
+                .all()
+                .await
+                .map_err(hub_error)?;
+            self.index.lock().backlogs.load(stored.into_iter().map(|entry| entry.value));
+        }
         let mut scan = PARKED.scan(&*self.devices, partition, &key_prefix(self.name()));
         let mut start = Bound::Unbounded;
         loop {
@@ -151,14 +172,26 @@ impl Parking {
         Ok(())
     }
 
+    async fn claim_own_term(&self) -> Result<(), HubError> {
+        let term = Term(self.progress.report.lock().term);
+        self.claim(term).await
+    }
+
     fn claim_key(&self, term: u64) -> String {
         format!("{}/{term}", self.name())
     }
 
     /// Records that the follower won't read the records before this offset again.
     pub(crate) fn pass(&self, next: Offset) {
-        if self.passed.swap(next.0, Ordering::Relaxed) != next.0 && self.index.lock().has_any_held() {
+        if self.passed.swap(next.0, Ordering::Relaxed) == next.0 {
+            return;
+        }
+        let index = self.index.lock();
+        if index.has_any_held() {
             self.changed.notify_one();
+        }
+        if index.has_backlogs() {
+            self.refillable.notify_one();
         }
     }
 
@@ -202,7 +235,7 @@ impl Parking {
                 sorted.deliver.push(output);
                 continue;
             };
-            let Some(verdict) = self.reserve(&mut index, &output, verdict) else {
+            let Some(verdict) = self.place(&mut index, &output, verdict) else {
                 sorted.blocked.push(output);
                 break;
             };
@@ -213,14 +246,27 @@ impl Parking {
         sorted
     }
 
+    /// Like [`Parking::reserve`], for an output that can be read from the log again. It can therefore wait in a backlog.
+    fn place(&self, index: &mut Index, output: &Output, verdict: Verdict) -> Option<Verdict> {
+        let (sender, id) = (sender_of(output), self.id(Position::before(output)));
+        if !index.backlogs.covers(&sender, id) {
+            let is_waiting = matches!(verdict, Verdict::Wait);
+            let reserved = self.reserve(index, output, verdict);
+            if reserved.is_some() || !is_waiting {
+                return reserved;
+            }
+        }
+        index.backlogs.add(&sender, id).then_some(Verdict::Defer)
+    }
+
     /// Applies the sender's quota to a verdict. `None` if the output has no room.
     fn reserve(&self, index: &mut Index, output: &Output, verdict: Verdict) -> Option<Verdict> {
         let (sender, id) = (sender_of(output), self.id(Position::before(output)));
         let accepted_ms = self.progress.endpoint.recently_accepted_ms();
         let (state, room) = match verdict {
-            Verdict::Wait => (State::Held, index.room_for_held(&sender, accepted_ms)),
+            Verdict::Wait => (State::Held, index.room_for_held(&sender)),
             Verdict::Dead(_) => (State::Dead, index.room_for_dead(&sender, accepted_ms)),
-            Verdict::Skip | Verdict::Drop => return Some(verdict),
+            Verdict::Defer | Verdict::Skip | Verdict::Drop => return Some(verdict),
         };
         if room == Room::Free || index.contains(id) {
             index.set(id, Some(Slot::reserved(&sender, output, state, self.devices.now_ms())));
@@ -273,7 +319,7 @@ impl Parking {
                 Verdict::Wait => Parked::held(output, self.devices.now_ms()),
                 Verdict::Dead(_) if mutant("a refused message isn't parked") => continue,
                 Verdict::Dead(reason) => Parked::dead(output, reason, self.devices.now_ms()),
-                Verdict::Skip | Verdict::Drop => continue,
+                Verdict::Defer | Verdict::Skip | Verdict::Drop => continue,
             };
             let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
             bytes += write.value.len();
@@ -287,15 +333,68 @@ impl Parking {
         if !writes.is_empty() {
             self.insert(writes, slots).await?;
         }
+        if verdicts.iter().any(|verdict| matches!(verdict, Verdict::Defer)) {
+            self.save_backlogs().await?;
+        }
         for (output, verdict) in outputs.iter().zip(verdicts) {
             match verdict {
                 Verdict::Wait => endpoint.held(),
+                Verdict::Defer => {}
                 Verdict::Dead(reason) => {
                     endpoint.parked(&self.id(Position::before(output)).to_string(), reason)
                 }
                 Verdict::Skip => endpoint.skipped(),
                 Verdict::Drop => endpoint.dropped(&sender_of(output)),
             }
+        }
+        Ok(())
+    }
+
+    /// The first record before `passed` that must be read for [`Parking::refill`].
+    pub(crate) fn refill_from(&self, passed: u64) -> Option<u64> {
+        self.index.lock().refill_from(self.progress.partition, passed)
+    }
+
+    /// Moves messages from backlogs into short queues. `outputs` has all outputs of the records in `read`.
+    pub(crate) async fn refill(&self, read: Range<u64>, mut outputs: Vec<Output>) -> Result<(), HubError> {
+        self.claim_own_term().await?;
+        let parts = self.index.lock().plan_refill(self.progress.partition, &read, &mut outputs);
+        let verdicts: Vec<Verdict> = std::iter::repeat_with(|| Verdict::Wait).take(outputs.len()).collect();
+        self.store(&outputs, &verdicts).await?;
+        let lost: u64 =
+            parts.iter().map(|(sender, part)| self.index.lock().backlogs.remove(sender, part)).sum();
+        if lost > 0 {
+            self.progress.lost(lost);
+        }
+        self.publish();
+        self.save_backlogs().await
+    }
+
+    /// Writes the backlogs that have changed, and deletes the empty ones.
+    pub(crate) async fn save_backlogs(&self) -> Result<(), HubError> {
+        let _in_order = self.saving.lock().await;
+        let unsaved = self.index.lock().backlogs.unsaved();
+        let mut rest = &unsaved[..];
+        while !rest.is_empty() {
+            let (mut writes, mut bytes) = (Vec::new(), 0);
+            for backlog in rest.iter().take(BULK_DOCUMENTS) {
+                let key = format!("{}/{}", self.name(), guid_of(&[backlog.sender.as_str()]));
+                let write =
+                    BACKLOGS.operation(&key, Condition::upsert(), (!backlog.is_empty()).then_some(backlog));
+                bytes += write.value.len();
+                writes.push(write);
+                if bytes >= BULK_BYTES {
+                    break;
+                }
+            }
+            let (written, later) = rest.split_at(writes.len());
+            self.claim_own_term().await?;
+            self.insert(writes, Vec::new()).await?;
+            for backlog in written {
+                self.index.lock().backlogs.saved(backlog);
+            }
+            self.room.notify_one();
+            rest = later;
         }
         Ok(())
     }
@@ -362,6 +461,7 @@ impl Parking {
     fn publish(&self) {
         self.report();
         self.changed.notify_one();
+        self.refillable.notify_one();
     }
 
     /// Puts the counts of the index into the partition's report.

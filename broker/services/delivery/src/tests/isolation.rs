@@ -27,6 +27,8 @@ struct Faulty {
     /// By sender. The partition's position has no sender.
     positions: Mutex<BTreeMap<Option<String>, Position>>,
     stored: Mutex<Vec<(String, Instant)>>,
+    /// A call that hangs locks the partition's position until its time limit, even if it is cancelled.
+    locked_until: Mutex<Option<Instant>>,
 }
 
 impl Faulty {
@@ -74,7 +76,16 @@ impl Destination for Faulty {
         let key = batch.is_held.then(|| sender_of(&batch.outputs[0]).into_owned());
         let position = self.positions.lock().get(&key).copied().filter(|_| has_position).unwrap_or_default();
         let new = &batch.outputs[batch.outputs.partition_point(|output| position.covers(output))..];
-        self.call(new).await?;
+        let locks = has_position && !batch.is_held;
+        if locks {
+            let limit = batch.call_timeout.unwrap_or(Duration::from_secs(30));
+            *self.locked_until.lock() = Some(Instant::now() + limit);
+        }
+        let outcome = self.call(new).await;
+        if locks {
+            *self.locked_until.lock() = None;
+        }
+        outcome?;
         self.stored.lock().extend(new.iter().map(|output| (body_of(output), Instant::now())));
         if let Some(last) = new.last().filter(|_| has_position) {
             self.positions.lock().insert(key, Position::after(last));
@@ -87,6 +98,10 @@ impl Destination for Faulty {
     }
 
     async fn release(&self, _: PartitionId, _: Term, output: Position) -> Result<(), Failure> {
+        let locked_until = *self.locked_until.lock();
+        if let Some(locked_until) = locked_until {
+            tokio::time::sleep_until(locked_until).await;
+        }
         let is_stored = self.positions.lock().get(&None).is_some_and(|position| position.is_past(output));
         if is_stored { Err(Failure::endpoint("stored already")) } else { Ok(()) }
     }
@@ -101,7 +116,13 @@ fn kinds() -> [Limits; 3] {
 
 async fn start_faulty(limits: Limits, part: &'static str, fault: Fault) -> (World, Arc<Faulty>) {
     let fault = Mutex::new(Some((part, fault)));
-    let faulty = Arc::new(Faulty { limits, fault, positions: Mutex::default(), stored: Mutex::default() });
+    let faulty = Arc::new(Faulty {
+        limits,
+        fault,
+        positions: Mutex::default(),
+        stored: Mutex::default(),
+        locked_until: Mutex::default(),
+    });
     let opened = faulty.clone();
     let opener =
         move |_: Context, _: &EndpointKind| -> Result<Sink, String> { Ok(Sink::Batches(opened.clone())) };
@@ -252,6 +273,43 @@ async fn a_partial_outage_makes_no_dead_letters() {
         sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(counts(&world).await, [1010, 0, 0]);
+    let (status, deleted) = post(&world, "dead-letters/delete", json!({ "all": true })).await;
+    assert_eq!((status, &deleted["count"]), (200, &json!(0)), "waiting messages aren't dead letters");
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_beyond_a_full_queue_wait_in_the_log() {
+    let (world, faulty) = start_faulty(kinds()[2], "odd", Fault::Error).await;
+    let bodies: Vec<String> = (0..=10_600).map(|number| format!("odd {number}")).collect();
+    let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
+    send_all(&world.hub, "odd", &bodies[..10_600]);
+    for _ in 0..20 {
+        send(&world.hub, "pump", "good");
+        sleep(Duration::from_secs(1)).await;
+    }
+    faulty.expect("good", &["good"; 20]).await;
+    until(async || counts(&world).await == [10_600, 0, 0]).await;
+    sleep(Duration::from_secs(3)).await;
+
+    world.fail_over(1, 2);
+    send(&world.hub, "odd", bodies[10_600]);
+    until(async || counts(&world).await == [10_601, 0, 0]).await;
+    world.hub.trim(0, 10_100);
+    faulty.repair();
+    faulty.expect("odd", &[&bodies[..10_000], &bodies[10_100..]].concat()).await;
+    until(async || counts(&world).await == [0; 3]).await;
+    assert_eq!(world.status("out").await["lost"], 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hanging_retry_does_not_lock_the_position() {
+    let (world, faulty) = start_faulty(kinds()[2], "odd", Fault::Timeout).await;
+    send(&world.hub, "odd", "odd");
+    sleep(Duration::from_secs(12)).await;
+    let sent_at = Instant::now();
+    send(&world.hub, "pump", "good");
+    faulty.expect("good", &["good"]).await;
+    assert!(faulty.stored.lock()[0].1 - sent_at < Duration::from_secs(6));
 }
 
 #[tokio::test(start_paused = true)]

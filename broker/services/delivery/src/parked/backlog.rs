@@ -1,0 +1,212 @@
+//! [`Backlog`], the waiting messages of a sender that have no room in its queue, and therefore stay in the log.
+//!
+//! The follower extends the end of a backlog, and `catch_up` moves its first messages into the queue.
+//!
+//! Invariants:
+//! 1. While a sender has a backlog, the follower adds all its later outputs to it, and no held message after its start is sent.
+//! 2. An empty backlog is forgotten only when its document is deleted. The next leader would otherwise extend that document
+//!    over messages that were delivered directly.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use fleetline_devices::after_restore::documents::Offsets;
+use fleetline_runtime::{Codec, Table};
+use fleetline_types::PartitionId;
+use serde::{Deserialize, Serialize};
+
+use super::ParkedId;
+
+const CODEC: Codec<Backlog> = Codec::json();
+/// The key is `<owner>/<hash of the sender>`. Needs `Feature::WaitingSenders`.
+pub(crate) const BACKLOGS: Table<Backlog> = Table::new("route/backlog/", CODEC);
+/// The most senders that have a backlog.
+const BACKLOGS_MAX: usize = 50_000;
+
+/// The outputs of one sender in a range of the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Backlog {
+    pub(super) sender: String,
+    /// The first record, and the first output of that record.
+    pub(super) offset: u64,
+    index: u32,
+    /// The first record after the range.
+    pub(super) end: u64,
+    /// The sender's records in the range.
+    messages: u64,
+}
+
+impl Backlog {
+    pub(super) fn is_empty(&self) -> bool {
+        self.offset >= self.end
+    }
+
+    pub(super) fn start(&self, partition: PartitionId) -> ParkedId {
+        ParkedId { partition, offset: self.offset, index: self.index }
+    }
+}
+
+/// Converts the offsets in a document after a restore.
+pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
+    let mut backlog = CODEC.decode(value.clone()).ok()?;
+    if offsets.record(partition.0, backlog.offset).is_none() {
+        backlog.index = 0;
+    }
+    backlog.offset = offsets.position(partition.0, backlog.offset);
+    // Lost records are counted when the range is read, so it must not be empty.
+    backlog.end = offsets.position(partition.0, backlog.end).max(backlog.offset + 1);
+    Some(CODEC.encode(&backlog))
+}
+
+/// The first part of a backlog, which moves into the queue.
+pub(super) struct Part {
+    pub(super) start: ParkedId,
+    /// The first record that stays in the backlog.
+    pub(super) until: u64,
+    /// The sender's records that were found.
+    pub(super) messages: u64,
+}
+
+/// The backlogs of one owner in one partition.
+#[derive(Default)]
+pub(super) struct Backlogs {
+    by_sender: BTreeMap<String, Backlog>,
+    /// The senders whose documents must be written.
+    unsaved: BTreeSet<String>,
+    /// The sum over all backlogs.
+    messages: u64,
+}
+
+impl Backlogs {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_sender.is_empty()
+    }
+
+    pub(super) fn has(&self, sender: &str) -> bool {
+        self.by_sender.contains_key(sender)
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Backlog> {
+        self.by_sender.values()
+    }
+
+    pub(super) fn messages(&self) -> u64 {
+        self.messages
+    }
+
+    /// Whether the sender has a backlog that starts at this output or earlier.
+    pub(super) fn covers(&self, sender: &str, id: ParkedId) -> bool {
+        self.by_sender.get(sender).is_some_and(|backlog| backlog.start(id.partition) <= id)
+    }
+
+    /// Makes the sender's backlog include an output. Returns false if too many senders have a backlog.
+    pub(super) fn add(&mut self, sender: &str, id: ParkedId) -> bool {
+        let ParkedId { partition, offset, index } = id;
+        let is_full = self.by_sender.len() >= BACKLOGS_MAX;
+        match self.by_sender.get_mut(sender) {
+            None if is_full => return false,
+            None => {
+                let backlog =
+                    Backlog { sender: sender.to_owned(), offset, index, end: offset + 1, messages: 1 };
+                self.by_sender.insert(sender.to_owned(), backlog);
+            }
+            Some(backlog) if offset >= backlog.end => {
+                backlog.end = offset + 1;
+                backlog.messages += 1;
+            }
+            // A replay reads earlier records.
+            Some(backlog) if id < backlog.start(partition) => {
+                backlog.offset = offset;
+                backlog.index = index;
+                backlog.messages += 1;
+            }
+            Some(_) => return true,
+        }
+        self.messages += 1;
+        if !self.unsaved.contains(sender) {
+            self.unsaved.insert(sender.to_owned());
+        }
+        true
+    }
+
+    /// Removes a part that is in the queue. Returns the number of messages that have turned out to be gone from the log.
+    pub(super) fn remove(&mut self, sender: &str, part: &Part) -> u64 {
+        let Some(backlog) = self.by_sender.get_mut(sender) else { return 0 };
+        if backlog.start(part.start.partition) != part.start {
+            return 0;
+        }
+        backlog.offset = part.until;
+        backlog.index = 0;
+        self.messages -= backlog.messages;
+        let expected = backlog.messages.saturating_sub(part.messages);
+        backlog.messages = expected.min(backlog.end.saturating_sub(backlog.offset));
+        self.messages += backlog.messages;
+        let lost = expected - backlog.messages;
+        // Passing the records of other senders isn't worth a write.
+        if part.messages > 0 || lost > 0 || backlog.is_empty() {
+            self.unsaved.insert(sender.to_owned());
+        }
+        lost
+    }
+
+    pub(super) fn unsaved(&self) -> Vec<Backlog> {
+        self.unsaved.iter().filter_map(|sender| self.by_sender.get(sender).cloned()).collect()
+    }
+
+    /// Records that a document was written, or was deleted because its backlog is empty.
+    pub(super) fn saved(&mut self, backlog: &Backlog) {
+        if self.by_sender.get(&backlog.sender) == Some(backlog) {
+            self.unsaved.remove(&backlog.sender);
+            if backlog.is_empty() {
+                self.by_sender.remove(&backlog.sender);
+            }
+        }
+    }
+
+    /// Takes over what an earlier leader has stored. Changes of this leader stay.
+    pub(super) fn load(&mut self, stored: impl Iterator<Item = Backlog>) {
+        let stored = stored.map(|backlog| (backlog.sender.clone(), backlog)).collect();
+        for (sender, known) in std::mem::replace(&mut self.by_sender, stored) {
+            let is_current = self.by_sender.get(&sender).is_some_and(|stored| stored.end <= known.end);
+            if is_current || self.unsaved.contains(&sender) {
+                self.by_sender.insert(sender, known);
+            }
+        }
+        self.messages = self.all().map(|backlog| backlog.messages).sum();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(offset: u64, index: u32) -> ParkedId {
+        ParkedId { partition: PartitionId(0), offset, index }
+    }
+
+    #[test]
+    fn a_backlog_ends_when_its_document_is_deleted() {
+        let mut backlogs = Backlogs::default();
+        for (offset, index) in [(5, 1), (5, 2), (7, 0), (5, 1), (9, 0)] {
+            assert!(backlogs.add("d", id(offset, index)));
+        }
+        assert_eq!(backlogs.messages(), 3);
+        assert_eq!([id(5, 0), id(5, 1), id(20, 0)].map(|id| backlogs.covers("d", id)), [false, true, true]);
+
+        let written = backlogs.unsaved();
+        assert_eq!(backlogs.remove("d", &Part { start: id(5, 1), until: 10, messages: 1 }), 2);
+        backlogs.saved(&written[0]);
+        assert!(backlogs.covers("d", id(10, 0)));
+        let deleted = backlogs.unsaved();
+        backlogs.saved(&deleted[0]);
+        assert!(backlogs.is_empty());
+    }
+
+    #[test]
+    fn a_replay_during_a_read_keeps_its_messages() {
+        let mut backlogs = Backlogs::default();
+        assert!(backlogs.add("d", id(5, 0)) && backlogs.add("d", id(2, 0)));
+        assert_eq!(backlogs.remove("d", &Part { start: id(5, 0), until: 6, messages: 1 }), 0);
+        assert!(backlogs.covers("d", id(2, 0)));
+    }
+}
