@@ -61,7 +61,7 @@ impl Output {
             index: 0,
             fingerprint: 0,
             is_last: true,
-            route: "".into(),
+            route: Arc::default(),
             scope: Scope::Route,
             selected: None,
             enrichments: Vec::new(),

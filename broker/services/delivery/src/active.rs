@@ -14,14 +14,14 @@ use fleetline_runtime::cursor::Start;
 use fleetline_runtime::leader::wait_for;
 use fleetline_types::TimestampMs;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::destination::{Context, OwnFollower, Sink};
 use crate::failure::Failure;
-use crate::gate::{self, Gate};
+use crate::gate;
 use crate::history::History;
 use crate::history::reader::Reader;
+use crate::outbox::Outbox;
 use crate::outlet::Outlet;
 use crate::pause;
 use crate::progress::Progress;
@@ -134,9 +134,7 @@ pub(crate) struct ActiveEndpoint {
     /// Where a partition without a checkpoint starts.
     pub(crate) start: Start,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) gate: Gate,
-    /// Ends the waits of followers, because the endpoint has changed or an operator has acted.
-    pub(crate) wakeups: watch::Sender<()>,
+    pub(crate) outbox: Arc<Outbox>,
     /// Whether a partition's history lists the endpoint, which then no longer waits for its first route.
     has_started: AtomicBool,
     planner: Planner,
@@ -162,13 +160,12 @@ impl ActiveEndpoint {
     ) -> Arc<ActiveEndpoint> {
         let planner = Planner { context: context.clone(), opener, progress: progress.clone() };
         Arc::new(ActiveEndpoint {
+            outbox: Outbox::new(context.cluster.devices(), progress.clone(), &node_memory),
             cluster: context.cluster,
             name: context.name,
             generation: context.generation,
             start: Start::At(TimestampMs(definition.start_ms)),
             progress,
-            gate: Gate::new(&node_memory),
-            wakeups: watch::Sender::new(()),
             has_started: AtomicBool::new(false),
             plan: Mutex::new((planner.plan(routing, definition, None), 0)),
             planner,
@@ -188,7 +185,7 @@ impl ActiveEndpoint {
                 let plan = self.planner.plan(routing, definition, Some(&cached.0));
                 if !Arc::ptr_eq(&plan, &cached.0) {
                     cached.0 = plan;
-                    self.retry_now();
+                    self.outbox.retry_now();
                 }
             }
         }
@@ -207,12 +204,6 @@ impl ActiveEndpoint {
         wait_for(&*self.cluster, || (!Arc::ptr_eq(plan, &self.plan())).then_some(())).await;
     }
 
-    /// Ends the pauses after earlier failures.
-    pub(crate) fn retry_now(&self) {
-        self.gate.open();
-        self.wakeups.send_replace(());
-    }
-
     /// The endpoint's view of one partition.
     pub(crate) fn reader(&self, origin: Origin, history: Option<Arc<History>>) -> Arc<Reader> {
         Arc::new(Reader {
@@ -229,7 +220,7 @@ impl ActiveEndpoint {
     /// Notes that the endpoint has had its first route. It may have a backlog, also if it has no route now.
     pub(crate) fn mark_started(&self) {
         if !self.has_started.swap(true, Ordering::Relaxed) && self.plan().lacks_routes() {
-            self.wakeups.send_replace(());
+            self.outbox.wakeups.send_replace(());
         }
     }
 
@@ -254,7 +245,7 @@ impl ActiveEndpoint {
 
     /// Waits for [`ActiveEndpoint::usable_plan`].
     pub(crate) async fn ready(&self) -> Arc<Plan> {
-        let mut wakeups = self.wakeups.subscribe();
+        let mut wakeups = self.outbox.wakeups.subscribe();
         loop {
             tokio::select! {
                 biased;
@@ -285,7 +276,7 @@ impl ActiveEndpoint {
             Ok(_) => return self.progress.set_up(&Ok(())),
             Err(reason) => return self.progress.set_up(&Err(Failure::endpoint(reason))),
         };
-        let mut wakeups = self.wakeups.subscribe();
+        let mut wakeups = self.outbox.wakeups.subscribe();
         let mut backoff = gate::BACKOFF;
         loop {
             let outcome = outlet.destination.prepare().await;

@@ -23,6 +23,8 @@ use http::StatusCode;
 use serde::de::DeserializeOwned;
 
 use crate::active::ActiveEndpoint;
+use crate::outbox::Outbox;
+use crate::owner_kind::split_name;
 use crate::service::{Delivery, WAKE};
 
 /// How long other nodes may take to answer.
@@ -218,19 +220,28 @@ impl Delivery {
         Err(RestError::coded(ErrorCode::InvalidOperation, text))
     }
 
-    /// The endpoint that a request's path names. Another node may have just created it.
-    async fn named_endpoint(&self, name: &str) -> Result<Arc<ActiveEndpoint>, RestError> {
+    /// The endpoint or other owner that a request's path names. Another node may have just created it.
+    async fn named_outbox(&self, name: &str) -> Result<Arc<Outbox>, RestError> {
         self.require_level()?;
-        if let Ok(endpoint) = self.endpoint(name) {
-            return Ok(endpoint);
+        if let Ok(outbox) = self.outbox(name) {
+            return Ok(outbox);
         }
         self.cluster.refresh_settings().await?;
+        self.outbox(name).map_err(|text| RestError::new(StatusCode::NOT_FOUND, text))
+    }
+
+    /// The same for a request that applies only to endpoints of routes.
+    async fn named_endpoint(&self, name: &str) -> Result<Arc<ActiveEndpoint>, RestError> {
+        self.named_outbox(name).await?;
+        if let Some((kind, _)) = split_name(name) {
+            return Err(RestError::invalid(format!("a {kind} can't be paused or replayed")));
+        }
         self.endpoint(name).map_err(|text| RestError::new(StatusCode::NOT_FOUND, text))
     }
 
     /// Makes all nodes try an endpoint again now. A node that misses this does so within a minute.
-    async fn wake(&self, endpoint: &ActiveEndpoint) {
-        let name = endpoint.name.to_string();
+    async fn wake(&self, outbox: &Outbox) {
+        let name = outbox.name().to_owned();
         WAKE.call_all(&*self.cluster, &name, CALL_TIMEOUT).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Deletes what deleted endpoints and earlier generations have left in a partition: checkpoints and documents.
+//! Deletes what deleted endpoints, other removed owners and earlier generations have left in a partition: checkpoints and documents.
 //!
 //! Invariant: the partition is listed before the setting is confirmed and read. A node whose settings are behind therefore never
 //! mistakes a new endpoint for a deleted endpoint.
@@ -18,21 +18,32 @@ use tokio::time::sleep;
 
 use crate::documents::DOCUMENTS;
 use crate::gate;
+use crate::owner_kind::{OwnerKind, split_name};
 use crate::partitions::{GROUP_PREFIX, group_name};
 
 /// Cleans a partition that this node leads, and returns when that has succeeded.
-pub(crate) async fn run(cluster: Arc<dyn Cluster>, partition: PartitionId, term: Term) {
+pub(crate) async fn run(
+    cluster: Arc<dyn Cluster>,
+    kinds: Vec<Arc<OwnerKind>>,
+    partition: PartitionId,
+    term: Term,
+) {
     let mut backoff = gate::BACKOFF;
-    while let Err(error) = clean(&*cluster, partition, term).await {
+    while let Err(error) = clean(&*cluster, &kinds, partition, term).await {
         tracing::debug!(%partition, %error, "removing the state of deleted endpoints failed, and will be retried");
         sleep(backoff.pause()).await;
     }
 }
 
-async fn clean(cluster: &dyn Cluster, partition: PartitionId, term: Term) -> Result<(), HubError> {
+async fn clean(
+    cluster: &dyn Cluster,
+    kinds: &[Arc<OwnerKind>],
+    partition: PartitionId,
+    term: Term,
+) -> Result<(), HubError> {
     forget_checkpoints(cluster, partition, term).await?;
     for kind in DOCUMENTS.iter().filter(|kind| kind.prefix.starts_with("route/")) {
-        delete_documents(cluster, partition, Table::new(kind.prefix, Codec::RAW)).await?;
+        delete_documents(cluster, kinds, partition, Table::new(kind.prefix, Codec::RAW)).await?;
     }
     Ok(())
 }
@@ -76,9 +87,17 @@ async fn forget_checkpoints(
     Ok(())
 }
 
-/// A document's key is the name of its endpoint, optionally followed by a slash and more.
+/// An owner of an unknown kind counts as existing, because a later release may run it.
+fn exists(routing: &Routing, kinds: &[Arc<OwnerKind>], owner: &str) -> bool {
+    let Some((kind, name)) = split_name(owner) else { return routing.endpoints.contains_key(owner) };
+    let owners = kinds.iter().find(|owners| owners.kind == kind);
+    owners.is_none_or(|owners| (owners.existing)().names.iter().any(|other| other == name))
+}
+
+/// A document's key is the name of its owner, optionally followed by a slash and more.
 async fn delete_documents(
     cluster: &dyn Cluster,
+    kinds: &[Arc<OwnerKind>],
     partition: PartitionId,
     table: Table<Bytes>,
 ) -> Result<(), HubError> {
@@ -93,7 +112,7 @@ async fn delete_documents(
             first.key.split_once('/').map_or((&*first.key, false), |(name, _)| (name, true));
         // In ASCII, the digit 0 follows the slash, so this skips the endpoint's other documents.
         from = if has_more { format!("{endpoint}0") } else { format!("{endpoint}\0") };
-        let is_used = |routing: &Routing| routing.endpoints.contains_key(endpoint);
+        let is_used = |routing: &Routing| exists(routing, kinds, endpoint);
         if is_used(&routing) {
             continue;
         }

@@ -83,50 +83,60 @@ pub(crate) fn hub_name(host_name: &str) -> &str {
 
 /// Outputs of one source partition.
 #[derive(Clone, Copy)]
-pub(crate) struct Batch<'a> {
+pub struct Batch<'a> {
     /// The source partition.
-    pub(crate) partition: PartitionId,
+    pub partition: PartitionId,
     /// At least one output, in the order of offset and index. A batch can end between two outputs of one record, and a repeated
     /// batch can have other bounds.
-    pub(crate) outputs: &'a [Output],
+    pub outputs: &'a [Output],
     /// The outputs aren't in the order of the log. The partition's stored position doesn't apply to them, and must not move.
-    pub(crate) is_resend: bool,
+    pub is_resend: bool,
+    /// The outputs are waiting messages, or a dead letter that was resent.
+    pub is_parked: bool,
     /// The outputs are the next waiting messages of one sender. A destination that stores positions has one for that sender.
-    pub(crate) is_held: bool,
+    pub is_held: bool,
     /// The term of the partition's leader. It matters only if `is_resend` is false.
-    pub(crate) term: Term,
+    pub term: Term,
     /// The call is cancelled after this time.
-    pub(crate) call_timeout: Option<Duration>,
+    pub call_timeout: Option<Duration>,
 }
 
 impl<'a> Batch<'a> {
     /// The next outputs of a partition.
-    pub(crate) fn new(partition: PartitionId, outputs: &'a [Output]) -> Batch<'a> {
-        Batch { partition, outputs, is_resend: false, is_held: false, term: Term(0), call_timeout: None }
+    pub fn new(partition: PartitionId, outputs: &'a [Output]) -> Batch<'a> {
+        Batch {
+            partition,
+            outputs,
+            is_resend: false,
+            is_parked: false,
+            is_held: false,
+            term: Term(0),
+            call_timeout: None,
+        }
     }
 }
 
 /// How a destination wants to be called.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub struct Limits {
     /// The most outputs in a batch.
-    pub(crate) batch_outputs: usize,
+    pub batch_outputs: usize,
     /// The most bytes in a batch, by [`Output::size`]. A larger output is delivered alone.
-    pub(crate) batch_bytes: usize,
+    pub batch_bytes: usize,
     /// How many batches of one partition are delivered at once. A key always uses the same lane. A destination that stores
     /// positions needs one lane.
-    pub(crate) lanes: usize,
+    pub lanes: usize,
     /// The most concurrent calls of [`Destination::deliver`] on one node. Parked messages have half as many more.
-    pub(crate) in_flight: usize,
+    pub in_flight: usize,
     /// The pause after a delivery that has caught up with the log, which makes the next batch larger.
-    pub(crate) linger: Duration,
+    pub linger: Duration,
     /// Whether the whole partition waits for a failing message, until it succeeds or an operator skips it.
-    pub(crate) is_ordered: bool,
+    pub is_ordered: bool,
     /// Whether it stores positions to deliver exactly once. It must then implement [`Destination::rehearse`] and
     /// [`Destination::release`], unless it `is_ordered` and [`Destination::inspect`] finds all that it refuses.
-    pub(crate) stores_positions: bool,
+    pub stores_positions: bool,
     /// The shortest time after which a call that holds up its partition is cancelled; `None` for never.
-    pub(crate) call_timeout: Option<Duration>,
+    pub call_timeout: Option<Duration>,
 }
 
 impl Default for Limits {
@@ -147,7 +157,7 @@ impl Default for Limits {
 /// An endpoint that takes batches. Each node has one instance, which all its partitions share. The instance is replaced when the
 /// endpoint's definition or generation changes.
 #[async_trait]
-pub(crate) trait Destination: Send + Sync + 'static {
+pub trait Destination: Send + Sync + 'static {
     /// This is read once.
     fn limits(&self) -> Limits {
         Limits::default()

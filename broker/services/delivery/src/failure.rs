@@ -15,22 +15,33 @@ const REASON_BYTES_MAX: usize = 500;
 
 /// Why a batch wasn't delivered. Callers with `routes/read` see the reasons, so they must not contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// Any error that may pass, also with an unknown outcome. The batch is repeated, but not before `retry_after`. Whether the
     /// endpoint or a sender is at fault follows from the messages of other senders (`witness`).
-    Endpoint { reason: String, retry_after: Option<Duration> },
+    Endpoint {
+        /// What went wrong.
+        reason: String,
+        /// The pause that the endpoint has asked for.
+        retry_after: Option<Duration>,
+    },
     /// The endpoint says that it no longer exists. The batch is repeated, and the endpoint's health is `dead`.
     Gone(String),
     /// A server error. It is handled like [`Failure::Endpoint`], but later messages of the same sender may overtake the message
     /// (`probes`). A destination that stores positions must not return this.
     Suspect(String),
-    /// An output will never be accepted. Neither that output nor a later output was stored. `index` is its position in the batch.
-    Refused { reason: String, index: Option<usize> },
+    /// An output will never be accepted. Neither that output nor a later output was stored. A larger batch is only split,
+    /// and the output becomes a dead letter when it is refused alone.
+    Refused {
+        /// Why it is refused.
+        reason: String,
+        /// Its position in the batch.
+        index: Option<usize>,
+    },
 }
 
 /// Why an output needs no call of its destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Unfit {
+pub enum Unfit {
     /// It has nothing to store. It is counted and skipped.
     Empty,
     /// It becomes a dead letter with this reason.
@@ -39,17 +50,17 @@ pub(crate) enum Unfit {
 
 impl Failure {
     /// A failure of the endpoint.
-    pub(crate) fn endpoint(reason: impl Display) -> Failure {
+    pub fn endpoint(reason: impl Display) -> Failure {
         Failure::Endpoint { reason: reason.to_string(), retry_after: None }
     }
 
     /// The refusal of an unknown output of the batch.
-    pub(crate) fn refused(reason: impl Display) -> Failure {
+    pub fn refused(reason: impl Display) -> Failure {
         Failure::Refused { reason: reason.to_string(), index: None }
     }
 
     /// The refusal of the output at this position in the batch.
-    pub(crate) fn refused_at(index: usize, reason: impl Display) -> Failure {
+    pub fn refused_at(index: usize, reason: impl Display) -> Failure {
         Failure::Refused { reason: reason.to_string(), index: Some(index) }
     }
 

@@ -127,12 +127,9 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Findi
         issues.push(issue("endpoint-senders-waiting", name, what, todo));
     }
     if report.has_dropped(now_ms) {
-        let what = format!(
-            "the endpoint {name} has dropped {} messages of senders whose quota is full",
-            report.dropped
-        );
+        let what = format!("the endpoint {name} has dropped {} messages", report.dropped);
         let todo = format!(
-            "find the cause with `fleetline dead-letter list {name}`, and replay the endpoint to deliver them; this issue ends an hour after the last drop"
+            "the log and `fleetline dead-letter list {name}` show the senders and the reasons; an endpoint of routes delivers the messages when you replay it; this issue ends an hour after the last drop"
         );
         issues.push(issue("endpoint-dropped-messages", name, what, todo));
     }

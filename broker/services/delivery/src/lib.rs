@@ -1,7 +1,7 @@
 //! Delivers routed messages to their endpoints.
 //!
 //! ```text
-//! log ──► follower ──► selection (routes, twins) ──► attempt ──► destination
+//! log ──► follower ──► selection (routes, twins) ──► courier ──► destination
 //!            ▲                                          │            ▲
 //!        checkpoint                                   parked ───► resend
 //! ```
@@ -25,6 +25,7 @@ mod api;
 mod attempt;
 mod catch_up;
 mod cleanup;
+mod courier;
 mod destination;
 mod documents;
 mod endpoints;
@@ -33,8 +34,10 @@ mod follower;
 mod gate;
 mod history;
 mod issues;
+mod outbox;
 mod outlet;
 mod owner;
+mod owner_kind;
 mod parked;
 mod partitions;
 mod pause;
@@ -50,6 +53,19 @@ mod testkit;
 #[cfg(test)]
 mod tests;
 mod witness;
+
+/// What another service needs to give its messages the retries, dead letters, commands and health issues of routes.
+pub mod owners {
+    pub use fleetline_routes::{Message, Origin, Output};
+
+    pub use crate::courier::{Courier, Turn, Wait};
+    pub use crate::destination::{Batch, Destination, Limits};
+    pub use crate::failure::{Failure, Unfit};
+    pub use crate::outbox::Outbox;
+    pub use crate::outlet::Outlet;
+    pub use crate::owner::{Outputs, Owner};
+    pub use crate::owner_kind::{OwnerKind, OwnerNames};
+}
 
 pub use destination::{DeliveryOptions, TopicPartitions};
 pub use documents::DOCUMENTS;

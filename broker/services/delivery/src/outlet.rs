@@ -21,7 +21,7 @@ const SPLIT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const FIRST_SLOWEST: Duration = Duration::from_secs(1);
 
 /// A destination with its limits on one node.
-pub(crate) struct Outlet {
+pub struct Outlet {
     pub(crate) destination: Arc<dyn Destination>,
     pub(crate) limits: Limits,
     progress: Arc<Progress>,

@@ -1,7 +1,7 @@
 //! [`Owner`], all that the handling of failures needs to know about the loop that delivers a partition's messages.
 //!
-//! `parked`, `attempt`, `resend` and `witness` don't read the setting `routing`, and evaluate no route. An endpoint of routes
-//! is one owner (`route_owner`).
+//! `courier`, `parked`, `attempt`, `resend` and `witness` don't read the setting `routing`, and evaluate no route. An endpoint of routes
+//! is one owner (`route_owner`), and an MQTT bridge is another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,27 +16,38 @@ use crate::outlet::Outlet;
 
 /// The outputs of consecutive records.
 #[derive(Default)]
-pub(crate) struct Outputs {
-    pub(crate) outputs: Vec<Output>,
+pub struct Outputs {
+    /// In the order of the log.
+    pub outputs: Vec<Output>,
     /// The first record that wasn't evaluated.
-    pub(crate) next: Offset,
-    /// The bytes of the log that the outputs keep in memory.
-    pub(crate) bytes: usize,
+    pub next: Offset,
+    /// The number of records from `next` on.
+    pub lag: u64,
+    /// The bytes that the outputs keep in memory.
+    pub bytes: usize,
 }
 
-/// The owner of parked messages, in one partition that this node leads.
+/// The owner of parked messages, in one partition.
 #[async_trait]
-pub(crate) trait Owner: Send + Sync + 'static {
+pub trait Owner: Send + Sync + 'static {
     /// Where messages go; `None` while nothing may be sent. An error is the outcome of each attempt.
     fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>>;
 
     /// The outputs of some records from `from` on. Waits up to `wait` if there is no record yet.
     async fn outputs_from(&self, from: Offset, wait: Duration) -> Result<Outputs, HubError>;
 
-    /// The outputs that the owner would make of one record now. There are none if the log no longer has the record.
+    /// The outputs that the owner would make of a sender's record now. There are none if the log no longer has the record.
     /// A held message follows the rules of a backlog, and a resent dead letter follows the current rules.
-    async fn rebuild(&self, offset: Offset, is_held: bool) -> Result<Outputs, HubError>;
+    async fn rebuild(&self, offset: Offset, sender: &str, is_held: bool) -> Result<Outputs, HubError>;
 
     /// Makes sure that no later leader reads the records before `next` again. Fails if there is a later leader.
-    async fn save_checkpoint(&self, next: Offset) -> Result<(), HubError>;
+    /// This is called only for a destination that stores positions.
+    async fn save_checkpoint(&self, _next: Offset) -> Result<(), HubError> {
+        Ok(())
+    }
+
+    /// Whether the courier of an earlier term must be kept from parking a message that this courier has delivered.
+    fn needs_fencing(&self) -> bool {
+        false
+    }
 }

@@ -112,7 +112,7 @@ pub(crate) struct Report {
     pub(crate) last_uncertain_ms: Option<u64>,
     /// Messages that had nothing to store.
     pub(crate) skipped: u64,
-    /// Messages that exceeded their sender's quota.
+    /// Messages that exceeded their sender's quota, or that a bridge couldn't import.
     pub(crate) dropped: u64,
     pub(crate) last_dropped_ms: Option<u64>,
     pub(crate) last_success_ms: Option<u64>,
@@ -364,12 +364,17 @@ impl Progress {
 
     /// Counts and logs a message that exceeds its sender's quota.
     pub(crate) fn dropped(&self, sender: &str) {
+        self.dropped_because(sender, "its sender has too many undelivered messages");
+    }
+
+    pub(crate) fn dropped_because(&self, sender: &str, reason: &str) {
         if let Some(suppressed) = LOG.allow((&self.name, "dropped")) {
+            let reason = printable(reason);
             tracing::warn!(
                 endpoint = &*self.name,
                 ?sender,
                 suppressed,
-                "a message was dropped, because its sender has too many undelivered messages"
+                "a message was dropped, because {reason}"
             );
         }
         self.dropped.increment(1);
@@ -411,6 +416,16 @@ impl Progress {
                 Outage::extend(&mut self.totals.lock().setup, failure, self.devices.now_ms());
             }
         }
+    }
+
+    /// Like [`Progress::set_up`], without a health issue.
+    pub(crate) fn set_unreachable(&self, failure: Option<&Failure>) {
+        let Some(failure) = failure else {
+            self.totals.lock().setup = None;
+            return;
+        };
+        self.count_failure(failure.reason());
+        Outage::extend(&mut self.totals.lock().setup, failure, self.devices.now_ms());
     }
 
     fn count_routes(&self, counts: &Counts) {

@@ -253,7 +253,7 @@ impl Resender {
             let Some(parked) = waiting.filter(|_| bytes < ROUND_BYTES) else { break };
             let mut rebuilt = Vec::new();
             if let Some(offset) = parked.offset {
-                let record = self.owner.rebuild(Offset(offset), is_held).await?;
+                let record = self.owner.rebuild(Offset(offset), &parked.key, is_held).await?;
                 bytes += record.bytes;
                 rebuilt = record.outputs;
             }
@@ -283,7 +283,7 @@ impl Resender {
             let (sent, later) = rest.split_at(outlet.batch_len(rest));
             let _permit = outlet.admit_parked().await;
             let batch = Batch::new(self.parking.progress.partition, sent);
-            outlet.deliver(Batch { is_resend: true, is_held, ..batch }).await?;
+            outlet.deliver(Batch { is_resend: true, is_parked: true, is_held, ..batch }).await?;
             rest = later;
         }
         Ok(())

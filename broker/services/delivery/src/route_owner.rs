@@ -40,7 +40,8 @@ impl RouteOwner {
         let selector = Selector { reader, ..Selector::of(&self.reader, &pipeline.rules) };
         let selection = selector.select(page, page.first).await?;
         let bytes = page.batches.iter().map(|stored| stored.batch.len()).sum();
-        Ok(Outputs { outputs: selection.outputs, next: selection.next, bytes })
+        let lag = page.lag + (page.next.0 - selection.next.0);
+        Ok(Outputs { outputs: selection.outputs, next: selection.next, lag, bytes })
     }
 }
 
@@ -61,7 +62,7 @@ impl Owner for RouteOwner {
         self.select(&page, Some(&*self.reader)).await
     }
 
-    async fn rebuild(&self, offset: Offset, is_held: bool) -> Result<Outputs, HubError> {
+    async fn rebuild(&self, offset: Offset, _sender: &str, is_held: bool) -> Result<Outputs, HubError> {
         let mut page = self.read(offset, 1, Duration::ZERO).await?;
         if page.skipped > 0 {
             return Ok(Outputs::default());

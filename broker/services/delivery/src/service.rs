@@ -1,7 +1,7 @@
 //! [`Delivery`], the service. It keeps one [`ActiveEndpoint`] for each endpoint of the setting `routing`, runs their tasks, and
 //! answers other nodes.
 //!
-//! Invariant: a hub that has never stored that setting runs no task in any partition.
+//! Invariant: a hub that has never stored that setting, and has never had another owner, runs no task in any partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +30,8 @@ use crate::api::ResourceManager;
 use crate::destination::{Context, DeliveryOptions};
 use crate::gate::NODE_BYTES_MAX;
 use crate::history::History;
+use crate::outbox::Outbox;
+use crate::owner_kind::OwnerKind;
 use crate::parked::PARKED_MAX;
 use crate::progress::{Progress, Report};
 use crate::{cleanup, endpoints, follower, issues, partitions};
@@ -63,7 +65,7 @@ enum Task {
     Prepare(Arc<ActiveEndpoint>),
     Follow(Arc<ActiveEndpoint>, PartitionId, Origin, Term, Option<Arc<History>>),
     Record(Arc<History>),
-    /// The last value is the version of the setting.
+    /// The last value rises whenever an endpoint or another owner is removed.
     Clean(PartitionId, Term, u64),
 }
 
@@ -76,6 +78,7 @@ pub struct Delivery {
     opener: Opener,
     memory: Account,
     endpoints: Mutex<BTreeMap<String, Arc<ActiveEndpoint>>>,
+    owner_kinds: Mutex<Vec<Arc<OwnerKind>>>,
     /// Those of the partitions that this node leads.
     histories: Mutex<BTreeMap<PartitionId, Arc<History>>>,
     /// Notified when a history lists other endpoints.
@@ -103,6 +106,7 @@ impl Delivery {
             options: Arc::new(options),
             opener,
             endpoints: Mutex::default(),
+            owner_kinds: Mutex::default(),
             histories: Mutex::default(),
             history_changes: watch::Sender::new(()),
             history_outages: Arc::new(Outages::new("route-history-failing", |partition, reason| {
@@ -117,7 +121,7 @@ impl Delivery {
         Router::new(ServiceId::DELIVERY, Arc::downgrade(&delivery))
             .on(REPORTS, |delivery: Arc<Delivery>, _, ()| async move { Ok(delivery.reports().await) })
             .on(WAKE, |delivery: Arc<Delivery>, _, name: String| async move {
-                delivery.endpoint(&name)?.retry_now();
+                delivery.outbox(&name)?.retry_now();
                 Ok(())
             })
             .on(SKIP, |delivery: Arc<Delivery>, _, name: String| async move { delivery.skip(&name) })
@@ -128,6 +132,35 @@ impl Delivery {
     /// This service, and the service that answers the same API at the paths of Azure Resource Manager.
     pub fn services(self: &Arc<Self>) -> [Arc<dyn Service>; 2] {
         [self.clone(), Arc::new(ResourceManager(self.clone()))]
+    }
+
+    /// Lets the API and the health report treat these owners like endpoints, and deletes the documents of removed owners. Call
+    /// this before the service runs.
+    pub fn add_owners(&self, owners: Arc<OwnerKind>) {
+        self.owner_kinds.lock().push(owners);
+    }
+
+    fn owner_kinds(&self) -> Vec<Arc<OwnerKind>> {
+        self.owner_kinds.lock().clone()
+    }
+
+    /// Rises whenever an endpoint or another owner is removed. It is 0 if there has never been any.
+    fn owners_version(&self) -> u64 {
+        let others: u64 = self.owner_kinds().iter().map(|owners| (owners.existing)().version).sum();
+        self.devices.settings().version(&ROUTING) + others
+    }
+
+    /// The outboxes of the endpoints, followed by those of other owners.
+    pub(crate) fn outboxes(&self) -> Vec<Arc<Outbox>> {
+        let mut all: Vec<Arc<Outbox>> =
+            self.active().iter().map(|endpoint| endpoint.outbox.clone()).collect();
+        all.extend(self.owner_kinds().iter().flat_map(|owners| owners.outboxes()));
+        all
+    }
+
+    pub(crate) fn outbox(&self, name: &str) -> Result<Arc<Outbox>, String> {
+        let found = self.outboxes().into_iter().find(|outbox| outbox.name() == name);
+        found.ok_or_else(|| format!("there is no endpoint {name:?}"))
     }
 
     /// The endpoints of the current setting.
@@ -164,33 +197,34 @@ impl Delivery {
     }
 
     fn skip(&self, name: &str) -> Result<Vec<u32>, String> {
-        let endpoint = self.endpoint(name)?;
-        let failing = endpoint.progress.partitions().into_iter().filter(|progress| progress.request_skip());
+        let outbox = self.outbox(name)?;
+        let failing = outbox.progress.partitions().into_iter().filter(|progress| progress.request_skip());
         let partitions = failing.map(|progress| progress.partition.0).collect();
-        endpoint.wakeups.send_replace(());
+        outbox.wakeups.send_replace(());
         Ok(partitions)
     }
 
     /// The reports of this node, with backlogs that are measured now.
     async fn reports(&self) -> BTreeMap<String, Report> {
-        let endpoints = self.active();
-        let followed: Vec<_> = endpoints.iter().flat_map(|endpoint| endpoint.progress.partitions()).collect();
+        let outboxes = self.outboxes();
+        let followed: Vec<_> = outboxes.iter().flat_map(|outbox| outbox.progress.partitions()).collect();
         issues::measure(&*self.cluster, &followed).await;
-        endpoints.iter().map(|endpoint| (endpoint.name.to_string(), endpoint.progress.report())).collect()
+        outboxes.iter().map(|outbox| (outbox.name().to_owned(), outbox.progress.report())).collect()
     }
 
     fn wanted_tasks(&self) -> BTreeMap<TaskKey, Task> {
         let mut tasks = BTreeMap::new();
-        let settings = self.devices.settings();
-        let version = settings.version(&ROUTING);
+        let version = self.owners_version();
         if version == 0 {
             return tasks;
         }
+        let settings = self.devices.settings();
         let endpoints = self.active();
         for endpoint in &endpoints {
             tasks.insert(TaskKey::Prepare(endpoint.name.clone()), Task::Prepare(endpoint.clone()));
         }
-        let has_history = self.devices.feature_level() >= Feature::RouteHistory.level();
+        let has_history =
+            settings.version(&ROUTING) > 0 && self.devices.feature_level() >= Feature::RouteHistory.level();
         let mut histories = self.histories.lock();
         let mut previous = std::mem::take(&mut *histories);
         for (partition, origin) in partitions::all(&*self.cluster) {
@@ -233,15 +267,17 @@ impl Delivery {
                 let outages = self.history_outages.clone();
                 async move { history.run(&outages).await }.boxed()
             }
-            Task::Clean(partition, term, _) => cleanup::run(self.cluster.clone(), partition, term).boxed(),
+            Task::Clean(partition, term, _) => {
+                cleanup::run(self.cluster.clone(), self.owner_kinds(), partition, term).boxed()
+            }
         }
     }
 
-    /// Keeps the inputs of health issues and gauges current, once the hub has endpoints or named streams.
+    /// Keeps the inputs of health issues and gauges current, once the hub has endpoints, other owners or named streams.
     async fn monitor(&self) {
         let is_needed = || {
             let settings = self.devices.settings();
-            (settings.version(&ROUTING) > 0 || !settings.streams().is_empty()).then_some(())
+            (self.owners_version() > 0 || !settings.streams().is_empty()).then_some(())
         };
         wait_for(&*self.cluster, is_needed).await;
         loop {
@@ -284,9 +320,11 @@ impl Service for Delivery {
         let now_ms = self.devices.now_ms();
         let endpoints = self.active();
         let mut found = self.history_outages.issues();
+        for outbox in self.outboxes() {
+            found.extend(outbox.progress.outages.issues());
+            found.extend(issues::of_endpoint(outbox.name(), &outbox.progress.report(), now_ms));
+        }
         for endpoint in &endpoints {
-            found.extend(endpoint.progress.outages.issues());
-            found.extend(issues::of_endpoint(&endpoint.name, &endpoint.progress.report(), now_ms));
             if endpoint.is_paused_by_operator() {
                 found.push(issues::paused_by_operator(&endpoint.name));
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::outbound;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_routes::setting::ROUTING;
@@ -18,6 +19,7 @@ use super::status::Reports;
 use super::{CALL_TIMEOUT, read_json};
 use crate::active::{ActiveEndpoint, Pipeline, Target};
 use crate::endpoints::webhook::handshake::validate_manually;
+use crate::owner_kind::split_name;
 use crate::pause::{RESUMED_SETTING, Resumed};
 use crate::service::{Delivery, SKIP};
 use crate::{issues, partitions};
@@ -142,15 +144,19 @@ fn unreadable(error: serde_json::Error) -> HubError {
 
 /// `POST /routing/endpoints/{name}/resume`.
 pub(super) async fn resume(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
-    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
-    delivery.cluster.refresh_settings().await?;
-    set_paused(&delivery, &endpoint.name, false).await?;
-    if let Some((mut resumed, version)) = Resumed::read(&*delivery.cluster)
-        && resumed.endpoints.insert(endpoint.name.to_string())
-    {
-        store(&delivery, RESUMED_SETTING, &json!(resumed), version).await?;
+    let outbox = delivery.named_outbox(request.params.get("name")).await?;
+    if split_name(outbox.name()).is_none() {
+        delivery.cluster.refresh_settings().await?;
+        set_paused(&delivery, outbox.name(), false).await?;
+        if let Some((mut resumed, version)) = Resumed::read(&*delivery.cluster)
+            && resumed.endpoints.insert(outbox.name().to_owned())
+        {
+            store(&delivery, RESUMED_SETTING, &json!(resumed), version).await?;
+        }
+    } else if outbound::is_paused(&*delivery.cluster) {
+        return Err(RestError::invalid("the hub is paused since a restore: run `fleetline cluster resume`"));
     }
-    delivery.wake(&endpoint).await;
+    delivery.wake(&outbox).await;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
@@ -162,20 +168,22 @@ pub(super) async fn validate(delivery: Arc<Delivery>, request: RestRequest) -> R
         return Err(RestError::new(StatusCode::UNAUTHORIZED, "this validation URL is wrong or has expired"));
     }
     if let Ok(endpoint) = delivery.endpoint(name) {
-        delivery.wake(&endpoint).await;
+        delivery.wake(&endpoint.outbox).await;
     }
     Ok(reply::text(StatusCode::OK, "text/plain; charset=utf-8", "The webhook is validated.\n"))
 }
 
 /// `POST /routing/endpoints/{name}/skip`.
 pub(super) async fn skip(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
-    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
-    if matches!(endpoint.plan().pipeline, Ok(Pipeline { target: Target::Own(_), .. })) {
+    let name = delivery.named_outbox(request.params.get("name")).await?.name().to_owned();
+    let has_own_follower = |endpoint: Arc<ActiveEndpoint>| {
+        matches!(endpoint.plan().pipeline, Ok(Pipeline { target: Target::Own(_), .. }))
+    };
+    if delivery.endpoint(&name).is_ok_and(has_own_follower) {
         return Err(RestError::invalid(
             "this kind of endpoint doesn't deliver single messages, so it can't skip a message",
         ));
     }
-    let name = endpoint.name.to_string();
     let responses = SKIP.call_all(&*delivery.cluster, &name, CALL_TIMEOUT).await;
     let mut partitions = Vec::new();
     let mut missing_nodes = Vec::new();

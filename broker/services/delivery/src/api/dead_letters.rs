@@ -34,7 +34,7 @@ fn parse_id(text: &str) -> Result<ParkedId, RestError> {
 
 /// `GET /routing/endpoints/{name}/dead-letters`.
 pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
-    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    let outbox = delivery.named_outbox(request.params.get("name")).await?;
     let top = match request.query.number::<usize>("top")? {
         None => PAGE_MAX,
         Some(top) if top > 0 => top.min(PAGE_MAX),
@@ -47,10 +47,10 @@ pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestR
             continue;
         }
         let mut scan =
-            PARKED.scan(&*delivery.devices, partition, &key_prefix(&endpoint.name)).retries(READ_RETRIES);
+            PARKED.scan(&*delivery.devices, partition, &key_prefix(outbox.name())).retries(READ_RETRIES);
         scan = scan.page_size(top as u32 + 1);
         if partition == from.partition {
-            scan = scan.starting_at(&from.key(&endpoint.name));
+            scan = scan.starting_at(&from.key(outbox.name()));
         }
         while found.len() <= top {
             let Some(page) = scan.next_page().await? else { break };
@@ -116,16 +116,16 @@ struct Choice {
 
 /// `POST /routing/endpoints/{name}/dead-letters/resend` and `…/delete`.
 pub(super) async fn change(delivery: Arc<Delivery>, mut request: RestRequest, change: Change) -> RestResult {
-    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    let outbox = delivery.named_outbox(request.params.get("name")).await?;
     let Choice { ids, all } = read_json(&mut request).await?;
     if all != ids.is_empty() {
         return Err(RestError::invalid(r#"the body needs either a list "ids" or "all": true"#));
     }
     let ids = ids.iter().map(|id| parse_id(id)).collect::<Result<BTreeSet<ParkedId>, RestError>>()?;
     let chosen = (!all).then_some(&ids);
-    let outcome = change_everywhere(&delivery, &endpoint.name, chosen, change).await;
+    let outcome = change_everywhere(&delivery, outbox.name(), chosen, change).await;
     // Some partitions may have changed even after an error.
-    delivery.wake(&endpoint).await;
+    delivery.wake(&outbox).await;
     let changed = outcome?;
     let not_found: Vec<String> = ids.difference(&changed).map(ParkedId::to_string).collect();
     Ok(json_response(StatusCode::OK, &json!({ "count": changed.len(), "notFound": not_found })))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_hub::http::rest::{RestRequest, RestResult, json_response};
+use fleetline_hub::outbound;
 use fleetline_routes::FALLBACK_ROUTE;
 use fleetline_routes::setting::{BUILT_IN, BuiltIn, ROUTING, Routing};
 use fleetline_types::utc::format_http_date;
@@ -12,6 +13,8 @@ use serde_json::{Value, json};
 
 use super::{CALL_TIMEOUT, time};
 use crate::active::ActiveEndpoint;
+use crate::outbox::Outbox;
+use crate::owner_kind::split_name;
 use crate::progress::{PartitionReport, Report, RouteReport};
 use crate::service::{Delivery, REPORTS};
 
@@ -57,9 +60,8 @@ pub(super) async fn all(delivery: Arc<Delivery>) -> RestResult {
     let mut reports = Reports::collect(&delivery).await;
     let settings = delivery.devices.settings();
     let routes = routes(settings.get(&ROUTING), &reports);
-    let describe =
-        |endpoint: &Arc<ActiveEndpoint>| summary(&delivery, endpoint, &reports.take(&endpoint.name));
-    let endpoints: Vec<Value> = delivery.active().iter().map(describe).collect();
+    let describe = |outbox: &Arc<Outbox>| summary(&delivery, outbox.name(), &reports.take(outbox.name()));
+    let endpoints: Vec<Value> = delivery.outboxes().iter().map(describe).collect();
     let body = json!({ "routes": routes, "endpoints": endpoints, "missingNodes": reports.missing_nodes });
     Ok(json_response(StatusCode::OK, &body))
 }
@@ -96,14 +98,20 @@ fn age_ms(now_ms: u64, oldest_ms: Option<u64>) -> u64 {
     oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
 }
 
-fn summary(delivery: &Delivery, endpoint: &ActiveEndpoint, report: &Report) -> Value {
+fn summary(delivery: &Delivery, name: &str, report: &Report) -> Value {
+    let (kind, is_paused) = match (split_name(name), delivery.endpoint(name)) {
+        (Some((kind, _)), _) => (kind, outbound::is_paused(&*delivery.cluster)),
+        (None, Ok(endpoint)) => (endpoint.plan().kind(), endpoint.is_paused()),
+        // It has just been deleted.
+        (None, Err(_)) => ("", false),
+    };
     let now_ms = delivery.devices.now_ms();
     let (error_ms, error) = report.last_error.clone().unzip();
     json!({
-        "name": &*endpoint.name,
-        "kind": endpoint.plan().kind(),
+        "name": name,
+        "kind": kind,
         "health": report.health(now_ms),
-        "paused": endpoint.is_paused(),
+        "paused": is_paused,
         "blocked": report.is_blocked(),
         "matched": report.matched,
         "unmatched": report.unmatched,
@@ -126,9 +134,9 @@ fn summary(delivery: &Delivery, endpoint: &ActiveEndpoint, report: &Report) -> V
 
 /// `GET /routing/endpoints/{name}`.
 pub(super) async fn one(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
-    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    let outbox = delivery.named_outbox(request.params.get("name")).await?;
     let mut reports = Reports::collect(&delivery).await;
-    let report = reports.take(&endpoint.name);
+    let report = reports.take(outbox.name());
     let now_ms = delivery.devices.now_ms();
     let describe = |(number, partition): (&u32, &PartitionReport)| {
         json!({
@@ -143,7 +151,7 @@ pub(super) async fn one(delivery: Arc<Delivery>, request: RestRequest) -> RestRe
             "error": partition.outage.as_ref().map(|outage| &outage.reason),
         })
     };
-    let mut body = summary(&delivery, &endpoint, &report);
+    let mut body = summary(&delivery, outbox.name(), &report);
     body["partitions"] = report.partitions.iter().map(describe).collect();
     body["missingNodes"] = json!(reports.missing_nodes);
     Ok(json_response(StatusCode::OK, &body))

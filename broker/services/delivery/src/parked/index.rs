@@ -296,6 +296,10 @@ impl Index {
         self.slots.contains_key(&id)
     }
 
+    pub(super) fn has_stored(&self, id: ParkedId) -> bool {
+        self.slots.get(&id).is_some_and(|slot| slot.is_stored)
+    }
+
     /// The room for one more dead letter. `accepted_ms` is when the destination last accepted a message, if that was recently.
     pub(super) fn room_for_dead(&self, sender: &str, accepted_ms: Option<u64>) -> Room {
         let (weight, last_ms) =

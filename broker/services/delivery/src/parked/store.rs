@@ -40,6 +40,15 @@ pub(crate) enum Verdict {
     Drop,
 }
 
+impl From<Unfit> for Verdict {
+    fn from(unfit: Unfit) -> Verdict {
+        match unfit {
+            Unfit::Empty => Verdict::Skip,
+            Unfit::Refused(reason) => Verdict::Dead(reason),
+        }
+    }
+}
+
 /// The outputs of one step. Each list is in the order of the log.
 #[derive(Default)]
 pub(crate) struct Sorted {
@@ -217,8 +226,7 @@ impl Parking {
     ) -> Sorted {
         let mut index = self.index.lock();
         let verdict_on = |index: &Index, output: &Output| match inspect(output) {
-            Err(Unfit::Empty) => Some(Verdict::Skip),
-            Err(Unfit::Refused(reason)) => Some(Verdict::Dead(reason)),
+            Err(unfit) => Some(Verdict::from(unfit)),
             Ok(()) if index.is_empty() => None,
             Ok(()) => {
                 index.holds(&sender_of(output), self.id(Position::before(output))).then_some(Verdict::Wait)
@@ -307,6 +315,25 @@ impl Parking {
         self.progress.endpoint.held();
         self.progress.endpoint.resend_failed(failure);
         Ok(true)
+    }
+
+    /// Whether an output is waiting, or is a dead letter.
+    pub(crate) fn has_stored(&self, output: &Output) -> bool {
+        self.index.lock().has_stored(self.id(Position::before(output)))
+    }
+
+    /// Puts outputs into their senders' queues, unless `inspect` rejects them. Those without room are dropped and counted.
+    pub(crate) async fn enqueue(
+        &self,
+        outputs: &[Output],
+        inspect: impl Fn(&Output) -> Result<(), Unfit>,
+    ) -> Result<(), HubError> {
+        let mut verdicts = Vec::with_capacity(outputs.len());
+        for output in outputs {
+            let verdict = inspect(output).map_or_else(Verdict::from, |()| Verdict::Wait);
+            verdicts.push(self.reserve(&mut self.index.lock(), output, verdict).unwrap_or(Verdict::Drop));
+        }
+        self.store(outputs, &verdicts).await
     }
 
     /// Stores and counts outputs, as their verdicts say. After an error, all of them must be sorted again.

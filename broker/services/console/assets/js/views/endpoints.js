@@ -92,7 +92,9 @@ function actions(name, refresh) {
     if ((await post("skip")).partitions.length === 0) throw new Error("The endpoint is not failing, so nothing was skipped.");
     await refresh();
   });
-  return [button("Replay", replay), button("Pause", pause), button("Resume", resume), button("Skip", skip)];
+  // A name such as bridge:cloud belongs to no endpoint of routes.
+  const ofRoutes = name.includes(":") ? [] : [button("Replay", replay), button("Pause", pause)];
+  return [...ofRoutes, button("Resume", resume), button("Skip", skip)];
 }
 
 /** @param {Endpoint} found */
@@ -107,7 +109,7 @@ const summary = (found) => facts([
   ["Waiting for a retry", count(found.retrying)],
   ["Dead letters", deadLetterLink(found)],
   found.skipped > 0 && ["Skipped without values", count(found.skipped)],
-  found.dropped > 0 && ["Dropped over a quota", count(found.dropped)],
+  found.dropped > 0 && ["Dropped", count(found.dropped)],
   ["Lost", count(found.lost)],
   Boolean(found.lastError) && ["Last error", `${date(Date.parse(found.lastErrorTime))}: ${found.lastError}`],
 ]);

@@ -1,0 +1,77 @@
+//! [`OwnerKind`], the owners that another service runs, such as all MQTT bridges.
+//!
+//! Such an owner is named `<kind>:<name>`. The name of an endpoint has no colon, so names never collide.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::memory_pool::{Account, Purpose};
+use parking_lot::Mutex;
+
+use crate::gate::NODE_BYTES_MAX;
+use crate::issues;
+use crate::outbox::Outbox;
+use crate::progress::{Progress, Report};
+
+/// The kind of an owner and its name within that kind; `None` for an endpoint of routes.
+pub(crate) fn split_name(owner: &str) -> Option<(&str, &str)> {
+    owner.split_once(':')
+}
+
+/// The owners of one kind that exist. The documents of any other owner of that kind are deleted.
+pub struct OwnerNames {
+    /// Rises whenever an owner is removed. It is 0 if the hub has never had an owner of this kind.
+    pub version: u64,
+    /// The names, which must not contain a slash.
+    pub names: Vec<String>,
+}
+
+/// The owners of one kind on this node. Pass it to [`Delivery::add_owners`](crate::Delivery::add_owners).
+pub struct OwnerKind {
+    pub(crate) kind: &'static str,
+    pub(crate) existing: Box<dyn Fn() -> OwnerNames + Send + Sync>,
+    devices: Arc<dyn DeviceHub>,
+    memory: Account,
+    outboxes: Mutex<BTreeMap<String, Arc<Outbox>>>,
+}
+
+impl OwnerKind {
+    /// `existing` reads this node's hub settings.
+    pub fn new(
+        devices: Arc<dyn DeviceHub>,
+        kind: &'static str,
+        existing: impl Fn() -> OwnerNames + Send + Sync + 'static,
+    ) -> Arc<OwnerKind> {
+        let memory = devices.memory_pool().account(Purpose::Deliveries).share(NODE_BYTES_MAX);
+        Arc::new(OwnerKind {
+            kind,
+            existing: Box::new(existing),
+            devices,
+            memory,
+            outboxes: Mutex::default(),
+        })
+    }
+
+    /// The outbox of the owner with this name. It lasts as long as the owner exists or a caller holds it.
+    pub fn outbox(&self, name: &str) -> Arc<Outbox> {
+        let create = || {
+            let progress = Progress::new(&format!("{}:{name}", self.kind), self.devices.clone());
+            Outbox::new(self.devices.clone(), progress, &self.memory)
+        };
+        self.outboxes.lock().entry(name.to_owned()).or_insert_with(create).clone()
+    }
+
+    /// The outboxes of the existing owners.
+    pub(crate) fn outboxes(&self) -> Vec<Arc<Outbox>> {
+        let names = (self.existing)().names;
+        self.outboxes.lock().retain(|name, outbox| {
+            let is_kept = names.contains(name) || Arc::strong_count(outbox) > 1;
+            if !is_kept {
+                issues::set_gauges(outbox.name(), &Report::default(), self.devices.now_ms());
+            }
+            is_kept
+        });
+        names.iter().map(|name| self.outbox(name)).collect()
+    }
+}
