@@ -155,6 +155,7 @@ impl NodeServices {
         let mut delivery = delivery_options(config);
         delivery.topics = Some(Arc::new(route_topics::RouteTopics { topics: topics.clone() }));
         let delivery = Delivery::new(cluster.clone(), delivery);
+        delivery.add_owners(topics.bridge_owners());
         delivery.services().into_iter().for_each(|service| all.add(service));
         all.add(workflows);
         all.add(outside_services);

@@ -90,6 +90,21 @@ pub enum Wait {
 #[derive(Default)]
 pub struct Turn(Option<Pass>);
 
+/// The waiting messages and dead letters of one owner in one partition.
+pub struct ParkedMessages(Arc<Parking>);
+
+impl ParkedMessages {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.index.lock().is_empty()
+    }
+
+    /// Whether a sender has any.
+    pub fn has_sender(&self, sender: &str) -> bool {
+        self.0.index.lock().has_any(sender)
+    }
+}
+
 /// Delivers the outputs of one owner in one partition.
 pub struct Courier {
     outbox: Arc<Outbox>,
@@ -151,9 +166,9 @@ impl Courier {
         self.parking.load().await
     }
 
-    /// Whether the partition has waiting messages or dead letters.
-    pub fn has_parked(&self) -> bool {
-        !self.parking.index.lock().is_empty()
+    /// A view of the partition's waiting messages and dead letters, for another task.
+    pub fn parked(&self) -> ParkedMessages {
+        ParkedMessages(self.parking.clone())
     }
 
     /// The first record that is neither delivered nor parked.

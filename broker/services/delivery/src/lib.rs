@@ -58,7 +58,7 @@ mod witness;
 pub mod owners {
     pub use fleetline_routes::{Message, Origin, Output};
 
-    pub use crate::courier::{Courier, Turn, Wait};
+    pub use crate::courier::{Courier, ParkedMessages, Turn, Wait};
     pub use crate::destination::{Batch, Destination, Limits};
     pub use crate::failure::{Failure, Unfit};
     pub use crate::outbox::Outbox;

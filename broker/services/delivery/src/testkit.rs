@@ -10,6 +10,7 @@ use fleetline_access::policy::default_policies;
 use fleetline_batch::{BatchBuilder, BatchReader, Compression, Producer, RecordRef};
 use fleetline_devices::endpoints::TELEMETRY;
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_hub::outbound::PAUSED_SETTING;
@@ -34,6 +35,7 @@ use tokio::task::JoinSet;
 
 use crate::active::Opener;
 use crate::destination::{Batch, Context};
+use crate::owner_kind::{OwnerKind, OwnerNames};
 use crate::{Delivery, DeliveryOptions};
 
 /// The key of all policies and devices.
@@ -124,6 +126,15 @@ pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
     }
 }
 
+/// The names of the setting `mqtt-bridges` as owners.
+fn bridges(devices: Arc<dyn DeviceHub>) -> Arc<OwnerKind> {
+    OwnerKind::new(devices.clone(), "bridge", move || {
+        let settings = devices.settings();
+        let names = settings.mqtt_bridges.keys().cloned().collect();
+        OwnerNames { version: settings.mqtt_bridges_version, names }
+    })
+}
+
 /// A hub whose nodes run the service.
 pub(crate) struct World {
     pub(crate) hub: Arc<MemoryHub>,
@@ -153,6 +164,7 @@ impl World {
         let start = |node| {
             let mut services = Services::default();
             let delivery = Delivery::with_opener(hub.node(node), options.clone(), opener.clone());
+            delivery.add_owners(bridges(hub.node(node).devices()));
             delivery.services().into_iter().for_each(|service| services.add(service));
             let mut tasks = JoinSet::new();
             services.start(&mut tasks);

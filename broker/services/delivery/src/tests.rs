@@ -6,6 +6,7 @@ mod failures;
 mod isolation;
 mod lifecycle;
 mod monitoring;
+mod owners;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

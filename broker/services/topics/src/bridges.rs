@@ -1,8 +1,9 @@
 //! Bridges to other MQTT brokers, as the setting `mqtt-bridges` defines them.
 //!
 //! ```text
-//! remote broker ─► connection ─► topic partitions              acknowledged there after it is stored here
-//! topic partitions ─► cursor ─► connection ─► remote broker    the cursor moves after the remote broker has acknowledged
+//! remote broker ─► connection ─► topic partitions                 acknowledged there after it is stored here
+//! topic partitions ─► feed ─► exporter ─► link ─► connection      the cursor moves after the remote broker has acknowledged,
+//!                                └─► parked messages              or after the message is parked
 //! ```
 //!
 //! The leader of the home partition of a bridge's name runs the bridge.
@@ -11,6 +12,9 @@
 //! as long as its source still has it. The retain flag is forwarded, so deleting a retained message works across the bridge.
 //! A message that came over a bridge isn't sent back over it, except to make the retained values of the two brokers agree
 //! (`crossings`, `forwarding::resync`).
+//!
+//! An export that fails is handled like a message of a route (`exporter`), with its topic as its sender. Only a message that the
+//! remote broker keeps refusing can be overtaken by later messages of its topic.
 //!
 //! A broker that speaks only MQTT 3.1.1 is told by the customary bit that the hub is a bridge. A broker that doesn't know this bit
 //! drops the retain flag and echoes the hub's messages, so a bridge to it is refused if its two directions overlap.
@@ -21,12 +25,16 @@ mod copies;
 mod crossings;
 pub(crate) mod cursors;
 pub(crate) mod deletions;
+mod exporter;
+mod feeds;
 mod forwarding;
 pub(crate) mod health;
 pub(crate) mod import_writer;
 mod inbound;
+mod link;
 mod loops;
 pub(crate) mod remote_session;
+mod salvage;
 #[cfg(test)]
 mod samples;
 mod subscriptions;

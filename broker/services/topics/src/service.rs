@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use fleetline_batch::limits::BATCH_BYTES_DEFAULT;
+use fleetline_delivery::owners::OwnerKind;
 use fleetline_devices::Once;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::Connections;
@@ -23,7 +24,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::backlog::keep;
 use crate::backlog::review::{BacklogIssues, run_reviews};
-use crate::bridges::context::BridgeContext;
+use crate::bridges::context::{BridgeContext, bridge_owners};
 use crate::bridges::health::BridgeOutages;
 use crate::bridges::supervisor::{enabled_bridges, run_bridges};
 use crate::broker::Broker;
@@ -68,6 +69,7 @@ pub struct Topics {
     backlog_outages: Outages,
     backlog_issues: BacklogIssues,
     bridge_outages: Arc<BridgeOutages>,
+    bridge_owners: Arc<OwnerKind>,
     stored_filters: StoredFilters,
     /// The messages that this node's clients have sent and received.
     pub traffic: Traffic,
@@ -85,6 +87,7 @@ impl Topics {
     ) -> Arc<Topics> {
         let topics = Arc::new(Topics {
             devices: cluster.devices(),
+            bridge_owners: bridge_owners(cluster.devices()),
             size_limit: Arc::new(MessageSizeLimit::new(cluster.clone())),
             cluster,
             connections,
@@ -110,6 +113,11 @@ impl Topics {
         self.stored_filters.get_or_init(|| filters);
     }
 
+    /// The bridges, for the service that lists and resends dead letters.
+    pub fn bridge_owners(&self) -> Arc<OwnerKind> {
+        self.bridge_owners.clone()
+    }
+
     /// Runs the background work: cleanup, the review of backlogs, bridges and `topic-streams`.
     pub async fn run(self: Arc<Self>) {
         let Some(broker) = self.wait_for_partitions().await else { return };
@@ -127,6 +135,7 @@ impl Topics {
             retained: broker.retained.clone(),
             size_limit: self.size_limit.clone(),
             outages: self.bridge_outages.clone(),
+            owners: self.bridge_owners(),
         }
     }
 

@@ -3,7 +3,7 @@
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_mqtt::{EncodeError, PacketId, Publish, PublishProperties, QoS, Version, encode};
 use fleetline_topics::Message;
-use fleetline_topics::message::{Outgoing, property};
+use fleetline_topics::message::{Outgoing, USER_PROPERTIES_MAX, property};
 use fleetline_topics::names::is_portable;
 use smallvec::{SmallVec, smallvec};
 
@@ -62,6 +62,13 @@ impl<'a> IncomingMessage<'a> {
             properties: user.map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect(),
             payload: publish.payload,
         }
+    }
+
+    /// Leaves out the user properties beyond the limit, and returns their number.
+    pub(crate) fn limit_user_properties(&mut self) -> usize {
+        let excess = self.properties.len().saturating_sub(USER_PROPERTIES_MAX);
+        self.properties.truncate(USER_PROPERTIES_MAX);
+        excess
     }
 
     /// The message for a batch.

@@ -238,6 +238,11 @@ impl Index {
         self.senders.get(sender).is_some_and(|sender| !sender.held.is_empty()) || self.backlogs.has(sender)
     }
 
+    /// Whether a sender has a waiting message or a dead letter.
+    pub(crate) fn has_any(&self, sender: &str) -> bool {
+        self.senders.get(sender).is_some_and(|sender| sender.held_weight + sender.dead_weight > 0)
+    }
+
     pub(super) fn has_any_held(&self) -> bool {
         !self.held.is_empty()
     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_mqtt::{
-    Connect, ConnectProperties, Limits, Packet, Version, decode, encode, frame_len, reason,
+    ConnAck, Connect, ConnectProperties, DecodeError, Limits, Packet, QoS, Version, decode, encode,
+    frame_len, reason,
 };
 use fleetline_runtime::outbound::{AddressRule, check_authority, mutual_tls_config, tls_config};
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
@@ -15,6 +16,8 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
+
+use super::salvage::{Flaw, is_publish, publish_head, salvage};
 
 /// How long connecting, or one write, may take.
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
@@ -72,6 +75,46 @@ pub(super) fn failed(text: impl ToString) -> RemoteError {
     RemoteError::Failed(text.to_string())
 }
 
+/// What the remote broker allows, by the properties of its CONNACK.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Terms {
+    /// Its limit of in-flight messages.
+    pub(super) window: u16,
+    /// Its size limit of a packet.
+    pub(super) bytes_max: usize,
+    /// The QoS of exports.
+    pub(super) qos: QoS,
+    pub(super) retains: bool,
+    pub(super) has_wildcards: bool,
+    pub(super) keep_alive_secs: u16,
+}
+
+impl Terms {
+    /// The terms of a broker that names none.
+    pub(super) const USUAL: Terms = Terms {
+        window: WINDOW,
+        bytes_max: PACKET_BYTES_MAX,
+        qos: QoS::AtLeastOnce,
+        retains: true,
+        has_wildcards: true,
+        keep_alive_secs: KEEP_ALIVE_SECS,
+    };
+
+    fn of(connack: &ConnAck<'_>) -> Terms {
+        let keep_alive = connack.server_keep_alive.filter(|seconds| *seconds > 0);
+        Terms {
+            window: connack.receive_maximum.unwrap_or(WINDOW).clamp(1, WINDOW),
+            bytes_max: connack
+                .maximum_packet_size
+                .map_or(PACKET_BYTES_MAX, |max| (max as usize).min(PACKET_BYTES_MAX)),
+            qos: connack.maximum_qos.map_or(QoS::AtLeastOnce, |max| max.min(QoS::AtLeastOnce)),
+            retains: connack.retain_available != Some(false),
+            has_wildcards: connack.wildcard_available != Some(false),
+            keep_alive_secs: keep_alive.map_or(KEEP_ALIVE_SECS, |seconds| seconds.min(KEEP_ALIVE_SECS)),
+        }
+    }
+}
+
 trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
@@ -83,10 +126,11 @@ pub(super) struct RemoteConnection {
     pub(super) has_session: bool,
     input: Vec<u8>,
     limits: Limits,
-    /// The broker's limit of in-flight messages.
-    pub(super) window: u16,
-    /// The broker's size limit of a packet.
-    pub(super) bytes_max: usize,
+    pub(super) terms: Terms,
+    /// The bytes that are still to be skipped of a PUBLISH above the size limit.
+    unwanted: usize,
+    pings_sent: u64,
+    pub(super) pings_answered: u64,
     last_received: Instant,
     last_sent: Instant,
 }
@@ -120,8 +164,10 @@ impl RemoteConnection {
             has_session: false,
             input: Vec::new(),
             limits: Limits::of_size(PACKET_BYTES_MAX, fleetline_mqtt::Sender::Server),
-            window: WINDOW,
-            bytes_max: PACKET_BYTES_MAX,
+            terms: Terms::USUAL,
+            unwanted: 0,
+            pings_sent: 0,
+            pings_answered: 0,
             last_received: now,
             last_sent: now,
         }
@@ -192,7 +238,7 @@ impl RemoteConnection {
             properties: ConnectProperties {
                 session_expiry: SESSION_EXPIRY_SECS,
                 receive_maximum: WINDOW,
-                maximum_packet_size: Some(PACKET_BYTES_MAX as u32),
+                // No size limit is announced, because the broker would discard larger messages unnoticed.
                 is_bridge,
                 ..ConnectProperties::default()
             },
@@ -217,10 +263,10 @@ impl RemoteConnection {
             return Err(RemoteError::ConnectRejected);
         }
         let mut answer = None;
-        self.take(|packet| {
+        self.take(|packet, _| {
             answer = match packet {
                 Packet::ConnAck(connack) if connack.code == reason::SUCCESS => {
-                    Some(Ok((connack.session_present, connack.receive_maximum, connack.maximum_packet_size)))
+                    Some(Ok((connack.session_present, Terms::of(&connack))))
                 }
                 Packet::ConnAck(connack) => {
                     Some(Err((connack.code, connack.reason_string.map(str::to_owned))))
@@ -229,7 +275,7 @@ impl RemoteConnection {
             };
             false
         })?;
-        let (has_session, window, bytes_max) = match answer {
+        (self.has_session, self.terms) = match answer {
             Some(Ok(found)) => found,
             Some(Err((code, text))) => {
                 let text = text.map(|text| format!(": {text:?}")).unwrap_or_default();
@@ -237,9 +283,6 @@ impl RemoteConnection {
             }
             None => return Err(failed("the broker answers CONNECT with something else")),
         };
-        self.has_session = has_session;
-        self.window = window.unwrap_or(WINDOW).clamp(1, WINDOW);
-        self.bytes_max = bytes_max.map_or(self.bytes_max, |max| (max as usize).min(self.bytes_max));
         Ok(())
     }
 
@@ -275,24 +318,44 @@ impl RemoteConnection {
         Ok(length.filter(|length| *length <= self.input.len()))
     }
 
-    /// Passes each complete packet to `next`, until that returns `false`.
-    pub(super) fn take(&mut self, mut next: impl FnMut(Packet<'_>) -> bool) -> Result<(), RemoteError> {
+    /// Passes each complete packet to `next`, until that returns `false`. A PUBLISH that can't be decoded comes with its flaw.
+    pub(super) fn take(
+        &mut self,
+        mut next: impl FnMut(Packet<'_>, Option<Flaw>) -> bool,
+    ) -> Result<(), RemoteError> {
         let mut at = 0;
         let outcome = loop {
+            let skipped = self.unwanted.min(self.input.len() - at);
+            self.unwanted -= skipped;
+            at += skipped;
             let rest = &self.input[at..];
-            let length = match frame_len(rest, &self.limits) {
-                Ok(Some(length)) if length <= rest.len() => length,
-                Ok(_) => break Ok(()),
-                Err(error) => break Err(failed(error)),
-            };
-            match decode(&rest[..length], Some(self.version), &self.limits) {
-                Ok(packet) => {
+            let (packet, flaw) = match frame_len(rest, &self.limits) {
+                Ok(Some(length)) if length <= rest.len() => {
+                    let frame = &rest[..length];
                     at += length;
-                    if !next(packet) {
-                        break Ok(());
+                    match decode(frame, Some(self.version), &self.limits) {
+                        Ok(packet) => (packet, None),
+                        Err(error) => match salvage(frame, &error, &self.limits) {
+                            Some(salvaged) => salvaged,
+                            None => {
+                                break Err(failed(format!(
+                                    "the broker has sent a malformed packet: {error}"
+                                )));
+                            }
+                        },
                     }
                 }
-                Err(error) => break Err(failed(format!("the broker has sent a malformed packet: {error}"))),
+                Ok(_) => break Ok(()),
+                Err(DecodeError::TooLarge { bytes, limit }) if is_publish(rest) => {
+                    let Some(head) = publish_head(rest) else { break Ok(()) };
+                    self.unwanted = bytes;
+                    (Packet::Publish(head), Some(Flaw::Unreadable(DecodeError::TooLarge { bytes, limit })))
+                }
+                Err(error) => break Err(failed(error)),
+            };
+            self.pings_answered += u64::from(matches!(packet, Packet::PingResp));
+            if !next(packet, flaw) {
+                break Ok(());
             }
         };
         self.input.drain(..at);
@@ -301,7 +364,18 @@ impl RemoteConnection {
 
     /// When the next PINGREQ is due.
     pub(super) fn due(&self) -> Instant {
-        self.last_sent + Duration::from_secs(KEEP_ALIVE_SECS.into()) / 2
+        self.last_sent + Duration::from_secs(self.terms.keep_alive_secs.into()) / 2
+    }
+
+    /// The number of the next PINGREQ. They count from 1, and are answered in order.
+    pub(super) fn next_ping(&self) -> u64 {
+        self.pings_sent + 1
+    }
+
+    /// Appends a PINGREQ.
+    pub(super) fn put_ping(&mut self, output: &mut Vec<u8>) {
+        encode::pingreq(output);
+        self.pings_sent += 1;
     }
 
     /// Whether an answer is overdue. The hub sends something twice per keep-alive, and the broker answers each time.
@@ -315,7 +389,7 @@ impl RemoteConnection {
             return Err(RemoteError::Timeout);
         }
         let mut output = Vec::new();
-        encode::pingreq(&mut output);
+        self.put_ping(&mut output);
         self.write(&mut output).await
     }
 }
@@ -336,6 +410,25 @@ mod tests {
         assert!(echoes(&bridge(route("#", ""), route("site/#", ""))));
         assert!(echoes(&bridge(route("hub/+/x", ""), route("site/#", "hub/"))));
         assert!(!echoes(&bridge(route("plant/#", "site/"), route("site/#", "hub/"))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_properties_of_connack_are_the_terms() {
+        let (here, mut there) = tokio::io::duplex(1 << 10);
+        // Receive Maximum, Maximum Packet Size, Maximum QoS, Retain Available, Wildcard Subscription Available, Server Keep Alive.
+        let properties = [0x21, 0, 20, 0x27, 0, 0, 1, 0, 0x24, 0, 0x25, 0, 0x28, 0, 0x13, 0, 4];
+        there.write_all(&[&[0x20_u8, 20, 0, 0, 17][..], &properties[..]].concat()).await.unwrap();
+        let mut remote = RemoteConnection::accepted(here, false);
+        remote.log_in("hub", &MqttBridge::default(), false).await.unwrap();
+        let expected = Terms {
+            window: 20,
+            bytes_max: 256,
+            qos: QoS::AtMostOnce,
+            retains: false,
+            has_wildcards: false,
+            keep_alive_secs: 4,
+        };
+        assert_eq!((remote.terms, remote.due() - Instant::now()), (expected, Duration::from_secs(2)));
     }
 
     /// The port and TLS follow from the scheme.

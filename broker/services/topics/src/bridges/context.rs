@@ -5,12 +5,14 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_delivery::owners::{OwnerKind, OwnerNames};
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
 use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
-use fleetline_types::TimestampMs;
+use fleetline_types::{PartitionId, TimestampMs};
 
 use super::connection::RemoteError;
 use super::health::BridgeOutages;
@@ -43,6 +45,7 @@ impl From<HubError> for BridgeError {
 }
 
 /// The parts of the broker that bridges use.
+#[derive(Clone)]
 pub(crate) struct BridgeContext {
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) documents: DocumentStore,
@@ -50,6 +53,7 @@ pub(crate) struct BridgeContext {
     pub(crate) retained: Arc<RetainedReader>,
     pub(crate) size_limit: Arc<MessageSizeLimit>,
     pub(crate) outages: Arc<BridgeOutages>,
+    pub(crate) owners: Arc<OwnerKind>,
 }
 
 impl BridgeContext {
@@ -57,11 +61,25 @@ impl BridgeContext {
         TimestampMs(self.documents.devices.now_ms())
     }
 
+    /// The partitions that a bridge can export.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
+        (0..self.documents.devices.partitions()).map(PartitionId).chain(self.documents.partitions())
+    }
+
     /// The message that the hub retains for a topic.
     pub(super) async fn retained_message(&self, topic: &str) -> Result<Option<Message>, HubError> {
         let mut cursor = self.retained.cursor(topic);
         Ok(self.retained.next_retained(&mut cursor).await?.map(|(_, message)| message))
     }
+}
+
+/// The bridges as owners of dead letters. Commands call them `bridge:NAME`.
+pub(crate) fn bridge_owners(devices: Arc<dyn DeviceHub>) -> Arc<OwnerKind> {
+    OwnerKind::new(devices.clone(), "bridge", move || {
+        let settings = devices.settings();
+        let names = settings.mqtt_bridges.keys().cloned().collect();
+        OwnerNames { version: settings.mqtt_bridges_version, names }
+    })
 }
 
 /// The client ID under which the hub stores the imports of a bridge.

@@ -37,14 +37,18 @@ impl ExpectedCopies {
         }
     }
 
-    /// Handles a retained message of the remote broker, and returns whether it is an expected copy.
-    pub(super) fn take(&mut self, topic: &str, payload: &[u8]) -> bool {
+    /// Handles a retained message of the remote broker, and returns whether it is an expected copy. If the topic
+    /// `has_parked` messages, the remote broker may lack the hub's value, and its copy has an older one.
+    pub(super) fn take(&mut self, topic: &str, payload: &[u8], has_parked: impl FnOnce() -> bool) -> bool {
         if self.values.is_empty() {
             return false;
         }
         let topic = fingerprint(topic);
         let Some(expected) = self.values.get_mut(&topic) else { return false };
-        if self.is_requested && expected.left > 0 && expected.payload == fingerprint(payload) {
+        if self.is_requested
+            && expected.left > 0
+            && (expected.payload == fingerprint(payload) || has_parked())
+        {
             expected.left -= 1;
             expected.has_arrived = true;
             return true;

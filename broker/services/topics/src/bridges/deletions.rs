@@ -15,7 +15,8 @@ use fleetline_runtime::page::Page;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::Message;
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_topics::message::Outgoing;
+use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
 use tokio::time::sleep;
 
@@ -62,6 +63,14 @@ impl DeletionsRow {
 /// Whether a message deletes its topic's retained message.
 pub(super) fn is_deletion(message: &Message) -> bool {
     message.retain() && message.payload().is_empty()
+}
+
+/// A message that stands for the deletion at this offset.
+pub(super) fn deletion(topic: &str, offset: Offset, now: TimestampMs) -> Option<Message> {
+    let mut message =
+        Message::passing(&Outgoing { topic, qos: 1, retain: true, ..Outgoing::default() }, now)?;
+    message.offset = offset;
+    Some(message)
 }
 
 /// Follows the partitions from these positions, and lists the deletions that the bridge has to export.
@@ -157,8 +166,6 @@ pub(super) async fn forget(
 
 #[cfg(test)]
 mod tests {
-    use fleetline_topics::message::Outgoing;
-    use fleetline_types::TimestampMs;
     use prost::Message as _;
 
     use super::super::tests::sample;

@@ -1,14 +1,18 @@
 //! A connected bridge, which forwards messages in both directions.
+//!
+//! It reads the log, and gives each page to the partition's exporter. The exporter decides what is sent when, and the messages
+//! come back as requests of the `link`.
 
+mod in_flight;
 mod resync;
 
-use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::future::{pending, ready};
 use std::time::Duration;
 
+use fleetline_delivery::owners::Outputs;
 use fleetline_hub::stream::HubError;
-use fleetline_mqtt::{Packet, PacketId, QoS, encode, reason};
+use fleetline_mqtt::{Ack, Packet, PacketId, QoS, encode, reason};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
@@ -18,22 +22,23 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::resync::Resync;
-use super::connection::{RemoteConnection, RemoteError, WINDOW};
+use self::in_flight::{InFlight, Ticket};
+use self::resync::{Resync, Stage};
+use super::connection::{RemoteConnection, RemoteError};
 use super::context::{
     BridgeContext, BridgeError, IDLE_READ_TIMEOUT, READ_BYTES, importing_client, is_two_way, remote_topic,
     route,
 };
-use super::crossings::Crossings;
-use super::cursors::{BridgeCursor, open_cursors};
-use super::deletions::is_deletion;
+use super::deletions::{deletion, is_deletion};
+use super::exporter::{Job, bytes_of, is_covered};
+use super::feeds::{Exports, Feed, State};
 use super::import_writer::ImportWriter;
-use super::inbound::{Batches, store};
+use super::inbound::{Batches, Importer};
+use super::link::{Answer, check_portable, output_of};
 use super::loops::LoopDetector;
 use super::remote_session::RemoteSession;
 use super::subscriptions::Subscriptions;
 use crate::delivery::records::messages;
-use crate::positions::FORWARDING_START;
 use crate::wire;
 use crate::wire::PublishHeader;
 
@@ -43,61 +48,6 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a connected bridge updates its health. A connection that ends before the first update doesn't end an outage.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
-
-/// A partition whose messages are forwarded to the remote broker.
-struct Feed {
-    cursor: BridgeCursor,
-    /// The unacknowledged messages of the current page.
-    left: usize,
-    /// Where the next page begins.
-    page_end: Offset,
-    is_reading: bool,
-    /// This connection reads the log from here on without a gap.
-    first: Offset,
-    /// The offset that the current stage of `resync` waits for.
-    end: Offset,
-    crossings: Crossings,
-}
-
-impl Feed {
-    fn new(cursor: BridgeCursor) -> Feed {
-        let (first, crossings) = (cursor.next, Crossings::default());
-        Feed { cursor, left: 0, page_end: first, is_reading: false, first, end: Offset(0), crossings }
-    }
-
-    /// Whether the retained messages have never been sent.
-    fn is_new(&self) -> bool {
-        !self.cursor.store.document.is_new.is_empty()
-    }
-
-    /// Whether the partition can have retained messages.
-    fn retains(&self) -> bool {
-        self.cursor.partition().number_of_topics().is_some()
-    }
-
-    /// Whether this connection takes a message from the log, if a current filter matches it. A deletion from before its filter
-    /// is taken too, because nothing else would bring it to the remote broker.
-    fn exports(&self, message: &Message) -> bool {
-        message.offset >= self.first
-            && (self.cursor.store.document.covers(message.topic(), message.offset) || is_deletion(message))
-    }
-}
-
-/// A message that waits to be sent.
-struct Waiting {
-    /// The index of its partition's feed.
-    feed: usize,
-    /// It is part of the feed's current page. The other messages come from `resync`.
-    is_from_log: bool,
-    message: Message,
-}
-
-impl Waiting {
-    /// The feed whose cursor waits for this message.
-    fn holds(&self) -> Option<usize> {
-        self.is_from_log.then_some(self.feed)
-    }
-}
 
 type Read = (usize, Result<Page, HubError>);
 
@@ -110,13 +60,10 @@ pub(super) struct Bridge<'a> {
     session: RemoteSession<'a>,
     remote: RemoteConnection,
     subscriptions: Subscriptions<'a>,
-    feeds: Vec<Feed>,
+    exports: Exports,
     reads: FuturesUnordered<BoxFuture<'static, Read>>,
     resync: Resync<'a>,
-    waiting: VecDeque<Waiting>,
-    /// The feed of each unacknowledged message, by packet ID.
-    sent: HashMap<u16, Option<usize>>,
-    last_id: u16,
+    in_flight: InFlight,
     writer: ImportWriter<'a>,
     import_loops: LoopDetector,
     export_loops: LoopDetector,
@@ -125,22 +72,20 @@ pub(super) struct Bridge<'a> {
 }
 
 impl<'a> Bridge<'a> {
-    /// Subscribes, and loads the cursors.
-    pub(super) async fn begin(
+    pub(super) fn new(
         context: &'a BridgeContext,
         name: &'a str,
         setting: &'a MqttBridge,
         session: RemoteSession<'a>,
-        mut remote: RemoteConnection,
-    ) -> Result<Bridge<'a>, BridgeError> {
-        let mut subscriptions = Subscriptions::new(setting, remote.version, &session);
-        let mut output = Vec::new();
-        subscriptions.begin(&mut output)?;
-        remote.write(&mut output).await?;
-        let cursors = open_cursors(context, name, setting, FORWARDING_START).await?;
+        remote: RemoteConnection,
+        mut exports: Exports,
+    ) -> Bridge<'a> {
+        let subscriptions = Subscriptions::new(setting, &remote, &session);
+        let resync = Resync::new(exports.is_in_sync && remote.has_session);
+        exports.on_connected();
         let writer = ImportWriter::new(name, session.connection());
         let count = |way| metrics::counter!("fleetline_mqtt_bridge_messages_total", "bridge" => name.to_owned(), "way" => way);
-        Ok(Bridge {
+        Bridge {
             context,
             name,
             setting,
@@ -148,131 +93,165 @@ impl<'a> Bridge<'a> {
             session,
             remote,
             subscriptions,
-            feeds: cursors.into_iter().map(Feed::new).collect(),
+            exports,
             reads: FuturesUnordered::new(),
-            resync: Resync::new(),
-            waiting: VecDeque::new(),
-            sent: HashMap::new(),
-            last_id: 0,
+            resync,
+            in_flight: InFlight::default(),
             writer,
             import_loops: LoopDetector::new(),
             export_loops: LoopDetector::new(),
             arrived: count("from"),
             left: count("to"),
-        })
+        }
     }
 
     /// Whether the remote broker has left an export unanswered.
     pub(super) fn has_unacknowledged(&self) -> bool {
-        !self.sent.is_empty()
+        self.in_flight.unanswered().next().is_some()
     }
 
+    /// Closes the connection, and tells the exporters what it has left unanswered.
+    pub(super) fn end(self, error: &BridgeError) -> Exports {
+        let Bridge { mut exports, in_flight, resync, .. } = self;
+        exports.is_in_sync =
+            resync.is_complete() && in_flight.unanswered().any(|(ticket, _)| ticket.export.is_late);
+        in_flight.end(&error.to_string());
+        exports
+    }
+
+    /// Subscribes, and forwards messages until the connection fails.
     pub(super) async fn run(&mut self) -> Result<Infallible, BridgeError> {
         let mut output = Vec::new();
+        self.subscriptions.begin(&mut output)?;
+        if self.subscriptions.refused().is_some() {
+            self.report_refused_filter();
+        }
         let health_due = sleep(HEALTH_INTERVAL);
         tokio::pin!(health_due);
         loop {
             self.send(&mut output).await?;
+            self.remote.write(&mut output).await?;
             let has_advanced = self.resync(&mut output).await?;
             self.remote.write(&mut output).await?;
+            self.exports.feeds.iter_mut().for_each(Feed::submit_queued);
             self.save_and_read().await?;
             let due = self.remote.due();
-            let has_unsaved = self.feeds.iter().any(|feed| !feed.cursor.is_saved());
+            let takes_request = self.resync.stage != Stage::RemoteBacklog && !self.in_flight.has_waiting();
+            let has_unsaved = self.exports.feeds.iter().any(|feed| !feed.cursor.is_saved());
             let save = async { if has_unsaved { sleep(SAVE_INTERVAL).await } else { pending().await } };
             tokio::select! {
                 read = self.remote.read() => {
                     read?;
                     self.handle_packets(&mut output).await?;
                 }
-                Some((at, read)) = self.reads.next() => self.on_page(at, read?),
+                Some((at, read)) = self.reads.next() => self.on_page(at, read?).await?,
+                Some(request) = self.exports.requests.recv(), if takes_request => self.in_flight.add(request),
+                Some((at, event)) = self.exports.events.recv() => self.exports.feeds[at].on_event(&event),
+                Some(ended) = self.exports.tasks.join_next() => {
+                    ended.map_err(|error| HubError::Internal(format!("an exporter has failed: {error}")))?;
+                }
                 () = sleep_until(due) => self.remote.ping().await?,
                 () = save => {}
                 () = ready(()), if has_advanced => {}
                 () = &mut health_due => {
                     health_due.as_mut().reset(Instant::now() + HEALTH_INTERVAL);
-                    if self.remote.is_silent() {
-                        self.context.outages.down.failed(self.name, RemoteError::Timeout);
-                    } else {
-                        self.context.outages.down.succeeded(self.name);
-                    }
+                    self.check_health()?;
                 }
             }
         }
     }
 
+    fn check_health(&self) -> Result<(), RemoteError> {
+        if self.in_flight.is_overdue() {
+            return Err(RemoteError::Timeout);
+        }
+        if self.remote.is_silent() {
+            self.context.outages.down.failed(self.name, RemoteError::Timeout);
+        } else {
+            self.context.outages.down.succeeded(self.name);
+        }
+        Ok(())
+    }
+
     /// Sends waiting messages, as far as the remote broker's window allows.
     async fn send(&mut self, output: &mut Vec<u8>) -> Result<(), BridgeError> {
         let now = Instant::now();
-        while self.sent.len() < usize::from(self.remote.window)
-            && let Some(next) = self.waiting.pop_front()
-        {
-            let is_import = next.is_from_log && next.message.is_by(&self.client);
-            if (!is_import || self.has_to_return(&next).await?) && self.put(&next, output) {
-                self.export_loops.check(self.name, next.message.topic(), next.message.payload(), now);
-            } else {
-                self.done(next.holds());
+        let ping = self.remote.next_ping();
+        while let Some(ticket) = self.in_flight.next_to_send(self.remote.terms.window) {
+            let message = &ticket.export.message;
+            let mut retain = message.retain() && self.remote.terms.retains;
+            if retain && ticket.export.is_late {
+                // An outdated value still reaches the subscribers, but must not replace the retained message.
+                retain = is_current(self.context, message).await?;
             }
+            if !(retain || ticket.is_requested()) {
+                continue;
+            }
+            match self.put(&ticket, retain, output) {
+                Ok(id) => {
+                    self.export_loops.check(self.name, message.topic(), message.payload(), now);
+                    self.in_flight.on_sent(ticket, id, ping, now);
+                }
+                Err(reason) => self.in_flight.answer(&ticket, Answer::Unfit(reason)),
+            }
+        }
+        if self.in_flight.awaits_ping(ping) {
+            self.remote.put_ping(output);
         }
         Ok(())
     }
 
     /// Whether an imported message is the hub's retained value, and an export may have overwritten it at the remote broker.
-    async fn has_to_return(&mut self, import: &Waiting) -> Result<bool, HubError> {
-        let message = &import.message;
-        let topic = message.topic();
-        if !(message.retain()
-            && self.feeds[import.feed].crossings.has_crossed(topic, message.offset)
-            && is_two_way(self.setting, topic))
-        {
-            return Ok(false);
-        }
-        let current = self.context.retained_message(topic).await?;
-        Ok(current.map_or(is_deletion(message), |current| current.offset == message.offset))
+    async fn has_to_return(&mut self, feed: usize, import: &Message) -> Result<bool, HubError> {
+        let may_have_crossed = import.retain()
+            && self.exports.feeds[feed].crossings.has_crossed(import.topic(), import.offset)
+            && is_two_way(self.setting, import.topic());
+        Ok(may_have_crossed && is_current(self.context, import).await?)
     }
 
-    /// Encodes a message. Returns `false` if the message isn't forwarded.
-    fn put(&mut self, next: &Waiting, output: &mut Vec<u8>) -> bool {
-        let message = &next.message;
-        let Some(route) = route(&self.setting.to, message.topic()) else { return false };
-        let lives = message.lives(self.context.now());
+    /// Encodes a message, and returns its packet ID. The error says why the message can't be sent.
+    fn put(
+        &mut self,
+        ticket: &Ticket,
+        retain: bool,
+        output: &mut Vec<u8>,
+    ) -> Result<Option<PacketId>, String> {
+        let message = &ticket.export.message;
+        let Some(route) = route(&self.setting.to, message.topic()) else {
+            return Err(format!("no filter of \"to\" matches the topic {:?}", message.topic()));
+        };
+        let lives = message.lives_by(|| self.context.now());
         if lives == Some(0) {
-            return false;
-        }
-        // There are twice as many packet IDs as in-flight messages, so this finds a free ID.
-        self.last_id = self.last_id % (2 * WINDOW) + 1;
-        while self.sent.contains_key(&self.last_id) {
-            self.last_id = self.last_id % (2 * WINDOW) + 1;
+            return Err("the message has expired".to_owned());
         }
         let topic = remote_topic(route, message.topic());
-        let head = PublishHeader {
-            qos: QoS::AtLeastOnce,
-            retain: message.retain(),
-            topic: &topic,
-            id: PacketId::new(self.last_id),
-            lives,
-            ..PublishHeader::default()
-        };
+        check_portable(&topic)?;
+        let (qos, bytes_max) = (self.remote.terms.qos, self.remote.terms.bytes_max);
+        let id = if qos == QoS::AtMostOnce { None } else { self.in_flight.free_id() };
+        let head = PublishHeader { qos, retain, topic: &topic, id, lives, ..PublishHeader::default() };
         let start = output.len();
-        let written = wire::publish(output, self.remote.version, &head, message);
-        if written.is_err() || output.len() - start > self.remote.bytes_max {
+        wire::publish(output, self.remote.version, &head, message).map_err(|error| error.to_string())?;
+        let bytes = output.len() - start;
+        if bytes > bytes_max {
             output.truncate(start);
-            tracing::warn!(topic, "a message is too large for the other broker");
-            return false;
+            return Err(format!(
+                "the remote broker takes {bytes_max} bytes, and a message of the topic {topic:?} has {bytes}"
+            ));
         }
-        self.sent.insert(self.last_id, next.holds());
-        self.left.increment(1);
-        if message.retain() {
-            self.note_retained_export(next, &topic);
+        if retain {
+            self.resync.copies.expect(&topic, message.payload(), self.subscriptions.awaited_copies(&topic));
+            let feed = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == ticket.partition);
+            if let Some(feed) = feed {
+                self.note_retained_export(feed, message);
+            }
         }
-        true
+        Ok(id)
     }
 
-    /// Notes that the remote broker is about to retain a message under the topic `there`.
-    fn note_retained_export(&mut self, export: &Waiting, there: &str) {
-        let message = &export.message;
-        self.resync.copies.expect(there, message.payload(), self.subscriptions.awaited_copies(there));
+    /// Notes that the remote broker is about to retain a message, which can cross with an import.
+    fn note_retained_export(&mut self, feed: usize, message: &Message) {
         if is_two_way(self.setting, message.topic()) {
-            let Feed { cursor, crossings, .. } = &mut self.feeds[export.feed];
+            let Feed { cursor, crossings, .. } = &mut self.exports.feeds[feed];
             if message.is_by(&self.client) {
                 crossings.on_return(message.topic(), cursor.next);
             } else {
@@ -282,35 +261,68 @@ impl<'a> Bridge<'a> {
         }
     }
 
-    /// Notes that a message was acknowledged or skipped.
-    fn done(&mut self, feed: Option<usize>) {
-        let Some(feed) = feed.and_then(|at| self.feeds.get_mut(at)) else { return };
-        feed.left -= 1;
-        if feed.left == 0 {
-            feed.cursor.next = feed.page_end;
+    /// Handles an export that the remote broker has taken. The imports that it sent before that must be stored.
+    async fn on_accepted(&mut self, ticket: &Ticket) -> Result<(), HubError> {
+        self.left.increment(1);
+        self.in_flight.answer(ticket, Answer::Accepted);
+        let message = &ticket.export.message;
+        let topic = message.topic();
+        let is_retained = message.retain() && self.remote.terms.retains;
+        if !(ticket.export.is_late && is_retained && is_two_way(self.setting, topic)) {
+            return Ok(());
         }
+        // The feed doesn't wait for a late message, so it may have passed an import that this message has overwritten.
+        let correction = match self.context.retained_message(topic).await? {
+            Some(current) if current.offset != message.offset && current.is_by(&self.client) => Some(current),
+            None if !is_deletion(message) => deletion(topic, message.offset, self.context.now()),
+            _ => None,
+        };
+        if let Some(correction) = correction {
+            self.in_flight.add_correction(ticket.partition, correction);
+        }
+        Ok(())
     }
 
-    /// Saves the cursors that are due, and reads the next page of each partition whose last page is acknowledged.
+    /// Handles the answers to exports.
+    async fn on_answers(&mut self, acks: Vec<Ack>) -> Result<(), HubError> {
+        for Ack { packet_id, reason: code } in acks {
+            let Some(ticket) = self.in_flight.take_acknowledged(packet_id) else { continue };
+            if code >= reason::UNSPECIFIED_ERROR {
+                let topic = ticket.export.message.topic();
+                let text = format!(
+                    "the remote broker answers with code {code:#04x} to a message of the topic {topic:?}"
+                );
+                self.in_flight.answer(&ticket, Answer::Failed(text));
+            } else {
+                self.on_accepted(&ticket).await?;
+            }
+        }
+        while let Some(ticket) = self.in_flight.take_confirmed(self.remote.pings_answered) {
+            self.on_accepted(&ticket).await?;
+        }
+        Ok(())
+    }
+
+    /// Saves the cursors that are due, and reads the next page of each partition whose exporter is idle.
     async fn save_and_read(&mut self) -> Result<(), BridgeError> {
         let has_sent_retained = self.resync.has_exported_retained;
         let is_due = |feed: &Feed| (feed.is_new() && has_sent_retained) || feed.cursor.is_due(SAVE_INTERVAL);
         // An outdated setting may lack a filter. The changed bridge reads its messages again, from the saved cursors.
         let devices = &*self.context.documents.devices;
-        let may_save = self.feeds.iter().any(is_due)
+        let may_save = self.exports.feeds.iter().any(is_due)
             && are_confirmed(devices).await
             && devices.settings().mqtt_bridges.get(self.name) == Some(self.setting);
-        for (at, feed) in self.feeds.iter_mut().enumerate() {
+        for (at, feed) in self.exports.feeds.iter_mut().enumerate() {
             if may_save && feed.is_new() && has_sent_retained {
                 feed.cursor.store.document.is_new.clear();
                 feed.cursor.save().await?;
             } else if may_save && feed.cursor.is_due(SAVE_INTERVAL) {
                 feed.cursor.save().await?;
             }
-            if feed.left > 0 || feed.is_reading || !self.resync.stage.reads_log() {
+            if feed.state != State::Idle || !self.resync.stage.reads_log() {
                 continue;
             }
-            feed.is_reading = true;
+            feed.state = State::Reading;
             let hub = self.context.cluster.hub();
             let partition = feed.cursor.partition();
             let next = feed.cursor.next;
@@ -328,30 +340,41 @@ impl<'a> Bridge<'a> {
         Ok(())
     }
 
-    fn on_page(&mut self, at: usize, page: Page) {
+    /// Gives a page's exports to the exporter.
+    async fn on_page(&mut self, at: usize, page: Page) -> Result<(), HubError> {
+        let bytes = bytes_of(&page);
         let Page { partition, first, next, skipped, lag, batches } = page;
-        let feed = &mut self.feeds[at];
+        let feed = &mut self.exports.feeds[at];
         feed.crossings.on_page(first, Offset(next.0 + lag));
         feed.cursor.set_save_limit(feed.crossings.save_limit());
+        (feed.cursor.next, feed.page_end, feed.has_read) = (first, next, true);
         if skipped > 0 {
-            feed.first = first;
+            feed.first = feed.first.max(first);
             self.resync.is_needed |= feed.retains();
             metrics::counter!("fleetline_topics_missed_total").increment(1);
-            tracing::warn!(bridge = self.client, %partition, skipped, "messages were deleted by retention or lost to disk damage before the bridge forwarded them");
         }
-        let is_routed =
-            |message: &Message| route(&self.setting.to, message.topic()).is_some() && feed.exports(message);
-        let routed = messages(partition, batches, first..next).filter(is_routed);
-        let before = self.waiting.len();
-        self.waiting.extend(routed.map(|message| Waiting { feed: at, is_from_log: true, message }));
-        feed.is_reading = false;
-        feed.page_end = next;
-        feed.left = self.waiting.len() - before;
-        feed.cursor.next = if feed.left == 0 { next } else { first };
+        let is_routed = |message: &Message| {
+            route(&self.setting.to, message.topic()).is_some()
+                && is_covered(&feed.cursor.store.document, message)
+        };
+        let routed: Vec<Message> = messages(partition, batches, first..next).filter(is_routed).collect();
+        let mut outputs = Vec::with_capacity(routed.len());
+        for message in routed {
+            if message.is_by(&self.client) && !self.has_to_return(at, &message).await? {
+                continue;
+            }
+            // A later import of this page has to know of the export before it is sent.
+            if message.retain() {
+                self.note_retained_export(at, &message);
+            }
+            outputs.push(output_of(partition, &message));
+        }
+        let exports = Outputs { outputs, next, lag, bytes };
+        self.exports.feeds[at].submit(Job::Page { first, skipped, exports });
+        Ok(())
     }
 
-    fn on_suback(&mut self, codes: &[u8]) {
-        self.resync.is_needed |= self.subscriptions.on_answer(codes);
+    fn report_refused_filter(&self) {
         let outages = &self.context.outages.refused_filter;
         if let Some((filter, code)) = self.subscriptions.refused() {
             outages.failed(self.name, format_args!("the broker refuses {filter:?} with code {code:#04x}"));
@@ -362,43 +385,59 @@ impl<'a> Bridge<'a> {
 
     /// Handles the received packets: stores the messages, and then acknowledges them.
     async fn handle_packets(&mut self, output: &mut Vec<u8>) -> Result<(), BridgeError> {
-        let now = self.context.now();
         let mut rounds = vec![Batches::new()];
         let mut ids = Vec::new();
-        let mut done = Vec::new();
+        let mut acks = Vec::new();
         let mut trouble = None;
+        let mut disconnect = None;
         let mut count = 0;
         let mut subscribed = None;
         let received = Instant::now();
-        let placement = &self.context.tails.placement;
-        let setting = self.setting;
-        let client = self.client.as_str();
-        let bytes_max = self.context.size_limit.packet_bytes_max();
-        self.remote.take(|packet| {
+        let importer = Importer {
+            placement: &self.context.tails.placement,
+            setting: self.setting,
+            client: &self.client,
+            outbox: &self.exports.outbox,
+            bytes_max: self.context.size_limit.packet_bytes_max(),
+            now: self.context.now(),
+        };
+        self.remote.take(|packet, flaw| {
             match packet {
                 Packet::Publish(publish) => {
                     self.resync.lull.has_received = true;
                     ids.extend(publish.packet_id);
-                    if !(publish.retain && self.resync.copies.take(publish.topic, publish.payload)) {
-                        let stored = store(placement, setting, client, &publish, bytes_max, now, &mut rounds);
-                        trouble = stored.err().map(RemoteError::Failed);
-                        count += 1;
+                    let has_parked =
+                        || self.exports.feeds.iter().any(|feed| feed.parked.has_sender(publish.topic));
+                    if !(publish.retain
+                        && self.resync.copies.take(publish.topic, publish.payload, has_parked))
+                    {
+                        match importer.store(&publish, flaw.as_ref(), &mut rounds) {
+                            Ok(is_stored) => count += u64::from(is_stored),
+                            Err(reason) => trouble = Some(RemoteError::Failed(reason)),
+                        }
                         self.import_loops.check(self.name, publish.topic, publish.payload, received);
                     }
                 }
-                Packet::PubAck(ack) => done.push(ack),
+                Packet::PubAck(ack) => acks.push(ack),
                 Packet::SubAck(suback) => subscribed = Some(suback.codes.to_vec()),
-                Packet::PingResp => self.resync.lull.awaits_pingresp = false,
-                Packet::Disconnect { reason, .. } => trouble = Some(RemoteError::Disconnected(reason)),
+                Packet::Disconnect { reason, .. } => disconnect = Some(reason),
                 _ => {}
             }
-            trouble.is_none()
+            trouble.is_none() && disconnect.is_none()
         })?;
         if let Some(trouble) = trouble {
             return Err(trouble.into());
         }
+        if let Some(code) = disconnect {
+            // The remote broker sends the imports again. Without any, its answers show which export has ended the connection.
+            if count == 0 {
+                self.on_answers(acks).await?;
+            }
+            return Err(RemoteError::Disconnected(code).into());
+        }
         if let Some(codes) = subscribed {
-            self.on_suback(&codes);
+            self.resync.is_needed |= self.subscriptions.on_answer(&codes);
+            self.report_refused_filter();
         }
         // If this fails, the remote broker sends the unacknowledged messages again.
         for batches in rounds {
@@ -407,19 +446,12 @@ impl<'a> Bridge<'a> {
         self.arrived.increment(count);
         let version = self.remote.version;
         ids.into_iter().for_each(|id| encode::puback(output, version, id, reason::SUCCESS));
-        for ack in done {
-            if ack.reason >= reason::UNSPECIFIED_ERROR {
-                let code = ack.reason;
-                tracing::warn!(
-                    bridge = self.client,
-                    code,
-                    "the other broker refuses a message; check the bridge's permission to publish there"
-                );
-            }
-            if let Some(feed) = self.sent.remove(&ack.packet_id.get()) {
-                self.done(feed);
-            }
-        }
-        Ok(())
+        Ok(self.on_answers(acks).await?)
     }
+}
+
+/// Whether a retained message, or a deletion, is what the hub has for its topic.
+async fn is_current(context: &BridgeContext, message: &Message) -> Result<bool, HubError> {
+    let current = context.retained_message(message.topic()).await?;
+    Ok(current.map_or(is_deletion(message), |current| current.offset == message.offset))
 }

@@ -10,7 +10,7 @@ use fleetline_mqtt::{PacketId, QoS, RetainHandling, SubscribeOptions, Version, e
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
 use fleetline_topics::matching::matches;
 
-use super::connection::{RemoteError, failed, matches_exports};
+use super::connection::{RemoteConnection, RemoteError, failed, matches_exports};
 use super::remote_session::RemoteSession;
 
 /// The packet IDs of SUBSCRIBE and UNSUBSCRIBE. Messages use lower ones.
@@ -23,6 +23,8 @@ struct Subscription<'a> {
     matches_exports: bool,
     /// The remote broker has accepted a request for the copies in this session.
     is_copied: bool,
+    /// The remote broker would end the connection for a filter that it doesn't support.
+    is_supported: bool,
     /// The code with which the remote broker has refused the filter.
     refusal: Option<u8>,
 }
@@ -58,17 +60,20 @@ pub(super) struct Subscriptions<'a> {
 impl<'a> Subscriptions<'a> {
     pub(super) fn new(
         setting: &'a MqttBridge,
-        version: Version,
+        remote: &RemoteConnection,
         session: &RemoteSession<'_>,
     ) -> Subscriptions<'a> {
+        let version = remote.version;
         let subscription = |route: &'a Route| {
             let matches_exports = matches_exports(setting, &route.filter);
             let has_to_wait = matches_exports && version == Version::V311;
+            let is_supported = remote.terms.has_wildcards || !route.filter.contains(['+', '#']);
             Subscription {
                 route,
                 matches_exports,
                 is_copied: session.is_copied(route) && !has_to_wait,
-                refusal: None,
+                is_supported,
+                refusal: (!is_supported).then_some(reason::WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED),
             }
         };
         Subscriptions {
@@ -153,7 +158,7 @@ impl<'a> Subscriptions<'a> {
     ) -> Result<(), RemoteError> {
         let mut filters = Vec::new();
         for (at, one) in self.all.iter().enumerate() {
-            let Some(retain_handling) = handling(one) else { continue };
+            let Some(retain_handling) = handling(one).filter(|_| one.is_supported) else { continue };
             // Without No Local, exported messages would come back.
             let options = SubscribeOptions {
                 qos: QoS::AtLeastOnce,

@@ -6,14 +6,15 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_delivery::owners::{Failure, Outbox};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::outbound;
 use fleetline_hub::stream::HubError;
-use fleetline_mqtt::reason;
+use fleetline_mqtt::{QoS, reason};
 use fleetline_runtime::cursor::Start;
-use fleetline_runtime::leader::supervise;
+use fleetline_runtime::leader::{leading_term, supervise};
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
-use fleetline_types::{Backoff, Feature, PartitionId};
+use fleetline_types::{Backoff, Feature, Term};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -21,6 +22,7 @@ use super::connection::{RemoteConnection, RemoteError};
 use super::context::{BridgeContext, BridgeError};
 use super::cursors::{delete_unused_cursors, open_cursors};
 use super::deletions;
+use super::feeds::Exports;
 use super::forwarding::Bridge;
 use super::health::BridgeOutages;
 use super::remote_session::RemoteSession;
@@ -28,6 +30,8 @@ use crate::first_cursors::FirstCursors;
 
 /// The delays between connection attempts. A bridge is back within a minute after its remote broker.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// The delay after a connection that an export may have ended. The exporter's own pauses limit how often that repeats.
+const QUICK_RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// A connection that has lasted this long resets the backoff.
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(60);
 /// The delay before a new bridge tries again to store its cursors.
@@ -40,12 +44,14 @@ struct Running<'a> {
     name: &'a str,
     connected: metrics::Gauge,
     outages: &'a BridgeOutages,
+    outbox: Arc<Outbox>,
 }
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.connected.set(0.0);
         self.outages.forget(self.name);
+        self.outbox.set_unreachable(None);
     }
 }
 
@@ -53,6 +59,8 @@ impl Drop for Running<'_> {
 #[derive(Clone, PartialEq)]
 struct Plan {
     setting: MqttBridge,
+    /// The term in which this node leads the bridge's home partition.
+    term: Term,
     /// The feature level lets the bridge fence its imports.
     has_state: bool,
     /// This node has seen the bridge below that level.
@@ -101,9 +109,9 @@ pub(crate) async fn run_bridges(context: Arc<BridgeContext>) {
         }
         let mut plans = BTreeMap::new();
         for (name, setting) in enabled_bridges(&*context.cluster) {
-            if context.documents.leads_home_of(&name) {
+            if let Some(term) = leading_term(&**devices, context.documents.home(&name)) {
                 let is_old = old.contains(&name);
-                plans.insert(name, Plan { setting, has_state, is_old });
+                plans.insert(name, Plan { setting, term, has_state, is_old });
             }
         }
         plans
@@ -136,7 +144,7 @@ async fn run_bridge(context: Arc<BridgeContext>, name: String, plan: Plan, start
 async fn delete_cursors_of_removed_filters(context: &BridgeContext) {
     let devices = &*context.documents.devices;
     let mut deletions = Vec::new();
-    for partition in (0..devices.partitions()).map(PartitionId).chain(context.documents.partitions()) {
+    for partition in context.partitions() {
         deletions.push(delete_unused_cursors(devices, &context.tails, partition));
     }
     if let Some(error) = join_all(deletions).await.into_iter().find_map(Result::err) {
@@ -146,64 +154,106 @@ async fn delete_cursors_of_removed_filters(context: &BridgeContext) {
 
 async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start: Start) {
     let connected = metrics::gauge!("fleetline_mqtt_bridge_connected", "bridge" => name.to_owned());
-    let running = Running { name, connected, outages: &context.outages };
+    let running = Running { name, connected, outages: &context.outages, outbox: context.owners.outbox(name) };
     // The outage ends when a connection has lasted for a moment (`forwarding`).
     context.outages.down.expect_success(name, "it hasn't connected yet");
-    // With stored cursors, all messages from now on are forwarded, however long the remote broker is unreachable.
-    while let Err(error) = open_cursors(context, name, &plan.setting, start).await {
-        tracing::debug!(bridge = %name, %error, "the cursors of a bridge can't be stored yet");
-        sleep(CURSOR_RETRY_DELAY).await;
-    }
+    let mut exports = open_exports(context, name, plan, start).await;
     let mut backoff = RECONNECT_BACKOFF;
     let mut takeovers = Takeovers::default();
     let mut pause = Duration::ZERO;
+    // Whether an export may have ended the last connection, and the remote broker has been reachable since.
+    let mut is_provoked = false;
     loop {
         let connecting = async {
             sleep(pause).await;
             loop {
                 match connect(context, name, plan).await {
                     Ok(connected) => break connected,
-                    Err(error) => context.outages.down.failed(name, error),
-                };
+                    Err(error) => {
+                        running.outbox.set_unreachable(Some(&Failure::endpoint(&error)));
+                        context.outages.down.failed(name, error);
+                    }
+                }
                 takeovers = Takeovers::default();
+                is_provoked = false;
                 sleep(backoff.pause()).await;
             }
         };
-        let (mut bridge, has_session) = tokio::select! {
+        let (session, remote) = tokio::select! {
             biased;
             connected = connecting => connected,
             never = record_deletions(context, name, &plan.setting, start) => match never {},
         };
         running.connected.set(1.0);
+        running.outbox.set_unreachable(None);
+        if !is_provoked {
+            // The remote broker may have been repaired or restarted.
+            exports.is_in_sync = false;
+            running.outbox.retry_now();
+        }
+        let has_session = remote.has_session;
+        let mut bridge = Bridge::new(context, name, &plan.setting, session, remote, exports);
         let started = Instant::now();
         let Err(error) = bridge.run().await;
+        let has_unacknowledged = bridge.has_unacknowledged();
+        exports = bridge.end(&error);
         running.connected.set(0.0);
         context.outages.down.failed(name, &error);
         if started.elapsed() >= STABLE_CONNECTION_AGE {
             backoff.reset();
             takeovers = Takeovers::default();
         }
-        if takeovers.note(&error, has_session && !bridge.has_unacknowledged()) {
+        if takeovers.note(&error, has_session && !has_unacknowledged) {
             context.outages.taken_over.failed(name, "the remote broker keeps ending its connections");
         }
-        pause = backoff.pause();
+        is_provoked = match error {
+            BridgeError::RemoteConnection(RemoteError::Disconnected(reason::SESSION_TAKEN_OVER)) => false,
+            BridgeError::RemoteConnection(_) => has_unacknowledged,
+            BridgeError::Here(_) | BridgeError::Replaced => {
+                // The stored cursors may have changed.
+                drop(exports);
+                exports = open_exports(context, name, plan, start).await;
+                false
+            }
+        };
+        pause = if is_provoked { QUICK_RECONNECT_DELAY } else { backoff.pause() };
     }
 }
 
-/// Returns the bridge, and whether the remote broker still had its session.
+/// With stored cursors, all messages from now on are forwarded, however long the remote broker is unreachable.
+async fn open_exports(context: &BridgeContext, name: &str, plan: &Plan, start: Start) -> Exports {
+    loop {
+        match Exports::open(context, name, &plan.setting, start, plan.term).await {
+            Ok(exports) => return exports,
+            Err(error) => {
+                tracing::debug!(bridge = %name, %error, "the cursors of a bridge can't be stored yet")
+            }
+        }
+        sleep(CURSOR_RETRY_DELAY).await;
+    }
+}
+
 async fn connect<'a>(
     context: &'a BridgeContext,
     name: &'a str,
     plan: &'a Plan,
-) -> Result<(Bridge<'a>, bool), BridgeError> {
+) -> Result<(RemoteSession<'a>, RemoteConnection), BridgeError> {
     let setting = &plan.setting;
     let mut session = RemoteSession::claim(&context.documents, name, setting, plan.is_old).await?;
     let remote =
         RemoteConnection::open(&context.cluster.address_rule(), session.client_id(), setting).await?;
-    let has_session = remote.has_session;
-    session.confirm(has_session).await?;
+    session.confirm(remote.has_session).await?;
     tracing::info!(bridge = %name, address = %setting.address, client_id = ?session.client_id(), "the MQTT bridge is connected");
-    Ok((Bridge::begin(context, name, setting, session, remote).await?, has_session))
+    let terms = remote.terms;
+    if !setting.to.is_empty() && (!terms.retains || terms.qos == QoS::AtMostOnce) {
+        tracing::warn!(
+            bridge = %name,
+            retains = terms.retains,
+            qos = terms.qos.bits(),
+            "the remote broker limits the retain flag or the QoS of exports"
+        );
+    }
+    Ok((session, remote))
 }
 
 /// Records deletions from the stored cursors on, until it is cancelled.

@@ -1,7 +1,10 @@
 //! Tests of a bridge between an in-memory hub and a small imitation of a remote MQTT broker, in virtual time.
 
+mod failures;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,15 +19,16 @@ use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::Outgoing;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Feature, Offset, PartitionId, Term};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
-use super::connection::RemoteConnection;
-use super::context::BridgeContext;
+use super::connection::{RemoteConnection, Terms};
+use super::context::{BridgeContext, BridgeError};
 use super::cursors::open_cursors;
 use super::deletions;
+use super::feeds::Exports;
 use super::forwarding::Bridge;
 use super::remote_session::RemoteSession;
 use crate::service::{Topics, TopicsOptions};
@@ -38,7 +42,14 @@ pub(super) fn sample(prefix: &str) -> &'static [u8] {
     super::samples::DOCUMENTS.iter().find(|(name, _)| name.starts_with(prefix)).unwrap().1.as_bytes()
 }
 
-/// The remote broker. All its messages are retained.
+/// How the remote broker refuses a message.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    Code(u8),
+    Close,
+}
+
+/// The remote broker. The messages of its own clients are retained.
 #[derive(Default)]
 struct Remote {
     retained: BTreeMap<String, String>,
@@ -52,6 +63,14 @@ struct Remote {
     received: Vec<String>,
     /// A filter, and how many more times it is refused.
     refusal: (&'static str, u32),
+    /// What happens to the exports whose payload contains this text.
+    fault: Option<(&'static str, Fault)>,
+    terms: Option<Terms>,
+    /// Further packets for the next connection.
+    packets: Vec<u8>,
+    /// The number of imports that the bridge has acknowledged.
+    acknowledged: usize,
+    is_closing: bool,
 }
 
 fn send(output: &mut Vec<u8>, version: Version, topic: &str, payload: &str) {
@@ -83,15 +102,20 @@ impl Remote {
         self.queued.push((topic.to_owned(), payload.to_owned()));
     }
 
-    async fn serve(&mut self, mut stream: DuplexStream) -> Infallible {
+    /// Returns when it closes the connection.
+    async fn serve(&mut self, mut stream: DuplexStream) {
         let limits = Limits::of_size(1 << 20, Sender::Client);
-        let (mut input, mut output) = (Vec::new(), Vec::new());
+        let (mut input, mut output) = (Vec::new(), std::mem::take(&mut self.packets));
         let version = self.version();
+        self.is_closing = false;
         self.has_session = true;
         self.queued.drain(..).for_each(|(topic, payload)| send(&mut output, version, &topic, &payload));
         loop {
             stream.write_all(&output).await.unwrap();
             output.clear();
+            if self.is_closing {
+                return;
+            }
             assert!(stream.read_buf(&mut input).await.unwrap() > 0);
             while let Some(length) =
                 frame_len(&input, &limits).unwrap().filter(|length| *length <= input.len())
@@ -105,11 +129,29 @@ impl Remote {
     fn answer(&mut self, packet: Packet<'_>, output: &mut Vec<u8>) {
         let version = self.version();
         match packet {
+            _ if self.is_closing => {}
+            Packet::PubAck(_) => self.acknowledged += 1,
             Packet::Publish(publish) => {
                 let payload = std::str::from_utf8(publish.payload).unwrap();
-                self.retain(publish.topic, payload);
-                self.received.push(payload.to_owned());
-                encode::puback(output, version, publish.packet_id.unwrap(), reason::SUCCESS);
+                let terms = self.terms.unwrap_or(Terms::USUAL);
+                assert!(publish.qos == terms.qos && (terms.retains || !publish.retain));
+                let code = match self.fault.filter(|(part, _)| payload.contains(*part)) {
+                    Some((_, Fault::Code(code))) => code,
+                    Some((_, Fault::Close)) => {
+                        self.is_closing = true;
+                        return;
+                    }
+                    None => {
+                        if publish.retain {
+                            self.retain(publish.topic, payload);
+                        }
+                        self.received.push(payload.to_owned());
+                        reason::SUCCESS
+                    }
+                };
+                if let Some(id) = publish.packet_id {
+                    encode::puback(output, version, id, code);
+                }
             }
             Packet::Subscribe(subscribe) => {
                 let (mut codes, mut copies) = (Vec::new(), Vec::new());
@@ -149,6 +191,8 @@ pub(super) struct World {
     topics: Arc<Topics>,
     setting: MqttBridge,
     remote: Remote,
+    /// The exports of a bridge that has run, and can go on.
+    exports: Option<Exports>,
 }
 
 impl World {
@@ -158,7 +202,14 @@ impl World {
         hub.put(PARTITIONS_SETTING, "1".to_owned());
         let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
         let context = topics.bridge_context(topics.ensure().await.unwrap());
-        World { hub, context, topics, setting: MqttBridge::default(), remote: Remote::default() }
+        World {
+            hub,
+            context,
+            topics,
+            setting: MqttBridge::default(),
+            remote: Remote::default(),
+            exports: None,
+        }
     }
 
     /// Changes the bridge while it is down.
@@ -176,22 +227,39 @@ impl World {
         self.topics.publish("", &message).await.unwrap();
     }
 
-    /// Runs one connection, which must not fail. Returns the payloads that it has exported.
+    async fn open_exports(&self) -> Exports {
+        Exports::open(&self.context, NAME, &self.setting, Start::Latest, Term(1)).await.unwrap()
+    }
+
+    /// Starts the bridge for one connection, which must not fail. Returns the payloads that it has exported.
     async fn connect(&mut self) -> Vec<String> {
+        let exports = self.open_exports().await;
+        let (_, error) = self.run_connection(exports, CONNECTION_TIME).await;
+        assert!(error.is_none(), "{error:?}");
+        std::mem::take(&mut self.remote.received)
+    }
+
+    /// Runs one connection until it fails, or the time is over.
+    async fn run_connection(&mut self, exports: Exports, time: Duration) -> (Exports, Option<BridgeError>) {
         let (here, there) = duplex(1 << 20);
         let mut connection = RemoteConnection::accepted(here, self.remote.has_session);
         connection.version = self.remote.version();
+        connection.terms = self.remote.terms.unwrap_or(Terms::USUAL);
         let mut session =
             RemoteSession::claim(&self.context.documents, NAME, &self.setting, false).await.unwrap();
         session.confirm(connection.has_session).await.unwrap();
-        let mut bridge =
-            Bridge::begin(&self.context, NAME, &self.setting, session, connection).await.unwrap();
-        tokio::select! {
-            failure = bridge.run() => panic!("{failure:?}"),
-            never = self.remote.serve(there) => match never {},
-            () = sleep(CONNECTION_TIME) => {}
-        }
-        std::mem::take(&mut self.remote.received)
+        let mut bridge = Bridge::new(&self.context, NAME, &self.setting, session, connection, exports);
+        let remote = &mut self.remote;
+        let serving = async move {
+            remote.serve(there).await;
+            pending::<Infallible>().await
+        };
+        let error = tokio::select! {
+            failure = bridge.run() => failure.err(),
+            never = serving => match never {},
+            () = sleep(time) => None,
+        };
+        (bridge.end(error.as_ref().unwrap_or(&BridgeError::Replaced)), error)
     }
 
     async fn assert_both_retain(&self, expected: &[(&str, &str)]) {

@@ -6,18 +6,17 @@
 
 use std::time::Duration;
 
-use fleetline_mqtt::encode;
 use fleetline_runtime::cursor::Start;
 use fleetline_settings::definitions::mqtt_bridges::Route;
-use fleetline_topics::Message;
-use fleetline_topics::message::Outgoing;
+use fleetline_types::Offset;
 use tokio::time::Instant;
 
-use super::super::connection::echoes;
+use super::super::connection::{RemoteConnection, echoes};
 use super::super::context::{BridgeError, is_two_way, remote_topic, route};
 use super::super::copies::ExpectedCopies;
 use super::super::deletions;
-use super::{Bridge, Waiting};
+use super::super::feeds::{Feed, State};
+use super::Bridge;
 use crate::retained::cursor::RetainedCursor;
 
 /// The longest waits for the remote broker's backlog, and for its copies. A busy broker may never pause.
@@ -58,6 +57,8 @@ pub(super) struct Resync<'a> {
     /// The stages have to be repeated from [`Stage::Backlog`].
     pub(super) is_needed: bool,
     pub(super) has_exported_retained: bool,
+    /// The remote broker has the hub's retained messages from the previous connection.
+    is_in_sync: bool,
     pub(super) copies: ExpectedCopies,
     pub(super) lull: Lull,
     /// The retained messages that are still to be read, for each entry of `to`.
@@ -66,39 +67,47 @@ pub(super) struct Resync<'a> {
 }
 
 impl Resync<'_> {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(is_in_sync: bool) -> Self {
         Resync {
             stage: Stage::RemoteBacklog,
             is_needed: false,
             has_exported_retained: false,
+            is_in_sync,
             copies: ExpectedCopies::default(),
             lull: Lull::within(BACKLOG_WAIT),
             unread: Vec::new(),
             next_retry: Instant::now() + SUBSCRIBE_RETRY_INTERVAL,
         }
     }
+
+    /// Whether no retained message remains to be exported apart from the log.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.is_needed && (self.is_in_sync || self.stage == Stage::Live)
+    }
 }
 
 /// Waits until the remote broker has nothing more to send, which shows as a PINGRESP with no message since the PINGREQ.
 pub(super) struct Lull {
     deadline: Instant,
-    pub(super) awaits_pingresp: bool,
+    /// The number of the last PINGREQ of this wait, or 0.
+    ping: u64,
     pub(super) has_received: bool,
 }
 
 impl Lull {
     fn within(time: Duration) -> Lull {
-        Lull { deadline: Instant::now() + time, awaits_pingresp: false, has_received: true }
+        Lull { deadline: Instant::now() + time, ping: 0, has_received: true }
     }
 
     /// Whether the wait is over. If it isn't, this may write a PINGREQ.
-    fn has_come(&mut self, output: &mut Vec<u8>) -> bool {
-        if Instant::now() >= self.deadline || !(self.awaits_pingresp || self.has_received) {
+    fn has_come(&mut self, remote: &mut RemoteConnection, output: &mut Vec<u8>) -> bool {
+        let awaits_pingresp = remote.pings_answered < self.ping;
+        if Instant::now() >= self.deadline || !(awaits_pingresp || self.has_received) {
             return true;
         }
-        if !self.awaits_pingresp {
-            encode::pingreq(output);
-            (self.awaits_pingresp, self.has_received) = (true, false);
+        if !awaits_pingresp {
+            (self.ping, self.has_received) = (remote.next_ping(), false);
+            remote.put_ping(output);
         }
         false
     }
@@ -107,28 +116,33 @@ impl Lull {
 impl Bridge<'_> {
     /// Takes the next step if it is due, and returns whether it has.
     pub(super) async fn resync(&mut self, output: &mut Vec<u8>) -> Result<bool, BridgeError> {
-        let is_at_end = self.feeds.iter().all(|feed| feed.cursor.next >= feed.end);
+        let is_at_end = self.exports.feeds.iter().all(|feed| feed.cursor.next >= feed.end);
+        // A message that keeps failing must not hold up the retained messages of other topics.
+        let is_at_end_or_failing = self
+            .exports
+            .feeds
+            .iter()
+            .all(|feed| feed.cursor.next >= feed.end || (feed.has_read && feed.state == State::Waiting));
         let is_answered = self.subscriptions.is_answered();
-        let is_all_acknowledged = self.waiting.is_empty() && self.sent.is_empty();
+        let is_settled = self.exports.feeds.iter().all(Feed::is_settled);
         match self.resync.stage {
             Stage::RemoteBacklog => {
                 let may_cross = self.remote.has_session && echoes(self.setting);
-                if may_cross && !self.resync.lull.has_come(output) {
+                if may_cross && !self.resync.lull.has_come(&mut self.remote, output) {
                     return Ok(false);
                 }
                 self.begin_log(Stage::Backlog).await?;
             }
-            Stage::Backlog if is_at_end && is_answered => {
+            Stage::Backlog if is_at_end_or_failing && is_answered => {
+                self.resync.is_in_sync &= !self.resync.is_needed;
                 self.resync.is_needed = false;
                 self.begin_retained(Stage::Retained);
                 self.queue_deletions().await?;
             }
-            Stage::Retained | Stage::Restoring
-                if self.waiting.is_empty() && !self.resync.unread.is_empty() =>
-            {
+            Stage::Retained | Stage::Restoring if is_settled && !self.resync.unread.is_empty() => {
                 self.queue_retained().await?;
             }
-            Stage::Retained if is_all_acknowledged => {
+            Stage::Retained if is_settled => {
                 self.resync.has_exported_retained = true;
                 self.forget_deletions().await?;
                 self.begin_log(Stage::CatchingUp).await?;
@@ -140,7 +154,7 @@ impl Bridge<'_> {
                 self.resync.stage = Stage::Copies;
             }
             Stage::Copies if is_answered => {
-                if !self.resync.lull.has_come(output) {
+                if !self.resync.lull.has_come(&mut self.remote, output) {
                     return Ok(false);
                 }
                 let copied = self.subscriptions.copied();
@@ -151,7 +165,7 @@ impl Bridge<'_> {
                     self.begin_live();
                 }
             }
-            Stage::Restoring if is_all_acknowledged => self.begin_live(),
+            Stage::Restoring if is_settled => self.begin_live(),
             Stage::Live if self.resync.is_needed => self.begin_log(Stage::Backlog).await?,
             Stage::Live if is_answered && Instant::now() >= self.resync.next_retry => {
                 self.resync.next_retry = Instant::now() + SUBSCRIBE_RETRY_INTERVAL;
@@ -164,7 +178,7 @@ impl Bridge<'_> {
 
     /// Begins a stage that lasts until the current end of the log.
     async fn begin_log(&mut self, stage: Stage) -> Result<(), BridgeError> {
-        for feed in &mut self.feeds {
+        for feed in &mut self.exports.feeds {
             if feed.retains() {
                 feed.end = Start::Latest.resolve(&*self.context.cluster, feed.cursor.partition()).await?;
             }
@@ -176,7 +190,7 @@ impl Bridge<'_> {
     /// Begins a stage that goes through the hub's retained messages.
     fn begin_retained(&mut self, stage: Stage) {
         self.reads.clear();
-        self.feeds.iter_mut().for_each(|feed| feed.is_reading = false);
+        self.exports.feeds.iter_mut().for_each(Feed::stop_reading);
         let (setting, reader) = (self.setting, &self.context.retained);
         self.resync.unread = setting.to.iter().map(|route| (route, reader.cursor(&route.filter))).collect();
         self.resync.stage = stage;
@@ -197,9 +211,9 @@ impl Bridge<'_> {
             let topic = message.topic();
             // A topic belongs to the first entry that matches it.
             let is_first = route(&self.setting.to, topic).is_some_and(|first| std::ptr::eq(first, to));
-            let at = self.feeds.iter().position(|feed| feed.cursor.partition() == partition);
+            let at = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == partition);
             let Some(at) = at.filter(|_| is_first) else { continue };
-            let feed = &self.feeds[at];
+            let feed = &self.exports.feeds[at];
             let is_import = message.is_by(&self.client);
             if is_import && !is_two_way(self.setting, topic) {
                 continue;
@@ -217,8 +231,8 @@ impl Bridge<'_> {
                 }
                 !is_import && !feed.exports(message)
             };
-            if is_exported {
-                self.waiting.push_back(Waiting { feed: at, is_from_log: false, message: message.clone() });
+            if is_exported && self.remote.terms.retains && !self.resync.is_in_sync {
+                self.exports.feeds[at].queued.push(message.clone());
             }
         }
         self.resync.unread.push((to, cursor));
@@ -228,18 +242,15 @@ impl Bridge<'_> {
     /// Queues the deletions that were recorded during an outage, and that the log has lost.
     async fn queue_deletions(&mut self) -> Result<(), BridgeError> {
         let context = self.context;
-        for (at, feed) in self.feeds.iter().enumerate() {
-            if !feed.retains() {
+        for feed in &mut self.exports.feeds {
+            if !(feed.retains() && self.remote.terms.retains) {
                 continue;
             }
             let recorded =
                 deletions::recorded(&*context.documents.devices, feed.cursor.partition(), self.name).await?;
             for (topic, offset) in recorded {
                 if offset < feed.first.0 && context.retained_message(&topic).await?.is_none() {
-                    let deletion = Outgoing { topic: &topic, qos: 1, retain: true, ..Outgoing::default() };
-                    if let Some(message) = Message::passing(&deletion, context.now()) {
-                        self.waiting.push_back(Waiting { feed: at, is_from_log: false, message });
-                    }
+                    feed.queued.extend(deletions::deletion(&topic, Offset(offset), context.now()));
                 }
             }
         }
@@ -247,7 +258,7 @@ impl Bridge<'_> {
     }
 
     async fn forget_deletions(&mut self) -> Result<(), BridgeError> {
-        for feed in &self.feeds {
+        for feed in &self.exports.feeds {
             if feed.retains() {
                 deletions::forget(&*self.context.documents.devices, feed.cursor.partition(), self.name)
                     .await?;

@@ -1,0 +1,197 @@
+//! The task that delivers one partition's exports, with the retries and the dead letters of routes.
+//!
+//! It outlives the bridge's connections, because a message that the remote broker doesn't accept can end one. The connection
+//! reads the log, and gives the task one [`Job`] at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fleetline_delivery::owners::{Courier, Failure, Outlet, Output, Outputs, Owner, Turn, Wait};
+use fleetline_hub::stream::HubError;
+use fleetline_runtime::page::Page;
+use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
+use fleetline_topics::Message;
+use fleetline_types::{Backoff, Offset, PartitionId};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::context::{BridgeContext, READ_BYTES, route};
+use super::cursors::BridgeCursorRow;
+use super::deletions::is_deletion;
+use super::link::output_of;
+use crate::delivery::records::messages;
+
+/// The pauses after errors of the hub itself.
+const HUB_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+
+/// Whether a message of the log is exported, if a current filter matches it. A deletion from before its filter is exported too,
+/// because nothing else would bring it to the remote broker.
+pub(super) fn is_covered(row: &BridgeCursorRow, message: &Message) -> bool {
+    row.covers(message.topic(), message.offset) || is_deletion(message)
+}
+
+/// One partition of a bridge as the owner of parked messages.
+pub(super) struct BridgeOwner {
+    pub(super) context: BridgeContext,
+    pub(super) setting: Arc<MqttBridge>,
+    /// The client ID of the bridge's imports.
+    pub(super) client: String,
+    pub(super) partition: PartitionId,
+    /// Says which part of the log each filter applies to.
+    pub(super) row: BridgeCursorRow,
+    pub(super) outlet: Arc<Outlet>,
+}
+
+/// The bytes that a page keeps in memory.
+pub(super) fn bytes_of(page: &Page) -> usize {
+    page.batches.iter().map(|stored| stored.batch.len()).sum()
+}
+
+#[async_trait]
+impl Owner for BridgeOwner {
+    fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>> {
+        Some(Ok(self.outlet.clone()))
+    }
+
+    async fn outputs_from(&self, from: Offset, wait: Duration) -> Result<Outputs, HubError> {
+        let page = Page::read(&*self.context.cluster.hub(), self.partition, from, READ_BYTES, wait).await?;
+        let bytes = bytes_of(&page);
+        let is_exported = |message: &Message| {
+            route(&self.setting.to, message.topic()).is_some()
+                && is_covered(&self.row, message)
+                && !message.is_by(&self.client)
+        };
+        let exported = messages(self.partition, page.batches, page.first..page.next).filter(is_exported);
+        let outputs = exported.map(|message| output_of(self.partition, &message)).collect();
+        Ok(Outputs { outputs, next: page.next, lag: page.lag, bytes })
+    }
+
+    async fn rebuild(&self, offset: Offset, sender: &str, _is_held: bool) -> Result<Outputs, HubError> {
+        let page =
+            Page::read(&*self.context.cluster.hub(), self.partition, offset, 1, Duration::ZERO).await?;
+        let (bytes, next) = (bytes_of(&page), Offset(offset.0 + 1));
+        let mut found =
+            messages(self.partition, page.batches, offset..next).find(|message| message.topic() == sender);
+        if found.is_none() && self.partition.number_of_topics().is_some() {
+            // A retained message outlasts the log.
+            found = self.context.retained_message(sender).await?.filter(|message| message.offset == offset);
+        }
+        let outputs = found.iter().map(|message| output_of(self.partition, message)).collect();
+        Ok(Outputs { outputs, next, lag: 0, bytes })
+    }
+
+    /// A node that was paused could otherwise park an old message behind the newer messages of its successor.
+    fn needs_fencing(&self) -> bool {
+        true
+    }
+}
+
+/// What a connection asks an exporter to do.
+pub(super) enum Job {
+    /// Make one attempt at the exports of the page that begins at `first`. The log has lost `skipped` records before it.
+    Page { first: Offset, skipped: u64, exports: Outputs },
+    /// Deliver or park messages that don't come from the log. This ends a wait.
+    Apart(Vec<Output>),
+}
+
+/// What an exporter tells the connection.
+pub(super) enum Event {
+    /// A job is done. The log is read from `next` on, but not before [`Event::Ready`] if the exporter `waits`.
+    Done {
+        next: Offset,
+        waits: bool,
+    },
+    Ready,
+}
+
+/// The exporter of one partition.
+pub(super) struct Exporter {
+    pub(super) courier: Courier,
+    pub(super) outlet: Arc<Outlet>,
+    pub(super) jobs: mpsc::Receiver<Job>,
+    /// Each event comes with `feed`.
+    pub(super) events: mpsc::Sender<(usize, Event)>,
+    pub(super) feed: usize,
+}
+
+impl Exporter {
+    /// Runs until it is cancelled.
+    pub(super) async fn run(self) {
+        load(&self.courier).await;
+        let resending = self.courier.resending();
+        tokio::join!(biased; self.work(), resending);
+    }
+
+    /// Returns when the bridge has stopped.
+    async fn work(mut self) -> Option<()> {
+        let mut backoff = HUB_BACKOFF;
+        let mut wait = Wait::Nothing;
+        loop {
+            let mut turn = Turn::default();
+            let mut early = None;
+            if wait != Wait::Nothing {
+                tokio::select! {
+                    biased;
+                    job = self.jobs.recv() => early = Some(job?),
+                    obtained = self.courier.wait(wait) => {
+                        turn = obtained;
+                        self.events.send((self.feed, Event::Ready)).await.ok()?;
+                    }
+                }
+            }
+            let job = match early {
+                Some(job) => job,
+                None => self.jobs.recv().await?,
+            };
+            wait = self.execute(job, turn, &mut backoff).await;
+            let done = Event::Done { next: self.courier.next(), waits: wait != Wait::Nothing };
+            self.events.send((self.feed, done)).await.ok()?;
+        }
+    }
+
+    async fn execute(&mut self, job: Job, turn: Turn, backoff: &mut Backoff) -> Wait {
+        match job {
+            Job::Page { first, skipped, exports } => {
+                if skipped > 0 {
+                    self.courier.lost(skipped);
+                }
+                self.courier.move_to(first);
+                match self.courier.deliver(&self.outlet, exports, turn).await {
+                    Ok(wait) => {
+                        backoff.reset();
+                        wait
+                    }
+                    Err(error) => {
+                        self.courier.report(&error.into());
+                        Wait::Time(backoff.pause())
+                    }
+                }
+            }
+            Job::Apart(outputs) => {
+                drop(turn);
+                while let Err(error) = self.courier.deliver_apart(&self.outlet, &outputs).await {
+                    self.courier.report(&error.into());
+                    sleep(backoff.pause()).await;
+                }
+                Wait::Nothing
+            }
+        }
+    }
+}
+
+/// Looks after the parked messages of a partition that the bridge's filters don't reach, if it has any.
+pub(super) async fn resend_only(courier: Courier) {
+    load(&courier).await;
+    if !courier.parked().is_empty() {
+        courier.resending().await;
+    }
+}
+
+async fn load(courier: &Courier) {
+    let mut backoff = HUB_BACKOFF;
+    while let Err(error) = courier.load().await {
+        tracing::debug!(%error, "the parked messages of a bridge can't be read yet");
+        sleep(backoff.pause()).await;
+    }
+}

@@ -1,0 +1,172 @@
+//! Messages that one side doesn't accept are accounted for, and hold up no others.
+
+use fleetline_batch::limits::BATCH_BYTES_MAX;
+use fleetline_delivery::{Delivery, DeliveryOptions};
+use fleetline_runtime::{Codec, Service, Table};
+use tokio::time::Instant;
+
+use super::*;
+
+/// Longer than the longest pause between two attempts.
+const RUN_TIME: Duration = Duration::from_secs(150);
+
+impl World {
+    /// Runs the bridge, and reconnects it as often as needed. Returns the payloads that the remote broker has accepted.
+    async fn run(&mut self) -> Vec<String> {
+        let mut exports = match self.exports.take() {
+            Some(exports) => exports,
+            None => self.open_exports().await,
+        };
+        let end = Instant::now() + RUN_TIME;
+        while Instant::now() < end {
+            exports = self.run_connection(exports, end - Instant::now()).await.0;
+            sleep(Duration::from_millis(200)).await;
+        }
+        self.exports = Some(exports);
+        std::mem::take(&mut self.remote.received)
+    }
+
+    /// The number of waiting messages and dead letters.
+    async fn parked(&self) -> usize {
+        let table = Table::new("route/parked/", Codec::RAW);
+        let scan = table.scan(&*self.context.documents.devices, PartitionId::of_topics(0), "bridge:cloud/");
+        scan.all().await.unwrap().len()
+    }
+
+    fn issues(&self) -> Vec<String> {
+        let delivery = Delivery::new(self.hub.node(1), DeliveryOptions::default());
+        delivery.add_owners(self.topics.bridge_owners());
+        delivery.health_issues().into_iter().map(|issue| issue.id).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_message_holds_up_neither_other_topics_nor_its_own() {
+    for fault in [Fault::Code(reason::PACKET_TOO_LARGE), Fault::Code(reason::NOT_AUTHORIZED), Fault::Close] {
+        for odd_topic in ["camera", "meter"] {
+            let mut world = World::new().await;
+            world.configure(&["#"], &[]).await;
+            world.remote.fault = Some(("odd", fault));
+            for (topic, payload) in [("meter", "1"), (odd_topic, "odd"), ("meter", "2"), ("meter", "3")] {
+                world.publish(topic, payload, false).await;
+            }
+            let mut received = world.run().await;
+            if fault == Fault::Close {
+                // A PUBACK can be lost with its connection.
+                received.sort();
+                received.dedup();
+            }
+            assert_eq!(received, ["1", "2", "3"], "{fault:?} {odd_topic}");
+            assert_eq!(world.parked().await, 1, "{fault:?} {odd_topic}");
+
+            world.remote.fault = None;
+            assert_eq!(world.run().await, ["odd"], "{fault:?} {odd_topic}");
+            assert_eq!(world.parked().await, 0, "{fault:?} {odd_topic}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_stay_in_the_log_while_all_are_refused() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &[]).await;
+    world.remote.fault = Some(("", Fault::Code(reason::NOT_AUTHORIZED)));
+    for number in 0..30 {
+        world.publish(["a", "b"][number % 2], &number.to_string(), true).await;
+    }
+    assert!(world.run().await.is_empty());
+    assert_eq!((world.parked().await, world.issues()), (0, vec!["endpoint-failing".to_owned()]));
+
+    world.remote.fault = None;
+    assert_eq!(BTreeSet::from_iter(world.run().await).len(), 30);
+    world.assert_both_retain(&[("a", "28"), ("b", "29")]).await;
+    assert_eq!((world.parked().await, world.issues().len()), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn exports_keep_to_the_terms_of_the_remote_broker() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &["plant/#"]).await;
+    let limited = Terms { qos: QoS::AtMostOnce, retains: false, has_wildcards: false, ..Terms::USUAL };
+    world.remote.terms = Some(Terms { window: 2, bytes_max: 100, ..limited });
+    world.publish("meter", "1", true).await;
+    world.publish("camera", &"x".repeat(100), false).await;
+    for payload in ["2", "3", "4"] {
+        world.publish("meter", payload, false).await;
+    }
+    assert_eq!(world.run().await, ["1", "2", "3", "4"]);
+    assert_eq!((world.parked().await, world.issues()), (1, vec!["dead-letters".to_owned()]));
+    assert_eq!((world.remote.filters.len(), world.context.outages.refused_filter.reported().len()), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_message_replaces_no_newer_retained_message() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &[]).await;
+    world.remote.fault = Some(("odd", Fault::Code(reason::UNSPECIFIED_ERROR)));
+    world.publish("valve", "odd", true).await;
+    world.publish("valve", "closed", true).await;
+    assert_eq!(world.run().await, ["closed"]);
+
+    world.remote.fault = None;
+    assert!(world.run().await.contains(&"odd".to_owned()));
+    world.assert_both_retain(&[("valve", "closed")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_replaces_no_retained_message_that_waits() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &["site/1/#"]).await;
+    world.publish("site/1/valve", "open", true).await;
+    world.connect().await;
+
+    world.remote.fault = Some(("closed", Fault::Code(reason::NOT_AUTHORIZED)));
+    world.publish("site/1/valve", "closed", true).await;
+    world.publish("meter", "1", false).await;
+    world.configure(&["#"], &["site/#"]).await;
+    assert_eq!(world.run().await, ["1"]);
+    world.remote.fault = None;
+    world.run().await;
+    world.assert_both_retain(&[("site/1/valve", "closed")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_retained_message_from_before_the_bridge_is_retried() {
+    let mut world = World::new().await;
+    world.publish("secret", "odd", true).await;
+    world.publish("valve", "open", true).await;
+    world.configure(&["#"], &[]).await;
+    world.remote.fault = Some(("odd", Fault::Code(reason::NOT_AUTHORIZED)));
+    world.publish("meter", "1", false).await;
+    assert_eq!(world.run().await, ["1", "open"]);
+    assert_eq!(world.issues(), ["endpoint-senders-waiting"]);
+
+    world.remote.fault = None;
+    world.run().await;
+    world.assert_both_retain(&[("secret", "odd"), ("valve", "open")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn odd_imports_are_stored_or_counted() {
+    let mut world = World::new().await;
+    world.configure(&[], &["#"]).await;
+    let (many, large) = (vec![("name", "value"); 300], vec![0_u8; BATCH_BYTES_MAX]);
+    let none = PublishProperties::default();
+    let imports: [(&str, &[u8], PublishProperties<'_>); 5] = [
+        ("a", b"many", PublishProperties { user_properties: many.as_slice().into(), ..none }),
+        ("a", b"reply", PublishProperties { response_topic: Some("replies/#"), ..none }),
+        ("a/#", b"wildcard", none),
+        ("a", &large, none),
+        ("a", b"last", none),
+    ];
+    for (topic, payload, properties) in imports {
+        let (qos, packet_id) = (QoS::AtLeastOnce, PacketId::new(1));
+        let publish = Publish { qos, packet_id, topic, payload, properties, ..Publish::default() };
+        encode::publish(&mut world.remote.packets, Version::V5, &publish).unwrap();
+    }
+    world.connect().await;
+    let stored = world.hub.records_in(PartitionId::of_topics(0)).into_iter().map(|record| record.body);
+    assert_eq!(stored.collect::<Vec<_>>(), ["many", "reply", "last"]);
+    assert_eq!(world.remote.acknowledged, 5);
+    assert_eq!(world.issues(), ["endpoint-dropped-messages"]);
+}
