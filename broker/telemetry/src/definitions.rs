@@ -246,7 +246,7 @@ pub const DEFINITIONS: &[Definition] = &[
     gauge("fleetline_routing_dead_letters", Unit::Count, "Dead letters in the partitions that this node leads, by endpoint"),
     counter("fleetline_routing_delivered_bytes_total", Unit::Bytes, "Bytes of the messages that were delivered, by endpoint"),
     counter("fleetline_routing_delivered_total", Unit::Count, "Messages that were delivered, by endpoint"),
-    counter("fleetline_routing_dropped_total", Unit::Count, "Messages that were dropped because their sender had too many undelivered messages, by endpoint"),
+    counter("fleetline_routing_dropped_total", Unit::Count, "Messages that were dropped because their sender had too many undelivered messages, or that a bridge could not import, by endpoint"),
     counter("fleetline_routing_errors_total", Unit::Count, "Messages that a route could not evaluate, by endpoint and route"),
     counter("fleetline_routing_failures_total", Unit::Count, "Failed attempts to deliver to an endpoint, by endpoint"),
     histogram("fleetline_routing_latency_seconds", Unit::Seconds, "Time from storing the oldest message of a batch to its delivery, by endpoint; without files and resent messages"),

@@ -241,6 +241,7 @@ impl Index {
     /// Whether a sender has a waiting message or a dead letter.
     pub(crate) fn has_any(&self, sender: &str) -> bool {
         self.senders.get(sender).is_some_and(|sender| sender.held_weight + sender.dead_weight > 0)
+            || self.backlogs.has(sender)
     }
 
     pub(super) fn has_any_held(&self) -> bool {

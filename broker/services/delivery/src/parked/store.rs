@@ -319,7 +319,8 @@ impl Parking {
 
     /// Whether an output is waiting, or is a dead letter.
     pub(crate) fn has_stored(&self, output: &Output) -> bool {
-        self.index.lock().has_stored(self.id(Position::before(output)))
+        let (index, id) = (self.index.lock(), self.id(Position::before(output)));
+        index.has_stored(id) || index.backlogs.covers(&sender_of(output), id)
     }
 
     /// Puts outputs into their senders' queues, unless `inspect` rejects them. Those without room are dropped and counted.
