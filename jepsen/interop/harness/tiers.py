@@ -53,6 +53,7 @@ RELEASE = {
     "the clauses of MQTT": Feature(("cluster.topics.clauses.v*",), kept="topics.clauses.v5"),
     "the MQTT broker on a cluster": Feature(
         (
+            "cluster.topics.bridge_campaign",
             "cluster.topics.hivemq.*",
             "cluster.topics.mqttjs",
             "cluster.topics.paho_java",

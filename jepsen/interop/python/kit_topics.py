@@ -1,10 +1,17 @@
 """Clients of free topics, for every package that speaks MQTT."""
 
+import contextlib
 import secrets
+import socket
 import ssl
+import subprocess
+import tempfile
+from pathlib import Path
+
+import paho.mqtt.client as mqtt
 
 from clauses.stage import Server
-from kit import expect, hub, runner
+from kit import expect, hub, runner, until
 
 PASSWORD = "a secret"
 
@@ -28,3 +35,59 @@ def new_server() -> Server:
     make_client(user, f"{user}/#", f"{user}/#")
     tls = ssl.create_default_context(cafile=hub()["authority"])
     return Server([one["mqtt"] for one in ports], [one["https"] for one in ports], tls, user, wide_user, PASSWORD)
+
+
+class Steady(mqtt.Client):
+    """
+    paho as it is, but for two faults.
+
+    Its thread ends for good when TLS breaks while it writes: this one goes on. And when a connection breaks before
+    CONNACK, it publishes anew, as new messages, what it had only to release.
+    """
+
+    def _messages_reconnect_reset_out(self) -> None:
+        with self._out_message_mutex:
+            for message in self._out_messages.values():
+                if message.state == mqtt.mqtt_ms_resend_pubrel:
+                    message.state = mqtt.mqtt_ms_wait_for_pubcomp
+        super()._messages_reconnect_reset_out()
+
+    def _thread_main(self) -> None:
+        while True:
+            try:
+                self.loop_forever(retry_first_connection=True)
+                return
+            except OSError:
+                with contextlib.suppress(OSError):
+                    self.reconnect()
+
+
+class Mosquitto:
+    """Another broker, on loopback; what it knows is gone when it ends."""
+
+    command = "/usr/sbin/mosquitto"
+    settings = "listener {port} 127.0.0.1\nallow_anonymous true\nuser root\n"
+
+    def __init__(self, more: str = "") -> None:
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.port = free.getsockname()[1]
+        self.folder = tempfile.TemporaryDirectory()
+        self.config = Path(self.folder.name) / "settings.yaml"
+        self.config.write_text(self.settings.format(port=self.port) + more, encoding="ascii")
+        self.start()
+
+    def start(self) -> None:
+        """Starts it, and waits until it listens."""
+        self.process = subprocess.Popen([self.command, "-c", str(self.config)])
+
+        def listens() -> bool:
+            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
+                return True
+            return False
+
+        until("the other broker listens", listens)
+
+    def end(self) -> None:
+        """Ends it."""
+        self.process.kill()
+        self.process.wait()

@@ -1,11 +1,8 @@
 """Free topics with `paho-mqtt`, `mosquitto_pub` and `mosquitto_sub`, as against any MQTT broker."""
 
-import contextlib
 import json
-import socket
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -21,34 +18,9 @@ from kit import WAIT_S, Inbox, case, equal, expect, hub, main, runner, until
 from kit_device import new_device
 from kit_events import Reading, send
 from kit_events import client as events_client
-from kit_topics import PASSWORD, make_client, named
+from kit_topics import PASSWORD, Mosquitto, Steady, make_client, named
 
 V311, V5 = mqtt.MQTTv311, mqtt.MQTTv5
-
-
-class Steady(mqtt.Client):
-    """
-    paho as it is, but for two faults.
-
-    Its thread ends for good when TLS breaks while it writes: this one goes on. And when a connection breaks before
-    CONNACK, it publishes anew, as new messages, what it had only to release.
-    """
-
-    def _messages_reconnect_reset_out(self) -> None:
-        with self._out_message_mutex:
-            for message in self._out_messages.values():
-                if message.state == mqtt.mqtt_ms_resend_pubrel:
-                    message.state = mqtt.mqtt_ms_wait_for_pubcomp
-        super()._messages_reconnect_reset_out()
-
-    def _thread_main(self) -> None:
-        while True:
-            try:
-                self.loop_forever(retry_first_connection=True)
-                return
-            except OSError:
-                with contextlib.suppress(OSError):
-                    self.reconnect()
 
 
 class Client:
@@ -675,37 +647,6 @@ def listens() -> None:
         client.mqtt.publish(f"{root}/b", b"\xff\x00", qos=1)
         equal([next(messages).get("payload"), next(messages).get("base64")], ["text", "/wA="], "payloads")
     client.end()
-
-
-class Mosquitto:
-    """Another broker, on loopback; what it knows is gone when it ends."""
-
-    command = "/usr/sbin/mosquitto"
-    settings = "listener {port} 127.0.0.1\nallow_anonymous true\nuser root\n"
-
-    def __init__(self, more: str = "") -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
-        self.folder = tempfile.TemporaryDirectory()
-        self.config = Path(self.folder.name) / "settings.yaml"
-        self.config.write_text(self.settings.format(port=self.port) + more, encoding="ascii")
-        self.start()
-
-    def start(self) -> None:
-        """Starts it, and waits until it listens."""
-        self.process = subprocess.Popen([self.command, "-c", str(self.config)])
-
-        def listens() -> bool:
-            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
-                return True
-            return False
-
-        until("the other broker listens", listens)
-
-    def end(self) -> None:
-        """Ends it."""
-        self.process.kill()
-        self.process.wait()
 
 
 @case("topics.mosquitto.bridges_here")
