@@ -20,14 +20,14 @@ pub(crate) async fn change(control: &Control, change: LeaderChange) -> Result<()
     }
 }
 
-/// Makes `node` the preferred leader of a partition, and pins it so that balancing leaves it there.
+/// Makes `node` the preferred leader of a partition, and pins it so that balancing leaves it there. A hub with
+/// nodes of an earlier release has no pins.
 pub(crate) async fn transfer(
     control: &Control,
     partition: PartitionId,
     node: NodeId,
 ) -> Result<(), HubError> {
     set(control, ControlState::PINNED_LEADERS_SETTING, |state| pinned(state, partition, node)).await?;
-    // The planner follows the pin, unless its release is older than pins.
     let Some(mut placement) = control.view().placements.get(&partition).cloned() else { return Ok(()) };
     let Some(at @ 1..) = placement.replicas.iter().position(|replica| *replica == node) else {
         return Ok(());
@@ -38,9 +38,9 @@ pub(crate) async fn transfer(
         .propose_and_refresh(&ControlCommand::SetPlacement { partition, replicas, expected_epoch })
         .await
     {
-        // The planner was faster.
-        Ok(_) | Err(HubError::Invalid(_)) => Ok(()),
-        Err(error) => Err(error),
+        // The planner was faster, and it follows the pin.
+        Err(HubError::Invalid(_)) if control.view().supports_pins() => Ok(()),
+        result => result.map(drop),
     }
 }
 

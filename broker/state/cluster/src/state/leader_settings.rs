@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use fleetline_types::{NodeId, PartitionId};
+use fleetline_types::{Feature, NodeId, PartitionId};
 
 use super::ControlState;
 
@@ -29,8 +29,18 @@ impl ControlState {
         nodes.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join(" ").into()
     }
 
-    /// The leaders that an operator has chosen. A pin ends when its node no longer holds a replica of the partition.
+    /// Whether all nodes know pins. An earlier release transfers a leader without replacing the partition's pin, and the planner
+    /// would reverse each such transfer.
+    pub fn supports_pins(&self) -> bool {
+        self.level_known_by_all().max(self.settings.feature_level) >= Feature::MaintenanceMode.level()
+    }
+
+    /// The leaders that an operator has chosen. A pin ends when its node no longer holds a replica of the partition. There are
+    /// none unless the hub [supports pins](Self::supports_pins).
     pub fn pinned_leaders(&self) -> BTreeMap<PartitionId, NodeId> {
+        if !self.supports_pins() {
+            return BTreeMap::new();
+        }
         let pins = self.words(Self::PINNED_LEADERS_SETTING).filter_map(|word| {
             let (partition, node) = word.split_once(':')?;
             let (partition, node) = (PartitionId(partition.parse().ok()?), NodeId(node.parse().ok()?));
@@ -39,10 +49,11 @@ impl ControlState {
         pins.collect()
     }
 
-    /// The value of the setting of pinned leaders after `partition` has been pinned to `node`.
+    /// The value of the setting of pinned leaders after `partition` has been pinned to `node`. It is empty unless the hub supports
+    /// pins, so that no outdated pin takes effect after the upgrade.
     pub fn with_pinned_leader(&self, partition: PartitionId, node: NodeId) -> Bytes {
         let mut pins = self.pinned_leaders();
-        pins.insert(partition, node);
+        pins.extend(self.supports_pins().then_some((partition, node)));
         let words = pins.iter().map(|(partition, node)| format!("{}:{}", partition.0, node.0));
         words.collect::<Vec<_>>().join(" ").into()
     }
@@ -64,7 +75,8 @@ mod tests {
         let mut state = ControlState::default();
         (state.settings.partitions, state.settings.replicas) = (3, 3);
         for number in 0..3_u32 {
-            state.nodes.insert(NodeId(u64::from(number) + 1), Member::default());
+            let member = Member { feature_level: Feature::MaintenanceMode.level(), ..Member::default() };
+            state.nodes.insert(NodeId(u64::from(number) + 1), member);
             let replicas = (0..3).map(|place| NodeId(u64::from(number + place) % 3 + 1)).collect();
             let placement = Placement { replicas, leaving: Vec::new(), epoch: 1, reached: 1 };
             state.placements.insert(PartitionId(number), placement);
@@ -85,6 +97,17 @@ mod tests {
         assert_eq!(state.with_maintenance(NodeId(3), false), "");
         put(&mut state, "pinned-leaders", "0:2 1:9 7:1".into());
         assert_eq!(state.with_pinned_leader(PartitionId(2), NodeId(1)), "0:2 2:1");
+    }
+
+    /// Node 1 is the preferred leader of partition 0, as after a transfer that a node of release 0.3.0 has stored.
+    #[test]
+    fn a_pin_does_not_reverse_the_transfer_of_an_earlier_release() {
+        let mut state = balanced();
+        put(&mut state, ControlState::PINNED_LEADERS_SETTING, "0:3".into());
+        assert!(!plan(&state, &BTreeSet::new(), 4).is_empty());
+        state.nodes.insert(NodeId(2), Member { feature_level: 3, ..Member::default() });
+        assert!(plan(&state, &BTreeSet::new(), 4).is_empty());
+        assert_eq!(state.with_pinned_leader(PartitionId(1), NodeId(1)), "");
     }
 
     #[test]
