@@ -179,6 +179,7 @@ impl Group {
             applied: applied.clone(),
             lost: Arc::new(lost),
             reader_epoch: 0,
+            saved_vote: Arc::default(),
         };
         match damage {
             Some(damage) => forget_mixture(&log_store, &snapshots, &damage).await?,

@@ -3,11 +3,14 @@
 //! Called by openraft only. Votes wait until they are durable; appends return when they are
 //! readable and report durability through their callback; truncations and purges go through the
 //! same writer, so their order against queued appends is kept.
+//!
+//! openraft does nothing else for the group while it waits for one of these calls: a leader sends no heartbeats meanwhile.
 
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_log::{Done, LogEntry, LogError, NodeLog};
@@ -15,10 +18,13 @@ use fleetline_types::{GroupId, LogId, LogIndex, mutant, situation};
 use futures::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{OptionalSend, entry::RaftEntry};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 use crate::blocking::Blocking;
+use crate::clock::real_now;
 use crate::convert::{
     entry_from_log, entry_to_log, log_id_from_raft, log_id_to_raft, vote_from_record, vote_to_record,
 };
@@ -48,7 +54,7 @@ pub trait EntryFetcher: Send + Sync + Debug + 'static {
 /// must return everything is cut into pieces of this size.
 const READ_PIECE_BYTES: u64 = 8 << 20;
 /// The pause before an entry is read again after a read error.
-pub(crate) const READ_ERROR_PAUSE: std::time::Duration = std::time::Duration::from_millis(500);
+pub(crate) const READ_ERROR_PAUSE: Duration = Duration::from_millis(500);
 
 /// One group's part of the node's log.
 #[derive(Clone, Debug)]
@@ -66,6 +72,16 @@ pub(crate) struct LogStore {
     pub(crate) lost: Arc<watch::Sender<Option<LogIndex>>>,
     /// In a reader: the epoch of `durable` when openraft created the reader.
     pub(crate) reader_epoch: u64,
+    /// The last vote that became durable since the group started.
+    pub(crate) saved_vote: Arc<Mutex<Option<SavedVote>>>,
+}
+
+/// A vote, and how long the disk needed for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SavedVote {
+    pub(crate) vote: Vote,
+    pub(crate) took: Duration,
+    pub(crate) durable_at: Instant,
 }
 
 /// An entry is damaged here, and no peer could give it.
@@ -328,12 +344,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let begun = real_now();
         let (done, receiver) = completion();
         self.log.save_vote(self.group, vote_to_record(vote), done).map_err(io_error)?;
         if mutant("a vote counts before it is on disk") {
             return Ok(());
         }
-        completed(receiver).await.map_err(io_error)
+        completed(receiver).await.map_err(io_error)?;
+        let durable_at = real_now();
+        *self.saved_vote.lock() = Some(SavedVote { vote: *vote, took: durable_at - begun, durable_at });
+        Ok(())
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -375,8 +395,22 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogIdOf) -> Result<(), io::Error> {
+        let upto = log_id_from_raft(&log_id);
+        let is_durable = self.log.state(self.group).durable >= Some(upto.index)
+            && self.log.log_id(self.group, upto.index) == Some(upto);
+        if is_durable {
+            // Waiting for a slow disk would cost a leader its leadership. A crash before the sync only brings the entries back,
+            // because the log deletes their bytes after later writes.
+            let durable = self.durable.clone();
+            let done: Done = Box::new(move |result| {
+                if let Err(error) = result {
+                    durable.fail(error.to_string());
+                }
+            });
+            return self.log.purge(self.group, upto, done).map_err(io_error);
+        }
         let (done, receiver) = completion();
-        self.log.purge(self.group, log_id_from_raft(&log_id), done).map_err(io_error)?;
+        self.log.purge(self.group, upto, done).map_err(io_error)?;
         completed(receiver).await.map_err(io_error)
     }
 }

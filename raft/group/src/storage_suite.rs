@@ -124,6 +124,7 @@ impl StoreBuilder<TypeConfig, Padded, StateMachine> for Builder {
             applied,
             lost,
             reader_epoch: 0,
+            saved_vote: Arc::default(),
         };
         Ok(((), Padded(store), machine))
     }

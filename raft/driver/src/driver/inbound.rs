@@ -288,8 +288,9 @@ fn on_vote(
 ) -> Result<(), MessageError> {
     let group = message.group;
     let request = messages::vote_request_from_pb(messages::decode(message)?)?;
+    let term = vote_parts(&request.vote).0;
     // No election has term 0. Such a request comes from `Driver::votes`.
-    let entry = if vote_parts(&request.vote).0 == Term(0) && driver.declined.read().contains(&from) {
+    let entry = if term == Term(0) && driver.declined.read().contains(&from) {
         Err("this node declines leadership".to_owned())
     } else {
         driver.voting_entry(group)
@@ -303,10 +304,17 @@ fn on_vote(
                 let refuses = entry.torn.refuses(request.last_log_id.as_ref().map(log_id_from_raft));
                 let answer = match kind {
                     // Others want to know how far the log goes.
-                    MessageKind::PreVote => raft.pre_vote(request).await.map(|mut answer| {
-                        answer.vote_granted &= !refuses && !has_leader;
+                    MessageKind::PreVote => {
+                        let mut answer = raft.pre_vote(request).await;
+                        if let Ok(answer) = &mut answer {
+                            let voter_term = vote_parts(&answer.vote).0;
+                            answer.vote_granted = answer.vote_granted
+                                && !refuses
+                                && !has_leader
+                                && entry.group.allows_campaign(from, term, voter_term).await;
+                        }
                         answer
-                    }),
+                    }
                     _ if refuses => {
                         return reply_vote(group, kind, replier, Err(torn_write::REFUSED.to_owned()));
                     }

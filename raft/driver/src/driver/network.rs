@@ -380,7 +380,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: messages::VoteRequest,
         _option: RPCOption,
     ) -> RpcResult<messages::VoteResponse> {
-        self.ask_vote(MessageKind::PreVote, request).await
+        let term = vote_parts(&request.vote).0;
+        let mut answer = self.ask_vote(MessageKind::PreVote, request).await?;
+        // A peer may not know of the election that this replica awaits, and release 0.3.0 awaits none.
+        if answer.vote_granted
+            && let Some(entry) = self.factory.entry()
+            && let Some(awaited) = entry.group.awaited_candidate()
+        {
+            let (voter_term, voted_for, _) = vote_parts(&answer.vote);
+            answer.vote_granted = voted_for == awaited
+                && entry.group.allows_campaign(self.factory.node, term, voter_term).await;
+        }
+        Ok(answer)
     }
 
     async fn full_snapshot(

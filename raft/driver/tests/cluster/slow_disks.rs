@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use fleetline_log::NodeLog;
 use fleetline_log::memory::MemLog;
-use fleetline_raft_group::{Command, GroupConfig};
+use fleetline_raft_group::{Command, GroupConfig, TypeConfig, log_id_to_raft, vote_from_parts};
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_types::{LogId, NodeId, Term};
+use openraft::raft::VoteRequest;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{TestCluster, TestNode, on_virtual_time};
+use super::{GROUP, TestCluster, TestNode, on_virtual_time};
 
 const SLOW_SYNC: Duration = Duration::from_secs(2);
 
@@ -30,9 +32,11 @@ async fn start(slow_sync: Duration) -> (TestCluster, NodeId) {
         let (log, sync_time) = (node.log.clone(), sync_time.subscribe());
         tokio::spawn(async move {
             loop {
-                let time = *sync_time.borrow();
+                // A sync covers only what was queued when it began.
+                let queued = usize::try_from(log.stats().queued).unwrap();
+                let time = if queued == 0 { ms(1) } else { *sync_time.borrow() };
                 sleep(time).await;
-                log.pump();
+                log.pump_some(queued);
             }
         });
         node.start_group().await;
@@ -65,6 +69,62 @@ fn a_leader_serves_while_its_followers_sync() {
         };
         let (first, ()) = tokio::join!(group.propose(command()), meanwhile);
         first.unwrap();
+    });
+}
+
+#[test]
+fn a_leader_keeps_leading_while_it_purges() {
+    on_virtual_time(async {
+        let (cluster, leader) = start(SLOW_SYNC).await;
+        let group = cluster.nodes[&leader].group();
+        let status = group.status();
+        group.compact(status.applied.unwrap(), SLOW_SYNC * 2).await.unwrap();
+        sleep(SLOW_SYNC * 3).await;
+        for node in cluster.nodes.values() {
+            assert_eq!(node.group().leader(), (Some(leader), status.term));
+        }
+    });
+}
+
+/// The old leader returns while the votes are being saved. It and the other voter could then grant each other's pre-votes.
+#[test]
+fn one_election_replaces_a_silent_leader() {
+    on_virtual_time(async {
+        let (cluster, leader) = start(SLOW_SYNC).await;
+        let term = cluster.nodes[&leader].group().status().term;
+        cluster.network.isolate(leader);
+        sleep(SLOW_SYNC * 2).await;
+        cluster.network.heal_all();
+        sleep(SLOW_SYNC * 5).await;
+        timeout(SLOW_SYNC * 5, cluster.put("a", "2")).await.expect("no leader");
+        for node in cluster.nodes.values() {
+            assert_eq!(node.group().status().term, Term(term.0 + 1));
+        }
+    });
+}
+
+/// A candidate's timeout has expired when its own vote is saved, so it sends its next pre-vote together with its vote request.
+#[test]
+fn a_pre_vote_that_overtakes_its_vote_request_does_not_count() {
+    on_virtual_time(async {
+        let (cluster, leader) = start(SLOW_SYNC).await;
+        let (id, node) = cluster.nodes.iter().find(|(id, _)| **id != leader).unwrap();
+        let (voter, candidate) = (node.group(), NodeId(9));
+        let term = voter.status().term;
+        let (next, after_next) = (Term(term.0 + 1), Term(term.0 + 2));
+        cluster.network.isolate(*id);
+        sleep(SLOW_SYNC).await;
+        assert!(voter.allows_campaign(candidate, after_next, term).await, "no vote request follows");
+
+        let last = node.log.state(GROUP).last.map(log_id_to_raft);
+        let request = VoteRequest::<TypeConfig>::new(vote_from_parts(next, candidate, false), last);
+        let (is_allowed, answer) =
+            tokio::join!(voter.allows_campaign(candidate, after_next, term), voter.raft().vote(request));
+        assert!(!is_allowed && answer.unwrap().vote_granted);
+        assert!(voter.allows_campaign(candidate, after_next, next).await);
+        assert!(!voter.allows_campaign(leader, after_next, next).await);
+        sleep(SLOW_SYNC * 4).await;
+        assert!(voter.allows_campaign(leader, after_next, next).await);
     });
 }
 

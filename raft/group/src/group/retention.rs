@@ -25,7 +25,7 @@ impl Group {
     }
 
     /// Moves the logical purge point up to `upto`, which the state store must have flushed: a start applies
-    /// again what comes behind that.
+    /// again what comes behind that. The new point becomes durable with the log's next sync.
     pub async fn compact(&self, upto: LogIndex, time_limit: Duration) -> Result<(), GroupError> {
         let raft_error = |error: &dyn fmt::Display| GroupError::Raft(error.to_string());
         self.raft.trigger().snapshot().await.map_err(|e| raft_error(&e))?;

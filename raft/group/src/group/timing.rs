@@ -1,5 +1,5 @@
-//! Adapts a group to slow links and disks. Round trips slow its clock (`clock.rs`), heartbeats don't wait for syncs, and its
-//! leader reports when it has no majority.
+//! Adapts a group to slow links and disks. Round trips slow its clock (`clock.rs`), heartbeats don't wait for syncs, an
+//! election gets the time that its votes need, and its leader reports when it has no majority.
 //!
 //! `raft/driver` reports round trips and messages from the leader. `broker/node` asks for its health report.
 //!
@@ -23,6 +23,9 @@ use crate::runtime::sleep_until_tick;
 /// A replica confirms no heartbeats before its sync once its log has been stuck for this long. Otherwise a leader whose majority
 /// needs a stalled disk would accept proposals without limit, and would not report that it can't commit them.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(15);
+/// After a replica has saved a vote, the election gets this multiple of the time that saving took. Up to two more votes are
+/// saved before the winner's first heartbeat: that of a voter, and the winner's committed vote.
+const ELECTION_VOTE_SAVES: u32 = 3;
 
 /// The clock of a group, and what depends on real time.
 #[derive(Debug)]
@@ -87,6 +90,34 @@ impl Group {
             && state.durable < state.last.map(|last| last.index)
             && named.is_none_or(is_durable)
             && self.timing.note_sync_wait(leader.0, state.durable) < SYNC_WAIT_MAX
+    }
+
+    /// The candidate whose election may still be waiting for disks, judging by how long this replica needed to save its vote.
+    /// On a fast disk, that time ends long before the election timeout.
+    pub fn awaited_candidate(&self) -> Option<NodeId> {
+        let saved = (*self.log_store.saved_vote.lock())?;
+        let (_, candidate, is_committed) = vote_parts(&saved.vote);
+        // The winner keeps waiting, because its followers must save the committed vote before they answer it.
+        let follows = is_committed && candidate != self.node;
+        let wait = (saved.took * ELECTION_VOTE_SAVES).min(self.timing.clock.reply_timeout);
+        (!follows && saved.durable_at.elapsed() < wait).then_some(candidate)
+    }
+
+    /// Whether a pre-vote may count that `candidate` has requested for `term`, and that a replica in `voter_term` has granted.
+    ///
+    /// openraft's election timeout runs while votes are saved. On slow disks, each replica would therefore begin the next election
+    /// before the winner can announce itself, without end. So only the awaited candidate may start over, and only once the voter
+    /// has saved the term of its previous attempt or has not been asked to.
+    pub async fn allows_campaign(&self, candidate: NodeId, term: Term, voter_term: Term) -> bool {
+        match self.awaited_candidate() {
+            Some(awaited) if awaited != candidate => return false,
+            None if term.0 <= voter_term.0.saturating_add(1) => return true,
+            _ => {}
+        }
+        // The pre-vote may have overtaken the candidate's vote request, or the answer with which the candidate wins.
+        tokio::time::sleep(self.heartbeat_interval()).await;
+        let vote = self.log.state(self.group).vote.and_then(|record| vote_from_record(&record).ok());
+        vote.is_none_or(|vote| vote_parts(&vote).0 <= voter_term)
     }
 
     /// The real time that a timer of this length takes in this group now. It is longer while peers answer slowly.
