@@ -30,10 +30,10 @@ pub mod oidc;
 pub mod peer;
 pub mod policy;
 mod principal;
-mod query;
 pub mod revocation;
 pub mod route;
 pub mod settings;
+mod typed_parameters;
 
 pub use action::{Action, Rule};
 pub use error::LoginError;

@@ -15,13 +15,13 @@
 //! Not here: logins of devices.
 
 mod claims;
-mod discovery;
 pub mod flow;
-mod jwks;
+mod keys_and_discovery;
 mod requests;
 mod roles;
 pub mod session;
 mod setting;
+mod signatures;
 #[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
 #[cfg(test)]
@@ -32,7 +32,7 @@ use crate::error::LoginError;
 use crate::settings::AccessSettings;
 
 pub use claims::{Claims, ClientIdentity, Identity, LEEWAY_SECS, claimed_caller, jwt};
-pub use discovery::Issuer;
+pub use keys_and_discovery::Issuer;
 pub use roles::Role;
 pub use setting::{Clients, People, SIGN_IN, Services, SignIn};
 
@@ -57,7 +57,10 @@ pub async fn fetch_keys(
     }
     match text.map(claims::parse) {
         Some(Ok((token, claims))) if claims.is_from_provider(settings) => {
-            settings.issuer().ensure_key(discovery::Provider::of(settings), token.key_id(), now_ms).await
+            settings
+                .issuer()
+                .ensure_key(keys_and_discovery::Provider::of(settings), token.key_id(), now_ms)
+                .await
         }
         _ => Ok(()),
     }
@@ -77,7 +80,7 @@ pub async fn check_provider(settings: &dyn AccessSettings) -> Result<(), String>
 
 /// Whether the provider has refused the setting's client ID or secret within the last hour, and has issued no tokens since.
 pub fn is_client_refused(settings: &dyn AccessSettings, now_ms: u64) -> bool {
-    settings.issuer().is_client_refused(discovery::Provider::of(settings), now_ms)
+    settings.issuer().is_client_refused(keys_and_discovery::Provider::of(settings), now_ms)
 }
 
 /// Validates the token of a service or a user with the cached keys.
@@ -124,7 +127,7 @@ fn verified_claims(settings: &dyn AccessSettings, text: &str) -> Result<Claims, 
     }
     let (token, claims) = claims::parse(text)?;
     if claims.is_from_provider(settings) {
-        settings.issuer().verify(discovery::Provider::of(settings), &token)?;
+        settings.issuer().verify(keys_and_discovery::Provider::of(settings), &token)?;
     } else if !(claims.is_session() && session::is_signed(settings, &token)) {
         return Err(LoginError::Issuer);
     }

@@ -20,7 +20,7 @@ use thiserror::Error;
 use crate::action::Action;
 use crate::audit::Kind;
 use crate::principal::Resource;
-pub use crate::query::{InvalidParameter, Query};
+pub use crate::typed_parameters::{InvalidParameter, Query};
 
 /// The method of a route that accepts every method.
 pub const ANY_METHOD: &str = "any";

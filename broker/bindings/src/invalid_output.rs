@@ -1,6 +1,6 @@
 //! The error of an output that can never be applied.
 
-use fleetline_devices::{DeviceError, limits};
+use fleetline_devices::{DeviceError, level_limits};
 
 /// Why an output is invalid. The author of the function or workflow must change it.
 #[derive(Debug, thiserror::Error)]
@@ -45,8 +45,8 @@ pub enum InvalidOutput {
     /// The changes don't fit into one commit.
     #[error(
         "the effects are {changes} changes of {bytes} bytes, and at most {} of {} bytes fit into one commit",
-        limits::BULK_MAX,
-        limits::COMMIT_BYTES_MAX
+        level_limits::BULK_MAX,
+        level_limits::COMMIT_BYTES_MAX
     )]
     CommitTooLarge {
         /// The number of changes.

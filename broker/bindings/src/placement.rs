@@ -15,7 +15,7 @@
 
 use fleetline_devices::{
     AckMode, CommandRow, Commit, Condition, DeviceCommand, DeviceKey, Emit, EventRow, Op, PatchTwin,
-    Property, SendCommand, SystemPropertyRow, endpoints, limits,
+    Property, SendCommand, SystemPropertyRow, endpoints, level_limits,
 };
 use fleetline_hub::devices::record_origin::{EVENT_HUB_PROPERTY, OUTPUT_SOURCE};
 use fleetline_hub::named_streams::NamedStream;
@@ -319,7 +319,7 @@ fn patch_twin(twin: TwinEffect) -> Op {
 
 /// Whether this many changes with this many bytes fit into one commit.
 pub fn fits(count: usize, bytes: usize) -> bool {
-    count <= limits::BULK_MAX && bytes + COMMIT_SPARE <= limits::COMMIT_BYTES_MAX
+    count <= level_limits::BULK_MAX && bytes + COMMIT_SPARE <= level_limits::COMMIT_BYTES_MAX
 }
 
 /// An upper limit for the size of a change in a commit.
@@ -330,9 +330,9 @@ pub fn size(op: &Op) -> usize {
 
 /// The fraction of a commit's limits that is used; more than 1 if it doesn't fit.
 pub fn share(commit: &Commit) -> f64 {
-    let count = commit.changes.ops.len() as f64 / limits::BULK_MAX as f64;
+    let count = commit.changes.ops.len() as f64 / level_limits::BULK_MAX as f64;
     let bytes = prost::Message::encoded_len(commit) + COMMIT_SPARE;
-    count.max(bytes as f64 / limits::COMMIT_BYTES_MAX as f64)
+    count.max(bytes as f64 / level_limits::COMMIT_BYTES_MAX as f64)
 }
 
 /// Checks a commit against its limits.
@@ -493,7 +493,7 @@ mod tests {
     #[test]
     fn what_can_never_be_done_is_an_error() {
         let large = Effect::Event(EventEffect {
-            body: vec![0; limits::MESSAGE_MAX + 1].into(),
+            body: vec![0; level_limits::MESSAGE_MAX + 1].into(),
             ..EventEffect::default()
         });
         assert!(CAUSE.place(vec![large]).is_err());
@@ -502,6 +502,6 @@ mod tests {
             ..CommandEffect::default()
         }));
         assert!(CAUSE.place(vec![ack]).is_err());
-        assert!(!fits(limits::BULK_MAX + 1, 0) && !fits(1, limits::COMMIT_BYTES_MAX));
+        assert!(!fits(level_limits::BULK_MAX + 1, 0) && !fits(1, level_limits::COMMIT_BYTES_MAX));
     }
 }

@@ -1,7 +1,7 @@
 //! The hub's name, which all nodes share. It appears in connection strings, tokens and certificates.
 //!
 //! The name is a hub setting. The first node that has a name stores it, and joining nodes adopt it, so a device's connection
-//! string is valid on every node. `wiring/registration.rs` proposes the result of [`next`], and all other code reads
+//! string is valid on every node. `wiring/node_announcement.rs` proposes the result of [`next`], and all other code reads
 //! [`HubName`].
 //!
 //! Invariant: former names stay valid, up to [`FORMER_MAX`]. So changing the option `hub_name`, even by mistake, locks no

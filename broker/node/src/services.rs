@@ -7,9 +7,9 @@
 mod console_feed;
 mod console_meters;
 mod console_peers;
+mod external_failures;
 mod mqtt_output;
 mod oidc_provider;
-mod outside;
 mod public_keys;
 mod route_topics;
 mod signalr_output;
@@ -89,7 +89,7 @@ impl NodeServices {
             ports,
             driver,
         } = parts;
-        let outside_services = outside::OutsideServices::new(driver.node(), outside_store);
+        let outside_services = external_failures::OutsideServices::new(driver.node(), outside_store);
         let realtime =
             Realtime::new(cluster.clone(), RealtimeOptions::new(endpoint(&config.hub_host(), ports)));
         let functions = Functions::new(

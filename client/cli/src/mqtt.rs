@@ -5,7 +5,7 @@
 mod clients;
 mod import;
 mod rules;
-mod session;
+mod sessions;
 mod stored;
 mod try_it;
 
@@ -13,7 +13,6 @@ use std::io::Read;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use fleetline_iothub::time::format_time;
 use fleetline_saved::escape;
 use http::Method;
 use serde_json::Value;
@@ -52,7 +51,7 @@ or changes. Without --acl, new clients may use all topics.")]
     Public(Box<MqttCommand>),
     /// Disconnects a client, or deletes its session.
     #[command(subcommand)]
-    Session(session::SessionCommand),
+    Session(sessions::SessionCommand),
     /// Lists, sets and removes topic rules, which spread the topics below one prefix over the partitions.
     #[command(subcommand)]
     Rule(MqttRuleCommand),
@@ -122,46 +121,14 @@ pub(crate) async fn run(context: &ContextArgs, args: MqttArgs) -> Result<(), Cli
         AnyCommand::Client(command) => return clients::run(&mut rest, &args.hub, context, command).await,
         AnyCommand::Import(import) => return import::run(&mut rest, &import).await,
         AnyCommand::Public(command) => *command,
-        AnyCommand::Session(command) => return session::run(&mut rest, command).await,
+        AnyCommand::Session(command) => return sessions::run(&mut rest, command).await,
         AnyCommand::Rule(command) => return rules::run(&mut rest, command).await,
     };
     match command {
         MqttCommand::Client(command) => {
             clients::run(&mut rest, &args.hub, context, ClientCommand::Basic(Box::new(command))).await
         }
-        MqttCommand::Sessions { from } => {
-            let call = Call::new(Method::GET, &["hub", "mqtt", "sessions"]).query("from", &from);
-            for row in rest.call(call).await?.json()?.as_array().into_iter().flatten() {
-                let place = match (row["node"].as_u64(), row["endedMs"].as_u64()) {
-                    (Some(node), _) => format!("at node {node}"),
-                    (None, ended) => format!("away since {}", format_time(ended.unwrap_or_default())),
-                };
-                let filters = session::filters(row);
-                let behind = match row["behind"].as_u64() {
-                    Some(count) if row["behindIncomplete"] == true => format!("{count}+ behind"),
-                    None | Some(0) => String::new(),
-                    Some(count) => format!("{count} behind"),
-                };
-                let client = escape::line(row["client"].as_str().unwrap_or_default());
-                say!("{client:<24} {place:<36} {behind:<14} {filters}");
-                if let Some(count @ 1..) = row["behindShared"].as_u64() {
-                    say!("  {count} of these wait for any member of its shared subscriptions");
-                }
-                if row["lostMessages"] == true {
-                    say!(
-                        "  it has lost messages: see maxQueuedMessages and maxQueuedBytes in the setting `mqtt`"
-                    );
-                }
-                if let Some(addresses) = row["contestedBy"].as_array() {
-                    let addresses =
-                        addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" and ");
-                    say!(
-                        "  two clients keep taking over this id, from {addresses}: give each client its own id"
-                    );
-                }
-            }
-            Ok(())
-        }
+        MqttCommand::Sessions { from } => sessions::list(&mut rest, &from).await,
         MqttCommand::Slow => slow(&mut rest).await,
         MqttCommand::Retained { filter } => list_retained(&mut rest, &filter).await,
         MqttCommand::Subscribe { filter, retained, count } => {

@@ -20,15 +20,15 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use crate::backoff::Backoff;
-use crate::batching::BATCH_BYTES_MAX;
+use crate::batch_format::BATCH_BYTES_MAX;
 use crate::credentials::Credentials;
 use crate::error::ClientError;
 use crate::first_success::first_success;
 use crate::frames::StreamEnd;
 use crate::node_connection::{CallError, Entry, Link, NewStream, NodeConnection, answer_within};
-use crate::obstacle::{Obstacle, is_certificate_refusal};
 use crate::options::ClientOptions;
 use crate::read_window::LargeWindows;
+use crate::retry_cause::{Obstacle, is_certificate_refusal};
 use crate::stream_identity::KnownStreams;
 
 /// The least time between two fetches of metadata.

@@ -19,13 +19,13 @@ use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::batching::Opened;
+use crate::batch_format::Opened;
 use crate::cluster::{Cluster, Route, Target};
 use crate::frames::{FrameReader, StreamEnd};
 use crate::node_connection::{CallError, Lane, NewStream};
-use crate::obstacle::{Obstacle, names_certificate_refusal};
 use crate::read_window::ReadWindow;
 use crate::record::{ReceivedRecord, Records};
+use crate::retry_cause::{Obstacle, names_certificate_refusal};
 use crate::stall_detection::StallDetector;
 
 /// A stream that waited this long at the end of the partition counts as served without a batch.

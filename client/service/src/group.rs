@@ -3,7 +3,7 @@
 //!
 //! [`GroupConsumer`] is the application's handle. One background task (`member`) talks to the group's coordinator,
 //! and one task per owned partition (`reader`) claims and reads it. They share `ownership` and one bounded channel of
-//! batches. [`GroupMember`] adds a task that stores checkpoints (`marks`).
+//! batches. [`GroupMember`] adds a task that stores checkpoints (`checkpoints`).
 //!
 //! ```text
 //!              claimed             revoked by the          application calls
@@ -16,15 +16,15 @@
 //! again, possibly by another member. A checkpoint from a replaced owner is refused (fenced), so it cannot move the
 //! group back.
 
+mod checkpoints;
 mod context;
 mod events;
-mod marks;
 mod member;
 mod options;
 mod ownership;
 mod reader;
 mod start;
-mod trouble;
+mod task_failures;
 
 use std::sync::Arc;
 
@@ -199,7 +199,7 @@ impl GroupMember {
         let context = Context::new(client.cluster.clone(), client.scope.clone(), group.to_owned(), options);
         let consumer = GroupConsumer::start(context).await?;
         let mut marks = JoinSet::new();
-        marks.spawn(marks::store_periodically(consumer.context.clone()));
+        marks.spawn(checkpoints::store_periodically(consumer.context.clone()));
         Ok(GroupMember { consumer, marks })
     }
 
@@ -245,7 +245,7 @@ impl GroupMember {
     /// can't be notified.
     pub async fn leave(mut self) -> Result<(), GroupError> {
         self.marks.abort_all();
-        let stored = marks::store_all(&self.consumer.context).await;
+        let stored = checkpoints::store_all(&self.consumer.context).await;
         self.consumer.leave().await?;
         Ok(stored?)
     }

@@ -31,7 +31,7 @@
 
 mod admin;
 mod backoff;
-mod batching;
+mod batch_format;
 mod cluster;
 mod consumer;
 mod credentials;
@@ -40,12 +40,12 @@ mod first_success;
 mod frames;
 mod group;
 mod node_connection;
-mod obstacle;
 mod options;
 mod placement_admin;
 mod producer;
 mod read_window;
 mod record;
+mod retry_cause;
 mod scope;
 mod stall_detection;
 mod stream_identity;

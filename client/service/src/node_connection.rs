@@ -35,7 +35,7 @@ use thiserror::Error;
 use tokio::io::Interest;
 
 use crate::backoff::Backoff;
-use crate::batching::BATCH_BYTES_MAX;
+use crate::batch_format::BATCH_BYTES_MAX;
 use crate::credentials::Credentials;
 use crate::first_success::first_success;
 use crate::frames::{FrameReader, StreamEnd};

@@ -4,11 +4,11 @@
 //! all slots are taken, records accumulate in the next batch. A single record therefore has low latency, and a high
 //! rate produces large batches.
 //!
-//! [`Producer`] is the entry point. `queue` holds the waiting records, `pipeline` runs one task per partition,
-//! `outcome` completes the receipts, and `batching` encodes the batches.
+//! [`Producer`] is the entry point. `queue` holds the waiting records, `batch_sender` runs one task per partition,
+//! `outcome` completes the receipts, and `batch_format` encodes the batches.
 
+mod batch_sender;
 mod outcome;
-mod pipeline;
 mod queue;
 
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_types::{PartitionId, ProducerId};
 
-use crate::batching;
-pub use crate::batching::Compression;
+use crate::batch_format;
+pub use crate::batch_format::Compression;
 use crate::cluster::Cluster;
 use crate::error::{ClientError, SendError};
 use crate::options::OptionsError;
 use crate::record::Record;
 use crate::scope::Scope;
+use batch_sender::Pipeline;
 pub use outcome::{BatchReceipt, Position, Positions, SendReceipt};
-use pipeline::Pipeline;
 use queue::Queue;
 
 /// The number of a producer's batches that a partition can deduplicate. With more in flight, a batch could be stored
@@ -70,8 +70,8 @@ impl ProducerOptions {
         if !(1..=BATCHES_IN_FLIGHT_MAX).contains(&self.batches_in_flight) {
             return invalid(format!("batches_in_flight {} is not in 1 to 8", self.batches_in_flight));
         }
-        if !(1024..=batching::BATCH_BYTES_MAX).contains(&self.batch_bytes) {
-            let max = batching::BATCH_BYTES_MAX;
+        if !(1024..=batch_format::BATCH_BYTES_MAX).contains(&self.batch_bytes) {
+            let max = batch_format::BATCH_BYTES_MAX;
             return invalid(format!("batch_bytes {} is not in 1024 to {max}", self.batch_bytes));
         }
         Ok(())
@@ -147,8 +147,8 @@ impl Producer {
 
     /// Finds every reason why a record can never be sent.
     fn check(&self, record: &Record<'_>) -> Result<(), String> {
-        batching::check(record)?;
-        if !batching::fits(batching::room_of(record), self.inner.batch_bytes_max) {
+        batch_format::check(record)?;
+        if !batch_format::fits(batch_format::room_of(record), self.inner.batch_bytes_max) {
             // It may still fit, for example after compression.
             self.build_alone(record)?;
         }
@@ -156,15 +156,15 @@ impl Producer {
     }
 
     fn build_alone(&self, record: &Record<'_>) -> Result<Bytes, String> {
-        batching::build_alone(record, self.inner.options.compression, self.inner.batch_bytes_max)
+        batch_format::build_alone(record, self.inner.options.compression, self.inner.batch_bytes_max)
     }
 
     /// Queues a record that has passed [`Producer::check`].
     async fn send_checked(&self, record: Record<'_>) -> Result<SendReceipt, SendError> {
         let queue = self.queue(self.partition_of(record.device))?;
-        let bytes = batching::room_of(&record);
+        let bytes = batch_format::room_of(&record);
         let room = self.take_room(queue, bytes).await;
-        if batching::fits(bytes, self.inner.options.batch_bytes) {
+        if batch_format::fits(bytes, self.inner.options.batch_bytes) {
             return queue.push(&record, room);
         }
         let batch = self.build_alone(&record).inspect_err(|_| queue.room.add_permits(room));
@@ -230,7 +230,7 @@ impl Producer {
     /// [`SendError::Failed`] when it is no batch, too large, or the partition does not exist.
     pub async fn send_batch(&self, partition: PartitionId, batch: Bytes) -> Result<BatchReceipt, SendError> {
         let queue = self.queue(self.inner.scope.resolve(partition))?;
-        let count = batching::count_of(&batch).map_err(SendError::Failed)?;
+        let count = batch_format::count_of(&batch).map_err(SendError::Failed)?;
         let (bytes, max) = (batch.len(), self.inner.batch_bytes_max);
         if bytes > max {
             return Err(SendError::Failed(format!("batch of {bytes} bytes is over the limit of {max}")));

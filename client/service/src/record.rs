@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fleetline_types::{Offset, TimestampMs};
 
-use crate::batching::{Opened, RawRecords};
+use crate::batch_format::{Opened, RawRecords};
 
 /// A record to send. Borrowed: it is copied once, into the batch that it joins.
 #[derive(Clone, Copy, Debug)]

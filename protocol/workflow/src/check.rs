@@ -16,7 +16,7 @@ use fleetline_expression::{Context, Object, Source, Template, Value};
 use crate::connectors::ConnectionKind;
 use crate::host::Secrets;
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX, WORKFLOWS_MAX, measure};
-use crate::plan::notes::{Note, Notes, Place};
+use crate::plan::diagnostics::{Note, Notes, Place};
 use crate::plan::{Plan, Stored};
 use crate::project::{Problem, Project, WorkflowFile};
 use crate::trigger::Trigger;

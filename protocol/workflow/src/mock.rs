@@ -11,7 +11,7 @@ use crate::history::History;
 use crate::host::{Host, Secrets};
 use crate::journal::Firing;
 use crate::limits::{JOURNAL_BYTES_MAX, MOCK_OPERATIONS_MAX, duration, number};
-use crate::plan::notes::suggestion;
+use crate::plan::diagnostics::suggestion;
 use crate::run::{Input, Run, Turn};
 use crate::step::{Failure, StepId};
 use crate::trigger::TriggerKind;

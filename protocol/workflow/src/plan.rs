@@ -6,16 +6,16 @@
 //! Not here: triggers, and the checks that depend on an app or a hub (`check`). A stored plan is not checked again.
 
 pub(crate) mod action;
-pub(crate) mod notes;
-pub(crate) mod outside;
+pub(crate) mod diagnostics;
+pub(crate) mod external_calls;
 mod reader;
 mod secrecy;
 
 use std::collections::BTreeMap;
 
 use action::{Action, Kind, Variable};
+use diagnostics::Notes;
 use fleetline_expression::{Object, Source, Template, Value};
-use notes::Notes;
 use serde::{Deserialize, Serialize};
 
 use crate::host::Secrets;

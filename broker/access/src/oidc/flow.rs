@@ -26,7 +26,7 @@ use tracing::{debug, warn};
 #[doc(hidden)]
 pub use self::compat::finish;
 use super::claims::{self, Claims};
-use super::discovery::{Metadata, Provider};
+use super::keys_and_discovery::{Metadata, Provider};
 use super::requests::{RequestError, is_temporary, secure_url};
 use super::session::{self, LIFETIME_MAX_SECS, Person, Renewal, SessionKey};
 use super::user_info::UserClaims;

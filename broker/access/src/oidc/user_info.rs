@@ -13,7 +13,7 @@
 use tracing::warn;
 
 use super::claims::{self, Claims};
-use super::discovery::{Metadata, Provider};
+use super::keys_and_discovery::{Metadata, Provider};
 use super::requests::{RequestError, is_temporary};
 use super::roles::Role;
 use crate::settings::AccessSettings;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_devices::{Bulk, BulkItem, CloseSession, Op, limits};
+use fleetline_devices::{Bulk, BulkItem, CloseSession, Op, level_limits};
 use fleetline_types::{Backoff, PartitionId};
 use parking_lot::Mutex;
 
@@ -64,7 +64,7 @@ impl PendingDisconnects {
             waiting.remove(&partition);
             return None;
         }
-        let first = closes.iter().take(limits::BULK_MAX);
+        let first = closes.iter().take(level_limits::BULK_MAX);
         Some(first.map(|(connection, close)| (*connection, close.clone())).collect())
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fleetline_devices::limits::QUEUE_MAX;
+use fleetline_devices::level_limits::QUEUE_MAX;
 use fleetline_devices::{CommandRow, DesiredChange, SessionOpened};
 use fleetline_twins::PropertyNames;
 use serde_json::Value;

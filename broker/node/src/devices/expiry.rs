@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_devices::{ConnectionPlace, DeviceCommand, DeviceKey, ExpireCommands, Op, Page, limits};
+use fleetline_devices::{ConnectionPlace, DeviceCommand, DeviceKey, ExpireCommands, Op, Page, level_limits};
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
 use fleetline_partition::Partition;
@@ -104,7 +104,7 @@ impl NodeDevices {
         }
         let page = partition.devices().queues(&expiry.from, QUEUES_SCANNED).map_err(state)?;
         let began = self.clock.doubted_start().map_or(0, |began| began.0);
-        for keys in expiry.take(applied, page, now, began).chunks(limits::BULK_MAX) {
+        for keys in expiry.take(applied, page, now, began).chunks(level_limits::BULK_MAX) {
             let op = Op::ExpireCommands(ExpireCommands { keys: keys.to_vec() });
             partition.change_devices(DeviceCommand::new(op)).await?;
         }

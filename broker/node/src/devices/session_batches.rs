@@ -219,7 +219,7 @@ fn has_no_commands(state: &Answers<'_>, key: &DeviceKey) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_devices::{Ask, CloseSession, Proof, limits};
+    use fleetline_devices::{Ask, CloseSession, Proof, level_limits};
     use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 
     use super::*;
@@ -241,7 +241,7 @@ mod tests {
         let hub = MemoryHub::new(MemoryOptions::default());
         let [first, bad, last] = ["first", "bad", "last"].map(|device| create(&hub, device));
         let mut too_long = login(&bad);
-        too_long.open.model_id = "m".repeat(limits::TEXT_BYTES_MAX + 1);
+        too_long.open.model_id = "m".repeat(level_limits::TEXT_BYTES_MAX + 1);
         let stale = CloseSession { key: bad.clone(), epoch: 1, ..CloseSession::default() };
         let requests = vec![
             Request::Connect(login(&first)),

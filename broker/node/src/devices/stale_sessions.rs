@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_devices::{Bulk, BulkItem, CloseSession, DeviceCommand, DeviceKey, Op, SessionRow, limits};
+use fleetline_devices::{
+    Bulk, BulkItem, CloseSession, DeviceCommand, DeviceKey, Op, SessionRow, level_limits,
+};
 use fleetline_hub::stream::HubError;
 use fleetline_partition::Partition;
 use fleetline_types::NodeId;
@@ -66,7 +68,7 @@ impl NodeDevices {
         if !ops.is_empty() {
             tracing::info!(partition = %partition.id(), count = ops.len(), "ending sessions that have no connection");
         }
-        for ops in ops.chunks(limits::BULK_MAX) {
+        for ops in ops.chunks(level_limits::BULK_MAX) {
             partition.change_devices(DeviceCommand::new(Op::Bulk(Bulk { ops: ops.to_vec() }))).await?;
         }
         pass.again = Some(now + if page.next.is_some() { PAGE_INTERVAL } else { SCAN_INTERVAL });

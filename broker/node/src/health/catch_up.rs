@@ -2,7 +2,7 @@
 //!
 //! `readiness` repeats [`CatchUp::attempt`] until it succeeds:
 //!
-//! 1. The node exchanges data with every live peer (`greeting`).
+//! 1. The node exchanges data with every live peer (`peer_contact`).
 //! 2. It has taken the place of a node that lost its disk here, if it was started with seeds.
 //! 3. In the control group and in each of its partitions, it has applied what the leader had when it was asked, and it
 //!    votes if it is meant to.
@@ -25,7 +25,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use crate::control_group::{Control, covers};
-use crate::membership::greeting::greet_all;
+use crate::membership::peer_contact::greet_all;
 use crate::replicas::LocalReplicas;
 
 #[cfg(test)]

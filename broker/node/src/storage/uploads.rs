@@ -55,7 +55,7 @@ pub(crate) async fn open(config: &NodeConfig, data: &DataDir, is_new: bool) -> R
     let invalid = |error: String| NodeError::Config(format!("objects = {place}: {error}"));
     let opened = if is_new { Some(open_checked(place).await.map_err(invalid)?) } else { None };
     let monitored = Arc::new(MonitoredStore::new(place.clone(), SYNCED_FROM_BYTES, opened));
-    // `services/outside.rs` reports a failure, and tries again.
+    // `services/external_failures.rs` reports a failure, and tries again.
     let is_open = matches!(tokio::time::timeout(OPEN_TIMEOUT, monitored.open()).await, Ok(Ok(_)));
     let store: Store = monitored.clone();
     let outside = Some(monitored);

@@ -14,8 +14,8 @@ use prost::Message;
 use crate::devices::{NodeDevices, StatusRequest};
 use crate::hub::admin::Admin;
 use crate::hub::forwarding::ForwardingHub;
-use crate::membership::greeting;
 use crate::membership::membership_check::MembershipCheck;
+use crate::membership::peer_contact;
 use crate::peer_operation;
 use crate::placement::conditions::NodeConditions;
 use crate::repair::replica_comparison::ReplicaComparison;
@@ -87,7 +87,7 @@ impl PeerService for PeerCalls {
             peer_operation::MEMBER => self.membership.on_call(from).await,
             peer_operation::GREET => {
                 let driver = self.driver.upgrade().ok_or("the node is stopping")?;
-                greeting::answer(&driver, from, &body).await
+                peer_contact::answer(&driver, from, &body).await
             }
             peer_operation::DIGEST => self.compare.on_digest(partition()?, body).await,
             peer_operation::DIFFERS => self.compare.on_differs(from, partition()?).await,

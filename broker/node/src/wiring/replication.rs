@@ -23,7 +23,7 @@ use crate::control_group::Control;
 use crate::error::NodeError;
 use crate::health::lost_data;
 use crate::membership::cloned_data_dir::{self, RejectingPeers};
-use crate::membership::greeting;
+use crate::membership::peer_contact;
 use crate::memory::sizes::Sizes;
 use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
@@ -101,7 +101,7 @@ impl Replication {
             crate::addresses::name_in_logs(NodeId(*peer), address);
             driver.transport().set_peer(NodeId(*peer), PeerAddress { address: address.clone() });
         }
-        greeting::load_addresses(&driver, &data);
+        peer_contact::load_addresses(&driver, &data);
         let clock = Arc::new(HubTime::of_node(clock, driver.store().as_ref(), identity.partitions));
         let hosting = LocalReplicas::new(
             driver.clone(),

@@ -12,7 +12,7 @@ use crate::health::readiness::{self, Readiness};
 use crate::hub::NodeHub;
 use crate::maintenance::supervisor::Supervisor;
 use crate::maintenance::{log_cache, log_checkpoints, retained_messages, retention};
-use crate::membership::{greeting, removed_node};
+use crate::membership::{peer_contact, removed_node};
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates;
 use crate::placement::planner::Planner;
@@ -22,7 +22,7 @@ use crate::recovery;
 use crate::repair::scrub::Scrubber;
 use crate::storage::data_dir::FrontPorts;
 use crate::wiring::client_context::ClientContext;
-use crate::wiring::registration::Registration;
+use crate::wiring::node_announcement::Registration;
 use crate::wiring::replication::Replication;
 
 /// The tasks run until the returned set is dropped.
@@ -103,7 +103,7 @@ pub(super) fn start(
     ));
     let former = removed_node::former_data(data, &identity.cluster, node.memory.era());
     tasks.spawn(removed_node::delete_when_replicated(former, driver.clone(), control.clone()));
-    tasks.spawn(greeting::save_addresses(driver.clone(), data.clone()));
+    tasks.spawn(peer_contact::save_addresses(driver.clone(), data.clone()));
     tasks.spawn(register(node, admin.readiness.clone(), cluster, ports, operations));
 
     let catch_up = CatchUp::new(driver.clone(), control.clone(), hosting.clone(), config);

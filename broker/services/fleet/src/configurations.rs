@@ -3,7 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `document` | the stored form of a configuration, and the checks of a request |
-//! | `wanted` | what a twin should contain, as a pure function of the configurations and the twin |
+//! | `twin_changes` | what a twin should contain, as a pure function of the configurations and the twin |
 //! | `partition` | a partition leader's work: a pass for each changed configuration, and the follower |
 //! | `changed_devices` | the follower's reaction to a changed device |
 //! | `housekeeping` | the catalog leader's work: finishing deletions, and finding refused configurations |
@@ -23,7 +23,7 @@ mod paths;
 mod routes;
 #[cfg(test)]
 mod tests;
-mod wanted;
+mod twin_changes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ use crate::fleet::Fleet;
 pub(crate) use changed_devices::DELAYED;
 pub(crate) use document::CONFIGURATIONS;
 use document::Configuration;
-use wanted::Definitions;
+use twin_changes::Definitions;
 
 /// The service of one node.
 pub(crate) struct Configurations {

@@ -27,8 +27,8 @@ mod downloads;
 mod files;
 pub(crate) mod model;
 mod partition;
-mod progress;
 mod rollouts;
+mod stop_conditions;
 #[cfg(test)]
 mod tests;
 mod twin;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_batch::RecordView;
-use fleetline_devices::limits::BULK_MAX;
+use fleetline_devices::level_limits::BULK_MAX;
 use fleetline_devices::{Bulk, BulkItem, DeviceReply, DeviceView, Op};
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;

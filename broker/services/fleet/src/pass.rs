@@ -26,7 +26,7 @@ use crate::fleet::Fleet;
 pub(crate) const POSITIONS: Table<Position> = Table::new("fleet/pass/", Codec::protobuf());
 
 /// The changes of one step, beside its guard.
-pub(crate) const STEP_OPS_MAX: usize = fleetline_devices::limits::BULK_MAX - 1;
+pub(crate) const STEP_OPS_MAX: usize = fleetline_devices::level_limits::BULK_MAX - 1;
 /// The first step is small, and doesn't wait for other partitions. So a pass over a few devices ends in all partitions at once.
 const FIRST_STEP_DEVICES: usize = 16;
 /// The size of a step, unless its first device alone needs more.

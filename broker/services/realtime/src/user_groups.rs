@@ -22,9 +22,9 @@ pub(crate) const BY_NAME: Table<Memberships> = Table::new("rt/u/", Codec::protob
 /// The groups of users whose IDs are too long for a document's name, by `hub/` and the SHA-256 hash of the ID.
 pub(crate) const BY_HASH: Table<Memberships> = Table::new("rt/h/", Codec::protobuf()).ignoring_undecodable();
 /// Bytes of a document's name, as the devices' crate has it.
-const NAME_MAX: usize = fleetline_devices::limits::DOCUMENT_NAME_MAX;
+const NAME_MAX: usize = fleetline_devices::level_limits::DOCUMENT_NAME_MAX;
 /// Bytes that a user's groups take at most: a little less than a document may have.
-const BYTES_MAX: usize = fleetline_devices::limits::DOCUMENT_BYTES_MAX - 1_024;
+const BYTES_MAX: usize = fleetline_devices::level_limits::DOCUMENT_BYTES_MAX - 1_024;
 
 /// The groups of a user, the newest last.
 #[derive(Clone, PartialEq, Message)]

@@ -19,6 +19,7 @@
 //! A broker that speaks only MQTT 3.1.1 is told by the customary bit that the hub is a bridge. A broker that doesn't know this bit
 //! drops the retain flag and echoes the hub's messages, so a bridge to it is refused if its two directions overlap.
 
+pub(crate) mod client_id_and_filters;
 mod connection;
 pub(crate) mod context;
 mod copies;
@@ -33,7 +34,6 @@ pub(crate) mod import_writer;
 mod inbound;
 mod link;
 mod loops;
-pub(crate) mod remote_session;
 mod salvage;
 #[cfg(test)]
 mod samples;

@@ -10,10 +10,10 @@ use fleetline_types::{Offset, PartitionId};
 use prost::Message as _;
 
 use crate::backlog::rows::{CHECKED_NAME, QUEUE, restored_checked, restored_queue};
+use crate::bridges::client_id_and_filters::REMOTE_SESSION;
 use crate::bridges::cursors;
 use crate::bridges::deletions::DELETIONS;
 use crate::bridges::import_writer::LAST_IMPORT;
-use crate::bridges::remote_session::REMOTE_SESSION;
 use crate::clients::revocation::JOURNAL;
 use crate::clients::rows::{CLIENT, Client};
 use crate::positions::{CursorRow, PositionRow, restored_position};

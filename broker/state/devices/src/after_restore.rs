@@ -24,7 +24,7 @@ use fleetline_types::{GroupId, mutant};
 use prost::Message;
 
 use crate::identity_etags::by_clock;
-use crate::limits::DeviceLimits;
+use crate::level_limits::DeviceLimits;
 use crate::rows::{
     AckMode, CommandRow, DeviceHead, DeviceKey, DeviceRow, DeviceSpec, FeedbackRow, Outcome, SessionRow,
     TwinRow,

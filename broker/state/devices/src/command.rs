@@ -17,7 +17,7 @@ use prost::{Message, Oneof};
 
 use crate::document::{Emit, PutDocument};
 use crate::error::{DeviceError, at_most};
-use crate::limits::DeviceLimits;
+use crate::level_limits::DeviceLimits;
 use crate::rows::{
     CommandRow, ConnectionPlace, CredentialSlot, DeviceKey, DeviceSpec, EventRow, SessionRow,
     SubscriptionRow, UploadRow, WillRow,
@@ -680,7 +680,7 @@ impl DeviceCommand {
             return self.check();
         }
         // Below feature level 4, apply refuses a long name.
-        let document_name_max = crate::limits::TOPIC_DOCUMENT_NAME_MAX;
+        let document_name_max = crate::level_limits::TOPIC_DOCUMENT_NAME_MAX;
         self.check_by(&DeviceLimits {
             document_bytes_max: 1 << 20,
             document_name_max,

@@ -4,6 +4,7 @@ use fleetline_state::StateError;
 use fleetline_types::Feature;
 
 pub use crate::edge_scopes::normalize_scopes as said_scopes;
+pub use crate::level_limits as limits;
 use crate::{Answers, DeviceKey, ErrorReply, Proof, Verified};
 
 /// The level of [`Feature::Fleet`].

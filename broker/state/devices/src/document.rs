@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::command::Condition;
 use crate::error::DeviceError;
-use crate::limits::DeviceLimits;
+use crate::level_limits::DeviceLimits;
 use crate::rows::EventRow;
 
 /// Makes, changes or deletes a document.

@@ -65,7 +65,7 @@ pub enum DeviceError {
         text: String,
     },
     /// The device's queue is full.
-    #[error("device {0} already has {limit} queued cloud-to-device messages", limit = crate::limits::QUEUE_MAX)]
+    #[error("device {0} already has {limit} queued cloud-to-device messages", limit = crate::level_limits::QUEUE_MAX)]
     QueueFull(String),
     /// The lock has expired or never existed.
     #[error("lock {0} is invalid or has expired")]

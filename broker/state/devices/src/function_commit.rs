@@ -19,7 +19,7 @@ use prost::Message;
 
 use crate::command::{Bulk, DeviceCommand, DeviceReply, Op, check_level};
 use crate::error::DeviceError;
-use crate::limits;
+use crate::level_limits;
 use crate::strict_decode;
 
 /// The first byte of the head of an entry that holds a commit.
@@ -122,9 +122,9 @@ impl Commit {
     /// A value exceeds its limit.
     pub fn check(&self) -> Result<(), DeviceError> {
         let bytes = self.encoded_len();
-        if bytes > limits::COMMIT_BYTES_MAX {
+        if bytes > level_limits::COMMIT_BYTES_MAX {
             let text =
-                format!("a commit has {bytes} bytes, at most {} are allowed", limits::COMMIT_BYTES_MAX);
+                format!("a commit has {bytes} bytes, at most {} are allowed", level_limits::COMMIT_BYTES_MAX);
             return Err(DeviceError::TooLarge(text));
         }
         if self.forget {

@@ -24,6 +24,7 @@ mod compat;
 mod credential_check;
 mod credential_documents;
 mod credential_slots;
+mod disk_reserve;
 mod document;
 mod edge_scopes;
 mod effect;
@@ -34,7 +35,7 @@ mod guarded_append;
 mod identity_etags;
 mod index;
 pub mod json;
-pub mod limits;
+pub mod level_limits;
 mod lost_entries;
 mod message_expiry;
 mod qos2_dedup;
@@ -47,11 +48,11 @@ mod short_keys;
 mod state;
 pub mod strict_decode;
 pub mod twin_history;
-mod urgency;
 
 pub use apply::EDGE_MODULES;
 pub use command::*;
 pub use credential_check::{ProofError, check_proof};
+pub use disk_reserve::Urgency;
 pub use document::{Emit, PutDocument};
 pub use edge_scopes::{normalize_scopes, scope_owner};
 pub use effect::{Discard, Effect, Wake};
@@ -60,7 +61,7 @@ pub use fence_numbers::missed as missed_fences;
 pub use function_commit::{COMMIT_HEAD_KIND, Commit, CommitReply};
 pub use guarded_append::GuardedAppend;
 pub use index::{DeclaredIndex, IndexesRow, assignment_prefix, check_derived_rows};
-pub use limits::DeviceLimits;
+pub use level_limits::DeviceLimits;
 pub use lost_entries::{Doubt, is_conditional};
 pub use qos2_dedup::{ONCE_HEAD_KIND, Once};
 pub use query::{Assigned, DeviceQuery, Page};
@@ -69,14 +70,13 @@ pub use responses::Answers;
 pub use rows::*;
 pub use short_keys::ShortKeys;
 pub use state::DeviceState;
-pub use urgency::Urgency;
 
 // Module names of earlier releases.
 #[doc(hidden)]
 pub use after_restore as renewal;
 
 #[doc(hidden)]
-pub use compat::{FLEET_LEVEL, said_scopes};
+pub use compat::{FLEET_LEVEL, limits, said_scopes};
 
 /// Endpoint bits of records.
 pub mod endpoints {

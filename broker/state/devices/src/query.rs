@@ -136,7 +136,7 @@ impl<'a> DeviceQuery<'a> {
     /// The modules of a device.
     pub fn modules(&self, device: &str) -> Result<Vec<DeviceRow>, StateError> {
         let prefix = [device.as_bytes(), &[0]].concat();
-        let most = crate::limits::MODULES_MAX + 8;
+        let most = crate::level_limits::MODULES_MAX + 8;
         let rows = scan_prefix(self.store, self.group, KeyKind::Device, &prefix, &prefix, most)?;
         rows.into_iter().map(|(_, row)| decode(KeyKind::Device, &row)).collect()
     }

@@ -15,7 +15,7 @@ use prost::Message;
 
 use crate::command::{BulkItem, CloseSession, DeviceReply, ErrorReply, Op};
 use crate::credential_check::identify;
-use crate::limits;
+use crate::level_limits;
 use crate::query::{Beside, DeviceQuery, Page};
 use crate::request::{
     Ask, AskDocuments, DeviceAnswer, DeviceView, List, NamedDocument, Proof, Request, Shown, Verified,
@@ -126,7 +126,7 @@ impl Answers<'_> {
         from: &[u8],
         gone: impl Fn(&ConnectionPlace) -> bool,
     ) -> Result<Page<BulkItem>, StateError> {
-        let Page { rows, next } = self.query.connected(from, limits::BULK_MAX)?;
+        let Page { rows, next } = self.query.connected(from, level_limits::BULK_MAX)?;
         let gone = rows.into_iter().filter(|(_, session)| gone(&session.place));
         let end = |(key, session): (DeviceKey, crate::rows::SessionRow)| {
             let close = CloseSession { key, epoch: session.epoch, ..CloseSession::default() };
@@ -170,7 +170,7 @@ impl Answers<'_> {
     }
 
     fn commands(&self, ask: &Ask) -> Result<DeviceAnswer, StateError> {
-        let limit = (ask.limit as usize).clamp(1, limits::QUEUE_MAX as usize);
+        let limit = (ask.limit as usize).clamp(1, level_limits::QUEUE_MAX as usize);
         let commands = self.query.commands(&ask.key, ask.after, self.now_ms, limit)?;
         Ok(DeviceAnswer { commands, ..DeviceAnswer::default() })
     }
@@ -250,7 +250,7 @@ impl Answers<'_> {
             let is_last = found.len() < wanted || page.len() + found.len() == limit;
             for (name, row) in found {
                 // Only the names with a long MQTT topic add much to a page.
-                bytes += row.value.len() + name.len().saturating_sub(limits::DOCUMENT_NAME_MAX);
+                bytes += row.value.len() + name.len().saturating_sub(level_limits::DOCUMENT_NAME_MAX);
                 if bytes > DOCUMENTS_BYTES_MAX && !page.is_empty() {
                     return Ok(page);
                 }

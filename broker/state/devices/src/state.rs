@@ -15,7 +15,7 @@ use prost::Message;
 use crate::effect::{Discard, Effect};
 use crate::error::DeviceError;
 use crate::index::IndexesRow;
-use crate::limits::DeviceLimits;
+use crate::level_limits::DeviceLimits;
 use crate::lost_entries::{Doubt, LostEntries};
 use crate::message_expiry::Expiries;
 use crate::rows::{DeviceHead, DeviceKey, DeviceRow, QueueRow, SessionRow, TwinRow};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use fleetline_batch::limits::{BATCH_BYTES_MAX, DEVICE_ID_BYTES_MAX};
 use fleetline_batch::{BatchHeader, BatchReader};
 use fleetline_codec::checksum;
-use fleetline_devices::limits::TOPIC_DOCUMENT_NAME_MAX;
+use fleetline_devices::level_limits::TOPIC_DOCUMENT_NAME_MAX;
 use fleetline_devices::{
     DeviceCommand, DeviceError, DeviceLimits, DeviceReply, DeviceState, DocumentRow, Once,
 };
@@ -44,7 +44,7 @@ pub(crate) fn limits_of(partition: PartitionId, level: u32, limits: DeviceLimits
                 limits.document_name_max
             },
             document_bytes_max: BATCH_BYTES_MAX,
-            documents_max: limits.documents_max.min(fleetline_devices::limits::DOCUMENTS_MAX),
+            documents_max: limits.documents_max.min(fleetline_devices::level_limits::DOCUMENTS_MAX),
             ..limits
         },
         None => limits,

@@ -14,7 +14,7 @@ use fleetline_types::{
 use crate::command::StreamCommand;
 use crate::consumer_group::{ConsumerGroup, Member};
 use crate::error::StreamError;
-use crate::group_room::{no_room_for, share_room};
+use crate::group_capacity::{no_room_for, share_room};
 use crate::producer::{StoredOnce, Verdict};
 use crate::reply::{Claimed, StreamReply};
 use crate::state::{CheckpointRow, StreamState, encode_checkpoint};

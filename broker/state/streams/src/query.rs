@@ -6,7 +6,7 @@ use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_types::{Feature, GroupId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant};
 
 use crate::consumer_group::ConsumerGroup;
-use crate::group_room::share_room;
+use crate::group_capacity::share_room;
 use crate::reply::Claimed;
 use crate::state::{Head, decode_checkpoint, decode_head, each_row, malformed, text_key};
 use crate::stream_index::{BatchPlace, Run};

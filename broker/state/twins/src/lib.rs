@@ -15,8 +15,8 @@
 //! Not here: etags, identities, who may change what, sending changes to devices, and the state rows.
 #![deny(missing_docs)]
 
+mod document_size;
 mod error;
-mod limits;
 mod merge;
 mod metadata;
 mod parse;
@@ -26,10 +26,10 @@ mod tags;
 #[cfg(test)]
 mod testing;
 
+pub use document_size::{DocumentLimits, INTEGER_MAX, INTEGER_MIN, counted_size};
 pub use error::TwinError;
 pub use fleetline_query as query;
 pub use fleetline_types::utc::format_time;
-pub use limits::{DocumentLimits, INTEGER_MAX, INTEGER_MIN, counted_size};
 pub use metadata::Metadata;
 pub use parse::{TEXT_DEPTH_MAX, check_patch, parse_object, parse_patch};
 pub use removals::{PropertyNames, add_removals};

@@ -10,7 +10,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::limits::is_reserved;
+use crate::document_size::is_reserved;
 
 /// Merges `patch` into `document`.
 pub(crate) fn merge_into(document: &mut Map<String, Value>, patch: &Map<String, Value>) {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use fleetline_types::utc::format_time;
 use serde_json::{Map, Value};
 
-use crate::limits::is_reserved;
+use crate::document_size::is_reserved;
 
 /// When one node of a document was last changed, and the same for what is below it.
 #[derive(Clone, Debug, Default, PartialEq)]

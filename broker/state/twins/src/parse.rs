@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::limits::{INTEGER_MAX, INTEGER_MIN, is_reserved};
+use crate::document_size::{INTEGER_MAX, INTEGER_MIN, is_reserved};
 use crate::merge::merge_into;
 use crate::{DocumentLimits, TwinError};
 use fleetline_query::shown;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::context::Context;
 use super::ownership::{Item, Phase, Slot};
 use super::reader::Reader;
-use super::trouble::Trouble;
+use super::task_failures::Trouble;
 use crate::cluster::wrong_reply;
 use crate::error::ClientError;
 

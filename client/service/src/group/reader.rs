@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::context::Context;
 use super::events::GroupEvent;
 use super::ownership::{Item, Phase};
-use super::trouble::Trouble;
+use super::task_failures::Trouble;
 use crate::cluster::wrong_reply;
 use crate::consumer::{ConsumeError, Consumer};
 use crate::error::ClientError;

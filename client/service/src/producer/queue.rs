@@ -14,7 +14,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::outcome::{BatchReceipt, Outcome, SendReceipt};
-use super::{ProducerOptions, batching};
+use super::{ProducerOptions, batch_format};
 use crate::error::SendError;
 use crate::record::Record;
 
@@ -47,7 +47,7 @@ struct State {
     started: bool,
     /// The producer was dropped. The queued records are still sent.
     closed: bool,
-    spares: Vec<batching::Filler>,
+    spares: Vec<batch_format::Filler>,
 }
 
 /// A batch of records for the pipeline.
@@ -64,7 +64,7 @@ pub(crate) struct Batch {
 /// The records of a batch.
 pub(crate) enum Content {
     /// Still in their builder.
-    Filling(batching::Filler),
+    Filling(batch_format::Filler),
     /// Built by the caller, or for one large record.
     Built(Bytes),
 }
@@ -117,7 +117,7 @@ impl Queue {
                 Some(open) => open,
                 None => {
                     let filler =
-                        state.spares.pop().unwrap_or_else(|| batching::Filler::new(self.batch_bytes));
+                        state.spares.pop().unwrap_or_else(|| batch_format::Filler::new(self.batch_bytes));
                     state.open = Some(self.batch(Content::Filling(filler), 0, 0));
                     state.open.as_mut().expect("just set")
                 }
@@ -138,12 +138,12 @@ impl Queue {
                     }
                     return Ok(SendReceipt { outcome, partition: self.partition, index, slot: None });
                 }
-                Err(batching::PushError::Full) if open.count > 0 => {
+                Err(batch_format::PushError::Full) if open.count > 0 => {
                     let full = state.open.take().expect("it was open");
                     state.full.push_back(full);
                 }
-                Err(batching::PushError::Full) => break,
-                Err(batching::PushError::Invalid(reason)) => {
+                Err(batch_format::PushError::Full) => break,
+                Err(batch_format::PushError::Invalid(reason)) => {
                     if open.count == 0 {
                         self.recycle_open(state);
                     }
@@ -211,7 +211,7 @@ impl Queue {
     }
 
     /// Keeps a builder for the next batch.
-    pub(crate) fn keep(&self, filler: batching::Filler) {
+    pub(crate) fn keep(&self, filler: batch_format::Filler) {
         recycle(&mut self.state.lock(), filler);
     }
 
@@ -240,7 +240,7 @@ impl Queue {
     }
 }
 
-fn recycle(state: &mut State, filler: batching::Filler) {
+fn recycle(state: &mut State, filler: batch_format::Filler) {
     if state.spares.len() < SPARES {
         state.spares.push(filler);
     }

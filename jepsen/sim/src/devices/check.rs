@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_devices::limits::DELIVERIES_MAX;
+use fleetline_devices::level_limits::DELIVERIES_MAX;
 use fleetline_devices::{Outcome, Settle};
 
 use super::device::LOCK_MS;

@@ -7,8 +7,8 @@ use super::{Subject, check_name, fields};
 use crate::catalog::{ACTIONS, StepType, is_computed};
 use crate::limits::duration;
 use crate::plan::action::{Action, Change, Kind};
-use crate::plan::notes::Notes;
-use crate::plan::outside::Outside;
+use crate::plan::diagnostics::Notes;
+use crate::plan::external_calls::Outside;
 use crate::retry::RetryPolicy;
 use crate::run::{foreach_width, response, until_work, wait_due_ms};
 

@@ -10,8 +10,8 @@ use crate::catalog::is_computed;
 use crate::connectors::{
     ConnectionKind, Field, IDENTITY_CONNECTION, Operation, Served, Usage, is_hub_provider,
 };
-use crate::plan::notes::{Notes, Place, suggestion};
-use crate::plan::outside::{Channel, with_reference_name};
+use crate::plan::diagnostics::{Notes, Place, suggestion};
+use crate::plan::external_calls::{Channel, with_reference_name};
 
 /// One use of a connection by a trigger or an action.
 pub(super) struct Use {

@@ -5,7 +5,7 @@
 
 use fleetline_expression::{Object, Value, closest};
 
-use crate::plan::notes::{Notes, Place};
+use crate::plan::diagnostics::{Notes, Place};
 
 type Names = &'static [&'static str];
 

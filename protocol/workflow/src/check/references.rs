@@ -8,7 +8,7 @@ use fleetline_expression::{Reference, Source};
 use super::Subject;
 use crate::plan::Plan;
 use crate::plan::action::Kind;
-use crate::plan::notes::{Notes, Place, locate_references, suggestion};
+use crate::plan::diagnostics::{Notes, Place, locate_references, suggestion};
 
 pub(super) fn check(subject: &Subject<'_>, notes: &mut Notes) {
     let plan = &subject.plan;

@@ -9,7 +9,7 @@ use crate::catalog::{StepType, TRIGGERS};
 use crate::connectors::{HubAction, HubTrigger, Served, Usage};
 use crate::limits::{TRIGGERS_MAX, duration, number};
 use crate::plan::action::{Kind, has_option};
-use crate::plan::notes::{Notes, Parser, Place};
+use crate::plan::diagnostics::{Notes, Parser, Place};
 use crate::recurrence::Recurrence;
 use crate::schema::Schema;
 use crate::trigger::{Concurrency, RequestTrigger, Trigger, TriggerKind};

@@ -2,8 +2,8 @@
 
 use fleetline_expression::{Reference, Template, Value};
 
-use super::notes::Place;
-use super::outside::Outside;
+use super::diagnostics::Place;
+use super::external_calls::Outside;
 use crate::schema::Schema;
 use crate::step::Status;
 

@@ -4,8 +4,8 @@ use fleetline_expression::{Template, Value};
 
 use super::Plan;
 use super::action::{Action, Change, Kind, Variable, VariableType, has_option};
-use super::notes::{Notes, Parser, Place, suggestion};
-use super::outside::{Channel, FixedUrl, Outside, with_reference_name};
+use super::diagnostics::{Notes, Parser, Place, suggestion};
+use super::external_calls::{Channel, FixedUrl, Outside, with_reference_name};
 use crate::catalog::{ACTIONS, StepType, is_computed};
 use crate::limits::{ACTIONS_MAX, NESTING_MAX, VARIABLES_MAX, number};
 use crate::schema::Schema;

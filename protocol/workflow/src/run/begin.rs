@@ -7,7 +7,7 @@ use super::scope::{INVALID_TEMPLATE, Scope, wrong_type};
 use crate::journal::{Ending, Work};
 use crate::limits::{FOREACH_ITEMS_MAX, duration};
 use crate::plan::action::{Action, Kind};
-use crate::plan::outside::{Channel, Outside};
+use crate::plan::external_calls::{Channel, Outside};
 use crate::retry::RetryPolicy;
 use crate::step::Failure;
 

@@ -8,7 +8,7 @@ use super::state::State;
 use crate::call::{Call, CallId, Outcome, Purpose, Target, requested_pause_ms};
 use crate::host::Host;
 use crate::journal::{Ending, Event, Work};
-use crate::plan::outside::Outside;
+use crate::plan::external_calls::Outside;
 use crate::retry::{PAUSE_MS_MAX, RetryPolicy};
 use crate::step::StepId;
 

@@ -7,7 +7,7 @@ use crate::journal::{self, Event};
 use crate::limits::RESUBMIT_BYTES_MAX;
 use crate::plan::Plan;
 use crate::plan::action::Kind;
-use crate::plan::notes::suggestion;
+use crate::plan::diagnostics::suggestion;
 use crate::step::{Status, StepId};
 
 impl Run {

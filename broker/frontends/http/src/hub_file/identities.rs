@@ -11,7 +11,7 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use fleetline_access::Action;
 use fleetline_access::audit::Kind;
-use fleetline_devices::limits::MODULES_MAX;
+use fleetline_devices::level_limits::MODULES_MAX;
 use fleetline_devices::{
     Ask, AuthKind, AuthRow, Condition, DeleteDevice, DeviceCommand, DeviceKey, DeviceSpec, DeviceView, List,
     Op, PatchTwin, PutDevice, Request, normalize_scopes, scope_owner,

@@ -9,7 +9,7 @@ mod samples;
 use std::collections::BTreeMap;
 
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
-use fleetline_devices::limits::BULK_MAX;
+use fleetline_devices::level_limits::BULK_MAX;
 use fleetline_devices::{Bulk, BulkItem, Condition, Op};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_runtime::documents::Entry;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_devices::{Condition, GuardedBulk, Op, PutDocument, limits};
+use fleetline_devices::{Condition, GuardedBulk, Op, PutDocument, level_limits};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_runtime::documents::Entry;
 use fleetline_types::PartitionId;
@@ -20,7 +20,7 @@ const RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// The key of the only document in [`COUNTS`].
 const COUNT_KEY: &str = "groups";
 /// The changes that fit into one bulk beside the guard.
-const CHANGES_MAX: usize = limits::BULK_MAX - 1;
+const CHANGES_MAX: usize = level_limits::BULK_MAX - 1;
 
 /// A group's documents, as its coordinator last read or wrote them.
 pub(super) struct Store {
@@ -96,7 +96,7 @@ impl Store {
     ) -> Result<(), AskError> {
         let encoded = if members.members.is_empty() { Bytes::new() } else { members.encode_to_vec().into() };
         let parts: Vec<Bytes> =
-            encoded.chunks(limits::DOCUMENT_BYTES_MAX).map(|part| encoded.slice_ref(part)).collect();
+            encoded.chunks(level_limits::DOCUMENT_BYTES_MAX).map(|part| encoded.slice_ref(part)).collect();
         let changes = self.part_changes(&parts);
         let row = GroupRow {
             protocol_type: protocol_type.to_owned(),

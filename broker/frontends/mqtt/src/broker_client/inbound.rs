@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use fleetline_batch::{BatchBuilder, Compression, Producer};
-use fleetline_devices::limits::BULK_MAX;
+use fleetline_devices::level_limits::BULK_MAX;
 use fleetline_hub::devices::connections::Link;
 use fleetline_hub::devices::ingest::{Ingest, Pushed};
 use fleetline_mqtt::{PacketId, Publish, QoS, Version, encode, reason};

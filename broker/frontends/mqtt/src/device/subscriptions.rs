@@ -9,7 +9,7 @@
 //! - [`EXPLICIT`] and a standard filter, if the client holds that filter itself although another filter overlaps it too.
 
 use fleetline_devices::SubscriptionRow;
-use fleetline_devices::limits::{SUBSCRIPTIONS_MAX, TEXT_BYTES_MAX};
+use fleetline_devices::level_limits::{SUBSCRIPTIONS_MAX, TEXT_BYTES_MAX};
 use fleetline_iothub::names::Identity;
 use fleetline_iothub::topics::{Subscription, overlapping, parse_filter, write_filter};
 use fleetline_mqtt::QoS;

@@ -63,7 +63,7 @@ async fn forgotten_changes() {
         let mut client = world.connected("a", version, |_| {}).await;
         client.subscribe(1, &[(DESIRED, QoS::AtMostOnce)]).await;
         world.hub.silent.store(true, Ordering::SeqCst);
-        let count = fleetline_devices::limits::DESIRED_CHANGES_KEPT as u64 + 1;
+        let count = fleetline_devices::level_limits::DESIRED_CHANGES_KEPT as u64 + 1;
         for number in 1..=count {
             world.desire("a", &format!("{{\"x\":{number}}}"));
         }

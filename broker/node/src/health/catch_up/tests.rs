@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::health::readiness::has_working_group;
-use crate::membership::greeting;
+use crate::membership::peer_contact;
 use crate::replicas::test_kit::{driver_of, start};
 
 const STEP: Duration = Duration::from_millis(50);
@@ -23,7 +23,7 @@ struct Greetings(Arc<Driver>);
 #[async_trait]
 impl PeerService for Greetings {
     async fn on_call(&self, from: NodeId, _: GroupId, _: u32, body: Bytes) -> Result<Bytes, String> {
-        greeting::answer(&self.0, from, &body).await
+        peer_contact::answer(&self.0, from, &body).await
     }
 }
 

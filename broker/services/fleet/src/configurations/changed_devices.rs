@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Configurations;
-use super::wanted::Definitions;
+use super::twin_changes::Definitions;
 use crate::fleet::Fleet;
 use crate::follower::{self, Change, Reconciler};
 use crate::pass;
@@ -265,7 +265,7 @@ impl Reconciler for ChangedDevices {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_devices::limits::DOCUMENT_BYTES_MAX;
+    use fleetline_devices::level_limits::DOCUMENT_BYTES_MAX;
 
     use super::*;
 

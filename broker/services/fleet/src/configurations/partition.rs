@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use super::changed_devices::{self, ChangedDevices, observe};
 use super::document::Content;
-use super::wanted::{Definition, Definitions};
+use super::twin_changes::{Definition, Definitions};
 use super::{Configurations, has_active};
 use crate::fleet::Fleet;
 use crate::follower::{self, DEVICES_PER_PLAN};

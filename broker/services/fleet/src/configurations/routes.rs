@@ -7,7 +7,7 @@ use std::time::Duration;
 use fleetline_access::Action;
 use fleetline_access::audit::Kind;
 use fleetline_access::route::Route;
-use fleetline_devices::limits::DOCUMENT_BYTES_MAX;
+use fleetline_devices::level_limits::DOCUMENT_BYTES_MAX;
 use fleetline_devices::{Bulk, BulkItem, Op};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::Body;
@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 
 use super::counts::{self, Assigned};
 use super::document::{Configuration, Content, Given, GivenContent, check_id, parse_metric, parse_target};
-use super::{Configurations, wanted};
+use super::{Configurations, twin_changes};
 use crate::catalog::Snapshot;
 use crate::follower;
 
@@ -343,7 +343,7 @@ async fn apply(service: Arc<Configurations>, mut request: RestRequest) -> RestRe
     let mut refusal = None;
     for _ in 0..APPLY_ATTEMPTS {
         let modules = follower::read(fleet, partition, Source::Modules, &ids).await?;
-        let ops = wanted::deploy_once(id, &modules, &content).map_err(invalid)?;
+        let ops = twin_changes::deploy_once(id, &modules, &content).map_err(invalid)?;
         let bulk = Bulk { ops: ops.into_iter().map(|op| BulkItem { op: Some(op) }).collect() };
         let replies = if bulk.ops.is_empty() {
             Vec::new()

@@ -7,15 +7,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use fleetline_devices::{Count, Counted, FleetAsk};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_updates::plan::Wait;
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::context::Context;
 use super::model::{Rollout, Status};
 use super::partition::{Pause, SCANNED};
-use super::progress::{self, Progress};
+use super::stop_conditions::Progress;
 use crate::catalog::Snapshot;
+use crate::fleet::Fleet;
 use crate::pass;
 
 /// How much of a stage's wait may be unsaved. A new leader waits for that time again.
@@ -73,7 +76,7 @@ impl Coordinator {
             // A leader that hasn't seen the stop in the catalog must not go on.
             return pass::stop(fleet, rollout.number, rollout.revision).await.map(|()| true);
         }
-        let (counts, failure) = progress::counts(fleet, &[rollout.number]).await;
+        let (counts, failure) = counts(fleet, &[rollout.number]).await;
         self.progress = Progress::of(rollout.number, &counts);
         // The partitions that answer keep making offers, so their counts are enough for a stop.
         let mut reason = self.progress.reason_to_stop(&rollout.plan.stop);
@@ -138,4 +141,17 @@ impl Coordinator {
 pub(super) async fn is_scanned(context: &Context, rollout: &Rollout) -> Result<bool, AskError> {
     let positions = pass::positions(&context.fleet, rollout.number).await?;
     Ok(positions.iter().all(|at| at.revision == rollout.revision && at.next.first() == Some(&SCANNED)))
+}
+
+/// The counts of these rollouts in all partitions that answer, and the error of a partition that doesn't.
+pub(super) async fn counts(fleet: &Fleet, numbers: &[u64]) -> (Vec<Count>, Option<AskError>) {
+    let of = |partition| fleet.ask(partition, FleetAsk::counts(Counted::Assignment, numbers.to_vec()));
+    let (mut counts, mut failure) = (Vec::new(), None);
+    for answer in join_all(fleet.partitions().map(of)).await {
+        match answer {
+            Ok(answer) => counts.extend(answer.counts),
+            Err(error) => failure = Some(error),
+        }
+    }
+    (counts, failure)
 }

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use super::assignments::{FAILED, REFUSED, SILENT, UNHEALTHY};
 use super::context::Context;
 use super::model::{ROLLOUT_IDS, Rollout, Status, next_id, update_key};
-use super::progress::{self, Progress};
+use super::stop_conditions::Progress;
 use super::twin::Twin;
 use super::updates::check_manifest;
 use super::{coordinator, partition};
@@ -249,7 +249,7 @@ impl Rollouts {
         if !rollout.is_stage_offered && !coordinator::is_scanned(&self.context, rollout).await? {
             return Ok(Some("some devices of this stage have no offer yet".to_owned()));
         }
-        let (counts, failure) = progress::counts(&self.context.fleet, &[rollout.number]).await;
+        let (counts, failure) = coordinator::counts(&self.context.fleet, &[rollout.number]).await;
         failure
             .map_or_else(|| Ok(Progress::of(rollout.number, &counts).reason_to_hold(&rollout.plan.stop)), Err)
     }
@@ -323,7 +323,7 @@ impl Rollouts {
             return Vec::new();
         }
         let numbers: Vec<u64> = rollouts.iter().map(|rollout| rollout.number).collect();
-        let (counts, failure) = progress::counts(&self.context.fleet, &numbers).await;
+        let (counts, failure) = coordinator::counts(&self.context.fleet, &numbers).await;
         let (era, now_ms) = (self.context.fleet.era(), self.context.fleet.now_ms());
         let describe = |rollout: &&Rollout| {
             let progress = Progress::of(rollout.number, &counts);

@@ -1,6 +1,6 @@
 //! Checks the body of a request that creates a job. Everything that can be wrong with a job is refused here.
 
-use fleetline_devices::limits::DOCUMENT_BYTES_MAX;
+use fleetline_devices::level_limits::DOCUMENT_BYTES_MAX;
 use fleetline_hub::devices::methods::{Invocation, MethodError};
 use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::errors::ErrorCode;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_devices::limits::BULK_MAX;
+use fleetline_devices::level_limits::BULK_MAX;
 use fleetline_devices::{Bulk, BulkItem, DeviceReply, Op};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::devices::identities::new_key;

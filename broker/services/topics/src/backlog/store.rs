@@ -4,7 +4,7 @@ use std::mem::take;
 use std::ops::Range;
 use std::sync::Arc;
 
-use fleetline_devices::limits::BULK_MAX;
+use fleetline_devices::level_limits::BULK_MAX;
 use fleetline_devices::{Bulk, BulkItem, Op, PutDocument};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::in_flight::{InFlight, Ticket};
 use self::resync::{Resync, Stage};
+use super::client_id_and_filters::RemoteSession;
 use super::connection::{RemoteConnection, RemoteError};
 use super::context::{
     BridgeContext, BridgeError, IDLE_READ_TIMEOUT, READ_BYTES, importing_client, is_two_way, remote_topic,
@@ -36,7 +37,6 @@ use super::import_writer::ImportWriter;
 use super::inbound::{Batches, Importer};
 use super::link::{Answer, check_portable, output_of};
 use super::loops::LoopDetector;
-use super::remote_session::RemoteSession;
 use super::subscriptions::Subscriptions;
 use crate::delivery::records::messages;
 use crate::wire;

@@ -10,8 +10,8 @@ use fleetline_mqtt::{PacketId, QoS, RetainHandling, SubscribeOptions, Version, e
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
 use fleetline_topics::matching::matches;
 
+use super::client_id_and_filters::RemoteSession;
 use super::connection::{RemoteConnection, RemoteError, failed, matches_exports};
-use super::remote_session::RemoteSession;
 
 /// The packet IDs of SUBSCRIBE and UNSUBSCRIBE. Messages use lower ones.
 const SUBSCRIBE: PacketId = PacketId::MAX;

@@ -18,6 +18,7 @@ use fleetline_types::{Backoff, Feature, Term};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
+use super::client_id_and_filters::RemoteSession;
 use super::connection::{RemoteConnection, RemoteError};
 use super::context::{BridgeContext, BridgeError};
 use super::cursors::{delete_unused_cursors, open_cursors};
@@ -25,7 +26,6 @@ use super::deletions;
 use super::feeds::Exports;
 use super::forwarding::Bridge;
 use super::health::BridgeOutages;
-use super::remote_session::RemoteSession;
 use crate::first_cursors::FirstCursors;
 
 /// The delays between connection attempts. A bridge is back within a minute after its remote broker.

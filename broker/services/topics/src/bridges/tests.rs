@@ -24,13 +24,13 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
+use super::client_id_and_filters::RemoteSession;
 use super::connection::{RemoteConnection, Terms};
 use super::context::{BridgeContext, BridgeError};
 use super::cursors::open_cursors;
 use super::deletions;
 use super::feeds::Exports;
 use super::forwarding::Bridge;
-use super::remote_session::RemoteSession;
 use crate::service::{Topics, TopicsOptions};
 
 const NAME: &str = "cloud";

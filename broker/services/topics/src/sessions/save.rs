@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fleetline_devices::ConnectionPlace;
-use fleetline_devices::limits::DOCUMENT_BYTES_MAX;
+use fleetline_devices::level_limits::DOCUMENT_BYTES_MAX;
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
 

@@ -19,7 +19,7 @@ use std::mem::take;
 use std::ops::Range;
 
 use bytes::Bytes;
-use fleetline_devices::limits::BULK_MAX;
+use fleetline_devices::level_limits::BULK_MAX;
 use fleetline_devices::{Bulk, BulkItem, Condition, Op};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::{Codec, Table};

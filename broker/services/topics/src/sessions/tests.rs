@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fleetline_devices::ConnectionPlace;
-use fleetline_devices::limits::DOCUMENT_BYTES_MAX;
+use fleetline_devices::level_limits::DOCUMENT_BYTES_MAX;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::{Fate, MemoryHub, MemoryOptions};

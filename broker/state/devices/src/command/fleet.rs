@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::{BulkItem, Op, PutDevice};
 use crate::error::{DeviceError, at_most};
-use crate::limits::DeviceLimits;
+use crate::level_limits::DeviceLimits;
 use crate::rows::{DeviceKey, JobResultRow};
 
 /// Bytes of a method's answer in a job result.

@@ -1,7 +1,9 @@
 //! Commands: P13. Each ends once; a token is good for one delivery; the outcome is the true one.
 
 use bytes::Bytes;
-use fleetline_devices::limits::{COMMAND_MAX, COMMAND_TTL_MS, COMMAND_TTL_MS_MAX, DELIVERIES_MAX, QUEUE_MAX};
+use fleetline_devices::level_limits::{
+    COMMAND_MAX, COMMAND_TTL_MS, COMMAND_TTL_MS_MAX, DELIVERIES_MAX, QUEUE_MAX,
+};
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_types::Feature;

@@ -1,7 +1,7 @@
 //! Documents of services, events that services emit, and the stored form of commits.
 
 use bytes::Bytes;
-use fleetline_devices::limits::{DOCUMENT_BYTES_MAX, DOCUMENT_NAME_MAX, MESSAGE_MAX, PROPERTIES_MAX};
+use fleetline_devices::level_limits::{DOCUMENT_BYTES_MAX, DOCUMENT_NAME_MAX, MESSAGE_MAX, PROPERTIES_MAX};
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 

@@ -1,7 +1,9 @@
 //! Feedback: who hears of which outcome, and how services take it.
 
 use bytes::Bytes;
-use fleetline_devices::limits::{FEEDBACK_DELIVERIES_MAX, FEEDBACK_LOCK_MAX, FEEDBACK_MAX, FEEDBACK_TTL_MS};
+use fleetline_devices::level_limits::{
+    FEEDBACK_DELIVERIES_MAX, FEEDBACK_LOCK_MAX, FEEDBACK_MAX, FEEDBACK_TTL_MS,
+};
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_state::memory::MemState;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
-use fleetline_devices::limits::FENCES_KEPT;
+use fleetline_devices::level_limits::FENCES_KEPT;
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_state::memory::MemState;

@@ -1,6 +1,6 @@
 //! Bounds that a command alone can break: refused before it is proposed, and when it is applied.
 
-use fleetline_devices::limits::{BULK_MAX, MESSAGE_MAX, TEXT_BYTES_MAX};
+use fleetline_devices::level_limits::{BULK_MAX, MESSAGE_MAX, TEXT_BYTES_MAX};
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 

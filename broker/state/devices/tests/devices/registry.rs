@@ -160,7 +160,7 @@ fn modules_are_bounded() {
     let module = |n: usize| DeviceKey::module("d", format!("m{n}"));
     hub.refused(put(module(0), Condition::absent()), ErrorCode::DeviceNotFound);
     hub.ok(put(d(), Condition::absent()));
-    for n in 0..fleetline_devices::limits::MODULES_MAX {
+    for n in 0..fleetline_devices::level_limits::MODULES_MAX {
         hub.ok(put(module(n), Condition::absent()));
     }
     hub.refused(put(module(99), Condition::upsert()), ErrorCode::IotHubQuotaExceeded);
@@ -323,7 +323,7 @@ fn bulk() {
     assert_eq!(epochs, [2 << 8, (2 << 8) + 1]);
     let nested = Op::Bulk(Bulk { ops: vec![item(Op::Bulk(Bulk::default()))] });
     hub.refused(nested, ErrorCode::ArgumentInvalid);
-    let many = vec![item(put(d(), Condition::any())); fleetline_devices::limits::BULK_MAX + 1];
+    let many = vec![item(put(d(), Condition::any())); fleetline_devices::level_limits::BULK_MAX + 1];
     hub.refused(Op::Bulk(Bulk { ops: many }), ErrorCode::MessageTooLarge);
 }
 

@@ -195,7 +195,7 @@ fn subscriptions_are_bounded() {
     hub.refused(subscribe(epoch, &all[16..], &[]), ErrorCode::IotHubQuotaExceeded);
     hub.ok(subscribe(epoch, &all[16..], &["f0"]));
     assert_eq!(hub.query().session(&d()).unwrap().unwrap().subscriptions.len(), 16);
-    let long = "x".repeat(fleetline_devices::limits::TEXT_BYTES_MAX + 1);
+    let long = "x".repeat(fleetline_devices::level_limits::TEXT_BYTES_MAX + 1);
     hub.refused(subscribe(epoch, &[(&long, 0)], &["f1"]), ErrorCode::MessageTooLarge);
 }
 

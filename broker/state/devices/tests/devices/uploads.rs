@@ -1,7 +1,7 @@
 //! File uploads: only those that were begun end, once, and ten are open at the most.
 
 use bytes::Bytes;
-use fleetline_devices::limits::{TEXT_BYTES_MAX, UPLOADS_MAX};
+use fleetline_devices::level_limits::{TEXT_BYTES_MAX, UPLOADS_MAX};
 use fleetline_devices::*;
 use fleetline_iothub::errors::ErrorCode;
 

@@ -1,8 +1,9 @@
-//! `fleetline mqtt session …`: ends the connection or the session of one client id.
+//! `fleetline mqtt sessions` lists the sessions, and `fleetline mqtt session …` ends a connection or a session.
 
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
+use fleetline_iothub::time::format_time;
 use fleetline_saved::escape;
 use http::Method;
 use serde_json::Value;
@@ -42,8 +43,37 @@ pub(super) async fn run(rest: &mut Rest, command: SessionCommand) -> Result<(), 
     Ok(())
 }
 
+pub(super) async fn list(rest: &mut Rest, from: &str) -> Result<(), CliError> {
+    let call = Call::new(Method::GET, &["hub", "mqtt", "sessions"]).query("from", from);
+    for row in rest.call(call).await?.json()?.as_array().into_iter().flatten() {
+        let place = match (row["node"].as_u64(), row["endedMs"].as_u64()) {
+            (Some(node), _) => format!("at node {node}"),
+            (None, ended) => format!("away since {}", format_time(ended.unwrap_or_default())),
+        };
+        let filters = filters(row);
+        let behind = match row["behind"].as_u64() {
+            Some(count) if row["behindIncomplete"] == true => format!("{count}+ behind"),
+            None | Some(0) => String::new(),
+            Some(count) => format!("{count} behind"),
+        };
+        let client = escape::line(row["client"].as_str().unwrap_or_default());
+        say!("{client:<24} {place:<36} {behind:<14} {filters}");
+        if let Some(count @ 1..) = row["behindShared"].as_u64() {
+            say!("  {count} of these wait for any member of its shared subscriptions");
+        }
+        if row["lostMessages"] == true {
+            say!("  it has lost messages: see maxQueuedMessages and maxQueuedBytes in the setting `mqtt`");
+        }
+        if let Some(addresses) = row["contestedBy"].as_array() {
+            let addresses = addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" and ");
+            say!("  two clients keep taking over this id, from {addresses}: give each client its own id");
+        }
+    }
+    Ok(())
+}
+
 /// The filters of a row of the session list, which of them are suspended, and how many the hub has left out.
-pub(super) fn filters(row: &Value) -> String {
+fn filters(row: &Value) -> String {
     let texts = |name: &str| row[name].as_array().into_iter().flatten().filter_map(Value::as_str);
     let suspended: BTreeSet<&str> = texts("suspended").collect();
     let marked = |filter: &str| {

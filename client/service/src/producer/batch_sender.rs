@@ -40,12 +40,12 @@ use tokio::time::Instant;
 
 use super::outcome::Outcome;
 use super::queue::{Batch, Content, Queue};
-use super::{ProducerOptions, batching};
+use super::{ProducerOptions, batch_format};
 use crate::cluster::{Cluster, Route, Target};
 use crate::error::SendError;
 use crate::frames::{FrameReader, StreamEnd};
 use crate::node_connection::{CallError, NewStream};
-use crate::obstacle::Obstacle;
+use crate::retry_cause::Obstacle;
 
 /// After so long without an answer it is asked, again and again, whether another node leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,7 +57,7 @@ pub(crate) struct Pipeline {
     cluster: Arc<Cluster>,
     queue: Arc<Queue>,
     options: Arc<ProducerOptions>,
-    stamp: batching::Stamp,
+    stamp: batch_format::Stamp,
     /// Stamped and not answered, oldest first. Invariant: consecutive sequences of `stamp.epoch`.
     sent: VecDeque<Sent>,
     /// Number of the next append frame, over all streams.
@@ -122,7 +122,7 @@ impl Pipeline {
         producer: ProducerId,
     ) -> Pipeline {
         let route = Route::new(&cluster, Target::Leader(queue.partition));
-        let stamp = batching::Stamp { producer, epoch: 0, sequence: 0 };
+        let stamp = batch_format::Stamp { producer, epoch: 0, sequence: 0 };
         Pipeline {
             cluster,
             queue,
@@ -221,7 +221,8 @@ impl Pipeline {
         self.stamp.epoch = (self.stamp.epoch + 1).max(at_least);
         self.stamp.sequence = 0;
         for sent in &mut self.sent {
-            sent.bytes = batching::restamp(&sent.bytes, self.stamp).expect("the batch was stamped before");
+            sent.bytes =
+                batch_format::restamp(&sent.bytes, self.stamp).expect("the batch was stamped before");
             sent.sequence = self.stamp.sequence;
             sent.maybe = false;
             self.stamp.sequence += u64::from(sent.count);
@@ -360,7 +361,7 @@ impl Pipeline {
                     self.queue.keep(filler);
                     bytes.ok_or_else(|| "the batch has no record".to_owned())
                 }
-                Content::Built(bytes) => batching::restamp(&bytes, self.stamp),
+                Content::Built(bytes) => batch_format::restamp(&bytes, self.stamp),
             };
             match stamped {
                 Ok(bytes) => {

@@ -20,8 +20,8 @@ use serde::Deserialize;
 use tokio::task::JoinHandle;
 use tracing::{debug, warn};
 
-use super::jwks::{self, ALGORITHMS, Key};
 use super::requests::{ProviderClient, RequestError};
+use super::signatures::{self, ALGORITHMS, Key};
 use crate::error::LoginError;
 use crate::settings::AccessSettings;
 
@@ -260,7 +260,7 @@ impl Issuer {
         if metadata.issuer != issuer {
             return Err(RequestError::Body(format!("the provider's issuer is {:?}", metadata.issuer)));
         }
-        let keys = jwks::parse(&self.client().get(&metadata.jwks_uri, None).await?)?;
+        let keys = signatures::parse(&self.client().get(&metadata.jwks_uri, None).await?)?;
         Ok((metadata, keys))
     }
 }

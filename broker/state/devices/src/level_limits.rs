@@ -1,4 +1,4 @@
-//! The limits of device state, with their defaults and reasons.
+//! The limits of device state at each feature level, with their reasons.
 //!
 //! Apply uses these limits, so all replicas must agree on them at each entry. They therefore belong to a feature
 //! level. The constants hold the values of level 1, serve checks before a proposal, and never change. Apply uses

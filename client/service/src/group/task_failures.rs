@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::context::Context;
 use crate::error::ClientError;
-use crate::obstacle::names_certificate_refusal;
+use crate::retry_cause::names_certificate_refusal;
 
 /// How long a failure must last to count as permanent.
 const PERMANENT_AFTER: Duration = Duration::from_secs(20);

@@ -1,14 +1,11 @@
-//! A rollout's progress: the number of devices in each state, and what follows from these numbers.
+//! Decides from the number of devices in each state whether a rollout stops, or holds its next stage back.
 
-use fleetline_devices::{Count, Counted, FleetAsk};
-use fleetline_hub::devices::hub::AskError;
+use fleetline_devices::Count;
 use fleetline_types::mutant;
 use fleetline_updates::plan::{Percent, StopRule};
-use futures::future::join_all;
 use serde::Serialize;
 
 use super::assignments::{DONE, FAILED, OFFERED, REFUSED, SILENT, STARTED, SUCCEEDED, UNHEALTHY, WAITING};
-use crate::fleet::Fleet;
 
 /// The number of devices in each state of `assignments`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -102,19 +99,6 @@ impl Progress {
             rule.failed_percent,
         )
     }
-}
-
-/// The counts of these rollouts in all partitions that answer, and the error of a partition that doesn't.
-pub(super) async fn counts(fleet: &Fleet, numbers: &[u64]) -> (Vec<Count>, Option<AskError>) {
-    let of = |partition| fleet.ask(partition, FleetAsk::counts(Counted::Assignment, numbers.to_vec()));
-    let (mut counts, mut failure) = (Vec::new(), None);
-    for answer in join_all(fleet.partitions().map(of)).await {
-        match answer {
-            Ok(answer) => counts.extend(answer.counts),
-            Err(error) => failure = Some(error),
-        }
-    }
-    (counts, failure)
 }
 
 #[cfg(test)]

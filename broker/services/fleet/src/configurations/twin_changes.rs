@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_devices::assignment_state::{APPLIED, REFUSED, TARGETED};
-use fleetline_devices::limits::MODULES_MAX;
+use fleetline_devices::level_limits::MODULES_MAX;
 use fleetline_devices::{
     AssignmentChange, AuthKind, AuthRow, Condition, Configure, DeviceKey, DeviceSpec, DeviceView, Op,
     PutDevice, search,
