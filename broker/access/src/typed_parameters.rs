@@ -1,12 +1,11 @@
-//! The parameters in the query string of an HTTP request.
+//! Looks up the parameters of an HTTP request by name, as typed values. `fleetline_types::query_string` decodes them.
 //!
 //! A `+` is a plus sign, because IDs, signatures and times contain plus signs that clients don't escape. [`Query::form`] reads it
 //! as a space, for parameters that can't contain a plus sign and for protocols that send forms.
 
-use std::borrow::Cow;
 use std::str::FromStr;
 
-use fleetline_types::{percent, query_string};
+use fleetline_types::query_string::{self, decode, decode_form};
 use thiserror::Error;
 
 /// The most characters of a value that an error quotes.
@@ -35,13 +34,12 @@ pub struct InvalidParameter {
 }
 
 impl Query {
-    /// Parses `a=b&c`. A name or a value with an invalid percent escape is kept as it is.
+    /// Parses `a=b&c`. An invalid percent escape is kept as it is.
     pub fn parse(text: &str) -> Query {
-        let decode = |text: &str| percent::decode(text).map_or_else(|_| text.to_owned(), Cow::into_owned);
         let parameter = |(name, value): (&str, Option<&str>)| Parameter {
-            name: decode(&name.replace('+', " ")),
-            value: value.map(decode),
-            form: value.filter(|value| value.contains('+')).map(|value| decode(&value.replace('+', " "))),
+            name: decode_form(name).into_owned(),
+            value: value.map(|value| decode(value).into_owned()),
+            form: value.filter(|value| value.contains('+')).map(|value| decode_form(value).into_owned()),
         };
         Query(query_string::split(text).map(parameter).collect())
     }
@@ -130,6 +128,7 @@ mod tests {
     #[test]
     fn escapes_that_are_not_utf8_stay() {
         assert_eq!(Query::parse("name=M%FCller").to_pairs(), [("name".to_owned(), "M%FCller".to_owned())]);
+        assert_eq!(Query::parse("a=%41%zz").get("a"), Some("A%zz"));
     }
 
     #[test]

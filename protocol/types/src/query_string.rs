@@ -13,18 +13,20 @@ pub fn split(raw: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
     parts.map(|part| part.split_once('=').map_or((part, None), |(name, value)| (name, Some(value))))
 }
 
-/// Decodes a name or a value.
-fn decode(text: &str) -> Cow<'_, str> {
-    if text.contains('+') {
-        percent::decode_lossy(&text.replace('+', " ")).into_owned().into()
-    } else {
-        percent::decode_lossy(text)
-    }
+/// Decodes a name or a value in which `+` is a plus sign. A text whose escapes aren't UTF-8 is kept as it is.
+pub fn decode(text: &str) -> Cow<'_, str> {
+    let Cow::Owned(bytes) = percent::decode_lenient(text) else { return Cow::Borrowed(text) };
+    String::from_utf8(bytes).map_or(Cow::Borrowed(text), Cow::Owned)
+}
+
+/// Like [`decode`], but `+` is a space.
+pub fn decode_form(text: &str) -> Cow<'_, str> {
+    if text.contains('+') { decode(&text.replace('+', " ")).into_owned().into() } else { decode(text) }
 }
 
 /// The decoded names and values of a query without its `?`.
 pub fn pairs(raw: &str) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
-    split(raw).map(|(name, value)| (decode(name), decode(value.unwrap_or_default())))
+    split(raw).map(|(name, value)| (decode_form(name), decode_form(value.unwrap_or_default())))
 }
 
 #[cfg(test)]
@@ -36,5 +38,6 @@ mod tests {
         let found: Vec<_> = pairs("a=1&b&&c=x+y%2B&%61=%2561&d==&e=%C3%BC%zz").collect();
         let found: Vec<_> = found.iter().map(|(name, value)| (&**name, &**value)).collect();
         assert_eq!(found, [("a", "1"), ("b", ""), ("c", "x y+"), ("a", "%61"), ("d", "="), ("e", "ü%zz")]);
+        assert_eq!(pairs("n=M%FCller").next(), Some(("n".into(), "M%FCller".into())));
     }
 }
