@@ -508,6 +508,7 @@ impl Op {
             Op::CloseSession(close) if close.fence => Feature::SessionFences.level(),
             Op::CloseSession(close) if close.expiry_secs.is_some() => 2,
             Op::NoteDelivery(_) => Feature::DeliveryCounts.level(),
+            Op::PutDocument(put) if put.is_of_backlogs() => Feature::MqttBacklogs.level(),
             Op::Bulk(bulk) => bulk.level(),
             Op::GuardedBulk(_)
             | Op::NoteResult(_)

@@ -14,6 +14,9 @@ use crate::error::DeviceError;
 use crate::level_limits::DeviceLimits;
 use crate::rows::EventRow;
 
+/// The size limit of a document of MQTT backlogs, in every kind of partition.
+const BACKLOG_BYTES_MAX: usize = 1 << 20;
+
 /// Makes, changes or deletes a document.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PutDocument {
@@ -32,18 +35,24 @@ pub struct PutDocument {
 }
 
 impl PutDocument {
+    /// Whether it belongs to the backlogs of MQTT sessions (`protocol/topics/src/backlog.rs`), which have their own limits.
+    pub(crate) fn is_of_backlogs(&self) -> bool {
+        self.name.starts_with("mqtt/backlog/")
+    }
+
     /// Checks bounds that don't depend on state.
     pub(crate) fn check(&self, limits: &DeviceLimits) -> Result<(), DeviceError> {
         if self.name.is_empty() || self.name.len() > limits.document_name_max {
             let text = format!("a document's name has 1 to {} bytes", limits.document_name_max);
             return Err(DeviceError::invalid(text));
         }
-        if self.value.len() > limits.document_bytes_max {
+        let bytes_max = if self.is_of_backlogs() { BACKLOG_BYTES_MAX } else { limits.document_bytes_max };
+        if self.value.len() > bytes_max {
             Err(DeviceError::TooLarge(format!(
                 "document {} has {} bytes, at most {} are allowed",
                 self.name,
                 self.value.len(),
-                limits.document_bytes_max
+                bytes_max
             )))
         } else {
             Ok(())

@@ -18,6 +18,7 @@
 #![deny(missing_docs)]
 
 mod after_restore;
+mod backlogs;
 mod compat;
 mod consumer_groups;
 mod devices;

@@ -23,7 +23,7 @@ use crate::quota::{Documents, Quota, Upkeep};
 use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
 use crate::salvage::{Contents, Loss};
-use crate::{guarded_append, runs, salvage, topics};
+use crate::{backlogs, guarded_append, runs, salvage, topics};
 
 /// Hands a group's commands to `broker/state/streams` and `broker/state/devices`, and publishes the ends of the
 /// stream that readers may see: those of a whole round.
@@ -37,6 +37,8 @@ pub struct PartitionMachine {
     runs: RunState,
     /// Of a partition of topics; loaded by the first entry that needs it.
     quota: Option<Quota>,
+    /// The number of documents that belong to MQTT backlogs. It is 0 in a partition of topics, whose quota has that number.
+    backlog_documents: u64,
     head: watch::Sender<Head>,
     devices: watch::Sender<DeviceHead>,
     effects: Arc<Effects>,
@@ -87,6 +89,7 @@ impl PartitionMachine {
             store,
             state: None,
             quota: None,
+            backlog_documents: 0,
             head,
             devices,
             effects,
@@ -117,12 +120,28 @@ impl PartitionMachine {
         let levels = self.levels;
         let limits = self.limits;
         let partition = self.partition;
+        let backlog_documents = self.backlog_documents;
         let (streams, devices) = self.state();
         let level = streams.level();
         known(&levels, level)?;
         streams.set_limits((levels.stream)(limits, level));
         devices.set_level(level);
-        devices.set_limits(topics::limits_of(partition, level, (levels.devices)(level)));
+        let mut device_limits = topics::limits_of(partition, level, (levels.devices)(level));
+        device_limits.documents_max = device_limits.documents_max.saturating_add(backlog_documents);
+        devices.set_limits(device_limits);
+        Ok(())
+    }
+
+    /// Applies the limits again, with room for the documents that backlogs have.
+    fn follow_backlogs(&mut self, quota: Option<&mut Quota>) -> Result<(), StateError> {
+        let documents = backlogs::usage(&self.state().1)?.documents;
+        if let Some(quota) = quota {
+            quota.backlog_documents = documents;
+        } else if self.partition.number_of_topics().is_none() {
+            self.backlog_documents = documents;
+        }
+        let kind = KeyKind::StreamHead as u8;
+        self.follow_level().map_err(|error| StateError::Malformed { kind, reason: error.to_string() })?;
         Ok(())
     }
 
@@ -184,7 +203,14 @@ impl PartitionMachine {
                     .map_err(|error| unknown(error.to_string()))?;
                 self.was_conditional = decoded.op.as_ref().is_some_and(fleetline_devices::is_conditional);
                 let mut documents = Documents { devices: &mut self.state().1, id, out };
-                let reply = topics::change(&mut documents, quota, &decoded)?;
+                let of_backlogs = backlogs::names(&decoded);
+                let reply = if of_backlogs.is_empty() {
+                    topics::change(&mut documents, quota, &decoded)?
+                } else {
+                    let reply = backlogs::apply(&mut documents, &decoded, &of_backlogs)?;
+                    self.follow_backlogs(quota)?;
+                    reply
+                };
                 Ok(Reply(prost::Message::encode_to_vec(&reply).into()))
             }
             head if Commit::is_head(head) => self.apply_commit(id, command, out),
@@ -357,8 +383,7 @@ impl Machine for PartitionMachine {
         self.quota = None;
         self.groups_changed = true;
         self.recent.forget();
-        let kind = KeyKind::StreamHead as u8;
-        self.follow_level().map_err(|error| StateError::Malformed { kind, reason: error.to_string() })?;
+        self.follow_backlogs(None)?;
         Ok(())
     }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | retained messages | in count and in bytes; the leader copies them from the hub's settings into the log ([`Upkeep`]) |
 //! | names that prevent duplicates | a multiple of `documents_max` that depends on their [`Purpose`] |
-//! | backlogs, from feature level 4 on | in bytes; their writer checks that against the counters ([`BacklogUsage`]) |
+//! | backlogs, from feature level 4 on | in bytes (`backlogs`) |
 //! | all others: sessions, clients, shares | `documents_max` |
 //!
 //! Invariants:
@@ -21,11 +21,11 @@ use fleetline_native::HubError;
 use fleetline_raft_group::Command;
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_topics::Message;
-use fleetline_topics::backlog::{BACKLOG_USAGE, BacklogUsage, is_backlog};
 use fleetline_topics::message::{self, ONCE, RETAINED};
 use fleetline_topics::quota::{EXPIRES, RetainedLimits, USAGE, Usage, expiry_name, parse_expiry_name};
 use fleetline_types::{Feature, LogId, PartitionId};
 
+use crate::backlogs;
 use crate::partition::{Partition, state_error};
 
 #[cfg(test)]
@@ -128,7 +128,7 @@ impl Documents<'_> {
     }
 
     /// Runs `work` with another limit for the number of all documents.
-    fn with_limit<T>(&mut self, documents_max: u64, work: impl FnOnce(&mut Self) -> T) -> T {
+    pub(crate) fn with_limit<T>(&mut self, documents_max: u64, work: impl FnOnce(&mut Self) -> T) -> T {
         let limits = self.devices.limits();
         // A QoS 2 entry may create and release more documents than other entries may change.
         self.devices.set_limits(DeviceLimits { documents_max, bulk_max: usize::MAX, ..limits });
@@ -137,11 +137,16 @@ impl Documents<'_> {
         result
     }
 
-    fn put_unlimited(&mut self, name: String, value: Option<Bytes>, now_ms: u64) -> Result<bool, StateError> {
+    pub(crate) fn put_unlimited(
+        &mut self,
+        name: String,
+        value: Option<Bytes>,
+        now_ms: u64,
+    ) -> Result<bool, StateError> {
         self.with_limit(u64::MAX, |documents| documents.put(name, value, now_ms))
     }
 
-    fn value(&self, name: &str) -> Result<Option<Bytes>, StateError> {
+    pub(crate) fn value(&self, name: &str) -> Result<Option<Bytes>, StateError> {
         Ok(self.devices.document(name)?.map(|row| row.value))
     }
 }
@@ -152,9 +157,8 @@ pub(crate) struct Quota {
     usage: Usage,
     /// As the document has it.
     stored: Usage,
-    backlog: BacklogUsage,
-    /// As its document has it.
-    stored_backlog: BacklogUsage,
+    /// The number of documents that belong to backlogs.
+    pub(crate) backlog_documents: u64,
     /// When the next log line may be written, by the time of the entries.
     quiet_until_ms: u64,
 }
@@ -164,7 +168,7 @@ fn decode_usage(value: Option<Bytes>) -> Result<Usage, StateError> {
     Usage::decode(&value).ok_or_else(|| malformed("retained messages"))
 }
 
-fn malformed(counted: &str) -> StateError {
+pub(crate) fn malformed(counted: &str) -> StateError {
     StateError::Malformed {
         kind: KeyKind::Document as u8,
         reason: format!("the counters of {counted} can't be read"),
@@ -174,9 +178,7 @@ fn malformed(counted: &str) -> StateError {
 /// Collects the names in `op` that have a limit of their own.
 fn counted_names<'a>(op: &'a Op, names: &mut BTreeSet<&'a str>) {
     match op {
-        Op::PutDocument(put)
-            if put.name.starts_with(ONCE) || put.name.starts_with(RETAINED) || is_backlog(&put.name) =>
-        {
+        Op::PutDocument(put) if put.name.starts_with(ONCE) || put.name.starts_with(RETAINED) => {
             names.insert(&put.name);
         }
         _ => op.items().iter().filter_map(|item| item.op.as_ref()).for_each(|op| counted_names(op, names)),
@@ -186,18 +188,8 @@ fn counted_names<'a>(op: &'a Op, names: &mut BTreeSet<&'a str>) {
 impl Quota {
     pub(crate) fn load(partition: PartitionId, devices: &DeviceState) -> Result<Quota, StateError> {
         let usage = decode_usage(devices.document(USAGE)?.map(|row| row.value))?;
-        let backlog = match devices.document(BACKLOG_USAGE)? {
-            Some(row) => BacklogUsage::decode(&row.value).ok_or_else(|| malformed("backlogs"))?,
-            None => BacklogUsage::default(),
-        };
-        Ok(Quota {
-            partition,
-            stored: usage.clone(),
-            usage,
-            backlog,
-            stored_backlog: backlog,
-            quiet_until_ms: 0,
-        })
+        let backlog_documents = backlogs::usage(devices)?.documents;
+        Ok(Quota { partition, stored: usage.clone(), usage, backlog_documents, quiet_until_ms: 0 })
     }
 
     /// Writes the counters if the entry has changed them.
@@ -205,10 +197,6 @@ impl Quota {
         if self.usage != self.stored {
             documents.put_unlimited(USAGE.to_owned(), Some(self.usage.encode()), 0)?;
             self.stored = self.usage.clone();
-        }
-        if self.backlog != self.stored_backlog {
-            documents.put_unlimited(BACKLOG_USAGE.to_owned(), Some(self.backlog.encode()), 0)?;
-            self.stored_backlog = self.backlog;
         }
         Ok(())
     }
@@ -229,7 +217,7 @@ impl Quota {
         let Usage { messages, expiring, names: once, .. } = self.usage;
         let limit = if names.is_empty() && self.usage.uncounted_from.is_none() {
             // One more document holds the counters.
-            let others = messages + expiring + once + self.backlog.documents + 1;
+            let others = messages + expiring + once + self.backlog_documents + 1;
             documents.devices.limits().documents_max.saturating_add(others)
         } else {
             u64::MAX
@@ -237,9 +225,7 @@ impl Quota {
         let before: Vec<_> = names.iter().map(|name| documents.value(name)).collect::<Result<_, _>>()?;
         let reply = documents.with_limit(limit, |documents| documents.apply(command))?;
         for (name, before) in names.into_iter().zip(before) {
-            if is_backlog(name) {
-                self.backlog.count(name, before.as_deref(), documents.value(name)?.as_deref());
-            } else if self.usage.covers(name) {
+            if self.usage.covers(name) {
                 let after = documents.value(name)?;
                 self.count(documents, name, before.as_ref(), after.as_ref())?;
             }

@@ -29,8 +29,13 @@ struct Replica {
 
 impl Replica {
     fn at(level: u32, devices: fn(u32) -> DeviceLimits) -> Replica {
+        Replica::of(P, level, devices)
+    }
+
+    fn of(partition: PartitionId, level: u32, devices: fn(u32) -> DeviceLimits) -> Replica {
         let store = Arc::new(MemState::new());
-        let (machine, published) = PartitionMachine::new(P, 1, StreamLimits::default(), store.clone());
+        let (machine, published) =
+            PartitionMachine::new(partition, 1, StreamLimits::default(), store.clone());
         let mut machine = machine.with_levels(Levels { devices, ..Levels::default() });
         machine.load(store.as_ref()).unwrap();
         let round = StateBatch::default();
@@ -150,6 +155,23 @@ fn backlogs_leave_sessions_their_room() {
     assert!((0..DOCUMENTS_MAX).all(|client| replica.opens_session(client)));
     assert!(!replica.opens_session(DOCUMENTS_MAX));
     assert!(replica.puts("mqtt/backlog/queue/a".to_owned()), "sessions leave backlogs their room");
+}
+
+#[test]
+fn backlogs_take_no_room_in_a_device_partition() {
+    for is_restarted in [false, true] {
+        let devices = |level| DeviceLimits { documents_max: DOCUMENTS_MAX, ..DeviceLimits::at(level) };
+        let mut replica = Replica::of(PartitionId(0), Feature::MqttBacklogs.level() - 1, devices);
+        assert!(!replica.puts("mqtt/backlog/checked".to_owned()));
+        replica.raise(Feature::MqttBacklogs.level());
+        assert!((0..9).all(|offset| replica.puts(format!("mqtt/backlog/copy/{offset}/0"))));
+        if is_restarted {
+            replica.machine.load(replica.store.as_ref()).unwrap();
+        }
+        assert!((0..DOCUMENTS_MAX).all(|key| replica.puts(format!("fn/s/{key}"))));
+        assert!(replica.puts("mqtt/backlog/queue/a".to_owned()));
+        assert!(!replica.puts("fn/s/more".to_owned()));
+    }
 }
 
 #[test]
