@@ -3,8 +3,8 @@
 //! A [`Table`] is a constant that names a prefix and a codec. A document's name is that prefix followed by its key.
 //! The caller chooses the partition, usually with `fleetline_types::partition_of_key`.
 //!
-//! Invariants: reads are linearizable, except for [`Table::get_unconfirmed`]. A write whose outcome can't be
-//! established fails with [`HubError::Unknown`], never with an error that says that nothing was done.
+//! Invariants: reads are linearizable, except for [`Table::get_unconfirmed`] and [`Scan::unconfirmed`]. A write whose outcome
+//! can't be established fails with [`HubError::Unknown`], never with an error that says that nothing was done.
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
@@ -129,7 +129,7 @@ impl<T> Table<T> {
     }
 
     /// Like [`Table::get`], but the leader doesn't confirm its leadership with a quorum. The value may be stale, so use
-    /// it only as the input of a compare-and-set.
+    /// it only as the input of a compare-and-set, or in work that is repeated. It doesn't wake a quiescent partition.
     ///
     /// # Errors
     /// As [`Table::get`].
@@ -314,6 +314,12 @@ impl<T> Scan<'_, T> {
     /// Asks for at most this many documents at a time.
     pub fn page_size(mut self, documents: u32) -> Self {
         self.ask.limit = documents;
+        self
+    }
+
+    /// Reads as [`Table::get_unconfirmed`] does.
+    pub fn unconfirmed(mut self) -> Self {
+        self.ask.lately = true;
         self
     }
 

@@ -100,7 +100,7 @@ impl NodeDevices {
     }
 
     async fn read(&self, hosted: &Arc<Partition>, question: Request) -> Result<DeviceAnswer, HubError> {
-        let is_lately = matches!(&question, Request::Documents(ask) if ask.lately && !ask.all)
+        let is_lately = matches!(&question, Request::Documents(ask) if ask.lately)
             || matches!(&question, Request::Fleet(ask) if ask.allows_stale_answer());
         if !is_lately {
             hosted.read_barrier().await?;

@@ -144,8 +144,8 @@ pub struct AskDocuments {
     /// At the most.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
-    /// The one document as its leader has it, without a round to the followers: perhaps of a moment ago. For those who write it
-    /// next on the condition that it is still the same.
+    /// The leader doesn't confirm its leadership with the followers, so the answer may be stale, and an idle partition stays
+    /// quiescent. Release 0.3.0 ignores this together with `all`.
     #[prost(bool, tag = "5")]
     pub lately: bool,
 }
