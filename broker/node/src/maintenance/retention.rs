@@ -4,10 +4,12 @@
 //! that this node is up to date. A change of the retention doesn't wait for leases, so the control group's leader also confirms the
 //! settings before records are deleted. That wakes the control group only when a trim is due.
 //!
-//! A topic partition is trimmed only after the MQTT broker has copied the messages that wait for sessions.
+//! A topic partition is trimmed only after the MQTT broker has copied the messages that wait for sessions. That can take any time,
+//! so topic partitions have their own loop. A device partition with such sessions waits too, but only for a limited time.
 //!
 //! A nearly full disk is trimmed by the known settings, and also if that copying fails, because the disk may be the cause of both.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ use fleetline_raft_driver::Driver;
 use fleetline_streams::TrimPoint;
 use fleetline_topics_service::Topics;
 use fleetline_types::streams::StreamCatalog;
-use fleetline_types::{GroupId, PartitionId};
+use fleetline_types::{GroupId, Offset, PartitionId};
 use tokio::time::{Instant, timeout};
 
 use crate::control_group::Control;
@@ -27,6 +29,7 @@ use crate::placement::pace::ticks;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
 
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum size of the control group's log. It holds no records, and its state is small.
 const CONTROL_LOG_BYTES: u64 = 64 << 20;
 /// How long a trim waits for the control group. After that, the remaining trims wait for the next round.
@@ -86,34 +89,32 @@ impl Round<'_> {
         Ok((self.policy(partition.id()) == Some(policy)).then_some(point))
     }
 
-    async fn trim(&mut self, cluster: &dyn Cluster, partition: &Partition) -> Result<(), HubError> {
-        let Some(point) = self.confirmed_trim(partition).await? else { return Ok(()) };
-        fleetline_kafka_frontend::before_trim(
-            cluster,
-            partition.id(),
-            point.expected_start..point.first_kept,
-        )
-        .await;
-        partition.trim_to(point).await
+    /// Trims a partition that isn't a topic partition. If MQTT sessions may wait for the records, it returns the trim instead.
+    async fn trim(
+        &mut self,
+        cluster: &dyn Cluster,
+        topics: &Topics,
+        partition: &Partition,
+    ) -> Result<Option<TrimPoint>, HubError> {
+        let Some(point) = self.confirmed_trim(partition).await? else { return Ok(None) };
+        if partition.id().is_of_devices() && topics.may_telemetry_wait(partition.id(), point.first_kept).await
+        {
+            return Ok(Some(point));
+        }
+        trim_to(cluster, partition, point).await.map(|()| None)
     }
 
-    /// Trims the topic partitions together, because the broker reads all sessions for that.
-    async fn trim_topics(&mut self, topics: &Topics, partitions: &[Arc<Partition>]) {
-        let mut due = Vec::new();
-        for partition in partitions {
-            match self.confirmed_trim(partition).await {
-                Ok(point) => due.extend(point.map(|point| (partition, point))),
-                Err(error) => log_failed_trim(partition, &error),
-            }
-        }
-        let ranges: Vec<_> = due
-            .iter()
-            .map(|(partition, point)| (partition.id(), point.expected_start..point.first_kept))
-            .collect();
+    /// Trims the partitions that `copying` returns. They are handled together, because the broker reads all sessions for that.
+    async fn trim_after(
+        &mut self,
+        cluster: &dyn Cluster,
+        due: Vec<(Arc<Partition>, TrimPoint)>,
+        copying: impl Future<Output = Vec<PartitionId>>,
+    ) {
         let ready = if self.is_disk_nearly_full {
-            timeout(FULL_DISK_COPY_TIMEOUT, topics.before_trim(&ranges)).await.unwrap_or_default()
+            timeout(FULL_DISK_COPY_TIMEOUT, copying).await.unwrap_or_default()
         } else {
-            topics.before_trim(&ranges).await
+            copying.await
         };
         for (partition, point) in due {
             if !ready.contains(&partition.id()) {
@@ -122,19 +123,36 @@ impl Round<'_> {
                 }
                 tracing::warn!(partition = %partition.id(), "the disk is nearly full, so retention may delete waiting MQTT messages");
             }
-            if let Err(error) = self.trim_if_still_due(partition, point).await {
-                log_failed_trim(partition, &error);
+            if let Err(error) = self.trim_if_still_due(cluster, &partition, point).await {
+                log_failed_trim(&partition, &error);
             }
         }
     }
 
     /// The retention may have been raised since the trim became due.
-    async fn trim_if_still_due(&mut self, partition: &Partition, point: TrimPoint) -> Result<(), HubError> {
+    async fn trim_if_still_due(
+        &mut self,
+        cluster: &dyn Cluster,
+        partition: &Partition,
+        point: TrimPoint,
+    ) -> Result<(), HubError> {
         match self.confirmed_trim(partition).await? {
-            Some(current) if current.first_kept >= point.first_kept => partition.trim_to(point).await,
+            Some(current) if current.first_kept >= point.first_kept => {
+                trim_to(cluster, partition, point).await
+            }
             _ => Ok(()),
         }
     }
+}
+
+async fn trim_to(cluster: &dyn Cluster, partition: &Partition, point: TrimPoint) -> Result<(), HubError> {
+    fleetline_kafka_frontend::before_trim(cluster, partition.id(), point.expected_start..point.first_kept)
+        .await;
+    partition.trim_to(point).await
+}
+
+fn ranges_of(due: &[(Arc<Partition>, TrimPoint)]) -> Vec<(PartitionId, Range<Offset>)> {
+    due.iter().map(|(partition, point)| (partition.id(), point.expected_start..point.first_kept)).collect()
 }
 
 fn log_failed_trim(partition: &Partition, error: &HubError) {
@@ -157,43 +175,91 @@ pub(crate) async fn run(
     topics: Arc<Topics>,
     reserve_bytes: u64,
 ) {
-    let mut control_log = LogRetention::default();
-    let begun = Instant::now();
-    let mut ticks = ticks(Duration::from_secs(10));
-    loop {
-        ticks.tick().await;
-        let is_confirmed = lease.is_up_to_date().await;
-        let is_disk_nearly_full = is_nearly_full(driver.log().stats().free_bytes, reserve_bytes);
-        let mut round = Round { control: &control, is_confirmed, is_disk_nearly_full };
-        let mut of_topics = Vec::new();
-        for partition in hosting.all() {
-            // Its stream may have been deleted during this round.
-            if hosting.partition(partition.id()).is_none() {
+    let retention = Retention { driver, control, lease, hosting, cluster, topics, reserve_bytes };
+    futures::future::join(retention.run_for_others(), retention.run_for_topics()).await;
+}
+
+struct Retention {
+    driver: Arc<Driver>,
+    control: Control,
+    lease: Arc<SettingsLease>,
+    hosting: Arc<LocalReplicas>,
+    cluster: Arc<dyn Cluster>,
+    topics: Arc<Topics>,
+    reserve_bytes: u64,
+}
+
+impl Retention {
+    async fn round(&self) -> Round<'_> {
+        let is_confirmed = self.lease.is_up_to_date().await;
+        let is_disk_nearly_full = is_nearly_full(self.driver.log().stats().free_bytes, self.reserve_bytes);
+        Round { control: &self.control, is_confirmed, is_disk_nearly_full }
+    }
+
+    async fn run_for_topics(&self) {
+        let mut ticks = ticks(ROUND_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let mut partitions = Vec::new();
+            for partition in self.hosting.all() {
+                if partition.id().number_of_topics().is_some() {
+                    partitions.push(partition);
+                }
+            }
+            if partitions.is_empty() {
                 continue;
             }
-            if partition.id().number_of_topics().is_some() {
-                of_topics.push(partition);
-                continue;
+            let mut round = self.round().await;
+            let mut due = Vec::new();
+            for partition in &partitions {
+                match round.confirmed_trim(partition).await {
+                    Ok(point) => due.extend(point.map(|point| (partition.clone(), point))),
+                    Err(error) => log_failed_trim(partition, &error),
+                }
             }
-            if let Err(error) = round.trim(cluster.as_ref(), &partition).await {
-                log_failed_trim(&partition, &error);
+            let ranges = ranges_of(&due);
+            round.trim_after(self.cluster.as_ref(), due, self.topics.before_trim(&ranges)).await;
+            for partition in partitions {
+                // Its replica may have moved away meanwhile.
+                if self.hosting.partition(partition.id()).is_some() {
+                    release(&partition).await;
+                }
             }
-            release(&partition).await;
         }
-        round.trim_topics(&topics, &of_topics).await;
-        for partition in of_topics {
-            // Its replica may have moved away meanwhile.
-            if hosting.partition(partition.id()).is_some() {
+    }
+
+    /// The loop of the device partitions, the named streams and the control group.
+    async fn run_for_others(&self) {
+        let Retention { driver, control, hosting, cluster, topics, .. } = self;
+        let mut control_log = LogRetention::default();
+        let begun = Instant::now();
+        let mut ticks = ticks(ROUND_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let mut round = self.round().await;
+            let mut waiting = Vec::new();
+            for partition in hosting.all() {
+                // Its stream may have been deleted during this round.
+                if partition.id().number_of_topics().is_some() || hosting.partition(partition.id()).is_none()
+                {
+                    continue;
+                }
+                match round.trim(cluster.as_ref(), topics, &partition).await {
+                    Ok(point) => waiting.extend(point.map(|point| (partition.clone(), point))),
+                    Err(error) => log_failed_trim(&partition, &error),
+                }
                 release(&partition).await;
             }
-        }
-        hosting.discard_spares().await;
-        let Some(group) = driver.group(GroupId::CONTROL).filter(|_| round.may_delete()) else { continue };
-        let policy = hub_policy(&control);
-        let policy = RetentionPolicy { bytes: policy.bytes.min(CONTROL_LOG_BYTES), ..policy };
-        let first = control_log.look(&group, driver.log().as_ref(), policy, Monotonic(begun.elapsed()));
-        if let Err(error) = LogRetention::release(&group, first).await {
-            tracing::warn!(%error, "log of the control group was not released");
+            let ranges = ranges_of(&waiting);
+            round.trim_after(cluster.as_ref(), waiting, topics.before_telemetry_trim(&ranges)).await;
+            hosting.discard_spares().await;
+            let Some(group) = driver.group(GroupId::CONTROL).filter(|_| round.may_delete()) else { continue };
+            let policy = hub_policy(control);
+            let policy = RetentionPolicy { bytes: policy.bytes.min(CONTROL_LOG_BYTES), ..policy };
+            let first = control_log.look(&group, driver.log().as_ref(), policy, Monotonic(begun.elapsed()));
+            if let Err(error) = LogRetention::release(&group, first).await {
+                tracing::warn!(%error, "log of the control group was not released");
+            }
         }
     }
 }

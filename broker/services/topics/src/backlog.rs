@@ -10,7 +10,7 @@
 //!
 //! A copy keeps its offset, so cursors, packet IDs and the order of delivery don't depend on where a message is stored. Copies
 //! and queues are documents of the message's own partition, so replication, snapshots and backups keep them in step with its log.
-//! Publishing and live delivery do nothing for backlogs.
+//! That can be a device partition (`telemetry`). Publishing and live delivery do nothing for backlogs.
 //!
 //! Invariants:
 //! 1. A copy is written before a queue lists it, and a queue is written before the trim.
@@ -19,7 +19,7 @@
 //! 3. The stored state of a waiter is never ahead of its client. So what it needs is a superset of what the client needs, and the
 //!    reader still checks each message's filters, permissions and expiry.
 //!
-//! Not here: copies of device telemetry, which only follows retention, and the cursors of bridges and of `topic-streams`.
+//! Not here: the cursors of bridges and of `topic-streams`.
 
 pub(crate) mod count;
 pub(crate) mod forbidden;
@@ -29,6 +29,7 @@ mod missed;
 pub(crate) mod review;
 pub(crate) mod rows;
 pub(crate) mod store;
+pub(crate) mod telemetry;
 #[cfg(test)]
 mod tests;
 pub(crate) mod waiter;

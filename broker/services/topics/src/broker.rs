@@ -14,6 +14,7 @@ use fleetline_types::{Offset, PartitionId};
 
 use crate::backlog::rows::Owner;
 use crate::backlog::store::Backlogs;
+use crate::backlog::telemetry::watch_filters;
 use crate::clients::registry::Clients;
 use crate::delivery::mailbox::Mailbox;
 use crate::delivery::tail::Subscriber;
@@ -160,6 +161,12 @@ impl Broker {
             .subscribe_all_anew(&subscriber.mailbox, &[(subscriber.number, filter)])
             .await
             .swap_remove(0)
+    }
+
+    /// Makes the retention of device partitions keep the telemetry that waits for these filters. Call it for a persistent
+    /// session's subscriptions with QoS 1 or 2, before they are acknowledged.
+    pub async fn keep_telemetry_for(&self, filters: &[&str]) {
+        watch_filters(&self.backlogs, filters).await;
     }
 
     /// Ends a subscription.

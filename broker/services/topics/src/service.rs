@@ -21,9 +21,11 @@ use fleetline_topics::message::{ONCE, Outgoing};
 use fleetline_topics::names::{InvalidTopic, check_topic};
 use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, timeout_at};
 
 use crate::backlog::keep;
 use crate::backlog::review::{BacklogIssues, run_reviews};
+use crate::backlog::telemetry::{self, ATTEMPT_MIN, WaitingTrims};
 use crate::bridges::context::{BridgeContext, bridge_owners};
 use crate::bridges::health::BridgeOutages;
 use crate::bridges::supervisor::{enabled_bridges, run_bridges};
@@ -68,6 +70,7 @@ pub struct Topics {
     deferred_logins: Outages,
     backlog_outages: Outages,
     backlog_issues: BacklogIssues,
+    waiting_trims: WaitingTrims,
     bridge_outages: Arc<BridgeOutages>,
     bridge_owners: Arc<OwnerKind>,
     stored_filters: StoredFilters,
@@ -98,6 +101,7 @@ impl Topics {
             deferred_logins: logins_deferred(),
             backlog_outages: keep::outages(),
             backlog_issues: BacklogIssues::default(),
+            waiting_trims: WaitingTrims::default(),
             bridge_outages: Arc::default(),
             stored_filters: StoredFilters::default(),
             traffic: Traffic::default(),
@@ -139,8 +143,8 @@ impl Topics {
         }
     }
 
-    /// Keeps the messages that wait for sessions and shared subscriptions, among the records of topic partitions that retention is
-    /// about to delete. The leader calls this before each trim. Returns the partitions whose records may be deleted now.
+    /// Keeps the messages that wait for sessions and shared subscriptions, among the records that retention is about to delete.
+    /// The leader of a topic partition calls this before each trim. Returns the partitions whose records may be deleted now.
     pub async fn before_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
         let Some(broker) = self.opened().filter(|_| !due.is_empty()) else { return Vec::new() };
         let outcomes = keep::keep(&broker.backlogs, due).await;
@@ -150,6 +154,33 @@ impl Topics {
                 self.backlog_outages.failed(partition, error);
             } else {
                 self.backlog_outages.succeeded(partition);
+                ready.push(*partition);
+            }
+        }
+        ready
+    }
+
+    /// Whether a session or a shared subscription may wait for a record before `end` in a device partition. If not, the leader
+    /// trims without [`Topics::before_telemetry_trim`]. This doesn't ask any topic partition.
+    pub async fn may_telemetry_wait(&self, partition: PartitionId, end: Offset) -> bool {
+        let Some(broker) = self.opened() else { return false };
+        telemetry::may_wait(&broker.backlogs, partition, end).await
+    }
+
+    /// [`Topics::before_trim`] for device partitions, whose trims wait only for a limited time. Call it in each round of
+    /// retention, with all trims that wait, even if there are none.
+    pub async fn before_telemetry_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
+        let deadlines = self.waiting_trims.deadlines(due);
+        let Some(first) = deadlines.iter().min().copied() else { return Vec::new() };
+        let attempt = timeout_at(first.max(Instant::now() + ATTEMPT_MIN), self.before_trim(due)).await;
+        let has_timed_out = attempt.is_err();
+        let mut ready = attempt.unwrap_or_default();
+        for ((partition, _), deadline) in due.iter().zip(deadlines) {
+            if has_timed_out {
+                self.backlog_outages.failed(partition, "the copying takes too long");
+            }
+            if !ready.contains(partition) && deadline <= Instant::now() {
+                tracing::warn!(%partition, "retention deletes telemetry that may wait for MQTT sessions, because its copying keeps failing");
                 ready.push(*partition);
             }
         }

@@ -149,6 +149,10 @@ impl Subscriber {
             });
             codes.push(options.qos.bits());
         }
+        if session.is_persistent() {
+            let filters = self.filters_with_backlog(&accepted);
+            client.broker.keep_telemetry_for(&filters).await;
+        }
         self.start(client, session, &new).await;
         for Accepted { position, number, sends_retained } in accepted {
             if self.subscriptions.get(&number).is_none() {
@@ -166,6 +170,12 @@ impl Subscriber {
         // An acknowledged subscription must survive a failure of this node.
         session.save_before_sending();
         Ok(codes)
+    }
+
+    /// The accepted filters with QoS 1 or 2.
+    fn filters_with_backlog(&self, accepted: &[Accepted]) -> Vec<&str> {
+        let known = accepted.iter().filter_map(|accepted| self.subscriptions.get(&accepted.number));
+        known.filter(|known| known.row.qos > 0).map(|known| known.row.filter.as_str()).collect()
     }
 
     /// Makes a subscription get the retained messages that match it.

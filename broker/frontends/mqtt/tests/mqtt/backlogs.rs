@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_iothub::bag::SystemProperty;
 use fleetline_mqtt::{Connect, QoS, Version, encode};
 use fleetline_topics::message::Outgoing;
 use fleetline_topics_service::Topics;
-use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId};
+use fleetline_topics_service::clients::ClientRow;
+use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId, TimestampMs, partition_of_key};
 
 use crate::integration::broker_clients::world_with_topics;
 use crate::integration::client::{Client, id, settle};
@@ -92,6 +94,36 @@ async fn waiting_messages_outlast_retention_in_order() {
         leave(pump).await;
         hub.trim().await;
         assert_eq!(hub.come().await.now().await, None, "{filter}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_telemetry_outlasts_retention_in_order() {
+    for filter in ["$hub/devices/#", "$share/archives/$hub/devices/meter/messages"] {
+        let hub = Hub::new().await;
+        let clients = &hub.topics.opened().unwrap().clients;
+        let subscribe = vec!["$hub/devices/#".to_owned()];
+        let login = ClientRow { password: clients.hash(b"secret"), subscribe, ..ClientRow::default() };
+        clients.put("plant", Some(&login)).await.unwrap();
+        settle().await;
+        let mut archive = hub.come().await;
+        assert_eq!(archive.subscribe(1, &[(filter, QoS::AtLeastOnce)]).await, "suback 1 [01]");
+        leave(archive).await;
+        // By then, a shared subscription has left the memory.
+        tokio::time::sleep(Duration::from_secs(90)).await;
+        let partition = partition_of_key(b"meter", hub.world.hub.node(1).partitions());
+        let system: [(u8, &[u8]); 1] = [(SystemProperty::ConnectionDeviceId.number(), b"meter")];
+        for payload in [b"a", b"b", b"c"] {
+            // The flag of QoS 1 is also that of telemetry.
+            let record = Outgoing { topic: "meter", qos: 1, system: &system, payload, ..Outgoing::default() };
+            hub.world.hub.store(partition, record.batch(TimestampMs(1)).unwrap()).unwrap();
+        }
+        let head = hub.world.hub.streams(partition).head().unwrap();
+        let last = Offset(head.next.0 - 1);
+        assert!(hub.topics.may_telemetry_wait(partition, last).await, "{filter}");
+        assert_eq!(hub.topics.before_telemetry_trim(&[(partition, head.start..last)]).await, [partition]);
+        hub.world.hub.trim(partition.0, last.0);
+        assert_eq!(finish(&mut hub.come().await, 3).await, ["a", "b", "c"], "{filter}");
     }
 }
 

@@ -98,7 +98,7 @@ impl<'a> Count<'a> {
 
 /// The backlog in the queue of a waiter, in a partition whose log begins at `start`.
 async fn queued(backlogs: &Backlogs, waiter: &Waiter, start: u64) -> Result<Waiting, HubError> {
-    if waiter.first() >= start || waiter.partition.number_of_topics().is_none() {
+    if waiter.first() >= start {
         return Ok(Waiting::default());
     }
     let mut queue = backlogs.queue(&waiter.owner, waiter.partition).await?;

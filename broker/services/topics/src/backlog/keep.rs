@@ -14,7 +14,7 @@ use fleetline_devices::{Condition, PutDocument};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::memory_pool::Reservation;
-use fleetline_hub::stream::HubError;
+use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_runtime::health::{Description, Outages};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::Message;
@@ -28,6 +28,7 @@ use super::rows::{
     CHECKED, COPIES, CheckedRow, Owner, PART_BYTES, QUEUES, Queue, Queued, copy_key, offset_of_copy,
 };
 use super::store::{AT_ONCE, Backlogs};
+use super::telemetry::WATCHED_MIN_MS;
 use super::waiter::Waiter;
 use crate::clients::permissions::Rights;
 use crate::error::hub_error;
@@ -43,7 +44,8 @@ pub(crate) const fn outages() -> Outages {
             format!(
                 "the waiting MQTT messages of partition {partition} can't be saved from retention: {reason}"
             ),
-            "resolve the other health issues; retention waits for this, unless the disk is nearly full",
+            "resolve the other health issues; retention waits for this, unless the disk is nearly full; in a device partition it \
+             waits for five minutes",
         )
     })
 }
@@ -56,9 +58,12 @@ pub(crate) async fn keep(
     if !backlogs.are_enabled() {
         return vec![Ok(()); due.len()];
     }
-    let passes =
-        due.iter().map(|(partition, range)| (Pass::new(backlogs, *partition, range), Vec::new(), Ok(())));
-    let mut round = Round { backlogs, passes: passes.collect(), memory: backlogs.memory.charge(0) };
+    let mut round = Round { backlogs, passes: Vec::new(), memory: backlogs.memory.charge(0) };
+    for (partition, range) in due {
+        let mut pass = Pass::new(backlogs, *partition, range);
+        let outcome = pass.begin().await;
+        round.passes.push((pass, Vec::new(), outcome));
+    }
     if let Err(error) = round.run().await {
         return vec![Err(error); due.len()];
     }
@@ -101,9 +106,10 @@ impl Round<'_> {
     async fn add(&mut self, waiters: Vec<Waiter>) {
         for waiter in waiters {
             let found = self.passes.iter_mut().find(|(pass, ..)| pass.partition == waiter.partition);
-            if let Some((pass, group, _)) = found
-                && waiter.first() < pass.range.end
-            {
+            let Some((pass, group, _)) = found else { continue };
+            let first = waiter.first();
+            pass.first_needed = Some(pass.first_needed.map_or(first, |known| known.min(first)));
+            if first < pass.range.end {
                 self.memory.grow(waiter.memory());
                 group.push(waiter);
             }
@@ -285,11 +291,32 @@ struct Pass<'a> {
     readable_from: u64,
     /// Loaded when the first message waits.
     copies: Option<Copies>,
+    begun_ms: u64,
+    /// In a device partition: the end of the log before the sessions were read.
+    log_end: Option<u64>,
+    /// The first offset that a waiter may need; `None` without waiters.
+    first_needed: Option<u64>,
 }
 
 impl<'a> Pass<'a> {
     fn new(backlogs: &'a Backlogs, partition: PartitionId, range: &Range<Offset>) -> Pass<'a> {
-        Pass { backlogs, partition, range: range.start.0..range.end.0, readable_from: 0, copies: None }
+        Pass {
+            backlogs,
+            partition,
+            range: range.start.0..range.end.0,
+            readable_from: 0,
+            copies: None,
+            begun_ms: backlogs.devices.now_ms(),
+            log_end: None,
+            first_needed: None,
+        }
+    }
+
+    async fn begin(&mut self) -> Result<(), HubError> {
+        if self.partition.is_of_devices() {
+            self.log_end = Some(self.backlogs.hub.resolve(self.partition, ReadFrom::Latest).await?.0);
+        }
+        Ok(())
     }
 
     /// Reads the due records for a group of waiters.
@@ -391,15 +418,26 @@ impl<'a> Pass<'a> {
         try_join_all(writes).await.map(drop)
     }
 
-    /// Records that the queues are complete for the due records.
+    /// Records that the queues are complete for the due records. In a device partition, that includes the later records that
+    /// nobody waits for.
     async fn finish(self) -> Result<(), HubError> {
-        let Range { start, end } = self.range;
-        let readable_from = self.readable_from;
+        let Pass { readable_from, begun_ms, log_end, first_needed, .. } = self;
+        let start = self.range.start;
+        let unneeded_end = log_end.map_or(0, |log_end| log_end.min(first_needed.unwrap_or(u64::MAX)));
+        let end = self.range.end.max(unneeded_end);
+        let is_of_devices = self.partition.is_of_devices();
         let change = |earlier: Option<&CheckedRow>| {
+            let subscribed_ms = earlier.map_or(0, |earlier| earlier.subscribed_ms);
+            if is_of_devices
+                && first_needed.is_none()
+                && begun_ms.saturating_sub(subscribed_ms) >= WATCHED_MIN_MS
+            {
+                return Ok::<_, AskError>(None);
+            }
             let from = earlier.filter(|earlier| earlier.to >= start).map_or(start, |earlier| earlier.from);
             let to = earlier.map_or(end, |earlier| earlier.to.max(end));
-            let has_gap = earlier.is_some_and(|earlier| earlier.has_gap || earlier.to < start);
-            Ok::<_, AskError>(Some(CheckedRow { from: from.max(readable_from), to, has_gap }))
+            let has_gap = earlier.map_or(is_of_devices, |earlier| earlier.has_gap || earlier.to < start);
+            Ok(Some(CheckedRow { from: from.max(readable_from), to, has_gap, subscribed_ms }))
         };
         CHECKED.update(&*self.backlogs.devices, self.partition, "", change).await.map(drop).map_err(hub_error)
     }

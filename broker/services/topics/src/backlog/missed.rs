@@ -1,7 +1,9 @@
 //! Finds the offline sessions and the shared subscriptions that still need records which retention has deleted without a copy.
 //!
-//! That happens to device telemetry, which is never copied, and to topics on a nearly full disk. The records are gone, so it is
-//! unknown whether one of them matched a filter.
+//! That happens on a nearly full disk, and to device telemetry whose copying has failed for too long. The records are gone, so it
+//! is unknown whether one of them matched a filter.
+//!
+//! The search also watches the device partitions of subscriptions that couldn't do that themselves, or that precede feature level 4.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +12,13 @@ use fleetline_types::PartitionId;
 
 use super::rows::{CHECKED, CheckedRow, Owner};
 use super::store::Backlogs;
+use super::telemetry;
 use super::waiter::Waiter;
 use crate::error::hub_error;
 use crate::shared_subscriptions::rows::SHARES;
 
-/// For each partition, the offset after the last record that was deleted without a copy. A partition is asked only if a session
-/// reads it, so that idle partitions stay quiescent.
+/// For each partition, the offset after the last record that was deleted without a copy. The reads are unconfirmed, so that
+/// idle partitions stay quiescent.
 struct Gaps<'a> {
     backlogs: &'a Backlogs,
     ends: BTreeMap<PartitionId, u64>,
@@ -26,26 +29,30 @@ impl Gaps<'_> {
         if let Some(end) = self.ends.get(&partition) {
             return Ok(*end);
         }
-        let mut end = self.backlogs.hub.resolve(partition, ReadFrom::Earliest).await?.0;
-        if partition.number_of_topics().is_some() {
-            end = match CHECKED.get(&*self.backlogs.devices, partition, "").await.map_err(hub_error)?.value {
-                Some(checked) if checked.to < end => end,
-                Some(checked) if checked.has_gap => checked.from,
-                Some(_) => 0,
-                // The trims before feature level 4 are no issue.
-                None => {
-                    self.begin_checks(partition, end).await?;
-                    0
-                }
-            };
-        }
+        let start = self.backlogs.hub.resolve(partition, ReadFrom::Earliest).await?.0;
+        let found =
+            CHECKED.get_unconfirmed(&*self.backlogs.devices, partition, "").await.map_err(hub_error)?;
+        let end = match found.value {
+            Some(checked) if checked.to < start => start,
+            Some(checked) if checked.has_gap => checked.from,
+            Some(_) => 0,
+            None if partition.is_of_devices() => {
+                telemetry::watch(self.backlogs, partition).await;
+                start
+            }
+            // The trims of topics before feature level 4 are no issue.
+            None => {
+                self.begin_checks(partition, start).await?;
+                0
+            }
+        };
         self.ends.insert(partition, end);
         Ok(end)
     }
 
     /// Records the start of the log, so that even the partition's first trim leaves a gap if it copies nothing.
     async fn begin_checks(&self, partition: PartitionId, start: u64) -> Result<(), HubError> {
-        let first = CheckedRow { from: start, to: start, has_gap: false };
+        let first = CheckedRow { from: start, to: start, ..CheckedRow::default() };
         // This writes nothing if a pass has created the document meanwhile.
         CHECKED
             .put(&*self.backlogs.devices, partition, "", 0, Some(&first))
@@ -56,12 +63,14 @@ impl Gaps<'_> {
 
     /// The owner of the waiters, if one of them needs an offset in a gap.
     async fn affected(&mut self, waiters: Vec<Waiter>) -> Result<Option<Owner>, HubError> {
+        let mut owner = None;
+        // Every partition is asked, so that it is watched.
         for waiter in waiters {
             if waiter.first() < self.end(waiter.partition).await? {
-                return Ok(Some(waiter.owner));
+                owner = Some(waiter.owner);
             }
         }
-        Ok(None)
+        Ok(owner)
     }
 }
 

@@ -1,12 +1,14 @@
 //! Reviews the backlogs of the partitions that this node leads: deletes what nobody waits for, and finds the health issues.
 //!
-//! The issues follow from the documents alone, so they outlast restarts and changes of the leader.
+//! The issues follow from the documents alone, so they outlast restarts and changes of the leader. A review that changes nothing
+//! reads its partition without confirmation, so an idle partition stays quiescent.
 
 use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::Duration;
 
 use fleetline_devices::Condition;
+use fleetline_hub::memory_pool::Reservation;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_runtime::documents::Entry;
 use fleetline_runtime::health::{Finding, issue};
@@ -51,7 +53,9 @@ pub(crate) async fn run_reviews(backlogs: &Backlogs, issues: &BacklogIssues) {
     loop {
         sleep(pause).await;
         let begun = Instant::now();
-        for partition in backlogs.documents.partitions() {
+        for partition in
+            (0..backlogs.devices.partitions()).map(PartitionId).chain(backlogs.documents.partitions())
+        {
             if !backlogs.are_enabled() || leading_term(&*backlogs.devices, partition).is_none() {
                 earlier.remove(&partition);
                 if issues.0.lock().remove(&partition).is_some() {
@@ -106,7 +110,8 @@ pub(super) async fn review(
     earlier: &mut Earlier,
 ) -> Result<Vec<Finding>, HubError> {
     let mut found = review_queues(backlogs, partition, &mut earlier.start).await?;
-    if earlier.reviews.is_multiple_of(REVIEWS_PER_SEARCH) {
+    // Device partitions store no sessions.
+    if !partition.is_of_devices() && earlier.reviews.is_multiple_of(REVIEWS_PER_SEARCH) {
         match missed_issue(backlogs, partition).await {
             Ok(missed) => earlier.missed = missed,
             Err(error) => tracing::debug!(%partition, %error, "the search for missed messages has failed"),
@@ -125,8 +130,8 @@ async fn missed_issue(backlogs: &Backlogs, home: PartitionId) -> Result<Option<F
             "mqtt-backlog-missed",
             &home.to_string(),
             format!(
-                "retention has deleted records that {owners} had yet to read; device telemetry is never kept for sessions, and \
-                 a nearly full disk may keep no messages"
+                "retention has deleted records that {owners} had yet to read, without a copy; that happens on a nearly full \
+                 disk, and to device telemetry if the copying fails for five minutes"
             ),
             "connect the clients, or delete unused sessions (`fleetline mqtt sessions` lists them); to keep more, raise the \
              retention or add disk space",
@@ -148,16 +153,13 @@ async fn review_queues(
     let earlier_start = replace(last_start, start);
     let messages_max = u64::from(backlogs.devices.settings().get(&MQTT).max_queued_messages);
     let (mut nearly_full, mut losing) = (Owners::default(), Owners::default());
-    // The offsets that queues list. Its first `distinct` ones were sorted and distinct.
-    let mut listed: Vec<u64> = Vec::new();
-    let mut distinct = 0;
-    let mut memory = backlogs.memory.charge(0);
-    let mut scan = QUEUES.scan(&*backlogs.devices, partition, "").page_size(AT_ONCE as u32);
+    let mut listed = Listed::new(backlogs);
+    let mut scan = QUEUES.scan(&*backlogs.devices, partition, "").page_size(AT_ONCE as u32).unconfirmed();
     while let Some(page) = scan.next_page().await.map_err(hub_error)? {
         let prunings: Vec<_> =
             page.into_iter().map(|entry| prune(backlogs, partition, entry, earlier_start)).collect();
         for (queue, length) in try_join_all(prunings).await? {
-            listed.extend(queue.messages.iter().map(|queued| queued.offset));
+            listed.add(&queue);
             let Some(length) = length else { continue };
             if (1..=start).contains(&queue.lost_before) {
                 losing.add(&queue.owner);
@@ -165,13 +167,10 @@ async fn review_queues(
                 nearly_full.add(&queue.owner);
             }
         }
-        if listed.len() > 2 * distinct {
-            distinct = sort(&mut listed);
-        }
-        memory.resize(listed.capacity() * size_of::<u64>());
     }
-    if sort(&mut listed) as u64 != usage.messages {
-        delete_unlisted(backlogs, partition, &listed, start).await?;
+    if listed.sort() as u64 != usage.messages {
+        drop(listed);
+        delete_unlisted(backlogs, partition, start).await?;
         usage = backlogs.usage(partition).await?;
     }
     set_gauges(partition, usage);
@@ -190,11 +189,34 @@ fn is_near(used: u64, limit: u64) -> bool {
     used > 0 && used.saturating_mul(100) >= limit.saturating_mul(WARNING_PERCENT)
 }
 
-/// Sorts offsets and removes duplicates. Returns how many are left.
-fn sort(offsets: &mut Vec<u64>) -> usize {
-    offsets.sort_unstable();
-    offsets.dedup();
-    offsets.len()
+/// The offsets that queues list.
+struct Listed {
+    offsets: Vec<u64>,
+    /// So many of the first offsets are sorted and distinct.
+    distinct: usize,
+    memory: Reservation,
+}
+
+impl Listed {
+    fn new(backlogs: &Backlogs) -> Listed {
+        Listed { offsets: Vec::new(), distinct: 0, memory: backlogs.memory.charge(0) }
+    }
+
+    fn add(&mut self, queue: &Queue) {
+        self.offsets.extend(queue.messages.iter().map(|queued| queued.offset));
+        if self.offsets.len() > 2 * self.distinct {
+            self.sort();
+        }
+        self.memory.resize(self.offsets.capacity() * size_of::<u64>());
+    }
+
+    /// Sorts the offsets and removes duplicates. Returns how many are left.
+    fn sort(&mut self) -> usize {
+        self.offsets.sort_unstable();
+        self.offsets.dedup();
+        self.distinct = self.offsets.len();
+        self.distinct
+    }
 }
 
 /// Removes from a queue what its owner doesn't wait for. Returns the queue and, if its owner is certainly behind, the
@@ -227,19 +249,20 @@ async fn prune(
     Ok((if written.version().is_some() { queue } else { stored }, length))
 }
 
-/// Deletes the copies before `start` that aren't among the sorted offsets in `listed`.
-async fn delete_unlisted(
-    backlogs: &Backlogs,
-    partition: PartitionId,
-    listed: &[u64],
-    start: u64,
-) -> Result<(), HubError> {
+/// Deletes the copies before `start` that no queue lists. It reads the queues again, because a stale listing may lack a queue.
+async fn delete_unlisted(backlogs: &Backlogs, partition: PartitionId, start: u64) -> Result<(), HubError> {
+    let mut listed = Listed::new(backlogs);
+    let mut queues = QUEUES.scan(&*backlogs.devices, partition, "").page_size(AT_ONCE as u32);
+    while let Some(page) = queues.next_page().await.map_err(hub_error)? {
+        page.iter().for_each(|entry| listed.add(&entry.value));
+    }
+    listed.sort();
     let mut scan = COPIES.scan(&*backlogs.devices, partition, "");
     while let Some(parts) = scan.next_page().await.map_err(hub_error)? {
         let mut deletions = Vec::new();
         for part in parts {
             if offset_of_copy(&part.key)
-                .is_some_and(|offset| offset < start && listed.binary_search(&offset).is_err())
+                .is_some_and(|offset| offset < start && listed.offsets.binary_search(&offset).is_err())
             {
                 deletions.push(COPIES.operation(&part.key, Condition::upsert(), None));
             }

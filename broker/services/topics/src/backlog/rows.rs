@@ -182,6 +182,9 @@ pub(super) struct CheckedRow {
     /// Since the first check, records before `from` were deleted without a check.
     #[prost(bool, tag = "3")]
     pub(super) has_gap: bool,
+    /// In a device partition: about when the last subscription began, in milliseconds since 1970.
+    #[prost(uint64, tag = "4")]
+    pub(super) subscribed_ms: u64,
 }
 
 /// A restore moves the records that the log still has. If such a record was copied already, its reader would get it twice.

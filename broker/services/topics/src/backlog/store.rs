@@ -33,7 +33,7 @@ const BULK_BYTES: usize = 1 << 20;
 /// The most memory for a group of waiters, on a node with a high memory limit or none.
 const MEMORY_MAX: usize = 64 << 20;
 
-/// The backlogs of all topic partitions.
+/// The backlogs of all topic partitions and device partitions.
 pub(crate) struct Backlogs {
     pub(super) hub: Arc<dyn Hub>,
     pub(super) devices: Arc<dyn DeviceHub>,
@@ -68,9 +68,6 @@ impl Backlogs {
         gone: Range<Offset>,
     ) -> Result<(Page, bool), HubError> {
         let mut page = Page { messages: Vec::new(), next: gone.end, is_end: false };
-        if partition.number_of_topics().is_none() {
-            return Ok((page, true));
-        }
         let queue = self.queue(owner, partition).await?;
         let now_ms = self.devices.now_ms();
         let mut has_lost = false;
@@ -104,7 +101,7 @@ impl Backlogs {
         at: Offset,
     ) -> Result<Option<Message>, HubError> {
         match self.tails.read_one(partition, at).await {
-            Err(gone @ HubError::OffsetGone { .. }) if partition.number_of_topics().is_some() => {
+            Err(gone @ HubError::OffsetGone { .. }) => {
                 self.copy(partition, at.0).await?.map(Some).ok_or(gone)
             }
             found => found,
@@ -152,8 +149,10 @@ impl Backlogs {
         Ok(found.value.unwrap_or_else(|| Queue::new(owner.clone())))
     }
 
+    /// A partition's counters. Reading them doesn't wake the partition.
     pub(super) async fn usage(&self, partition: PartitionId) -> Result<BacklogUsage, HubError> {
-        Ok(USAGE.get(&*self.devices, partition, "").await.map_err(hub_error)?.value.unwrap_or_default())
+        let found = USAGE.get_unconfirmed(&*self.devices, partition, "").await.map_err(hub_error)?;
+        Ok(found.value.unwrap_or_default())
     }
 
     /// Writes or deletes documents in order, with few log entries.

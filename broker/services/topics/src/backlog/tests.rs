@@ -9,6 +9,7 @@ use fleetline_devices::ConnectionPlace;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_hub::stream::HubError;
+use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::{Codec, Table};
 use fleetline_topics::message::{Outgoing, property};
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 
 use super::review::{Earlier, review};
 use super::rows::{CheckedRow, Owner, PART_BYTES, Queue, Queued};
+use super::telemetry::{WAIT_MAX, WATCHED_MIN_MS};
 use crate::broker::Broker;
 use crate::clients::rows::ClientRow;
 use crate::delivery::tail::Subscriber;
@@ -31,6 +33,8 @@ use crate::shared_subscriptions::rows::{SHARES, ShareRow};
 use crate::topic_rules::placement::Change;
 
 const PARTITION: PartitionId = PartitionId(PartitionId::TOPICS);
+const OF_DEVICES: PartitionId = PartitionId(0);
+const TELEMETRY: &str = "$hub/devices/#";
 const SESSIONS: Table<Bytes> = Table::new(SESSION, Codec::RAW);
 const NO_ISSUES: [&str; 0] = [];
 
@@ -53,6 +57,14 @@ fn session(filters: &[&str], next: u64) -> SessionRow {
     };
     let subscriptions = filters.iter().map(subscription).collect();
     SessionRow { expiry_secs: NEVER_EXPIRES, subscriptions, cursors: at(next), ..SessionRow::default() }
+}
+
+/// An offline session that has subscribed to all telemetry, and continues at `next`.
+fn telemetry_session(next: u64) -> SessionRow {
+    let cursors = vec![CursorRow { partition: OF_DEVICES.0, next, done: Vec::new() }];
+    let mut row = session(&[TELEMETRY], 0);
+    row.subscriptions[0].since.clone_from(&cursors);
+    SessionRow { cursors, ..row }
 }
 
 impl World {
@@ -83,6 +95,26 @@ impl World {
 
     fn publish(&self, topic: &str, count: usize) {
         (0..count).for_each(|_| self.store(Outgoing { topic, qos: 1, ..Outgoing::default() }));
+    }
+
+    fn send_telemetry(&self, payload: &[u8], count: usize) {
+        let system: [(u8, &[u8]); 1] = [(SystemProperty::ConnectionDeviceId.number(), b"pump")];
+        // The flag of QoS 1 is also that of telemetry.
+        let record = Outgoing { topic: "pump", qos: 1, system: &system, payload, ..Outgoing::default() };
+        for _ in 0..count {
+            self.hub.store(OF_DEVICES, record.batch(TimestampMs(1)).unwrap()).unwrap();
+        }
+    }
+
+    /// Deletes the telemetry before `end`, as a node's retention does. `false`: the trim has to wait.
+    async fn trim_telemetry(&self, end: u64) -> bool {
+        let due = [(OF_DEVICES, self.hub.streams(OF_DEVICES).head().unwrap().start..Offset(end))];
+        let is_ready = !self.topics.may_telemetry_wait(OF_DEVICES, Offset(end)).await
+            || self.topics.before_telemetry_trim(&due).await == [OF_DEVICES];
+        if is_ready {
+            self.hub.trim(OF_DEVICES.0, end);
+        }
+        is_ready
     }
 
     /// Stores one more message, and returns the offsets before it.
@@ -148,7 +180,8 @@ fn the_stored_forms_are_pinned() {
     assert_eq!(queue.encode(), &value[..]);
     assert_eq!(queue.owner.key(), "sca978112ca1bbdcafac231b39a23dc4d");
     assert_eq!(Queue::decode(queue.encode()), Ok(queue));
-    assert_eq!(CheckedRow { from: 1, to: 2, has_gap: true }.encode_to_vec(), [8, 1, 16, 2, 24, 1]);
+    let checked = CheckedRow { from: 1, to: 2, has_gap: true, subscribed_ms: 3 };
+    assert_eq!(checked.encode_to_vec(), [8, 1, 16, 2, 24, 1, 32, 3]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -256,23 +289,87 @@ async fn a_copy_prevents_the_change_of_its_topic_rule() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn telemetry_is_stored_once_and_within_the_limits() {
+    let world = World::new(r#"{"maxQueuedMessages":2}"#);
+    let backlogs = &world.broker().backlogs;
+    let issues = async || -> Vec<String> {
+        let found = review(backlogs, OF_DEVICES, &mut Earlier::default()).await.unwrap();
+        found.into_iter().map(|issue| issue.id).collect()
+    };
+    world.broker().keep_telemetry_for(&[TELEMETRY]).await;
+    world.put("a", &telemetry_session(0)).await;
+    world.put("b", &telemetry_session(1)).await;
+    // This is larger than any other document of a device partition.
+    let payload = vec![7; 100 << 10];
+    world.send_telemetry(&payload, 4);
+    assert!(world.trim_telemetry(3).await);
+    assert_eq!(issues().await, ["mqtt-backlog-lost", "mqtt-backlog-limit"]);
+    assert_eq!(backlogs.usage(OF_DEVICES).await.unwrap().messages, 3);
+    assert_eq!(world.listed("behind").await, json!([3, 3]));
+    assert_eq!(world.listed("lostMessages").await, json!([true, false]));
+    let (page, has_lost) = world.broker().read_backlog("b", OF_DEVICES, Offset(1)..Offset(3)).await.unwrap();
+    assert_eq!((page.messages.len(), has_lost), (2, false));
+    let kept = world.broker().read_one(OF_DEVICES, Offset(0)).await.unwrap().unwrap();
+    assert!(kept.topic() == "$hub/devices/pump/messages" && kept.payload()[..] == payload[..]);
+    assert_eq!(world.issues().await, NO_ISSUES);
+
+    world.put("a", &telemetry_session(4)).await;
+    world.put("b", &telemetry_session(4)).await;
+    assert_eq!(issues().await, NO_ISSUES);
+    assert_eq!(backlogs.usage(OF_DEVICES).await.unwrap().messages, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_partition_reads_the_sessions_only_if_one_may_wait() {
+    let world = World::new("{}");
+    let may_wait = async |end| world.topics.may_telemetry_wait(OF_DEVICES, Offset(end)).await;
+    world.broker().keep_telemetry_for(&["#"]).await;
+    world.send_telemetry(b"x", 9);
+    assert!(!may_wait(1).await);
+
+    world.broker().keep_telemetry_for(&[TELEMETRY]).await;
+    world.put("archive", &telemetry_session(4)).await;
+    assert!(world.trim_telemetry(1).await);
+    assert_eq!([may_wait(4).await, may_wait(5).await], [false, true]);
+
+    // A recent subscription may not be stored yet.
+    world.broker().sessions.delete("archive").await.unwrap();
+    assert!(world.trim_telemetry(5).await);
+    world.send_telemetry(b"x", 9);
+    assert_eq!([may_wait(9).await, may_wait(10).await], [false, true]);
+    world.hub.advance(WATCHED_MIN_MS);
+    assert!(world.trim_telemetry(10).await);
+    assert!(!may_wait(u64::MAX).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_partition_waits_for_topic_partitions_for_a_limited_time() {
+    let world = World::new("{}");
+    world.put("archive", &telemetry_session(0)).await;
+    // The subscription precedes feature level 4, so the review makes the partition wait for it.
+    assert_eq!(world.issues().await, NO_ISSUES);
+    world.send_telemetry(b"x", 3);
+    world.hub.lead(PARTITION, None);
+    assert!(!world.trim_telemetry(1).await);
+    tokio::time::sleep(WAIT_MAX).await;
+    assert!(world.trim_telemetry(1).await);
+    world.hub.lead(PARTITION, Some(1));
+    assert_eq!(world.issues().await, ["mqtt-backlog-missed"]);
+
+    world.hub.questions.held.send_replace(true);
+    let due = [(OF_DEVICES, Offset(1)..Offset(2))];
+    assert_eq!(world.topics.before_telemetry_trim(&due).await, [OF_DEVICES], "no leader answers");
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_telemetry_of_an_offline_session_is_reported() {
     let world = World::new("{}");
-    let row = |next| {
-        let cursors = vec![CursorRow { partition: 0, next, done: Vec::new() }];
-        let mut row = session(&["$hub/devices/#"], 0);
-        row.subscriptions[0].since.clone_from(&cursors);
-        SessionRow { cursors, ..row }
-    };
-    world.put("archive", &row(0)).await;
-    for _ in 0..2 {
-        let batch = Outgoing { topic: "pump", ..Outgoing::default() }.batch(TimestampMs(1)).unwrap();
-        world.hub.store(PartitionId(0), batch).unwrap();
-    }
+    world.put("archive", &telemetry_session(0)).await;
+    world.send_telemetry(b"x", 2);
     assert_eq!(world.issues().await, NO_ISSUES);
     world.hub.trim(0, 1);
     assert_eq!(world.issues().await, ["mqtt-backlog-missed"]);
-    world.put("archive", &row(1)).await;
+    world.put("archive", &telemetry_session(1)).await;
     assert_eq!(world.issues().await, NO_ISSUES);
 }
 

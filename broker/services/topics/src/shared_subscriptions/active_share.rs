@@ -27,6 +27,7 @@ use super::queue::SharedMessage;
 use super::rows::{GRACE_PERIOD_MS, GivenRow, MemberRow, SHARES, ShareAnswer, ShareCall, ShareRow, places};
 use crate::backlog::rows::Owner;
 use crate::backlog::store::Backlogs;
+use crate::backlog::telemetry::watch_filters;
 use crate::delivery::mailbox::Mailbox;
 use crate::delivery::tail::Subscriber;
 use crate::delivery::tails::Tails;
@@ -163,6 +164,7 @@ impl ActiveShare {
             row = ShareRow::default();
         }
         let mut stored = StoredShare { share: call.share.clone(), reached: Vec::new(), version };
+        watch_filters(&context.backlogs, &[stored.filter()]).await;
         let unfinished = unfinished(context, &row).await?;
         for cursor in &row.cursors {
             self.mailbox.read_from(PartitionId(cursor.partition), Offset(cursor.next));
