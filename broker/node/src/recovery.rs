@@ -382,11 +382,11 @@ impl Recovery {
 }
 
 /// Moves the control group past all indexes that it may have lost. Its learners may have applied the lost entries, and they
-/// accept a snapshot only if it is ahead of them.
+/// accept a snapshot only if it is ahead of them. Likewise, running partitions follow only higher versions of a setting.
 fn outrun_learners(storage: &Storage, control: &Remains) -> Result<Remains, NodeError> {
     let Storage { log, store, .. } = storage;
     if replay::apply_control(log.as_ref(), store.clone(), control.last)? {
-        replay::skip_control_indexes(store.clone(), LOST_CONTROL_ENTRIES_MAX)?;
+        replay::skip_control_entries(store.clone(), LOST_CONTROL_ENTRIES_MAX)?;
         store.flush()?;
     }
     Ok(Remains::including_damage(log.as_ref(), store.as_ref(), GroupId::CONTROL)?)

@@ -7,9 +7,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use fleetline_cluster::ControlState;
+use fleetline_cluster::after_restore::raise_versions;
 use fleetline_log::NodeLog;
 use fleetline_partition::{Replayed, Salvage};
 use fleetline_raft_group::{Remains, Replay};
+use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
+use fleetline_settings::definitions::routing::ROUTING;
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::{GroupId, LogId, Offset};
@@ -21,6 +24,8 @@ use crate::storage::stores::Storage;
 
 /// Bytes of rows that are read at a time.
 const READ_BYTES: usize = 1 << 20;
+/// The settings whose versions are stored in the documents of partitions. Their very first change may be among the lost entries.
+const VERSIONED_IN_PARTITIONS: [&str; 2] = [ROUTING.name, MQTT_BRIDGES.name];
 
 /// Applies the readable entries of the control group up to `last` to `store`. `false` if the state is lost and the log no
 /// longer has the entries to rebuild it.
@@ -39,8 +44,14 @@ pub(super) fn apply_control(
     Ok(true)
 }
 
-/// Moves the applied control state `count` indexes ahead of its log.
-pub(super) fn skip_control_indexes(store: Arc<dyn StateStore>, count: u64) -> Result<(), NodeError> {
+/// Moves the applied control state past the indexes and the versions of settings that `count` lost entries may have used.
+pub(super) fn skip_control_entries(store: Arc<dyn StateStore>, count: u64) -> Result<(), NodeError> {
+    let mut state = ControlState::load(store.as_ref())?;
+    let mut batch = StateBatch::default();
+    for (key, row) in raise_versions(&mut state, count, &VERSIONED_IN_PARTITIONS) {
+        batch.put(GroupId::CONTROL, KeyKind::Setting, key, row);
+    }
+    store.write(batch)?;
     Ok(Replay::begin(GroupId::CONTROL, Box::new(ControlMachine::new().0), store)?.skip(count)?)
 }
 
@@ -94,4 +105,38 @@ pub(super) fn preview_control(storage: &Storage, control: &Remains) -> Result<Co
     let copy = copy_of(storage.store.as_ref(), GroupId::CONTROL)?;
     apply_control(storage.log.as_ref(), copy.clone(), control.last)?;
     Ok(ControlState::load(copy.as_ref())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use fleetline_cluster::ControlCommand;
+
+    use super::*;
+
+    fn put_routes(state: &mut ControlState, value: &'static str) -> StateBatch {
+        let name = ROUTING.name.to_owned();
+        let expected_version = state.hub.get(&name).map_or(0, |setting| setting.version);
+        let value = Bytes::from_static(value.as_bytes());
+        let mut batch = StateBatch::default();
+        state.apply(&ControlCommand::PutHubSetting { name, value, expected_version }, &mut batch);
+        batch
+    }
+
+    /// A partition that keeps running has recorded the lost version, and follows only higher versions.
+    #[test]
+    fn the_version_of_a_lost_change_of_routes_is_not_used_again() {
+        for kept in ["", "kept"] {
+            let store = Arc::new(MemState::new());
+            let mut state = ControlState::default();
+            if !kept.is_empty() {
+                store.write(put_routes(&mut state, kept)).unwrap();
+            }
+            put_routes(&mut state, "lost");
+            skip_control_entries(store.clone(), 10).unwrap();
+            let recovered = ControlState::load(store.as_ref()).unwrap();
+            assert!(recovered.hub[ROUTING.name].version > state.hub[ROUTING.name].version);
+            assert_eq!(recovered.hub[ROUTING.name].value, kept);
+        }
+    }
 }

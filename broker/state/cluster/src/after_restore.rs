@@ -57,6 +57,20 @@ pub fn replace_setting(state: &mut ControlState, name: &str, value: Bytes) -> (V
     row
 }
 
+/// Raises the version of every hub setting by `step`, and keeps the values. Each setting of `required` that doesn't exist gets a
+/// tombstone with that version. Returns the rows that replace the stored rows.
+pub fn raise_versions(state: &mut ControlState, step: u64, required: &[&str]) -> Vec<(Vec<u8>, Bytes)> {
+    for name in required {
+        state.hub.entry((*name).to_owned()).or_insert(HubSetting { version: 0, value: Bytes::new() });
+    }
+    let mut rows = Vec::new();
+    for (name, setting) in &mut state.hub {
+        setting.version += step;
+        rows.push(([HUB_PREFIX, name.as_bytes()].concat(), encode_hub_setting(setting)));
+    }
+    rows
+}
+
 /// The partition that a row places, if it is a placement.
 pub fn placed_partition(kind: KeyKind, key: &[u8]) -> Option<PartitionId> {
     let id = key_u64(key).ok().filter(|_| kind == KeyKind::Placement)?;
