@@ -50,13 +50,14 @@ pub fn from_azure(file: &Value) -> Result<Imported, String> {
     for part in ["routes", "enrichments", "fallbackRoute"] {
         require_known(part, &routing[part])?;
     }
-    let routes: Vec<Value> =
-        objects("routes", &routing["routes"])?.into_iter().filter_map(|route| import.route(route)).collect();
+    let listed = objects("routes", &routing["routes"])?;
+    let has_routes = !listed.is_empty();
+    let routes: Vec<Value> = listed.into_iter().filter_map(|route| import.route(route)).collect();
     let enrichments: Vec<Value> = objects("enrichments", &routing["enrichments"])?
         .into_iter()
         .filter_map(|found| import.enrichment(found))
         .collect();
-    let fallback = import.fallback(object("fallbackRoute", &routing["fallbackRoute"])?);
+    let fallback = import.fallback(object("fallbackRoute", &routing["fallbackRoute"])?, has_routes);
     let mut setting = json!({
         "builtIn": "routed",
         "routes": routes,
@@ -235,7 +236,15 @@ impl Import {
         }))
     }
 
-    fn fallback(&mut self, azure: &Azure) -> Value {
+    fn fallback(&mut self, azure: &Azure, has_routes: bool) -> Value {
+        if azure.is_null() && !has_routes {
+            self.notes.push(
+                "The fallback route is enabled, because this file has no routes, and Azure then delivers all messages to the \
+                 built-in endpoint."
+                    .to_owned(),
+            );
+            return json!({ "isEnabled": true, "condition": "" });
+        }
         if azure.is_null() {
             self.notes.push(
                 "The fallback route is disabled, because this file has none. Messages that match no route don't reach the \

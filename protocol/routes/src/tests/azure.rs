@@ -134,8 +134,18 @@ fn modules_loops_and_functions_of_a_template_are_evaluated() {
 }
 
 #[test]
-fn a_missing_fallback_route_is_disabled() {
-    let imported = from_azure(&json!({ "routes": [] })).unwrap();
+fn a_hub_without_routes_keeps_its_built_in_endpoint() {
+    for routing in [json!({ "routes": [] }), json!({ "routes": [], "fallbackRoute": null })] {
+        assert_eq!(from_azure(&routing).unwrap().setting["fallbackRoute"]["isEnabled"], true);
+    }
+    let disabled = json!({ "routes": [], "fallbackRoute": { "isEnabled": false } });
+    assert_eq!(from_azure(&disabled).unwrap().setting["fallbackRoute"]["isEnabled"], false);
+}
+
+#[test]
+fn a_missing_fallback_route_is_disabled_beside_routes() {
+    let route = json!({ "name": "r", "source": "DeviceMessages", "condition": "true", "endpointNames": ["events"], "isEnabled": true });
+    let imported = from_azure(&json!({ "routes": [route] })).unwrap();
     assert_eq!(imported.setting["fallbackRoute"]["isEnabled"], false);
     assert!(imported.notes[0].starts_with("The fallback route is disabled"), "{:?}", imported.notes);
 }
