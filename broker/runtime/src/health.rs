@@ -8,6 +8,9 @@ pub use fleetline_health::{Finding, State};
 pub use self::outages::{Attempts, Description, Outages};
 
 /// An issue that degrades the whole hub. `subject` tells issues with the same `id` apart, and `todo` is the remedy.
+///
+/// End `what` with a colon, a space and the cause. Only the cause may quote an outside service, because `/health` and `/status`
+/// need no login, and omit just that part.
 pub fn issue(id: &str, subject: &str, what: impl Into<String>, todo: impl Into<String>) -> Finding {
     Finding {
         id: id.to_owned(),

@@ -166,9 +166,26 @@ fn bounds(gauges: &BTreeMap<String, f64>) -> Vec<Bound> {
     gauges.iter().filter_map(bound).collect()
 }
 
+/// Cuts the text of a service's issue before its cause, which follows a colon and can quote an outside service's answer.
+fn without_cause(mut issue: Finding) -> Finding {
+    if let Some(end) = issue.what.find(": ") {
+        issue.what.replace_range(end.., "; `fleetline cluster health` shows the cause");
+    }
+    issue
+}
+
 impl Health {
     /// The current health issues, with the most severe first.
     pub(crate) fn findings(&self, metadata: &Metadata) -> Vec<Finding> {
+        self.findings_with(metadata, std::convert::identity)
+    }
+
+    /// The same issues for callers without a login. The causes that services give are left out.
+    pub(crate) fn public_findings(&self, metadata: &Metadata) -> Vec<Finding> {
+        self.findings_with(metadata, without_cause)
+    }
+
+    fn findings_with(&self, metadata: &Metadata, of_service: fn(Finding) -> Finding) -> Vec<Finding> {
         let now = self.begun.elapsed();
         let infos = self.hosting.all().into_iter().map(|partition| partition.info());
         let partitions: BTreeMap<_, _> = infos.map(|info| (info.partition.0, info)).collect();
@@ -181,7 +198,7 @@ impl Health {
         found.extend(self.lease.finding());
         found.extend(self.spare_keeper.finding(self.driver.node()));
         found.extend(resume::outbound_finding(&self.control));
-        found.extend(self.services.get().into_iter().flat_map(|issues| issues()));
+        found.extend(self.services.get().into_iter().flat_map(|issues| issues()).map(of_service));
 
         self.record_gauges();
         let gauges = (self.gauges)();
@@ -268,6 +285,17 @@ impl Health {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_public_issue_does_not_quote_an_answer() {
+        let shown =
+            |what: &str| without_cause(fleetline_runtime::health::issue("id", "", what, "repair it")).what;
+        assert_eq!(
+            shown("the binding out of the function app/f fails: status 500: the key is abc"),
+            "the binding out of the function app/f fails; `fleetline cluster health` shows the cause"
+        );
+        assert_eq!(shown("the endpoint db is paused"), "the endpoint db is paused");
+    }
 
     /// The disk trend needs an hour of history. Elections count for ten minutes.
     #[test]

@@ -38,6 +38,6 @@ pub(crate) fn status(health: &Health, metadata: &Metadata) -> Value {
         },
         "state": { "bytes": state.bytes, "unflushed_bytes": state.unflushed_bytes },
         "partitions": partitions,
-        "findings": health.findings(metadata),
+        "findings": health.public_findings(metadata),
     })
 }

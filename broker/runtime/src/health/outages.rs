@@ -46,7 +46,7 @@ pub struct Description {
 }
 
 impl Description {
-    /// `what` says what is wrong, and `todo` is the remedy.
+    /// `what` says what is wrong, and `todo` is the remedy. Put the reason only at the end of `what`, as [`issue`] describes.
     pub fn new(what: impl Into<String>, todo: impl Into<String>) -> Description {
         Description { what: what.into(), todo: todo.into() }
     }
@@ -115,8 +115,8 @@ impl Outages {
         self.forgotten_after(Duration::MAX)
     }
 
-    /// Records a failure, and returns whether it begins an outage. `/health` needs no login, so `reason` must not quote
-    /// secrets or the content of messages.
+    /// Records a failure, and returns whether it begins an outage. `reason` is logged, so it must not quote secrets or the
+    /// content of messages.
     pub fn failed(&self, subject: impl Display, reason: impl Display) -> bool {
         self.part_failed(subject, "", reason)
     }
