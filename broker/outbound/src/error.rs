@@ -4,6 +4,8 @@ use std::error::Error;
 
 use crate::Refusal;
 
+const PAUSED: &str = "outbound activity is paused since a restore; run `fleetline cluster resume`";
+
 /// Why a destination gave no response. The texts never contain the URL, because its query may hold a secret.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -20,10 +22,18 @@ pub enum OutboundError {
     /// The response body is longer than this many bytes.
     #[error("the response is larger than {0} bytes")]
     TooLarge(usize),
-    /// Nothing was sent, and the destination hasn't failed. Only a client that is
-    /// [`failing_while_paused`](crate::HttpClient::failing_while_paused) returns this.
-    #[error("outbound activity is paused since a restore; run `fleetline cluster resume`")]
-    Paused,
+}
+
+impl OutboundError {
+    /// The error of a client that is [`failing_while_paused`](crate::HttpClient::failing_while_paused).
+    pub fn paused() -> OutboundError {
+        OutboundError::Failed(PAUSED.to_owned())
+    }
+
+    /// Whether this is [`OutboundError::paused`]: nothing was sent, and the destination hasn't failed.
+    pub fn is_paused(&self) -> bool {
+        matches!(self, OutboundError::Failed(text) if text == PAUSED)
+    }
 }
 
 impl From<std::io::Error> for OutboundError {

@@ -89,7 +89,7 @@ impl HttpClient {
         HttpClient { cuts_responses: true, ..self }
     }
 
-    /// Returns [`OutboundError::Paused`] instead of waiting for the end of a pause, for callers that must answer a client.
+    /// Returns [`OutboundError::paused`] instead of waiting for the end of a pause, for callers that must answer a client.
     #[must_use]
     pub fn failing_while_paused(self) -> HttpClient {
         HttpClient { fails_while_paused: true, ..self }
@@ -126,7 +126,7 @@ impl HttpClient {
         has_memory: impl Future<Output = ()>,
     ) -> Result<Response<Bytes>, OutboundError> {
         if self.fails_while_paused && self.rule.is_paused() {
-            return Err(OutboundError::Paused);
+            return Err(OutboundError::paused());
         }
         self.rule.unpaused().await;
         let began = tokio::time::Instant::now();

@@ -79,7 +79,7 @@ mod tests {
         let request = || Request::get("http://127.0.0.1/").body(Bytes::new()).unwrap();
 
         let failing = HttpClient::new(rule.clone(), options).failing_while_paused();
-        assert!(matches!(failing.send(request(), Scope::Standard).await, Err(OutboundError::Paused)));
+        assert!(failing.send(request(), Scope::Standard).await.is_err_and(|error| error.is_paused()));
 
         let waiting = HttpClient::new(rule.clone(), options);
         let mut sent = pin!(waiting.send(request(), Scope::Standard));

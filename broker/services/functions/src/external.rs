@@ -63,7 +63,7 @@ impl External {
     /// Fails while outbound activity is paused.
     pub(crate) fn check_allowed(&self) -> Result<(), ExternalError> {
         if self.is_paused() {
-            Err(ExternalError::Unavailable(OutboundError::Paused.to_string()))
+            Err(ExternalError::Unavailable(OutboundError::paused().to_string()))
         } else {
             Ok(())
         }

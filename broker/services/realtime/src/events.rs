@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_outbound::OutboundError;
 use fleetline_realtime_protocol::names::HubName;
 use fleetline_realtime_protocol::token::Claim;
 use fleetline_realtime_protocol::upstream::{self, Caller, UpstreamEvent};
@@ -303,7 +302,7 @@ impl Events {
                 }
                 upstream::outcome(payload.protocol, id, status, reply)
             }
-            Err(UpstreamError::Outbound(OutboundError::Paused)) => {
+            Err(UpstreamError::Outbound(error)) if error.is_paused() => {
                 return Reply::failed("Invocation failed, upstreams are paused after a restore");
             }
             Err(error) => {

@@ -100,7 +100,7 @@ impl Outbound {
         let (code, problem) = match client.send(request, Scope::Standard).await {
             Ok(response) if !matches!(response.status().as_u16(), 429 | 500..) => return Ok(response),
             Ok(response) => (DpsCode::UNAVAILABLE, format!("has answered {}", response.status())),
-            Err(OutboundError::Paused) => {
+            Err(error) if error.is_paused() => {
                 let text = format!(
                     "the hub was restored, and won't call {destination} until `fleetline cluster resume`"
                 );
