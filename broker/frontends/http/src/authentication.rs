@@ -25,7 +25,7 @@ fn count_refusal(reason: &'static str) {
 /// Counts and logs a failed login, and returns the error that the caller sees.
 pub(crate) fn refused(call: &Call, error: &LoginError) -> RestError {
     count_refusal(error.reason());
-    refusal_log::log(call.peer.address, call.path(), error);
+    refusal_log::log(call.peer().address, call.path(), error);
     match error {
         LoginError::Forbidden => {
             RestError::coded(ErrorCode::IotHubUnauthorizedAccess, "caller may not do this")
@@ -51,7 +51,7 @@ pub(crate) async fn confirm_settings(
     takes_devices: bool,
 ) -> Result<(), RestError> {
     let hub = &*call.context.gateway.hub;
-    let (text, peer) = (token(&call.headers), &call.peer);
+    let (text, peer) = (token(&call.headers), call.peer());
     let confirmed = if takes_devices && is_device_call(call, action) {
         settings_lease::confirm_if(hub, || settings_lease::uses_settings(text, peer)).await
     } else {
@@ -108,7 +108,7 @@ fn calling_device(call: &Call, action: Action) -> Option<DeviceKey> {
 fn is_device_call(call: &Call, action: Action) -> bool {
     let has_device_credential = || match token(&call.headers) {
         Some(text) => SasToken::parse(text).is_ok_and(|token| token.policy.is_none()),
-        None => call.peer.certificate.is_some(),
+        None => call.peer().certificate.is_some(),
     };
     action == Action::ConnectDevice || (action.is_allowed_for_device() && has_device_credential())
 }
@@ -138,8 +138,8 @@ pub(crate) async fn device(call: &Call, key: &DeviceKey) -> Result<Verified, Res
         call.now_secs(),
         key,
         token(&call.headers),
-        call.peer.certificate.as_deref(),
-        |shown| (call.peer.chained)(shown),
+        call.peer().certificate.as_deref(),
+        |shown| (call.peer().chained)(shown),
     )
     .map_err(|error| {
         note_refusal(call, key, &error);
@@ -153,7 +153,7 @@ pub(crate) async fn device(call: &Call, key: &DeviceKey) -> Result<Verified, Res
             // The leader's reason is logged, and the caller doesn't learn it.
             ErrorCode::IotHubUnauthorized => {
                 note_refusal(call, key, &error.text);
-                refusal_log::log(call.peer.address, call.path(), &error.text);
+                refusal_log::log(call.peer().address, call.path(), &error.text);
                 count_refusal("proof");
                 errors::unauthorized()
             }

@@ -74,14 +74,14 @@ impl Call {
         id: &str,
     ) -> Call {
         let mut request = RestRequest::new(context.gateway.hub.clone(), peer, request);
-        request.id = id.to_owned();
+        request.set_id(id.to_owned());
         request.method = meant_method(&request.method, &request.headers);
         Call {
             settings: context.gateway.hub.settings(),
             context,
-            scheme: fleetline_runtime::scheme::of(&request.extensions, &request.headers),
+            scheme: fleetline_runtime::scheme::of(request.extensions(), &request.headers),
             verified: Verified::default(),
-            spellings: request.extensions.remove().unwrap_or_default(),
+            spellings: request.extensions_mut().remove().unwrap_or_default(),
             request,
         }
     }

@@ -113,7 +113,7 @@ impl Protocol for RoutedCall {
                 self.api = Some(api);
                 Ok(Found { route, handler, params })
             }
-            Err(error) => authentication::check_address(&call.settings, &call.peer).and(Err(error)),
+            Err(error) => authentication::check_address(&call.settings, call.peer()).and(Err(error)),
         }
     }
 
@@ -123,7 +123,7 @@ impl Protocol for RoutedCall {
             let takes_devices = !matches!(self.api, Some(Api::Storage | Api::Events));
             authentication::confirm_settings(call, action, takes_devices).await?;
         }
-        authentication::check_address(&call.settings, &call.peer)?;
+        authentication::check_address(&call.settings, call.peer())?;
         if matches!(self.api, Some(Api::Device | Api::Service)) {
             check_version(&call.query)?;
         }
@@ -145,14 +145,14 @@ impl Protocol for RoutedCall {
 
     fn respond(&mut self, mut error: RestError) -> Response<Body> {
         let call = &self.call;
-        refusal_log::log_if_malformed(call.peer.address, call.path(), &error);
+        refusal_log::log_if_malformed(call.peer().address, call.path(), &error);
         if let Some(response) = blob_api::error_response(call, &error) {
             return response;
         }
         if self.api == Some(Api::Device) {
             error = errors::for_device(error);
         }
-        errors::for_sdk(error).iot_hub_response(&call.id)
+        errors::for_sdk(error).iot_hub_response(call.id())
     }
 }
 

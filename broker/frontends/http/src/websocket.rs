@@ -190,7 +190,7 @@ fn upgrade(call: &mut Call) -> Answer {
     let (protocol, handler) = spoken(call)?;
     let upgrade = call.take_upgrade();
     let upgrade = upgrade.ok_or_else(|| RestError::invalid("the connection can't be upgraded"))?;
-    let peer = call.peer.clone();
+    let peer = call.peer().clone();
     let gateway = call.context.gateway.clone();
     tokio::spawn(async move {
         match upgrade.await {

@@ -41,16 +41,11 @@ pub struct RestRequest {
     pub query: Query,
     /// The headers.
     pub headers: HeaderMap,
-    /// The facts that the front end has added, such as [`Unencrypted`](super::mount::Unencrypted).
-    pub extensions: Extensions,
-    /// The client's address and certificate.
-    pub peer: PeerInfo,
-    /// The ID that appears in the response and in the logs.
-    pub id: String,
-    /// The audit trail. It stays with the dispatcher, so a handler that owns its request gets an empty trail.
-    pub audit: AuditTrail,
-    /// The body, for the protocols that read it before they run a handler: the console and function apps.
-    pub buffered_body: Bytes,
+    extensions: Extensions,
+    pub(super) peer: PeerInfo,
+    pub(super) id: String,
+    pub(super) audit: AuditTrail,
+    buffered_body: Bytes,
     pub(super) route: &'static Route,
     hub: Arc<dyn DeviceHub>,
     body: Option<Incoming>,
@@ -118,6 +113,41 @@ impl RestRequest {
     /// The client's address and certificate.
     pub fn peer(&self) -> &PeerInfo {
         &self.peer
+    }
+
+    /// The facts that the front end has added, such as [`Unencrypted`](super::mount::Unencrypted).
+    pub fn extensions(&self) -> &Extensions {
+        &self.extensions
+    }
+
+    /// The same facts, to change them.
+    pub fn extensions_mut(&mut self) -> &mut Extensions {
+        &mut self.extensions
+    }
+
+    /// The ID that appears in the response and in the logs.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Replaces the ID.
+    pub fn set_id(&mut self, id: String) {
+        self.id = id;
+    }
+
+    /// The audit trail. It stays with the dispatcher, so a handler that owns its request gets an empty trail.
+    pub fn audit_trail(&mut self) -> &mut AuditTrail {
+        &mut self.audit
+    }
+
+    /// The body, for the protocols that read it before they run a handler: the console and function apps.
+    pub fn buffered_body(&self) -> &Bytes {
+        &self.buffered_body
+    }
+
+    /// The same body, to store or take it.
+    pub fn buffered_body_mut(&mut self) -> &mut Bytes {
+        &mut self.buffered_body
     }
 
     /// The source of the settings, the clock and the audit log.

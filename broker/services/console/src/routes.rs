@@ -262,12 +262,12 @@ impl Protocol for ApiCall<'_> {
 
     /// An address with too many failed sign-ins is refused before its credential is verified.
     async fn admit(&mut self) -> Result<(), RestError> {
-        self.console.may_try(self.request.peer.address.ip())
+        self.console.may_try(self.request.peer().address.ip())
     }
 
     async fn authorize(&mut self, action: Action) -> Result<(), RestError> {
         self.session = authenticate(self.console, &self.request)?;
-        self.request.audit.set_caller(self.session.audit_name());
+        self.request.audit_trail().set_caller(self.session.audit_name());
         match self.request.decide(Ok(self.session.principal.clone()), action).await {
             Ok(()) => Ok(()),
             Err(Denied::Login(_)) => Err(access::forbidden(&self.session, action)),
@@ -280,12 +280,12 @@ impl Protocol for ApiCall<'_> {
             && let Some(mut incoming) = self.request.take_body()
         {
             let read = body::read(&mut incoming, BODY_BYTES_MAX, BODY_TIME).await;
-            self.request.buffered_body = read.map_err(unread_body)?;
+            *self.request.buffered_body_mut() = read.map_err(unread_body)?;
         }
         let (console, call, session) = (self.console, &self.request, &self.session);
         let reply = handler(Authorized { console, call, params: &call.params, session }).await?;
         if let Some(CallerName(name)) = &reply.caller {
-            self.request.audit.set_caller(name.clone());
+            self.request.audit_trail().set_caller(name.clone());
         }
         Ok(reply)
     }
@@ -300,7 +300,7 @@ fn authenticate(console: &Console, call: &RestRequest) -> Result<ConsoleSession,
     let token = call.bearer_token().ok_or_else(error::unauthorized)?;
     console_token::verify(token, &console.devices.settings(), console.devices.credential_time_ms() / 1000)
         .ok_or_else(|| {
-            console.failed(call.peer.address.ip());
+            console.failed(call.peer().address.ip());
             error::unauthorized()
         })
 }
@@ -309,7 +309,8 @@ fn authenticate(console: &Console, call: &RestRequest) -> Result<ConsoleSession,
 fn no_route(console: &Console, call: &RestRequest, error: NoRoute) -> RestError {
     let is_sign_in = call.path().strip_prefix(API_PREFIX).is_some_and(api::sign_in::is_one);
     if !is_sign_in
-        && let Err(error) = console.may_try(call.peer.address.ip()).and_then(|()| authenticate(console, call))
+        && let Err(error) =
+            console.may_try(call.peer().address.ip()).and_then(|()| authenticate(console, call))
     {
         return error;
     }

@@ -302,7 +302,7 @@ impl AppRouter {
                 .await?;
             return event_grid::webhook(app, &spec, request).await;
         }
-        let address = request.peer.address.ip().to_string();
+        let address = request.peer().address.ip().to_string();
         if let Some(route) = AdminRoute::of(app, path) {
             // An unread body would close the connection.
             buffer_body(&mut request, ADMIN_BODY_MAX, options.http_body_timeout, None).await?;
@@ -349,8 +349,8 @@ async fn buffer_body(
         }
         Ok(())
     };
-    request.buffered_body =
-        body::read_reserving(&mut incoming, bytes_max, time, reserve, unread_body).await?;
+    let bytes = body::read_reserving(&mut incoming, bytes_max, time, reserve, unread_body).await?;
+    *request.buffered_body_mut() = bytes;
     Ok(())
 }
 

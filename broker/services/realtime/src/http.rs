@@ -111,7 +111,7 @@ impl HttpMount for Realtime {
             {
                 let reason = response.extensions().get::<reply::Reason>().map_or(&[][..], |reason| &reason.0);
                 log::request_refused(
-                    call.request.peer.address,
+                    call.request.peer().address,
                     call.request.path(),
                     response.status(),
                     reason,

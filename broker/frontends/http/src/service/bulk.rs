@@ -52,9 +52,9 @@ pub(super) async fn run(call: &mut Call) -> Answer {
         return Err(RestError::coded(ErrorCode::TooManyDevices, text));
     }
     let items: Vec<Item> = given.into_iter().map(|device| item(call, device)).collect();
-    call.audit.set_object(items.iter().map(|item| item.key.text()).collect::<Vec<_>>().join(" "));
+    call.audit_trail().set_object(items.iter().map(|item| item.key.text()).collect::<Vec<_>>().join(" "));
     if items.iter().any(Item::writes_twin) && !call.principal.may(Action::ImportFiles, Resource::Hub) {
-        call.audit.refuse(&LoginError::Forbidden);
+        call.audit_trail().refuse(&LoginError::Forbidden);
         let text = "a bulk request with tags or desired properties needs the action twins/write";
         return Err(RestError::coded(ErrorCode::IotHubUnauthorized, text));
     }

@@ -80,7 +80,8 @@ pub(super) async fn regenerate(call: &mut Call) -> Answer {
         let text = format!("{} identities, at most {ITEMS_MAX} are allowed", body.devices.len());
         return Err(RestError::coded(ErrorCode::TooManyDevices, text));
     }
-    call.audit.set_object(body.devices.iter().map(|wanted| wanted.id.as_str()).collect::<Vec<_>>().join(" "));
+    call.audit_trail()
+        .set_object(body.devices.iter().map(|wanted| wanted.id.as_str()).collect::<Vec<_>>().join(" "));
     let mut outcome = Outcome { policy_key: body.policy_key, rotated_keys: Vec::new(), errors: Vec::new() };
     for wanted in body.devices {
         let module_id = wanted.module_id.filter(|id| !id.is_empty());

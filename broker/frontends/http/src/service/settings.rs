@@ -51,7 +51,7 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
     setting.parse_texts(&mut value);
     let current = call.settings.json(setting);
     validate(setting, &value, &current)?;
-    let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer.address, setting, value)
+    let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer().address, setting, value)
         .map_err(RestError::invalid)?;
     let expected = expected_version(call, call.settings.version(setting))?;
     let response = store(call, setting, &value, expected).await?;

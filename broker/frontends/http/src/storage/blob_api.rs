@@ -158,7 +158,7 @@ async fn check_device(call: &Call, blob: &str) -> Result<(), StorageError> {
         return Ok(());
     }
     let text = "the device of this upload was disabled or deleted, or its credentials have changed";
-    refusal_log::log(call.peer.address, call.path(), &text);
+    refusal_log::log(call.peer().address, call.path(), &text);
     Err(forbidden(text))
 }
 

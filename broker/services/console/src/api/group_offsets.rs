@@ -24,7 +24,7 @@ pub(super) fn groups(console: &Console) -> ConsumerGroups {
 
 /// `PATCH groups/{group}/offsets`. Answers with the new offsets.
 pub(crate) async fn reset(console: &Console, call: &RestRequest, group: String) -> Result<Value, RestError> {
-    groups(console).reset(&group, &call.buffered_body).await.map_err(change_error)
+    groups(console).reset(&group, call.buffered_body()).await.map_err(change_error)
 }
 
 /// `DELETE groups/{group}`: deletes the group's checkpoint in every partition.

@@ -73,7 +73,7 @@ pub(crate) async fn answer(console: &Console, call: &RestRequest, rest: &str) ->
             let _permit = console.codes.try_acquire().map_err(|_| error::busy(TOO_MANY))?;
             let session = complete(&settings, now_ms, attempt, &state, &code).await;
             if matches!(session, Err(FlowError::Refused)) {
-                console.failed(call.peer.address.ip());
+                console.failed(call.peer().address.ip());
             }
             reply(session)
         }
@@ -100,7 +100,7 @@ fn reply(session: Result<Session, FlowError>) -> Result<Reply, RestError> {
 
 fn read<T: DeserializeOwned>(call: &RestRequest) -> Result<T, RestError> {
     let invalid = |error: serde_json::Error| RestError::invalid(format!("invalid request body: {error}"));
-    serde_json::from_slice(&call.buffered_body).map_err(invalid)
+    serde_json::from_slice(call.buffered_body()).map_err(invalid)
 }
 
 fn flow_error(error: FlowError) -> RestError {

@@ -31,7 +31,7 @@ pub(crate) async fn change(
     device: &str,
 ) -> Result<Value, RestError> {
     let key = devices::key(call, device)?;
-    let change: Change = serde_json::from_slice(&call.buffered_body)
+    let change: Change = serde_json::from_slice(call.buffered_body())
         .map_err(|error| RestError::invalid(format!("invalid request body: {error}")))?;
     if !change.desired.get().trim_start().starts_with('{') {
         return Err(RestError::invalid("desired is not an object"));

@@ -41,11 +41,11 @@ pub(super) async fn manage_instances(
     let request = DurableRequest {
         app: app.name.clone(),
         origin: Some(origin(&request)),
+        body: request.buffered_body().clone(),
         method: request.method,
         path: path.to_vec(),
         query: request.query.to_pairs(),
         headers: request.headers,
-        body: request.buffered_body,
     };
     Ok(api.answer(request).await.map(full))
 }

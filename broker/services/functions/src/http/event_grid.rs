@@ -65,7 +65,7 @@ async fn events(
     request: &RestRequest,
 ) -> Result<Response<Body>, RestError> {
     let bad = |error: serde_json::Error| RestError::invalid(format!("the body is not JSON: {error}"));
-    let mut events = match serde_json::from_slice(&request.buffered_body).map_err(bad)? {
+    let mut events = match serde_json::from_slice(request.buffered_body()).map_err(bad)? {
         Json::Array(list) => list,
         event @ Json::Object(_) => vec![event],
         _ => return Err(RestError::invalid("the body is neither an event nor a list of events")),

@@ -61,7 +61,7 @@ pub(super) async fn pass_on(
         path: request.path().to_owned(),
         raw_query: request.raw_query().to_owned(),
         headers: to_wire(&request.headers),
-        body: request.buffered_body,
+        body: request.buffered_body().clone(),
         address: address.to_owned(),
         function: String::new(),
     };

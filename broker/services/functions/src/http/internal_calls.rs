@@ -120,7 +120,7 @@ impl InternalCalls {
         };
         let entered = (admitted, enter_http(app)?);
         if app.streams_http {
-            let body = Full::new(std::mem::take(&mut request.buffered_body));
+            let body = Full::new(std::mem::take(request.buffered_body_mut()));
             let body = body.map_err(|never| match never {}).boxed_unsync();
             return pass_http(app, request, body, entered, address).await;
         }

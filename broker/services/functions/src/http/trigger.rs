@@ -231,7 +231,7 @@ fn message(request: &RestRequest, params: Vec<(String, String)>) -> HttpMessage 
         headers: request.headers.iter().filter_map(header).collect(),
         query: request.query.to_pairs(),
         params,
-        body: (!request.buffered_body.is_empty()).then(|| Value::Bytes(request.buffered_body.clone())),
+        body: (!request.buffered_body().is_empty()).then(|| Value::Bytes(request.buffered_body().clone())),
         status: None,
         cookies: Vec::new(),
     }
@@ -251,7 +251,7 @@ fn http_call(id: String, message: HttpMessage, request: &RestRequest, address: &
         .into_iter()
         .filter_map(|name| fields.get(name).map(|value| (name.to_owned(), Value::json(value))));
     let metadata = metadata.collect();
-    let body = match serde_json::from_slice(&request.buffered_body) {
+    let body = match serde_json::from_slice(request.buffered_body()) {
         Ok(Json::Object(body)) => body,
         _ => Map::new(),
     };

@@ -55,7 +55,7 @@ fn link(realtime: &Realtime, request: &RestRequest, next: Position, top: Option<
     let endpoint = realtime.tokens().endpoint().trim_end_matches('/');
     let named = request.headers.get(HOST).and_then(|host| host.to_str().ok());
     let base = match (named, endpoint.split_once("://")) {
-        (Some(host), _) if scheme::of(&request.extensions, &request.headers) == "http" => {
+        (Some(host), _) if scheme::of(request.extensions(), &request.headers) == "http" => {
             format!("http://{host}")
         }
         (Some(host), Some((scheme, _))) => format!("{scheme}://{host}"),

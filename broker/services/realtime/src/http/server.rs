@@ -14,7 +14,7 @@ pub(super) fn answer(realtime: &Realtime, settings: &Settings, request: &mut Res
     else {
         return Err(RestError::invalid("a server connection must be a WebSocket"));
     };
-    let address = request.peer.address;
+    let address = request.peer().address;
     let named = request.header("x-asrs-server-id").map(str::to_owned);
     let server = named.or(claims.user_id).unwrap_or_else(|| address.to_string());
     let identity = Identity { hub, server, address, token };

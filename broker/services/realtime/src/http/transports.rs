@@ -63,7 +63,7 @@ pub(super) async fn answer(
     };
     let mut call = client_call(id.as_str(), caller.hub.as_str(), &caller);
     if caller.needs_app_server {
-        match app_headers(&request.headers, request.peer.address) {
+        match app_headers(&request.headers, request.peer().address) {
             Ok(headers) => call.client.app_headers = Some(headers),
             Err(answer) => return Ok(respond(answer)),
         }
