@@ -5,6 +5,8 @@
 
 #[path = "../../../broker/runtime/src/audit/samples.rs"]
 mod audit;
+#[path = "../../../broker/services/topics/src/backlog/samples.rs"]
+mod backlogs;
 #[path = "../../../broker/services/topics/src/bridges/samples.rs"]
 mod bridges;
 #[path = "../../../broker/services/delivery/src/documents/samples.rs"]
@@ -36,6 +38,7 @@ use crate::node::PARTITIONS;
 pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
     [
         audit::DOCUMENTS,
+        backlogs::DOCUMENTS,
         bridges::DOCUMENTS,
         delivery::DOCUMENTS,
         fleet::DOCUMENTS,
@@ -65,6 +68,8 @@ pub(crate) fn check(store: &dyn StateStore) -> usize {
             "fleet/",
             "group-expiry/",
             "kafka/",
+            "mqtt/backlog/checked",
+            "mqtt/backlog/queue/",
             "mqtt/bridge",
             "route-history/",
             "route/",

@@ -28,6 +28,8 @@ mod matcher;
 mod missed;
 pub(crate) mod review;
 pub(crate) mod rows;
+#[cfg(test)]
+mod samples;
 pub(crate) mod store;
 pub(crate) mod telemetry;
 #[cfg(test)]

@@ -377,3 +377,12 @@ pub(super) async fn identities_of_level_4(script: &mut Script<'_>) {
         .device(Op::DeleteDevice(DeleteDevice { key: key("retired"), condition: Condition::any() }), true)
         .await;
 }
+
+/// A change of a tag that routes read, which keeps the old tags. It needs feature level 4.
+pub(super) async fn watched_twin(script: &mut Script<'_>) {
+    script.device(put(key("watched"), Condition::absent(), DeviceSpec::default()), true).await;
+    let watch = twin_history::watch(&[vec!["tags".to_owned(), "site".to_owned()]]);
+    script.device(Op::PutDocument(watch), true).await;
+    script.device(patch(key("watched"), "{\"site\":\"b\"}", "", false, Condition::any()), true).await;
+    assert_eq!(script.query().documents("twin-history/old/", "", 10).unwrap().len(), 1);
+}

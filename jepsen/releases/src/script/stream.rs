@@ -192,6 +192,7 @@ pub(super) async fn run(script: &mut Script<'_>) {
     super::runs::run(script).await;
     super::control::of_level_4(script).await;
     super::devices::identities_of_level_4(script).await;
+    super::devices::watched_twin(script).await;
     // Last, so that the log is whole.
     let point = StreamQuery::new(store.as_ref(), MAIN).trim_point(TimestampMs(0), 4_000).unwrap().unwrap();
     let trim = StreamCommand::Trim {

@@ -176,12 +176,12 @@ fn the_stored_forms_are_pinned() {
     let messages =
         vec![Queued { offset: 5, expires_ms: 0, filter: 2 }, Queued { offset: 7, expires_ms: 9, filter: 0 }];
     let queue = Queue { owner: Owner::Share("a".into()), messages, lost_before: 9 };
-    let value = b"\x0a\x01a\x10\x01\x1a\x02\x05\x02\x22\x02\x00\x09\x28\x09\x32\x08\x02\0\0\0\0\0\0\0";
-    assert_eq!(queue.encode(), &value[..]);
+    let [queue_sample, checked_sample] = [0, 1].map(|at| super::samples::DOCUMENTS[at].1.as_bytes());
+    assert_eq!(queue.encode(), queue_sample);
     assert_eq!(queue.owner.key(), "sca978112ca1bbdcafac231b39a23dc4d");
     assert_eq!(Queue::decode(queue.encode()), Ok(queue));
     let checked = CheckedRow { from: 1, to: 2, has_gap: true, subscribed_ms: 3 };
-    assert_eq!(checked.encode_to_vec(), [8, 1, 16, 2, 24, 1, 32, 3]);
+    assert_eq!(checked.encode_to_vec(), checked_sample);
 }
 
 #[tokio::test(start_paused = true)]
