@@ -32,6 +32,12 @@ pub const CLOCK_SKEW: Duration = Duration::from_secs(300);
 /// Bytes of a policy's name in a token.
 const NAME_BYTES_MAX: usize = 128;
 
+/// The path, without its first slash, that opens the console and signs the user in. The token is in the fragment, which browsers
+/// don't send and servers don't log.
+pub fn sign_in_path(token: &str) -> String {
+    format!("console/#token={token}")
+}
+
 /// A signed-in user of the console.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsoleSession {

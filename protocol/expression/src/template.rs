@@ -89,6 +89,14 @@ impl Template {
         evaluator.finish(value)
     }
 
+    /// Evaluates a condition. Fails if the result is not a boolean.
+    pub fn evaluate_bool(&self, context: &mut dyn Context) -> Result<bool> {
+        let value = self.evaluate(context)?;
+        value
+            .as_bool()
+            .ok_or_else(|| format!("the condition must be a boolean, but is {}", value.type_name()).into())
+    }
+
     /// The value, if there is nothing to evaluate.
     pub fn as_constant(&self) -> Option<&Value> {
         self.0.as_constant()

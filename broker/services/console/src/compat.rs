@@ -63,7 +63,7 @@ pub fn sign_in_token(policy: &str, key: &str, ttl: Duration, now_secs: u64) -> R
 }
 
 /// A link that opens the console and signs the user in, for the CLI. `base` is the node's URL
-/// (`https://host:port`). The token is in the fragment, which browsers don't send and servers don't log.
+/// (`https://host:port`).
 pub fn sign_in_url(
     base: &str,
     policy: &str,
@@ -72,5 +72,5 @@ pub fn sign_in_url(
     now_secs: u64,
 ) -> Result<String, SignInError> {
     let token = sign_in_token(policy, key, ttl, now_secs)?;
-    Ok(format!("{}/console/#token={token}", base.trim_end_matches('/')))
+    Ok(format!("{}/{}", base.trim_end_matches('/'), console_token::sign_in_path(&token)))
 }
