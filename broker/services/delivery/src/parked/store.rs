@@ -21,7 +21,7 @@ use tokio::sync::{Notify, RwLock};
 
 use super::backlog::BACKLOGS;
 use super::index::{Index, Room, Slot, State};
-use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
+use super::{CLAIMS, Parked, ParkedId, key_prefix, sender_of, table_of};
 use crate::failure::{Failure, Unfit};
 use crate::progress::PartitionProgress;
 
@@ -133,7 +133,7 @@ impl Parking {
                 .map_err(hub_error)?;
             self.index.lock().backlogs.load(stored.into_iter().map(|entry| entry.value));
         }
-        let mut scan = PARKED.scan(&*self.devices, partition, &key_prefix(self.name()));
+        let mut scan = table_of(self.name()).scan(&*self.devices, partition, &key_prefix(self.name()));
         let mut start = Bound::Unbounded;
         loop {
             let _alone = self.writers.write().await;
@@ -310,7 +310,7 @@ impl Parking {
         let (id, now_ms) = (self.id(Position::before(output)), self.devices.now_ms());
         let mut parked = Parked::new(output, now_ms);
         parked.retry(&failure.reason(), parked.pause(), now_ms);
-        let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
+        let write = table_of(self.name()).operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
         self.insert(vec![write], vec![(id, Slot::stored(&parked))]).await?;
         self.progress.endpoint.held();
         self.progress.endpoint.resend_failed(failure);
@@ -349,7 +349,8 @@ impl Parking {
                 Verdict::Dead(reason) => Parked::dead(output, reason, self.devices.now_ms()),
                 Verdict::Defer | Verdict::Skip | Verdict::Drop => continue,
             };
-            let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
+            let write =
+                table_of(self.name()).operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
             bytes += write.value.len();
             writes.push(write);
             slots.push((id, Slot::stored(&parked)));
@@ -455,8 +456,10 @@ impl Parking {
     /// Reads a document, and corrects the index.
     pub(crate) async fn get(&self, id: ParkedId) -> Result<Versioned<Parked>, HubError> {
         let _shared = self.writers.read().await;
-        let stored =
-            PARKED.get(&*self.devices, id.partition, &id.key(self.name())).await.map_err(hub_error)?;
+        let stored = table_of(self.name())
+            .get(&*self.devices, id.partition, &id.key(self.name()))
+            .await
+            .map_err(hub_error)?;
         self.index.lock().set(id, stored.value.as_ref().map(Slot::stored));
         self.report();
         Ok(stored)
@@ -469,7 +472,7 @@ impl Parking {
             return Ok(true);
         }
         let write = |change: &Change| {
-            PARKED.operation(
+            table_of(self.name()).operation(
                 &change.id.key(self.name()),
                 Condition::tag(change.version),
                 change.parked.as_ref(),

@@ -28,7 +28,7 @@ impl World {
 
     /// The number of waiting messages and dead letters.
     async fn parked(&self) -> usize {
-        let table = Table::new("route/parked/", Codec::RAW);
+        let table = Table::new("route/owner-parked/", Codec::RAW);
         let scan = table.scan(&*self.context.documents.devices, PartitionId::of_topics(0), "bridge:cloud/");
         scan.all().await.unwrap().len()
     }
