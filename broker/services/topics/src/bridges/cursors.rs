@@ -83,6 +83,11 @@ impl BridgeCursorRow {
         self.spans.is_empty() || self.spans.iter().any(covers)
     }
 
+    /// Whether the stored position is beyond this offset. The spans that covered it may be forgotten.
+    pub(super) fn has_passed(&self, offset: Offset) -> bool {
+        offset.0 < self.next
+    }
+
     fn current_filters(&self) -> BTreeSet<&str> {
         self.spans.iter().filter(|span| span.until.is_none()).map(|span| span.filter.as_str()).collect()
     }

@@ -57,9 +57,10 @@ impl Owner for BridgeOwner {
     async fn outputs_from(&self, from: Offset, wait: Duration) -> Result<Outputs, HubError> {
         let page = Page::read(&*self.context.cluster.hub(), self.partition, from, READ_BYTES, wait).await?;
         let bytes = bytes_of(&page);
+        // Records before the cursor are read only for the backlog of a waiting topic, which outlasts a change of the filters.
         let is_exported = |message: &Message| {
             route(&self.setting.to, message.topic()).is_some()
-                && is_covered(&self.row, message)
+                && (self.row.has_passed(message.offset) || is_covered(&self.row, message))
                 && !message.is_by(&self.client)
         };
         let exported = messages(self.partition, page.batches, page.first..page.next).filter(is_exported);

@@ -1,11 +1,15 @@
 //! Messages that one side doesn't accept are accounted for, and hold up no others.
 
 use fleetline_batch::limits::BATCH_BYTES_MAX;
+use fleetline_delivery::owners::Owner;
 use fleetline_delivery::{Delivery, DeliveryOptions};
 use fleetline_runtime::{Codec, Service, Table};
 use tokio::time::Instant;
 
 use super::*;
+use crate::bridges::context::importing_client;
+use crate::bridges::exporter::BridgeOwner;
+use crate::bridges::link::Link;
 
 /// Longer than the longest pause between two attempts.
 const RUN_TIME: Duration = Duration::from_secs(150);
@@ -169,4 +173,26 @@ async fn odd_imports_are_stored_or_counted() {
     assert_eq!(stored.collect::<Vec<_>>(), ["many", "reply", "last"]);
     assert_eq!(world.remote.acknowledged, 5);
     assert_eq!(world.issues(), ["endpoint-dropped-messages"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_a_topic_can_be_read_after_its_filter_is_replaced() {
+    let mut world = World::new().await;
+    world.configure(&["site/+"], &[]).await;
+    world.publish("site/meter", "1", false).await;
+    world.connect().await;
+    world.configure(&["site/#"], &[]).await;
+
+    let exports = world.open_exports().await;
+    let (link, _requests) = Link::new(world.context.documents.devices.clone());
+    let cursor = &exports.feeds[0].cursor;
+    let owner = BridgeOwner {
+        context: world.context.clone(),
+        setting: Arc::new(world.setting.clone()),
+        client: importing_client(NAME),
+        partition: cursor.partition(),
+        row: cursor.store.document.clone(),
+        outlet: exports.outbox.outlet(link),
+    };
+    assert_eq!(owner.outputs_from(Offset(0), Duration::ZERO).await.unwrap().outputs.len(), 1);
 }
