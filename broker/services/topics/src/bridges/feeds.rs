@@ -179,6 +179,15 @@ impl Exports {
         Ok(Exports { outbox, feeds, requests, events, tasks, is_in_sync: false, link })
     }
 
+    /// Queues a retained message that is exported apart from the log.
+    pub(super) fn queue(&mut self, at: usize, message: Message) {
+        let feed = &mut self.feeds[at];
+        if message.offset >= feed.cursor.next {
+            self.link.add_overtakers(&[output_of(feed.cursor.partition(), &message)]);
+        }
+        feed.queued.push(message);
+    }
+
     /// Prepares the feeds for a new connection.
     pub(super) fn on_connected(&mut self) {
         self.link.forget_retained();

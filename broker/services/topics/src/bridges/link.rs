@@ -68,12 +68,12 @@ fn place_of(output: &Output) -> (u64, Offset) {
     (fingerprint(output.message.key()), output.message.offset)
 }
 
-/// The messages that were accepted out of turn. Both maps are empty as long as nothing has failed.
+/// The messages that are sent out of turn. Both maps are usually empty as long as nothing has failed.
 #[derive(Default)]
 struct Notes {
     /// The accepted messages of failed batches, and whether they are retained.
     receipts: BTreeMap<(u64, Offset), bool>,
-    /// The latest retained message of each topic that the courier has tried before its turn. It isn't sent again.
+    /// The latest retained message of each topic that may arrive before earlier messages of the log. It may not be sent again.
     overtakers: HashMap<u64, Offset>,
 }
 
@@ -117,9 +117,13 @@ impl Notes {
         }
         if let [output] = batch.outputs
             && batch.is_resend
-            && !batch.is_parked
-            && is_retained(&output.message.record)
         {
+            self.add_overtaker(output);
+        }
+    }
+
+    fn add_overtaker(&mut self, output: &Output) {
+        if is_retained(&output.message.record) {
             if self.overtakers.len() >= NOTES_MAX {
                 self.overtakers.clear();
             }
@@ -146,6 +150,14 @@ impl Link {
     /// Call this for a new connection, because the remote broker may have lost its retained messages.
     pub(super) fn forget_retained(&self) {
         self.notes.lock().receipts.retain(|_, is_retained| !*is_retained);
+    }
+
+    /// Call this before outputs are sent apart from the log, which may still have earlier messages of their topics.
+    pub(super) fn add_overtakers(&self, outputs: &[Output]) {
+        let mut notes = self.notes.lock();
+        for output in outputs {
+            notes.add_overtaker(output);
+        }
     }
 
     /// The number of the first outputs that have receipts, and the outputs from there up to the next receipt.
@@ -180,6 +192,9 @@ impl Destination for Link {
     }
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        if batch.is_parked {
+            self.add_overtakers(batch.outputs);
+        }
         let mut start = 0;
         loop {
             let (skipped, exports) = self.next_run(&batch.outputs[start..], batch.is_parked);

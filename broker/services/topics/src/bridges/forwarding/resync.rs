@@ -232,7 +232,7 @@ impl Bridge<'_> {
                 !is_import && !feed.exports(message)
             };
             if is_exported && self.remote.terms.retains && !self.resync.is_in_sync {
-                self.exports.feeds[at].queued.push(message.clone());
+                self.exports.queue(at, message.clone());
             }
         }
         self.resync.unread.push((to, cursor));

@@ -1,7 +1,7 @@
 //! Messages that one side doesn't accept are accounted for, and hold up no others.
 
 use fleetline_batch::limits::BATCH_BYTES_MAX;
-use fleetline_delivery::owners::Owner;
+use fleetline_delivery::owners::{Batch, Destination, Owner};
 use fleetline_delivery::{Delivery, DeliveryOptions};
 use fleetline_runtime::{Codec, Service, Table};
 use tokio::time::Instant;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::bridges::context::importing_client;
 use crate::bridges::exporter::BridgeOwner;
-use crate::bridges::link::Link;
+use crate::bridges::link::{Answer, Link, output_of};
 
 /// Longer than the longest pause between two attempts.
 const RUN_TIME: Duration = Duration::from_secs(150);
@@ -195,4 +195,22 @@ async fn the_backlog_of_a_topic_can_be_read_after_its_filter_is_replaced() {
         outlet: exports.outbox.outlet(link),
     };
     assert_eq!(owner.outputs_from(Offset(0), Duration::ZERO).await.unwrap().outputs.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_of_the_log_is_late_after_a_later_waiting_message() {
+    let world = World::new().await;
+    let (link, mut requests) = Link::new(world.context.documents.devices.clone());
+    let partition = PartitionId::of_topics(0);
+    for (offset, is_parked, is_late) in [(9, true, true), (8, false, true), (10, false, false)] {
+        let message = deletions::deletion("valve", Offset(offset), world.context.now()).unwrap();
+        let outputs = [output_of(partition, &message)];
+        let batch = Batch { is_resend: is_parked, is_parked, ..Batch::new(partition, &outputs) };
+        let answering = async {
+            let request = requests.recv().await.unwrap();
+            assert_eq!(request.exports[0].is_late, is_late, "{offset}");
+            request.reply.send(vec![Answer::Accepted]).unwrap();
+        };
+        tokio::join!(biased; link.deliver(batch), answering).0.unwrap();
+    }
 }
