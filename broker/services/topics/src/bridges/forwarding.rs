@@ -404,7 +404,7 @@ impl<'a> Bridge<'a> {
         self.remote.take(|packet, flaw| {
             match packet {
                 Packet::Publish(publish) => {
-                    self.resync.lull.has_received = true;
+                    self.resync.lull.on_message();
                     ids.extend(publish.packet_id);
                     let has_parked =
                         || self.exports.feeds.iter().any(|feed| feed.parked.has_sender(publish.topic));

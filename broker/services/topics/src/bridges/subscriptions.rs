@@ -30,8 +30,9 @@ struct Subscription<'a> {
 }
 
 impl Subscription<'_> {
-    fn awaits_copies(&self) -> bool {
-        self.matches_exports && !self.is_copied && self.refusal.is_none()
+    /// With MQTT 3.1.1, only the request for the copies can find out that a refusal has ended.
+    fn awaits_copies(&self, version: Version) -> bool {
+        self.matches_exports && !self.is_copied && (self.refusal.is_none() || version == Version::V311)
     }
 
     /// How to subscribe without getting outdated copies of exports; `None` if that isn't possible.
@@ -98,15 +99,17 @@ impl<'a> Subscriptions<'a> {
 
     /// Requests the copies that have had to wait. Returns whether any copies were requested since the last call.
     pub(super) fn request_copies(&mut self, output: &mut Vec<u8>) -> Result<bool, RemoteError> {
-        self.subscribe(output, |one| one.awaits_copies().then_some(RetainHandling::Send))?;
+        let version = self.version;
+        self.subscribe(output, |one| one.awaits_copies(version).then_some(RetainHandling::Send))?;
         self.unsubscribe(output)?;
         Ok(std::mem::take(&mut self.has_requested_copies))
     }
 
-    /// Subscribes to the refused filters again.
-    pub(super) fn retry(&mut self, output: &mut Vec<u8>) -> Result<(), RemoteError> {
+    /// Subscribes to the refused filters again. Returns whether a filter has to wait for [`Subscriptions::request_copies`].
+    pub(super) fn retry(&mut self, output: &mut Vec<u8>) -> Result<bool, RemoteError> {
         let version = self.version;
-        self.subscribe(output, |one| one.refusal.map(|_| one.safe_handling(version).unwrap_or_default()))
+        self.subscribe(output, |one| one.refusal.and(one.safe_handling(version)))?;
+        Ok(self.all.iter().any(|one| one.awaits_copies(version)))
     }
 
     /// Handles a SUBACK. Returns whether it accepts a filter that had been refused.
@@ -135,7 +138,15 @@ impl<'a> Subscriptions<'a> {
 
     /// How many copies of a remote topic [`Subscriptions::request_copies`] will ask for.
     pub(super) fn awaited_copies(&self, topic: &str) -> usize {
-        self.all.iter().filter(|one| one.awaits_copies() && matches(&one.route.filter, topic)).count()
+        self.all
+            .iter()
+            .filter(|one| one.awaits_copies(self.version) && matches(&one.route.filter, topic))
+            .count()
+    }
+
+    /// Whether the remote broker has accepted a request for the copy of this topic.
+    pub(super) fn is_copied(&self, topic: &str) -> bool {
+        self.all.iter().any(|one| one.is_copied && matches(&one.route.filter, topic))
     }
 
     /// The entries whose copies the remote broker has sent in this session.

@@ -63,6 +63,8 @@ struct Remote {
     received: Vec<String>,
     /// A filter, and how many more times it is refused.
     refusal: (&'static str, u32),
+    /// It sends copies only of so many retained messages.
+    copies_max: Option<usize>,
     /// What happens to the exports whose payload contains this text.
     fault: Option<(&'static str, Fault)>,
     terms: Option<Terms>,
@@ -163,7 +165,7 @@ impl Remote {
                     }
                     codes.push(1);
                     self.filters.insert(filter.to_owned());
-                    for (topic, payload) in &self.retained {
+                    for (topic, payload) in self.retained.iter().take(self.copies_max.unwrap_or(usize::MAX)) {
                         if options.retain_handling == RetainHandling::Send && matches(filter, topic) {
                             send(&mut copies, version, topic, payload);
                         }
@@ -383,4 +385,35 @@ async fn a_refused_filter_is_reported_and_tried_again() {
     world.remote.refusal.1 = 1;
     world.connect().await;
     assert_eq!((world.stored(), world.context.outages.refused_filter.reported().len()), (2, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undelivered_copy_is_not_taken_for_a_lost_value() {
+    let refusing = Remote { is_v311: true, refusal: ("#", u32::MAX), ..Remote::default() };
+    let mut overflowing = Remote { copies_max: Some(1000), ..Remote::default() };
+    for number in 0..1000 {
+        overflowing.retain(&format!("lamp/{number}"), "on");
+    }
+    for remote in [refusing, overflowing] {
+        let mut world = World::new().await;
+        world.configure(&["#"], &["#"]).await;
+        world.remote.retain("valve", "old");
+        world.connect().await;
+
+        world.remote = remote;
+        world.remote.retain("valve", "new");
+        assert!(world.connect().await.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_two_way_filter_that_was_refused_brings_no_export_back() {
+    for is_v311 in [false, true] {
+        let mut world = World::new().await;
+        world.remote = Remote { is_v311, refusal: ("#", 2), ..Remote::default() };
+        world.configure(&["#"], &["#"]).await;
+        world.publish("valve", "open", true).await;
+        assert_eq!(world.connect().await, ["open"]);
+        assert_eq!((world.remote.filters.len(), world.stored()), (1, 1), "{is_v311}");
+    }
 }

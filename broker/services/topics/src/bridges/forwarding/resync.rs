@@ -22,6 +22,8 @@ use crate::retained::cursor::RetainedCursor;
 /// The longest waits for the remote broker's backlog, and for its copies. A busy broker may never pause.
 const BACKLOG_WAIT: Duration = Duration::from_secs(10);
 const COPIES_WAIT: Duration = Duration::from_secs(30);
+/// The default queue limit of common brokers. They discard the copies beyond it without notice.
+const REMOTE_QUEUE_MAX: usize = 1000;
 /// How often a refused filter is tried again.
 const SUBSCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -91,12 +93,24 @@ pub(super) struct Lull {
     deadline: Instant,
     /// The number of the last PINGREQ of this wait, or 0.
     ping: u64,
-    pub(super) has_received: bool,
+    has_received: bool,
+    /// The number of messages during this wait.
+    messages: usize,
 }
 
 impl Lull {
     fn within(time: Duration) -> Lull {
-        Lull { deadline: Instant::now() + time, ping: 0, has_received: true }
+        Lull { deadline: Instant::now() + time, ping: 0, has_received: true, messages: 0 }
+    }
+
+    pub(super) fn on_message(&mut self) {
+        self.has_received = true;
+        self.messages += 1;
+    }
+
+    /// Whether a wait that has just ended has seen all that the remote broker had to send.
+    fn has_seen_all(&self) -> bool {
+        Instant::now() < self.deadline && self.messages < REMOTE_QUEUE_MAX
     }
 
     /// Whether the wait is over. If it isn't, this may write a PINGREQ.
@@ -157,9 +171,11 @@ impl Bridge<'_> {
                 if !self.resync.lull.has_come(&mut self.remote, output) {
                     return Ok(false);
                 }
+                // An undelivered copy may have a newer value than the hub.
+                let has_all_copies = self.resync.lull.has_seen_all();
                 let copied = self.subscriptions.copied();
                 self.session.note_subscribed(&copied).await;
-                if !self.remote.has_session && echoes(self.setting) {
+                if has_all_copies && !self.remote.has_session && echoes(self.setting) {
                     self.begin_retained(Stage::Restoring);
                 } else {
                     self.begin_live();
@@ -169,7 +185,11 @@ impl Bridge<'_> {
             Stage::Live if self.resync.is_needed => self.begin_log(Stage::Backlog).await?,
             Stage::Live if is_answered && Instant::now() >= self.resync.next_retry => {
                 self.resync.next_retry = Instant::now() + SUBSCRIBE_RETRY_INTERVAL;
-                self.subscriptions.retry(output)?;
+                if self.subscriptions.retry(output)? {
+                    // The stages export no retained message again, but find out which copies to expect.
+                    self.resync.is_in_sync = true;
+                    self.begin_log(Stage::Backlog).await?;
+                }
             }
             _ => return Ok(false),
         }
@@ -198,6 +218,7 @@ impl Bridge<'_> {
 
     fn begin_live(&mut self) {
         self.resync.copies = ExpectedCopies::default();
+        self.resync.next_retry = Instant::now() + SUBSCRIBE_RETRY_INTERVAL;
         self.resync.stage = Stage::Live;
     }
 
@@ -219,7 +240,7 @@ impl Bridge<'_> {
                 continue;
             }
             let is_exported = if self.resync.stage == Stage::Restoring {
-                is_import && self.resync.copies.is_missing(topic)
+                is_import && self.resync.copies.is_missing(topic) && self.subscriptions.is_copied(topic)
             } else {
                 if is_import || message.offset < feed.cursor.next {
                     let there = remote_topic(to, topic);
