@@ -4,6 +4,8 @@
 //! 1. The index has the result of each write that has been answered. Reading the documents again excludes writes, page by page.
 //! 2. After [`Parking::claim`], a leader of an earlier term can't park anything.
 //! 3. Backlogs change only under a claim. While it lasts, the index has their latest state.
+//! 4. From the first claim on, each insertion needs the version that the previous one gave the claim's document. An insertion
+//!    that has timed out therefore can't take effect after a later insertion.
 
 use std::ops::{Bound, Range};
 use std::sync::Arc;
@@ -75,6 +77,15 @@ pub(crate) struct Change {
     pub(crate) parked: Option<Parked>,
 }
 
+/// The guard of insertions.
+#[derive(Default)]
+struct Claim {
+    /// The latest term that this leader has tried to claim, or 0.
+    term: u64,
+    /// The version of its document. `None` after a write whose outcome is unknown.
+    version: Option<u64>,
+}
+
 /// The parked messages of one owner in one partition.
 pub(crate) struct Parking {
     pub(crate) devices: Arc<dyn DeviceHub>,
@@ -88,6 +99,8 @@ pub(crate) struct Parking {
     pub(crate) refillable: Notify,
     /// Keeps the writes of backlogs in order.
     saving: tokio::sync::Mutex<()>,
+    /// It is locked before `writers`.
+    claim: tokio::sync::Mutex<Claim>,
     /// Writers share this lock, and [`Parking::load`] takes it alone.
     writers: RwLock<()>,
     /// The claimed term, or 0.
@@ -106,6 +119,7 @@ impl Parking {
             room: Notify::new(),
             refillable: Notify::new(),
             saving: tokio::sync::Mutex::new(()),
+            claim: tokio::sync::Mutex::default(),
             writers: RwLock::new(()),
             claimed: AtomicU64::new(0),
             passed: AtomicU64::new(0),
@@ -163,8 +177,18 @@ impl Parking {
         if self.claimed.load(Ordering::Relaxed) == term.0 {
             return Ok(());
         }
-        let (devices, partition) = (&*self.devices, self.progress.partition);
-        CLAIMS.upsert(devices, partition, &self.claim_key(term.0), &term.0).await.map_err(hub_error)?;
+        let mut claim = self.claim.lock().await;
+        self.acquire(&mut claim, term).await
+    }
+
+    async fn acquire(&self, own: &mut Claim, term: Term) -> Result<(), HubError> {
+        if self.claimed.load(Ordering::Relaxed) == term.0 {
+            return Ok(());
+        }
+        let (devices, partition, key) = (&*self.devices, self.progress.partition, self.claim_key(term.0));
+        *own = Claim { term: term.0, version: None };
+        let written = CLAIMS.write(devices, partition, &key, Condition::upsert(), Some(&term.0)).await;
+        own.version = written.map_err(hub_error)?;
         let claims =
             CLAIMS.scan(devices, partition, &key_prefix(self.name())).all().await.map_err(hub_error)?;
         for claim in claims {
@@ -429,14 +453,12 @@ impl Parking {
     }
 
     async fn insert(&self, writes: Vec<PutDocument>, slots: Vec<(ParkedId, Slot)>) -> Result<(), HubError> {
-        let op = match self.claimed.load(Ordering::Relaxed) {
-            0 => bulk(writes),
-            term => {
-                let guard = CLAIMS.operation(&self.claim_key(term), Condition::any(), Some(&term));
-                Op::GuardedBulk(GuardedBulk::new(
-                    Op::PutDocument(guard),
-                    writes.into_iter().map(Op::PutDocument),
-                ))
+        let mut claim = Some(self.claim.lock().await).filter(|claim| claim.term != 0);
+        let op = match &mut claim {
+            None => bulk(writes),
+            Some(claim) => {
+                let guard = self.guard(claim).await?;
+                Op::GuardedBulk(GuardedBulk::new(guard, writes.into_iter().map(Op::PutDocument)))
             }
         };
         let _shared = self.writers.read().await;
@@ -445,12 +467,32 @@ impl Parking {
             // The next claim finds out whether there is a later leader.
             self.claimed.store(0, Ordering::Relaxed);
         }
-        if let Some(refusal) = outcome.map_err(hub_error)?.replies.into_iter().find_map(|reply| reply.error) {
+        let replies = outcome.map_err(hub_error)?.replies;
+        if let Some(claim) = &mut claim {
+            claim.version = replies.first().map(|reply| reply.number);
+        }
+        if let Some(refusal) = replies.into_iter().find_map(|reply| reply.error) {
             return Err(HubError::Invalid(refusal.text));
         }
         slots.into_iter().for_each(|(id, slot)| self.index.lock().set(id, Some(slot)));
         self.publish();
         Ok(())
+    }
+
+    /// The guard of the next insertion. The version is unknown until that insertion is answered.
+    async fn guard(&self, claim: &mut Claim) -> Result<Op, HubError> {
+        let (term, key) = (claim.term, self.claim_key(claim.term));
+        self.acquire(claim, Term(term)).await?;
+        if claim.version.is_none() {
+            let (devices, partition) = (&*self.devices, self.progress.partition);
+            let written = CLAIMS.write(devices, partition, &key, Condition::any(), Some(&term)).await;
+            claim.version = written.map_err(hub_error)?;
+        }
+        let Some(version) = claim.version.take() else {
+            self.claimed.store(0, Ordering::Relaxed);
+            return Err(HubError::Unavailable(format!("the parked messages of {}", self.name())));
+        };
+        Ok(Op::PutDocument(CLAIMS.operation(&key, Condition::tag(version), Some(&term))))
     }
 
     /// Reads a document, and corrects the index.

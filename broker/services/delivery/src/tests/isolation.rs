@@ -9,7 +9,7 @@ use fleetline_types::{Feature, Term};
 
 use super::*;
 use crate::failure::Unfit;
-use crate::parked::{Parking, WhenFull, sender_of};
+use crate::parked::{ParkedId, Parking, WhenFull, sender_of};
 use crate::progress::Progress;
 use crate::testkit::output;
 
@@ -371,5 +371,21 @@ async fn an_earlier_leader_cannot_park_a_message() {
     let message = output(0, "d", "{}");
     assert!(old.park(&message, "400", WhenFull::Stop).await.is_err());
     assert!(old.claim(Term(1)).await.is_err());
+    assert!(old.park(&message, "400", WhenFull::Stop).await.is_err(), "it stays fenced");
     assert!(new.park(&message, "400", WhenFull::Stop).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_has_timed_out_cannot_replace_a_later_write() {
+    let hub = memory_hub(1, 1);
+    let devices = hub.node(1).devices();
+    let progress = Progress::new("out", devices.clone()).add_partition(PartitionId(0), Term(1));
+    let parking = Parking::new(devices, progress);
+    parking.claim(Term(1)).await.unwrap();
+    let message = output(0, "d", "{}");
+    hub.asks.next(Fate::stray());
+    assert!(parking.park(&message, "earlier", WhenFull::Stop).await.is_err());
+    assert!(parking.park(&message, "later", WhenFull::Stop).await.unwrap());
+    assert!(hub.asks.deliver_stray(0));
+    assert_eq!(parking.get(ParkedId::default()).await.unwrap().value.unwrap().reason, "later");
 }
