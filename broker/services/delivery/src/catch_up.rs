@@ -1,7 +1,8 @@
 //! Moves the messages of senders' backlogs from the log into their queues, when those have become short.
 //!
 //! It always reads for the sender that is furthest behind, and serves every other sender whose backlog starts in the same page.
-//! Senders that recover together therefore share one pass over the log.
+//! Senders that recover together therefore share one pass over the log. A busy sender that has recovered gets no refill,
+//! because its backlog is sent directly (`backlog_round`).
 
 use std::time::Duration;
 
@@ -50,6 +51,7 @@ async fn step(owner: &dyn Owner, parking: &Parking) -> Result<Step, HubError> {
     }
     parking.save_backlogs().await?;
     let Some(Ok(outlet)) = owner.outlet() else { return Ok(Step::Unavailable) };
+    parking.choose_direct_backlogs();
     // The follower must not find a message again that its destination has stored under the sender's position.
     let passed = if outlet.limits.stores_positions { parking.passed() } else { u64::MAX };
     let Some(from) = parking.refill_from(passed) else { return Ok(Step::Idle) };

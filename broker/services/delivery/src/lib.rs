@@ -23,6 +23,7 @@
 mod active;
 mod api;
 mod attempt;
+mod backlog_round;
 mod catch_up;
 mod cleanup;
 mod courier;

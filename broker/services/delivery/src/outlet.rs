@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_routes::Output;
+use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
@@ -104,9 +105,16 @@ impl Outlet {
         self.in_flight.acquire().await.ok()
     }
 
-    /// Like [`Outlet::admit`], for parked messages.
-    pub(crate) async fn admit_parked(&self) -> Option<SemaphorePermit<'_>> {
-        self.parked_in_flight.acquire().await.ok()
+    /// Waits for one of the calls of parked messages, and delivers a batch of them.
+    pub(crate) async fn deliver_parked(
+        &self,
+        partition: PartitionId,
+        outputs: &[Output],
+        is_held: bool,
+    ) -> Result<(), Failure> {
+        let _permit = self.parked_in_flight.acquire().await.ok();
+        let batch = Batch::new(partition, outputs);
+        self.deliver(Batch { is_resend: true, is_parked: true, is_held, ..batch }).await
     }
 
     pub(crate) async fn rehearse(&self, batch: Batch<'_>) -> Result<(), Failure> {

@@ -25,7 +25,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::destination::Batch;
+use crate::backlog_round::BacklogRound;
 use crate::failure::{Failure, Unfit};
 use crate::outlet::Outlet;
 use crate::owner::Owner;
@@ -145,7 +145,12 @@ impl Resender {
         }
         let Some(outlet) = self.owner.outlet() else { return (Vec::new(), Some(PAUSE)) };
         let (now_ms, passed) = (self.parking.devices.now_ms(), self.passed(&outlet));
-        let (due, next_ms) = self.parking.index.lock().due(now_ms, passed, busy);
+        let index = self.parking.index.lock();
+        let (mut due, next_ms) = index.due(now_ms, passed, busy);
+        if outlet.is_ok() {
+            let direct = index.due_backlogs(passed, busy, &due);
+            due.extend(direct);
+        }
         (due, next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms).min(RELOAD_INTERVAL)))
     }
 
@@ -167,10 +172,17 @@ impl Resender {
         let Some(outlet) = self.owner.outlet() else { return Ok(()) };
         let passed = self.passed(&outlet);
         let ids = self.parking.index.lock().round(queue, passed);
-        let is_unsaved = ids.last().is_some_and(|last| last.offset >= self.saved.load(Ordering::Relaxed));
+        let direct = self.parking.index.lock().direct_part(queue, self.parking.progress.partition, passed);
+        let end = direct.map(|(_, end)| end).or(ids.last().map(|last| last.offset + 1));
+        let is_unsaved = end.is_some_and(|end| end > self.saved.load(Ordering::Relaxed));
         if queue.is_held && stores_positions(&outlet) && is_unsaved {
             self.owner.save_checkpoint(Offset(passed)).await?;
             self.saved.fetch_max(passed, Ordering::Relaxed);
+        }
+        if let (Some((start, end)), Ok(outlet)) = (direct, &outlet) {
+            let (owner, parking, sender) = (&*self.owner, &*self.parking, &*queue.sender);
+            let round = BacklogRound { owner, parking, outlet, sender, start, end };
+            return round.run(Instant::now() + ROUND_TIME).await;
         }
         let items = self.load(ids, queue.is_held).await?;
         let mut batch_max = match &outlet {
@@ -281,9 +293,7 @@ impl Resender {
         let mut rest = &outputs[..];
         while !rest.is_empty() {
             let (sent, later) = rest.split_at(outlet.batch_len(rest));
-            let _permit = outlet.admit_parked().await;
-            let batch = Batch::new(self.parking.progress.partition, sent);
-            outlet.deliver(Batch { is_resend: true, is_parked: true, is_held, ..batch }).await?;
+            outlet.deliver_parked(self.parking.progress.partition, sent, is_held).await?;
             rest = later;
         }
         Ok(())

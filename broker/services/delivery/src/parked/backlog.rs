@@ -1,6 +1,7 @@
 //! [`Backlog`], the waiting messages of a sender that have no room in its queue, and therefore stay in the log.
 //!
-//! The follower extends the end of a backlog, and `catch_up` moves its first messages into the queue.
+//! The follower extends the end of a backlog, and `catch_up` moves its first messages into the queue. A direct backlog is
+//! sent without the queue (`backlog_round`).
 //!
 //! Invariants:
 //! 1. While a sender has a backlog, the follower adds all its later outputs to it, and no held message after its start is sent.
@@ -22,6 +23,10 @@ const CODEC: Codec<Backlog> = Codec::json();
 pub(crate) const BACKLOGS: Table<Backlog> = Table::new("route/backlog/", CODEC);
 /// The most senders that have a backlog.
 const BACKLOGS_MAX: usize = 50_000;
+/// A direct backlog reads the log for one sender alone. It must start with this many messages, and have one message in this
+/// many records.
+const DIRECT_MESSAGES_MIN: u64 = 256;
+const DIRECT_SPACING_MAX: u64 = 32;
 
 /// The outputs of one sender in a range of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +46,15 @@ impl Backlog {
         self.offset >= self.end
     }
 
+    fn is_dense(&self) -> bool {
+        self.end.saturating_sub(self.offset) <= self.messages.max(DIRECT_MESSAGES_MIN) * DIRECT_SPACING_MAX
+    }
+
+    /// Whether it is worth a pass of its own over the log.
+    pub(super) fn is_busy(&self) -> bool {
+        self.messages >= DIRECT_MESSAGES_MIN && self.is_dense()
+    }
+
     pub(super) fn start(&self, partition: PartitionId) -> ParkedId {
         ParkedId { partition, offset: self.offset, index: self.index }
     }
@@ -58,7 +72,7 @@ pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn
     Some(CODEC.encode(&backlog))
 }
 
-/// The first part of a backlog, which moves into the queue.
+/// The first part of a backlog, which moves into the queue or is sent directly.
 pub(super) struct Part {
     pub(super) start: ParkedId,
     /// The first record that stays in the backlog.
@@ -73,6 +87,8 @@ pub(super) struct Backlogs {
     by_sender: BTreeMap<String, Backlog>,
     /// The senders whose documents must be written.
     unsaved: BTreeSet<String>,
+    /// The senders whose backlogs are sent without their queues.
+    pub(super) direct: BTreeSet<String>,
     /// The sum over all backlogs.
     messages: u64,
 }
@@ -84,6 +100,10 @@ impl Backlogs {
 
     pub(super) fn has(&self, sender: &str) -> bool {
         self.by_sender.contains_key(sender)
+    }
+
+    pub(super) fn get(&self, sender: &str) -> Option<&Backlog> {
+        self.by_sender.get(sender)
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Backlog> {
@@ -129,7 +149,7 @@ impl Backlogs {
         true
     }
 
-    /// Removes a part that is in the queue. Returns the number of messages that have turned out to be gone from the log.
+    /// Removes a part that is in the queue, or was sent. Returns the number of messages that have turned out to be gone from the log.
     pub(super) fn remove(&mut self, sender: &str, part: &Part) -> u64 {
         let Some(backlog) = self.by_sender.get_mut(sender) else { return 0 };
         if backlog.start(part.start.partition) != part.start {
@@ -142,6 +162,9 @@ impl Backlogs {
         backlog.messages = expected.min(backlog.end.saturating_sub(backlog.offset));
         self.messages += backlog.messages;
         let lost = expected - backlog.messages;
+        if !backlog.is_dense() {
+            self.direct.remove(sender);
+        }
         // Passing the records of other senders isn't worth a write.
         if part.messages > 0 || lost > 0 || backlog.is_empty() {
             self.unsaved.insert(sender.to_owned());
@@ -159,6 +182,7 @@ impl Backlogs {
             self.unsaved.remove(&backlog.sender);
             if backlog.is_empty() {
                 self.by_sender.remove(&backlog.sender);
+                self.direct.remove(&backlog.sender);
             }
         }
     }
@@ -172,6 +196,7 @@ impl Backlogs {
                 self.by_sender.insert(sender, known);
             }
         }
+        self.direct.retain(|sender| self.by_sender.contains_key(sender));
         self.messages = self.all().map(|backlog| backlog.messages).sum();
     }
 }

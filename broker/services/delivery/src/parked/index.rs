@@ -109,7 +109,7 @@ struct Sender {
     /// Resent dead letters are included.
     dead_weight: usize,
     last_dead_ms: u64,
-    /// Its consecutive waiting messages that were given up.
+    /// Its consecutive waiting messages that were given up. A failure of its direct backlog counts too.
     strikes: u32,
     /// The latest held message that was tried before its turn, and the latest that was delivered in this way.
     probed: ParkedId,
@@ -263,7 +263,7 @@ impl Index {
         sender.probation = Some((id, PROBATION_MESSAGES));
     }
 
-    /// Whether the sender's latest held message was given up.
+    /// Whether the sender's latest held message was given up, or has failed in its direct backlog.
     pub(crate) fn has_strikes(&self, sender: &str) -> bool {
         self.senders.get(sender).is_some_and(|sender| sender.strikes > 0)
     }
@@ -328,6 +328,9 @@ impl Index {
 
     /// How many messages of a backlog can move into the queue. An empty queue always takes one, so that no sender is left behind.
     fn refill_room(&self, backlog: &Backlog, partition: PartitionId) -> usize {
+        if self.backlogs.direct.contains(&backlog.sender) {
+            return 0;
+        }
         let wanted = match self.weight {
             0..LONG_QUEUES_MAX => REFILL_MESSAGES,
             LONG_QUEUES_MAX..PARKED_MAX => REDUCED_QUOTA,
@@ -381,6 +384,81 @@ impl Index {
             !self.slots.get(&id).is_some_and(|slot| slot.is_stored)
         });
         parts.into_iter().map(|(sender, (part, ..))| (sender.to_owned(), part)).collect()
+    }
+
+    /// Makes the backlogs of busy senders direct, unless their queues need a refill. Returns whether any backlog became direct.
+    pub(super) fn choose_direct(&mut self, partition: PartitionId) -> bool {
+        let mut changes = Vec::new();
+        for backlog in self.backlogs.all() {
+            let name = backlog.sender.as_str();
+            // A failing message needs later messages for probes, and only a refill uncovers held messages in the backlog's range.
+            let needs_refill = self.senders.get(name).is_some_and(|sender| {
+                sender.held.first().and_then(|id| self.slots.get(id)).is_some_and(|slot| slot.retries > 0)
+                    || sender.held.last().is_some_and(|last| *last >= backlog.start(partition))
+            });
+            let was_direct = self.backlogs.direct.contains(name);
+            let is_direct = !needs_refill && (was_direct || (backlog.is_busy() && !self.has_strikes(name)));
+            if is_direct != was_direct {
+                changes.push((name.to_owned(), is_direct));
+            }
+        }
+        let mut has_new = false;
+        for (name, is_direct) in changes {
+            if is_direct {
+                has_new |= self.backlogs.direct.insert(name);
+            } else {
+                self.backlogs.direct.remove(&name);
+            }
+        }
+        has_new
+    }
+
+    /// A sender's direct backlog, if its queue is empty and it has records before `passed`.
+    fn sendable(&self, name: &str, passed: u64) -> Option<&Backlog> {
+        let is_next = self.backlogs.direct.contains(name)
+            && self.senders.get(name).is_none_or(|sender| sender.held.is_empty());
+        self.backlogs.get(name).filter(|backlog| is_next && backlog.offset < backlog.end.min(passed))
+    }
+
+    /// The senders whose direct backlogs can be sent, unless they are busy or have a queue in `due`.
+    pub(crate) fn due_backlogs(&self, passed: u64, busy: &BTreeSet<Arc<str>>, due: &[Queue]) -> Vec<Queue> {
+        let direct = self.backlogs.direct.iter().map(String::as_str);
+        direct
+            .filter(|name| !busy.contains(*name) && self.sendable(name, passed).is_some())
+            .filter(|name| due.iter().all(|queue| *queue.sender != **name))
+            .map(|name| Queue { sender: name.into(), is_held: true })
+            .collect()
+    }
+
+    /// If a round of this queue must send the backlog: its start, and the first record that must not be sent.
+    pub(crate) fn direct_part(
+        &self,
+        queue: &Queue,
+        partition: PartitionId,
+        passed: u64,
+    ) -> Option<(ParkedId, u64)> {
+        let backlog = self.sendable(&queue.sender, passed).filter(|_| queue.is_held)?;
+        Some((backlog.start(partition), backlog.end.min(passed)))
+    }
+
+    /// Keeps those of a sender's outputs from `start` on that have no document. Returns the offsets of the records from `start` on.
+    pub(crate) fn keep_unsent(&self, start: ParkedId, outputs: &mut Vec<Output>) -> Vec<u64> {
+        let id = |output: &Output| ParkedId { offset: output.message.offset.0, index: output.index, ..start };
+        outputs.retain(|output| id(output) >= start);
+        let mut records: Vec<u64> = outputs.iter().map(|output| output.message.offset.0).collect();
+        records.dedup();
+        outputs.retain(|output| !self.has_stored(id(output)));
+        records
+    }
+
+    /// Removes a part of a direct backlog, and returns the number of lost messages. After a failure, the backlog goes through the
+    /// queue until a message is delivered.
+    pub(super) fn sent_directly(&mut self, sender: &str, part: &Part, has_failed: bool) -> u64 {
+        if has_failed {
+            self.backlogs.direct.remove(sender);
+            self.senders.entry(sender.into()).or_default().strikes = 1;
+        }
+        if part.until > part.start.offset { self.backlogs.remove(sender, part) } else { 0 }
     }
 
     /// The first messages of a queue that can be sent. Held messages must be before the offset `passed`, and before

@@ -21,7 +21,7 @@ use fleetline_types::{Offset, Term, mutant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};
 
-use super::backlog::BACKLOGS;
+use super::backlog::{BACKLOGS, Part};
 use super::index::{Index, Room, Slot, State};
 use super::{CLAIMS, Parked, ParkedId, key_prefix, sender_of, table_of};
 use crate::failure::{Failure, Unfit};
@@ -220,7 +220,7 @@ impl Parking {
             return;
         }
         let index = self.index.lock();
-        if index.has_any_held() {
+        if index.has_any_held() || index.has_backlogs() {
             self.changed.notify_one();
         }
         if index.has_backlogs() {
@@ -416,6 +416,30 @@ impl Parking {
         self.store(&outputs, &verdicts).await?;
         let lost: u64 =
             parts.iter().map(|(sender, part)| self.index.lock().backlogs.remove(sender, part)).sum();
+        self.backlogs_shortened(lost).await
+    }
+
+    /// Decides which backlogs are sent without their queues. Don't call this during [`Parking::refill`].
+    pub(crate) fn choose_direct_backlogs(&self) {
+        if self.index.lock().choose_direct(self.progress.partition) {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Records that the `messages` of a direct backlog from `start` on and before the record `until` are delivered or parked.
+    pub(crate) async fn shorten_backlog(
+        &self,
+        sender: &str,
+        start: ParkedId,
+        until: u64,
+        messages: u64,
+        has_failed: bool,
+    ) -> Result<(), HubError> {
+        let lost = self.index.lock().sent_directly(sender, &Part { start, until, messages }, has_failed);
+        self.backlogs_shortened(lost).await
+    }
+
+    async fn backlogs_shortened(&self, lost: u64) -> Result<(), HubError> {
         if lost > 0 {
             self.progress.lost(lost);
         }

@@ -302,6 +302,27 @@ async fn messages_beyond_a_full_queue_wait_in_the_log() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_recovered_gateway_gets_its_backlog_in_full_batches() {
+    let (world, faulty) = start_faulty(kinds()[2], "odd", Fault::Error).await;
+    let bodies: Vec<String> = (0..=11_000).map(|number| format!("odd {number}")).collect();
+    let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
+    send_all(&world.hub, "odd", &bodies[..11_000]);
+    for _ in 0..20 {
+        send(&world.hub, "pump", "good");
+        sleep(Duration::from_secs(1)).await;
+    }
+    until(async || counts(&world).await == [11_000, 0, 0]).await;
+
+    *faulty.fault.lock() = Some(("odd 10900", Fault::Refusal));
+    until(async || counts(&world).await == [0, 1, 0]).await;
+    send(&world.hub, "odd", bodies[11_000]);
+    faulty.expect("odd", &[&bodies[..10_900], &bodies[10_901..]].concat()).await;
+    assert_eq!(world.status("out").await["lost"], 0);
+    let largest = faulty.stored.lock().chunk_by(|a, b| a.1 == b.1).map(<[_]>::len).max();
+    assert!(largest > Some(256), "{largest:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_hanging_retry_does_not_lock_the_position() {
     let (world, faulty) = start_faulty(kinds()[2], "odd", Fault::Timeout).await;
     send(&world.hub, "odd", "odd");
