@@ -40,6 +40,8 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(10);
 const PAUSE: Duration = Duration::from_secs(1);
 /// The most senders that have a round at once.
 const ROUNDS_MAX: usize = 16;
+/// How many of them may send a direct backlog. Those are always due, and would leave no round for the queues.
+const DIRECT_ROUNDS_MAX: usize = 12;
 /// A round starts no further call after this time, and reads no further record after this many bytes.
 const ROUND_TIME: Duration = Duration::from_secs(1);
 const ROUND_BYTES: usize = 256 << 10;
@@ -148,7 +150,7 @@ impl Resender {
         let index = self.parking.index.lock();
         let (mut due, next_ms) = index.due(now_ms, passed, busy);
         if outlet.is_ok() {
-            let direct = index.due_backlogs(passed, busy, &due);
+            let direct = index.due_backlogs(passed, busy, &due, DIRECT_ROUNDS_MAX);
             due.extend(direct);
         }
         (due, next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms).min(RELOAD_INTERVAL)))

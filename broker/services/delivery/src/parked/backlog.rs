@@ -87,8 +87,8 @@ pub(super) struct Backlogs {
     by_sender: BTreeMap<String, Backlog>,
     /// The senders whose documents must be written.
     unsaved: BTreeSet<String>,
-    /// The senders whose backlogs are sent without their queues.
-    pub(super) direct: BTreeSet<String>,
+    /// The senders whose backlogs are sent without their queues, each with the number of its latest round, or 0.
+    pub(super) direct: BTreeMap<String, u64>,
     /// The sum over all backlogs.
     messages: u64,
 }
@@ -172,6 +172,14 @@ impl Backlogs {
         lost
     }
 
+    /// Puts a direct backlog behind the others for its next round.
+    pub(super) fn end_turn(&mut self, sender: &str) {
+        let latest = self.direct.values().copied().max().unwrap_or(0);
+        if let Some(round) = self.direct.get_mut(sender) {
+            *round = latest + 1;
+        }
+    }
+
     pub(super) fn unsaved(&self) -> Vec<Backlog> {
         self.unsaved.iter().filter_map(|sender| self.by_sender.get(sender).cloned()).collect()
     }
@@ -196,7 +204,7 @@ impl Backlogs {
                 self.by_sender.insert(sender, known);
             }
         }
-        self.direct.retain(|sender| self.by_sender.contains_key(sender));
+        self.direct.retain(|sender, _| self.by_sender.contains_key(sender));
         self.messages = self.all().map(|backlog| backlog.messages).sum();
     }
 }

@@ -328,7 +328,7 @@ impl Index {
 
     /// How many messages of a backlog can move into the queue. An empty queue always takes one, so that no sender is left behind.
     fn refill_room(&self, backlog: &Backlog, partition: PartitionId) -> usize {
-        if self.backlogs.direct.contains(&backlog.sender) {
+        if self.backlogs.direct.contains_key(&backlog.sender) {
             return 0;
         }
         let wanted = match self.weight {
@@ -396,7 +396,7 @@ impl Index {
                 sender.held.first().and_then(|id| self.slots.get(id)).is_some_and(|slot| slot.retries > 0)
                     || sender.held.last().is_some_and(|last| *last >= backlog.start(partition))
             });
-            let was_direct = self.backlogs.direct.contains(name);
+            let was_direct = self.backlogs.direct.contains_key(name);
             let is_direct = !needs_refill && (was_direct || (backlog.is_busy() && !self.has_strikes(name)));
             if is_direct != was_direct {
                 changes.push((name.to_owned(), is_direct));
@@ -405,7 +405,7 @@ impl Index {
         let mut has_new = false;
         for (name, is_direct) in changes {
             if is_direct {
-                has_new |= self.backlogs.direct.insert(name);
+                has_new |= self.backlogs.direct.insert(name, 0).is_none();
             } else {
                 self.backlogs.direct.remove(&name);
             }
@@ -415,19 +415,35 @@ impl Index {
 
     /// A sender's direct backlog, if its queue is empty and it has records before `passed`.
     fn sendable(&self, name: &str, passed: u64) -> Option<&Backlog> {
-        let is_next = self.backlogs.direct.contains(name)
+        let is_next = self.backlogs.direct.contains_key(name)
             && self.senders.get(name).is_none_or(|sender| sender.held.is_empty());
         self.backlogs.get(name).filter(|backlog| is_next && backlog.offset < backlog.end.min(passed))
     }
 
-    /// The senders whose direct backlogs can be sent, unless they are busy or have a queue in `due`.
-    pub(crate) fn due_backlogs(&self, passed: u64, busy: &BTreeSet<Arc<str>>, due: &[Queue]) -> Vec<Queue> {
-        let direct = self.backlogs.direct.iter().map(String::as_str);
-        direct
-            .filter(|name| !busy.contains(*name) && self.sendable(name, passed).is_some())
-            .filter(|name| due.iter().all(|queue| *queue.sender != **name))
-            .map(|name| Queue { sender: name.into(), is_held: true })
-            .collect()
+    /// The senders whose direct backlogs can be sent, unless they are busy or have a queue in `due`. Together with the busy
+    /// ones, they are at most `rounds_max`. The sender that has waited longest is last.
+    pub(crate) fn due_backlogs(
+        &self,
+        passed: u64,
+        busy: &BTreeSet<Arc<str>>,
+        due: &[Queue],
+        mut rounds_max: usize,
+    ) -> Vec<Queue> {
+        let mut waiting: Vec<(u64, &str)> = Vec::new();
+        for (name, round) in &self.backlogs.direct {
+            let name = name.as_str();
+            if self.sendable(name, passed).is_none() {
+                continue;
+            }
+            if busy.contains(name) {
+                rounds_max = rounds_max.saturating_sub(1);
+            } else if due.iter().all(|queue| &*queue.sender != name) {
+                waiting.push((*round, name));
+            }
+        }
+        waiting.sort_unstable();
+        waiting.truncate(rounds_max);
+        waiting.into_iter().rev().map(|(_, name)| Queue { sender: name.into(), is_held: true }).collect()
     }
 
     /// If a round of this queue must send the backlog: its start, and the first record that must not be sent.
@@ -454,6 +470,7 @@ impl Index {
     /// Removes a part of a direct backlog, and returns the number of lost messages. After a failure, the backlog goes through the
     /// queue until a message is delivered.
     pub(super) fn sent_directly(&mut self, sender: &str, part: &Part, has_failed: bool) -> u64 {
+        self.backlogs.end_turn(sender);
         if has_failed {
             self.backlogs.direct.remove(sender);
             self.senders.entry(sender.into()).or_default().strikes = 1;
@@ -562,6 +579,26 @@ mod tests {
             parts.iter().map(|(sender, part)| (sender.as_str(), part.until, part.messages)).collect();
         assert_eq!(parts, [("busy", 260, 256), ("quiet", 202, 3)]);
         assert_eq!(outputs.len(), 259);
+    }
+
+    #[test]
+    fn direct_backlogs_take_turns_in_a_limited_number_of_rounds() {
+        fn due(index: &Index, busy: &[&str]) -> Vec<String> {
+            let busy: BTreeSet<Arc<str>> = busy.iter().map(|name| Arc::from(*name)).collect();
+            let queues = index.due_backlogs(u64::MAX, &busy, &[], 2);
+            queues.iter().rev().map(|queue| queue.sender.to_string()).collect()
+        }
+
+        let mut index = Index::default();
+        for (offset, sender) in (0..900).zip(["a", "b", "c"].into_iter().cycle()) {
+            assert!(index.backlogs.add(sender, ParkedId { offset, ..ParkedId::default() }));
+        }
+        assert!(index.choose_direct(PartitionId(0)));
+        assert_eq!(due(&index, &[]), ["a", "b"]);
+        assert!(due(&index, &["a", "b"]).is_empty());
+        let part = Part { start: ParkedId::default(), until: 3, messages: 1 };
+        assert_eq!(index.sent_directly("a", &part, false), 0);
+        assert_eq!(due(&index, &["b"]), ["c"]);
     }
 
     #[test]
