@@ -135,7 +135,8 @@ pub enum Feature {
     UniqueEtags,
     /// Documents record the open uploads, and where uploaded files are.
     UploadDocuments,
-    /// The messages of a failing sender wait in documents, while an endpoint gets those of other senders.
+    /// The messages of a failing sender wait in documents, while an endpoint gets those of other senders. MQTT bridges
+    /// have such documents too, and dead letters.
     WaitingSenders,
 }
 

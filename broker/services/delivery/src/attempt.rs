@@ -18,6 +18,7 @@ use crate::destination::Batch;
 use crate::failure::{Failure, Unfit};
 use crate::gate::Gate;
 use crate::outlet::Outlet;
+use crate::owner_kind::needs_level;
 use crate::parked::{Parking, WhenFull, sender_of};
 
 /// After this time, no further batch is started.
@@ -158,6 +159,10 @@ impl<'a> Attempt<'a> {
                 lane.finished += 1;
                 window.failed_end = 0;
             }
+            // Only a suspect output can be overtaken and set aside.
+            Err(Failure::Suspect(reason)) if count == 1 && !self.parking.may_park() => {
+                return Err(Stop::Failed(needs_level(&reason)));
+            }
             Err(failure) if count == 1 => return Err(Stop::Failed(failure)),
             Err(failure) => {
                 window.failed_end = lane.finished + count;
@@ -202,6 +207,9 @@ impl<'a> Attempt<'a> {
         if inspection == Err(Unfit::Empty) {
             self.parking.progress.endpoint.skipped();
             return Ok(());
+        }
+        if !self.parking.may_park() {
+            return Err(Stop::Failed(needs_level(reason)));
         }
         let is_parked = self.parking.park(output, reason, WhenFull::Stop).await?;
         let (partition, position) = (self.parking.progress.partition, Position::before(output));

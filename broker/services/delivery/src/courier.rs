@@ -23,11 +23,12 @@ use tokio::time::sleep;
 
 use crate::attempt::{Attempt, Lane, Stop};
 use crate::destination::Batch;
-use crate::failure::Failure;
+use crate::failure::{Failure, Unfit};
 use crate::gate::{self, Pass};
 use crate::outbox::Outbox;
 use crate::outlet::Outlet;
 use crate::owner::{Outputs, Owner};
+use crate::owner_kind::needs_level;
 use crate::parked::{Parking, Sorted, WhenFull, sender_of};
 use crate::probes::Probes;
 use crate::progress::PartitionProgress;
@@ -254,7 +255,7 @@ impl Courier {
             return Ok(Wait::Nothing);
         };
         self.move_to(first.message.offset);
-        if self.progress.wants_skip() {
+        if self.progress.wants_skip() && self.parking.may_park() {
             self.skip(&work.outputs[self.streak.first_stuck(&work.outputs).unwrap_or(0)]).await?;
             return Ok(Wait::Nothing);
         }
@@ -268,7 +269,8 @@ impl Courier {
     }
 
     /// Delivers outputs that the owner's position doesn't wait for, such as retained messages. No log keeps them for another
-    /// step, so those that fail wait in their senders' queues. An output that is parked already is left out.
+    /// step, so those that fail wait in their senders' queues. An output that is parked already is left out. An owner
+    /// that may not park yet retries within this call.
     ///
     /// # Errors
     /// When an output can't be parked. Repeat the call then.
@@ -277,7 +279,9 @@ impl Courier {
         let (mut deliver, mut aside) = (Vec::new(), Vec::new());
         for output in outputs.iter().filter(|output| !self.parking.has_stored(output)) {
             let is_held = self.parking.index.lock().has_held(&sender_of(output));
-            let list = if is_held || outlet.inspect(output).is_err() { &mut aside } else { &mut deliver };
+            let is_unfit =
+                outlet.inspect(output).is_err_and(|unfit| unfit == Unfit::Empty || self.parking.may_park());
+            let list = if is_held || is_unfit { &mut aside } else { &mut deliver };
             list.push(output.clone());
         }
         let mut rest = &deliver[..];
@@ -292,12 +296,25 @@ impl Courier {
                 continue;
             }
             for output in sent {
-                if let Err(failure) = self.send_apart(outlet, std::slice::from_ref(output)).await {
-                    self.parking.park(output, &failure.reason(), WhenFull::Drop).await?;
+                if self.retry_apart(outlet, output).await {
+                    aside.push(output.clone());
                 }
             }
         }
         self.parking.enqueue(&aside, |output| outlet.inspect(output)).await
+    }
+
+    /// Sends one output until it is accepted or can be parked. Returns whether it is left for [`Parking::enqueue`].
+    async fn retry_apart(&self, outlet: &Outlet, output: &Output) -> bool {
+        let mut backoff = gate::BACKOFF;
+        while let Err(failure) = self.send_apart(outlet, std::slice::from_ref(output)).await {
+            if self.parking.may_park() || outlet.inspect(output) == Err(Unfit::Empty) {
+                return true;
+            }
+            self.progress.failed(&needs_level(&failure.reason()));
+            sleep(backoff.pause()).await;
+        }
+        false
     }
 
     async fn send_apart(&self, outlet: &Outlet, outputs: &[Output]) -> Result<(), Failure> {

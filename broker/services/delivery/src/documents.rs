@@ -12,7 +12,6 @@ use crate::parked;
 pub const DOCUMENTS: &[DocumentKind] = &[
     copied::POSITIONS.after_restore(AfterRestore::Rewrite(copied::move_position)),
     parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore)),
-    parked::PARKED_OF_OTHERS.after_restore(AfterRestore::Rewrite(parked::after_restore)),
     parked::backlog::BACKLOGS.after_restore(AfterRestore::Rewrite(parked::backlog::after_restore)),
     // Terms start again.
     parked::CLAIMS.after_restore(AfterRestore::Delete),
@@ -49,7 +48,6 @@ mod tests {
     fn every_kind_of_document_is_pinned() {
         assert_pinned(copied::POSITIONS);
         assert_pinned(parked::PARKED);
-        assert_pinned(parked::PARKED_OF_OTHERS);
         assert_pinned(parked::backlog::BACKLOGS);
         assert_pinned(parked::CLAIMS);
         assert_pinned(VALIDATIONS);

@@ -23,14 +23,10 @@ pub(crate) use self::index::{PARKED_MAX, Queue, Room};
 pub(crate) use self::store::{Change, Parking, Sorted, WhenFull};
 use crate::failure::printable;
 use crate::gate::BACKOFF;
-use crate::owner_kind::split_name;
 
 const CODEC: Codec<Parked> = Codec::json();
-/// The parked messages of endpoints. The key is `<owner>/<offset>-<index>`, with leading zeros.
+/// The key is `<owner>/<offset>-<index>`, with leading zeros.
 pub(crate) const PARKED: Table<Parked> = Table::new("route/parked/", CODEC);
-/// The same for the owners of other services. Release 0.3.0 ignores this table, but deletes every document of [`PARKED`] that
-/// doesn't belong to an endpoint. These owners can't wait for feature level 4, because one refused message would stop them.
-pub(crate) const PARKED_OF_OTHERS: Table<Parked> = Table::new("route/owner-parked/", CODEC);
 /// The leader that may park messages. The key is `<owner>/<term>`, and the value is that term.
 pub(crate) const CLAIMS: Table<u64> = Table::new("route/claim/", Codec::json());
 /// A document that would be larger doesn't hold its output. This leaves room for a longer reason within a document's 64 KiB.
@@ -220,11 +216,6 @@ impl std::fmt::Display for ParkedId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}-{}-{}", self.partition.0, self.offset, self.index)
     }
-}
-
-/// The table with an owner's parked messages.
-pub(crate) fn table_of(owner: &str) -> Table<Parked> {
-    if split_name(owner).is_some() { PARKED_OF_OTHERS } else { PARKED }
 }
 
 /// The start of the keys of an endpoint's documents.

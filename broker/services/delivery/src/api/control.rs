@@ -19,7 +19,7 @@ use super::status::Reports;
 use super::{CALL_TIMEOUT, read_json};
 use crate::active::{ActiveEndpoint, Pipeline, Target};
 use crate::endpoints::webhook::handshake::validate_manually;
-use crate::owner_kind::split_name;
+use crate::owner_kind::{may_park, split_name};
 use crate::pause::{RESUMED_SETTING, Resumed};
 use crate::service::{Delivery, SKIP};
 use crate::{issues, partitions};
@@ -176,6 +176,13 @@ pub(super) async fn validate(delivery: Arc<Delivery>, request: RestRequest) -> R
 /// `POST /routing/endpoints/{name}/skip`.
 pub(super) async fn skip(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let name = delivery.named_outbox(request.params.get("name")).await?.name().to_owned();
+    if !may_park(&name, &*delivery.devices) {
+        let needed = Feature::WaitingSenders.level();
+        let text = format!(
+            "skipping needs feature level {needed}: upgrade all nodes, then run `fleetline cluster upgrade finish`"
+        );
+        return Err(RestError::coded(ErrorCode::InvalidOperation, text));
+    }
     let has_own_follower = |endpoint: Arc<ActiveEndpoint>| {
         matches!(endpoint.plan().pipeline, Ok(Pipeline { target: Target::Own(_), .. }))
     };

@@ -8,7 +8,6 @@ use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::twin_secrets;
 use fleetline_routes::Output;
-use fleetline_runtime::Table;
 use fleetline_runtime::documents::Entry;
 use fleetline_types::PartitionId;
 use fleetline_types::utc::format_time;
@@ -17,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{read_json, time};
-use crate::parked::{Parked, ParkedId, key_prefix, table_of};
+use crate::parked::{PARKED, Parked, ParkedId, key_prefix};
 use crate::partitions;
 use crate::service::Delivery;
 
@@ -47,9 +46,8 @@ pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestR
         if partition < from.partition {
             continue;
         }
-        let mut scan = table_of(outbox.name())
-            .scan(&*delivery.devices, partition, &key_prefix(outbox.name()))
-            .retries(READ_RETRIES);
+        let mut scan =
+            PARKED.scan(&*delivery.devices, partition, &key_prefix(outbox.name())).retries(READ_RETRIES);
         scan = scan.page_size(top as u32 + 1);
         if partition == from.partition {
             scan = scan.starting_at(&from.key(outbox.name()));
@@ -94,13 +92,13 @@ pub(super) enum Change {
 }
 
 impl Change {
-    fn operation(self, table: Table<Parked>, entry: Entry<Parked>, now_ms: u64) -> BulkItem {
+    fn operation(self, entry: Entry<Parked>, now_ms: u64) -> BulkItem {
         let Entry { key, version, value: mut parked, .. } = entry;
         let write = match self {
-            Change::Delete => table.operation(&key, Condition::any(), None),
+            Change::Delete => PARKED.operation(&key, Condition::any(), None),
             Change::Resend => {
                 parked.requeue(now_ms);
-                table.operation(&key, Condition::tag(version), Some(&parked))
+                PARKED.operation(&key, Condition::tag(version), Some(&parked))
             }
         };
         BulkItem { op: Some(Op::PutDocument(write)) }
@@ -141,13 +139,12 @@ async fn change_everywhere(
     change: Change,
 ) -> Result<BTreeSet<ParkedId>, AskError> {
     let devices = &*delivery.devices;
-    let table = table_of(endpoint);
     let mut changed = BTreeSet::new();
     for (partition, _) in partitions::all(&*delivery.cluster) {
         if chosen.is_some_and(|chosen| chosen.iter().all(|id| id.partition != partition)) {
             continue;
         }
-        let scan = table.scan(devices, partition, &key_prefix(endpoint));
+        let scan = PARKED.scan(devices, partition, &key_prefix(endpoint));
         let mut scan = scan.page_size(BULK_DOCUMENTS).retries(READ_RETRIES);
         while let Some(page) = scan.next_page().await? {
             let mut entries = with_ids(partition, page);
@@ -157,7 +154,7 @@ async fn change_everywhere(
                 .retain(|(id, entry)| chosen.map_or(!is_spared(&entry.value), |chosen| chosen.contains(id)));
             let (ids, ops): (Vec<ParkedId>, Vec<BulkItem>) = entries
                 .into_iter()
-                .map(|(id, entry)| (id, change.operation(table, entry, devices.now_ms())))
+                .map(|(id, entry)| (id, change.operation(entry, devices.now_ms())))
                 .unzip();
             if !ops.is_empty() {
                 let replies = devices.change(partition, Op::Bulk(Bulk { ops })).await?.replies;

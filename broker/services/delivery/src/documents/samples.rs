@@ -27,13 +27,6 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
         ),
     ),
     (
-        "route/owner-parked/bridge:cloud/00000000000000000008-0000000",
-        concat!(
-            r#"{"offset":8,"index":0,"route":"","scope":"route","key":"d","enqueuedMs":2,"parkedMs":3,"reason":"why","#,
-            r#""failedMs":4,"attempts":2,"retries":1,"nextAttemptMs":5,"isHeld":true,"output":null}"#,
-        ),
-    ),
-    (
         "route/backlog/db/00000000-0000-0000-0000-000000000001",
         r#"{"sender":"d","offset":7,"index":1,"end":12,"messages":3}"#,
     ),

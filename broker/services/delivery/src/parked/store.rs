@@ -23,8 +23,9 @@ use tokio::sync::{Notify, RwLock};
 
 use super::backlog::{BACKLOGS, Part};
 use super::index::{Index, Room, Slot, State};
-use super::{CLAIMS, Parked, ParkedId, key_prefix, sender_of, table_of};
+use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
 use crate::failure::{Failure, Unfit};
+use crate::owner_kind::may_park;
 use crate::progress::PartitionProgress;
 
 /// The most documents and bytes that one log entry changes.
@@ -130,6 +131,11 @@ impl Parking {
         &self.progress.endpoint.name
     }
 
+    /// If not, a failing output stays where it is, and is retried.
+    pub(crate) fn may_park(&self) -> bool {
+        may_park(self.name(), &*self.devices)
+    }
+
     fn id(&self, position: Position) -> ParkedId {
         ParkedId { partition: self.progress.partition, offset: position.offset, index: position.index }
     }
@@ -147,7 +153,7 @@ impl Parking {
                 .map_err(hub_error)?;
             self.index.lock().backlogs.load(stored.into_iter().map(|entry| entry.value));
         }
-        let mut scan = table_of(self.name()).scan(&*self.devices, partition, &key_prefix(self.name()));
+        let mut scan = PARKED.scan(&*self.devices, partition, &key_prefix(self.name()));
         let mut start = Bound::Unbounded;
         loop {
             let _alone = self.writers.write().await;
@@ -250,6 +256,7 @@ impl Parking {
     ) -> Sorted {
         let mut index = self.index.lock();
         let verdict_on = |index: &Index, output: &Output| match inspect(output) {
+            Err(Unfit::Refused(_)) if !self.may_park() => None,
             Err(unfit) => Some(Verdict::from(unfit)),
             Ok(()) if index.is_empty() => None,
             Ok(()) => {
@@ -334,7 +341,7 @@ impl Parking {
         let (id, now_ms) = (self.id(Position::before(output)), self.devices.now_ms());
         let mut parked = Parked::new(output, now_ms);
         parked.retry(&failure.reason(), parked.pause(), now_ms);
-        let write = table_of(self.name()).operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
+        let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
         self.insert(vec![write], vec![(id, Slot::stored(&parked))]).await?;
         self.progress.endpoint.held();
         self.progress.endpoint.resend_failed(failure);
@@ -373,8 +380,7 @@ impl Parking {
                 Verdict::Dead(reason) => Parked::dead(output, reason, self.devices.now_ms()),
                 Verdict::Defer | Verdict::Skip | Verdict::Drop => continue,
             };
-            let write =
-                table_of(self.name()).operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
+            let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
             bytes += write.value.len();
             writes.push(write);
             slots.push((id, Slot::stored(&parked)));
@@ -522,10 +528,8 @@ impl Parking {
     /// Reads a document, and corrects the index.
     pub(crate) async fn get(&self, id: ParkedId) -> Result<Versioned<Parked>, HubError> {
         let _shared = self.writers.read().await;
-        let stored = table_of(self.name())
-            .get(&*self.devices, id.partition, &id.key(self.name()))
-            .await
-            .map_err(hub_error)?;
+        let stored =
+            PARKED.get(&*self.devices, id.partition, &id.key(self.name())).await.map_err(hub_error)?;
         self.index.lock().set(id, stored.value.as_ref().map(Slot::stored));
         self.report();
         Ok(stored)
@@ -538,7 +542,7 @@ impl Parking {
             return Ok(true);
         }
         let write = |change: &Change| {
-            table_of(self.name()).operation(
+            PARKED.operation(
                 &change.id.key(self.name()),
                 Condition::tag(change.version),
                 change.parked.as_ref(),

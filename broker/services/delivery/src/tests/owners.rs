@@ -4,7 +4,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_types::Term;
 
 use super::*;
-use crate::parked::{PARKED, PARKED_OF_OTHERS, Parking, WhenFull};
+use crate::parked::{PARKED, Parking, WhenFull};
 use crate::progress::Progress;
 use crate::testkit::output;
 
@@ -18,8 +18,6 @@ async fn the_dead_letters_of_another_owner_are_listed_and_are_deleted_with_it() 
         let parking = Parking::new(devices.clone(), progress);
         assert!(parking.park(&output(0, "d", "{}"), "too large", WhenFull::Stop).await.unwrap());
     }
-    // A leader of release 0.3.0 would delete them from the table of endpoints.
-    assert!(PARKED.scan(&*devices, PartitionId(0), "").all().await.unwrap().is_empty());
     // An endpoint of the same name is another owner.
     world.configure(
         json!({ "endpoints": { "cloud": { "kind": "webhook", "url": "https://mock.example/" } } }),
@@ -36,6 +34,6 @@ async fn the_dead_letters_of_another_owner_are_listed_and_are_deleted_with_it() 
     world.hub.put("mqtt-bridges", "{}".to_owned());
     sleep(Duration::from_secs(1)).await;
     assert_eq!(world.request(1, "GET", path, Value::Null).await.0, 404);
-    let left = PARKED_OF_OTHERS.scan(&*devices, PartitionId(0), "").all().await.unwrap();
+    let left = PARKED.scan(&*devices, PartitionId(0), "").all().await.unwrap();
     assert!(matches!(&left[..], [only] if only.key.starts_with("later:kind/")));
 }

@@ -199,8 +199,12 @@ pub(super) struct World {
 
 impl World {
     pub(super) async fn new() -> World {
+        World::at_level(Feature::BridgeState.level()).await
+    }
+
+    async fn at_level(level: u32) -> World {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
-        hub.raise_level(Feature::BridgeState.level());
+        hub.raise_level(level);
         hub.put(PARTITIONS_SETTING, "1".to_owned());
         let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
         let context = topics.bridge_context(topics.ensure().await.unwrap());

@@ -32,7 +32,7 @@ impl World {
 
     /// The number of waiting messages and dead letters.
     async fn parked(&self) -> usize {
-        let table = Table::new("route/owner-parked/", Codec::RAW);
+        let table = Table::new("route/parked/", Codec::RAW);
         let scan = table.scan(&*self.context.documents.devices, PartitionId::of_topics(0), "bridge:cloud/");
         scan.all().await.unwrap().len()
     }
@@ -212,5 +212,33 @@ async fn a_message_of_the_log_is_late_after_a_later_waiting_message() {
             request.reply.send(vec![Answer::Accepted]).unwrap();
         };
         tokio::join!(biased; link.deliver(batch), answering).0.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_message_is_retried_until_the_feature_level_allows_dead_letters() {
+    for (is_too_large, is_in_log) in [(false, true), (true, true), (true, false)] {
+        let mut world = World::at_level(Feature::BridgeFilters.level()).await;
+        if is_too_large {
+            world.remote.terms = Some(Terms { bytes_max: 100, ..Terms::USUAL });
+        } else {
+            world.remote.fault = Some(("odd", Fault::Code(reason::NOT_AUTHORIZED)));
+        }
+        if is_in_log {
+            world.configure(&["#"], &[]).await;
+        }
+        world.publish("camera", &"odd".repeat(50), !is_in_log).await;
+        world.configure(&["#"], &[]).await;
+        world.publish("meter", "1", false).await;
+        let mut received = world.run().await;
+        assert_eq!((world.parked().await, world.issues()), (0, vec!["endpoint-failing".to_owned()]));
+
+        world.hub.raise_level(Feature::WaitingSenders.level());
+        world.publish("meter", "2", false).await;
+        received.extend(world.run().await);
+        received.sort();
+        received.dedup();
+        assert_eq!(received, ["1", "2"], "{is_too_large} {is_in_log}");
+        assert_eq!(world.parked().await, 1, "{is_too_large} {is_in_log}");
     }
 }
