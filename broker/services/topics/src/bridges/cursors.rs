@@ -188,7 +188,8 @@ pub(crate) async fn delete_unused_cursors(
         let settings = devices.settings();
         settings.mqtt_bridges.get(name).is_some_and(|bridge| bridge.to.iter().any(|to| reaches(&to.filter)))
     };
-    for cursor in CURSORS.scan(devices, partition, "").all().await? {
+    // The sweep must not wake idle partitions. A stale listing is harmless, because the deletion is conditional.
+    for cursor in CURSORS.scan(devices, partition, "").unconfirmed().all().await? {
         if is_used(&cursor.key) {
             continue;
         }
