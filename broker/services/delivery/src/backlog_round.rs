@@ -5,8 +5,6 @@
 //!
 //! Invariant: the sender's queue is empty when a round starts, and `catch_up` doesn't refill it while the backlog is direct.
 
-use std::time::Duration;
-
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Position};
 use fleetline_types::Offset;
@@ -47,8 +45,9 @@ impl BacklogRound<'_> {
     async fn read(&self) -> Result<(Vec<Output>, u64), HubError> {
         let wanted = self.outlet.limits.batch_outputs.max(OUTPUTS_MIN);
         let (mut outputs, mut next, mut bytes) = (Vec::new(), self.start.offset, 0);
+        let senders = |_: Offset| vec![self.sender.to_owned()];
         while next < self.end && outputs.len() < wanted && bytes < READ_BYTES {
-            let mut page = self.owner.outputs_from(Offset(next), Duration::ZERO).await?;
+            let mut page = self.owner.backlog_from(Offset(next), &senders).await?;
             if page.next.0 <= next {
                 break;
             }

@@ -55,7 +55,8 @@ async fn step(owner: &dyn Owner, parking: &Parking) -> Result<Step, HubError> {
     // The follower must not find a message again that its destination has stored under the sender's position.
     let passed = if outlet.limits.stores_positions { parking.passed() } else { u64::MAX };
     let Some(from) = parking.refill_from(passed) else { return Ok(Step::Idle) };
-    let page = owner.outputs_from(Offset(from), Duration::ZERO).await?;
+    let senders = |end: Offset| parking.index.lock().backlogs_starting_in(&(from..end.0));
+    let page = owner.backlog_from(Offset(from), &senders).await?;
     if page.next.0 <= from {
         return Ok(Step::Unavailable);
     }

@@ -104,6 +104,11 @@ impl ParkedMessages {
     pub fn has_sender(&self, sender: &str) -> bool {
         self.0.index.lock().has_any(sender)
     }
+
+    /// Whether a sender's further messages wait in the log. [`Owner::backlog_from`] must then find them again.
+    pub fn has_backlog(&self, sender: &str) -> bool {
+        self.0.index.lock().has_backlog(sender)
+    }
 }
 
 /// Delivers the outputs of one owner in one partition.

@@ -64,7 +64,7 @@ pub mod owners {
     pub use crate::failure::{Failure, Unfit};
     pub use crate::outbox::Outbox;
     pub use crate::outlet::Outlet;
-    pub use crate::owner::{Outputs, Owner};
+    pub use crate::owner::{Outputs, Owner, SendersBefore};
     pub use crate::owner_kind::{OwnerKind, OwnerNames};
 }
 

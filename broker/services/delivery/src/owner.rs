@@ -27,6 +27,9 @@ pub struct Outputs {
     pub bytes: usize,
 }
 
+/// Lists the senders whose backlogs are being read, and start before an offset.
+pub type SendersBefore<'a> = dyn Fn(Offset) -> Vec<String> + Send + Sync + 'a;
+
 /// The owner of parked messages, in one partition.
 #[async_trait]
 pub trait Owner: Send + Sync + 'static {
@@ -35,6 +38,11 @@ pub trait Owner: Send + Sync + 'static {
 
     /// The outputs of some records from `from` on. Waits up to `wait` if there is no record yet.
     async fn outputs_from(&self, from: Offset, wait: Duration) -> Result<Outputs, HubError>;
+
+    /// Like [`Owner::outputs_from`], for backlogs. An owner can add messages that it still has although the log has lost them.
+    async fn backlog_from(&self, from: Offset, _senders: &SendersBefore<'_>) -> Result<Outputs, HubError> {
+        self.outputs_from(from, Duration::ZERO).await
+    }
 
     /// The outputs that the owner would make of a sender's record now. There are none if the log no longer has the record.
     /// A held message follows the rules of a backlog, and a resent dead letter follows the current rules.

@@ -143,6 +143,16 @@ impl Index {
         !self.backlogs.is_empty()
     }
 
+    pub(crate) fn has_backlog(&self, sender: &str) -> bool {
+        self.backlogs.has(sender)
+    }
+
+    /// The senders whose backlogs start at one of these records.
+    pub(crate) fn backlogs_starting_in(&self, records: &Range<u64>) -> Vec<String> {
+        let found = self.backlogs.all().filter(|backlog| records.contains(&backlog.offset));
+        found.map(|backlog| backlog.sender.clone()).collect()
+    }
+
     /// The number of waiting messages, the number of dead letters, and since when the first held message waits.
     pub(super) fn counts(&self) -> (usize, usize, Option<u64>) {
         let first = self.held.first().and_then(|id| self.slots.get(id));

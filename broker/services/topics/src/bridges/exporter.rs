@@ -3,11 +3,14 @@
 //! It outlives the bridge's connections, because a message that the remote broker doesn't accept can end one. The connection
 //! reads the log, and gives the task one [`Job`] at a time.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_delivery::owners::{Courier, Failure, Outlet, Output, Outputs, Owner, Turn, Wait};
+use fleetline_delivery::owners::{
+    Courier, Failure, Outlet, Output, Outputs, Owner, SendersBefore, Turn, Wait,
+};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::page::Page;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
@@ -48,6 +51,24 @@ pub(super) fn bytes_of(page: &Page) -> usize {
     page.batches.iter().map(|stored| stored.batch.len()).sum()
 }
 
+impl BridgeOwner {
+    fn is_exportable(&self, message: &Message) -> bool {
+        route(&self.setting.to, message.topic()).is_some() && !message.is_by(&self.client)
+    }
+
+    fn outputs_of(&self, page: Page) -> Outputs {
+        let bytes = bytes_of(&page);
+        // Records before the cursor are read only for the backlog of a waiting topic, which outlasts a change of the filters.
+        let is_exported = |message: &Message| {
+            self.is_exportable(message)
+                && (self.row.has_passed(message.offset) || is_covered(&self.row, message))
+        };
+        let exported = messages(self.partition, page.batches, page.first..page.next).filter(is_exported);
+        let outputs = exported.map(|message| output_of(self.partition, &message)).collect();
+        Outputs { outputs, next: page.next, lag: page.lag, bytes }
+    }
+}
+
 #[async_trait]
 impl Owner for BridgeOwner {
     fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>> {
@@ -56,16 +77,32 @@ impl Owner for BridgeOwner {
 
     async fn outputs_from(&self, from: Offset, wait: Duration) -> Result<Outputs, HubError> {
         let page = Page::read(&*self.context.cluster.hub(), self.partition, from, READ_BYTES, wait).await?;
-        let bytes = bytes_of(&page);
-        // Records before the cursor are read only for the backlog of a waiting topic, which outlasts a change of the filters.
-        let is_exported = |message: &Message| {
-            route(&self.setting.to, message.topic()).is_some()
-                && (self.row.has_passed(message.offset) || is_covered(&self.row, message))
-                && !message.is_by(&self.client)
-        };
-        let exported = messages(self.partition, page.batches, page.first..page.next).filter(is_exported);
-        let outputs = exported.map(|message| output_of(self.partition, &message)).collect();
-        Ok(Outputs { outputs, next: page.next, lag: page.lag, bytes })
+        Ok(self.outputs_of(page))
+    }
+
+    /// A retained message outlasts the log. If records are gone, the outputs are the retained messages among them.
+    async fn backlog_from(&self, from: Offset, senders: &SendersBefore<'_>) -> Result<Outputs, HubError> {
+        let page = Page::read(&*self.context.cluster.hub(), self.partition, from, READ_BYTES, Duration::ZERO)
+            .await?;
+        if page.skipped == 0 || self.partition.number_of_topics().is_none() {
+            return Ok(self.outputs_of(page));
+        }
+        let (mut kept, mut next, mut bytes) = (BTreeMap::new(), page.first, 0);
+        for topic in senders(page.first) {
+            let Some(message) = self.context.retained_message(&topic).await? else { continue };
+            if (from..next).contains(&message.offset) && self.is_exportable(&message) {
+                bytes += message.payload().len();
+                kept.insert(message.offset, message);
+            }
+            // The next read finds the later messages again.
+            while bytes as u64 > READ_BYTES && kept.len() > 1 {
+                let Some((offset, last)) = kept.pop_last() else { break };
+                bytes -= last.payload().len();
+                next = offset;
+            }
+        }
+        let outputs = kept.values().map(|message| output_of(self.partition, message)).collect();
+        Ok(Outputs { outputs, next, lag: page.lag + (page.next.0 - next.0), bytes })
     }
 
     async fn rebuild(&self, offset: Offset, sender: &str, _is_held: bool) -> Result<Outputs, HubError> {

@@ -367,7 +367,12 @@ impl<'a> Bridge<'a> {
             if message.retain() {
                 self.note_retained_export(at, &message);
             }
-            outputs.push(output_of(partition, &message));
+            // A backlog is read again without imports. Its waiting messages are late, and don't replace this value.
+            if message.is_by(&self.client) && self.exports.feeds[at].parked.has_backlog(message.topic()) {
+                self.in_flight.add_correction(partition, message);
+            } else {
+                outputs.push(output_of(partition, &message));
+            }
         }
         let exports = Outputs { outputs, next, lag, bytes };
         self.exports.feeds[at].submit(Job::Page { first, skipped, exports });

@@ -37,6 +37,20 @@ impl World {
         scan.all().await.unwrap().len()
     }
 
+    async fn owner(&self) -> BridgeOwner {
+        let exports = self.open_exports().await;
+        let (link, _requests) = Link::new(self.context.documents.devices.clone());
+        let cursor = &exports.feeds[0].cursor;
+        BridgeOwner {
+            context: self.context.clone(),
+            setting: Arc::new(self.setting.clone()),
+            client: importing_client(NAME),
+            partition: cursor.partition(),
+            row: cursor.store.document.clone(),
+            outlet: exports.outbox.outlet(link),
+        }
+    }
+
     fn issues(&self) -> Vec<String> {
         let delivery = Delivery::new(self.hub.node(1), DeliveryOptions::default());
         delivery.add_owners(self.topics.bridge_owners());
@@ -183,17 +197,7 @@ async fn the_backlog_of_a_topic_can_be_read_after_its_filter_is_replaced() {
     world.connect().await;
     world.configure(&["site/#"], &[]).await;
 
-    let exports = world.open_exports().await;
-    let (link, _requests) = Link::new(world.context.documents.devices.clone());
-    let cursor = &exports.feeds[0].cursor;
-    let owner = BridgeOwner {
-        context: world.context.clone(),
-        setting: Arc::new(world.setting.clone()),
-        client: importing_client(NAME),
-        partition: cursor.partition(),
-        row: cursor.store.document.clone(),
-        outlet: exports.outbox.outlet(link),
-    };
+    let owner = world.owner().await;
     assert_eq!(owner.outputs_from(Offset(0), Duration::ZERO).await.unwrap().outputs.len(), 1);
 }
 
@@ -240,5 +244,23 @@ async fn a_refused_message_is_retried_until_the_feature_level_allows_dead_letter
         received.dedup();
         assert_eq!(received, ["1", "2"], "{is_too_large} {is_in_log}");
         assert_eq!(world.parked().await, 1, "{is_too_large} {is_in_log}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_keeps_its_retained_message_beyond_retention() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &[]).await;
+    for (topic, payload) in [("valve", "open"), ("valve", "closed"), ("lamp", "on"), ("meter", "1")] {
+        world.publish(topic, payload, true).await;
+    }
+    world.hub.trim(PartitionId::of_topics(0).0, 3);
+
+    let owner = world.owner().await;
+    let senders = |_: Offset| vec!["meter".to_owned(), "valve".to_owned()];
+    for (from, expected, next) in [(0, 1, 3), (3, 3, 4)] {
+        let page = owner.backlog_from(Offset(from), &senders).await.unwrap();
+        let offsets: Vec<u64> = page.outputs.iter().map(|output| output.message.offset.0).collect();
+        assert_eq!((offsets, page.next.0), (vec![expected], next));
     }
 }
