@@ -168,7 +168,11 @@ impl Clients {
         waits: bool,
     ) -> Result<Changed, TopicsError> {
         let level = self.documents.devices.feature_level();
-        let hash = change.as_ref().map(|change| change.new_hash(level, |password| self.hash(password)));
+        let hashed = match change.as_ref().and_then(|change| change.password.as_deref()) {
+            Some(password) => self.hash_in_background(password).await?,
+            None => String::new(),
+        };
+        let hash = change.as_ref().map(|change| change.new_hash(level, |_| hashed));
         let hash = hash.transpose().map_err(TopicsError::Refused)?.flatten();
         let apply = |before: Option<&Client>| match &change {
             Some(change) => change.apply(before, hash.as_ref(), level).map_err(TopicsError::Refused),

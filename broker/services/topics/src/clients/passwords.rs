@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use ring::{digest, hmac, pbkdf2};
 use subtle::ConstantTimeEq;
 use tokio::sync::{OnceCell, Semaphore};
+use tokio::task::JoinError;
 use tokio::time::Instant;
 
 /// Rounds of a new password's hash: about 20 ms.
@@ -79,6 +80,13 @@ impl Passwords {
             pending: Mutex::default(),
             hashing: Semaphore::new(CONCURRENT_HASHES),
         }
+    }
+
+    /// Runs [`hash`] on a thread that may block.
+    pub(super) async fn hash_in_background(&self, password: &[u8], salt: &[u8]) -> Result<String, JoinError> {
+        let (password, salt) = (password.to_vec(), salt.to_vec());
+        let _turn = self.hashing.acquire().await;
+        tokio::task::spawn_blocking(move || hash(&password, &salt)).await
     }
 
     /// Whether `password` is the one that the stored hash was made from.

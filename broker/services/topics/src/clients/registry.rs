@@ -7,6 +7,7 @@ use fleetline_acl::hash::PasswordHash;
 use fleetline_devices::CertificateProof;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::Link;
+use fleetline_hub::stream::HubError;
 use fleetline_types::PartitionId;
 
 use super::passwords;
@@ -179,11 +180,21 @@ impl Clients {
         self.passwords.verify(hash, password.as_bytes()).await
     }
 
-    /// The hash of a password.
+    /// The hash of a password. This blocks the thread for about 20 ms.
     pub fn hash(&self, password: &[u8]) -> String {
+        passwords::hash(password, &self.salt())
+    }
+
+    /// Like [`Clients::hash`], without blocking.
+    pub(super) async fn hash_in_background(&self, password: &str) -> Result<String, HubError> {
+        let hashed = self.passwords.hash_in_background(password.as_bytes(), &self.salt()).await;
+        hashed.map_err(|error| HubError::Internal(format!("the password can't be hashed: {error}")))
+    }
+
+    fn salt(&self) -> [u8; 12] {
         let mut salt = [0; 12];
         self.documents.devices.random(&mut salt);
-        passwords::hash(password, &salt)
+        salt
     }
 }
 
