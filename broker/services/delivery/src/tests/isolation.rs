@@ -266,7 +266,7 @@ async fn a_message_is_given_up_only_while_other_senders_succeed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_partial_outage_makes_no_dead_letters() {
-    let (world, faulty) = start_faulty(kinds()[1], "odd", Fault::Error).await;
+    let (world, _faulty) = start_faulty(kinds()[1], "odd", Fault::Error).await;
     (0..1010).for_each(|_| send(&world.hub, "odd", "odd"));
     for _ in 0..120 {
         send(&world.hub, "pump", "good");
