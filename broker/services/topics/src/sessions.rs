@@ -24,7 +24,7 @@ pub(crate) mod rows;
 mod save;
 pub(crate) mod store;
 pub(crate) mod subscription_journal;
-mod suspension;
+pub(crate) mod suspension;
 pub(crate) mod takeover_backoff;
 #[cfg(test)]
 mod tests;

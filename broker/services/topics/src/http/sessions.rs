@@ -16,6 +16,7 @@ use crate::backlog::rows::Owner;
 use crate::backlog::waiter::Waiter;
 use crate::broker::Broker;
 use crate::service::Topics;
+use crate::sessions::suspension::suspended_filters;
 use crate::sessions::{Sessions, StoredSession};
 
 /// Filters that a list shows of one session.
@@ -115,7 +116,7 @@ async fn shown(
         sessions.read_segments(&stored.client, &mut stored.row, &stored.extension).await?.is_some();
     let waiters = Waiter::of_session(&stored);
     let StoredSession { client, row, extension, .. } = stored;
-    let suspended = sessions.suspended_filters(&client, &row, &extension).await?;
+    let suspended = suspended_filters(sessions, &client, &row, &extension).await?;
     let suspended = first_filters(suspended.into_iter());
     let filters = row.subscriptions.iter().map(|subscription| subscription.filter.as_str());
     let shares = filters.clone().filter_map(|filter| filter.strip_prefix("$share/"));

@@ -14,7 +14,9 @@ use super::ownership::{Claim, Identity};
 use super::rows::{ENCODED_SESSIONS, Extension, SESSIONS, SessionRow, WillRow, encode};
 use super::store::{ATTEMPTS, Session, Sessions};
 use super::subscription_journal::Journal;
+use super::suspension;
 use super::takeover_backoff::TakeoverRow;
+use crate::clients::permissions::Rights;
 use crate::error::{TopicsError, hub_error};
 
 /// The session that a new connection asks for.
@@ -95,6 +97,12 @@ impl Sessions {
         is_there: impl Fn() -> bool,
     ) -> Result<Opened, TopicsError> {
         self.take(opening, identity, self.has_level_3(), place, is_there).await
+    }
+
+    /// Adapts a session that was just opened to the permissions of its connection. If it returns `true`, the next save has to
+    /// write all subscriptions.
+    pub fn follow_permissions(&self, client: &str, row: &mut SessionRow, rights: &Rights) -> bool {
+        suspension::follow_permissions(self, client, row, rights)
     }
 
     async fn take(

@@ -10,6 +10,7 @@ use fleetline_hub::stream::HubError;
 
 use super::rows::{Extension, SessionRow};
 use super::store::Sessions;
+use crate::clients::permissions::Rights;
 use crate::clients::rows::{CLIENTS, Client};
 
 /// The authenticated identity that opens a session.
@@ -57,6 +58,25 @@ impl Sessions {
         }
         let is_vacant = owner.is_empty() || self.login(owner).await?.is_none();
         Ok(if is_vacant { Claim::Vacant } else { Claim::Foreign })
+    }
+
+    /// The current permissions of a session with this login, or with this anonymous address; `None` if it has neither.
+    pub(crate) async fn rights_of(
+        &self,
+        client: &str,
+        login: &str,
+        anonymous_from: &str,
+    ) -> Result<Option<Rights>, HubError> {
+        if let Ok(address) = anonymous_from.parse() {
+            return Ok(Some(
+                Rights::anonymous(&self.devices.settings(), address, client).unwrap_or_default(),
+            ));
+        }
+        if login.is_empty() {
+            return Ok(None);
+        }
+        let found = self.login(login).await?;
+        Ok(found.map(|found| Rights::of(&found, login, client, &self.devices.settings())))
     }
 
     /// The client of this name.

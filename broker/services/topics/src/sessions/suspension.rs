@@ -73,54 +73,37 @@ fn resume(row: &mut SessionRow, is_allowed: impl Fn(&str) -> bool) -> usize {
     count
 }
 
-impl Sessions {
-    /// Adapts a session that was just opened to the permissions of its connection. If it returns `true`, the next save has to
-    /// write all subscriptions.
-    pub fn follow_permissions(&self, client: &str, row: &mut SessionRow, rights: &Rights) -> bool {
-        let is_allowed = |filter: &str| rights.may_use_filter(filter);
-        let keeps_backlogs = self.devices.feature_level() >= Feature::SuspendedSubscriptions.level();
-        let has_suspended = keeps_backlogs && suspend(row, is_allowed);
-        let subscriptions = resume(row, is_allowed);
-        if subscriptions > 0 {
-            tracing::info!(client, login = row.login, subscriptions, "suspended MQTT subscriptions resume");
-        }
-        has_suspended || subscriptions > 0
+/// Suspends and resumes the subscriptions of a session according to `rights`. Returns whether any changed.
+pub(super) fn follow_permissions(
+    sessions: &Sessions,
+    client: &str,
+    row: &mut SessionRow,
+    rights: &Rights,
+) -> bool {
+    let is_allowed = |filter: &str| rights.may_use_filter(filter);
+    let keeps_backlogs = sessions.devices.feature_level() >= Feature::SuspendedSubscriptions.level();
+    let has_suspended = keeps_backlogs && suspend(row, is_allowed);
+    let subscriptions = resume(row, is_allowed);
+    if subscriptions > 0 {
+        tracing::info!(client, login = row.login, subscriptions, "suspended MQTT subscriptions resume");
     }
+    has_suspended || subscriptions > 0
+}
 
-    /// The current permissions of a session with this login, or with this anonymous address; `None` if it has neither.
-    pub(crate) async fn rights_of(
-        &self,
-        client: &str,
-        login: &str,
-        anonymous_from: &str,
-    ) -> Result<Option<Rights>, HubError> {
-        if let Ok(address) = anonymous_from.parse() {
-            return Ok(Some(
-                Rights::anonymous(&self.devices.settings(), address, client).unwrap_or_default(),
-            ));
-        }
-        if login.is_empty() {
-            return Ok(None);
-        }
-        let found = self.login(login).await?;
-        Ok(found.map(|found| Rights::of(&found, login, client, &self.devices.settings())))
+/// The filters of a session that its login may not use now, whether or not its client has connected since the change.
+pub(crate) async fn suspended_filters<'a>(
+    sessions: &Sessions,
+    client: &str,
+    row: &'a SessionRow,
+    extension: &Extension,
+) -> Result<Vec<&'a str>, HubError> {
+    if row.subscriptions.is_empty() {
+        return Ok(Vec::new());
     }
-
-    /// The filters of a session that its login may not use now, whether or not its client has connected since the change.
-    pub(crate) async fn suspended_filters<'a>(
-        &self,
-        client: &str,
-        row: &'a SessionRow,
-        extension: &Extension,
-    ) -> Result<Vec<&'a str>, HubError> {
-        if row.subscriptions.is_empty() {
-            return Ok(Vec::new());
-        }
-        let rights = self.rights_of(client, &row.login, &extension.anonymous_from).await?;
-        let Some(rights) = rights else { return Ok(Vec::new()) };
-        let filters = row.subscriptions.iter().map(|subscription| subscription.filter.as_str());
-        Ok(filters.filter(|filter| !rights.may_use_filter(filter)).collect())
-    }
+    let rights = sessions.rights_of(client, &row.login, &extension.anonymous_from).await?;
+    let Some(rights) = rights else { return Ok(Vec::new()) };
+    let filters = row.subscriptions.iter().map(|subscription| subscription.filter.as_str());
+    Ok(filters.filter(|filter| !rights.may_use_filter(filter)).collect())
 }
 
 #[cfg(test)]
