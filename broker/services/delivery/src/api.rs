@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 
 use crate::active::ActiveEndpoint;
 use crate::outbox::Outbox;
-use crate::owner_kind::split_name;
+use crate::owner_name::split_name;
 use crate::service::{Delivery, WAKE};
 
 /// How long other nodes may take to answer.

@@ -18,7 +18,7 @@ use crate::destination::Batch;
 use crate::failure::{Failure, Unfit};
 use crate::gate::Gate;
 use crate::outlet::Outlet;
-use crate::owner_kind::needs_level;
+use crate::owner_name::needs_level;
 use crate::parked::{Parking, WhenFull, sender_of};
 
 /// After this time, no further batch is started.

@@ -18,7 +18,8 @@ use tokio::time::sleep;
 
 use crate::documents::DOCUMENTS;
 use crate::gate;
-use crate::owner_kind::{OwnerKind, split_name};
+use crate::owner_kind::OwnerKind;
+use crate::owner_name::split_name;
 use crate::partitions::{GROUP_PREFIX, group_name};
 
 /// Cleans a partition that this node leads, and returns when that has succeeded.

@@ -28,7 +28,7 @@ use crate::gate::{self, Pass};
 use crate::outbox::Outbox;
 use crate::outlet::Outlet;
 use crate::owner::{Outputs, Owner};
-use crate::owner_kind::needs_level;
+use crate::owner_name::needs_level;
 use crate::parked::{Parking, Sorted, WhenFull, sender_of};
 use crate::probes::Probes;
 use crate::progress::PartitionProgress;

@@ -39,6 +39,7 @@ mod outbox;
 mod outlet;
 mod owner;
 mod owner_kind;
+mod owner_name;
 mod parked;
 mod partitions;
 mod pause;

@@ -1,38 +1,16 @@
 //! [`OwnerKind`], the owners that another service runs, such as all MQTT bridges.
-//!
-//! Such an owner is named `<kind>:<name>`. The name of an endpoint has no colon, so names never collide.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::{Account, Purpose};
-use fleetline_types::Feature;
 use parking_lot::Mutex;
 
-use crate::failure::Failure;
 use crate::gate::NODE_BYTES_MAX;
 use crate::issues;
 use crate::outbox::Outbox;
 use crate::progress::{Progress, Report};
-
-/// The kind of an owner and its name within that kind; `None` for an endpoint of routes.
-pub(crate) fn split_name(owner: &str) -> Option<(&str, &str)> {
-    owner.split_once(':')
-}
-
-/// Whether an owner may store waiting messages and dead letters. Release 0.3.0 knows only those of endpoints, and deletes others.
-pub(crate) fn may_park(owner: &str, devices: &dyn DeviceHub) -> bool {
-    split_name(owner).is_none() || devices.feature_level() >= Feature::WaitingSenders.level()
-}
-
-/// The failure of an output that is retried, because its owner [may not park](may_park) it.
-pub(crate) fn needs_level(reason: &str) -> Failure {
-    let level = Feature::WaitingSenders.level();
-    Failure::endpoint(format!(
-        "a message can't be set aside before feature level {level} (`fleetline cluster upgrade finish`): {reason}"
-    ))
-}
 
 /// The owners of one kind that exist. The documents of any other owner of that kind are deleted.
 pub struct OwnerNames {

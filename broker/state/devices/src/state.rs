@@ -5,6 +5,7 @@
 //! stored ([`DeviceState::published`]).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use crate::level_limits::DeviceLimits;
 use crate::lost_entries::{Doubt, LostEntries};
 use crate::message_expiry::Expiries;
 use crate::rows::{DeviceHead, DeviceKey, DeviceRow, QueueRow, SessionRow, TwinRow};
-use crate::{strict_decode, twin_history};
+use crate::strict_decode;
 
 /// Rows read at a time.
 const PAGE: usize = 256;
@@ -68,7 +69,16 @@ pub struct DeviceState {
     /// The keys of all feedback, by whose it is; for the entry that is being applied, once it asks.
     pub(crate) feedback: Option<BTreeMap<DeviceKey, Vec<Vec<u8>>>>,
     pub(crate) lost: LostEntries,
-    pub(crate) twin_history: twin_history::Context,
+    pub(crate) twin_history: TwinHistoryContext,
+}
+
+/// The part of [`crate::twin_history`] that is in memory.
+#[derive(Default)]
+pub(crate) struct TwinHistoryContext {
+    /// The offsets of the retained records.
+    pub(crate) stream: Range<u64>,
+    /// The watched paths; `None` until they are needed.
+    pub(crate) paths: Option<Vec<Vec<String>>>,
 }
 
 impl DeviceState {
@@ -103,17 +113,17 @@ impl DeviceState {
             expiries: Expiries::default(),
             feedback: None,
             lost: LostEntries::default(),
-            twin_history: twin_history::Context::default(),
+            twin_history: TwinHistoryContext::default(),
         })
     }
 
     /// Notes that a recovery skips these entries, because they are lost.
-    pub fn entries_lost(&mut self, lost: std::ops::Range<fleetline_types::LogIndex>) {
+    pub fn entries_lost(&mut self, lost: Range<fleetline_types::LogIndex>) {
         self.lost.add(lost);
     }
 
     /// Notes that a recovery skips these entries, which held record batches.
-    pub fn batches_lost(&mut self, lost: std::ops::Range<fleetline_types::LogIndex>) {
+    pub fn batches_lost(&mut self, lost: Range<fleetline_types::LogIndex>) {
         self.lost.add_batches(lost);
     }
 

@@ -180,15 +180,6 @@ fn bad_name() -> StateError {
     }
 }
 
-/// The history's state in memory.
-#[derive(Default)]
-pub(crate) struct Context {
-    /// The offsets of the retained records.
-    stream: Range<u64>,
-    /// The value of [`WATCH`]; `None` until it is needed.
-    pub(crate) paths: Option<Vec<Vec<String>>>,
-}
-
 /// Tells the history which records the stream has. Call it before each entry.
 pub fn set_stream(state: &mut DeviceState, start: Offset, next: Offset) {
     state.twin_history.stream = start.0..next.0;

@@ -559,7 +559,8 @@ fn bytes_of(record: &RecordRef<'_>) -> usize {
     8 + record.body.len() + system + properties
 }
 
-#[cfg(all(test, feature = "testkit"))]
+#[cfg(feature = "testkit")]
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::memory::{MemoryHub, MemoryOptions};

@@ -19,7 +19,7 @@ use super::status::Reports;
 use super::{CALL_TIMEOUT, read_json};
 use crate::active::{ActiveEndpoint, Pipeline, Target};
 use crate::endpoints::webhook::handshake::validate_manually;
-use crate::owner_kind::{may_park, split_name};
+use crate::owner_name::{may_park, split_name};
 use crate::pause::{RESUMED_SETTING, Resumed};
 use crate::service::{Delivery, SKIP};
 use crate::{issues, partitions};

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{CALL_TIMEOUT, time};
 use crate::active::ActiveEndpoint;
 use crate::outbox::Outbox;
-use crate::owner_kind::split_name;
+use crate::owner_name::split_name;
 use crate::progress::{PartitionReport, Report, RouteReport};
 use crate::service::{Delivery, REPORTS};
 

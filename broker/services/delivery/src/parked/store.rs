@@ -25,7 +25,7 @@ use super::backlog::{BACKLOGS, Part};
 use super::index::{Index, Room, Slot, State};
 use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
 use crate::failure::{Failure, Unfit};
-use crate::owner_kind::may_park;
+use crate::owner_name::may_park;
 use crate::progress::PartitionProgress;
 
 /// The most documents and bytes that one log entry changes.
