@@ -11,9 +11,9 @@ use fleetline_settings::definitions::routing::{self, ROUTING};
 use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_settings::{LevelRequirement, Setting};
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-/// The stored form of a valid `value`, with which `caller` replaces the setting's value in `settings`.
+/// The complete form of a valid `value`, with which `caller` replaces the setting's value in `settings`. Store it [`at_level`].
 pub(crate) fn prepare(
     hub: &dyn DeviceHub,
     settings: &HubSettings,
@@ -26,7 +26,8 @@ pub(crate) fn prepare(
     if setting.name == ROUTING.name {
         routing::stamp(&mut value, &current, hub.now_ms());
     }
-    check_feature_level(hub.feature_level(), setting, &value)?;
+    let level = hub.feature_level();
+    check_feature_level(level, setting, &at_level(level, setting, &value))?;
     if setting.name == ACCESS.name {
         check_caller_stays_allowed(caller, &value)?;
     }
@@ -34,6 +35,20 @@ pub(crate) fn prepare(
         check_no_stream_is_hidden(settings, &value, &current)?;
     }
     Ok(value)
+}
+
+/// `value` without the top-level fields that need a higher feature level and have their default. Readers fill these in again.
+pub(crate) fn at_level(level: u32, setting: &Setting, value: &Value) -> Value {
+    let is_allowed = |value: Value| setting.unmet_level(&value, level).is_none();
+    let mut value = value.clone();
+    if let Some(fields) = value.as_object_mut()
+        && is_allowed(json!({}))
+    {
+        let defaults = setting.to_json(b"");
+        fields
+            .retain(|name, field| defaults.get(name) != Some(&*field) || is_allowed(json!({ name: field })));
+    }
+    value
 }
 
 fn check_feature_level(current: u32, setting: &Setting, value: &Value) -> Result<(), String> {

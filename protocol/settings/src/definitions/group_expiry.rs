@@ -13,7 +13,7 @@ pub const GROUP_EXPIRY: Setting<GroupExpiry> =
         .needs_level(LevelRequirement {
             level: Feature::GroupExpiry.level(),
             feature: "the expiry of consumer groups",
-            applies_to: |_| true,
+            applies_to: |value| !value["idleSeconds"].is_null(),
         });
 
 setting_struct! {

@@ -14,6 +14,7 @@ use serde_json::Value;
 use super::planning::{Planned, Sharing, Steps, Write, compare, deletion, entry_value};
 use super::request::Context;
 use super::{registry_passwords, settings};
+use crate::setting_change;
 
 /// How often a setting is written while other writers are faster.
 const SETTING_ATTEMPTS: u32 = 8;
@@ -145,9 +146,10 @@ impl Execution<'_> {
                 return Ok(changes);
             }
             let version = snapshot.version(setting);
+            let stored = setting_change::at_level(devices.feature_level(), setting, &value);
             let put = Box::pin(async {
                 devices
-                    .put_setting(setting.name, value.to_string().into(), version)
+                    .put_setting(setting.name, stored.to_string().into(), version)
                     .await
                     .map_err(ResourceError::from)
             });

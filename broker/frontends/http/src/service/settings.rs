@@ -54,7 +54,8 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
     let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer().address, setting, value)
         .map_err(RestError::invalid)?;
     let expected = expected_version(call, call.settings.version(setting))?;
-    let response = store(call, setting, &value, expected).await?;
+    let stored = setting_change::at_level(call.hub().feature_level(), setting, &value);
+    let response = store(call, setting, &stored, expected).await?;
     release_entries(call, setting, &current, &value).await;
     Ok(response)
 }

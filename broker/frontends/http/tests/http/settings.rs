@@ -1,5 +1,6 @@
 //! The hub's own settings.
 
+use fleetline_hub::cluster::Cluster;
 use fleetline_settings::SETTINGS;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
@@ -102,6 +103,27 @@ async fn deny_rules_and_anonymous_clients_need_feature_level_3() {
         put("mqtt-groups", json!({ "a": { "where": "name = 'a'", "publish": ["a"] } })).await.status,
         204
     );
+}
+
+#[tokio::test]
+async fn defaults_of_level_4_fields_are_accepted_and_not_stored_at_level_3() {
+    let world = World::new();
+    world.hub.release.lock().level = 3;
+    for (name, field, default) in [
+        ("mqtt", "maxQueuedMessages", 1000),
+        ("mqtt", "maxQueuedBytes", 1 << 30),
+        ("group-expiry", "idleSeconds", 0),
+    ] {
+        let path = format!("/hub/settings/{name}");
+        let put = async |value: u64| {
+            world.owner("PUT", &path, &["If-Match: *"], &json!({ field: value }).to_string()).await
+        };
+        assert!(put(default + 1).await.error_text().contains("need feature level 4"), "{field}");
+        assert_eq!(put(default).await.status, 204, "{field}");
+        let stored: Value = serde_json::from_slice(&world.hub.node(1).setting(name).value).unwrap();
+        assert_eq!(stored.get(field), None);
+        assert_eq!(world.owner("GET", &path, &[], "").await.json()[field], default);
+    }
 }
 
 /// Whether `value` has all that `part` has.
