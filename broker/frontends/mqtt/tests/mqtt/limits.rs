@@ -225,7 +225,8 @@ async fn no_subscriber_gets_a_control_character() {
     // An earlier release has stored it.
     world.node.append(PartitionId::of_topics(0), message.batch(TimestampMs(1)).unwrap()).await.unwrap();
     topics.publish("", &Outgoing { topic: "site/1/b", ..message }).await.unwrap();
-    assert_eq!(reader.next().await, "publish 1 site/1/b x");
+    // The skipped message has used up a packet ID.
+    assert_eq!(reader.next().await, "publish 2 site/1/b x");
 }
 
 #[tokio::test(start_paused = true)]
