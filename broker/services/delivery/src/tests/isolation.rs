@@ -265,6 +265,26 @@ async fn a_message_is_given_up_only_while_other_senders_succeed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn messages_after_a_dead_letter_are_listed_only_when_their_queue_fails() {
+    let (world, faulty) = start_faulty(kinds()[0], "bad", Fault::Refusal).await;
+    send(&world.hub, "odd", "bad");
+    until(async || counts(&world).await == [0, 1, 0]).await;
+
+    // The first attempt takes 30 seconds.
+    *faulty.fault.lock() = Some(("slow", Fault::Timeout));
+    send_all(&world.hub, "odd", &["slow", "next"]);
+    until(async || counts(&world).await == [2, 1, 0]).await;
+    let letters = parked(&world).await;
+    assert_eq!((letters.len(), &letters[0]["reason"]), (1, &json!("400")));
+
+    until(async || parked(&world).await.len() == 3).await;
+    let letters = parked(&world).await;
+    assert_eq!((&letters[1]["reason"], &letters[2]["attempts"]), (&json!("timed out"), &json!(0)));
+    faulty.repair();
+    faulty.expect("", &["slow", "next"]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_partial_outage_makes_no_dead_letters() {
     let (world, _faulty) = start_faulty(kinds()[1], "odd", Fault::Error).await;
     (0..1010).for_each(|_| send(&world.hub, "odd", "odd"));
