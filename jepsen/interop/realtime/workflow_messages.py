@@ -1,9 +1,9 @@
 """The workflow action `sendRealtime`, received by `signalrcore`."""
 
-from kit_hub import fresh
 from signalrcore.hub_connection_builder import HubConnectionBuilder
 
 from kit import Inbox, case, equal, main
+from kit_hub import fresh
 from kit_workflows import Json, chain, deployed, ended, start
 
 
