@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use data_encoding::HEXLOWER;
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use object_store::ClientOptions;
 use object_store::aws::{AwsAuthorizer, AwsCredentialProvider};
 use object_store::client::{
@@ -65,6 +65,11 @@ impl HttpService for Paging<HttpClient> {
         }
         let (head, body) = response.into_parts();
         let page = body.bytes().await?;
+        let is_sent_as_html =
+            head.headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/html"));
+        if !is_listing(&page, is_sent_as_html) {
+            return Err(permanent("the store's response is not a listing".into()));
+        }
         let page = with_token(&page, marker.as_deref()).map_err(permanent)?;
         Ok(HttpResponse::from_parts(head, HttpResponseBody::from(page)))
     }
@@ -106,14 +111,16 @@ struct Entry {
     prefix: String,
 }
 
-/// Whether the root element is that of a listing, which stores name in several ways. `object_store` takes any other document,
+/// Whether a document can be a listing, whose root element stores name in several ways. `object_store` takes any other document,
 /// such as an error or a proxy's maintenance page with status 200, for an empty last page.
-fn is_listing(text: &str) -> bool {
-    let mut reader = quick_xml::Reader::from_str(text);
+fn is_listing(page: &[u8], is_sent_as_html: bool) -> bool {
+    let mut reader = quick_xml::Reader::from_reader(page);
     loop {
         match reader.read_event() {
             Ok(Event::Start(root) | Event::Empty(root)) => {
-                return root.local_name().as_ref().starts_with(b"List");
+                let name = String::from_utf8_lossy(root.local_name().as_ref()).to_ascii_lowercase();
+                let is_other = ["html", "error", "fault", "exception"].iter().any(|word| name.contains(word));
+                return name.starts_with("list") || !(is_other || is_sent_as_html);
             }
             Ok(Event::Eof) | Err(_) => return false,
             Ok(_) => {}
@@ -124,9 +131,6 @@ fn is_listing(text: &str) -> bool {
 /// Adds a token to a truncated page that has none. `requested` is the marker with which the page was requested.
 fn with_token(page: &[u8], requested: Option<&str>) -> Result<String, AnyError> {
     let text = std::str::from_utf8(page)?;
-    if !is_listing(text) {
-        return Err("the store's response is not a listing".into());
-    }
     let page: Page = quick_xml::de::from_str(text)?;
     if !page.is_truncated.trim().eq_ignore_ascii_case("true") || !page.next_continuation_token.is_empty() {
         return Ok(text.to_owned());
@@ -144,4 +148,24 @@ fn with_token(page: &[u8], requested: Option<&str>) -> Result<String, AnyError> 
     let (fields, end) = text.rsplit_once("</").ok_or("the listing has no end")?;
     let hex = HEXLOWER.encode(marker.as_bytes());
     Ok(format!("{fields}<NextContinuationToken>{TOKEN_PREFIX}{hex}</NextContinuationToken></{end}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_and_web_pages_are_no_listings() {
+        for (page, is_sent_as_html, expected) in [
+            ("<ListBucketResult/>", false, true),
+            ("<ListBucketResult/>", true, true),
+            ("<Result><IsTruncated>false</IsTruncated></Result>", false, true),
+            ("<ErrorResponse/>", false, false),
+            ("<!DOCTYPE html><HTML/>", false, false),
+            ("<h1>Back soon</h1>", true, false),
+            ("Back soon", false, false),
+        ] {
+            assert_eq!(is_listing(page.as_bytes(), is_sent_as_html), expected, "{page}");
+        }
+    }
 }
