@@ -150,7 +150,12 @@ pub(super) fn build_bucket(
     let region = builder.get_config_value(&S3Key::Region).unwrap_or_else(|| "us-east-1".to_owned());
     // Only a finished store shows the credentials that the builder has chosen.
     let credentials = builder.clone().with_http_connector(connector.clone()).build()?.credentials().clone();
-    let paging = Paging { inner: connector, credentials: credentials.clone(), region: region.into() };
+    let paging = Paging {
+        last_root: Arc::default(),
+        inner: connector,
+        credentials: credentials.clone(),
+        region: region.into(),
+    };
     builder = builder.with_credentials(credentials).with_http_connector(paging);
     if has_checksums {
         return Ok(Retrying::new(Arc::new(builder.build()?), None, retry_limits));

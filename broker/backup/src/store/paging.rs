@@ -5,7 +5,7 @@
 //!
 //! Invariant: a listing is complete, or it fails.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use data_encoding::HEXLOWER;
@@ -31,6 +31,9 @@ pub(super) struct Paging<T> {
     pub(super) inner: T,
     pub(super) credentials: AwsCredentialProvider,
     pub(super) region: Arc<str>,
+    /// The root element of the previous listing. A store doesn't change it, so another name means that one of the two documents
+    /// is no listing. `prune` reads all listings before it deletes anything, so it meets that change in time.
+    pub(super) last_root: Arc<Mutex<Option<String>>>,
 }
 
 impl<T: HttpConnector> HttpConnector for Paging<T> {
@@ -40,6 +43,7 @@ impl<T: HttpConnector> HttpConnector for Paging<T> {
             inner,
             credentials: self.credentials.clone(),
             region: self.region.clone(),
+            last_root: self.last_root.clone(),
         }))
     }
 }
@@ -67,7 +71,11 @@ impl HttpService for Paging<HttpClient> {
         let page = body.bytes().await?;
         let is_sent_as_html =
             head.headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/html"));
-        if !is_listing(&page, is_sent_as_html) {
+        let is_listing = listing_root(&page, is_sent_as_html).is_some_and(|root| {
+            let mut last_root = self.last_root.lock().unwrap_or_else(PoisonError::into_inner);
+            last_root.replace(root.clone()).is_none_or(|last| last == root)
+        });
+        if !is_listing {
             return Err(permanent("the store's response is not a listing".into()));
         }
         let page = with_token(&page, marker.as_deref()).map_err(permanent)?;
@@ -111,18 +119,21 @@ struct Entry {
     prefix: String,
 }
 
-/// Whether a document can be a listing, whose root element stores name in several ways. `object_store` takes any other document,
+/// The root element of a document that can be a listing. All usual names count as `list`. `object_store` takes any other document,
 /// such as an error or a proxy's maintenance page with status 200, for an empty last page.
-fn is_listing(page: &[u8], is_sent_as_html: bool) -> bool {
+fn listing_root(page: &[u8], is_sent_as_html: bool) -> Option<String> {
     let mut reader = quick_xml::Reader::from_reader(page);
     loop {
         match reader.read_event() {
             Ok(Event::Start(root) | Event::Empty(root)) => {
                 let name = String::from_utf8_lossy(root.local_name().as_ref()).to_ascii_lowercase();
                 let is_other = ["html", "error", "fault", "exception"].iter().any(|word| name.contains(word));
-                return name.starts_with("list") || !(is_other || is_sent_as_html);
+                if name.starts_with("list") {
+                    return Some("list".to_owned());
+                }
+                return (!is_other && !is_sent_as_html).then_some(name);
             }
-            Ok(Event::Eof) | Err(_) => return false,
+            Ok(Event::Eof) | Err(_) => return None,
             Ok(_) => {}
         }
     }
@@ -165,7 +176,7 @@ mod tests {
             ("<h1>Back soon</h1>", true, false),
             ("Back soon", false, false),
         ] {
-            assert_eq!(is_listing(page.as_bytes(), is_sent_as_html), expected, "{page}");
+            assert_eq!(listing_root(page.as_bytes(), is_sent_as_html).is_some(), expected, "{page}");
         }
     }
 }

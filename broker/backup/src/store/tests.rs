@@ -207,7 +207,9 @@ async fn prune_deletes_nothing_if_a_listing_cannot_be_continued() {
 
 #[tokio::test]
 async fn prune_does_not_take_another_document_for_an_empty_listing() {
-    for document in ["<Error><Code>Busy</Code></Error>", "<html><body>Back soon</body></html>"] {
+    for document in
+        ["<Error><Code>Busy</Code></Error>", "<html><body>Back soon</body></html>", "<Message>Busy</Message>"]
+    {
         let store = bucket(RetryLimits::BACKUP, move |request| {
             assert_eq!(request.method(), Method::GET);
             match parameter(request, "prefix").as_deref() {
