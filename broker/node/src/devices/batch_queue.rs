@@ -18,8 +18,11 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// The maximum number of requests in a batch.
 pub(super) const BATCH_MAX: usize = 128;
-/// The maximum number of requests in all batches in flight.
-const WINDOW_REQUESTS: usize = 2048;
+/// The maximum number of reads in all batches in flight.
+pub(super) const READS_WINDOW: usize = 2048;
+/// The same for session changes. Telemetry waits while replicas apply them. A busy node must finish this many within
+/// [`WINDOW_TIME_MAX`], or the window no longer limits them.
+pub(super) const CHANGES_WINDOW: usize = 512;
 /// Slower work leaves the window, so that an unavailable partition doesn't block the others.
 const WINDOW_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -55,10 +58,12 @@ pub(super) struct BatchQueues<K, T, R> {
 }
 
 impl<K: Copy + Ord + Send + Sync + 'static, T: Send + 'static, R: Send + 'static> BatchQueues<K, T, R> {
+    /// `window` limits the requests in flight. It must be at least [`BATCH_MAX`].
     pub(super) fn new(
+        window: usize,
         send: impl Fn(K, Vec<T>) -> BoxFuture<'static, Result<Vec<R>, HubError>> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let window = Window(Semaphore::new(WINDOW_REQUESTS));
+        let window = Window(Semaphore::new(window));
         Arc::new(BatchQueues { queues: Mutex::default(), window, send: Box::new(send) })
     }
 
@@ -168,7 +173,7 @@ mod tests {
     fn echo() -> (Queues, Sent) {
         let sent = Sent::default();
         let batches = sent.clone();
-        let queues = BatchQueues::new(move |to: usize, requests: Vec<usize>| {
+        let queues = BatchQueues::new(READS_WINDOW, move |to: usize, requests: Vec<usize>| {
             batches.lock().push(requests.clone());
             async move {
                 sleep(ROUND_TRIP).await;
@@ -197,6 +202,30 @@ mod tests {
         assert_eq!(sent.lock().len(), 3);
     }
 
+    /// The replicas apply entries in the order of their arrival, and need a simulated millisecond for each login.
+    #[tokio::test(start_paused = true)]
+    async fn a_storm_of_logins_delays_telemetry_by_less_than_a_second() {
+        let replicas = Arc::new(Semaphore::new(1));
+        let shared = replicas.clone();
+        let queues: Queues = BatchQueues::new(CHANGES_WINDOW, move |_: usize, logins: Vec<usize>| {
+            let replicas = shared.clone();
+            async move {
+                let _applying = replicas.acquire().await.unwrap();
+                sleep(Duration::from_millis(logins.len() as u64)).await;
+                Ok(logins)
+            }
+            .boxed()
+        });
+        let storm: Vec<_> = (0..32).map(|to| tokio::spawn(ask_all(queues.clone(), to, BATCH_MAX))).collect();
+        while !storm.iter().all(|partition| partition.is_finished()) {
+            sleep(ROUND_TRIP).await;
+            assert!(timeout(Duration::from_secs(1), replicas.acquire()).await.is_ok());
+        }
+        for partition in storm {
+            assert!(partition.await.unwrap().iter().all(Result::is_ok));
+        }
+    }
+
     /// An abandoned login must not take the session of the device's next connection.
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_request_is_not_sent() {
@@ -218,11 +247,11 @@ mod tests {
     async fn frozen_destinations_fill_the_window_only_for_a_while() {
         let (queues, sent) = echo();
         let mut callers = tokio::task::JoinSet::new();
-        for to in FROZEN..=FROZEN + WINDOW_REQUESTS / BATCH_MAX {
+        for to in FROZEN..=FROZEN + READS_WINDOW / BATCH_MAX {
             callers.spawn(ask_all(queues.clone(), to, BATCH_MAX));
         }
         sleep(ROUND_TRIP).await;
-        assert_eq!(sent.lock().concat().len(), WINDOW_REQUESTS);
+        assert_eq!(sent.lock().concat().len(), READS_WINDOW);
         assert_eq!(timeout(2 * WINDOW_TIME_MAX, queues.ask(0, 7)).await.unwrap(), Ok(7));
         callers.shutdown().await;
         sleep(ROUND_TRIP).await;

@@ -22,7 +22,7 @@ use futures::FutureExt;
 use prost::Message;
 
 use super::NodeDevices;
-use super::batch_queue::BatchQueues;
+use super::batch_queue::{BatchQueues, CHANGES_WINDOW, READS_WINDOW};
 use super::requests::{answers, is_of_edge_gateway};
 use super::wire_format::{self, BatchRequest, BatchedAnswer};
 use crate::peer_operation;
@@ -46,13 +46,17 @@ pub(super) struct SessionBatches {
 
 impl SessionBatches {
     pub(super) fn new(devices: &Weak<NodeDevices>) -> SessionBatches {
-        let queues = || -> Queues {
+        let queues = |window: usize| -> Queues {
             let devices = devices.clone();
-            BatchQueues::new(move |(partition, node), requests| {
+            BatchQueues::new(window, move |(partition, node), requests| {
                 send(devices.clone(), partition, node, requests).boxed()
             })
         };
-        SessionBatches { credentials: queues(), changes: queues(), reads: queues() }
+        SessionBatches {
+            credentials: queues(READS_WINDOW),
+            changes: queues(CHANGES_WINDOW),
+            reads: queues(READS_WINDOW),
+        }
     }
 }
 
