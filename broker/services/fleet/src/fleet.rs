@@ -25,6 +25,8 @@ const CATALOG_CHANGED: Method<(), ()> = Method::new(ServiceId::FLEET, 1, Codec::
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A step that takes longer waits for something other than this node, and lets the steps of other partitions go ahead.
 const TURN_MAX: Duration = Duration::from_millis(500);
+/// The usual number of replicas that apply a step.
+const REPLICAS: usize = 3;
 /// How many partitions are asked at a time.
 const CONCURRENT_PARTITIONS: usize = 32;
 
@@ -173,8 +175,8 @@ impl Fleet {
         stream::iter(requests).buffered(CONCURRENT_PARTITIONS).try_collect().await
     }
 
-    /// Runs one step of background work. A node runs one step at a time, and then rests as long as the step took, so such work
-    /// uses at most half a core.
+    /// Runs one step of background work. A node runs one step at a time, and then rests as long as the step took, once for
+    /// each replica. A node also applies the steps of other leaders, so with a single rest it would always be applying a step.
     pub(crate) async fn paced<T>(&self, step: impl Future<Output = T>) -> T {
         let turn = self.turn.lock().await;
         let started = Instant::now();
@@ -183,7 +185,8 @@ impl Fleet {
             drop(turn);
             return step.await;
         };
-        sleep(started.elapsed()).await;
+        let replicas = self.cluster.alive().len().clamp(1, REPLICAS);
+        sleep(started.elapsed() * replicas as u32).await;
         output
     }
 

@@ -29,6 +29,8 @@ pub(crate) const POSITIONS: Table<Position> = Table::new("fleet/pass/", Codec::p
 pub(crate) const STEP_OPS_MAX: usize = fleetline_devices::level_limits::BULK_MAX - 1;
 /// The first step is small, and doesn't wait for other partitions. So a pass over a few devices ends in all partitions at once.
 const FIRST_STEP_DEVICES: usize = 16;
+/// The devices of a later step without a rate. A replica applies a step without yielding its thread, so telemetry waits for it.
+const PACED_STEP_DEVICES: usize = 64;
 /// The size of a step, unless its first device alone needs more.
 const STEP_BYTES_MAX: usize = 1 << 20;
 /// Each changed twin is also an event. A pass pauses while more events than this wait for the stream.
@@ -219,7 +221,11 @@ pub(crate) async fn run_steps(
     let mut is_first = true;
     loop {
         steps.ready().await;
-        let limit = if is_first { pace.limit().min(FIRST_STEP_DEVICES) } else { pace.limit() };
+        let limit = match spec.rate {
+            _ if is_first => pace.limit().min(FIRST_STEP_DEVICES),
+            Some(_) => pace.limit(),
+            None => PACED_STEP_DEVICES,
+        };
         let attempt = step(fleet, partition, spec, steps, &mut pace, limit);
         let outcome =
             if is_first || spec.rate.is_some() { attempt.await } else { fleet.paced(attempt).await };

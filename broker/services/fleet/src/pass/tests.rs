@@ -107,6 +107,43 @@ async fn only_the_first_step_does_not_wait_for_other_work() {
     assert_eq!(changed(), FIRST_STEP_DEVICES + 1);
 }
 
+/// Records the number of changes in each step.
+struct Sizes<'a>(PatchAll<'a>, Vec<usize>);
+
+#[async_trait]
+impl Steps for Sizes<'_> {
+    async fn next(&mut self, from: &Bytes, limit: usize) -> Result<Step, AskError> {
+        self.0.next(from, limit).await
+    }
+
+    async fn applied(&mut self, ops: &[Op], _replies: &[DeviceReply]) {
+        self.1.push(ops.len());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_high_rate_makes_large_steps() {
+    for (rate, sizes) in [(None, vec![16, 64, 20]), (Some(1000.0), vec![16, 84])] {
+        let hub = hub_with(100);
+        let fleet = Fleet::new(hub.node(1));
+        let mut steps = Sizes(PatchAll(&fleet, PARTITION), Vec::new());
+        run_steps(&fleet, PARTITION, PassSpec { rate, ..PassSpec::new(7, 1) }, &mut steps).await;
+        assert_eq!(steps.1, sizes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_rests_once_for_each_replica() {
+    for (nodes, rests) in [(1, 1), (3, 3), (5, 3)] {
+        let hub = memory_hub(nodes, 1);
+        let fleet = Fleet::new(hub.node(1));
+        let started = Instant::now();
+        fleet.paced(sleep(Duration::from_millis(100))).await;
+        // The clock is simulated.
+        assert_eq!(started.elapsed().as_millis() / 100, 1 + rests);
+    }
+}
+
 #[test]
 fn a_step_ends_before_the_first_device_that_does_not_fit() {
     for (ops, bytes, fitting) in [(100, 2, 2), (1, 300_000, 3), (1, 2_000_000, 1)] {
