@@ -73,6 +73,9 @@ pub async fn dispatch<P: Protocol>(call: &mut P) -> P::Response {
     let outcome = http_request::outcome(response.status());
     let request = call.request();
     let now_ms = request.hub().now_ms();
+    if let Some(object) = request.audited_object() {
+        request.audit.set_object(object);
+    }
     request.audit.finish(now_ms, outcome).await;
     response
 }

@@ -2,7 +2,7 @@
 
 use std::mem::take;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,6 +51,8 @@ pub struct RestRequest {
     pub(super) peer: PeerInfo,
     pub(super) id: String,
     pub(super) audit: AuditTrail,
+    /// Shared with the handler that has taken the request over.
+    audited_object: Arc<OnceLock<String>>,
     buffered_body: Bytes,
     pub(super) route: &'static Route,
     hub: Arc<dyn DeviceHub>,
@@ -91,6 +93,7 @@ impl RestRequest {
             peer,
             id,
             audit: AuditTrail::default(),
+            audited_object: Arc::default(),
             buffered_body: Bytes::new(),
             route: &UNROUTED,
             hub,
@@ -112,6 +115,7 @@ impl RestRequest {
             peer: self.peer.clone(),
             id: self.id.clone(),
             audit: AuditTrail::default(),
+            audited_object: self.audited_object.clone(),
             buffered_body: take(&mut self.buffered_body),
             route: self.route,
             hub: self.hub.clone(),
@@ -148,6 +152,16 @@ impl RestRequest {
     /// The audit trail. It stays with the dispatcher, so a handler that owns its request gets an empty trail.
     pub fn audit_trail(&mut self) -> &mut AuditTrail {
         &mut self.audit
+    }
+
+    /// Names the object in the audit log, for a handler that owns its request. Only the first call counts.
+    pub fn set_audited_object(&self, object: String) {
+        self.audited_object.get_or_init(|| object);
+    }
+
+    /// The object that the handler has named, also after [`RestRequest::hand_over`].
+    pub fn audited_object(&self) -> Option<String> {
+        self.audited_object.get().cloned()
     }
 
     /// The body, for the protocols that read it before they run a handler: the console and function apps.

@@ -10,7 +10,7 @@ use fleetline_devices::{Condition, Op, PutDocument};
 use fleetline_http_front::NodeQueries;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::reply;
-use fleetline_hub::http::rest::{Endpoint, RestApi, RestRequest, RestResult, json_response};
+use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
 use fleetline_types::PartitionId;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -39,6 +39,10 @@ impl RestApi for Notes {
 }
 
 async fn write(request: RestRequest) -> RestResult {
+    if let Some(original) = request.query.get("copyOf") {
+        request.set_audited_object(original.to_owned());
+        return Err(RestError::unauthorized());
+    }
     Ok(json_response(StatusCode::OK, &json!(request.params.get("name"))))
 }
 
@@ -75,6 +79,8 @@ async fn the_audit_log_has_each_request() {
     let service = world.policy("service");
     assert_eq!(world.request(&service, "PUT", "/hub/notes/a%20b", &[], b"").await.status, 401);
     expect("policy service", "refused");
+    assert_eq!(world.owner("PUT", "/hub/notes/c?copyOf=a%20b", &[], "").await.status, 401);
+    expect("policy iothubowner", "refused");
     world.hub.set(|settings| settings.access = Access::nobody());
     assert_eq!(world.owner("PUT", "/hub/notes/a%20b", &[], "").await.status, 401);
     expect("policy iothubowner", "refused");

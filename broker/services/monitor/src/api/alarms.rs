@@ -72,6 +72,7 @@ pub(super) async fn get(cluster: &dyn Cluster, request: RestRequest) -> RestResu
 /// `POST /hub/alarms`.
 pub(super) async fn raise(cluster: &dyn Cluster, mut request: RestRequest) -> RestResult {
     let body: RaiseBody = parse_body(&request.read_body(BODY_BYTES_MAX).await?)?;
+    request.set_audited_object(format!("{}/{}", body.device_id, body.name));
     if !request.principal.may(Action::OperateAlarms, Resource::Device(&body.device_id)) {
         return Err(RestError::unauthorized());
     }

@@ -1,9 +1,9 @@
 //! The REST routes.
 
 use bytes::Bytes;
+use fleetline_access::Principal;
 use fleetline_access::oidc::Role;
-use fleetline_access::route::Auth;
-use fleetline_access::{Action, Principal};
+use fleetline_access::route::find;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::http::mount::PeerInfo;
@@ -37,6 +37,40 @@ async fn raise(world: &World, device: &str, severity: &str) -> String {
 
 fn devices_in(list: &Value) -> Vec<&str> {
     list.as_array().unwrap().iter().map(|entry| entry["deviceId"].as_str().unwrap()).collect()
+}
+
+/// Calls a handler as a user with this role. Returns the body, or null after an error, and the object for the audit log.
+async fn call_as(
+    world: &World,
+    role: Role,
+    method: &str,
+    path: &str,
+    body: &Value,
+) -> (Value, Option<String>) {
+    let node = world.hub.node(1);
+    let routes = Api::ROUTES.iter().map(|Endpoint(route, handler)| (route, *handler));
+    let found = find(routes, method, path).unwrap();
+    let sent = http::Request::new(Bytes::from(body.to_string()));
+    let mut request = RestRequest::buffered(node.devices(), PeerInfo::IN_PROCESS, sent);
+    request.principal = Principal::Oidc { name: "anna".into(), roles: vec![role] };
+    request.params = found.params;
+    let result = match (found.handler)(Api::new(node), request.hand_over()).await {
+        Ok(response) => {
+            serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap()
+        }
+        Err(_) => Value::Null,
+    };
+    (result, request.audited_object())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_manual_alarm_is_audited_with_its_device_and_name() {
+    let world = world_with(&["d"]).await;
+    for device in ["d", "unknown"] {
+        let body = json!({ "deviceId": device, "name": "leak" });
+        let (_, object) = call_as(&world, Role::Operator, "POST", "/hub/alarms", &body).await;
+        assert_eq!(object, Some(format!("{device}/leak")));
+    }
 }
 
 #[test]
@@ -238,9 +272,6 @@ async fn the_role_reader_cannot_guess_secrets_with_a_trial() {
     );
     world.send("d", &json!({}));
     pass(60).await;
-    let node = world.hub.node(1);
-    let is_trial = |endpoint: &&Endpoint<Api>| matches!(endpoint.0.auth, Auth::Action(Action::TestRoutes));
-    let Endpoint(_, handler) = Api::ROUTES.iter().find(is_trial).unwrap();
     for (rule, totals) in [
         (json!({ "when": "$twin.tags.site = 'a'" }), [1, 1]),
         (json!({ "when": format!("$twin.tags.url = '{URL}'") }), [1, 0]),
@@ -248,14 +279,8 @@ async fn the_role_reader_cannot_guess_secrets_with_a_trial() {
         (json!({ "target": "tags.registryCredentials.a.password > 'h'", "silentFor": 10 }), [1, 0]),
     ] {
         for (role, total) in [Role::Operator, Role::Reader].into_iter().zip(totals) {
-            let question = http::Request::new(Bytes::from(json!({ "rule": rule }).to_string()));
-            let mut request = RestRequest::buffered(node.devices(), PeerInfo::IN_PROCESS, question);
-            request.principal = Principal::Oidc { name: "anna".into(), roles: vec![role] };
-            let Ok(response) = handler(Api::new(node.clone()), request).await else {
-                panic!("{rule} is refused")
-            };
-            let body = response.into_body().collect().await.unwrap().to_bytes();
-            let result: Value = serde_json::from_slice(&body).unwrap();
+            let (result, _) =
+                call_as(&world, role, "POST", "/hub/alarm-rules/test", &json!({ "rule": rule })).await;
             assert_eq!(result["total"], total, "{rule}: {result}");
         }
     }
