@@ -2,12 +2,14 @@
 
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::stream::HubError;
+use fleetline_hub::twin_secrets;
 use fleetline_query::shown;
 use fleetline_settings::definitions::alarm_rules::{Severity, check_text};
 use fleetline_types::PartitionId;
-use http::StatusCode;
+use http::{Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -59,14 +61,14 @@ pub(super) async fn list(cluster: &dyn Cluster, request: RestRequest) -> RestRes
         listing.alarms.last().filter(|_| has_more).map(|last| format!("{}.{}", last.raised_ms(), last.id));
     let alarms: Vec<Value> = listing.alarms.iter().map(Alarm::to_json).collect();
     let body = json!({ "alarms": alarms, "total": listing.total, "next": next, "missingPartitions": listing.missing });
-    Ok(json_response(StatusCode::OK, &body))
+    Ok(respond(&request, StatusCode::OK, body))
 }
 
 /// `GET /hub/alarms/{alarm}`.
 pub(super) async fn get(cluster: &dyn Cluster, request: RestRequest) -> RestResult {
     let (_, alarm) =
         find(cluster, &request.principal, request.params.get("alarm"), Action::ReadEvents).await?;
-    Ok(json_response(StatusCode::OK, &alarm.to_json()))
+    Ok(respond(&request, StatusCode::OK, alarm.to_json()))
 }
 
 /// `POST /hub/alarms`.
@@ -84,7 +86,7 @@ pub(super) async fn raise(cluster: &dyn Cluster, mut request: RestRequest) -> Re
         by: name_of(&request.principal),
     };
     let raised = calls::raise(cluster, alarm).await?;
-    Ok(json_response(if raised.is_new { StatusCode::CREATED } else { StatusCode::OK }, &raised.alarm))
+    Ok(respond(&request, if raised.is_new { StatusCode::CREATED } else { StatusCode::OK }, raised.alarm))
 }
 
 /// `POST /hub/alarms/{alarm}/ack` and `POST /hub/alarms/{alarm}/clear`.
@@ -100,7 +102,12 @@ pub(super) async fn change(
         find(cluster, &request.principal, request.params.get("alarm"), Action::OperateAlarms).await?;
     let remark = Remark { id: alarm.id, by: name_of(&request.principal), note };
     let reply = call(cluster, partition, kind(remark)).await?;
-    Ok(json_response(StatusCode::OK, &reply.alarm()?.to_json()))
+    Ok(respond(&request, StatusCode::OK, reply.alarm()?.to_json()))
+}
+
+/// The values and the description of an alarm can repeat the secrets of a twin.
+fn respond(request: &RestRequest, status: StatusCode, body: Value) -> Response<Body> {
+    json_response(status, &twin_secrets::shown_to(&request.principal, body))
 }
 
 /// An alarm on whose device the caller may perform the action.

@@ -177,7 +177,11 @@ impl Trial<'_> {
                     evaluator.update(id, facts, now_ms);
                 }
             }
-            for sent in &sent {
+            for sent in &mut sent {
+                if self.hides_secrets {
+                    // A device can repeat a secret of its twin, such as the URL of a failed download.
+                    twin_secrets::hide_in_json(&mut sent.message.record.body);
+                }
                 advance(&mut evaluator, sent.message.enqueued.0);
                 evaluator.on_message(sent.device(), &sent.message);
                 consume_budget().await;

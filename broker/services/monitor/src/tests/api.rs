@@ -270,11 +270,12 @@ async fn the_role_reader_cannot_guess_secrets_with_a_trial() {
         "d",
         &json!({ "site": "a", "url": URL, "registryCredentials": { "a": { "password": "hunter2" } } }),
     );
-    world.send("d", &json!({}));
+    world.send("d", &json!({ "failed": URL }));
     pass(60).await;
     for (rule, totals) in [
         (json!({ "when": "$twin.tags.site = 'a'" }), [1, 1]),
         (json!({ "when": format!("$twin.tags.url = '{URL}'") }), [1, 0]),
+        (json!({ "when": format!("$body.failed = '{URL}'") }), [1, 0]),
         (json!({ "when": "$twin.tags.REGISTRYCREDENTIALS.a.Password > 'h'" }), [1, 0]),
         (json!({ "target": "tags.registryCredentials.a.password > 'h'", "silentFor": 10 }), [1, 0]),
     ] {
@@ -283,5 +284,20 @@ async fn the_role_reader_cannot_guess_secrets_with_a_trial() {
                 call_as(&world, role, "POST", "/hub/alarm-rules/test", &json!({ "rule": rule })).await;
             assert_eq!(result["total"], total, "{rule}: {result}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_role_reader_gets_alarms_without_secrets() {
+    let url = |signature: &str| format!("https://hub.example/updates/7/pump?sig={signature}");
+    let world = world_with(&["d"]).await;
+    let body = json!({ "deviceId": "d", "name": "download", "description": url("hunter2") });
+    let (_, raised) = world.post("/hub/alarms", &body).await;
+    let path = format!("/hub/alarms/{}", raised["id"].as_str().unwrap());
+    for (role, signature) in [(Role::Operator, "hunter2"), (Role::Reader, "REDACTED")] {
+        let (alarm, _) = call_as(&world, role, "GET", &path, &Value::Null).await;
+        assert_eq!(alarm["description"], url(signature));
+        let (list, _) = call_as(&world, role, "GET", "/hub/alarms", &Value::Null).await;
+        assert_eq!(list["alarms"][0], alarm);
     }
 }
