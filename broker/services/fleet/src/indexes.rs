@@ -13,8 +13,10 @@ use fleetline_access::Action;
 use fleetline_access::route::Route;
 use fleetline_devices::{FleetAsk, IndexPath, IndexesRow, Op, Reindex, SetIndexes};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestResult, json_response};
+use fleetline_hub::stream::HubError;
 use fleetline_runtime::Service;
 use fleetline_runtime::leader::{leading_term, supervise};
 use fleetline_settings::definitions::fleet::FLEET;
@@ -41,17 +43,6 @@ impl Indexes {
         Arc::new(Indexes { fleet: fleet.clone() })
     }
 
-    /// The declared paths, in order and without duplicates.
-    fn declared(&self) -> Vec<IndexPath> {
-        let mut paths = self.fleet.devices.settings().get(&FLEET).indexes.clone();
-        paths.sort();
-        paths.dedup();
-        paths
-            .iter()
-            .map(|path| IndexPath { segments: path.split('.').map(str::to_owned).collect() })
-            .collect()
-    }
-
     async fn list(self: Arc<Self>) -> RestResult {
         let fleet = &self.fleet;
         fleet.require_level("indexes")?;
@@ -59,7 +50,7 @@ impl Indexes {
         let entry = |path: &str, is_built_in: bool, complete: usize| json!({ "path": path, "builtIn": is_built_in, "completePartitions": complete, "partitions": rows.len() });
         let built_in = rows.iter().filter(|row| row.built_in_complete).count();
         let mut entries: Vec<Value> = BUILT_IN.iter().map(|path| entry(path, true, built_in)).collect();
-        for path in self.declared() {
+        for path in declared(fleet) {
             let indexes = rows.iter().flat_map(|row| &row.declared);
             let complete = indexes.filter(|index| index.path == path && index.complete).count();
             entries.push(entry(&path.segments.join("."), false, complete));
@@ -73,7 +64,7 @@ impl Service for Indexes {
     async fn run(self: Arc<Self>) {
         let fleet = &self.fleet;
         let wanted = || {
-            let paths = self.declared();
+            let paths = declared(fleet);
             let led =
                 |partition| Some((partition, (leading_term(&*fleet.devices, partition)?, paths.clone())));
             fleet.partitions().filter(|_| fleet.is_enabled()).filter_map(led).collect::<BTreeMap<_, _>>()
@@ -103,6 +94,14 @@ impl RestApi for Indexes {
     }
 }
 
+/// The declared paths, in order and without duplicates.
+fn declared(fleet: &Fleet) -> Vec<IndexPath> {
+    let mut paths = fleet.devices.settings().get(&FLEET).indexes.clone();
+    paths.sort();
+    paths.dedup();
+    paths.iter().map(|path| IndexPath { segments: path.split('.').map(str::to_owned).collect() }).collect()
+}
+
 async fn read(fleet: &Fleet, partition: PartitionId) -> Result<IndexesRow, AskError> {
     Ok(fleet.ask(partition, FleetAsk::indexes()).await?.indexes.unwrap_or_default())
 }
@@ -125,6 +124,11 @@ async fn maintain(fleet: Arc<Fleet>, partition: PartitionId, paths: Vec<IndexPat
 async fn build(fleet: &Fleet, partition: PartitionId, paths: &[IndexPath]) -> Result<(), AskError> {
     let indexes = read(fleet, partition).await?;
     if !indexes.declares(paths) {
+        // An outdated list would delete the newer indexes.
+        settings_lease::confirm(&*fleet.devices).await?;
+        if declared(fleet) != paths {
+            return Err(HubError::Unavailable("the current list of indexes".to_owned()).into());
+        }
         fleet.devices.change(partition, Op::SetIndexes(SetIndexes { paths: paths.to_vec() })).await?;
     } else if indexes.is_complete() {
         return Ok(());
@@ -136,17 +140,35 @@ async fn build(fleet: &Fleet, partition: PartitionId, paths: &[IndexPath]) -> Re
 #[cfg(test)]
 mod tests {
     use fleetline_devices::DeviceKey;
+    use fleetline_hub::devices::hub::LeaseState;
     use fleetline_hub::memory::Fate;
     use fleetline_types::Feature;
 
     use super::*;
-    use crate::testkit::{World, create, hub_before_upgrade, until};
+    use crate::testkit::{World, create, hub_before_upgrade, memory_hub, until};
 
     /// The paths of the indexes that are complete.
     async fn complete(world: &World) -> Vec<String> {
         let (_, list) = world.request(2, "GET", "/hub/indexes", Value::Null).await;
         let indexes = list.as_array().unwrap().iter().filter(|index| index["completePartitions"] == 1);
         indexes.map(|index| index["path"].as_str().unwrap().to_owned()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_with_outdated_settings_deletes_no_index() {
+        let hub = memory_hub(2, 1);
+        let node = hub.node(2);
+        node.fall_behind();
+        hub.put(FLEET.name, r#"{"indexes":["properties.desired.a"]}"#);
+        let current = Fleet::new(hub.node(1));
+        build(&current, PartitionId(0), &declared(&current)).await.unwrap();
+
+        let outdated = Fleet::new(node.clone());
+        for lease in [LeaseState::Lost, LeaseState::Expired] {
+            node.set_lease(lease);
+            build(&outdated, PartitionId(0), &declared(&outdated)).await.unwrap_err();
+            assert_eq!(read(&current, PartitionId(0)).await.unwrap().declared.len(), 1);
+        }
     }
 
     #[tokio::test(start_paused = true)]
