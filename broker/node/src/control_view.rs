@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use fleetline_cluster::{ControlState, HubSetting};
 use fleetline_settings::definitions::{
-    access, app_sign_in, authorities, fleet, mqtt_anonymous, mqtt_auth_service, mqtt_groups, oidc, policies,
-    signalr,
+    access, app_sign_in, authorities, fleet, mqtt, mqtt_anonymous, mqtt_auth_service, mqtt_groups, oidc,
+    policies, signalr,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -40,10 +40,12 @@ const CREDENTIAL_PREFIXES: [&str; 2] =
 /// change skips messages.
 const FORWARDING_SETTINGS: [&str; 3] = ["mqtt-bridges", "routing", "topic-streams"];
 
-/// Whether the lease covers this setting: a change can revoke access, or add a destination for messages.
+/// Whether the lease covers this setting: a change can revoke access, add a destination for messages, or raise a limit beyond
+/// which MQTT messages and sessions are dropped.
 pub(crate) fn is_leased(name: &str) -> bool {
     CREDENTIAL_SETTINGS.contains(&name)
         || FORWARDING_SETTINGS.contains(&name)
+        || name == mqtt::MQTT.name
         || CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
@@ -144,6 +146,16 @@ mod tests {
         view.publish(10, &state(&[("policies", 4), ("limits", 2)]));
         let latest = CredentialSettings { index: 10, settings: state(&[("policies", 4)]).hub };
         assert_eq!(view.credentials(), latest);
+    }
+
+    #[test]
+    fn a_renewal_brings_the_limits_of_mqtt() {
+        let (peer, _) = ControlView::new();
+        peer.publish(9, &state(&[("mqtt", 2)]));
+        let (view, seen) = ControlView::new();
+        view.publish(5, &state(&[("mqtt", 1)]));
+        view.learn(peer.credentials());
+        assert_eq!(**seen.borrow(), state(&[("mqtt", 2)]));
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub use fleetline_settings::{Schema, Setting, checks, setting_enum, setting_stru
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-/// Whether this node has every completed change of the routes, the bridges and `topic-streams`. Read those settings afterwards.
+/// Whether this node has every completed change of the leased settings, such as `routing` and `mqtt`. Read those settings afterwards.
 ///
 /// Waits for an expired lease, but not for a lost lease, so that forwarding continues while the control group is unavailable.
 pub async fn are_confirmed(devices: &dyn DeviceHub) -> bool {

@@ -61,7 +61,7 @@ pub(super) fn start(
     tasks.spawn(compaction::run(control.clone(), node.lease.clone(), hosting.clone()));
     tasks.spawn(log_cache::run(node.segments.clone(), hosting.clone()));
     tasks.spawn(log_checkpoints::run(node.segments.clone(), config.flush_every.duration()));
-    tasks.spawn(retained_messages::run(control.clone(), hosting.clone()));
+    tasks.spawn(retained_messages::run(control.clone(), cluster.clone(), hosting.clone()));
 
     let conditions = &admin.readiness.conditions;
     let test_file = data.path("disk-test");

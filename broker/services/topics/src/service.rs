@@ -12,6 +12,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::refusals::Refusals;
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, Outages, logins_deferred};
@@ -158,6 +159,13 @@ impl Topics {
     /// Returns the partitions whose records may be deleted now.
     pub async fn before_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
         let Some(broker) = self.opened().filter(|_| !due.is_empty()) else { return Vec::new() };
+        // Outdated limits, permissions or bridges would leave messages without a copy.
+        if let Err(error) = settings_lease::confirm(&*broker.devices).await {
+            for (partition, _) in due {
+                self.backlog_outages.failed(partition, error.clone());
+            }
+            return Vec::new();
+        }
         let bridges = self.bridge_context(broker);
         let mut of_bridges = Vec::new();
         for (partition, range) in due {

@@ -50,9 +50,8 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
     let (_, dialect) = Dialect::of_connect(packet)?;
     let limits = Limits::of_size(packet.len(), Sender::Client);
     let Ok(Packet::Connect(connect)) = dialect.decode(packet, None, &limits) else { return None };
-    let terms = ConnectionLimits::new(context.gateway.hub.settings().get(&MQTT), topics, &connect, dialect);
     let is_there = AtomicBool::new(true);
-    let mut opening = pin!(begin(context, topics, peer, &connect, terms, &is_there));
+    let mut opening = pin!(begin(context, topics, peer, &connect, dialect, &is_there));
     let opened = tokio::select! {
         biased;
         opened = &mut opening => opened,
@@ -64,7 +63,7 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
     };
     let mut output = Vec::new();
     let connection = match opened {
-        Ok((connection, present, assigned)) => {
+        Ok((connection, terms, present, assigned)) => {
             let responses = responses(&connection.client.rights, &connect);
             let accepted = accepted(terms, &connect, assigned.as_deref(), responses.as_deref());
             // In MQTT 3.1 the flag's byte is reserved.
@@ -117,9 +116,9 @@ async fn begin(
     topics: &Arc<Topics>,
     peer: &PeerInfo,
     connect: &Connect<'_>,
-    terms: ConnectionLimits,
+    dialect: Dialect,
     is_there: &AtomicBool,
-) -> Result<(Box<Connection>, bool, Option<String>), Refused> {
+) -> Result<(Box<Connection>, ConnectionLimits, bool, Option<String>), Refused> {
     let gateway = &context.gateway;
     if gateway.connections.closing().is_shut() {
         return Err(UNAVAILABLE.into());
@@ -130,6 +129,8 @@ async fn begin(
     let is_under_pressure = gateway.hub.memory_pool().is_under_pressure();
     let _waiting = context.logins.enter(is_under_pressure).await.ok_or(BUSY)?;
     authentication::confirm_settings(context, peer, connect).await?;
+    // The limits are read after the confirmation, because an outdated expiry would end the session too early.
+    let terms = ConnectionLimits::new(gateway.hub.settings().get(&MQTT), topics, connect, dialect);
     let sign_in = gateway.hub.settings().sign_in_version;
     let assigned = connect.client_id.is_empty().then(|| {
         let mut drawn = [0; 8];
@@ -180,7 +181,7 @@ async fn begin(
         connection.delivery.subscriber.stop_all(broker, &mut connection.session, None).await;
         return Err(unavailable("the session can't be resumed", &error));
     }
-    Ok((connection, present, assigned))
+    Ok((connection, terms, present, assigned))
 }
 
 /// An authenticated client with its open session.

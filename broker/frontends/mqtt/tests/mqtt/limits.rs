@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::devices::hub::{DeviceHub, LeaseState};
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
@@ -254,6 +254,23 @@ async fn sessions_of_3_1_1_expire_by_the_setting() {
         sleep(Duration::from_secs(away)).await;
         assert_eq!(answer(&world, &connect).await.1, format!("connack 0x00 present={present}"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_never_gets_an_outdated_expiry() {
+    let (world, _) = world().await;
+    world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 10}"#);
+    world.node.fall_behind();
+    world.node.set_lease(LeaseState::Expired);
+    world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 100}"#);
+    let connect = Connect { clean_start: false, ..hello(Version::V311, "logger") };
+    drop(enter(&world, &connect).await);
+    sleep(Duration::from_secs(90)).await;
+    assert_eq!(answer(&world, &connect).await.1, "connack 0x00 present=true");
+
+    world.node.set_lease(LeaseState::Lost);
+    let anonymous = Connect { clean_start: false, ..Connect::new(Version::V311, "local") };
+    assert_eq!(answer(&world, &anonymous).await.1, "connack 0x03 present=false");
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_devices::ConnectionPlace;
 use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::{Fate, MemoryHub, MemoryOptions};
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::bag::SystemProperty;
@@ -644,4 +645,22 @@ async fn a_restore_neither_loses_nor_repeats_a_message() {
     world.trim().await;
     assert_eq!(world.backlog("pump").await, (vec![0, start + 1], false));
     assert_eq!(world.copies().await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outdated_limits_drop_no_waiting_message() {
+    let hub = World::new(r#"{"maxQueuedMessages":1}"#).hub;
+    let node = hub.node(1);
+    let world =
+        World { topics: Topics::new(node.clone(), Connections::new(1), TopicsOptions::default()), hub };
+    world.put("a", &session(&["orders"], 0)).await;
+    node.fall_behind();
+    node.set_lease(LeaseState::Lost);
+    world.hub.put("mqtt", "{}");
+    world.publish("orders", 3);
+    assert!(world.topics.before_trim(&[(PARTITION, world.due())]).await.is_empty());
+
+    node.set_lease(LeaseState::Expired);
+    world.trim().await;
+    assert_eq!(world.backlog("a").await, (vec![0, 1, 2], false));
 }
