@@ -52,7 +52,8 @@ struct Reader {
     buffer: Vec<u8>,
     websocket: FrameReader,
     frames: Frames,
-    is_closed: bool,
+    /// How the WebSocket has ended. It takes effect after the messages before it.
+    end: Option<Result<(), FrameError>>,
 }
 
 impl Reader {
@@ -77,9 +78,12 @@ impl Reader {
     /// The next message; `None` once the app server has closed the WebSocket. There is no `server` during the handshake.
     async fn next(&mut self, server: Option<&ServerConnection>) -> Result<Option<Bytes>, Failure> {
         loop {
-            let frame = self.frames.next_frame()?;
-            if frame.is_some() || self.is_closed {
-                return Ok(frame);
+            if let Some(frame) = self.frames.next_frame()? {
+                return Ok(Some(frame));
+            }
+            if let Some(end) = self.end {
+                end?;
+                return Ok(None);
             }
             let count = self.read(server).await?;
             if count == 0 {
@@ -88,18 +92,19 @@ impl Reader {
             metrics::counter!("fleetline_realtime_server_bytes_in_total").increment(count as u64);
             let mut input = &mut self.buffer[..count];
             let mut data = Vec::with_capacity(count);
-            while !self.is_closed
-                && let Some(piece) = self.websocket.next(&mut input)?
+            while self.end.is_none()
+                && let Some(piece) = self.websocket.next(&mut input).transpose()
             {
                 match piece {
-                    Piece::Data(bytes) => data.extend_from_slice(bytes),
-                    Piece::Ping(payload) => {
+                    Ok(Piece::Data(bytes)) => data.extend_from_slice(bytes),
+                    Ok(Piece::Ping(payload)) => {
                         if let Some(server) = server {
                             server.send_pong(payload);
                         }
                     }
-                    Piece::Pong => {}
-                    Piece::Close(_) => self.is_closed = true,
+                    Ok(Piece::Pong) => {}
+                    Ok(Piece::Close(_)) => self.end = Some(Ok(())),
+                    Err(error) => self.end = Some(Err(error)),
                 }
             }
             self.frames.feed(data.into());
@@ -112,13 +117,8 @@ impl AppServers {
     pub(crate) async fn serve(self: Arc<Self>, identity: Identity, socket: Socket) {
         let (socket, mut writer) = tokio::io::split(socket);
         let frames = Frames::new(APP_MESSAGE_BYTES_MAX);
-        let mut reader = Reader {
-            socket,
-            buffer: vec![0; READ_BYTES],
-            websocket: FrameReader::new(),
-            frames,
-            is_closed: false,
-        };
+        let mut reader =
+            Reader { socket, buffer: vec![0; READ_BYTES], websocket: FrameReader::new(), frames, end: None };
         let (hub, address) = (identity.hub.clone(), identity.address);
         let report = |failure: Failure| {
             let reason = failure.to_string();
@@ -168,7 +168,14 @@ impl AppServers {
         reader: &mut Reader,
         writer: &mut WriteHalf<Socket>,
     ) -> (Result<(), Failure>, bool) {
-        let mut writing = pin!(write_queue(server, writer));
+        let mut writing = pin!(async {
+            let written = write_queue(server, writer).await;
+            if matches!(written, Err(Failure::Io(_))) {
+                // The app server is gone, but its last messages may still be unread.
+                let _ = timeout(CLOSE_WAIT, server.ended()).await;
+            }
+            written
+        });
         let reading = async {
             let mut requests = Requests::new(self.clone(), server.clone());
             while let Some(frame) = reader.next(Some(server.as_ref())).await? {

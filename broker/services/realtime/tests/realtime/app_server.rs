@@ -5,7 +5,7 @@ use fleetline_realtime_protocol::app_server::Frames;
 use futures::{SinkExt, StreamExt};
 use rmpv::Value;
 use serde_json::json;
-use tokio::io::DuplexStream;
+use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{Error, Message as Frame};
@@ -88,6 +88,11 @@ impl AppServer {
         prost::encode_length_delimiter(body.len(), &mut bytes).expect("room");
         bytes.extend(body);
         self.socket.send(Frame::Binary(bytes.into())).await.expect("sent");
+    }
+
+    /// Sends a WebSocket frame with an unknown opcode.
+    pub async fn send_invalid_frame(&mut self) {
+        self.socket.get_mut().write_all(&[0x8f, 0x80, 1, 2, 3, 4]).await.expect("sent");
     }
 
     /// The next message other than a keep-alive. It must have this type.

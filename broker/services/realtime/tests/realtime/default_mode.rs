@@ -427,3 +427,28 @@ async fn a_malformed_message_or_silence_ends_a_server_connection() {
     assert!(broken.text(15, 1).await.contains("a string"));
     assert!(silent.text(15, 1).await.contains("timed out"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn messages_before_an_invalid_frame_are_delivered() {
+    let (world, nodes) = cluster(1).await;
+    let mut server = AppServer::start(&world, &nodes[0], "a").await;
+    let (mut client, _) = server.client(&world, &nodes[0]).await;
+    let mut sender = AppServer::handshake(&world, &nodes[0], "b", WEAK).await.unwrap();
+    sender.send(items![10, items![], payloads(1)]).await;
+    sender.send_invalid_frame().await;
+    assert_eq!(client.number().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_before_an_abrupt_close_are_delivered() {
+    let (world, nodes) = cluster(1).await;
+    let mut server = AppServer::start(&world, &nodes[0], "a").await;
+    let (mut client, _) = server.client(&world, &nodes[0]).await;
+    let token = token(&world, &nodes[0], "/server/?hub=chat", json!({}));
+    let mut sender = AppServer::upgrade(&nodes[0], "chat", "b", &token).await.unwrap();
+    // The node fails to write its handshake response before it has executed the second message.
+    sender.send(items![1, 1, WEAK]).await;
+    sender.send(items![10, items![], payloads(1)]).await;
+    drop(sender);
+    assert_eq!(client.number().await, 1);
+}
