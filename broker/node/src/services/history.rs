@@ -39,6 +39,16 @@ impl Replicas for IndexedReplicas {
         let hosted = self.0.partition(partition).ok_or_else(missing)?;
         hosted.read_in_background(from, max_bytes, Duration::ZERO).await
     }
+
+    async fn read_each(
+        &self,
+        partition: PartitionId,
+        offsets: Vec<Offset>,
+        max_bytes: u64,
+    ) -> Vec<ReadReply> {
+        let Some(hosted) = self.0.partition(partition) else { return Vec::new() };
+        hosted.read_each(offsets, max_bytes).await
+    }
 }
 
 pub(super) fn service(

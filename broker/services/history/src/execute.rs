@@ -20,6 +20,7 @@ use crate::limits::{Limits, READING_TIME, ROWS_MAX};
 use crate::order::overlap;
 use crate::query::{Query, continuation};
 use crate::reader::{Reader, Record, Target, read_page};
+use crate::replicas::Replicas;
 use crate::subject::Subject;
 use crate::{fields, rows};
 
@@ -144,6 +145,7 @@ impl Table<'_> {
 /// Runs a query on a partition, wherever its replicas are.
 pub(crate) async fn execute(
     hub: &dyn Hub,
+    replicas: &dyn Replicas,
     catalog: &Catalog,
     limits: &Limits,
     partition: PartitionId,
@@ -169,7 +171,7 @@ pub(crate) async fn execute(
         gaps: hub.gaps(partition, info.high_watermark).await?,
         read_bytes: limits.read_bytes,
     };
-    let mut reader = Reader::new(hub, catalog, target, range.clone());
+    let mut reader = Reader::new(hub, replicas, catalog, target, range.clone());
     let mut table =
         Table { query, range, bytes_max: limits.response_bytes, text: String::new(), count: 0, open: None };
     let mut stop = None;

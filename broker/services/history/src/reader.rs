@@ -2,6 +2,9 @@
 //!
 //! The index names the batches to read, and the reader compares each record's key. The log can only be read forward, so the
 //! newest records come first by reading growing chunks from the end.
+//!
+//! The messages of other keys push a key's batches out of the log's cache, and each read then waits for another thread. So the
+//! batches that the index names, its *hits*, are read in groups. Each batch is still read and verified as a whole.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,10 +15,12 @@ use fleetline_hub::stream::{Hub, HubError, StoredBatch};
 use fleetline_hub::visible::is_hub_event;
 use fleetline_runtime::page::Page;
 use fleetline_types::{Gaps, Offset, PartitionId};
+use tokio::time::Instant;
 
 use crate::index::catalog::Catalog;
 use crate::index::span::is_from_outbox;
 use crate::order::{Order, overlap};
+use crate::replicas::Replicas;
 
 /// How long a read waits for a replica that lags behind the leader.
 const CATCH_UP_TIME: Duration = Duration::from_millis(100);
@@ -24,6 +29,12 @@ const CATCH_UP_ATTEMPTS: usize = 20;
 const READ_COST_BYTES: u64 = 512;
 /// A chunk that exceeds its intended size by this factor is dropped, and read again in smaller chunks.
 const CHUNK_EXCESS_MAX: u64 = 16;
+/// The most hits in a group.
+const GROUP_HITS_MAX: usize = 128;
+/// A group ends once it has the bytes of this many reads.
+const GROUP_READS: u64 = 4;
+/// After a slower group, groups start small again, because a query checks its time limit only between them.
+const GROUP_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// A record of the key.
 pub(crate) struct Record {
@@ -50,6 +61,7 @@ pub(crate) struct Target<'a> {
 /// Reads the records of a [`Target`].
 pub(crate) struct Reader<'a> {
     hub: &'a dyn Hub,
+    replicas: &'a dyn Replicas,
     catalog: &'a Catalog,
     target: Target<'a>,
     /// The offsets whose records haven't been returned.
@@ -70,6 +82,8 @@ pub(crate) struct Reader<'a> {
     record_bytes: u64,
     /// The records of the next chunk, when reading backwards.
     chunk_records: u64,
+    /// The hits of the next group. Groups start small, because many queries want only the newest record.
+    group_hits: usize,
 }
 
 /// Reads at least one batch from an offset before the leader's end, unless the records there are gone.
@@ -91,12 +105,14 @@ pub(crate) async fn read_page(
 impl<'a> Reader<'a> {
     pub(crate) fn new(
         hub: &'a dyn Hub,
+        replicas: &'a dyn Replicas,
         catalog: &'a Catalog,
         target: Target<'a>,
         range: Range<u64>,
     ) -> Reader<'a> {
         Reader {
             hub,
+            replicas,
             catalog,
             target,
             rest: range,
@@ -109,6 +125,7 @@ impl<'a> Reader<'a> {
             is_scanning: false,
             record_bytes: 256,
             chunk_records: 1,
+            group_hits: 1,
         }
     }
 
@@ -127,10 +144,11 @@ impl<'a> Reader<'a> {
             (self.covered, self.reads) = (Some(plan.covered), plan.reads.into());
         }
         let next = self.reads.front().map(|read| overlap(read, &self.rest));
-        let records = match (next, order) {
-            (None, _) => Vec::new(),
-            (Some(range), Order::Oldest) => self.read_forward(range).await?,
-            (Some(range), Order::Newest) => self.read_backward(range).await?,
+        let records = match (self.read_hits().await, next, order) {
+            (Some(records), _, _) => records,
+            (None, None, _) => Vec::new(),
+            (None, Some(range), Order::Oldest) => self.read_forward(range).await?,
+            (None, Some(range), Order::Newest) => self.read_backward(range).await?,
         };
         while self.reads.front().is_some_and(|read| overlap(read, &self.rest).is_empty()) {
             self.reads.pop_front();
@@ -141,6 +159,43 @@ impl<'a> Reader<'a> {
             self.rest = order.after(&self.rest, &covered);
         }
         Ok(records)
+    }
+
+    /// Reads the next group of hits. Returns `None` if the next read must go through the hub, which handles ranges, deleted and
+    /// damaged records, a replica that has moved, and a lack of memory.
+    async fn read_hits(&mut self) -> Option<Vec<Record>> {
+        let Target { partition, order, read_bytes, .. } = self.target;
+        let offsets: Vec<Offset> = self
+            .reads
+            .iter()
+            .take(self.group_hits)
+            .map_while(|read| (read.end == read.start + 1).then_some(Offset(read.start)))
+            .collect();
+        if self.is_scanning || offsets.is_empty() || self.hub.memory_pool().is_under_pressure() {
+            return None;
+        }
+        let begun = Instant::now();
+        let replies = self.replicas.read_each(partition, offsets, read_bytes * GROUP_READS).await;
+        self.group_hits =
+            if begun.elapsed() > GROUP_TIME_MAX { 1 } else { (self.group_hits * 4).min(GROUP_HITS_MAX) };
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for reply in &replies {
+            let Some(stored) = reply.batches.first() else { break };
+            let first = records.len();
+            self.collect(stored, &mut records);
+            match order {
+                Order::Oldest => self.rest.start = reply.next.0,
+                Order::Newest => {
+                    records[first..].reverse();
+                    self.rest.end = stored.base_offset.0;
+                }
+            }
+            self.reached_ms = Some(stored.enqueued.0);
+            bytes += stored.batch.len() as u64;
+        }
+        self.bytes += bytes;
+        metrics::counter!("fleetline_history_read_bytes_total").increment(bytes);
+        (bytes > 0).then_some(records)
     }
 
     async fn read_forward(&mut self, range: Range<u64>) -> Result<Vec<Record>, HubError> {

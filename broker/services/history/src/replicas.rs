@@ -1,4 +1,4 @@
-//! This node's replicas, as the index reads them. The node implements the interface.
+//! This node's replicas, as the index and queries read them. The node implements the interface.
 
 use std::ops::Range;
 
@@ -36,4 +36,9 @@ pub trait Replicas: Send + Sync + 'static {
     /// Those of [`Hub::read`](fleetline_hub::stream::Hub::read).
     async fn read(&self, partition: PartitionId, from: Offset, max_bytes: u64)
     -> Result<ReadReply, HubError>;
+
+    /// Reads the batch of each offset from the local replica, with one reply for each. It stops once it has `max_bytes`, and before
+    /// any offset whose record it can't read. Without a replica, the result is empty.
+    async fn read_each(&self, partition: PartitionId, offsets: Vec<Offset>, max_bytes: u64)
+    -> Vec<ReadReply>;
 }

@@ -202,7 +202,7 @@ impl History {
     async fn run_here(&self, partition: PartitionId, query: &Query) -> Result<Answer, RestError> {
         let _running = self.running.acquire().await;
         let (hub, now_ms) = (self.cluster.hub(), self.cluster.devices().now_ms());
-        execute(&*hub, &self.catalog, &self.limits, partition, query, now_ms).await
+        execute(&*hub, &*self.replicas, &self.catalog, &self.limits, partition, query, now_ms).await
     }
 
     /// Answers another node. After an error, that node tries the next replica.

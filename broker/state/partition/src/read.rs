@@ -131,6 +131,42 @@ impl Partition {
         }
     }
 
+    /// Reads the batch of each offset, in their order and in one call on another thread. Waking that thread costs more than reading
+    /// a small batch from the page cache.
+    ///
+    /// It stops once it has `max_bytes`, and before any offset whose record it can't read from the log. [`Partition::read`] tells
+    /// the reason, and repairs damage.
+    pub async fn read_each(&self, offsets: Vec<Offset>, max_bytes: u64) -> Vec<ReadReply> {
+        let (head, gaps, partition) = (self.head(), self.gaps(), self.parts.partition);
+        let (store, log) = (self.parts.store.clone(), self.parts.log.clone());
+        let mut bytes = 0;
+        let read = move |offset: Offset| {
+            if bytes >= max_bytes || !(head.log_start()..head.next).contains(&offset) {
+                return None;
+            }
+            let run = gaps.first_run(offset..head.next);
+            let place = *StreamQuery::new(store.as_ref(), partition).locate(offset).ok()?.first()?;
+            if run.start != offset || place.base_offset > offset || place.end() > run.end {
+                return None;
+            }
+            let group = GroupId::of_partition(partition);
+            let entry = log.read(group, place.entry..place.entry.next(), u64::MAX).ok()?.pop()?;
+            bytes += u64::from(place.bytes);
+            let stored = StoredBatch {
+                base_offset: place.base_offset,
+                enqueued: place.time,
+                batch: entry.payload.body,
+            };
+            Some(ReadReply {
+                batches: vec![stored],
+                next: place.end(),
+                high_watermark: head.next,
+                start: head.start,
+            })
+        };
+        self.parts.blocking.run(move || offsets.into_iter().map_while(read).collect()).await
+    }
+
     /// The batches in `from..end`. The result is empty only while an entry is `damaged` on this node.
     async fn read_batches(
         &self,

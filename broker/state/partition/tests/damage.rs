@@ -157,6 +157,25 @@ async fn fill(replicas: &[Replica], count: u64) -> u64 {
     first
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_group_of_reads_equals_single_reads_and_skips_nothing() {
+    let network = MemNetwork::new(MemOptions::default());
+    let replicas = [replica(&network, NodeId(1)).await];
+    let first = fill(&replicas, 6).await;
+    let Replica { log, partition, .. } = &replicas[0];
+    log.damage(GroupId::of_partition(P), LogIndex(first + 2));
+    for (offsets, max_bytes, count) in
+        [([5, 3, 0], u64::MAX, 3), ([0, 1, 3], 1, 1), ([1, 2, 3], u64::MAX, 1), ([4, 6, 5], u64::MAX, 1)]
+    {
+        let offsets = offsets.map(Offset);
+        let mut expected = Vec::new();
+        for offset in &offsets[..count] {
+            expected.push(partition.read(*offset, 1, Duration::ZERO).await.unwrap());
+        }
+        assert_eq!(partition.read_each(offsets.to_vec(), max_bytes).await, expected);
+    }
+}
+
 /// Readers are told where the stream continues, but only after every replica has lost the records.
 #[tokio::test(start_paused = true)]
 async fn readers_continue_after_records_that_no_replica_has() {

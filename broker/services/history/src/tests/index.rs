@@ -328,6 +328,36 @@ async fn ten_times_the_messages_of_other_devices_cost_at_most_twice_the_reads() 
     assert!(cost(2, false).await[1] > 10 * few[1], "a scan reads the other messages");
 }
 
+/// On a real node, each call for uncached batches waits for another thread.
+#[tokio::test(start_paused = true)]
+async fn hits_in_shared_batches_take_few_calls_and_are_read_once() {
+    const ROWS: u64 = 200;
+    for others in [3, 30] {
+        let node = Node::start(&hub(), &MemDisk::new(), Limits::default());
+        node.round().await;
+        let batch: Vec<EventRow> = (0..=others).map(|number| message(&format!("d{number}"), "{}")).collect();
+        (0..ROWS).for_each(|_| node.hub.store_records(PARTITION, &batch));
+        node.round().await;
+        let counts = || {
+            [node.hub.counts.reads.load(Ordering::SeqCst), node.local.grouped_reads.load(Ordering::SeqCst)]
+        };
+        for (parameters, rows) in
+            [("order=oldest", ROWS), ("order=newest", ROWS), ("order=newest&limit=1", 1)]
+        {
+            let before = counts();
+            assert_eq!(
+                node.get("d1", parameters).await.json()["rows"].as_array().unwrap().len() as u64,
+                rows
+            );
+            let batches = counts()[0] - before[0];
+            let calls = batches - (counts()[1] - before[1]);
+            // One more read finds the oldest retained record.
+            assert_eq!(batches, rows + 1, "{others}, {parameters}");
+            assert!(calls <= 6, "{others}, {parameters}: {calls}");
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_indexer_reads_many_batches_at_once_and_nothing_when_idle() {
     let node = Node::start(&hub(), &MemDisk::new(), Limits::default());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -84,6 +84,8 @@ pub(super) struct Local {
     hub: Arc<MemoryHub>,
     node: Arc<dyn Hub>,
     pub(super) is_hosting: AtomicBool,
+    /// The reads of the hub that were not the first of their group.
+    pub(super) grouped_reads: AtomicU64,
 }
 
 #[async_trait]
@@ -105,6 +107,29 @@ impl Replicas for Local {
         max_bytes: u64,
     ) -> Result<ReadReply, HubError> {
         self.node.read(partition, from, max_bytes, Duration::ZERO).await
+    }
+
+    async fn read_each(
+        &self,
+        partition: PartitionId,
+        offsets: Vec<Offset>,
+        max_bytes: u64,
+    ) -> Vec<ReadReply> {
+        let (mut replies, mut bytes) = (Vec::new(), 0);
+        for offset in offsets {
+            if bytes >= max_bytes || !self.is_hosting.load(Ordering::SeqCst) {
+                break;
+            }
+            let Ok(reply) = self.read(partition, offset, 1).await else { break };
+            let [stored] = &reply.batches[..] else { break };
+            if stored.base_offset > offset {
+                break;
+            }
+            self.grouped_reads.fetch_add(u64::from(bytes > 0), Ordering::SeqCst);
+            bytes += stored.batch.len() as u64;
+            replies.push(reply);
+        }
+        replies
     }
 }
 
@@ -135,8 +160,12 @@ impl Node {
         disk: &MemDisk,
         limits: Limits,
     ) -> Node {
-        let local =
-            Arc::new(Local { hub: hub.clone(), node: hub.node(id), is_hosting: AtomicBool::new(true) });
+        let local = Arc::new(Local {
+            hub: hub.clone(),
+            node: hub.node(id),
+            is_hosting: AtomicBool::new(true),
+            grouped_reads: AtomicU64::new(0),
+        });
         let cluster = hub.node(id);
         let pool = Hub::memory_pool(&*cluster);
         let parts = HistoryParts {
