@@ -7,13 +7,16 @@ use std::time::{Duration, Instant};
 
 use fleetline_cli::{Call, Rest};
 use http::Method;
+use serde_json::{Value, json};
 
 use super::hub::{line, reading, wait_for, wait_for_metric, with_devices};
 use crate::load::{Measured, Tally};
 use crate::mqtt::brokers::Brokers;
 use crate::mqtt::dial;
 use crate::operations::forget;
+use crate::quiet::counts::Counts;
 use crate::quiet::devices::Devices;
+use crate::report::round;
 use crate::routes::hub::{Hub, LISTENERS};
 use crate::{Arguments, Outcome, Report, System, fleetline};
 
@@ -33,7 +36,9 @@ pub(super) async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<(
         let results = measure().await;
         for (index, case) in CASES.into_iter().enumerate() {
             report.print(match &results {
-                Ok(all) => line(case, 1, Ok(all[index].clone())),
+                Ok((all, details)) => {
+                    line(case, 1, Ok(all[index].clone())).with_details(details[index].clone())
+                }
                 Err(error) => line(case, 1, Err(error.to_string().into())),
             })?;
         }
@@ -66,15 +71,22 @@ async fn query(rest: &mut Rest, tally: &mut Tally) -> Outcome<()> {
     }
 }
 
-/// The results of [`CASES`].
-async fn measure() -> Outcome<[Measured; 3]> {
-    let (_small, mut small_rest) = filled(OTHER_DEVICES).await?;
+/// What a hub has read for the queries since its start. It shows how much the batches have grown.
+fn read_cost(hub: &Brokers, queries: usize) -> Outcome<Value> {
+    let bytes = Counts::read(&hub.servers)?.total("fleetline_history_read_bytes_total");
+    Ok(json!({ "read_bytes_per_row": round(bytes / (queries * ROWS) as f64) }))
+}
+
+/// The results of [`CASES`], and their details.
+async fn measure() -> Outcome<([Measured; 3], [Value; 3])> {
+    let (small, mut small_rest) = filled(OTHER_DEVICES).await?;
     let (mut large, mut rest) = filled(10 * OTHER_DEVICES).await?;
     let mut tallies = [Tally::new()?, Tally::new()?, Tally::new()?];
     for _ in 0..QUERIES {
         query(&mut small_rest, &mut tallies[0]).await?;
         query(&mut rest, &mut tallies[1]).await?;
     }
+    let (small_cost, large_cost) = (read_cost(&small, QUERIES)?, read_cost(&large, QUERIES)?);
     // The restart empties the node's caches, and then the kernel forgets its files.
     large.servers.kill(0)?;
     large.servers.restart(0)?;
@@ -82,9 +94,10 @@ async fn measure() -> Outcome<[Measured; 3]> {
     wait_for_metric(&large.servers, UNINDEXED, 0).await?;
     forget(large.servers.root())?;
     query(&mut rest, &mut tallies[2]).await?;
-    Ok(tallies.map(|tally| Measured {
+    let measured = tallies.map(|tally| Measured {
         p50_ms: tally.millis(0.5),
         p99_ms: tally.millis(0.99),
         ..Measured::default()
-    }))
+    });
+    Ok((measured, [small_cost, large_cost, read_cost(&large, 1)?]))
 }
