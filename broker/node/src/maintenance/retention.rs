@@ -146,14 +146,18 @@ impl<'a> Round<'a> {
     }
 
     /// Trims the partitions that `copying` returns. They are handled together, because the broker reads all sessions for that.
+    /// On a nearly full disk, a forced copy replaces `copying`, and all partitions are trimmed.
     async fn trim_after(
         &mut self,
         cluster: &dyn Cluster,
+        topics: &Topics,
         due: Vec<(Arc<Partition>, TrimPoint)>,
         copying: impl Future<Output = Vec<PartitionId>>,
     ) {
         let ready = if self.is_disk_nearly_full {
-            timeout(FULL_DISK_COPY_TIMEOUT, copying).await.unwrap_or_default()
+            timeout(FULL_DISK_COPY_TIMEOUT, topics.before_forced_trim(&ranges_of(&due)))
+                .await
+                .unwrap_or_default()
         } else {
             copying.await
         };
@@ -245,7 +249,9 @@ impl Retention {
                 }
             }
             let ranges = ranges_of(&due);
-            round.trim_after(self.cluster.as_ref(), due, self.topics.before_trim(&ranges)).await;
+            round
+                .trim_after(self.cluster.as_ref(), &self.topics, due, self.topics.before_trim(&ranges))
+                .await;
             for partition in partitions {
                 // Its replica may have moved away meanwhile.
                 if self.hosting.partition(partition.id()).is_some() {
@@ -287,7 +293,7 @@ impl Retention {
                 }
             }
             let ranges = ranges_of(&waiting);
-            round.trim_after(cluster.as_ref(), waiting, topics.before_telemetry_trim(&ranges)).await;
+            round.trim_after(cluster.as_ref(), topics, waiting, topics.before_telemetry_trim(&ranges)).await;
         }
     }
 

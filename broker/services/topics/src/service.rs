@@ -14,6 +14,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::refusals::Refusals;
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::HttpMount;
+use fleetline_hub::stream::HubError;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, Outages, logins_deferred};
 use fleetline_runtime::resources::Resources;
@@ -158,14 +159,34 @@ impl Topics {
     /// and the deletions of retained messages that wait for bridges. The leader of a topic partition calls this before each trim.
     /// Returns the partitions whose records may be deleted now.
     pub async fn before_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
-        let Some(broker) = self.opened().filter(|_| !due.is_empty()) else { return Vec::new() };
-        // Outdated limits, permissions or bridges would leave messages without a copy.
-        if let Err(error) = settings_lease::confirm(&*broker.devices).await {
+        // A pass with outdated settings leaves out messages, and a later pass only appends to the queues.
+        if let Err(error) = self.confirm_settings(due).await {
             for (partition, _) in due {
                 self.backlog_outages.failed(partition, error.clone());
             }
             return Vec::new();
         }
+        self.copy_waiting(due).await
+    }
+
+    /// [`Topics::before_trim`] for trims that can't wait for the settings lease. Without the lease, it copies by the last known
+    /// settings.
+    pub async fn before_forced_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
+        if let Err(error) = self.confirm_settings(due).await {
+            tracing::warn!(%error, "waiting MQTT messages are copied by settings that may be outdated");
+        }
+        self.copy_waiting(due).await
+    }
+
+    /// Waits for the settings lease, unless nothing can be copied.
+    async fn confirm_settings(&self, due: &[(PartitionId, Range<Offset>)]) -> Result<(), HubError> {
+        let may_copy =
+            || !due.is_empty() && self.opened().is_some_and(|broker| broker.backlogs.are_enabled());
+        settings_lease::confirm_if(&*self.devices, may_copy).await
+    }
+
+    async fn copy_waiting(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
+        let Some(broker) = self.opened().filter(|_| !due.is_empty()) else { return Vec::new() };
         let bridges = self.bridge_context(broker);
         let mut of_bridges = Vec::new();
         for (partition, range) in due {
@@ -196,7 +217,14 @@ impl Topics {
     pub async fn before_telemetry_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
         let deadlines = self.waiting_trims.deadlines(due);
         let Some(first) = deadlines.iter().min().copied() else { return Vec::new() };
-        let attempt = timeout_at(first.max(Instant::now() + ATTEMPT_MIN), self.before_trim(due)).await;
+        let copying = async {
+            if Instant::now() + telemetry::FORCED_COPY_TIME < first {
+                self.before_trim(due).await
+            } else {
+                self.before_forced_trim(due).await
+            }
+        };
+        let attempt = timeout_at(first.max(Instant::now() + ATTEMPT_MIN), copying).await;
         let has_timed_out = attempt.is_err();
         let mut ready = attempt.unwrap_or_default();
         for ((partition, _), deadline) in due.iter().zip(deadlines) {

@@ -52,7 +52,7 @@ impl Backlogs {
     }
 
     /// Whether all nodes read backlogs. Readers don't ask, because their node may learn of the level after the writer's node.
-    pub(super) fn are_enabled(&self) -> bool {
+    pub(crate) fn are_enabled(&self) -> bool {
         self.devices.feature_level() >= Feature::MqttBacklogs.level()
     }
 

@@ -30,6 +30,8 @@ use crate::error::hub_error;
 
 /// How long a trim waits for its copies.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
+/// In this last part of the wait, the copying does without the settings lease.
+pub(crate) const FORCED_COPY_TIME: Duration = Duration::from_secs(180);
 /// An attempt gets at least this long.
 pub(crate) const ATTEMPT_MIN: Duration = Duration::from_secs(30);
 /// A partition stays watched for this long after a subscription, which may not be stored yet.

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::forecast::{ends_of_logs, forecast};
 use super::review::{Earlier, review};
 use super::rows::{CheckedRow, Owner, PART_BYTES, QUEUES, Queue, Queued};
-use super::telemetry::{WAIT_MAX, WATCHED_MIN_MS};
+use super::telemetry::{FORCED_COPY_TIME, WAIT_MAX, WATCHED_MIN_MS};
 use crate::broker::Broker;
 use crate::clients::rows::ClientRow;
 use crate::delivery::tail::Subscriber;
@@ -80,6 +80,13 @@ impl World {
 
     fn on(hub: Arc<MemoryHub>) -> World {
         World { topics: Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default()), hub }
+    }
+
+    fn without_lease() -> World {
+        let hub = World::new("{}").hub;
+        let node = hub.node(1);
+        node.set_lease(LeaseState::Lost);
+        World { topics: Topics::new(node, Connections::new(1), TopicsOptions::default()), hub }
     }
 
     fn broker(&self) -> &Broker {
@@ -663,4 +670,34 @@ async fn outdated_limits_drop_no_waiting_message() {
     node.set_lease(LeaseState::Expired);
     world.trim().await;
     assert_eq!(world.backlog("a").await, (vec![0, 1, 2], false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forced_trim_copies_without_the_lease() {
+    let world = World::without_lease();
+    world.put("a", &session(&["orders"], 0)).await;
+    world.publish("orders", 3);
+    assert_eq!(world.topics.before_forced_trim(&[(PARTITION, world.due())]).await, [PARTITION]);
+    world.hub.trim(1, 3);
+    assert_eq!(world.backlog("a").await, (vec![0, 1, 2], false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn telemetry_is_copied_without_the_lease_before_its_wait_ends() {
+    let world = World::without_lease();
+    world.put("a", &telemetry_session(0)).await;
+    world.send_telemetry(b"1", 4);
+    let due = [(OF_DEVICES, Offset(0)..Offset(3))];
+    assert!(world.topics.before_telemetry_trim(&due).await.is_empty());
+    tokio::time::sleep(WAIT_MAX - FORCED_COPY_TIME).await;
+    assert_eq!(world.topics.before_telemetry_trim(&due).await, [OF_DEVICES]);
+    assert_eq!(world.broker().backlogs.usage(OF_DEVICES).await.unwrap().messages, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hub_before_backlogs_trims_without_the_lease() {
+    let world = World::without_lease();
+    world.hub.release.lock().level = 3;
+    world.publish("orders", 1);
+    world.keep(world.due()).await;
 }
