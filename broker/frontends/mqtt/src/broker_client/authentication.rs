@@ -7,10 +7,11 @@ use std::net::IpAddr;
 
 use fleetline_access::peer::MoveRule;
 use fleetline_devices::CertificateProof;
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_iothub::mqtt_login;
-use fleetline_mqtt::{Connect, Version};
+use fleetline_mqtt::Connect;
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
 use fleetline_settings::definitions::mqtt_auth_service::MQTT_AUTH_SERVICE;
 use fleetline_topics_service::clients::{Credentials, LoginError, Proof, Rights};
@@ -49,23 +50,23 @@ fn has_auth_service(context: &MqttContext) -> bool {
 }
 
 /// Waits for the lease on the settings if they can decide this login's permissions. That holds for every stored client, because a
-/// node without a lease may have missed the first group and its deny rules. The settings also decide when a persistent session of
-/// MQTT 3 expires.
+/// node without a lease may have missed the first group and its deny rules. Returns whether the settings are confirmed.
 pub(super) async fn confirm_settings(
     context: &MqttContext,
     peer: &PeerInfo,
     connect: &Connect<'_>,
-) -> Result<(), Refused> {
+) -> Result<bool, Refused> {
     let hub = &*context.gateway.hub;
-    let uses_settings = || {
-        has_credentials(connect)
-            || peer.certificate.is_some()
-            || connect.properties.authentication_method.is_some()
-            || !hub.settings().get(&MQTT_ANONYMOUS).is_empty()
-            || (connect.version == Version::V311 && !connect.clean_start)
-    };
-    let confirmed = settings_lease::confirm_if(hub, uses_settings).await;
-    confirmed.map_err(|error| unavailable("the settings can't be confirmed", &error))
+    if hub.settings_lease() == LeaseState::Held {
+        return Ok(true);
+    }
+    let uses_settings = has_credentials(connect)
+        || peer.certificate.is_some()
+        || connect.properties.authentication_method.is_some()
+        || !hub.settings().get(&MQTT_ANONYMOUS).is_empty();
+    let confirmed = settings_lease::confirm_if(hub, || uses_settings).await;
+    confirmed.map_err(|error| unavailable("the settings can't be confirmed", &error))?;
+    Ok(uses_settings)
 }
 
 fn has_credentials(connect: &Connect<'_>) -> bool {

@@ -128,9 +128,10 @@ async fn begin(
     }
     let is_under_pressure = gateway.hub.memory_pool().is_under_pressure();
     let _waiting = context.logins.enter(is_under_pressure).await.ok_or(BUSY)?;
-    authentication::confirm_settings(context, peer, connect).await?;
+    let is_confirmed = authentication::confirm_settings(context, peer, connect).await?;
     // The limits are read after the confirmation, because an outdated expiry would end the session too early.
-    let terms = ConnectionLimits::new(gateway.hub.settings().get(&MQTT), topics, connect, dialect);
+    let terms =
+        ConnectionLimits::new(gateway.hub.settings().get(&MQTT), is_confirmed, topics, connect, dialect);
     let sign_in = gateway.hub.settings().sign_in_version;
     let assigned = connect.client_id.is_empty().then(|| {
         let mut drawn = [0; 8];

@@ -44,6 +44,7 @@ pub(super) struct ConnectionLimits {
 impl ConnectionLimits {
     pub(super) fn new(
         settings: &MqttSettings,
+        is_confirmed: bool,
         topics: &Topics,
         connect: &Connect<'_>,
         dialect: Dialect,
@@ -54,7 +55,9 @@ impl ConnectionLimits {
             (asked, longest) => asked.min(longest),
         };
         let session_expiry = match connect.version {
-            Version::V311 if !connect.clean_start => settings.session_expiry_seconds,
+            Version::V311 if !connect.clean_start && is_confirmed => settings.session_expiry_seconds,
+            // The node may have missed a longer expiry. The next connection corrects this.
+            Version::V311 if !connect.clean_start => SESSION_EXPIRY_MAX_SECS,
             Version::V311 | Version::V5 => connect.properties.session_expiry,
         };
         ConnectionLimits {

@@ -9,7 +9,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::message::Outgoing;
-use fleetline_topics_service::Topics;
+use fleetline_topics_service::{Topics, TopicsOptions};
 use fleetline_types::{Feature, PartitionId, TimestampMs};
 use tokio::time::{Instant, sleep};
 
@@ -267,10 +267,23 @@ async fn a_session_never_gets_an_outdated_expiry() {
     drop(enter(&world, &connect).await);
     sleep(Duration::from_secs(90)).await;
     assert_eq!(answer(&world, &connect).await.1, "connack 0x00 present=true");
+}
 
+#[tokio::test(start_paused = true)]
+async fn a_local_client_keeps_its_session_without_the_lease() {
+    let world = World::new().await;
+    world.hub.release.lock().level = 3;
+    let topics = Topics::new(world.hub.node(1), world.connections.clone(), TopicsOptions { open: true });
+    world.context.serve_topics(topics);
+    world.context.open_topics_to("10.0.0.0/8".parse().unwrap());
+    world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 10}"#);
+    world.node.fall_behind();
     world.node.set_lease(LeaseState::Lost);
-    let anonymous = Connect { clean_start: false, ..Connect::new(Version::V311, "local") };
-    assert_eq!(answer(&world, &anonymous).await.1, "connack 0x03 present=false");
+    world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 100}"#);
+    let connect = Connect { clean_start: false, ..Connect::new(Version::V311, "local") };
+    drop(enter(&world, &connect).await);
+    sleep(Duration::from_secs(90)).await;
+    assert_eq!(answer(&world, &connect).await.1, "connack 0x00 present=true");
 }
 
 #[tokio::test(start_paused = true)]
