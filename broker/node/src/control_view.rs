@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use fleetline_cluster::{ControlState, HubSetting};
 use fleetline_settings::definitions::{
-    access, app_sign_in, authorities, fleet, mqtt, mqtt_anonymous, mqtt_auth_service, mqtt_groups, oidc,
-    policies, signalr,
+    access, alarm_rules, app_sign_in, authorities, fleet, mqtt, mqtt_anonymous, mqtt_auth_service,
+    mqtt_groups, oidc, policies, signalr,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -40,11 +40,12 @@ const CREDENTIAL_PREFIXES: [&str; 2] =
 /// change skips messages.
 const FORWARDING_SETTINGS: [&str; 3] = ["mqtt-bridges", "routing", "topic-streams"];
 
-/// Whether the lease covers this setting: a change can revoke access, add a destination for messages, or raise a limit beyond
-/// which MQTT messages and sessions are dropped.
+/// Whether the lease covers this setting: a change can revoke access, add a destination or an alarm rule for messages, or raise a
+/// limit beyond which MQTT messages and sessions are dropped.
 pub(crate) fn is_leased(name: &str) -> bool {
     CREDENTIAL_SETTINGS.contains(&name)
         || FORWARDING_SETTINGS.contains(&name)
+        || name == alarm_rules::ALARM_RULES.name
         || name == mqtt::MQTT.name
         || CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
@@ -162,6 +163,11 @@ mod tests {
     fn the_certificates_of_the_cluster_are_credentials() {
         assert!([ca_rotation::SETTING, credentials::SETTING].into_iter().all(is_leased));
         assert!(!is_leased("limits"));
+    }
+
+    #[test]
+    fn the_lease_covers_alarm_rules() {
+        assert!(is_leased("alarm-rules"));
     }
 
     #[test]

@@ -10,6 +10,8 @@
 //! 3. The clock fires timers only after the monitor has written an entry, and has then read the log up to an end that a quorum has
 //!    confirmed. Messages with earlier times are before that entry, however slowly they were committed.
 //! 4. Between the calls of its driver, the monitor has no unstored change of an incident.
+//! 5. A page is evaluated only if the settings lease confirms the rules after its read. So a rule sees every message that is sent
+//!    after the rule was stored. Without the lease, the monitor only answers requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,11 +24,12 @@ use fleetline_devices::{
     Request as DeviceRequest,
 };
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
+use fleetline_hub::devices::hub::{AskError, DeviceHub, LeaseState, answered};
 use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom};
 use fleetline_runtime::page::Page;
+use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use tokio::task::coop::consume_budget;
@@ -273,6 +276,11 @@ impl Monitor {
     /// Evaluates the next page and the timers, and stores what is due.
     pub(crate) async fn work(&mut self) -> Result<(), AskError> {
         self.update_limits();
+        if self.devices.settings_lease() == LeaseState::Lost {
+            // A monitor that is behind doesn't pause.
+            self.behind = None;
+            return Ok(());
+        }
         let clock_ms = self.devices.now_ms();
         let is_racing = self.pace.is_racing(Instant::now(), clock_ms);
         if is_racing && self.evaluator.has_timers() {
@@ -295,6 +303,12 @@ impl Monitor {
             self.confirmed = Some(ConfirmedEnd { end, until_ms, is_complete });
         }
         let page = self.read(self.next).await?;
+        if !are_confirmed(&*self.devices).await
+            || self.cluster.setting(ALARM_RULES.name).version != self.setting_version
+        {
+            // The page is read again, by the next monitor if the rules have changed.
+            return Ok(());
+        }
         self.evaluate(&page).await?;
         if let Some(ConfirmedEnd { end, until_ms, is_complete }) = self.confirmed
             && self.hub.count_records(self.partition, self.next..end).await? == 0

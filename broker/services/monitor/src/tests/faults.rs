@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_hub::stream::HubError;
@@ -176,4 +177,26 @@ async fn a_timer_waits_for_an_entry_that_was_proposed_after_its_deadline() {
     drop(slow_entry);
     pass(3).await;
     assert_eq!(world.history(), ["d hot raised"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_outdated_settings_misses_no_alarm_of_a_new_rule() {
+    for next_leader in [1, 2] {
+        let world = World::new(2, 1);
+        world.create("d", &json!({}));
+        pass(5).await;
+        world.node(1).fall_behind();
+        world.node(1).set_lease(LeaseState::Lost);
+        world.set_rules(json!({ "hot": { "when": "$body.temp > 80" } })).await;
+        world.send("d", &json!({ "temp": 90 }));
+        pass(120).await;
+        assert_eq!(world.get("/hub/alarms").await["total"], 0);
+        if next_leader == 1 {
+            world.node(1).set_lease(LeaseState::Expired);
+        } else {
+            world.lead(next_leader);
+        }
+        pass(5).await;
+        assert_eq!(world.history(), ["d hot raised"]);
+    }
 }

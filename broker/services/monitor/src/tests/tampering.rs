@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_devices::{Condition, ConnectionPlace, DeviceAnswer, ErrorReply, Op, Request};
 use fleetline_hub::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
-use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders};
+use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState};
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{Appended, Hub, HubError};
 use fleetline_iothub::errors::ErrorCode;
@@ -100,6 +100,14 @@ impl DeviceHub for TamperedNode {
 
     fn settings(&self) -> Arc<HubSettings> {
         self.inner.devices().settings()
+    }
+
+    fn settings_lease(&self) -> LeaseState {
+        self.inner.devices().settings_lease()
+    }
+
+    async fn renew_settings_lease(&self) -> Result<(), HubError> {
+        self.inner.devices().renew_settings_lease().await
     }
 
     fn feature_level(&self) -> u32 {

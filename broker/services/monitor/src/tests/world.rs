@@ -12,7 +12,7 @@ use fleetline_devices::{
 use fleetline_hub::alarm_events::AlarmChange;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::PeerInfo;
-use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::sas::{SasKey, generate_token};
@@ -56,7 +56,7 @@ pub(super) fn message(device: &str, body: &Value) -> EventRow {
 pub(super) struct World {
     pub(super) hub: Arc<MemoryHub>,
     pub(super) tampering: Arc<Tampering>,
-    nodes: BTreeMap<u64, (Services, JoinSet<()>)>,
+    nodes: BTreeMap<u64, (Services, JoinSet<()>, Arc<MemoryNode>)>,
 }
 
 impl World {
@@ -87,14 +87,20 @@ impl World {
     }
 
     fn run(&mut self, node: u64) {
+        let handle = self.hub.node(node);
         let cluster: Arc<dyn Cluster> =
-            Arc::new(TamperedNode { inner: self.hub.node(node), tampering: self.tampering.clone() });
+            Arc::new(TamperedNode { inner: handle.clone(), tampering: self.tampering.clone() });
         let mut services = Services::default();
         services.add(Monitors::new(cluster.clone()));
         services.add(Api::new(cluster));
         let mut tasks = JoinSet::new();
         services.start(&mut tasks);
-        self.nodes.insert(node, (services, tasks));
+        self.nodes.insert(node, (services, tasks, handle));
+    }
+
+    /// The handle that the services of a running node use.
+    pub(super) fn node(&self, node: u64) -> &MemoryNode {
+        &self.nodes[&node].2
     }
 
     pub(super) fn kill(&mut self, node: u64) {
@@ -205,7 +211,7 @@ impl World {
         target: &str,
         body: &Value,
     ) -> (u16, Value) {
-        let (services, _) = self.nodes.values().next_back().unwrap();
+        let (services, ..) = self.nodes.values().next_back().unwrap();
         let mount = services.http_routes().remove(0);
         let peer = PeerInfo {
             address: "10.1.2.3:4567".parse().unwrap(),
