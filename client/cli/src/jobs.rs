@@ -195,7 +195,8 @@ async fn retry(rest: &mut Rest, id: &str, schedule: &Schedule) -> Result<(), Cli
     } else {
         eprintln!("failed or uncalled devices: {failed}, and any that the job has not reached");
     }
-    preview::confirm_count(failed, schedule.yes)?;
+    // Uncalled devices don't count: release 0.3.0 didn't ask about them, and a script must not meet a new prompt.
+    preview::confirm_count(count("failedCount")?, schedule.yes)?;
     create(rest, NewJob::retry(&Job::from(old)), schedule).await
 }
 
@@ -298,5 +299,16 @@ mod tests {
         let schedule = Schedule { id: None, start: None, within: None, rate: None, wait: false, yes: true };
         let error = retry(&mut hub.rest(), "j", &schedule).await.unwrap_err();
         assert!(error.to_string().contains("has not finished yet"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn uncalled_devices_need_no_confirmation() {
+        let job = r#"{"jobId":"j","status":"cancelled","endTime":"2027-01-31T22:00:00Z",
+            "deviceJobStatistics":{"deviceCount":5000,"succeededCount":0,"failedCount":1000}}"#;
+        let mut hub = FakeHub::start(vec![fake_response(200, job), fake_response(200, "{}")]).await;
+        let schedule = Schedule { id: None, start: None, within: None, rate: None, wait: false, yes: false };
+        retry(&mut hub.rest(), "j", &schedule).await.unwrap();
+        hub.asked().await;
+        assert_eq!(hub.asked().await.json()["retryOf"], "j");
     }
 }
