@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use fleetline_batch::{BatchIndex, RecordView};
+use fleetline_batch::{BatchHeader, BatchIndex, RecordView};
 use fleetline_hub::stream::{Hub, HubError, StoredBatch};
 use fleetline_hub::visible::is_hub_event;
 use fleetline_runtime::page::Page;
@@ -29,6 +29,8 @@ const CATCH_UP_ATTEMPTS: usize = 20;
 const READ_COST_BYTES: u64 = 512;
 /// A chunk that exceeds its intended size by this factor is dropped, and read again in smaller chunks.
 const CHUNK_EXCESS_MAX: u64 = 16;
+/// A step decodes no further batch once its records keep the bytes of this many reads in memory.
+const DECODED_READS: u64 = 16;
 /// The most hits in a group.
 const GROUP_HITS_MAX: usize = 128;
 /// A group ends once it has the bytes of this many reads.
@@ -164,7 +166,7 @@ impl<'a> Reader<'a> {
     /// Reads the next group of hits. Returns `None` if the next read must go through the hub, which handles ranges, deleted and
     /// damaged records, a replica that has moved, and a lack of memory.
     async fn read_hits(&mut self) -> Option<Vec<Record>> {
-        let Target { partition, order, read_bytes, .. } = self.target;
+        let Target { partition, read_bytes, .. } = self.target;
         let offsets: Vec<Offset> = self
             .reads
             .iter()
@@ -178,40 +180,24 @@ impl<'a> Reader<'a> {
         let replies = self.replicas.read_each(partition, offsets, read_bytes * GROUP_READS).await;
         self.group_hits =
             if begun.elapsed() > GROUP_TIME_MAX { 1 } else { (self.group_hits * 4).min(GROUP_HITS_MAX) };
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        for reply in &replies {
-            let Some(stored) = reply.batches.first() else { break };
-            let first = records.len();
-            self.collect(stored, &mut records);
-            match order {
-                Order::Oldest => self.rest.start = reply.next.0,
-                Order::Newest => {
-                    records[first..].reverse();
-                    self.rest.end = stored.base_offset.0;
-                }
-            }
-            self.reached_ms = Some(stored.enqueued.0);
-            bytes += stored.batch.len() as u64;
-        }
+        let last = replies.last()?;
+        let done = last.batches.first()?.base_offset.0..last.next.0;
+        let batches: Vec<StoredBatch> = replies.into_iter().flat_map(|reply| reply.batches).collect();
+        let bytes: u64 = batches.iter().map(|stored| stored.batch.len() as u64).sum();
         self.bytes += bytes;
         metrics::counter!("fleetline_history_read_bytes_total").increment(bytes);
-        (bytes > 0).then_some(records)
+        Some(self.decode(&batches, done))
     }
 
     async fn read_forward(&mut self, range: Range<u64>) -> Result<Vec<Record>, HubError> {
         let page = self.read(range).await?;
-        let mut records = Vec::new();
-        page.batches.iter().for_each(|stored| self.collect(stored, &mut records));
-        self.rest.start = page.next.0;
-        self.reached_ms = page.batches.last().map(|last| last.enqueued.0);
-        Ok(records)
+        Ok(self.decode(&page.batches, page.asked.0..page.next.0))
     }
 
     async fn read_backward(&mut self, range: Range<u64>) -> Result<Vec<Record>, HubError> {
         let start = self.target.gaps.back(Offset(range.end), self.chunk_records).0.max(range.start);
         let bytes_max = self.bytes + self.target.read_bytes * CHUNK_EXCESS_MAX;
-        let mut records = Vec::new();
-        let mut first: Option<(u64, u64)> = None;
+        let mut batches: Vec<StoredBatch> = Vec::new();
         let mut next = start;
         while next < range.end {
             if self.bytes > bytes_max && self.chunk_records > 1 {
@@ -219,15 +205,42 @@ impl<'a> Reader<'a> {
                 return Ok(Vec::new());
             }
             let page = self.read(next..range.end).await?;
-            first = first.or(page.batches.first().map(|stored| (stored.base_offset.0, stored.enqueued.0)));
-            page.batches.iter().for_each(|stored| self.collect(stored, &mut records));
             next = page.next.0;
+            batches.extend(page.batches);
         }
-        records.reverse();
-        self.rest.end = first.map_or(start, |(offset, _)| offset.min(start));
-        self.reached_ms = first.map(|(_, enqueued_ms)| enqueued_ms);
+        let first = batches.first().map_or(start, |stored| stored.base_offset.0.min(start));
+        batches.reverse();
         self.chunk_records = (self.target.read_bytes / self.record_bytes).clamp(1, self.chunk_records * 8);
-        Ok(records)
+        Ok(self.decode(&batches, first..range.end))
+    }
+
+    /// Returns the wanted records of batches that are in the reader's order, and moves `rest` past `done`.
+    ///
+    /// A record keeps its uncompressed batch in memory, which can be 255 times the stored size. So this can stop after any batch,
+    /// and leave the other batches in `rest`.
+    fn decode(&mut self, batches: &[StoredBatch], done: Range<u64>) -> Vec<Record> {
+        let Target { order, read_bytes, .. } = self.target;
+        let mut records: Vec<Record> = Vec::new();
+        let mut kept_bytes: u64 = 0;
+        for stored in batches {
+            if kept_bytes >= read_bytes * DECODED_READS {
+                return records;
+            }
+            let first = records.len();
+            self.collect(stored, &mut records);
+            if order == Order::Newest {
+                records[first..].reverse();
+            }
+            let added = &records[first..];
+            if let Some(last) = added.last() {
+                self.rest = order.after(&self.rest, &(last.offset..last.offset + 1));
+                let raw_bytes = BatchHeader::parse(&stored.batch).map_or(0, |header| header.raw_len);
+                kept_bytes += u64::from(raw_bytes) + size_of_val(added) as u64;
+            }
+            self.reached_ms = Some(stored.enqueued.0);
+        }
+        self.rest = order.after(&self.rest, &done);
+        records
     }
 
     /// Reads the first batches of a range, and few batches after it.

@@ -4,15 +4,18 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::{EventRow, endpoints};
 use fleetline_env::memory::{FaultKind, FaultRule, MemDisk};
 use fleetline_hub::memory::MemoryHub;
 use fleetline_runtime::Service;
 use fleetline_runtime::page::Page;
-use fleetline_types::{FEATURE_LEVEL, NodeId, Offset};
+use fleetline_types::{FEATURE_LEVEL, Gaps, NodeId, Offset};
 
 use super::kit::{FOLDER, Node, PARTITION, RESERVE_BYTES, emit, hub, message, send};
 use crate::limits::Limits;
+use crate::order::Order;
+use crate::reader::{Reader, Target};
 
 const DEVICES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
 
@@ -354,6 +357,49 @@ async fn hits_in_shared_batches_take_few_calls_and_are_read_once() {
             // One more read finds the oldest retained record.
             assert_eq!(batches, rows + 1, "{others}, {parameters}");
             assert!(calls <= 6, "{others}, {parameters}: {calls}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_keeps_few_uncompressed_batches_and_skips_none() {
+    // The index joins batches of two records into one range, and lists batches of three records as single hits.
+    for (is_indexed, per_batch) in [(false, 3), (true, 2), (true, 3)] {
+        let node = Node::start(&hub(), &MemDisk::new(), Limits::default());
+        let body = vec![0_u8; 30_000 / per_batch];
+        for _ in 0..60 {
+            let mut builder = BatchBuilder::default();
+            for _ in 0..per_batch {
+                builder.push(&RecordRef { device: b"a", body: &body, ..RecordRef::default() }).unwrap();
+            }
+            node.hub
+                .store(PARTITION, builder.finish(Producer::default(), Compression::Lz4).unwrap())
+                .unwrap();
+        }
+        if is_indexed {
+            node.round().await;
+        }
+        let (hub, range) = (node.hub.node(1), 1..end(&node.hub) - 1);
+        let mut expected: Vec<u64> = range.clone().collect();
+        for order in [Order::Oldest, Order::Newest] {
+            let target = Target {
+                partition: PARTITION,
+                name: "a",
+                is_events: false,
+                order,
+                gaps: Gaps::default(),
+                read_bytes: 4096,
+            };
+            let mut reader = Reader::new(&*hub, &*node.local, &node.history.catalog, target, range.clone());
+            let mut offsets: Vec<u64> = Vec::new();
+            while !reader.rest.is_empty() {
+                let records = reader.step().await.unwrap();
+                // The third batch exceeds the limit of 64 KiB.
+                assert!(records.len() <= 3 * per_batch, "{is_indexed}, {order:?}: {}", records.len());
+                offsets.extend(records.iter().map(|record| record.offset));
+            }
+            assert_eq!(offsets, expected, "{is_indexed}, {per_batch}, {order:?}");
+            expected.reverse();
         }
     }
 }
