@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use fleetline_access::{Action, Principal, Resource};
+use fleetline_iothub::model::json_text;
 use fleetline_settings::url_credentials::REDACTED;
 use serde_json::Value;
 
@@ -47,6 +48,27 @@ pub fn hide_in_json(json: &mut Bytes) {
         let mut value = serde_json::from_str(&text).unwrap_or_default();
         hide(&mut value);
         *json = Value::to_string(&value).into();
+    }
+}
+
+/// [`hide`] for a message's body. A body that isn't JSON is treated as text. A body without secrets keeps its bytes.
+pub fn hide_in_body(body: &mut Bytes) {
+    let text = String::from_utf8_lossy(json_text(body));
+    // Some JSON libraries escape slashes or equals signs.
+    if !mentions_registries(&text) && !text.contains(SIGNATURE.trim_end_matches('=')) {
+        return;
+    }
+    let (is_json, original) = match serde_json::from_str::<Value>(&text) {
+        Ok(value) => (true, value),
+        Err(_) => (false, Value::String(text.into_owned())),
+    };
+    let mut hidden = original.clone();
+    hide(&mut hidden);
+    if hidden != original {
+        *body = match hidden {
+            Value::String(text) if !is_json => text.into(),
+            value => value.to_string().into(),
+        };
     }
 }
 

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use fleetline_batch::RecordView;
 use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, sender};
-use fleetline_hub::twin_secrets::hide_in_json;
+use fleetline_hub::twin_secrets::hide_in_body;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_routes::stamps::ALARM_SOURCE;
 use serde::{Deserialize, Serialize};
@@ -86,7 +86,7 @@ pub(crate) struct Device {
     /// `None` includes the records of deleted identities.
     pub(crate) identity: Option<Identity>,
     pub(crate) may_read_twins: bool,
-    /// Whether to remove registry passwords and signed URLs from twins.
+    /// Whether to remove registry passwords and signed URLs from twins, and from messages that repeat them.
     pub(crate) is_redacted: bool,
 }
 
@@ -126,9 +126,10 @@ impl Subject {
             // The body of a lifecycle event is the twin.
             if kind == Kind::Lifecycle && !device.may_read_twins {
                 record.view.body = Bytes::new();
-            } else if device.is_redacted {
-                hide_in_json(&mut record.view.body);
             }
+        }
+        if device.is_redacted {
+            hide_in_body(&mut record.view.body);
         }
         Some(record)
     }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use fleetline_devices::{Condition, DeleteDevice, DeviceKey, EventRow, Op, PatchTwin, PutDevice, endpoints};
+use fleetline_devices::{
+    Condition, DeleteDevice, DeviceKey, EventRow, Op, PatchTwin, Property, PutDevice, endpoints,
+};
 use fleetline_env::memory::MemDisk;
 use fleetline_hub::http::rest::RestApi;
 use fleetline_hub::memory::MemoryHub;
@@ -292,6 +294,37 @@ async fn a_policy_sees_only_its_devices_and_twins_only_with_that_permission() {
     let redacted = node.get_as("viewer", target).await.text;
     assert!(redacted.contains("someone") && !redacted.contains("hidden"), "{redacted}");
     assert!(node.get_as("service", target).await.text.contains("hidden"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_viewer_sees_no_secret_that_telemetry_repeats() {
+    const URL: &str = "https://hub/updates/7/a?sig=hunter2";
+    const HIDDEN: &str = "https://hub/updates/7/a?sig=REDACTED";
+    let node = node();
+    restrict(&node.hub, "viewer", &[], &["events/read", "twins/read"]);
+    let [secret, hidden] = [URL, HIDDEN].map(|url| json!({ "url": url }).to_string());
+    let unchanged = |body: &str| (body.to_owned(), body.to_owned());
+    let (sent, shown): (Vec<String>, Vec<String>) = [
+        (format!("\u{feff}{secret}\0"), hidden.clone()),
+        (secret.replace('/', "\\/").replace('=', "\\u003d"), hidden.clone()),
+        (secret, hidden),
+        (format!("failed: {URL}"), format!("failed: {HIDDEN}")),
+        unchanged("no registryCredentials"),
+        unchanged(r#"{"t": 1.10, "missing": "registryCredentials"}"#),
+    ]
+    .into_iter()
+    .unzip();
+    for body in &sent {
+        let properties = vec![Property { name: "url".into(), value: URL.into() }];
+        node.hub.store_records(PARTITION, &[EventRow { properties, ..message("a", body) }]);
+    }
+    let target = "/hub/devices/a/history?includeDeleted=true";
+    assert_eq!(node.get_as("service", target).await.column("body"), json!(sent));
+    assert_eq!(node.get_as("viewer", target).await.column("body"), json!(shown));
+    for parameters in ["format=json", "format=csv", "field=url"] {
+        let text = node.get_as("viewer", &format!("{target}&{parameters}")).await.text;
+        assert!(text.contains(HIDDEN) && !text.contains("hunter2"), "{text}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
