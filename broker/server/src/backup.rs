@@ -11,6 +11,7 @@ use fleetline_backup::{
     ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Schedule, Sealer, Store, Throttle,
     create_with, open_backups, open_existing_backups, prune_with, verify,
 };
+use fleetline_cli::output::text_or_json;
 use fleetline_cli::{CliError, ContextArgs};
 use fleetline_client::Admin;
 use fleetline_client::model::ClusterChange;
@@ -241,7 +242,7 @@ pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), Cl
                 ArchiveError::Unusable(damage) => failed(catalog.explain_damage(backup, &damage)),
                 error => failed(error),
             })?;
-            println!("whole: {}", line(backup));
+            println!("{}", text_or_json(&format!("whole: {}", line(backup)), &to_json(backup)));
             Ok(())
         }
         BackupCommand::Prune { place, keep, check } => {
@@ -250,7 +251,10 @@ pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), Cl
             let before = now.saturating_sub(keep.as_millis() as u64);
             let warn = |warning: String| eprintln!("warning: {warning}");
             let pruned = prune_with(&store, before, now, place.check(check), warn).await.map_err(failed)?;
-            println!("removed {} backups and {} pieces", pruned.backups, pruned.pieces);
+            let text = format!("removed {} backups and {} pieces", pruned.backups, pruned.pieces);
+            let data =
+                serde_json::json!({ "removedBackups": pruned.backups, "removedPieces": pruned.pieces });
+            println!("{}", text_or_json(&text, &data));
             Ok(())
         }
     }
@@ -288,7 +292,10 @@ async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError
     let throttle = Throttle::new(args.rate);
     let back_up = async || {
         let made = create_one(context, args, &store, key.as_deref(), &throttle).await?;
-        println!("{}, {} of it new", line(&made.backup), mebibytes(made.new_bytes));
+        let text = format!("{}, {} of it new", line(&made.backup), mebibytes(made.new_bytes));
+        let mut data = to_json(&made.backup);
+        data["newBytes"] = made.new_bytes.into();
+        println!("{}", text_or_json(&text, &data));
         Ok::<(), CliError>(())
     };
     args.schedule().run(back_up, |error| eprintln!("error: {error}")).await

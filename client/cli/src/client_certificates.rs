@@ -11,8 +11,9 @@ use clap::{Args, Subcommand};
 use data_encoding::HEXLOWER;
 use fleetline_client::Admin;
 use fleetline_client::model::{CertifyRequest, ClusterChange, Report};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::output::text_or_json;
 use crate::{CliError, ContextArgs};
 
 /// Commands on certificates of clients.
@@ -131,7 +132,8 @@ async fn create(context: &ContextArgs, admin: &Admin, args: CreateClientArgs) ->
         write(&folder.join("endpoints"), &(endpoints.join("\n") + "\n"), 0o644)
     });
     written.map_err(|error| failed(&folder.display().to_string(), &error))?;
-    say!("{}", folder.display());
+    let directory = folder.display().to_string();
+    say!("{}", text_or_json(&directory, &json!({ "directory": directory, "serial": given.serial })));
     eprintln!("certificate {}; use it with: fleetline --context {} …", given.serial, folder.display());
     Ok(())
 }

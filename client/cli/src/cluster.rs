@@ -311,7 +311,7 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
             return if check { verdict.check() } else { Ok(()) };
         }
         ClusterCommand::Token { valid_for, uses } => {
-            say!("{}", admin.create_join_token_for(valid_for, uses).await?);
+            say!("{}", crate::output::single("token", &admin.create_join_token_for(valid_for, uses).await?));
             eprintln!("use it with: fleetline serve --data DIR --join TOKEN");
         }
         ClusterCommand::Drain { node: id, fewer_replicas } => {

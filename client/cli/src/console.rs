@@ -56,6 +56,9 @@ pub struct ConsoleAddresses {
 
 pub(crate) fn run(context: &ContextArgs, args: &ConsoleArgs) -> Result<(), CliError> {
     let addresses = addresses(context, &args.hub, Duration::from_secs(args.hours * 3600))?;
+    if crate::output::print_json(&json!({ "url": addresses.https, "plainUrl": addresses.plain })) {
+        return Ok(());
+    }
     say!("{}", addresses.https);
     if let Some(plain) = addresses.plain {
         say!("{plain}");

@@ -1,6 +1,6 @@
-//! `fleetline stream groups`, `reset-group` and `delete-group`: consumer groups and their lag.
+//! `fleetline stream group …` and `fleetline stream groups`: consumer groups and their lag.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use fleetline_client::model::ReadFrom;
 use fleetline_client::{Client, ClientError, HubError, RecordCounter};
 use fleetline_saved::escape;
@@ -8,89 +8,102 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::hub::HubArgs;
+use crate::output::text_or_json;
 use crate::rest::{Call, Rest};
 use crate::table::{cell, cell_or_dash, items, table_of};
 use crate::time::read_from;
-use crate::{CliError, kafka_groups, preview};
+use crate::{CliError, ContextArgs, kafka_groups, preview};
 
-/// Commands that change consumer groups.
+/// The commands of `fleetline stream group`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum GroupCommand {
-    /// Moves the checkpoints of a consumer group. Stop its members first.
-    #[command(after_help = "Example:
-  fleetline stream reset-group billing --to time:-2h --stream alarms")]
-    ResetGroup {
+    /// Lists the consumer groups.
+    List,
+    /// Shows a consumer group's members, checkpoints and lag.
+    Show {
         /// The consumer group.
         group: String,
-        /// Where the group continues: earliest, latest, offset:N, time:RFC3339 or time:-10m.
-        #[arg(long, value_name = "POSITION", value_parser = read_from)]
-        to: ReadFrom,
-        /// Only this partition. A reset to an offset needs it.
-        #[arg(long)]
-        partition: Option<u32>,
-        /// Don't ask.
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        hub: HubArgs,
     },
+    /// Moves the checkpoints of a consumer group. Stop its members first.
+    #[command(after_help = "Example:
+  fleetline stream group reset billing --to time:-2h --stream alarms")]
+    Reset(ResetArgs),
     /// Deletes consumer groups with their checkpoints. Stop their members first.
     #[command(after_help = "Example:
-  fleetline stream delete-group pod-1 pod-2 --stream alarms")]
-    DeleteGroup {
-        /// The consumer groups.
-        #[arg(required = true, value_name = "GROUP")]
-        groups: Vec<String>,
-        /// Don't ask.
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        hub: HubArgs,
-    },
+  fleetline stream group delete pod-1 pod-2 --stream alarms")]
+    Delete(DeleteArgs),
 }
 
-impl GroupCommand {
-    pub(crate) fn hub(&self) -> &HubArgs {
-        match self {
-            GroupCommand::ResetGroup { hub, .. } | GroupCommand::DeleteGroup { hub, .. } => hub,
-        }
-    }
+/// The arguments of `stream group reset`.
+#[derive(Args, Debug)]
+pub(crate) struct ResetArgs {
+    /// The consumer group.
+    group: String,
+    /// Where the group continues: earliest, latest, offset:N, time:RFC3339 or time:-10m.
+    #[arg(long, value_name = "POSITION", value_parser = read_from)]
+    to: ReadFrom,
+    /// Only this partition. A reset to an offset needs it.
+    #[arg(long)]
+    partition: Option<u32>,
+    /// Don't ask.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    hub: HubArgs,
+}
 
-    /// Runs the command on a named stream, or on the device stream.
-    pub(crate) async fn run(self, rest: &mut Rest, stream: Option<&str>) -> Result<(), CliError> {
-        let on_stream = |call: Call| match stream {
-            Some(name) => call.query("stream", name),
-            None => call,
-        };
-        match self {
-            GroupCommand::ResetGroup { group, to, partition, yes, .. } => {
-                confirm(yes, &format!("The group {group} will skip or repeat records."))?;
-                let call = Call::new(Method::PATCH, &["hub", "consumer-groups", &group, "offsets"]);
-                say!("{}", move_checkpoints(rest, on_stream(call), to, partition).await?);
-                Ok(())
-            }
-            GroupCommand::DeleteGroup { groups, yes, .. } => {
-                confirm(
-                    yes,
-                    &format!("The checkpoints of these groups will be deleted: {}", groups.join(", ")),
-                )?;
-                // A group that is in use doesn't keep the others from being deleted.
-                let mut result = Ok(());
-                for group in groups {
-                    let call = Call::new(Method::DELETE, &["hub", "consumer-groups", &group]);
-                    match rest.call(on_stream(call)).await {
-                        Ok(_) => say!("deleted the consumer group {}", escape::line(&group)),
-                        Err(error) if result.is_ok() => result = Err(error),
-                        Err(error) => eprintln!("error: {}", escape::line(&error.to_string())),
-                    }
-                }
-                result
-            }
-        }
+/// The arguments of `stream group delete`.
+#[derive(Args, Debug)]
+pub(crate) struct DeleteArgs {
+    /// The consumer groups.
+    #[arg(required = true, value_name = "GROUP")]
+    groups: Vec<String>,
+    /// Don't ask.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    hub: HubArgs,
+}
+
+/// A request for a named stream, or for the device stream.
+fn on_stream(call: Call, stream: Option<&str>) -> Call {
+    match stream {
+        Some(name) => call.query("stream", name),
+        None => call,
     }
 }
 
-/// Sends a request that moves checkpoints, and returns the table of the new checkpoints.
+impl ResetArgs {
+    pub(crate) async fn run(self, context: &ContextArgs, stream: Option<&str>) -> Result<(), CliError> {
+        let ResetArgs { group, to, partition, yes, hub } = self;
+        let mut rest = Rest::new(hub.find(context)?);
+        confirm(yes, &format!("The group {group} will skip or repeat records."))?;
+        let call = Call::new(Method::PATCH, &["hub", "consumer-groups", &group, "offsets"]);
+        say!("{}", move_checkpoints(&mut rest, on_stream(call, stream), to, partition).await?);
+        Ok(())
+    }
+}
+
+impl DeleteArgs {
+    pub(crate) async fn run(self, context: &ContextArgs, stream: Option<&str>) -> Result<(), CliError> {
+        let DeleteArgs { groups, yes, hub } = self;
+        let mut rest = Rest::new(hub.find(context)?);
+        confirm(yes, &format!("The checkpoints of these groups will be deleted: {}", groups.join(", ")))?;
+        // A group that is in use doesn't keep the others from being deleted.
+        let mut result = Ok(());
+        for group in groups {
+            let call = Call::new(Method::DELETE, &["hub", "consumer-groups", &group]);
+            match rest.call(on_stream(call, stream)).await {
+                Ok(_) => say!("deleted the consumer group {}", escape::line(&group)),
+                Err(error) if result.is_ok() => result = Err(error),
+                Err(error) => eprintln!("error: {}", escape::line(&error.to_string())),
+            }
+        }
+        result
+    }
+}
+
+/// Sends a request that moves checkpoints, and returns the new checkpoints as a table or as JSON.
 pub(crate) async fn move_checkpoints(
     rest: &mut Rest,
     call: Call,
@@ -104,7 +117,8 @@ pub(crate) async fn move_checkpoints(
         ReadFrom::Time(time) => json!({ "time": time.0 }),
     };
     let moved = rest.call(call.json(&json!({ "to": to, "partition": partition }))).await?.json()?;
-    Ok(table_of(&moved["partitions"], [("PARTITION", "partition"), ("CHECKPOINT", "next")]))
+    let table = table_of(&moved["partitions"], [("PARTITION", "partition"), ("CHECKPOINT", "next")]);
+    Ok(text_or_json(&table, &moved))
 }
 
 pub(crate) fn confirm(yes: bool, effect: &str) -> Result<(), CliError> {

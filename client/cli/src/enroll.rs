@@ -20,6 +20,7 @@ use http::header::IF_NONE_MATCH;
 use serde_json::{Map, Value, json};
 
 use crate::hub::HubArgs;
+use crate::output;
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs, json_input};
 
@@ -205,10 +206,14 @@ pub(crate) async fn run(context: &ContextArgs, args: EnrollArgs) -> Result<(), C
             say!("deleted {}", name(target.path()));
         }
         Command::Key { id, group, secondary } => {
-            say!("{}", key(rest, &Target { id, group }, secondary).await?)
+            say!("{}", output::single("key", &key(rest, &Target { id, group }, secondary).await?))
         }
         Command::RotateKey(target) => rotate_key(rest, &target).await?,
-        Command::Scope => scopes(rest).await?.1.iter().for_each(|scope| say!("{scope}")),
+        Command::Scope => {
+            let (host, scopes) = scopes(rest).await?;
+            let data = json!({ "hostName": host, "scopes": scopes });
+            say!("{}", output::text_or_json(&scopes.join("\n"), &data));
+        }
         Command::Registrations { group, format } => {
             list::registrations(rest, group.as_deref(), &format).await?
         }
@@ -325,9 +330,13 @@ async fn enroll(
         enrollment[field] = value;
     }
     put(rest, path, &enrollment).await?;
-    say!("{verb} {}", name(path));
+    if !output::is_json() {
+        say!("{verb} {}", name(path));
+    }
     let (host, scopes) = scopes(rest).await?;
-    say!("devices register at {host} with the ID scope {}", scopes.join(" or "));
+    if !output::print_json(&json!({ "id": path[1], "hostName": host, "scopes": scopes })) {
+        say!("devices register at {host} with the ID scope {}", scopes.join(" or "));
+    }
     Ok(())
 }
 

@@ -28,6 +28,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::hub::HubArgs;
+use crate::output::text_or_json;
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs, package_paths};
 
@@ -363,7 +364,8 @@ async fn execute(
             let call = Call::new(Method::POST, &place(&[&app, "rollback"])).json(&body).hub_waits(DEPLOY_MAX);
             let answer = rest.call(call).await?.json()?;
             print_warnings(&answer);
-            out(format!("{app} is at version {}", answer["version"]));
+            let line = format!("{app} is at version {}", answer["version"]);
+            out(text_or_json(&line, &json!({ "app": app, "version": answer["version"] })));
         }
         FunctionsCommand::Delete { app } => {
             rest.call(Call::new(Method::DELETE, &place(&[&app])).hub_waits(DEPLOY_MAX)).await?;
@@ -568,13 +570,15 @@ async fn deploy_folder_and_show(
     bar.finish_and_clear();
     let deployed = deployed?;
     let found = get(rest, &[app]).await?;
-    match deployed {
-        Deployed::Version(version) => out(format!("{app} is deployed as version {version}")),
-        Deployed::Already(version) => {
-            out(format!("{app} is unchanged: version {version} is the same archive"))
+    if !crate::output::print_json(&found) {
+        match deployed {
+            Deployed::Version(version) => out(format!("{app} is deployed as version {version}")),
+            Deployed::Already(version) => {
+                out(format!("{app} is unchanged: version {version} is the same archive"))
+            }
         }
+        out(show::status(&found));
     }
-    out(show::status(&found));
     let broken = show::broken(&found);
     if broken.is_empty() {
         return Ok(());

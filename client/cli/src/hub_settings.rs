@@ -176,7 +176,7 @@ async fn execute(
     match command {
         Prove { name, certificate } => out(prove(rest, &name, certificate.as_deref()).await?),
         Loudest => out(loudest(rest).await?),
-        RollKey { policy } => out(roll_key(rest, &policy).await?),
+        RollKey { policy } => out(output::single("connectionString", &roll_key(rest, &policy).await?)),
         Settings(HubSettingsCommand::List) if output::is_json() => {
             let mut rows = Vec::new();
             for setting in SETTINGS {
@@ -512,18 +512,20 @@ async fn prove(rest: &mut Rest, authority: &str, certificate: Option<&Path>) -> 
     let Some(path) = certificate else {
         let answer = rest.call(call("code")).await?.json()?;
         let code = answer["code"].as_str().unwrap_or_default();
-        return Ok(format!(
+        let steps = format!(
             "Sign a certificate with this code as its name, with the key of {authority} (here {authority}.key):
 
   openssl req -new -newkey rsa:2048 -nodes -keyout /dev/null -subj /CN={code} -out proof.csr
   openssl x509 -req -in proof.csr -CA {authority}.pem -CAkey {authority}.key -set_serial 1 -days 1 -out proof.pem
 
 Then: fleetline hub verify-ca {authority} proof.pem"
-        ));
+        );
+        return Ok(output::text_or_json(&steps, &json!({ "code": code })));
     };
     let pem = read_file(path)?;
     rest.call(call("verify").bytes(pem.into())).await?;
-    Ok(format!("{authority} is verified: devices can authenticate with its certificates"))
+    let text = format!("{authority} is verified: devices can authenticate with its certificates");
+    Ok(output::text_or_json(&text, &json!({ "verified": true })))
 }
 
 /// Describes a setting's schema for the terminal.

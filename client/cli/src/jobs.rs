@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::device::json_argument;
 use crate::hub::HubArgs;
+use crate::output::{self, text_or_json};
 use crate::preview::{self, parse_rate};
 use crate::rest::Rest;
 use crate::time::integer;
@@ -187,7 +188,8 @@ async fn retry(rest: &mut Rest, id: &str, schedule: &Schedule) -> Result<(), Cli
     let failed = count("deviceCount")?.saturating_sub(count("succeededCount")?);
     let is_completed = old["status"] == "completed";
     if failed == 0 && is_completed {
-        say!("no device has failed in this job: {}", show::summary(&old));
+        let text = format!("no device has failed in this job: {}", show::summary(&old));
+        say!("{}", text_or_json(&text, &Value::Null));
         return Ok(());
     }
     if is_completed {
@@ -215,13 +217,19 @@ async fn create(rest: &mut Rest, mut job: NewJob, schedule: &Schedule) -> Result
     }
     let id = schedule.id.clone().unwrap_or_else(|| format!("job-{:x}", now.as_micros()));
     let created = rest.client().create_job(&id, &job).await;
-    created.map_err(|error| match CliError::from(error) {
+    let created = created.map_err(|error| match CliError::from(error) {
         CliError::Unknown(text) => {
             CliError::Unknown(format!("{text}\nhint: `fleetline job show {id}` shows whether it exists"))
         }
         error => error,
     })?;
-    say!("created job {id}");
+    let text = format!("created job {id}");
+    if schedule.wait && output::is_json() {
+        // The only JSON document is the finished job.
+        eprintln!("{text}");
+    } else {
+        say!("{}", text_or_json(&text, created.json()));
+    }
     if schedule.wait {
         return wait(rest, &id).await;
     }
@@ -245,7 +253,9 @@ async fn wait(rest: &mut Rest, id: &str) -> Result<(), CliError> {
         failures = 0;
         let failed = &job["deviceJobStatistics"]["failedCount"];
         if job["endTime"].is_string() && failed.is_u64() {
-            say!("{}", show::details(rest, &job).await);
+            if !output::print_json(&job) {
+                say!("{}", show::details(rest, &job).await);
+            }
             let has_succeeded = job["status"] == "completed" && *failed == 0;
             return has_succeeded
                 .then_some(())
@@ -267,7 +277,7 @@ async fn cancel(rest: &mut Rest, id: &str) -> Result<(), CliError> {
             show::summary(&job)
         )));
     }
-    say!("{}", show::summary(&job));
+    say!("{}", text_or_json(&show::summary(&job), &job));
     Ok(())
 }
 

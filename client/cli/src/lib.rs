@@ -154,7 +154,7 @@ pub async fn hub(context: &ContextArgs, command: HubCommand) -> Result<(), CliEr
     match command {
         HubCommand::Device(args) => device::run(context, args).await,
         HubCommand::ConnectionString(args) => {
-            say!("{}", device::connection_string(context, &args).await?);
+            say!("{}", output::single("connectionString", &device::connection_string(context, &args).await?));
             Ok(())
         }
         HubCommand::Functions(args) => functions::run(context, args).await,

@@ -8,7 +8,7 @@ use http::Method;
 use http::header::IF_NONE_MATCH;
 use serde_json::{Value, json};
 
-use crate::consumer_groups::GroupCommand;
+use crate::consumer_groups::{DeleteArgs, GroupCommand, ResetArgs};
 use crate::hub::HubArgs;
 use crate::rest::{Call, Rest};
 use crate::stream::{self, StreamCommand};
@@ -32,8 +32,15 @@ pub struct StreamArgs {
 enum Command {
     #[command(flatten)]
     Records(StreamCommand),
-    #[command(flatten)]
-    Groups(GroupCommand),
+    /// Lists, shows, resets and deletes consumer groups.
+    #[command(subcommand)]
+    Group(GroupCommand),
+    /// The same as `stream group reset`.
+    #[command(hide = true)]
+    ResetGroup(ResetArgs),
+    /// The same as `stream group delete`.
+    #[command(hide = true)]
+    DeleteGroup(DeleteArgs),
     #[command(flatten)]
     Manage(Manage),
 }
@@ -128,11 +135,20 @@ impl StreamArgs {
     /// # Errors
     /// The cause of the failure, with a hint.
     pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
+        let name = self.stream.as_deref();
         match self.command {
-            Command::Records(command) => stream::run(context, self.stream.as_deref(), command).await,
-            Command::Groups(command) => {
-                let mut rest = Rest::new(command.hub().find(context)?);
-                command.run(&mut rest, self.stream.as_deref()).await
+            Command::Records(command) => stream::run(context, name, command).await,
+            Command::Group(GroupCommand::List) => {
+                stream::run(context, name, StreamCommand::Groups { group: None }).await
+            }
+            Command::Group(GroupCommand::Show { group }) => {
+                stream::run(context, name, StreamCommand::Groups { group: Some(group) }).await
+            }
+            Command::Group(GroupCommand::Reset(args)) | Command::ResetGroup(args) => {
+                args.run(context, name).await
+            }
+            Command::Group(GroupCommand::Delete(args)) | Command::DeleteGroup(args) => {
+                args.run(context, name).await
             }
             Command::Manage(_) if self.stream.is_some() => Err(CliError::Usage(
                 "this command has no --stream: give the stream's name as its argument".to_owned(),

@@ -42,6 +42,16 @@ pub fn print_json(data: &impl Serialize) -> bool {
     is_json()
 }
 
+/// The text of a result, or its data as one line of JSON if the user has asked for that.
+pub fn text_or_json(text: &str, data: &Value) -> String {
+    if is_json() { data.to_string() } else { text.to_owned() }
+}
+
+/// A result that is a single value, or a JSON object with that value as `field` if the user has asked for JSON.
+pub(crate) fn single(field: &str, value: &str) -> String {
+    text_or_json(value, &json!({ field: value }))
+}
+
 /// Prints a line with its control characters escaped. A closed standard output is not an error.
 pub(crate) fn print(line: &str) {
     let converted = if FORMAT.get() == Some(&Format::Fields) { fields(line) } else { None };

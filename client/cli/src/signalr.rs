@@ -5,7 +5,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::{CliError, ContextArgs};
+use crate::{CliError, ContextArgs, output};
 
 /// Commands for SignalR hubs.
 #[derive(Args, Debug)]
@@ -28,7 +28,9 @@ Keep it secret: its access key allows sending to every client of every SignalR h
 
 pub(crate) fn run(context: &ContextArgs, args: &RealtimeArgs) -> Result<(), CliError> {
     match args.command {
-        RealtimeCommand::ConnectionString => say!("{}", connection_string(context)?),
+        RealtimeCommand::ConnectionString => {
+            say!("{}", output::single("connectionString", &connection_string(context)?))
+        }
     }
     Ok(())
 }

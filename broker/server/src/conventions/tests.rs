@@ -3,6 +3,94 @@
 use super::*;
 use crate::program;
 
+/// The commands without `--output` whose data is a file with a format of its own, such as PEM.
+const FILE_COMMANDS: &[&str] = &[
+    "ca-certificate",
+    "cluster key",
+    "cluster prepare",
+    "completions",
+    "device export",
+    "export",
+    "update keygen",
+];
+/// The commands without `--output` that print only progress, instructions, or a confirmation of their work. A command that
+/// prints a value which scripts need, such as an ID or a key, doesn't belong here.
+const MESSAGE_COMMANDS: &[&str] = &[
+    "client revoke",
+    "cluster context",
+    "cluster decommission",
+    "cluster drain",
+    "cluster evict",
+    "cluster init",
+    "cluster join",
+    "cluster maintenance",
+    "cluster replace",
+    "cluster resume",
+    "cluster rolling-restart",
+    "cluster shrink",
+    "cluster transfer-leader",
+    "cluster undrain",
+    "cluster unpin-leaders",
+    "config apply",
+    "config remove",
+    "context create",
+    "context delete",
+    "context use",
+    "dead-letter delete",
+    "dead-letter resend",
+    "demo",
+    "dev",
+    "device delete",
+    "device import",
+    "device modules delete",
+    "device simulate",
+    "endpoint delete",
+    "endpoint pause",
+    "endpoint replay",
+    "endpoint resume",
+    "endpoint set",
+    "endpoint skip",
+    "enroll delete",
+    "enroll delete-registration",
+    "enroll disable",
+    "enroll enable",
+    "enroll issuer",
+    "enroll rotate-key",
+    "functions delete",
+    "functions disable",
+    "functions enable",
+    "functions new",
+    "functions start",
+    "functions workers install",
+    "hub settings set",
+    "index add",
+    "index remove",
+    "mqtt client delete",
+    "mqtt import",
+    "mqtt publish",
+    "mqtt rule delete",
+    "mqtt rule set",
+    "mqtt session delete",
+    "mqtt session disconnect",
+    "ready",
+    "recover",
+    "restore",
+    "route delete",
+    "route import",
+    "route set",
+    "serve",
+    "stream create",
+    "stream delete",
+    "stream group delete",
+    "stream produce",
+    "stream update",
+    "update add",
+    "update import-tokens",
+    "update remove",
+    "update revoke-token",
+    "update sign",
+];
+
 /// All visible commands with their paths, and with their inherited arguments.
 fn all() -> Vec<(String, Command)> {
     let mut root = program();
@@ -36,11 +124,20 @@ fn every_command_follows_the_conventions() {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         require(!about.is_empty(), "it needs a description");
         let has_output = command.get_arguments().any(|argument| argument.get_id() == OUTPUT);
+        let prints_file = FILE_COMMANDS.contains(&path.as_str());
         let prints_data = ["list", "show", "status"].contains(&command.get_name())
             || ["Lists ", "Shows "].iter().any(|verb| about.starts_with(verb))
+            || (about.to_lowercase().contains("prints ") && !prints_file)
             || has_flag(&command, JSON);
         if !command.has_subcommands() && path != FILE_COMMAND {
             require(has_output || !prints_data, "it prints data, so it needs --json and --output");
+        }
+        if !command.is_subcommand_required_set() {
+            let is_exempt = prints_file || MESSAGE_COMMANDS.contains(&path.as_str());
+            require(
+                has_output != is_exempt,
+                "it needs either --output, or an entry in MESSAGE_COMMANDS or FILE_COMMANDS",
+            );
         }
         require(!has_output || has_flag(&command, JSON), "--output needs --json");
         for (verb, standard) in VERBS {
@@ -75,7 +172,8 @@ fn the_listed_commands_exist() {
     let paths: Vec<String> = all().into_iter().map(|(path, _)| path).collect();
     let grouped = GROUPS.iter().flat_map(|(_, names)| names.iter());
     let aliased = ALIASES.iter().map(|(path, _)| path);
-    for path in grouped.chain(aliased).chain(TEXT_COMMANDS).chain(JSON_COMMANDS) {
+    let formats = [TEXT_COMMANDS, JSON_COMMANDS, FILE_COMMANDS, MESSAGE_COMMANDS];
+    for path in grouped.chain(aliased).chain(formats.into_iter().flatten()) {
         assert!(paths.iter().any(|found| found == path), "{path}");
     }
 }
@@ -113,6 +211,8 @@ fn output_chooses_the_format() {
         ("mqtt sessions", false, None),
         ("mqtt sessions --json", false, Some(Format::Json)),
         ("mqtt sessions --output json", false, Some(Format::Json)),
+        ("functions invoke a f --output json", false, Some(Format::Json)),
+        ("job retry a --output table", false, None),
         ("route show a", false, None),
         ("route show a --output table", false, Some(Format::Fields)),
     ] {

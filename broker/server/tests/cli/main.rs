@@ -10,6 +10,7 @@ mod data_key;
 mod health;
 mod images;
 mod memory;
+mod output;
 mod target;
 
 use std::ffi::OsStr;

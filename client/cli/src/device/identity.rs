@@ -11,6 +11,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{ConnectionStringArgs, CreateArgs, ModulesCommand, UpdateArgs};
+use crate::output::text_or_json;
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs};
 
@@ -172,11 +173,11 @@ pub(super) async fn update(rest: &mut Rest, args: &UpdateArgs) -> Result<String,
         roll_key(&mut device, new_key()?)?;
     }
     let changed = rest.client().update_identity(&Identity::from(device)).await?.into_json();
-    if args.roll_key {
-        connect_by(rest, &changed)
-    } else {
-        Ok(format!("{} is {}", args.id, crate::query::cell(&changed["status"])))
-    }
+    let rotated = args.roll_key.then(|| connect_by(rest, &changed)).transpose()?;
+    let data = json!({ "deviceId": args.id, "status": changed["status"], "connectionString": rotated });
+    let text =
+        rotated.unwrap_or_else(|| format!("{} is {}", args.id, crate::query::cell(&changed["status"])));
+    Ok(text_or_json(&text, &data))
 }
 
 /// Rotates the keys. The primary key becomes the secondary key, so clients that use it stay connected.
@@ -219,9 +220,11 @@ pub(super) async fn modules(
             Ok(if json { format!("{modules:#}") } else { table(&modules) })
         }
         ModulesCommand::Create { module } => {
-            let module = Identity::new(Target::new(device, Some(module.as_str())), Authentication::Key(None));
-            let made = rest.client().create_identity(&module).await?;
-            connect_by(rest, made.json())
+            let new = Identity::new(Target::new(device, Some(module.as_str())), Authentication::Key(None));
+            let made = rest.client().create_identity(&new).await?;
+            let text = connect_by(rest, made.json())?;
+            let data = json!({ "deviceId": device, "moduleId": module, "connectionString": text });
+            Ok(text_or_json(&text, &data))
         }
         ModulesCommand::Delete { module } => delete(rest, device, Some(&module)).await,
     }

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::{Ack, InvokeArgs, SendArgs, json_argument};
 use crate::CliError;
+use crate::output::text_or_json;
 use crate::rest::Rest;
 use crate::user_files::unreadable;
 
@@ -29,7 +30,8 @@ pub(super) async fn send(rest: &mut Rest, args: &SendArgs) -> Result<String, Cli
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let target = Target::new(&args.id, args.module.as_deref());
     let id = rest.client().send_message(target, &message(args, now.as_millis() as u64)?).await?;
-    Ok(format!("message {} waits for {}", if id.is_empty() { "-" } else { &id }, args.id))
+    let text = format!("message {} waits for {}", if id.is_empty() { "-" } else { &id }, args.id);
+    Ok(text_or_json(&text, &serde_json::json!({ "deviceId": args.id, "messageId": id })))
 }
 
 fn message(args: &SendArgs, now_ms: u64) -> Result<Message, CliError> {

@@ -151,7 +151,7 @@ pub(super) async fn run(context: &ContextArgs, args: UpdateArgs) -> Result<(), C
                 Some(policy) => gateway_token(&mut connect()?, policy).await?,
                 None => target_token(&mut connect()?, device.as_deref().unwrap_or_default()).await?,
             };
-            say!("{token}");
+            say!("{}", crate::output::single("token", &token));
             Ok(())
         }
     }

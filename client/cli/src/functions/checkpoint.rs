@@ -37,6 +37,9 @@ pub(super) async fn run(rest: &mut Rest, args: MoveCheckpointArgs) -> Result<Str
     confirm(yes, &format!("The function {function} of {app} will skip or repeat records."))?;
     let call =
         Call::new(Method::PATCH, &["hub", "functions", &app, &function, "checkpoints"]).hub_waits(STOP_MAX);
-    let table = move_checkpoints(rest, call, to, partition).await?;
-    Ok(format!("{table}\n`fleetline functions enable {app} {function}` continues from there"))
+    let moved = move_checkpoints(rest, call, to, partition).await?;
+    if crate::output::is_json() {
+        return Ok(moved);
+    }
+    Ok(format!("{moved}\n`fleetline functions enable {app} {function}` continues from there"))
 }

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::{app_name, get, setting, text};
 use crate::CliError;
+use crate::output::text_or_json;
 use crate::rest::{Call, Rest};
 use crate::user_files::unreadable;
 
@@ -69,7 +70,7 @@ pub(super) async fn invoke(rest: &mut Rest, args: InvokeArgs) -> Result<String, 
         let (status, reply) = rest.answer(&call).await?;
         let body = String::from_utf8_lossy(&reply.body).into_owned();
         return if status.is_success() {
-            Ok(body)
+            Ok(text_or_json(&body, &json!({ "status": status.as_u16(), "body": body })))
         } else {
             Err(CliError::Failed(format!("{function} answered {status}: {body}")))
         };
@@ -78,7 +79,8 @@ pub(super) async fn invoke(rest: &mut Rest, args: InvokeArgs) -> Result<String, 
         let path = ["apps", &app, "runtime", "webhooks", "durabletask", "orchestrators", &function];
         let started =
             rest.call(with_key(Call::new(Method::POST, &path).bytes(content.into()))?).await?.json()?;
-        return Ok(format!("{function} has started the instance {}", text(&started["id"])));
+        let line = format!("{function} has started the instance {}", text(&started["id"]));
+        return Ok(text_or_json(&line, &json!({ "started": true, "instanceId": started["id"] })));
     }
     let event =
         json!({ "inputBase64": STANDARD.encode(content), "deviceId": device, "properties": properties });
@@ -87,7 +89,9 @@ pub(super) async fn invoke(rest: &mut Rest, args: InvokeArgs) -> Result<String, 
     match rest.answer(&call).await? {
         (StatusCode::OK, reply) => outcome(&function, &reply.json()?),
         // A node of release 0.3.0 doesn't wait.
-        (StatusCode::ACCEPTED, _) => Ok(format!("{function} has started")),
+        (StatusCode::ACCEPTED, _) => {
+            Ok(text_or_json(&format!("{function} has started"), &json!({ "started": true })))
+        }
         (status, reply) => Err(crate::rest::refused(&call, status, &reply.headers, &reply.body)),
     }
 }
@@ -139,8 +143,9 @@ fn outcome(function: &str, answer: &Value) -> Result<String, CliError> {
         let message = format!("{function} failed: {}\n{stack}", text(&answer["error"]));
         return Err(CliError::Failed(message.trim_end().to_owned()));
     }
-    Ok(match &answer["returned"] {
+    let line = match &answer["returned"] {
         Value::Null => format!("{function} succeeded"),
         returned => format!("{function} succeeded and returned {returned}"),
-    })
+    };
+    Ok(text_or_json(&line, &json!({ "succeeded": true, "returned": answer["returned"] })))
 }

@@ -173,6 +173,9 @@ async fn set_password(rest: &mut Rest, name: &str, given: Option<String>) -> Res
     let is_generated = given.is_none();
     let password = given.map_or_else(new_password, Ok)?;
     rest.call(call(Method::PATCH, name).json(&json!({ "password": password }))).await?;
+    if crate::output::print_json(&json!({ "name": name, "password": is_generated.then_some(&password) })) {
+        return Ok(());
+    }
     if is_generated {
         say!("password: {password}");
     } else {
@@ -245,6 +248,11 @@ async fn create(
         body["password"] = password.as_str().into();
     }
     rest.call(call(Method::PUT, name).json(&body)).await?;
+    let changes: Vec<String> = before.iter().flat_map(|before| client.changes_from(before)).collect();
+    let data = json!({ "name": name, "password": generated, "client": client, "changes": changes });
+    if crate::output::print_json(&data) {
+        return Ok(());
+    }
     if let Some(password) = generated {
         say!("password: {password}");
         let port = hub.mqtt_port(folder).unwrap_or(MQTT_PORT);
@@ -265,7 +273,7 @@ async fn create(
             say!("{name} may never {verb} {}", list(filters));
         }
     }
-    for change in before.iter().flat_map(|before| client.changes_from(before)) {
+    for change in changes {
         say!("{name} {}", escape::line(&change));
     }
     Ok(())
