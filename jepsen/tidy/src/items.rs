@@ -30,19 +30,28 @@ impl Above {
     }
 }
 
-/// Public constants of a source text whose value is a number; those that nobody should use are left out.
-pub(crate) fn numbers(text: &str) -> impl Iterator<Item = Number> {
+/// The public constants of a source text, except for deprecated constants.
+///
+/// A value that is not a decimal integer is an error, so that no table can lack a row.
+pub(crate) fn numbers(text: &str) -> Result<Vec<Number>, String> {
     let mut above = Above::default();
-    text.lines().filter_map(move |line| {
+    let mut found = Vec::new();
+    for line in text.lines().map(str::trim) {
         if above.take(line) {
-            return None;
+            continue;
         }
         let Above { meaning, attributes } = std::mem::take(&mut above);
-        let value = line.strip_prefix("pub const ")?.split_once(" = ")?.1.trim_end_matches(';');
-        let value = value.replace('_', "").parse::<i64>().ok()?;
-        let number = Number { meaning: meaning.join(" "), value: grouped(value) };
-        (!attributes.contains("deprecated")).then_some(number)
-    })
+        let is_constant = line.starts_with("pub const ") && !line.starts_with("pub const fn ");
+        if !is_constant || attributes.contains("deprecated") {
+            continue;
+        }
+        let value = line
+            .split_once(" = ")
+            .and_then(|(_, value)| value.strip_suffix(';')?.replace('_', "").parse::<i64>().ok())
+            .ok_or_else(|| format!("`{line}`: write the value as a decimal integer on the same line"))?;
+        found.push(Number { meaning: meaning.join(" "), value: grouped(value) });
+    }
+    Ok(found)
 }
 
 /// `262144` as `262,144`.
@@ -66,8 +75,9 @@ mod tests {
     fn constants() {
         let text = "/// Most,\n/// in bytes.\npub const A: usize = 262_144;\nconst B: u8 = 1;\n\
             /// Old.\n#[deprecated(note = \"x\")]\npub const C: u8 = 2;\npub const D: i64 = -4_096;\n\
-            pub const E: &str = \"5\";\n";
-        let found: Vec<_> = numbers(text).map(|number| (number.meaning, number.value)).collect();
+            pub const fn e() {}\n";
+        let found: Vec<_> =
+            numbers(text).unwrap().into_iter().map(|number| (number.meaning, number.value)).collect();
         let of = |meaning: &str, value: &str| (meaning.to_owned(), value.to_owned());
         assert_eq!(found, [of("Most, in bytes.", "262,144"), of("", "−4,096")]);
     }

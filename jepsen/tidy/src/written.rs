@@ -146,7 +146,7 @@ fn part(asked: &str, sources: &Sources) -> Result<String, String> {
         ["setting", name] => fleetline_settings::find(name)
             .map(setting)
             .ok_or_else(|| format!("there is no hub setting {name}")),
-        ["numbers", file] => Ok(numbers(source(file, sources)?)),
+        ["numbers", file] => numbers(source(file, sources)?),
         _ => Err(format!("{asked:?} is nothing that can be written")),
     }
 }
@@ -233,9 +233,9 @@ fn hub_file() -> Result<String, String> {
     Ok(out)
 }
 
-fn numbers(text: &str) -> String {
+fn numbers(text: &str) -> Result<String, String> {
     let row = |number: items::Number| vec![number.meaning, number.value];
-    table(&["what", "limit"], items::numbers(text).map(row))
+    Ok(table(&["what", "limit"], items::numbers(text)?.into_iter().map(row)))
 }
 
 #[cfg(test)]
@@ -266,6 +266,17 @@ mod tests {
             assert_eq!(check("d.md", &text, &sources("")).len(), 1, "{mark}");
         }
         assert_eq!(check("d.md", &format!("{BEGIN}options -->\n"), &[]).len(), 1, "no end");
+    }
+
+    #[test]
+    fn a_constant_that_cannot_be_read_is_a_problem() {
+        let page = format!("{BEGIN}numbers b/limits.rs -->\n{END}\n");
+        for rest in
+            ["usize = 4 << 20;", "usize = B;", "usize =\n    4;", "usize = 4\n    * B;", "&str = \"5\";"]
+        {
+            let problem = render("d.md", &page, &sources(&format!("pub const A: {rest}\n"))).unwrap_err();
+            assert!(problem.message.contains("pub const A"), "{problem}");
+        }
     }
 
     #[test]

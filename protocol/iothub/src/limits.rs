@@ -31,9 +31,9 @@ pub const MESSAGE_ID_CHARS_MAX: usize = 128;
 pub const PROPERTIES_MAX: usize = 100;
 /// Characters of a device's `statusReason`.
 pub const STATUS_REASON_CHARS_MAX: usize = 128;
-/// Bytes of the piece of a `devices.txt` that is imported at a time. This is also the longest line.
-pub const IMPORT_PIECE_BYTES_MAX: usize = 4 << 20;
-/// Lines of such a piece.
+/// Bytes of a `devices.txt` that are imported at a time; ours. This is also the longest line.
+pub const IMPORT_PIECE_BYTES_MAX: usize = 4_194_304;
+/// Lines of a `devices.txt` that are imported at a time; ours.
 pub const IMPORT_PIECE_LINES_MAX: usize = 10_000;
 
 /// Bytes of a method's payload, each way.
