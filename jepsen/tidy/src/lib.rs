@@ -11,7 +11,7 @@
 //! - [`impl_spread`]: the methods of a type are in few files.
 //! - [`links`]: relative links in documents lead somewhere.
 //! - [`written`]: tables of the manual are those of the source; `main.rs` writes them.
-//! - [`word_budget`]: the guides of the manual stay short.
+//! - [`word_budget`]: the guides of the manual and the releases in the changelog stay short.
 //! - [`code_map`]: every crate is in the code map.
 //! - [`citations`]: what a comment cites can be read.
 //! - [`error_codes`]: every error code that the broker uses has a description.

@@ -86,6 +86,13 @@ fn the_manual_is_within_its_word_budget() {
     assert_tidy(word_budget::check(&read(".md", 40), word_budget::WORDS_MAX));
 }
 
+#[test]
+fn each_release_in_the_changelog_is_within_its_word_budget() {
+    let path = "CHANGELOG.md";
+    let text = std::fs::read_to_string(tree::root().join(path)).unwrap();
+    assert_tidy(word_budget::check_changelog(path, &text, word_budget::RELEASE_WORDS_MAX));
+}
+
 /// Documents use standard terms. The generated pages bring in the help texts, options and metrics.
 #[test]
 fn standard_terms() {
