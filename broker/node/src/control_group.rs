@@ -157,7 +157,7 @@ impl Control {
         self.publisher.upgrade().ok_or_else(|| "the control group has stopped".to_owned())
     }
 
-    /// The control state as this node has applied it. Its credential settings can be newer.
+    /// The control state as this node has applied it. Its credential settings and its feature level can be newer.
     pub(crate) fn view(&self) -> Arc<ControlState> {
         self.view.borrow().clone()
     }

@@ -2,18 +2,22 @@
 //!
 //! The control group's state machine publishes each state that it has applied. A node that the log doesn't reach can also get
 //! newer credential settings from a peer (`settings_lease`). They replace its own until the log has caught up, and are never
-//! stored.
+//! stored. The same holds for a higher feature level, without which the node would neither copy waiting MQTT messages nor raise
+//! alarms.
 //!
 //! Invariant: the credential settings of the view are those of one committed log index, and that index never decreases.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use fleetline_cluster::{ControlState, HubSetting};
 use fleetline_settings::definitions::{
     access, alarm_rules, app_sign_in, authorities, fleet, mqtt, mqtt_anonymous, mqtt_auth_service,
     mqtt_groups, oidc, policies, signalr,
 };
+use fleetline_types::FEATURE_LEVEL;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -62,12 +66,14 @@ pub(crate) struct ControlView {
     state: watch::Sender<Arc<ControlState>>,
     /// The log index of the published credential settings. The lock orders all changes of `state`.
     index: Mutex<u64>,
+    /// The highest feature level that a peer has reported ahead of the log. Used only under the lock of `index`.
+    learned_level: AtomicU32,
 }
 
 impl ControlView {
     pub(crate) fn new() -> (Arc<ControlView>, watch::Receiver<Arc<ControlState>>) {
         let (state, receiver) = watch::channel(Arc::default());
-        (Arc::new(ControlView { state, index: Mutex::new(0) }), receiver)
+        (Arc::new(ControlView { state, index: Mutex::new(0), learned_level: AtomicU32::new(0) }), receiver)
     }
 
     /// Publishes the state that this node has applied up to `index`.
@@ -91,6 +97,16 @@ impl ControlView {
         }
     }
 
+    /// Publishes the cluster's feature level as a peer knows it, if that is higher and this release supports it.
+    pub(crate) fn learn_level(&self, level: u32) {
+        let _ordered = self.index.lock();
+        let state = self.state.borrow().clone();
+        if level > state.settings.feature_level && level <= FEATURE_LEVEL {
+            self.learned_level.store(level, Ordering::Relaxed);
+            self.replace(&state);
+        }
+    }
+
     pub(crate) fn credentials(&self) -> CredentialSettings {
         let index = self.index.lock();
         CredentialSettings { index: *index, settings: self.credential_settings() }
@@ -103,10 +119,15 @@ impl ControlView {
     }
 
     fn replace(&self, next: &ControlState) {
+        let mut next = Cow::Borrowed(next);
+        let level = self.learned_level.load(Ordering::Relaxed);
+        if next.settings.feature_level < level {
+            next.to_mut().settings.feature_level = level;
+        }
         self.state.send_if_modified(|seen| {
             let changed = **seen != *next;
             if changed {
-                *seen = Arc::new(next.clone());
+                *seen = Arc::new(next.into_owned());
             }
             changed
         });
@@ -147,6 +168,16 @@ mod tests {
         view.publish(10, &state(&[("policies", 4), ("limits", 2)]));
         let latest = CredentialSettings { index: 10, settings: state(&[("policies", 4)]).hub };
         assert_eq!(view.credentials(), latest);
+    }
+
+    #[test]
+    fn a_learned_feature_level_never_falls_and_is_supported() {
+        let (view, seen) = ControlView::new();
+        for level in [FEATURE_LEVEL, FEATURE_LEVEL + 1, 0] {
+            view.learn_level(level);
+            view.publish(5, &state(&[]));
+            assert_eq!(seen.borrow().settings.feature_level, FEATURE_LEVEL);
+        }
     }
 
     #[test]

@@ -313,7 +313,9 @@ impl SettingsLease {
         } else {
             self.call(node, peer_operation::RENEW_LEASE, request).await?
         };
-        let (voters, newest) = Renewed::decode(answer).map_err(|error| error.to_string())?.read(known)?;
+        let answer = Renewed::decode(answer).map_err(|error| error.to_string())?;
+        view.learn_level(answer.level);
+        let (voters, newest) = answer.read(known)?;
         view.learn(newest);
         Ok(voters)
     }
@@ -329,7 +331,8 @@ impl SettingsLease {
             witness.grant(from, request.index, self.origin.elapsed());
             witness.voters.clone()
         });
-        let answer = request.answer(&voters, self.control.publisher()?.credentials())?;
+        let mut answer = request.answer(&voters, self.control.publisher()?.credentials())?;
+        answer.level = self.control.view().settings.feature_level;
         Ok(answer.encode_to_vec().into())
     }
 

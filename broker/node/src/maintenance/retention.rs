@@ -340,25 +340,45 @@ mod tests {
     use fleetline_raft_driver::PeerService;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
     use fleetline_types::streams::StreamRetention;
-    use fleetline_types::{NodeId, ProducerId, TimestampMs};
+    use fleetline_types::{FEATURE_LEVEL, NodeId, ProducerId, TimestampMs};
     use tokio::time::sleep;
 
     use super::*;
     use crate::control_view::CredentialSettings;
+    use crate::peer_operation;
     use crate::replicas::test_kit::{PARTITION, driver_of, start};
 
     const STEP: Duration = Duration::from_millis(50);
+
+    fn add(id: u64, feature_level: u32) -> ControlCommand {
+        ControlCommand::AddNode {
+            disk_id: format!("disk-{id}"),
+            client_address: format!("c{id}"),
+            peer_address: format!("n{id}"),
+            zone: String::new(),
+            feature_level,
+        }
+    }
 
     fn keep(bytes: u64) -> ControlCommand {
         ControlCommand::SetRetention { time_ms: 86_400_000, bytes }
     }
 
-    /// Answers each call as a poll of the retention.
+    /// Answers renewals of the lease, and polls of the retention.
     struct Voter(Arc<SettingsLease>);
 
     #[async_trait]
     impl PeerService for Voter {
-        async fn on_call(&self, _: NodeId, _: GroupId, _: u32, _: Bytes) -> Result<Bytes, String> {
+        async fn on_call(
+            &self,
+            from: NodeId,
+            _: GroupId,
+            operation: u32,
+            body: Bytes,
+        ) -> Result<Bytes, String> {
+            if operation == peer_operation::RENEW_LEASE {
+                return self.0.on_renew(from, body);
+            }
             Ok(self.0.on_retention_poll())
         }
     }
@@ -376,19 +396,12 @@ mod tests {
             authority_pem: String::new(),
             authority_key_pem: String::new(),
         };
-        let add = |id: u64| ControlCommand::AddNode {
-            disk_id: format!("disk-{id}"),
-            client_address: format!("c{id}"),
-            peer_address: format!("n{id}"),
-            zone: String::new(),
-            feature_level: 1,
-        };
         let place = ControlCommand::SetPlacement {
             partition: PARTITION,
             replicas: vec![NodeId(2)],
             expected_epoch: 0,
         };
-        for command in [bootstrap, add(1), add(2), place, keep(1 << 20)] {
+        for command in [bootstrap, add(1, 1), add(2, 1), place, keep(1 << 20)] {
             leader.propose(&command).await.unwrap();
         }
         group.add_learner(NodeId(2)).await.unwrap();
@@ -469,6 +482,32 @@ mod tests {
         leader.propose(&keep(1 << 20)).await.unwrap();
         let mut round = Round::begin(&control, &lease, true).await;
         assert!(round.confirmed_trim(&partition).await.unwrap().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_takes_no_control_entries_learns_the_feature_level() {
+        for renews in [false, true] {
+            let network = MemNetwork::new(MemOptions::default());
+            let [(first, leader), (hosting, control)] = two_nodes(&network).await;
+            let voter = Voter(SettingsLease::new(driver_of(&first), leader.clone()));
+            driver_of(&first).set_service(Arc::new(voter));
+            for id in [1, 2] {
+                leader.propose(&add(id, FEATURE_LEVEL)).await.unwrap();
+            }
+            control.watch().wait_for(|state| state.level_known_by_all() == FEATURE_LEVEL).await.unwrap();
+            // A node that only misses entries still has its view.
+            let _view = control.publisher().unwrap();
+            driver_of(&hosting).stop_group(GroupId::CONTROL).await;
+            leader.propose(&ControlCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }).await.unwrap();
+
+            let lease = SettingsLease::new(driver_of(&hosting), control.clone());
+            if renews {
+                timeout(ROUND_INTERVAL, lease.run()).await.unwrap_err();
+            } else {
+                assert!(Round::begin(&control, &lease, false).await.settings().is_some());
+            }
+            assert_eq!(control.view().settings.feature_level, FEATURE_LEVEL);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -36,6 +36,9 @@ pub(super) struct Renewed {
     /// All credential settings, if `index` is higher than that of the request.
     #[prost(message, repeated, tag = "3")]
     settings: Vec<Setting>,
+    /// The cluster's feature level.
+    #[prost(uint32, tag = "4")]
+    pub(super) level: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -83,7 +86,7 @@ impl Renew {
 
     /// The answer of a node that has the settings `known`.
     pub(super) fn answer(&self, voters: &Nodes, known: CredentialSettings) -> Result<Renewed, String> {
-        let mut answer = Renewed { voters: to_numbers(voters), index: known.index, settings: Vec::new() };
+        let mut answer = Renewed { voters: to_numbers(voters), index: known.index, ..Renewed::default() };
         if known.index > self.index {
             for (name, HubSetting { version, value }) in known.settings {
                 let value = (self.versions.get(&name) != Some(&version)).then_some(value);

@@ -59,6 +59,9 @@ struct RetentionReport {
     /// The encoded catalog of named streams.
     #[prost(bytes = "bytes", tag = "6")]
     streams: Bytes,
+    /// The cluster's feature level, which decides whether waiting MQTT messages are copied before a trim.
+    #[prost(uint32, tag = "7")]
+    level: u32,
 }
 
 /// The newest of the reported settings, if a majority of the voters has no later entry.
@@ -98,7 +101,11 @@ impl SettingsLease {
         } else {
             self.call(node, peer_operation::RETENTION, Bytes::new()).await.ok()?
         };
-        Some((node, RetentionReport::decode(answer).ok()?))
+        let report = RetentionReport::decode(answer).ok()?;
+        if let Ok(view) = self.control.publisher() {
+            view.learn_level(report.level);
+        }
+        Some((node, report))
     }
 
     /// Answers the poll.
@@ -117,6 +124,7 @@ impl SettingsLease {
             time_ms: u64::try_from(hub.time.as_millis()).unwrap_or(u64::MAX),
             bytes: hub.bytes,
             streams: StreamCatalog::encode(&streams).into(),
+            level: self.control.view().settings.feature_level,
         };
         report.encode_to_vec().into()
     }
