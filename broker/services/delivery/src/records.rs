@@ -22,7 +22,7 @@ pub(crate) fn messages_of<'a>(
 ) -> Box<dyn Iterator<Item = Message> + Send + 'a> {
     Box::new(page.records().map(move |mut record| {
         if hides_secrets {
-            twin_secrets::hide_in_json(&mut record.view.body);
+            twin_secrets::hide_in_body(&mut record.view.body);
         }
         Message {
             origin: origin.clone(),

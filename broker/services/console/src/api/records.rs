@@ -90,7 +90,7 @@ pub(super) fn partition(console: &Console, number: u64) -> Result<PartitionId, R
 pub(super) fn contains(record: &RecordView, text: &[u8], sees_secrets: bool) -> bool {
     let mut body = record.body.clone();
     if !sees_secrets && !text.is_empty() {
-        twin_secrets::hide_in_json(&mut body);
+        twin_secrets::hide_in_body(&mut body);
     }
     let has = |bytes: &[u8]| bytes.windows(text.len()).any(|part| part == text);
     text.is_empty()

@@ -179,6 +179,19 @@ async fn a_search_does_not_find_hidden_secrets() {
 }
 
 #[tokio::test]
+async fn a_search_finds_plain_text_beside_a_hidden_secret() {
+    let world = World::new();
+    let body = "download failed: https://hub.example/updates/7/pump?sig=hunter2";
+    world.store(PartitionId(0), &[("pump", body.as_bytes())]);
+    world.hub.set(|settings| {
+        settings.policies.get_mut("service").unwrap().actions = vec!["events/read".to_owned()];
+    });
+    for (text, count) in [("failed", 1), ("hunter", 0)] {
+        assert_eq!(newest(&world, &format!("q={text}")).await.len(), count, "{text}");
+    }
+}
+
+#[tokio::test]
 async fn the_original_text_reveals_no_hidden_secret() {
     let world = World::new();
     let body = r#"{"registry\u0043redentials":{"acr":{"username":"anna","password":"hunter2"}}}"#;

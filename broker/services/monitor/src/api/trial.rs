@@ -180,7 +180,7 @@ impl Trial<'_> {
             for sent in &mut sent {
                 if self.hides_secrets {
                     // A device can repeat a secret of its twin, such as the URL of a failed download.
-                    twin_secrets::hide_in_json(&mut sent.message.record.body);
+                    twin_secrets::hide_in_body(&mut sent.message.record.body);
                 }
                 advance(&mut evaluator, sent.message.enqueued.0);
                 evaluator.on_message(sent.device(), &sent.message);
