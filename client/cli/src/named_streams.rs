@@ -8,7 +8,7 @@ use http::Method;
 use http::header::IF_NONE_MATCH;
 use serde_json::{Value, json};
 
-use crate::consumer_groups::{DeleteArgs, GroupCommand, ResetArgs};
+use crate::consumer_groups::GroupCommand;
 use crate::hub::HubArgs;
 use crate::rest::{Call, Rest};
 use crate::stream::{self, StreamCommand};
@@ -35,12 +35,6 @@ enum Command {
     /// Lists, shows, resets and deletes consumer groups.
     #[command(subcommand)]
     Group(GroupCommand),
-    /// The same as `stream group reset`.
-    #[command(hide = true)]
-    ResetGroup(ResetArgs),
-    /// The same as `stream group delete`.
-    #[command(hide = true)]
-    DeleteGroup(DeleteArgs),
     #[command(flatten)]
     Manage(Manage),
 }
@@ -144,12 +138,8 @@ impl StreamArgs {
             Command::Group(GroupCommand::Show { group }) => {
                 stream::run(context, name, StreamCommand::Groups { group: Some(group) }).await
             }
-            Command::Group(GroupCommand::Reset(args)) | Command::ResetGroup(args) => {
-                args.run(context, name).await
-            }
-            Command::Group(GroupCommand::Delete(args)) | Command::DeleteGroup(args) => {
-                args.run(context, name).await
-            }
+            Command::Group(GroupCommand::Reset(args)) => args.run(context, name).await,
+            Command::Group(GroupCommand::Delete(args)) => args.run(context, name).await,
             Command::Manage(_) if self.stream.is_some() => Err(CliError::Usage(
                 "this command has no --stream: give the stream's name as its argument".to_owned(),
             )),

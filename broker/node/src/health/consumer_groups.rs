@@ -37,7 +37,7 @@ fn finding(node: NodeId, stream: Option<&str>, used: usize, limit: usize) -> Opt
         format!("{name} has {used} of at most {limit} consumer groups; at the limit, new groups are refused");
     let todo = format!(
         "list the groups with `fleetline stream groups{flag}`, and delete unused groups with `fleetline stream \
-         delete-group{flag} GROUP`; the setting `group-expiry` deletes them automatically"
+         group delete{flag} GROUP`; the setting `group-expiry` deletes them automatically"
     );
     let subject = stream.unwrap_or_default().to_owned();
     let issue = Finding::new("consumer-group-limit", State::Degraded, what, todo);

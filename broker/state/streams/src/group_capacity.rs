@@ -26,7 +26,7 @@ pub(crate) fn share_room(level: u32, one: &str, other: &str) -> bool {
 pub fn no_room_for(group: &str, limit: usize) -> StreamError {
     let text = format!(
         "a partition keeps the checkpoints of at most {limit} consumer groups: delete unused groups with `fleetline stream \
-         delete-group`"
+         group delete`"
     );
     if is_of_hub(group) { StreamError::Limit(text) } else { StreamError::Invalid(text) }
 }

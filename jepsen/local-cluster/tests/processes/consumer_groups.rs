@@ -43,13 +43,13 @@ fn a_group_continues_after_its_printed_records_until_it_is_reset_or_deleted() {
     let mut running = member(Stdio::piped());
     let mut lines = BufReader::new(running.stdout.take().unwrap()).lines();
     lines.next().unwrap().unwrap();
-    let refused = on_jobs(&cluster, "delete-group workers --yes").unwrap_err().to_string();
+    let refused = on_jobs(&cluster, "group delete workers --yes").unwrap_err().to_string();
     kill_process(Pid::from_child(&running), Signal::TERM).unwrap();
     assert!(running.wait().unwrap().success() && refused.contains("has members"), "{refused}");
 
-    on_jobs(&cluster, "reset-group workers --to offset:50 --partition 0 --yes").unwrap();
+    on_jobs(&cluster, "group reset workers --to offset:50 --partition 0 --yes").unwrap();
     assert_eq!(consume(&cluster, 1), [50]);
-    on_jobs(&cluster, "delete-group workers --yes").unwrap();
+    on_jobs(&cluster, "group delete workers --yes").unwrap();
     assert_eq!(on_jobs(&cluster, "groups").unwrap(), "");
     assert_eq!(consume(&cluster, 1), [0]);
 
