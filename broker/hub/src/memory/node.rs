@@ -42,6 +42,7 @@ pub struct MemoryNode {
     /// The same settings in their parsed form.
     stale_parsed: Mutex<Option<Arc<HubSettings>>>,
     lease: Mutex<LeaseState>,
+    is_refresh_failing: Mutex<bool>,
     pool: MemoryPool,
     this: Weak<MemoryNode>,
 }
@@ -61,6 +62,7 @@ impl MemoryNode {
             stale_settings: Mutex::default(),
             stale_parsed: Mutex::default(),
             lease: Mutex::new(LeaseState::Held),
+            is_refresh_failing: Mutex::new(false),
             pool: MemoryPool::default(),
             this: this.clone(),
         })
@@ -78,6 +80,11 @@ impl MemoryNode {
     /// Sets the state of the lease. An expired lease is renewed on request, with the current settings. A lost lease is not.
     pub fn set_lease(&self, state: LeaseState) {
         *self.lease.lock() = state;
+    }
+
+    /// Sets whether [`Cluster::refresh_settings`] fails, as on a node that the control log doesn't reach.
+    pub fn set_refresh_failing(&self, is_failing: bool) {
+        *self.is_refresh_failing.lock() = is_failing;
     }
 
     fn this(&self) -> Arc<MemoryNode> {
@@ -493,6 +500,9 @@ impl Cluster for MemoryNode {
     }
 
     async fn refresh_settings(&self) -> Result<(), HubError> {
+        if *self.is_refresh_failing.lock() {
+            return Err(HubError::Unavailable("the control group".to_owned()));
+        }
         self.sync_settings().await
     }
 

@@ -23,7 +23,7 @@ use fleetline_topics::message::{ONCE, Outgoing};
 use fleetline_topics::names::{InvalidTopic, check_topic};
 use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::backlog::forecast::run_forecasts;
 use crate::backlog::keep;
@@ -206,15 +206,34 @@ impl Topics {
     }
 
     /// Whether a session or a shared subscription may wait for a record before `end` in a device partition. If not, the leader
-    /// trims without [`Topics::before_telemetry_trim`]. This doesn't ask any topic partition.
+    /// trims without [`Topics::before_telemetry_trim`]. Only the device partition is asked, because this node may have
+    /// missed the creation of the topic partitions.
     pub async fn may_telemetry_wait(&self, partition: PartitionId, end: Offset) -> bool {
-        let Some(broker) = self.opened() else { return false };
-        telemetry::may_wait(&broker.backlogs, partition, end).await
+        telemetry::may_wait(&*self.devices, partition, end).await
+    }
+
+    /// Whether this node knows no topic partitions, and can't confirm that the hub has none.
+    async fn may_have_missed_partitions(&self) -> bool {
+        self.opened().is_none()
+            && !matches!(
+                timeout(telemetry::REFRESH_TIMEOUT, self.cluster.refresh_settings()).await,
+                Ok(Ok(()))
+            )
     }
 
     /// [`Topics::before_trim`] for device partitions, whose trims wait only for a limited time. Call it in each round of
     /// retention, with all trims that wait, even if there are none.
     pub async fn before_telemetry_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
+        if !due.is_empty() && self.may_have_missed_partitions().await {
+            // The limited time doesn't start, because this node can't even try to copy.
+            for (partition, _) in due {
+                self.backlog_outages.failed(
+                    partition,
+                    "its leader must first catch up with the control group, however long that takes",
+                );
+            }
+            return Vec::new();
+        }
         let deadlines = self.waiting_trims.deadlines(due);
         let Some(first) = deadlines.iter().min().copied() else { return Vec::new() };
         let copying = async {

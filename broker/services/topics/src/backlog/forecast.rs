@@ -66,7 +66,7 @@ pub(super) async fn ends_of_logs(backlogs: &Backlogs) -> BTreeMap<PartitionId, u
         if !backlogs.are_enabled() || leading_term(&*backlogs.devices, partition).is_none() {
             continue;
         }
-        if partition.is_of_devices() && !may_wait(backlogs, partition, Offset(u64::MAX)).await {
+        if partition.is_of_devices() && !may_wait(&*backlogs.devices, partition, Offset(u64::MAX)).await {
             continue;
         }
         match end_of_log(backlogs, partition).await {

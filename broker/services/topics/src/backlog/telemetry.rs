@@ -10,15 +10,16 @@
 //! | `keep` finds no subscriber | It is deleted. |
 //!
 //! Invariant: a trim of a device partition waits at most [`WAIT_MAX`] and one more attempt. `missed` reports the sessions that
-//! this leaves without copies.
+//! this leaves without copies. On a node that has missed the creation of the topic partitions, that time starts only when it has
+//! caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use fleetline_hub::devices::hub::AskError;
+use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::stream::{HubError, ReadFrom};
-use fleetline_types::{Offset, PartitionId};
+use fleetline_types::{Feature, Offset, PartitionId};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -34,6 +35,8 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
 pub(crate) const FORCED_COPY_TIME: Duration = Duration::from_secs(180);
 /// An attempt gets at least this long.
 pub(crate) const ATTEMPT_MIN: Duration = Duration::from_secs(30);
+/// How long a node that knows no topic partitions waits for the control group in one round.
+pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A partition stays watched for this long after a subscription, which may not be stored yet.
 pub(super) const WATCHED_MIN_MS: u64 = 600_000;
 /// Subscriptions within this time share one write.
@@ -72,12 +75,12 @@ async fn record_subscription(backlogs: &Backlogs, partition: PartitionId) -> Res
 }
 
 /// Whether a record before `end` may wait for somebody. On the partition's leader, this is one local read.
-pub(crate) async fn may_wait(backlogs: &Backlogs, partition: PartitionId, end: Offset) -> bool {
-    if !backlogs.are_enabled() {
+pub(crate) async fn may_wait(devices: &dyn DeviceHub, partition: PartitionId, end: Offset) -> bool {
+    if devices.feature_level() < Feature::MqttBacklogs.level() {
         return false;
     }
     // The document precedes its subscriber's records in the log. So a replica that has those records also has the document.
-    match CHECKED.get_unconfirmed(&*backlogs.devices, partition, "").await {
+    match CHECKED.get_unconfirmed(devices, partition, "").await {
         Ok(found) => found.value.is_some_and(|checked| checked.to < end.0),
         Err(_) => true,
     }

@@ -701,3 +701,28 @@ async fn a_hub_before_backlogs_trims_without_the_lease() {
     world.publish("orders", 1);
     world.keep(world.due()).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_missed_the_topic_partitions_keeps_waiting_telemetry() {
+    let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+    hub.raise_level(FEATURE_LEVEL);
+    let node = hub.node(1);
+    node.fall_behind();
+    node.set_refresh_failing(true);
+    hub.put(PARTITIONS_SETTING, "1".to_owned());
+    let world = World::on(hub.clone());
+    let behind =
+        World { topics: Topics::new(node.clone(), Connections::new(1), TopicsOptions::default()), hub };
+    world.send_telemetry(b"1", 5);
+    assert!(behind.trim_telemetry(1).await, "nobody has subscribed");
+
+    world.broker().keep_telemetry_for(&[TELEMETRY]).await;
+    world.put("a", &telemetry_session(1)).await;
+    assert!(!behind.trim_telemetry(4).await);
+    tokio::time::sleep(2 * WAIT_MAX).await;
+    assert!(!behind.trim_telemetry(4).await);
+
+    node.set_refresh_failing(false);
+    assert!(behind.trim_telemetry(4).await);
+    assert_eq!(world.broker().backlogs.usage(OF_DEVICES).await.unwrap().messages, 3);
+}
