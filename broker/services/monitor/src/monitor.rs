@@ -11,7 +11,7 @@
 //!    confirmed. Messages with earlier times are before that entry, however slowly they were committed.
 //! 4. Between the calls of its driver, the monitor has no unstored change of an incident.
 //! 5. A page is evaluated only if the settings lease confirms the rules after its read. So a rule sees every message that is sent
-//!    after the rule was stored. Without the lease, the monitor only answers requests.
+//!    after the rule was stored. Without the lease, the monitor answers requests and keeps its position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -89,6 +89,8 @@ pub(crate) struct Status {
     pub(crate) active_by_rule: BTreeMap<String, u64>,
     pub(crate) incidents: usize,
     pub(crate) lag: Duration,
+    /// Whether the lag is that of records that wait for the settings lease.
+    pub(crate) awaits_lease: bool,
     pub(crate) shortage: Option<&'static str>,
 }
 
@@ -120,6 +122,8 @@ pub(crate) struct Monitor {
     reload_at: Instant,
     /// Since when reads haven't reached the end of the log, and the time of the last batch.
     behind: Option<(Instant, TimestampMs)>,
+    /// The time of the first record that waits for the settings lease.
+    first_waiting: Option<TimestampMs>,
     confirmed: Option<ConfirmedEnd>,
     /// The clock when the monitor has last finished its work.
     worked_ms: u64,
@@ -195,6 +199,7 @@ impl Monitor {
             // The partitions of a node drift apart.
             reload_at: Instant::now() + RELOAD_INTERVAL + Duration::from_secs(u64::from(partition.0 % 64)),
             behind: None,
+            first_waiting: None,
             confirmed: None,
             worked_ms: clock_ms,
             pace: handover.pace,
@@ -277,9 +282,7 @@ impl Monitor {
     pub(crate) async fn work(&mut self) -> Result<(), AskError> {
         self.update_limits();
         if self.devices.settings_lease() == LeaseState::Lost {
-            // A monitor that is behind doesn't pause.
-            self.behind = None;
-            return Ok(());
+            return self.hold_position().await;
         }
         let clock_ms = self.devices.now_ms();
         let is_racing = self.pace.is_racing(Instant::now(), clock_ms);
@@ -303,10 +306,12 @@ impl Monitor {
             self.confirmed = Some(ConfirmedEnd { end, until_ms, is_complete });
         }
         let page = self.read(self.next).await?;
-        if !are_confirmed(&*self.devices).await
-            || self.cluster.setting(ALARM_RULES.name).version != self.setting_version
-        {
-            // The page is read again, by the next monitor if the rules have changed.
+        if !are_confirmed(&*self.devices).await {
+            return self.hold_position().await;
+        }
+        self.first_waiting = None;
+        if self.cluster.setting(ALARM_RULES.name).version != self.setting_version {
+            // The next monitor reads the page again.
             return Ok(());
         }
         self.evaluate(&page).await?;
@@ -334,6 +339,21 @@ impl Monitor {
         Ok(())
     }
 
+    /// Replaces the work while the settings lease doesn't confirm the rules.
+    async fn hold_position(&mut self) -> Result<(), AskError> {
+        // A monitor that is behind doesn't pause.
+        self.behind = None;
+        if self.first_waiting.is_none() {
+            let page = Page::read(&*self.hub, self.partition, self.next, PAGE_BYTES, Duration::ZERO).await?;
+            self.first_waiting = page.batches.first().map(|batch| batch.enqueued);
+        }
+        // Without a head, the next monitor would skip the records that are older than `FIRST_READ_MS`.
+        if self.version == 0 && self.first_waiting.is_some() {
+            self.commit(Vec::new()).await?;
+        }
+        Ok(())
+    }
+
     /// Ends when [`Monitor::work`] should be called again. A monitor without work doesn't wake up before a record arrives.
     pub(crate) fn pause(&self) -> impl Future<Output = ()> + Send + use<> {
         let (hub, partition, next, is_behind) =
@@ -356,15 +376,15 @@ impl Monitor {
 
     pub(crate) fn status(&self) -> Status {
         let ledger = self.evaluator.ledger();
+        let age = |time: TimestampMs| Duration::from_millis(self.devices.now_ms().saturating_sub(time.0));
         // Old records are no lag right after an outage, and neither is a busy log whose end is never reached.
-        let lag = self.behind.map_or(Duration::ZERO, |(since, read)| {
-            since.elapsed().min(Duration::from_millis(self.devices.now_ms().saturating_sub(read.0)))
-        });
+        let lag = self.behind.map_or(Duration::ZERO, |(since, read)| since.elapsed().min(age(read)));
         Status {
             is_in_use: self.evaluator.is_in_use(),
             active_by_rule: ledger.active_by_rule().clone(),
             incidents: ledger.open_count(),
-            lag,
+            lag: self.first_waiting.map_or(lag, age),
+            awaits_lease: self.first_waiting.is_some(),
             shortage: self.evaluator.shortage(),
         }
     }

@@ -202,7 +202,11 @@ impl Service for Monitors {
         let (mut lag, mut shortage) = (Duration::ZERO, None);
         self.each_status(|status, _| {
             if status.is_in_use {
-                (lag, shortage) = (lag.max(status.lag), shortage.or(status.shortage));
+                shortage = shortage.or(status.shortage);
+                // A lost lease has its own issue, with a different remedy.
+                if !status.awaits_lease {
+                    lag = lag.max(status.lag);
+                }
             }
         });
         let mut issues = self.failures.issues();

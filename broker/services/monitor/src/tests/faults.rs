@@ -10,6 +10,7 @@ use fleetline_types::PartitionId;
 use serde_json::json;
 
 use super::world::{World, pass};
+use crate::monitor::{Handover, Monitor};
 
 /// The devices `alive` and `dead` have just sent, and may be silent for two minutes.
 pub(super) async fn silent_world(nodes: u64) -> World {
@@ -198,5 +199,45 @@ async fn a_leader_with_outdated_settings_misses_no_alarm_of_a_new_rule() {
         }
         pass(5).await;
         assert_eq!(world.history(), ["d hot raised"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_monitor_skips_no_message_after_an_hour_without_the_lease() {
+    for next_leader in [1, 2] {
+        let world = World::new(2, 1);
+        world.node(1).fall_behind();
+        world.node(1).set_lease(LeaseState::Lost);
+        world.create("d", &json!({}));
+        world.set_rules(json!({ "hot": { "when": "$body.temp > 80" } })).await;
+        world.send("d", &json!({ "temp": 90 }));
+        pass(3600).await;
+        assert_eq!(world.history(), [""; 0]);
+        if next_leader == 1 {
+            world.node(1).set_lease(LeaseState::Expired);
+        } else {
+            world.lead(next_leader);
+        }
+        pass(5).await;
+        assert_eq!(world.history(), ["d hot raised"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lag_without_the_lease_is_the_age_of_the_first_waiting_record() {
+    let world = World::new(1, 1);
+    world.node(1).set_lease(LeaseState::Lost);
+    world.set_rules(json!({ "hot": { "when": "$body.temp > 80" } })).await;
+    world.create("d", &json!({}));
+    world.send("d", &json!({}));
+    pass(120).await;
+    assert_eq!(world.issues(1), [""; 0], "the rules aren't slow");
+
+    let node = world.hub.node(1);
+    let mut monitor = Monitor::load(node.clone(), PartitionId(0), 0, &mut Handover::default()).await.unwrap();
+    for (lease, seconds) in [(LeaseState::Lost, 120), (LeaseState::Held, 0)] {
+        node.set_lease(lease);
+        monitor.work().await.unwrap();
+        assert_eq!(monitor.status().lag.as_secs(), seconds);
     }
 }
