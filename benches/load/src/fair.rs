@@ -3,8 +3,6 @@
 //! All devices are of one partition, which has more to do than it can. First all of them send as much as they can, then
 //! one alone sends as much, and the others a message now and then: `ratio` is the 99th percentile of their latency to that
 //! of the even load, both of one run. Phases take turns, so that a disk that changes its pace is in both.
-//!
-//! The others keep sending during a stall, but the even load doesn't. Its latency is corrected for that coordinated omission.
 
 use std::time::Duration;
 
@@ -78,33 +76,11 @@ async fn measure(duration: Duration) -> Outcome<(Measured, f64)> {
         errors,
         ..Measured::default()
     };
-    eprintln!("  even load: uncorrected p99 {} ms, longest wait {} ms", all.millis(0.99), all.millis(1.0));
-    eprintln!("  beside the flood: longest wait {} ms", others.millis(1.0));
-    Ok((measured, even_p99_ms(&all)))
-}
-
-fn even_p99_ms(even: &Tally) -> f64 {
-    even.corrected_millis(0.99)
+    Ok((measured, all.millis(0.99)))
 }
 
 async fn even(links: &mut Vec<Link<TcpStream>>, duration: Duration) -> Outcome<Tally> {
     let window = IN_FLIGHT / links.len();
     let end = Instant::now() + duration;
     run_all(links, |_| Pace::Closed { window, end }).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// With a stall of 300 ms in ten seconds, the slowest hundredth of an open loop waits at least 200 ms.
-    #[test]
-    fn a_stall_counts_as_much_as_in_an_open_loop() {
-        let mut even = Tally::new().unwrap();
-        even.received(10_000, 970 * IN_FLIGHT as u64);
-        assert!(even_p99_ms(&even) < 11.0);
-        even.received(300_000, IN_FLIGHT as u64);
-        assert!(even.millis(0.99) < 11.0);
-        assert!((190.0..220.0).contains(&even_p99_ms(&even)), "{}", even_p99_ms(&even));
-    }
 }

@@ -154,13 +154,6 @@ impl Tally {
         self.latencies.value_at_quantile(quantile) as f64 / 1000.0
     }
 
-    /// The same for a closed loop, corrected for coordinated omission. It includes the units that each place in the window
-    /// would have sent during a stall, at intervals of the median latency.
-    pub fn corrected_millis(&self, quantile: f64) -> f64 {
-        let corrected = self.latencies.clone_correct(self.latencies.value_at_quantile(0.5));
-        corrected.value_at_quantile(quantile) as f64 / 1000.0
-    }
-
     /// Counts one that was acknowledged.
     pub fn acknowledged(&mut self, latency: Duration) {
         self.done += 1;
