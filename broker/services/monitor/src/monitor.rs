@@ -347,8 +347,17 @@ impl Monitor {
             let page = Page::read(&*self.hub, self.partition, self.next, PAGE_BYTES, Duration::ZERO).await?;
             self.first_waiting = page.batches.first().map(|batch| batch.enqueued);
         }
+        let clock_ms = self.devices.now_ms();
+        // An old end would resume a suspended timeline too early.
+        self.confirmed = None;
+        if clock_ms > self.worked_ms + STALL_MS {
+            self.evaluator.timeline.refuse(clock_ms);
+        }
+        // The next monitor must know of the refusal too.
+        let is_due = self.evaluator.timeline.has_news_for(&self.stored.timeline)
+            && clock_ms.abs_diff(self.stored.saved_ms) >= STALL_MS;
         // Without a head, the next monitor would skip the records that are older than `FIRST_READ_MS`.
-        if self.version == 0 && self.first_waiting.is_some() {
+        if is_due || (self.version == 0 && self.first_waiting.is_some()) {
             self.commit(Vec::new()).await?;
         }
         Ok(())

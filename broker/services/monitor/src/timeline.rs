@@ -4,7 +4,8 @@
 //!
 //! Invariants:
 //! 1. A new interruption only postpones deadlines.
-//! 2. A timer restarts after its first outage, and only pauses during further outages. It gets the grace period once.
+//! 2. A timer restarts after its first outage, and only pauses during further outages. It gets the grace period once, and
+//!    again after each period in which the hub has refused devices.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +23,9 @@ struct Interruption {
     to_ms: u64,
     /// Otherwise a node has started, was lost or has stalled, and devices only need time to reconnect.
     is_outage: bool,
+    /// The hub had no settings lease, so it has refused the devices that depend on a CA or a policy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_refusal: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +66,7 @@ impl Timeline {
                 outage.to_ms = to_ms;
             }
         } else if self.has_heartbeat && to_ms - self.now_ms > GAP_MS_MAX {
-            self.interrupt(to_ms, true);
+            self.add_outage(to_ms);
         }
         self.now_ms = to_ms;
     }
@@ -70,7 +74,7 @@ impl Timeline {
     /// Starts an outage that lasts until [`Timeline::resume`].
     pub(crate) fn suspend(&mut self) {
         if !self.is_suspended {
-            self.interrupt(self.now_ms, true);
+            self.add_outage(self.now_ms);
             self.is_suspended = true;
         }
     }
@@ -89,20 +93,32 @@ impl Timeline {
 
     /// A node has started, was lost or has stalled, at some time until `clock_ms`.
     pub(crate) fn disturb(&mut self, clock_ms: u64) {
-        let is_known = |last: &Interruption| !last.is_outage && last.from_ms == self.now_ms;
+        self.disturb_as(clock_ms, false);
+    }
+
+    /// The hub has refused some devices until `clock_ms`.
+    pub(crate) fn refuse(&mut self, clock_ms: u64) {
+        self.disturb_as(clock_ms, true);
+    }
+
+    fn disturb_as(&mut self, clock_ms: u64, is_refusal: bool) {
         if !self.has_heartbeat || self.is_suspended {
             return;
         }
-        if self.interruptions.last().is_some_and(is_known) {
-            // Both would cover the same timers, and only the first would count.
-            self.interruptions.pop();
-        }
-        self.interrupt(clock_ms.max(self.now_ms), false);
+        let from_ms = self.now_ms;
+        // Both would cover the same timers, and only the first would count.
+        let known = self.interruptions.pop_if(|last| !last.is_outage && last.from_ms == from_ms);
+        let is_refusal = is_refusal || known.is_some_and(|known| known.is_refusal);
+        self.add(Interruption { from_ms, to_ms: clock_ms.max(from_ms), is_outage: false, is_refusal });
     }
 
-    fn interrupt(&mut self, to_ms: u64, is_outage: bool) {
-        self.interruptions.push(Interruption { from_ms: self.now_ms, to_ms, is_outage });
-        let is_alike = |found: &Interruption| found.is_outage == is_outage;
+    fn add_outage(&mut self, to_ms: u64) {
+        self.add(Interruption { from_ms: self.now_ms, to_ms, is_outage: true, is_refusal: false });
+    }
+
+    fn add(&mut self, interruption: Interruption) {
+        self.interruptions.push(interruption);
+        let is_alike = |found: &Interruption| found.is_outage == interruption.is_outage;
         if self.interruptions.iter().filter(|found| is_alike(found)).count() > INTERRUPTIONS_MAX
             && let Some(oldest) = self.interruptions.iter().position(is_alike)
         {
@@ -115,7 +131,7 @@ impl Timeline {
         let mut deadline = start_ms.saturating_add(duration_ms);
         let (mut has_restarted, mut had_grace) = (false, false);
         for interruption in self.interruptions.iter().filter(|found| found.to_ms > start_ms) {
-            let Interruption { from_ms, to_ms, is_outage } = *interruption;
+            let Interruption { from_ms, to_ms, is_outage, is_refusal } = *interruption;
             if deadline < from_ms {
                 break;
             }
@@ -126,7 +142,7 @@ impl Timeline {
                 (has_restarted, had_grace) = (true, false);
             }
             let grace_end = to_ms.saturating_add(grace_ms);
-            if grace_ms > 0 && !had_grace && deadline < grace_end {
+            if grace_ms > 0 && (!had_grace || is_refusal) && deadline < grace_end {
                 (deadline, had_grace) = (grace_end, true);
             }
         }
@@ -173,5 +189,15 @@ mod tests {
         assert_eq!(timeline.deadline(0, 2 * MINUTE, 0), 2 * MINUTE);
         timeline.advance(60 * MINUTE);
         assert_eq!(deadline(&timeline), 65);
+    }
+
+    #[test]
+    fn a_refusal_gives_the_grace_period_again() {
+        let mut timeline = Timeline { has_heartbeat: true, ..Timeline::default() };
+        timeline.disturb(1);
+        run(&mut timeline, 1);
+        timeline.refuse(19 * MINUTE);
+        timeline.disturb(20 * MINUTE);
+        assert_eq!(timeline.deadline(0, 2 * MINUTE, 5 * MINUTE), 25 * MINUTE);
     }
 }

@@ -241,3 +241,25 @@ async fn the_lag_without_the_lease_is_the_age_of_the_first_waiting_record() {
         assert_eq!(monitor.status().lag.as_secs(), seconds);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_next_leader_knows_that_devices_were_refused_without_the_lease() {
+    let world = silent_world(2).await;
+    world.create("served", &json!({}));
+    let send = async |devices: &[&str], minutes: u32| {
+        for _ in 0..minutes * 3 {
+            for device in devices {
+                world.send(device, &json!({}));
+            }
+            pass(20).await;
+        }
+    };
+    send(&["alive", "dead", "served"], 10).await;
+    world.node(1).set_lease(LeaseState::Lost);
+    send(&["served"], 8).await;
+    world.lead(2);
+    send(&["served"], 4).await;
+    assert_eq!(world.history(), [""; 0]);
+    send(&["alive", "served"], 3).await;
+    assert_eq!(world.history(), ["dead silent raised"]);
+}
