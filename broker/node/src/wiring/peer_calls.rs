@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayCall};
 use fleetline_raft_driver::{Driver, PeerService};
-use fleetline_types::{GroupId, NodeId};
+use fleetline_types::{GroupId, NodeId, PartitionId};
 use prost::Message;
 
 use crate::devices::{NodeDevices, StatusRequest};
@@ -51,24 +51,20 @@ impl PeerCalls {
             conditions: admin.readiness.conditions.clone(),
         }
     }
-}
 
-#[async_trait]
-impl PeerService for PeerCalls {
-    async fn on_call(
+    async fn answer(
         &self,
         from: NodeId,
         group: GroupId,
         operation: u32,
         body: Bytes,
     ) -> Result<Bytes, String> {
-        let partition = || group.partition().ok_or_else(|| format!("group {group} is not a partition"));
+        let partition = || partition_of(group);
         let forwarding_hub = || self.forwarding_hub.upgrade().ok_or("the node is stopping");
         match operation {
             peer_operation::ASK => self.devices.on_ask(partition()?, body).await,
             peer_operation::ASK_BATCH => self.devices.on_ask_batch(partition()?, body).await,
             peer_operation::RUNS => self.devices.on_ask_runs(partition()?, body).await,
-            peer_operation::APPEND => Ok(self.devices.on_append(partition()?, body).await),
             peer_operation::GATEWAY => {
                 let call = GatewayCall::decode(body).map_err(|error| error.to_string())?;
                 Ok(self.devices.at_gateway(call).await.encode_to_vec().into())
@@ -96,4 +92,25 @@ impl PeerService for PeerCalls {
             other => Err(format!("operation {other} is from a later release")),
         }
     }
+}
+
+#[async_trait]
+impl PeerService for PeerCalls {
+    async fn on_call(
+        &self,
+        from: NodeId,
+        group: GroupId,
+        operation: u32,
+        body: Bytes,
+    ) -> Result<Bytes, String> {
+        if operation == peer_operation::APPEND {
+            return Ok(self.devices.on_append(partition_of(group)?, body).await);
+        }
+        // Boxed, so that an append doesn't allocate and copy the state of the largest call.
+        Box::pin(self.answer(from, group, operation, body)).await
+    }
+}
+
+fn partition_of(group: GroupId) -> Result<PartitionId, String> {
+    group.partition().ok_or_else(|| format!("group {group} is not a partition"))
 }
