@@ -170,6 +170,7 @@ pub const SITUATIONS: &[&str] = &[
     "a segment is deleted",
     "a session is taken up again",
     "a single node asks for a recovery",
+    "a small round waits for other groups",
     "a snapshot is installed",
     "a snapshot is installed in steps",
     "a snapshot replaces the beginning of a log",

@@ -2,7 +2,8 @@
 //!
 //! A commit-only append costs one extra call per follower and round. It is sent immediately when nothing else is in
 //! flight, because consumers on other nodes wait for it. A follower without consumers reports that, and waits for
-//! the next entries or the next heartbeat, which also carries the commit index.
+//! the next entries or the next heartbeat, which also carries the commit index. Its frequent small appends carry the commit index
+//! only every [`APPLY_INTERVAL`], so that it applies their entries together.
 //!
 //! Called by `network`. A dropped append needs no response, because openraft treats each response as covering the
 //! earlier appends.
@@ -17,6 +18,8 @@ use futures::{Stream, StreamExt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use crate::deferred_appends::is_small;
+
 /// Entries come again and again when the last ones are no older.
 const BUSY_WINDOW: Duration = Duration::from_millis(10);
 /// How long a commit-only append waits for entries to travel with.
@@ -24,6 +27,8 @@ const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// Both durations for a follower without consumers. The window is short, because an empty append can also mean that an entry is
 /// lost, which `network` must see.
 const WITHOUT_CONSUMERS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// How often a follower without consumers applies small entries.
+const APPLY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a follower's replica has consumers, as it last reported. It is assumed to have some until its first report.
 #[derive(Debug, Default)]
@@ -84,6 +89,22 @@ where
         }
         Some((without_later_commit(request), (input, last)))
     })
+}
+
+/// A function that removes the commit index from frequent small appends, while the follower `may_lag`.
+pub(crate) fn fewer_commits(may_lag: impl Fn() -> bool) -> impl FnMut(AppendRequest) -> AppendRequest {
+    let mut announced = None::<Instant>;
+    move |mut request| {
+        // The commit of these entries is announced later in any case, and that covers the earlier entries.
+        let is_uncommitted = request.leader_commit < request.entries.last().map(|entry| entry.log_id);
+        let is_recent = announced.is_some_and(|at| at.elapsed() < APPLY_INTERVAL);
+        if is_uncommitted && is_recent && is_small(&request.entries) && may_lag() {
+            request.leader_commit = None;
+        } else {
+            announced = Some(Instant::now());
+        }
+        request
+    }
 }
 
 #[cfg(test)]
@@ -161,5 +182,33 @@ mod tests {
         give(8, false);
         drop(sender);
         assert_eq!((next().await, next().await, next().await), (Some((7, 1)), Some((8, 0)), None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_appends_carry_the_commit_once_per_interval_without_consumers() {
+        let (sender, input) = unbounded();
+        let consumers = Consumers::default();
+        consumers.report(true);
+        let mut sent = input.map(fewer_commits(|| consumers.are_absent()));
+        let mut commit_of = async |request: AppendRequest| {
+            sender.unbounded_send(request).unwrap();
+            sent.next().await.unwrap().leader_commit.map(|commit| commit.index)
+        };
+        assert_eq!(commit_of(request(1, true)).await, Some(1));
+        let tick = Duration::from_millis(1);
+        tokio::time::advance(APPLY_INTERVAL - tick).await;
+        assert_eq!(commit_of(request(2, true)).await, None);
+        tokio::time::advance(tick).await;
+        assert_eq!(commit_of(request(3, true)).await, Some(3));
+        assert_eq!(commit_of(request(4, true)).await, None, "the next interval has begun");
+
+        let committed = AppendRequest { leader_commit: request(6, false).leader_commit, ..request(5, true) };
+        assert_eq!(commit_of(committed).await, Some(6), "no later notice would follow");
+        let mut large = request(6, true);
+        let body = Bytes::from(vec![0; 1 << 20]);
+        large.entries[0].payload = EntryPayload::Normal(Command { head: Bytes::new(), body });
+        assert_eq!(commit_of(large).await, Some(6), "a large append");
+        consumers.report(false);
+        assert_eq!(commit_of(request(7, true)).await, Some(7), "a consumer waits");
     }
 }

@@ -44,7 +44,7 @@ impl Moments {
 }
 
 /// Whether an append has only a few small commands. Changes of the leader or the members are never deferred.
-fn is_small(entries: &[Entry]) -> bool {
+pub(crate) fn is_small(entries: &[Entry]) -> bool {
     let bytes = |entry: &Entry| match &entry.payload {
         EntryPayload::Normal(command) => Some(command.head.len() + command.body.len()),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
@@ -79,7 +79,8 @@ where
                 () = sleep_until(moments.next()) => {}
             }
             let follows = |next: &AppendRequest| next.prev_log_id == last && next.vote == request.vote;
-            if let Some(Some(next)) = Pin::new(&mut input).next_if(follows).now_or_never() {
+            let next = tokio::task::unconstrained(Pin::new(&mut input).next_if(follows));
+            if let Some(Some(next)) = next.now_or_never() {
                 request.entries.extend(next.entries);
                 request.leader_commit = next.leader_commit;
             }

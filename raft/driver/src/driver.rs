@@ -28,7 +28,7 @@ use fleetline_peer::MessageKind;
 use fleetline_peer::pb::{self, forward_response::Outcome};
 use fleetline_raft_group::{
     Command, Confirmed, Group, GroupConfig, GroupError, GroupOptions, Machine, ProposeError, Reply,
-    SnapshotStore,
+    SharedRounds, SnapshotStore,
 };
 use fleetline_raft_transport::{Lane, PeerHandler, PeerMessage, PeerTransport};
 use fleetline_snapshot::Shortage;
@@ -109,6 +109,7 @@ pub struct Driver {
     heartbeats: Arc<Heartbeats>,
     /// When deferred appends are sent.
     moments: Moments,
+    rounds: Arc<SharedRounds>,
     fetcher: Arc<PeerFetcher>,
     groups: RwLock<BTreeMap<GroupId, Arc<GroupEntry>>>,
     service: std::sync::OnceLock<Arc<dyn PeerService>>,
@@ -151,6 +152,7 @@ impl Driver {
             transport,
             heartbeats,
             moments: Moments::from_now(),
+            rounds: Arc::default(),
             fetcher: Arc::new(PeerFetcher::new(weak.clone())),
             groups: RwLock::new(BTreeMap::new()),
             service: std::sync::OnceLock::new(),
@@ -204,7 +206,7 @@ impl Driver {
             driver: Arc::downgrade(self),
         };
         let torn = Arc::new(VoteRestriction::new(self.options.log.as_ref(), group));
-        let started = Group::start(options, network).await?;
+        let started = Group::start_sharing(options, network, self.rounds.clone()).await?;
         let inbox = inbound::start_inbox(started.clone());
         let entry = GroupEntry { group: started.clone(), inbox, receiving: Receiving::default(), torn };
         let entry = Arc::new(entry);

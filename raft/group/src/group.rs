@@ -33,8 +33,10 @@ use crate::error::{GroupError, ProposeError};
 use crate::log_repair::{forget_mixture, keep_before_lost_tail, mend, unreadable};
 use crate::log_store::{EntryFetcher, LogStore};
 use crate::machine::Machine;
-use crate::proposals::Proposals;
+use crate::proposals::{Proposals, Urgency};
 use crate::read_index::{Confirmations, ReadRounds};
+use crate::shared_rounds::SharedRounds;
+use crate::shared_task::SharedTask;
 use crate::snapshots::SnapshotStore;
 use crate::state_machine::{Raft, StateMachine, read_applied};
 use crate::types::{LogIdOf, Membership, SnapshotHandle, TypeConfig, Vote};
@@ -138,6 +140,7 @@ pub struct Group {
     proposals: Arc<Proposals>,
     rest: Arc<quiesce::Quiescence>,
     timing: Arc<timing::Timing>,
+    task: SharedTask,
     /// Appends for which the last reader still counts.
     reader: Arc<AtomicU32>,
 }
@@ -151,6 +154,22 @@ impl Group {
     /// When its log or state can't be read, or a complete snapshot can't be installed. After
     /// [`GroupError::Damaged`] it may be tried again: peers may be up by then.
     pub async fn start<N>(options: GroupOptions, network: N) -> Result<Group, GroupError>
+    where
+        N: RaftNetworkFactory<TypeConfig>,
+        N::Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotHandle>,
+    {
+        Group::start_sharing(options, network, Arc::default()).await
+    }
+
+    /// Like [`Group::start`], for a group that shares small rounds with the other groups of its node.
+    ///
+    /// # Errors
+    /// Those of [`Group::start`].
+    pub async fn start_sharing<N>(
+        options: GroupOptions,
+        network: N,
+        rounds: Arc<SharedRounds>,
+    ) -> Result<Group, GroupError>
     where
         N: RaftNetworkFactory<TypeConfig>,
         N::Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotHandle>,
@@ -203,9 +222,11 @@ impl Group {
                 raft.run();
             })
         };
-        let raft = clock.clone().scope(raft).await.map_err(|error| unreadable(&read, error.to_string()))?;
+        let task = SharedTask::default();
+        let raft = task.clone().scope(clock.clone().scope(raft)).await;
+        let raft = raft.map_err(|error| unreadable(&read, error.to_string()))?;
         let read_rounds = ReadRounds::new();
-        let proposals = Proposals::new(raft.clone());
+        let proposals = Proposals::new(raft.clone(), rounds);
         let started = Group {
             group,
             node,
@@ -220,6 +241,7 @@ impl Group {
             proposals,
             rest: Arc::default(),
             timing: timing::Timing::new(clock),
+            task,
             reader: Arc::default(),
         };
         tokio::spawn(started.clone().pass_over_lost(wanted));
@@ -234,6 +256,12 @@ impl Group {
     /// openraft's handle, for the peer requests that `raft/driver` passes on.
     pub fn raft(&self) -> &Raft {
         &self.raft
+    }
+
+    /// Runs a future in the task of the replica's consensus, where the two wake each other cheaply. It must not block, not
+    /// even in `block_in_place`.
+    pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        drop(self.task.spawn(future));
     }
 
     /// The group's snapshots.
@@ -267,6 +295,23 @@ impl Group {
     /// # Errors
     /// `Refused` for a head that the log can't hold; the others as their documentation says.
     pub async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
+        self.propose_as(command, Urgency::Immediate).await
+    }
+
+    /// Like [`Group::propose`], for a batch of records. On a busy node, a small batch can wait for a [shared round](SharedRounds).
+    ///
+    /// # Errors
+    /// Those of [`Group::propose`].
+    pub async fn propose_records(&self, command: Command) -> Result<Reply, ProposeError> {
+        self.propose_as(command, Urgency::MayShare).await
+    }
+
+    /// Whether this leader's recent proposals all came from [`Group::propose_records`].
+    pub fn proposes_only_records(&self) -> bool {
+        self.proposals.has_only_records()
+    }
+
+    async fn propose_as(&self, command: Command, urgency: Urgency) -> Result<Reply, ProposeError> {
         if command.head.len() > HEAD_BYTES_MAX {
             // The log would refuse the entry, and an append that fails stops the replica.
             let reason = format!("head of {} bytes, at most {HEAD_BYTES_MAX}", command.head.len());
@@ -277,7 +322,7 @@ impl Group {
         }
         let answer = {
             let _turn = self.turn().await;
-            self.proposals.propose(command)
+            self.proposals.propose(command, urgency)
         };
         match answer.await {
             Ok(Ok(response)) => Ok(response.data),

@@ -4,7 +4,7 @@
 //! little more. The first proposal is therefore sent immediately. Later proposals wait until it is committed, or
 //! until they are large enough to be worth their own round. When proposers follow each reply with a new proposal, as
 //! gateways do, a round also waits for those proposals ([`Gather`]). Behind a slow commit, proposals wait for at most
-//! [`FOLLOW_AFTER`].
+//! [`FOLLOW_AFTER`]. On a busy node, a round with only a few records waits for those of other groups ([`SharedRounds`]).
 //!
 //! Called by [`crate::Group`]; openraft reports through [`Answer`].
 //!
@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::command::Command;
 use crate::responder::{Answer, Queue, Turn};
+use crate::shared_rounds::SharedRounds;
 use crate::state_machine::Raft;
 use crate::types::TypeConfig;
 
@@ -35,12 +36,24 @@ use crate::types::TypeConfig;
 const FOLLOW_BYTES: usize = 32 << 10;
 /// The longest wait for the proposals in flight. With slow disks, waiting for their commit would double each latency.
 const FOLLOW_AFTER: Duration = Duration::from_millis(250);
+/// From this size on, a round doesn't wait for other groups.
+const OWN_ROUND_BYTES: usize = 4 << 10;
+/// The appends of this many rounds carry the commit of an urgent proposal to the followers.
+const RECENT_ROUNDS: u64 = 4;
+
+/// Whether a proposal may wait for a shared round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Immediate,
+    MayShare,
+}
 
 pub(crate) type Outcome = ClientWriteResult<TypeConfig>;
 
 /// The proposals of a group.
 pub(crate) struct Proposals {
     raft: Raft,
+    shared: Arc<SharedRounds>,
     /// Times of `state` are counted from here.
     origin: Instant,
     state: Mutex<State>,
@@ -54,6 +67,16 @@ struct State {
     /// Of those that wait.
     bytes: usize,
     is_sending: bool,
+    /// One of the waiting proposals is [`Urgency::Immediate`].
+    is_urgent: bool,
+    /// The shared round of the waiting proposals has begun.
+    is_released: bool,
+    /// [`SharedRounds`] counts the round in flight. Large, urgent and stuck rounds must not make other groups wait.
+    is_counted: bool,
+    /// The number of the last round with an urgent proposal.
+    last_urgent_round: u64,
+    /// The group is listed for the next shared round.
+    is_deferred: bool,
     /// The timer of [`FOLLOW_AFTER`] is running.
     has_deadline: bool,
     /// That timer has expired while proposals were waiting.
@@ -71,14 +94,38 @@ impl Queue for Proposals {
         let mut state = self.state.lock();
         state.open -= 1;
         if state.open == 0 {
-            self.gather(&mut state);
+            let is_shared = state.is_counted && self.shared.is_sharing();
+            let took = self.origin.elapsed().saturating_sub(state.last.0);
+            self.stop_counting(&mut state, Some(took));
+            if !is_shared {
+                self.gather(&mut state);
+            }
         }
+        drop(state);
+        self.look();
+    }
+
+    fn release(self: Arc<Self>) {
+        let mut state = self.state.lock();
+        state.is_deferred = false;
+        state.is_released = !state.waiting.is_empty();
         drop(state);
         self.look();
     }
 }
 
+impl Drop for Proposals {
+    fn drop(&mut self) {
+        self.stop_counting(&mut self.state.lock(), None);
+    }
+}
+
 impl State {
+    /// Whether only a few records wait.
+    fn is_small(&self) -> bool {
+        !self.is_urgent && self.bytes < OWN_ROUND_BYTES
+    }
+
     fn is_due(&self) -> bool {
         let is_whole = self.expected.as_ref().is_none_or(|(count, _)| self.waiting.len() >= *count);
         !self.waiting.is_empty()
@@ -88,24 +135,33 @@ impl State {
 
 impl Proposals {
     /// Of a group that runs.
-    pub(crate) fn new(raft: Raft) -> Arc<Proposals> {
+    pub(crate) fn new(raft: Raft, shared: Arc<SharedRounds>) -> Arc<Proposals> {
         let origin = Instant::now(); // tidy: tokio's clock, which the simulation sets; no entry depends on it
-        Arc::new(Proposals { raft, origin, state: Mutex::default() })
+        Arc::new(Proposals { raft, shared, origin, state: Mutex::default() })
     }
 
     /// Proposes a command, immediately or after the proposals in flight. The reply never arrives if openraft has
     /// stopped.
-    pub(crate) fn propose(self: &Arc<Self>, command: Command) -> oneshot::Receiver<Outcome> {
+    pub(crate) fn propose(
+        self: &Arc<Self>,
+        command: Command,
+        urgency: Urgency,
+    ) -> oneshot::Receiver<Outcome> {
         let (sender, receiver) = oneshot::channel();
-        {
+        let is_idle = {
             let mut state = self.state.lock();
+            state.is_urgent |= urgency == Urgency::Immediate;
             state.bytes += command.head.len() + command.body.len();
             state.waiting.push((command, sender));
             if state.open > 0 && !state.has_deadline {
                 self.start_deadline(&mut state);
             }
-        }
+            state.open == 0
+        };
         self.look();
+        if is_idle && urgency == Urgency::MayShare {
+            self.shared.note_returned();
+        }
         receiver
     }
 
@@ -114,12 +170,16 @@ impl Proposals {
     fn start_deadline(self: &Arc<Self>, state: &mut State) {
         let Ok(runtime) = Handle::try_current() else { return };
         let this = Arc::downgrade(self);
+        let round = state.rounds;
         state.has_deadline = true;
         runtime.spawn(async move {
             sleep(FOLLOW_AFTER).await;
             let Some(this) = this.upgrade() else { return };
             let mut state = this.state.lock();
             state.has_deadline = false;
+            if state.rounds == round {
+                this.stop_counting(&mut state, None);
+            }
             state.is_overdue = !state.waiting.is_empty();
             drop(state);
             this.look();
@@ -150,9 +210,33 @@ impl Proposals {
         state.expected = Some((expected, timer.abort_handle()));
     }
 
+    fn stop_counting(&self, state: &mut State, took: Option<Duration>) {
+        if std::mem::take(&mut state.is_counted) {
+            self.shared.note_ended(took);
+        }
+    }
+
+    /// Whether the last [`RECENT_ROUNDS`] had only records.
+    pub(crate) fn has_only_records(&self) -> bool {
+        let state = self.state.lock();
+        state.rounds - state.last_urgent_round >= RECENT_ROUNDS
+    }
+
+    /// Whether the waiting proposals may be sent now. If they must wait for a shared round, the group is listed for it.
+    fn may_send(self: &Arc<Self>, state: &mut State) -> bool {
+        if !state.is_due() {
+            return false;
+        }
+        if !state.is_small() || state.is_released || state.open > 0 {
+            return true;
+        }
+        state.is_deferred = state.is_deferred || self.shared.defer(Arc::<Self>::downgrade(self));
+        !state.is_deferred
+    }
+
     /// Sends those that wait, if it is their turn.
     fn look(self: &Arc<Self>) {
-        if !self.state.lock().is_due() {
+        if !self.may_send(&mut self.state.lock()) {
             return;
         }
         let mut sending = Box::pin(self.clone().send());
@@ -170,13 +254,21 @@ impl Proposals {
         loop {
             let round = {
                 let mut state = self.state.lock();
-                if state.is_sending || !state.is_due() {
+                if state.is_sending || !self.may_send(&mut state) {
                     return;
                 }
                 state.is_sending = true;
+                self.stop_counting(&mut state, None);
+                if state.open == 0 && state.is_small() {
+                    state.is_counted = true;
+                    self.shared.note_sent(state.waiting.len());
+                }
+                if state.is_urgent {
+                    state.last_urgent_round = state.rounds + 1;
+                }
                 state.open += state.waiting.len();
                 state.bytes = 0;
-                state.is_overdue = false;
+                (state.is_overdue, state.is_urgent, state.is_released) = (false, false, false);
                 state.rounds += 1;
                 state.last = (self.origin.elapsed(), state.waiting.len());
                 if let Some((_, timer)) = state.expected.take() {

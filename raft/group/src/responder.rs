@@ -18,9 +18,12 @@ pub struct Answer<T> {
 /// A guard that counts a proposal as in flight.
 pub(crate) struct Turn(pub(crate) Weak<dyn Queue>);
 
-/// The queue as a `Turn` sees it. The trait breaks a type cycle, because openraft's types contain the responder type.
+/// The queue of proposals. The trait breaks a type cycle, because openraft's types contain the responder type.
 pub(crate) trait Queue: Send + Sync {
+    /// A proposal is no longer in flight.
     fn ended(self: Arc<Self>);
+    /// The shared round begins for which the queue has waited.
+    fn release(self: Arc<Self>);
 }
 
 impl Drop for Turn {

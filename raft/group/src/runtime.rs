@@ -1,4 +1,5 @@
-//! The async runtime that openraft runs on: tokio, with our own source of randomness and a clock per group (`clock.rs`).
+//! The async runtime that openraft runs on: tokio, with our own source of randomness, and a clock (`clock.rs`) and a task
+//! (`shared_task.rs`) per group.
 //!
 //! openraft draws its election time-outs from the runtime's generator. In a node that is the
 //! operating system's; in a simulation (one thread, virtual time) [`seed_this_thread`] makes it a
@@ -20,6 +21,7 @@ use rand::{Rng, SeedableRng, TryRng};
 use tokio::time::{Instant, Sleep};
 
 use crate::clock::{GroupClock, GroupInstant, real_now};
+use crate::shared_task::SharedTask;
 
 thread_local! {
     static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
@@ -98,6 +100,13 @@ impl TryRng for DoorRng {
     }
 }
 
+/// Whether a future applies entries or sends a snapshot. Both can keep a thread for long, so they run beside consensus.
+/// openraft's tasks have no names, so a test of `raft/driver` checks that the worker's type still matches.
+fn needs_own_task<T>() -> bool {
+    let name = std::any::type_name::<T>();
+    name.contains("core::sm::worker") || name.contains("replication::snapshot_transmitter")
+}
+
 /// tokio, with [`DoorRng`] for randomness.
 #[derive(Debug)]
 pub struct FleetRuntime(TokioRuntime);
@@ -120,9 +129,10 @@ impl AsyncRuntime for FleetRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        match GroupClock::current() {
-            Some(clock) => TokioRuntime::spawn(clock.scope(future)),
-            None => TokioRuntime::spawn(future),
+        let Some(clock) = GroupClock::current() else { return TokioRuntime::spawn(future) };
+        match SharedTask::current().filter(|_| !needs_own_task::<T>()) {
+            Some(task) => task.spawn(clock.scope(future)),
+            None => TokioRuntime::spawn(clock.scope(future)),
         }
     }
 

@@ -105,7 +105,8 @@ impl Partition {
         self.parts.log.admit(batch.len() as u64).map_err(log_error)?;
         let time = stamp(self.parts.clock.as_ref(), self.head().last_enqueued).await;
         let head = StreamCommand::Append { time }.encode();
-        match self.propose(Command { head, body: batch }).await? {
+        let reply = self.parts.group.propose_records(Command { head, body: batch }).await;
+        match accepted(&reply.map_err(|error| self.propose_error(error))?.0)? {
             StreamReply::Appended { base_offset, enqueued, duplicate } => {
                 Ok(Appended { base_offset, enqueued, duplicate })
             }
@@ -143,11 +144,7 @@ impl Partition {
     }
 
     pub(crate) async fn propose(&self, command: Command) -> Result<StreamReply, HubError> {
-        let reply = self.propose_entry(command).await?;
-        match StreamReply::decode(&reply).map_err(|error| HubError::Internal(error.to_string()))? {
-            StreamReply::Refused(error) => Err(stream_error(error)),
-            reply => Ok(reply),
-        }
+        accepted(&self.propose_entry(command).await?)
     }
 
     /// Waits until everything committed before the call is applied here. Leader only.
@@ -203,6 +200,14 @@ impl Partition {
             ProposeError::Stopped { reason, .. } => HubError::Unavailable(format!("{what} ({reason})")),
             ProposeError::Refused { reason, .. } => HubError::Invalid(reason),
         }
+    }
+}
+
+/// Decodes a reply, and turns a refusal into an error.
+fn accepted(reply: &[u8]) -> Result<StreamReply, HubError> {
+    match StreamReply::decode(reply).map_err(|error| HubError::Internal(error.to_string()))? {
+        StreamReply::Refused(error) => Err(stream_error(error)),
+        reply => Ok(reply),
     }
 }
 

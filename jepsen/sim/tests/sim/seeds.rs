@@ -1,7 +1,7 @@
 //! Fixed seeds, that a seed repeats exactly, and seeds that have found something.
 #![allow(clippy::unwrap_used)]
 
-use fleetline_sim::{CatchUp, Impairment, Options, Report, run};
+use fleetline_sim::{CatchUp, Fault, Impairment, Options, Report, run, run_noting};
 
 /// Seeds up to this one run twice.
 const REPEATED: u64 = 4;
@@ -177,4 +177,32 @@ fn a_quiet_partition_frees_its_log() {
             Options { quiet: true, no_copy: false, restore: false, ..Options::hunting(seed, 3, None) };
         run(&options).unwrap_or_else(|error| panic!("{options:?}: {error}"));
     }
+}
+
+/// Ordinary seeds have too few partitions for a node to share its rounds.
+#[test]
+fn shared_rounds_hold() {
+    let waits = (1..=2).map(|seed| {
+        let options = Options {
+            nodes: 3,
+            voters: 3,
+            partitions: 24,
+            producers: 2,
+            devices: 0,
+            members: 0,
+            functions: false,
+            moves: false,
+            large_twin: false,
+            quiet: false,
+            faults: vec![Fault::Kill, Fault::PowerCut, Fault::HandOver],
+            fault_every_ms: 1000,
+            delay_ms: 1,
+            disk_us: 15_000,
+            ..Options::from_seed(seed, 4)
+        };
+        let run = run_noting(&options);
+        run.report.unwrap_or_else(|error| panic!("{options:?}: {error}"));
+        run.situations.get("a small round waits for other groups").copied().unwrap_or(0)
+    });
+    assert!(waits.sum::<u64>() > 0, "no round was shared");
 }

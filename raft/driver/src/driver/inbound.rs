@@ -41,10 +41,10 @@ pub(crate) struct InboxItem {
     arriving: Arriving,
 }
 
-/// Starts the inbox task of a group; it ends when the sender is dropped.
+/// Starts the inbox of a group, in the task of its consensus. It ends when the sender is dropped.
 pub(crate) fn start_inbox(group: Group) -> mpsc::Sender<InboxItem> {
     let (sender, mut inbox) = mpsc::channel::<InboxItem>(INBOX_MAX);
-    tokio::spawn(async move {
+    group.clone().spawn(async move {
         let mut open = FuturesOrdered::new();
         loop {
             tokio::select! {
@@ -56,7 +56,8 @@ pub(crate) fn start_inbox(group: Group) -> mpsc::Sender<InboxItem> {
                     };
                     let raft = group.raft().clone();
                     open.push_back(async move {
-                        let answer = raft.append_entries(request).await;
+                        // An append that tokio's budget postponed could be overtaken by the next append.
+let answer = tokio::task::unconstrained(raft.append_entries(request)).await;
                         drop(arriving);
                         (replier, answer)
                     });

@@ -139,6 +139,12 @@ impl PeerClient {
                 .is_some_and(|entry| entry.group.has_three_voters() && !entry.group.is_transferring())
     }
 
+    /// Whether nobody on this peer waits for the latest entries. Its gateway reads other changes than records, such as fences.
+    fn may_apply_late(&self) -> bool {
+        self.consumers.are_absent()
+            && self.factory.entry().is_some_and(|entry| entry.group.proposes_only_records())
+    }
+
     /// Records how far the peer has acknowledged the log, and notifies the peer if it has lost acknowledged entries.
     /// `rollbacks` is their count from before the request was sent.
     ///
@@ -341,6 +347,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let input =
             Box::pin(deferred(input, this.factory.moments, &this.factory.transfer_began, || this.may_wait()));
         let answers = commit_notices::with_entries(input, &this.consumers)
+            .map(commit_notices::fewer_commits(|| this.may_apply_late()))
             .enumerate()
             .then(move |(number, request)| async move {
                 let range = append_range(&request);

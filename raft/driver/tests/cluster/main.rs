@@ -11,6 +11,7 @@ mod lost_log;
 mod openraft_faults;
 mod quiesce;
 mod quiet_load;
+mod sharing;
 mod slow_disks;
 mod slow_links;
 mod torn_write;

@@ -34,6 +34,10 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 const FULL_BYTES_MIN: usize = 16 << 10;
 /// The number of partitions that [`Purpose::Ingest`] is sized for.
 const PARTITIONS_OF_BUDGET: usize = 32;
+/// Batches of at most this many records come from devices that send rarely, so waiting would add few records to the next batch.
+const SPARSE_RECORDS: u32 = 2;
+/// The shortest time between two such batches in flight.
+const SPARSE_SPACING: Duration = Duration::from_millis(2);
 
 /// The open batch.
 struct Open {
@@ -190,12 +194,12 @@ impl Pipeline {
         open.builder.count() > 0 || open.shares.is_waited_for()
     }
 
-    /// Takes the open batch, if it is due. While other batches are in flight, it is due only if it is large enough or
-    /// a device waits.
-    fn take(&self, producer: Producer, fence: u32, is_first: bool) -> Option<Sent> {
+    /// Takes the open batch, if it is due. Unless it `may_be_small`, it is due only if it is large enough or a device
+    /// waits.
+    fn take(&self, producer: Producer, fence: u32, may_be_small: bool) -> Option<Sent> {
         let mut open = self.open.lock();
         let count = open.builder.count();
-        let is_whole = is_first && count >= open.goal;
+        let is_whole = may_be_small && count >= open.goal;
         let is_due = count > 0 && (is_whole || open.builder.len() >= self.options.follow_bytes);
         if !is_due && !open.shares.is_waited_for() {
             return None;
@@ -299,7 +303,7 @@ impl<'a> Sender<'a> {
             tokio::pin!(filled);
             filled.as_mut().enable();
             while self.open.len() < self.pipeline.options.window {
-                let Some(sent) = self.pipeline.take(self.producer, self.fence, self.open.is_empty()) else {
+                let Some(sent) = self.pipeline.take(self.producer, self.fence, self.may_send_small()) else {
                     break;
                 };
                 self.producer.first_sequence += u64::from(sent.count);
@@ -325,6 +329,13 @@ impl<'a> Sender<'a> {
                 () = filled, if self.open.len() < self.pipeline.options.window => {}
             }
         }
+    }
+
+    /// Whether a small batch can leave now. Behind sparse batches it doesn't wait, because it can still join their Raft round.
+    fn may_send_small(&self) -> bool {
+        self.open.is_empty()
+            || self.sent.iter().all(|sent| sent.count <= SPARSE_RECORDS)
+                && self.started.elapsed() >= SPARSE_SPACING
     }
 
     /// After a batch is stored, the next batch may linger for as many records as that batch had.
@@ -562,8 +573,10 @@ fn bytes_of(record: &RecordRef<'_>) -> usize {
 #[cfg(feature = "testkit")]
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
-    use crate::memory::{MemoryHub, MemoryOptions};
+    use crate::memory::{Fate, MemoryHub, MemoryOptions};
 
     #[tokio::test]
     async fn the_budget_is_divided_by_the_partitions_of_the_hub() {
@@ -573,5 +586,41 @@ mod tests {
             budget(&*node)
         });
         assert_eq!(budgets, [200, 200, 100]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_small_batch_follows_a_sparse_batch_but_not_a_large_batch() {
+        for (first, pause, follows) in [
+            (SPARSE_RECORDS, SPARSE_SPACING, true),
+            (SPARSE_RECORDS, SPARSE_SPACING / 2, false),
+            (SPARSE_RECORDS + 1, SPARSE_SPACING, false),
+        ] {
+            let hub = MemoryHub::new(MemoryOptions::default());
+            let connections = Connections::new(1);
+            let options = IngestOptions::default();
+            let pipeline = Pipeline::new(PartitionId(0), hub.node(1), connections.clone(), options);
+            let mut sending = Box::pin(pipeline.clone().run());
+            assert!(sending.as_mut().now_or_never().is_none());
+            let device = connections.register(DeviceKey::device("a"));
+            device.link.opened(1);
+            let record = RecordRef { device: b"a", body: b"1", ..RecordRef::default() };
+            let push = |number: u32| pipeline.push(&device.link, number.into(), &record);
+            let mut batches_sent = || {
+                assert!(sending.as_mut().now_or_never().is_none());
+                hub.counts.appends.lock().len()
+            };
+
+            let answer = hub.appends.hold_answer(Fate::done());
+            assert!((1..=first).all(|number| push(number) == Pushed::Taken));
+            assert_eq!(batches_sent(), 1);
+            tokio::time::advance(pause).await;
+            assert_eq!(push(first + 1), Pushed::Taken);
+            assert_eq!(batches_sent(), 1 + usize::from(follows), "{pause:?} after {first} records");
+            assert_eq!(device.link.acked(), 0, "acknowledgements keep their order");
+
+            drop(answer);
+            assert!(tokio::time::timeout(Duration::from_secs(1), sending).await.is_err());
+            assert_eq!(device.link.acked(), u64::from(first + 1));
+        }
     }
 }
