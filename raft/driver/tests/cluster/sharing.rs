@@ -142,7 +142,8 @@ fn records_of_many_groups_need_fewer_requests_and_keep_their_order() {
             let cluster = start().await;
             let leaders = congested_leaders(&cluster).await;
             let before = cluster.network.counters().requests;
-            let proposals = load(&leaders, 0..600, as_records).await;
+            // For about a second, separate rounds wait too, until they have learned that these senders keep their own pace.
+            let proposals = load(&leaders, 0..2400, as_records).await;
             requests = cluster.network.counters().requests - before;
             assert_eq!(check(&cluster, proposals).await, Vec::<usize>::new());
         });
