@@ -41,6 +41,7 @@ use crate::{
 };
 
 mod damage;
+mod empty_queues;
 mod manifest;
 mod spare;
 mod spare_files;
@@ -50,6 +51,7 @@ mod view;
 mod write_coalescing;
 
 use damage::{Damage, During};
+use empty_queues::EmptyQueues;
 pub use spare::SpareCopy;
 use write_coalescing::{Held, is_held};
 
@@ -66,6 +68,14 @@ const CACHE_SHARD_BITS: i32 = 2;
 /// The form of RocksDB's tables. Its own default changes with its releases, and what is written must open in our
 /// release before, too: a later form belongs to a feature level.
 const TABLE_FORMAT: i32 = 7;
+/// The share of a memtable for its Bloom filter: ten bits for a row of 64 bytes.
+const MEMTABLE_FILTER_RATIO: f64 = 0.02;
+/// The filter counts in [`StateStats::bytes`], and must not make an empty store look large.
+const MEMTABLE_FILTER_BYTES_MAX: f64 = 256.0 * 1024.0;
+/// Makes an insert search from the last insert of its (group, kind). Most rows replace or follow that row.
+const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.CappedPrefix.5";
+/// Each hint has about 250 bytes, so the hints of many groups would fill smaller memtables.
+const INSERT_HINTS_MEMTABLE_BYTES_MIN: usize = 16 << 20;
 
 /// How to open the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,6 +104,7 @@ impl RocksOptions {
 pub struct RocksState {
     db: Arc<DB>,
     held: Mutex<Held>,
+    empty_queues: EmptyQueues,
     /// Bytes written since the last flush that was asked for.
     unflushed_bytes: AtomicU64,
     /// Views that are open, for their bound.
@@ -123,7 +134,16 @@ impl RocksState {
             StateError::Store(format!("directory {} can't be created: {error}", dir.display()))
         })?;
         let family = family_options(options).map_err(store)?;
-        let families = FAMILIES.map(|name| ColumnFamilyDescriptor::new(name, family.clone()));
+        let families = FAMILIES.map(|name| {
+            let mut family = family.clone();
+            // Most lookups are for rows that haven't changed since the last flush. The index is read by seeks.
+            if name == STATE {
+                let ratio_max = MEMTABLE_FILTER_BYTES_MAX / write_buffer_bytes(options) as f64;
+                family.set_memtable_whole_key_filtering(true);
+                family.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO.min(ratio_max));
+            }
+            ColumnFamilyDescriptor::new(name, family)
+        });
         let database = database_options(options).map_err(store)?;
         let db = DB::open_cf_descriptors(&database, dir, families).map_err(|error| {
             if is_lock_error(&error) { StateError::InUse(dir.display().to_string()) } else { store(error) }
@@ -131,6 +151,7 @@ impl RocksState {
         let state = RocksState {
             db: Arc::new(db),
             held: Mutex::default(),
+            empty_queues: EmptyQueues::default(),
             unflushed_bytes: AtomicU64::new(0),
             views: Arc::new(AtomicUsize::new(0)),
             damage: Arc::new(Damage::new(dir)),
@@ -359,7 +380,13 @@ impl StateStore for RocksState {
     }
 
     fn scan(&self, group: GroupId, kind: KeyKind, from: &[u8], limit: usize) -> Result<Vec<Row>, StateError> {
-        self.read_from(group, self.rows_of(group, kind)?, &stored_key(group, kind as u8, from), limit)
+        let read =
+            || self.read_from(group, self.rows_of(group, kind)?, &stored_key(group, kind as u8, from), limit);
+        if kind == KeyKind::CommandQueue && from.is_empty() && limit > 0 {
+            self.empty_queues.scan(group, read)
+        } else {
+            read()
+        }
     }
 
     fn scan_to(
@@ -421,7 +448,9 @@ impl StateStore for RocksState {
         for op in &batch.ops {
             add_op(&self.db, &mut writes, op);
         }
-        self.db.write_without_wal(writes).map_err(|error| self.damage.in_store(error))?;
+        let written = self.db.write_without_wal(writes);
+        self.empty_queues.note_written(&batch);
+        written.map_err(|error| self.damage.in_store(error))?;
         for op in &batch.ops {
             if let StateOp::DeleteGroup(group) = op {
                 self.damage.forget(*group);
@@ -518,6 +547,9 @@ fn family_options(options: &RocksOptions) -> Result<Options, Error> {
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
     // Without this, the indexes and filters of deleted files fill the cache.
     let mut family = Options::default().get_options_from_string("uncache_aggressiveness=300")?;
+    if options.memtable_bytes >= INSERT_HINTS_MEMTABLE_BYTES_MIN {
+        family = family.get_options_from_string(INSERT_HINTS)?;
+    }
     // A compaction keeps eight bytes for each key of the file that it writes. Deeper levels get larger files, to limit their number.
     family.set_target_file_size_base(16 << 20);
     family.set_target_file_size_multiplier(2);
@@ -527,10 +559,14 @@ fn family_options(options: &RocksOptions) -> Result<Options, Error> {
     family.set_level_compaction_dynamic_level_bytes(true);
     // About the size of a full level 0. With the default of 256 MiB, every fourth flush rewrites up to that much data.
     family.set_max_bytes_for_level_base((options.memtable_bytes as u64 / 2).max(32 << 20));
-    // Two families fill memtables; with the one being flushed that is the budget.
-    family.set_write_buffer_size((options.memtable_bytes / 4).max(64 << 10));
+    family.set_write_buffer_size(write_buffer_bytes(options));
     family.set_max_write_buffer_number(3);
     Ok(family)
+}
+
+/// Two families fill memtables; with the one being flushed that is the budget.
+fn write_buffer_bytes(options: &RocksOptions) -> usize {
+    (options.memtable_bytes / 4).max(64 << 10)
 }
 
 /// RocksDB has no error kind of its own for a lock that is held.
@@ -611,6 +647,61 @@ mod tests {
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
     use super::*;
+
+    /// The keys that RocksDB compares during `work`.
+    fn comparisons(work: impl FnOnce()) -> u64 {
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counts = PerfContext::default();
+        counts.reset();
+        work();
+        counts.metric(PerfMetric::UserKeyComparisonCount)
+    }
+
+    /// Writes rows with ascending keys to ten groups in turn.
+    fn write_rows(state: &RocksState, kind: KeyKind, numbers: std::ops::Range<u32>) {
+        let mut batch = StateBatch::default();
+        for number in numbers {
+            batch.put(GroupId(number % 10), kind, number.to_be_bytes().to_vec(), vec![7; 10]);
+        }
+        state.write(batch).unwrap();
+    }
+
+    #[test]
+    fn the_memtable_is_not_searched_for_rows_that_it_lacks() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = RocksState::open(&RocksOptions::new(dir.path())).unwrap();
+        write_rows(&state, KeyKind::Outbox, 0..10_000);
+        let compared = comparisons(|| {
+            for number in 0..1000_u32 {
+                assert!(state.get(GroupId(5), KeyKind::Twin, &number.to_be_bytes()).unwrap().is_none());
+            }
+        });
+        assert!(compared < 1000, "{compared} comparisons");
+    }
+
+    #[test]
+    fn an_insert_searches_from_the_last_row_of_its_group() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = RocksState::open(&RocksOptions::new(dir.path())).unwrap();
+        write_rows(&state, KeyKind::Outbox, 0..10_000);
+        let each = comparisons(|| write_rows(&state, KeyKind::Outbox, 10_000..11_000)) / 1000;
+        assert!((1..15).contains(&each), "{each} comparisons for a row");
+    }
+
+    #[test]
+    fn a_group_without_command_queues_is_scanned_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = RocksState::open(&RocksOptions::new(dir.path())).unwrap();
+        let queues = |from: &[u8], limit: usize| {
+            state.scan(GroupId(1), KeyKind::CommandQueue, from, limit).unwrap().len()
+        };
+        write_rows(&state, KeyKind::Outbox, 0..10);
+        assert!(comparisons(|| assert_eq!(queues(b"", 9), 0)) > 0);
+        write_rows(&state, KeyKind::Outbox, 10..20);
+        assert_eq!(comparisons(|| assert_eq!(queues(b"", 9), 0)), 0);
+        write_rows(&state, KeyKind::CommandQueue, 0..10);
+        assert_eq!([queues(b"z", 9), queues(b"", 0), queues(b"", 9), queues(b"", 9)], [0, 0, 1, 1]);
+    }
 
     #[test]
     fn deleted_files_leave_the_cache() {
