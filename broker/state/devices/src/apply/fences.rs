@@ -124,7 +124,7 @@ impl DeviceState {
     }
 
     /// Raises a fence that ends all sessions except those with the epochs `spared`.
-    pub(super) fn fence_except(
+    fn fence_except(
         &mut self,
         key: &DeviceKey,
         with_modules: bool,
@@ -134,6 +134,28 @@ impl DeviceState {
     ) -> Result<(), StateError> {
         // A module has no modules of its own, and its sibling modules are not affected.
         let with_modules = with_modules && !key.is_module();
+        self.record_fence(key, with_modules, spared.clone(), out)?;
+        let mut fenced: BTreeSet<DeviceKey> = BTreeSet::from([key.clone()]);
+        if with_modules {
+            fenced.extend(self.modules_of(&key.device)?);
+        }
+        for key in fenced {
+            let ends = |session: &SessionRow| session.connected && !spared.contains(&session.epoch);
+            if let Some(session) = self.session(&key)?.filter(ends) {
+                self.end_session(&key, session, reason, out);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a fence to the list. The caller must end the sessions that it applies to.
+    pub(super) fn record_fence(
+        &mut self,
+        key: &DeviceKey,
+        with_modules: bool,
+        spared: Vec<u64>,
+        out: &mut StateBatch,
+    ) -> Result<(), StateError> {
         let number = next(self.head.fence);
         let row = FenceRow { key: key.clone(), with_modules, index: self.at, number, spared };
         self.put(out, KeyKind::FenceLog, number.to_be_bytes().to_vec(), &row);
@@ -149,13 +171,6 @@ impl DeviceState {
             head.fence = number;
             head.fence_oldest = if forget { next(oldest) } else { oldest };
         });
-        let mut fenced: BTreeSet<DeviceKey> = BTreeSet::from([key.clone()]);
-        if with_modules {
-            fenced.extend(self.modules_of(&key.device)?);
-        }
-        for key in fenced {
-            self.end_session(&key, &row.spared, reason, out)?;
-        }
         Ok(())
     }
 
@@ -175,19 +190,15 @@ impl DeviceState {
         Ok(())
     }
 
-    /// Ends the session of a fenced identity. Its will isn't sent: it may not send any more (where
+    /// Ends the connected session of a fenced identity. Its will isn't sent: it may not send any more (where
     /// another connection takes over, `open_session` has sent it).
-    fn end_session(
+    pub(super) fn end_session(
         &mut self,
         key: &DeviceKey,
-        spared: &[u64],
+        session: SessionRow,
         reason: DisconnectReason,
         out: &mut StateBatch,
-    ) -> Result<(), StateError> {
-        let ends = |session: &SessionRow| session.connected && !spared.contains(&session.epoch);
-        let Some(session) = self.session(key)?.filter(ends) else {
-            return Ok(());
-        };
+    ) {
         situation("a fence ends a connection");
         let place = session.place.clone();
         let epoch = session.epoch;
@@ -205,7 +216,6 @@ impl DeviceState {
         self.put(out, KeyKind::Session, key.row_key(), &ended);
         self.count_connected(key, false);
         self.emit_connection(key, &ended, out);
-        Ok(())
     }
 
     pub(crate) fn count_connected(&mut self, key: &DeviceKey, more: bool) {

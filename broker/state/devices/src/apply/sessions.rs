@@ -44,11 +44,13 @@ impl DeviceState {
         }
         let twin = self.twin(key)?.ok_or_else(|| missing(key))?;
         let desired = section(&twin.desired)?;
-        if let Some(last) = self.session(key)? {
-            self.take_over(key, &last, open, out)?;
+        let last = self.session(key)?;
+        if let Some(last) = &last {
+            self.take_over(key, last, open, out)?;
         }
+        // A takeover changes neither whether a session continues, nor the subscriptions that it continues with.
         let goes_on = |old: &SessionRow| !old.clean && !open.fresh && !old.has_expired(self.now);
-        let old = self.session(key)?.filter(goes_on);
+        let old = last.filter(goes_on);
         if old.is_some() {
             situation("a session is taken up again");
         }
@@ -117,10 +119,12 @@ impl DeviceState {
             let has_restarted = elsewhere && last.place.node == place.node;
             let is_lost = has_restarted || open.unreachable_nodes.contains(&last.place.node);
             let reason = if is_lost { DisconnectReason::NodeLost } else { DisconnectReason::TakenOver };
-            self.fence_except(key, false, Vec::new(), reason, out)
-        } else {
-            Ok(())
+            self.record_fence(key, false, Vec::new(), out)?;
+            if last.connected {
+                self.end_session(key, last.clone(), reason, out);
+            }
         }
+        Ok(())
     }
 
     pub(super) fn close_session(&mut self, close: &CloseSession, out: &mut StateBatch) -> Applied {
@@ -164,13 +168,16 @@ impl DeviceState {
 
     pub(super) fn note_activity(&mut self, note: &NoteActivity, out: &mut StateBatch) -> Applied {
         for time in &note.times {
-            // An earlier message came from a deleted identity of the same name.
-            if self.device(&time.key)?.is_none_or(|row| time.message_ms < row.created_ms) {
+            let key = time.key.row_key();
+            let stored: Option<ActivityRow> = self.row(KeyKind::Activity, &key)?;
+            if time.message_ms <= stored.unwrap_or_default().message_ms {
                 continue;
             }
-            let key = time.key.row_key();
-            let stored: ActivityRow = self.row(KeyKind::Activity, &key)?.unwrap_or_default();
-            if time.message_ms > stored.message_ms {
+            // A message from before the creation came from a deleted identity of the same name. A stored time has passed this
+            // check and is deleted with its identity, so any later time passes too.
+            if stored.is_some()
+                || self.device(&time.key)?.is_some_and(|row| time.message_ms >= row.created_ms)
+            {
                 self.put(out, KeyKind::Activity, key, &ActivityRow { message_ms: time.message_ms });
             }
         }

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use fleetline_devices::*;
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, Row, StateBatch, StateError, StateSnapshot, StateStats, StateStore};
-use fleetline_types::GroupId;
+use fleetline_types::{Feature, GroupId};
 
-use crate::integration::kit::{Hub, PARTITION, command, delete, place, send, settle_in_session};
+use crate::integration::kit::{
+    Hub, PARTITION, START, close, command, delete, place, send, settle_in_session,
+};
 
 /// A store that counts the rows that scans give, and how often one is looked up.
 #[derive(Debug)]
@@ -82,6 +84,38 @@ impl StateStore for Counting {
     fn stats(&self) -> StateStats {
         self.inner.stats()
     }
+}
+
+#[test]
+fn a_login_reads_the_identity_the_twin_and_the_session_once() {
+    let mut hub = Hub::with(&["a"]);
+    let a = DeviceKey::device("a");
+    let store = Counting::under(&mut hub);
+    let log_in = |hub: &mut Hub, node: u64| {
+        store.looked_up.store(0, Ordering::SeqCst);
+        let epoch = hub.open(&a, place(node, 1)).session.epoch;
+        assert_eq!((store.looked_up.load(Ordering::SeqCst), store.read()), (3, 0), "at node {node}");
+        epoch
+    };
+    log_in(&mut hub, 1);
+    let epoch = log_in(&mut hub, 2);
+    hub.ok(close(&a, epoch, true));
+    log_in(&mut hub, 3);
+}
+
+#[test]
+fn only_the_first_activity_time_reads_the_identity() {
+    let mut hub = Hub::with(&["a"]);
+    let a = DeviceKey::device("a");
+    let store = Counting::under(&mut hub);
+    hub.state.set_level(Feature::DeviceActivity.level());
+    let reads = [START + 1, START + 3, START + 2].map(|message_ms| {
+        store.looked_up.store(0, Ordering::SeqCst);
+        hub.ok(Op::NoteActivity(NoteActivity { times: vec![ActivityTime { key: a.clone(), message_ms }] }));
+        store.looked_up.load(Ordering::SeqCst)
+    });
+    assert_eq!(reads, [2, 1, 1]);
+    assert_eq!(hub.query().last_message_ms(&a).unwrap(), START + 3);
 }
 
 /// A device without commands costs nothing, whoever comes behind it by name.
