@@ -29,7 +29,7 @@ const OWN_ROUND: (usize, usize) = (32, 16 << 10);
 /// The moments at which a node sends its deferred appends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moments {
-    origin: Instant,
+    pub(crate) origin: Instant,
 }
 
 impl Moments {

@@ -43,6 +43,7 @@ use self::fast_failover::NoAnswer;
 use self::fetch_entries::PeerFetcher;
 use self::inbound::{Inbound, InboxItem};
 use self::network::NetworkFactory;
+use self::peer_calls::OpenCalls;
 use self::quiesce::Resting;
 use self::snapshot_receiver::Receiving;
 use self::torn_write::VoteRestriction;
@@ -69,6 +70,7 @@ pub struct DriverOptions {
 pub(crate) struct GroupEntry {
     pub(crate) group: Group,
     pub(crate) inbox: mpsc::Sender<InboxItem>,
+    pub(crate) calls: OpenCalls,
     pub(crate) receiving: Receiving,
     pub(crate) torn: Arc<VoteRestriction>,
 }
@@ -208,7 +210,9 @@ impl Driver {
         let torn = Arc::new(VoteRestriction::new(self.options.log.as_ref(), group));
         let started = Group::start_sharing(options, network, self.rounds.clone()).await?;
         let inbox = inbound::start_inbox(started.clone());
-        let entry = GroupEntry { group: started.clone(), inbox, receiving: Receiving::default(), torn };
+        let calls = OpenCalls::start(&started);
+        let entry =
+            GroupEntry { group: started.clone(), inbox, calls, receiving: Receiving::default(), torn };
         let entry = Arc::new(entry);
         self.groups.write().insert(group, entry.clone());
         lost_log::watch(self, started.clone());
@@ -265,6 +269,11 @@ impl Driver {
     /// This node.
     pub fn node(&self) -> NodeId {
         self.options.node
+    }
+
+    /// Deferred appends leave at multiples of 50 ms from this instant. Timers that expire then need no wake-up of their own.
+    pub fn timer_origin(&self) -> tokio::time::Instant {
+        self.moments.origin
     }
 
     /// Timings and bounds of the groups.

@@ -12,6 +12,7 @@ use fleetline_peer::MessageKind;
 use fleetline_peer::pb;
 use fleetline_raft_transport::{Lane, PeerTransport, TransportError};
 use fleetline_types::{GroupId, NodeId};
+use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -26,12 +27,19 @@ struct Beat {
     answer: oneshot::Sender<Answer>,
 }
 
+/// Everything that leaves for one peer together.
+#[derive(Default)]
+struct Waiting {
+    beats: Vec<Beat>,
+    notices: Vec<BoxFuture<'static, ()>>,
+}
+
 /// Collects and sends the heartbeats of a node.
 pub(crate) struct Heartbeats {
     transport: Arc<dyn PeerTransport>,
     linger: Duration,
     /// The heartbeats that are being collected for each peer. An entry exists while a frame is scheduled.
-    waiting: Mutex<BTreeMap<NodeId, Vec<Beat>>>,
+    waiting: Mutex<BTreeMap<NodeId, Waiting>>,
 }
 
 impl Heartbeats {
@@ -48,25 +56,42 @@ impl Heartbeats {
         append: pb::AppendRequest,
     ) -> Answer {
         let (answer, receiver) = oneshot::channel();
-        let first = {
-            let mut waiting = self.waiting.lock();
-            let beats = waiting.entry(peer).or_default();
-            let first = beats.is_empty();
+        self.add(peer, |waiting| {
             // A frame has at most one heartbeat of a group, so this one replaces an older one.
-            beats.retain(|beat| beat.group != group);
-            beats.push(Beat { group, append, answer });
-            first
-        };
-        if first {
-            tokio::spawn(self.clone().send_frame(peer));
-        }
+            waiting.beats.retain(|beat| beat.group != group);
+            waiting.beats.push(Beat { group, append, answer });
+        });
         receiver.await.unwrap_or(Err(TransportError::Broken(peer)))
     }
 
-    /// Waits for company, then sends what has come together and hands out the answers.
-    async fn send_frame(self: Arc<Self>, peer: NodeId) {
+    /// Starts `notice` when the next beats leave for `peer`, so that both frames share a write and wake the peer once. They
+    /// can't be one frame, because a peer ignores the beats in a frame that names quiescent groups.
+    pub(crate) fn send_with_beats(self: &Arc<Self>, peer: NodeId, notice: BoxFuture<'static, ()>) {
+        self.add(peer, |waiting| waiting.notices.push(notice));
+    }
+
+    fn add(self: &Arc<Self>, peer: NodeId, change: impl FnOnce(&mut Waiting)) {
+        let mut waiting = self.waiting.lock();
+        let is_first = !waiting.contains_key(&peer);
+        change(waiting.entry(peer).or_default());
+        drop(waiting);
+        if is_first {
+            tokio::spawn(self.clone().send_waiting(peer));
+        }
+    }
+
+    /// Waits for company, then sends what has come together.
+    async fn send_waiting(self: Arc<Self>, peer: NodeId) {
         tokio::time::sleep(self.linger).await;
-        let beats = self.waiting.lock().remove(&peer).unwrap_or_default();
+        let Waiting { beats, notices } = self.waiting.lock().remove(&peer).unwrap_or_default();
+        join(self.send_frame(peer, beats), join_all(notices)).await;
+    }
+
+    /// Sends the beats and hands out the answers.
+    async fn send_frame(&self, peer: NodeId, beats: Vec<Beat>) {
+        if beats.is_empty() {
+            return;
+        }
         let mut waiters = BTreeMap::new();
         let mut frame = pb::Heartbeats::default();
         for Beat { group, append, answer } in beats {

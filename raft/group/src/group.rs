@@ -8,6 +8,7 @@ mod ticks;
 mod timing;
 
 use std::collections::BTreeSet;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -123,8 +124,21 @@ impl Confirmed {
 
 /// A running group. Cheap to clone.
 #[derive(Clone, derive_more::Debug)]
-#[debug("Group({group} on {node})")]
+#[debug("Group({} on {})", parts.group, parts.node)]
 pub struct Group {
+    parts: Arc<GroupParts>,
+}
+
+impl Deref for Group {
+    type Target = GroupParts;
+
+    fn deref(&self) -> &GroupParts {
+        &self.parts
+    }
+}
+
+/// The state that all handles of a group share.
+pub struct GroupParts {
     group: GroupId,
     node: NodeId,
     raft: Raft,
@@ -134,15 +148,15 @@ pub struct Group {
     applied: watch::Receiver<Option<LogId>>,
     /// The index after the last entry whose changes are known to be flushed. It resets when the replica is removed
     /// and added again.
-    flushed: Arc<AtomicU64>,
+    flushed: AtomicU64,
     read_rounds: Arc<ReadRounds<Result<Linearizer<TypeConfig>, ProposeError>>>,
     confirmations: Arc<Confirmations>,
     proposals: Arc<Proposals>,
-    rest: Arc<quiesce::Quiescence>,
+    rest: quiesce::Quiescence,
     timing: Arc<timing::Timing>,
     task: SharedTask,
     /// Appends for which the last reader still counts.
-    reader: Arc<AtomicU32>,
+    reader: AtomicU32,
 }
 
 impl Group {
@@ -227,7 +241,7 @@ impl Group {
         let raft = raft.map_err(|error| unreadable(&read, error.to_string()))?;
         let read_rounds = ReadRounds::new();
         let proposals = Proposals::new(raft.clone(), rounds);
-        let started = Group {
+        let parts = GroupParts {
             group,
             node,
             raft,
@@ -235,15 +249,16 @@ impl Group {
             log_store,
             snapshots,
             applied,
-            flushed: Arc::default(),
+            flushed: AtomicU64::new(0),
             read_rounds,
             confirmations: Arc::default(),
             proposals,
-            rest: Arc::default(),
+            rest: quiesce::Quiescence::default(),
             timing: timing::Timing::new(clock),
             task,
-            reader: Arc::default(),
+            reader: AtomicU32::new(0),
         };
+        let started = Group { parts: Arc::new(parts) };
         tokio::spawn(started.clone().pass_over_lost(wanted));
         Ok(started)
     }

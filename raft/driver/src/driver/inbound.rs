@@ -57,7 +57,7 @@ pub(crate) fn start_inbox(group: Group) -> mpsc::Sender<InboxItem> {
                     let raft = group.raft().clone();
                     open.push_back(async move {
                         // An append that tokio's budget postponed could be overtaken by the next append.
-let answer = tokio::task::unconstrained(raft.append_entries(request)).await;
+                        let answer = tokio::task::unconstrained(raft.append_entries(request)).await;
                         drop(arriving);
                         (replier, answer)
                     });

@@ -3,6 +3,7 @@
 //! `broker/node` registers the service that handles calls, and calls other nodes through [`Driver::call`]. It chooses
 //! the node and defines the payloads. This module only transports them, and distinguishes *not sent* from *unknown*.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,11 +11,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_peer::MessageKind;
 use fleetline_peer::pb;
+use fleetline_raft_group::Group;
 use fleetline_raft_transport::{Lane, PeerMessage, Replier};
 use fleetline_types::{GroupId, NodeId};
-use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use prost::Message;
 use thiserror::Error;
+use tokio::sync::mpsc;
 
 use super::Driver;
 use crate::messages::{self, MessageError};
@@ -26,7 +31,7 @@ const CALLS_MAX: usize = 16_384;
 #[async_trait]
 pub trait PeerService: Send + Sync + 'static {
     /// Handles one call of the type `operation`. On the append lanes, the future's first poll runs on the
-    /// connection's task, so it must not block.
+    /// connection's task and the later polls in the task of the group's consensus, so it must not block.
     async fn on_call(
         &self,
         from: NodeId,
@@ -137,11 +142,45 @@ pub(crate) fn on_call(
         answer(service.on_call(from, group, head.operation, body).await);
         drop(permit);
     });
-    let in_order = matches!(lane, Lane::Append(_));
-    if !in_order || tokio::task::unconstrained(call.as_mut()).now_or_never().is_none() {
+    if !matches!(lane, Lane::Append(_)) {
         tokio::spawn(call);
+    } else if tokio::task::unconstrained(call.as_mut()).now_or_never().is_none() {
+        match driver.entry(group) {
+            Some(entry) => entry.calls.finish(call),
+            None => drop(tokio::spawn(call)),
+        }
     }
     Ok(())
+}
+
+/// Finishes a group's forwarded appends in the task of its consensus. That task runs anyway when an append is proposed and when
+/// it is applied, whereas a separate task would wake a second thread both times. [`CALLS_MAX`] limits the queue.
+pub(crate) struct OpenCalls(mpsc::UnboundedSender<BoxFuture<'static, ()>>);
+
+impl OpenCalls {
+    /// Calls that are open when the result is dropped still run to their end.
+    pub(crate) fn start(group: &Group) -> OpenCalls {
+        let (sender, mut begun) = mpsc::unbounded_channel::<BoxFuture<'static, ()>>();
+        group.spawn(async move {
+            let mut open = FuturesUnordered::<BoxFuture<'static, ()>>::new();
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(()) = open.next(), if !open.is_empty() => {}
+                    Some(call) = begun.recv() => open.push(call),
+                    else => break,
+                }
+            }
+        });
+        OpenCalls(sender)
+    }
+
+    fn finish(&self, call: impl Future<Output = ()> + Send + 'static) {
+        // A panic ends only its own call.
+        let call = AssertUnwindSafe(call).catch_unwind().map(drop).boxed();
+        // This fails only while the runtime shuts down.
+        drop(self.0.send(call));
+    }
 }
 
 pub(crate) fn permits() -> Arc<tokio::sync::Semaphore> {

@@ -134,8 +134,8 @@ impl Resting {
     }
 
     /// One tick: wakes and quiesces groups as needed, supervises the ticks of the others, and returns the announcements
-    /// for peers.
-    fn turn(&self, driver: &Driver) -> Offers {
+    /// for peers and whether heartbeats are about to be sent.
+    fn turn(&self, driver: &Driver) -> (Offers, bool) {
         let now = Instant::now();
         let node = driver.node();
         let groups = driver.groups();
@@ -177,8 +177,11 @@ impl Resting {
         let count = state.followed.len() + state.led.values().filter(|led| led.rests).count();
         metrics::gauge!("fleetline_groups_resting").set(count as f64);
         drop(state);
-        groups.iter().for_each(Group::supervise_ticks);
-        offers
+        let mut has_beats = false;
+        for group in &groups {
+            has_beats |= group.supervise_ticks();
+        }
+        (offers, has_beats)
     }
 
     /// Whether to announce to the other members that a group is idle. The group quiesces when all of them have
@@ -237,9 +240,15 @@ impl Driver {
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(resting.beat).await;
-                let Some(offers) = driver.upgrade().map(|driver| resting.turn(&driver)) else { return };
+                let Some(running) = driver.upgrade() else { return };
+                let (offers, has_beats) = resting.turn(&running);
                 for (peer, offered) in offers {
-                    tokio::spawn(tell(driver.clone(), resting.clone(), peer, offered));
+                    let notice = tell(driver.clone(), resting.clone(), peer, offered);
+                    if has_beats {
+                        running.heartbeats().send_with_beats(peer, Box::pin(notice));
+                    } else {
+                        tokio::spawn(notice);
+                    }
                 }
             }
         });

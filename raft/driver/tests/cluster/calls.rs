@@ -10,7 +10,7 @@ use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_types::{GroupId, NodeId};
 use parking_lot::Mutex;
 
-use super::{Duration, GROUP, TestNode};
+use super::{Duration, GROUP, TestCluster, TestNode, on_virtual_time};
 
 /// Notes in which order calls are begun.
 struct Begun(Arc<Mutex<Vec<u32>>>);
@@ -47,4 +47,39 @@ fn appends_are_begun_in_order() {
         assert_eq!(order, (0..100).collect::<Vec<_>>());
     };
     runtime.block_on(calls);
+}
+
+/// Waits for `operation` seconds, and answers with the id of its task. Operation 1 panics instead.
+struct TaskId;
+
+#[async_trait]
+impl PeerService for TaskId {
+    async fn on_call(&self, _: NodeId, _: GroupId, operation: u32, _: Bytes) -> Result<Bytes, String> {
+        tokio::time::sleep(Duration::from_secs(u64::from(operation))).await;
+        assert_ne!(operation, 1, "this call panics on purpose");
+        Ok(Bytes::from(tokio::task::id().to_string()))
+    }
+}
+
+/// Neither the panic of another call nor the replica's stop loses the answer.
+#[test]
+fn a_forwarded_append_ends_in_the_task_of_its_group() {
+    on_virtual_time(async {
+        let cluster = TestCluster::start(3).await;
+        let (from, to) = (&cluster.nodes[&NodeId(1)], &cluster.nodes[&NodeId(2)]);
+        to.driver.set_service(Arc::new(TaskId));
+        let (sender, task) = tokio::sync::oneshot::channel();
+        to.group().spawn(async move { sender.send(tokio::task::id().to_string()).unwrap() });
+        let call = |operation| {
+            let limit = Duration::from_secs(10);
+            from.driver.call(NodeId(2), Lane::append_of(GROUP), GROUP, operation, Bytes::new(), limit)
+        };
+        let stop = async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            to.driver.stop_group(GROUP).await;
+        };
+        let (panicked, answer, ()) = tokio::join!(call(1), call(3), stop);
+        assert!(panicked.is_err());
+        assert_eq!(answer.unwrap(), Bytes::from(task.await.unwrap()));
+    });
 }

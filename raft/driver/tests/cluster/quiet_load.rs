@@ -5,10 +5,11 @@ use std::time::Duration;
 use fleetline_log::NodeLog;
 use fleetline_raft_group::GroupConfig;
 use fleetline_raft_transport::memory::MemOptions;
-use fleetline_types::NodeId;
+use fleetline_types::{GroupId, NodeId};
 use tokio::time::{Instant, advance, sleep};
 
-use super::{GROUP, TestCluster, on_virtual_time};
+use super::sharing::start_group;
+use super::{GROUP, Register, TestCluster, on_virtual_time};
 
 /// A commit takes one round trip of at most 2 ms, and the timers round up.
 const ONE_ROUND: Duration = ms(5);
@@ -207,4 +208,29 @@ fn a_silent_leader_is_replaced_after_its_lease_and_one_election_timeout() {
             cluster.wait_value(successor, "a", "acknowledged").await;
         });
     }
+}
+
+#[test]
+fn heartbeats_and_notices_of_quiescent_groups_leave_together() {
+    on_virtual_time(async {
+        let (cluster, leader) = start(3, 1).await;
+        let id = GroupId(2);
+        for node in cluster.nodes.values() {
+            start_group(node, id, Register(id)).await;
+        }
+        let idle = cluster.nodes[&leader].driver.group(id).unwrap();
+        idle.initialize(&cluster.nodes.keys().copied().collect()).await.unwrap();
+        for _ in 0..10 {
+            cluster.put("a", "stays active").await;
+            sleep(ms(500)).await;
+        }
+        assert!(idle.is_leader() && idle.rests());
+        let mut counts = Vec::new();
+        for _ in 0..1000 {
+            counts.push(cluster.network.counters().requests);
+            sleep(ms(1)).await;
+        }
+        // Two frames for each follower, in less time than a heartbeat waits for others.
+        assert_eq!(counts.windows(4).map(|counts| counts[3] - counts[0]).max(), Some(4));
+    });
 }

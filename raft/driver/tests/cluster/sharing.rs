@@ -37,7 +37,7 @@ fn index_of(reply: &Reply) -> u64 {
     u64::from_be_bytes(reply.0.as_ref().try_into().unwrap())
 }
 
-async fn start_group(node: &TestNode, id: GroupId, machine: impl Machine) -> Group {
+pub(super) async fn start_group(node: &TestNode, id: GroupId, machine: impl Machine) -> Group {
     let snapshots = SnapshotStore::new(
         id,
         node.snapshots.clone(),

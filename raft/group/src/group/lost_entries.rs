@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use fleetline_types::LogIndex;
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
 use super::Group;
@@ -23,7 +24,9 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl Group {
     /// Lets the log begin behind each entry that is `wanted` in vain. Ends with the replica.
     pub(super) async fn pass_over_lost(self, mut wanted: watch::Receiver<Option<LogIndex>>) {
-        let ended = self.ended();
+        // This channel closes with openraft's core. Unlike `Group::ended`, it doesn't wake this task for each applied entry.
+        let mut roles = self.raft.server_metrics();
+        let ended = async { while roles.changed().await.is_ok() {} };
         let pass_over = async {
             while wanted.changed().await.is_ok() {
                 let Some(index) = *wanted.borrow_and_update() else { continue };

@@ -21,10 +21,10 @@ use super::Group;
 
 impl Group {
     /// Stops or restarts the ticks of a replica that is not quiescent, and sends a heartbeat if one is due. Once this has been
-    /// called, it must be called again every heartbeat interval.
-    pub fn supervise_ticks(&self) {
+    /// called, it must be called again every heartbeat interval. Returns whether a heartbeat was due.
+    pub fn supervise_ticks(&self) -> bool {
         if self.rests() {
-            return;
+            return false;
         }
         let config = self.raft.config();
         let election_min = Duration::from_millis(config.election_timeout_min);
@@ -32,7 +32,7 @@ impl Group {
         if !self.is_leader() {
             let has_heard = self.leader_silence().is_some_and(|silence| silence < election_min);
             self.pause_ticks(has_heard && self.leader().0.is_some());
-            return;
+            return false;
         }
         let age =
             self.age_of_oldest_answer().filter(|age| *age < lease * 2 / 3 && self.stretch(lease) == lease);
@@ -44,6 +44,7 @@ impl Group {
         if is_due && !self.send_heartbeat() {
             self.pause_ticks(false);
         }
+        is_due
     }
 
     /// How long ago this leader sent the last request that its slowest member has answered. `None` if a member has answered none.
