@@ -24,6 +24,7 @@
 //! | [`session`], [`socket_io`] | a device's session and socket, for MQTT and AMQP |
 //! | [`twin_secrets`] | hides registry passwords and signed URLs from callers who may only look |
 //! | [`memory_pool`] | how much memory front ends and services may use |
+//! | [`periodic`] | timers for background loops, which share their wake-ups |
 //! | `memory` | an in-memory hub for tests (feature `testkit`) |
 //!
 //! Invariant: this crate has no durable state. Everything durable is behind the traits, which `broker/node` implements.
@@ -49,6 +50,7 @@ pub mod memory;
 pub mod memory_pool;
 pub mod named_streams;
 pub mod outbound;
+pub mod periodic;
 pub mod provisioning;
 pub mod search;
 pub mod session;

@@ -37,6 +37,7 @@ use fleetline_env::Clock as _;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState};
 use fleetline_hub::memory_pool::{MemoryPool, Purpose};
+use fleetline_hub::periodic;
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{Appended, HubError};
 use fleetline_hub::traces;
@@ -189,7 +190,7 @@ impl NodeDevices {
     }
 
     async fn follow_leaders(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(LEADER_POLL_INTERVAL);
+        let mut ticks = periodic::interval(LEADER_POLL_INTERVAL);
         let mut contacts = missed_wakes::Contacts::default();
         loop {
             ticks.tick().await;

@@ -25,6 +25,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use fleetline_health::{Finding, State};
 use fleetline_hub::devices::hub::LeaseState;
+use fleetline_hub::periodic;
 use fleetline_native::HubError;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_transport::Lane;
@@ -41,7 +42,7 @@ use self::rules::{Answers, Moment, Nodes, Report, Revocation, Witness};
 use crate::control_group::Control;
 use crate::peer_operation;
 
-/// The time between the starts of two renewals.
+/// The longest time between the starts of two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same when requests wait for a renewal. Unauthenticated clients can cause any number of them.
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -263,7 +264,7 @@ impl SettingsLease {
             let begun = self.origin + asked.monotonic;
             sleep_until(begun + RENEWAL_INTERVAL_MIN).await;
             tokio::select! {
-                () = sleep_until(begun + RENEWAL_INTERVAL) => {}
+                () = periodic::tick_after(begun, RENEWAL_INTERVAL) => {}
                 () = self.renewal_wanted.notified() => {}
             }
         }

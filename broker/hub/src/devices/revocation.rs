@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 use super::connections::{Connections, Link};
 use super::drain::spread;
 use super::hub::{DeviceHub, LeaseState};
+use crate::periodic;
 use crate::settings::HubSettings;
 
 /// How often the versions of the settings are compared.
@@ -83,7 +84,7 @@ pub async fn follow(hub: Arc<dyn DeviceHub>, connections: Arc<Connections>) {
 async fn follow_lease(hub: &dyn DeviceHub, connections: &Connections) {
     let mut was_lost = false;
     loop {
-        sleep(SETTINGS_POLL_INTERVAL).await;
+        periodic::tick(SETTINGS_POLL_INTERVAL).await;
         let is_lost = hub.settings_lease() == LeaseState::Lost;
         if is_lost && !was_lost {
             connections.reviews().rounds.send_modify(|round| *round += 1);
@@ -104,7 +105,7 @@ async fn follow_clock(hub: &dyn DeviceHub, connections: &Connections) {
     let read = || (Instant::now(), Duration::from_millis(hub.credential_time_ms()));
     let mut last = read();
     loop {
-        sleep(SETTINGS_POLL_INTERVAL).await;
+        periodic::tick(SETTINGS_POLL_INTERVAL).await;
         let now = read();
         let expected = last.1.saturating_add(now.0 - last.0);
         last = now;
@@ -131,7 +132,7 @@ async fn check_certificates(hub: &dyn DeviceHub, connections: &Connections) {
 async fn follow_settings(hub: &dyn DeviceHub, connections: &Connections) {
     let mut seen = hub.settings().versions();
     loop {
-        sleep(SETTINGS_POLL_INTERVAL).await;
+        periodic::tick(SETTINGS_POLL_INTERVAL).await;
         let now = hub.settings().versions();
         if now == seen {
             continue;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::periodic;
 use fleetline_state::StateStats;
 use parking_lot::Mutex;
 
@@ -27,7 +28,7 @@ impl StateSize {
             if let Ok(stats) = tokio::task::spawn_blocking(measure.clone()).await {
                 *self.0.lock() = stats;
             }
-            tokio::time::sleep(INTERVAL).await;
+            periodic::tick(INTERVAL).await;
         }
     }
 }

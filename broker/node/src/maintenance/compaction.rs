@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_hub::periodic;
 use fleetline_native::HubError;
 use fleetline_partition::{CompactionPolicy, Compactor};
 use fleetline_types::PartitionId;
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::control_group::Control;
 use crate::replicas::LocalReplicas;
@@ -92,7 +93,7 @@ pub(crate) async fn run(control: Control, lease: Arc<SettingsLease>, hosting: Ar
         if has_more {
             tokio::task::yield_now().await;
         } else {
-            sleep(CHECK_INTERVAL).await;
+            periodic::tick(CHECK_INTERVAL).await;
         }
     }
 }

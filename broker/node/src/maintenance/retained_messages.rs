@@ -10,12 +10,13 @@ use std::time::Duration;
 use fleetline_health::{Finding, retained_limit};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::periodic;
 use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::quota::RetainedLimits;
 use fleetline_types::NodeId;
 use futures::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use crate::control_group::Control;
 use crate::replicas::LocalReplicas;
@@ -60,7 +61,8 @@ pub(crate) async fn run(control: Control, cluster: Arc<dyn Cluster>, hosting: Ar
             })
         });
         let has_worked = join_all(steps).await.contains(&true);
-        if !has_worked && matches!(timeout(CHECK_INTERVAL, control.changed()).await, Ok(Err(_))) {
+        let due = periodic::tick(CHECK_INTERVAL).deadline();
+        if !has_worked && matches!(timeout_at(due, control.changed()).await, Ok(Err(_))) {
             return;
         }
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::periodic;
 use fleetline_raft_driver::Driver;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -111,7 +112,7 @@ impl Supervisor {
         let Some(mut left) = bytes else { return std::future::pending().await };
         let mut before = self.driver.log().stats().bytes;
         while left > 0 {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            periodic::tick(Duration::from_millis(100)).await;
             let now = self.driver.log().stats().bytes;
             left = left.saturating_sub(now.saturating_sub(before));
             before = now;

@@ -23,7 +23,7 @@ use prost::Message;
 use crate::control_group::Control;
 use crate::peer_operation;
 use crate::placement::disk_monitor::DiskMonitor;
-use crate::placement::pace::ticks;
+use crate::placement::pace::spaced_ticks;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -158,7 +158,7 @@ impl NodeConditions {
 
     /// Polls the peers until the node stops.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut ticks = ticks(POLL_INTERVAL);
+        let mut ticks = spaced_ticks(POLL_INTERVAL);
         let mut links = Links::default();
         loop {
             ticks.tick().await;

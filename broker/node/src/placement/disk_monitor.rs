@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_cluster::leadership::{DiskCondition, SYNC_OVERDUE};
+use fleetline_hub::periodic;
 use fleetline_log::{LogError, NodeLog, SegLog};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
@@ -129,7 +130,7 @@ impl DiskMonitor {
             if let Ok(Some(free_bytes)) = spawn_blocking(measure).await {
                 self.record_space(free_bytes, reserve_bytes);
             }
-            sleep(SPACE_INTERVAL).await;
+            periodic::tick(SPACE_INTERVAL).await;
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_cluster::ControlState;
+use fleetline_hub::periodic;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
 
@@ -15,6 +16,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
 const QUICK_STEP: Duration = Duration::from_millis(20);
 /// How long the steps stay quick. Anything slower is waiting for something else, such as a node that is down.
 const QUICK_FOR: Duration = Duration::from_secs(3);
+/// Rarer ticks start longer work, which keeps its full interval after a delay.
+const ALIGNED_MAX: Duration = Duration::from_secs(2);
 
 /// Tells a task when to take its next step.
 pub(crate) struct Pace {
@@ -59,7 +62,13 @@ impl Pace {
     }
 }
 
-pub(crate) fn ticks(every: Duration) -> tokio::time::Interval {
+/// Ticks at once, and then at this interval. Frequent ticks share their wake-ups with the node's other loops.
+pub(crate) fn ticks(every: Duration) -> Interval {
+    if every <= ALIGNED_MAX { periodic::interval(every) } else { spaced_ticks(every) }
+}
+
+/// Ticks that stay a full interval apart after a delay, so that counting them measures time.
+pub(crate) fn spaced_ticks(every: Duration) -> Interval {
     let mut ticks = interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks

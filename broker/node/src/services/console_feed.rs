@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fleetline_console::{FunctionsView, Live};
 use fleetline_functions::Functions;
+use fleetline_hub::periodic;
 use fleetline_realtime::{CONSOLE_HUB, Destination, Encoded, Realtime};
 use fleetline_runtime::Service;
 use serde_json::{Value, json};
@@ -33,7 +34,7 @@ impl Feed {
 impl Service for Feed {
     /// Keeps track of whether a console page is open on any node.
     async fn run(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(WATCHER_POLL_INTERVAL);
+        let mut ticks = periodic::interval(WATCHER_POLL_INTERVAL);
         loop {
             ticks.tick().await;
             // If that can't be determined, the previous state stays.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Weak;
 use std::time::Duration;
 
+use fleetline_hub::periodic;
 use fleetline_raft_driver::Driver;
 use fleetline_types::GroupId;
 
@@ -41,7 +42,7 @@ pub(crate) async fn record(driver: Weak<Driver>, data: DataDir) {
                 Err(_) => return,
             }
         }
-        tokio::time::sleep(UPDATE_INTERVAL).await;
+        periodic::tick(UPDATE_INTERVAL).await;
     }
 }
 

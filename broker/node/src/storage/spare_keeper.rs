@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_health::{Finding, State};
+use fleetline_hub::periodic;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::Blocking;
 use fleetline_state::rocks::{RocksState, SpareCopy};
@@ -74,7 +75,7 @@ impl SpareKeeper {
                 }
                 _ => {}
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            periodic::tick(POLL_INTERVAL).await;
         }
     }
 

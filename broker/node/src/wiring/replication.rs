@@ -8,6 +8,7 @@ use fleetline_config::NodeConfig;
 use fleetline_env::Clock;
 use fleetline_env::real::{RealClock, RealEntropy};
 use fleetline_hub::memory_pool::MemoryPool;
+use fleetline_hub::periodic;
 use fleetline_log::SegLog;
 use fleetline_partition::HubTime;
 use fleetline_pki::Authority;
@@ -96,6 +97,7 @@ impl Replication {
             refused_by: refused_by.clone(),
         };
         let driver = start_driver(&config, &identity, &certs, &storage, meeting).await?;
+        periodic::align(driver.timer_origin());
         driver.let_groups_rest(QUIESCE_AFTER);
         for (peer, address) in identity.peers.iter().filter(|(peer, _)| **peer != node.0) {
             crate::addresses::name_in_logs(NodeId(*peer), address);

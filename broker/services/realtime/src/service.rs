@@ -10,13 +10,14 @@ use bytes::Bytes;
 use fleetline_hub::cluster::{Cluster, ServiceCallHandler, ServiceId};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
+use fleetline_hub::periodic;
 use fleetline_realtime_protocol::Encoded;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::Finding;
 use fleetline_runtime::rpc::Router;
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
-use tokio::time::{Duration, Instant, MissedTickBehavior, interval};
+use tokio::time::{Duration, Instant};
 
 use crate::app_servers::{AppServers, Parts};
 use crate::bridge::Bridges;
@@ -199,8 +200,7 @@ impl Realtime {
     async fn maintain(&self) {
         let mut leaders = self.peers.watch_leaders();
         let mut settings = self.cluster.changes();
-        let mut tick = interval(MAINTENANCE_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = periodic::interval(MAINTENANCE_INTERVAL);
         let mut part = 0;
         let mut refreshed = Instant::now();
         let mut enforced = None;

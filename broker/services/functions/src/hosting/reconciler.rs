@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::periodic;
 use fleetline_worker::LogLevel;
 
 use super::hosted_apps::HostedApps;
@@ -81,7 +82,7 @@ impl Reconciler {
             let apps: Vec<Arc<App>> = self.apps.all();
             futures::future::join_all(apps.iter().map(|app| app.rest())).await;
             tokio::select! {
-                () = tokio::time::sleep(MAINTENANCE_INTERVAL) => {}
+                () = periodic::tick(MAINTENANCE_INTERVAL) => {}
                 _ = changes.changed() => {}
                 () = self.store.changed() => {}
             }
