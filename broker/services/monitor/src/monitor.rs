@@ -33,7 +33,7 @@ use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use tokio::task::coop::consume_budget;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::activity::Activity;
 use crate::alarm::Transition;
@@ -79,6 +79,8 @@ pub(crate) struct Handover {
     pub(crate) full_until: Option<Instant>,
     /// Since when the task's monitors have done no work without an error.
     pub(crate) failing_since: Option<Instant>,
+    /// The clock at the first attempt to load a monitor, while the partition has no head.
+    first_load_ms: Option<u64>,
     pace: Pace,
 }
 
@@ -115,7 +117,11 @@ pub(crate) struct Monitor {
     setting_version: u64,
     /// The first record that hasn't been evaluated.
     next: Offset,
+    /// As in [`Handover`].
+    first_load_ms: Option<u64>,
     evaluator: Evaluator,
+    /// Whether the evaluator has the devices of the registry.
+    has_devices: bool,
     activity: Activity,
     memory: Reservation,
     full_until: Option<Instant>,
@@ -140,13 +146,17 @@ impl Monitor {
         handover: &mut Handover,
     ) -> Result<Monitor, AskError> {
         let (devices, hub) = (cluster.devices(), cluster.hub());
+        let first_load_ms = *handover.first_load_ms.get_or_insert_with(|| devices.now_ms());
         // The head is read first, so that any entry during the other reads makes its version stale.
         let head = HEADS.get(&*devices, partition, HEAD_KEY).await?;
         let clock_ms = devices.now_ms();
         let stored = match head.value {
-            Some(stored) => stored,
+            Some(stored) => {
+                handover.first_load_ms = None;
+                stored
+            }
             None => {
-                let from = ReadFrom::Time(TimestampMs(clock_ms.saturating_sub(FIRST_READ_MS)));
+                let from = ReadFrom::Time(TimestampMs(first_load_ms.saturating_sub(FIRST_READ_MS)));
                 let next = hub.resolve(partition, from).await?.0;
                 Head { next, activity_from: next, saved_ms: clock_ms, ..Head::default() }
             }
@@ -193,6 +203,8 @@ impl Monitor {
                 Ledger::new(partition, u64::from_le_bytes(seed)),
                 limits,
             ),
+            has_devices: false,
+            first_load_ms: handover.first_load_ms,
             activity: Activity::default(),
             memory: account.charge(0),
             full_until: handover.full_until,
@@ -210,7 +222,6 @@ impl Monitor {
         }
         monitor.load_alarms().await?;
         monitor.load_devices().await?;
-        monitor.commit_changes().await?;
         monitor.worked_ms = monitor.devices.now_ms();
         Ok(monitor)
     }
@@ -219,10 +230,8 @@ impl Monitor {
         let mut from = Offset(self.stored.activity_from);
         while from < self.next {
             let page = self.read(from).await?;
-            for sent in sources::messages(&page) {
-                if sent.message.offset < self.next {
-                    self.activity.note(&sent);
-                }
+            for sent in sources::last_messages(&page, self.next) {
+                self.activity.note(&sent);
             }
             if page.next <= from {
                 break;
@@ -244,7 +253,11 @@ impl Monitor {
         Ok(())
     }
 
+    /// Does nothing unless the rules are current. An outdated rule could clear an alarm that the current rule raises again.
     async fn load_devices(&mut self) -> Result<(), AskError> {
+        if !are_confirmed(&*self.devices).await || self.has_outdated_rules() {
+            return Ok(());
+        }
         let mut next = (!self.evaluator.rules().is_empty()).then(Bytes::new);
         while let Some(from) = next {
             self.update_limits();
@@ -258,7 +271,14 @@ impl Monitor {
             next = Some(answer.next).filter(|next| !next.is_empty());
         }
         let unchecked: Vec<Arc<str>> = self.evaluator.unchecked().into_iter().collect();
-        self.refresh(&unchecked).await
+        self.refresh(&unchecked).await?;
+        self.commit_changes().await?;
+        self.has_devices = true;
+        Ok(())
+    }
+
+    fn has_outdated_rules(&self) -> bool {
+        self.cluster.setting(ALARM_RULES.name).version != self.setting_version
     }
 
     /// Whether the driver should [hand over](Monitor::hand_over) to a new monitor.
@@ -272,7 +292,14 @@ impl Monitor {
             self.commit(Vec::new()).await?;
         }
         let activity = Some((self.version, self.activity));
-        Ok(Handover { activity, full_until: self.full_until, failing_since: None, pace: self.pace })
+        let first_load_ms = self.first_load_ms.filter(|_| self.version == 0);
+        Ok(Handover {
+            activity,
+            first_load_ms,
+            full_until: self.full_until,
+            failing_since: None,
+            pace: self.pace,
+        })
     }
 }
 
@@ -281,7 +308,10 @@ impl Monitor {
     /// Evaluates the next page and the timers, and stores what is due.
     pub(crate) async fn work(&mut self) -> Result<(), AskError> {
         self.update_limits();
-        if self.devices.settings_lease() == LeaseState::Lost {
+        if !self.has_devices {
+            self.load_devices().await?;
+        }
+        if !self.has_devices || self.devices.settings_lease() == LeaseState::Lost {
             return self.hold_position().await;
         }
         let clock_ms = self.devices.now_ms();
@@ -310,7 +340,7 @@ impl Monitor {
             return self.hold_position().await;
         }
         self.first_waiting = None;
-        if self.cluster.setting(ALARM_RULES.name).version != self.setting_version {
+        if self.has_outdated_rules() {
             // The next monitor reads the page again.
             return Ok(());
         }
@@ -364,18 +394,28 @@ impl Monitor {
     }
 
     /// Ends when [`Monitor::work`] should be called again. A monitor without work doesn't wake up before a record arrives.
-    pub(crate) fn pause(&self) -> impl Future<Output = ()> + Send + use<> {
+    ///
+    /// Without rules, waking up costs more than the work. So those monitors tick together, at whole intervals after `epoch`.
+    pub(crate) fn pause(&self, epoch: Instant) -> impl Future<Output = ()> + Send + use<> {
         let (hub, partition, next, is_behind) =
             (self.hub.clone(), self.partition, self.next, self.behind.is_some());
         let is_idle = !self.evaluator.has_timers()
             && !self.evaluator.timeline.is_suspended()
             && self.activity.is_empty()
+            && self.has_devices
             && next.0 == self.stored.next;
+        let now = Instant::now();
+        let mut tick = now + READ_INTERVAL;
+        if self.evaluator.rules().is_empty() {
+            tick -= Duration::from_nanos(
+                (now.duration_since(epoch).as_nanos() % READ_INTERVAL.as_nanos()) as u64,
+            );
+        }
         async move {
             if is_behind {
                 return tokio::task::yield_now().await;
             }
-            sleep(READ_INTERVAL).await;
+            sleep_until(tick).await;
             if is_idle {
                 // The next read reports any error.
                 let _ = hub.read(partition, next, 1, IDLE_TIME).await;
@@ -439,8 +479,9 @@ impl Monitor {
     }
 
     async fn evaluate(&mut self, page: &Page) -> Result<(), AskError> {
-        let messages = sources::messages(page);
         let has_rules = !self.evaluator.rules().is_empty();
+        let messages =
+            if has_rules { sources::messages(page) } else { sources::last_messages(page, page.next) };
         let mut stale: BTreeSet<Arc<str>> = BTreeSet::new();
         if self.evaluator.is_in_use() {
             stale.extend(sources::changed_devices(page, self.evaluator.rules().read_twins()));

@@ -48,6 +48,8 @@ struct Task {
 pub(crate) struct Monitors {
     cluster: Arc<dyn Cluster>,
     started_ms: u64,
+    /// The origin of the ticks that monitors share.
+    epoch: Instant,
     tasks: Mutex<BTreeMap<PartitionId, Task>>,
     failures: Outages,
 }
@@ -62,7 +64,13 @@ impl Monitors {
             )
         });
         let started_ms = cluster.devices().now_ms();
-        let service = Arc::new(Monitors { cluster, started_ms, tasks: Mutex::default(), failures });
+        let service = Arc::new(Monitors {
+            cluster,
+            started_ms,
+            epoch: Instant::now(),
+            tasks: Mutex::default(),
+            failures,
+        });
         Router::new(ServiceId::MONITOR, Arc::downgrade(&service))
             .on(CALL, |service, _, (partition, request)| async move {
                 Ok(service.forward(PartitionId(partition), request).await)
@@ -136,7 +144,7 @@ impl Monitors {
             has_worked();
             handover.failing_since = None;
             *status.lock() = monitor.status();
-            let mut pause = pin!(monitor.pause());
+            let mut pause = pin!(monitor.pause(self.epoch));
             loop {
                 let envelope = tokio::select! {
                     biased;

@@ -9,8 +9,8 @@ use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_routes::setting::Source;
 use fleetline_routes::{Message, Origin, stamps};
-use fleetline_runtime::page::Page;
-use fleetline_types::PartitionId;
+use fleetline_runtime::page::{Page, Record};
+use fleetline_types::{Offset, PartitionId};
 use futures::future::try_join_all;
 
 /// The bytes of the log that are read at a time.
@@ -38,8 +38,18 @@ impl Sent {
 
 /// The telemetry in a page. Wills, events, the outputs of functions and the records of other producers are left out.
 pub(crate) fn messages(page: &Page) -> Vec<Sent> {
-    let mut messages = Vec::new();
-    for record in page.records() {
+    telemetry(page, page.records())
+}
+
+/// The part of [`messages`] before `end` that gives the same activity. It has the last message of each device and module.
+pub(crate) fn last_messages(page: &Page, end: Offset) -> Vec<Sent> {
+    telemetry(page, page.last_of_runs(end))
+}
+
+/// Only a record's key and properties may decide, because [`last_messages`] omits records that repeat them.
+fn telemetry(page: &Page, records: impl Iterator<Item = Record>) -> Vec<Sent> {
+    let mut messages = Vec::with_capacity(page.batches.len());
+    for record in records {
         let (offset, enqueued) = (record.offset, record.enqueued);
         let message = Message {
             origin: Origin::Devices,

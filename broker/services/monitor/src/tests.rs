@@ -4,7 +4,7 @@ mod activity;
 mod api;
 mod difficulties;
 mod faults;
-mod model;
+pub(crate) mod model;
 mod rules;
 mod tampering;
 mod world;

@@ -263,3 +263,48 @@ async fn the_next_leader_knows_that_devices_were_refused_without_the_lease() {
     send(&["alive", "served"], 3).await;
     assert_eq!(world.history(), ["dead silent raised"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_first_monitor_skips_no_message_after_it_could_not_write() {
+    let world = World::new(1, 1);
+    world.create("d", &json!({}));
+    *world.hub.asks.failing.lock() = Some(HubError::DiskFull("no room".to_owned()));
+    world.set_rules(json!({ "hot": { "when": "$body.temp > 80" } })).await;
+    world.send("d", &json!({ "temp": 90 }));
+    pass(900).await;
+    assert_eq!(world.history(), [""; 0]);
+    *world.hub.asks.failing.lock() = None;
+    pass(10).await;
+    assert_eq!(world.history(), ["d hot raised"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reload_without_the_lease_repeats_no_alarm() {
+    let rules = |target: &str| json!({ "hot": { "when": "$body.temp > 80", "target": target } });
+    let world = World::new(1, 1);
+    world.create("d", &json!({ "site": "old" }));
+    world.set_rules(rules("tags.site = 'old'")).await;
+    world.send("d", &json!({ "temp": 90 }));
+    pass(5).await;
+    world.node(1).fall_behind();
+    world.node(1).set_lease(LeaseState::Lost);
+    world.set_rules(rules("tags.site = 'old' OR tags.site = 'new'")).await;
+    world.tag("d", &json!({ "site": "new" }));
+    pass(900).await;
+    assert_eq!(world.get("/hub/alarms").await["total"], 1);
+    world.node(1).set_lease(LeaseState::Expired);
+    for temp in [90, 70] {
+        world.send("d", &json!({ "temp": temp }));
+        pass(5).await;
+    }
+    assert_eq!(world.history(), ["d hot raised", "d hot resolved"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_monitor_that_was_loaded_without_the_lease_notices_silence_later() {
+    let world = silent_world(1).await;
+    world.node(1).set_lease(LeaseState::Lost);
+    pass(900).await;
+    world.node(1).set_lease(LeaseState::Held);
+    only_the_dead_device_alarms(&world).await;
+}
