@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use fleetline_batch::{BatchHeader, BatchReader, RecordView};
+use fleetline_batch::{BatchError, BatchHeader, BatchReader, RecordView, TrustedBatch};
 use fleetline_devices::OUTBOX_PRODUCER;
 use fleetline_hub::stream::{Hub, HubError, StoredBatch};
 use fleetline_types::{Gaps, Offset, PartitionId, TimestampMs};
@@ -103,12 +103,31 @@ impl Page {
         })
     }
 
+    /// The last record of each [run](TrustedBatch::last_of_runs) before `end`. The other records cost almost nothing.
+    /// The batches are in order, but the records of a batch may not be.
+    pub fn last_of_runs(&self, end: Offset) -> impl Iterator<Item = Record> + use<'_> {
+        self.batches.iter().flat_map(move |stored| {
+            let (base, enqueued) = (stored.base_offset.0, stored.enqueued);
+            let places = self.first.0.saturating_sub(base)..self.next.min(end).0.saturating_sub(base);
+            let batch = TrustedBatch::new(&stored.batch).inspect_err(|error| self.log_skipped(stored, error));
+            let views = batch.map(|batch| batch.last_of_runs(places)).unwrap_or_default();
+            views.into_iter().map(move |(place, view)| Record {
+                offset: Offset(base + place),
+                enqueued,
+                view,
+            })
+        })
+    }
+
+    fn log_skipped(&self, stored: &StoredBatch, error: &BatchError) {
+        let offset = stored.base_offset;
+        tracing::warn!(partition = %self.partition, %offset, %error, "skipping a batch that can't be decoded");
+    }
+
     fn records_of(&self, is_wanted: fn(&&StoredBatch) -> bool) -> impl Iterator<Item = Record> + use<'_> {
         let all = self.batches.iter().filter(is_wanted).flat_map(|stored| {
-            let reader = BatchReader::new(stored.batch.clone()).inspect_err(|error| {
-                let offset = stored.base_offset;
-                tracing::warn!(partition = %self.partition, %offset, %error, "skipping a batch that can't be decoded");
-            });
+            let reader =
+                BatchReader::new(stored.batch.clone()).inspect_err(|error| self.log_skipped(stored, error));
             let views = reader.into_iter().flatten().map_while(Result::ok);
             let record = |(offset, view)| Record { offset: Offset(offset), enqueued: stored.enqueued, view };
             (stored.base_offset.0..).zip(views).map(record)

@@ -19,7 +19,8 @@
 //! ```
 //!
 //! Invariants: a batch has at least one record; every length is checked before anything is taken
-//! from it or allocated for it; bytes that don't verify are never read further.
+//! from it or allocated for it; bytes that don't verify are never read further. Only
+//! [`TrustedBatch`] leaves the crc to the leader and the log.
 //!
 //! Not here: what properties mean, who may send what, where a batch is stored.
 #![deny(missing_docs)]
@@ -36,6 +37,7 @@ pub use builder::{BatchBuilder, RecordRef};
 pub use error::{BatchError, PushError};
 pub use header::{BatchHeader, Compression, HEADER_BYTES, Producer, restamp};
 pub use index::BatchIndex;
+pub use reader::trusted::TrustedBatch;
 pub use reader::{BatchReader, Properties, RecordView, SystemProperties};
 
 #[cfg(test)]

@@ -9,6 +9,8 @@
 //!
 //! Not here: which record to begin with (offsets are the stream's), what properties mean.
 
+pub(crate) mod trusted;
+
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -211,18 +213,13 @@ impl BatchReader {
 
     /// The record that begins at `at`, and where it ends.
     pub(crate) fn record(&self, at: usize) -> Result<(RecordView, usize), BatchError> {
-        let mut reader = Reader::new(&self.raw[at..]);
-        let len = reader.varint_u32("record length")? as usize;
-        let mut record = reader.sub("record", len)?;
-        let start = at + reader.position() - len;
-        let parts = parse_record(&mut record)?;
-        record.finish("record")?;
+        let (parts, Range { start, end }) = record_at(&self.raw, at)?;
         let devices = self.devices.len();
         let index = parts.device;
         let device = usize::try_from(index).ok().and_then(|index| self.devices.get(index));
         let device = device.cloned().ok_or(BatchError::Device { index, devices })?;
         let time = TimestampMs(self.header.base_time.0.wrapping_add_signed(parts.time_delta));
-        Ok((RecordView::of(&self.raw, start, &parts, device, time), start + len))
+        Ok((RecordView::of(&self.raw, start, &parts, device, time), end))
     }
 }
 
@@ -243,6 +240,19 @@ struct Parts {
     body: Range<usize>,
 }
 
+/// Checks the record whose length is at `at`. Returns its parts, and its range without the length.
+#[inline]
+fn record_at(raw: &[u8], at: usize) -> Result<(Parts, Range<usize>), DecodeError> {
+    let mut reader = Reader::new(&raw[at..]);
+    let len = reader.varint_u32("record length")? as usize;
+    let mut record = reader.sub("record", len)?;
+    let end = at + reader.position();
+    let parts = parse_record(&mut record)?;
+    record.finish("record")?;
+    Ok((parts, end - len..end))
+}
+
+#[inline]
 fn parse_record(r: &mut Reader<'_>) -> Result<Parts, DecodeError> {
     let device = r.varint("record device")?;
     let time_delta = r.varint_signed("record time")?;

@@ -6,7 +6,7 @@ use fleetline_batch::limits::{
 };
 use fleetline_batch::{
     BatchBuilder, BatchError, BatchHeader, BatchIndex, BatchReader, Compression, HEADER_BYTES, Producer,
-    PushError, RecordRef, RecordView, restamp,
+    PushError, RecordRef, RecordView, TrustedBatch, restamp,
 };
 use fleetline_types::{ProducerId, TimestampMs};
 use proptest::prelude::*;
@@ -432,4 +432,58 @@ fn large_records() {
     let sizes: Vec<usize> =
         BatchReader::new(batch).unwrap().map(|record| record.unwrap().body.len()).collect();
     assert_eq!(sizes, [600, 5000]);
+}
+
+/// Compares a trusted batch with the runs among the records that a reader returns.
+fn check_trusted(batch: &Bytes, places: std::ops::Range<u64>) {
+    let (trusted, reader) = (TrustedBatch::new(batch), BatchReader::new(batch.clone()));
+    assert_eq!(trusted.as_ref().err(), reader.as_ref().err());
+    let (Ok(trusted), Ok(reader)) = (trusted, reader) else { return };
+    assert!(trusted.keys().eq(reader.devices().iter().map(|key| &key[..])));
+    let mut expected: Vec<(u64, Owned)> = Vec::new();
+    for (place, view) in
+        (0_u64..).zip(reader.map_while(Result::ok)).filter(|(place, _)| places.contains(place))
+    {
+        let record = owned(&view);
+        let is_alike = |other: &Owned| other.system == record.system && other.properties == record.properties;
+        let current = expected.iter().rposition(|(_, other)| other.device == record.device);
+        match current.filter(|run| is_alike(&expected[*run].1)) {
+            Some(run) => expected[run] = (place, record),
+            None => expected.push((place, record)),
+        }
+    }
+    let found: Vec<(u64, Owned)> =
+        trusted.last_of_runs(places).iter().map(|(place, view)| (*place, owned(view))).collect();
+    assert_eq!(found, expected);
+}
+
+proptest! {
+    #[test]
+    fn a_trusted_batch_has_the_last_record_of_each_run(
+        kinds in prop::collection::vec(record(), 4),
+        picks in prop::collection::vec(0usize..4, 1..40),
+        start in 0u64..10,
+        count in 0u64..50,
+    ) {
+        for compression in [Compression::None, Compression::Lz4] {
+            let mut builder = BatchBuilder::default();
+            for (place, pick) in picks.iter().enumerate() {
+                let record = Owned { time: place as u64, body: vec![7; place], ..kinds[*pick].clone() };
+                push(&mut builder, &record).unwrap();
+            }
+            check_trusted(&builder.finish(producer(), compression).unwrap(), start..start + count);
+        }
+    }
+}
+
+#[test]
+fn a_trusted_batch_stops_where_a_reader_stops() {
+    let batch = sample(Compression::None);
+    for at in 8..batch.len() {
+        for byte in [0, 19, 0xff] {
+            let mut changed = batch.to_vec();
+            changed[at] = byte;
+            check_trusted(&sealed(changed), 0..u64::MAX);
+        }
+    }
 }

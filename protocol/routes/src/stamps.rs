@@ -17,10 +17,18 @@ pub const ALARM_SOURCE: &str = "alarmEvents";
 /// Everything that shows a sender uses this: routes, functions, the console, bridges and AMQP readers.
 pub fn sender(record: &RecordView) -> Option<Bytes> {
     let mut is_stamped = false;
-    for (number, value) in record.system() {
+    for (number, value) in record.system_slices() {
         match SystemProperty::from_number(number) {
-            Some(SystemProperty::ConnectionDeviceId) => return Some(value).filter(|id| !id.is_empty()),
-            Some(SystemProperty::MessageSource) if value.as_ref() == TOPICS_SOURCE.as_bytes() => return None,
+            Some(SystemProperty::ConnectionDeviceId) => {
+                // The key is usually the same ID, and sharing it allocates nothing.
+                let id = if record.device == value {
+                    record.device.clone()
+                } else {
+                    Bytes::copy_from_slice(value)
+                };
+                return Some(id).filter(|id| !id.is_empty());
+            }
+            Some(SystemProperty::MessageSource) if value == TOPICS_SOURCE.as_bytes() => return None,
             Some(SystemProperty::ConnectionAuthMethod | SystemProperty::MessageSource) => is_stamped = true,
             _ => {}
         }
