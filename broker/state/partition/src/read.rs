@@ -15,6 +15,8 @@ use crate::partition::{Partition, log_error, state_error};
 
 /// How long a reader waits for a repair at the least, also one who wouldn't wait for new records.
 const REPAIR_WAIT: Duration = Duration::from_secs(2);
+/// The log counts an entry's head as well as its batch. Without this allowance, a read would leave out its last batch.
+const HEAD_BYTES: u64 = 64;
 
 /// Reads the records from `from` on that compaction has moved into rows. Each is a batch, and offsets between them are unused.
 /// Returns `None` if the next record is in the log.
@@ -175,7 +177,7 @@ impl Partition {
         max_bytes: u64,
         damaged: &mut Option<LogIndex>,
     ) -> Result<Vec<(BatchPlace, StoredBatch)>, HubError> {
-        let mut places = match self.parts.published.recent.locate(from) {
+        let mut places = match self.parts.published.recent.locate(from, max_bytes) {
             Some(places) => places,
             None => self.query().locate_up_to(from, max_bytes).map_err(state_error)?,
         };
@@ -194,7 +196,7 @@ impl Partition {
         };
         let first = first.entry;
         let last = last.entry;
-        let entries = self.read_entries(first, last, bytes).await;
+        let entries = self.read_entries(first, last, bytes + HEAD_BYTES * count as u64).await;
         if entries.is_err()
             && self.head().log_start() <= from
             && let Some(start) = self.end_of_loss(from, end).await

@@ -304,3 +304,12 @@ async fn a_client_whose_clock_is_ahead_cannot_move_the_start_of_its_group() {
         assert_eq!(world.partition().checkpoint_read(group).await.unwrap().member, MemberId(stored));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_read_returns_all_batches_that_fit() {
+    let world = World::new().await;
+    for _ in 0..5 {
+        world.append().await;
+    }
+    assert_eq!(world.partition().read(Offset(0), 1000, Duration::ZERO).await.unwrap().next, Offset(5));
+}
