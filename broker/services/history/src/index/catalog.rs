@@ -14,7 +14,7 @@ use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 
 use crate::index::file::{FileError, Folder, Header};
-use crate::index::span::Span;
+use crate::index::span::{LOST_HASH, Span};
 use crate::order::{Order, overlap};
 use crate::replicas::Replica;
 
@@ -63,7 +63,12 @@ impl PartitionIndex {
             Order::Newest => rest.end - 1,
         };
         if self.tail.range.contains(&first) {
-            let offsets = self.tail.entries.iter().filter(|entry| entry.0 == hash).map(|entry| entry.1);
+            let offsets = self
+                .tail
+                .entries
+                .iter()
+                .filter(|entry| entry.0 == hash || entry.0 == LOST_HASH)
+                .map(|entry| entry.1);
             return Source::Ready(Plan::indexed(overlap(&self.tail.range, rest), offsets.collect()));
         }
         if let Some(place) = self.files.iter().position(|file| file.range.contains(&first)) {
@@ -241,6 +246,9 @@ fn look_up(folder: &Folder, files: Vec<Arc<Header>>, hash: u32) -> Lookup {
     let mut batches = Vec::new();
     for file in files {
         folder.look_up(&file, hash, &mut batches).map_err(|error| (file.clone(), error))?;
+        if file.has_losses {
+            folder.look_up(&file, LOST_HASH, &mut batches).map_err(|error| (file.clone(), error))?;
+        }
         (start, end) = (start.min(file.range.start), end.max(file.range.end));
         if batches.len() >= PLAN_BATCHES {
             break;

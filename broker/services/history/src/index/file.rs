@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! file   = header · table · buckets                                                         little-endian
-//! header = "FLHI" · version u8 · merged u8 · partition u32 · seed u64 · start u64 · end u64
+//! header = "FLHI" · version u8 · flags u8 · partition u32 · seed u64 · start u64 · end u64
 //!        · anchor (offset u64, time u64, crc u32) · entries u32 · buckets u32 · length u32 · crc32c
+//! flags  = 1 if merged + 2 if it has entries for lost records
 //! table  = (buckets + 1) × position u32
 //! bucket = { hash u32 · count varint · count × distance varint } · crc32c
 //! ```
@@ -25,10 +26,12 @@ use fleetline_env::descriptors::is_lacking;
 use fleetline_env::{Disk, DiskFile, OpenMode};
 use fleetline_types::PartitionId;
 
-use crate::index::span::{Anchor, Entry, KeyHasher, Span};
+use crate::index::span::{Anchor, Entry, KeyHasher, LOST_HASH, Span};
 
 const MAGIC: &[u8] = b"FLHI";
 const VERSION: u8 = 1;
+const FLAG_MERGED: u8 = 1;
+const FLAG_LOSSES: u8 = 2;
 const HEADER_BYTES: usize = 70;
 /// The average number of entries in a bucket.
 const BUCKET_ENTRIES: usize = 256;
@@ -61,6 +64,8 @@ pub(crate) struct Header {
     pub(crate) range: Range<u64>,
     pub(crate) anchor: Anchor,
     pub(crate) is_merged: bool,
+    /// Whether an entry has [`LOST_HASH`].
+    pub(crate) has_losses: bool,
     pub(crate) entries: u32,
     pub(crate) bytes: u32,
     seed: u64,
@@ -84,7 +89,8 @@ impl Header {
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_BYTES);
         let mut writer = Writer::new(&mut out);
-        writer.bytes(MAGIC).u8(VERSION).flag(self.is_merged).u32(self.partition.0).u64(self.seed);
+        let flags = u8::from(self.is_merged) * FLAG_MERGED + u8::from(self.has_losses) * FLAG_LOSSES;
+        writer.bytes(MAGIC).u8(VERSION).u8(flags).u32(self.partition.0).u64(self.seed);
         writer.u64(self.range.start).u64(self.range.end);
         writer.u64(self.anchor.offset).u64(self.anchor.enqueued_ms).u32(self.anchor.checksum);
         writer.u32(self.entries).u32(self.buckets).u32(self.bytes);
@@ -98,8 +104,13 @@ impl Header {
         if reader.bytes("magic", MAGIC.len())? != MAGIC || reader.u8("version")? != VERSION {
             return Err(FileError::Damaged("its format is unknown"));
         }
+        let flags = reader.u8("flags")?;
+        if flags & !(FLAG_MERGED | FLAG_LOSSES) != 0 {
+            return Err(FileError::Damaged("its format is unknown"));
+        }
         Ok(Header {
-            is_merged: reader.flag("merged")?,
+            is_merged: flags & FLAG_MERGED != 0,
+            has_losses: flags & FLAG_LOSSES != 0,
             partition: PartitionId(reader.u32("partition")?),
             seed: reader.u64("seed")?,
             range: reader.u64("start")?..reader.u64("end")?,
@@ -212,6 +223,7 @@ impl Folder {
             range,
             anchor,
             is_merged,
+            has_losses: entries.binary_search_by_key(&LOST_HASH, |entry| entry.0).is_ok(),
             entries: entries.len() as u32,
             bytes: 0,
             seed: self.hasher.seed,

@@ -17,6 +17,7 @@ use std::time::Duration;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::health::{Description, Outages};
 use fleetline_types::{Offset, PartitionId};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::index::catalog::{Catalog, PartitionIndex, report_damage};
@@ -27,6 +28,8 @@ use crate::replicas::{Replica, Replicas};
 
 /// The pause between two reads of a partition's new records.
 const ROUND: Duration = Duration::from_secs(2);
+/// The task yields after this time. On a busy node, yielding for each read would make a round outlast the log's cache.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 /// After filling a hole, the task rests this many times as long.
 const REST_FACTOR: u32 = 3;
 /// With more unindexed records, the tail moves to the end and leaves a hole.
@@ -53,6 +56,7 @@ pub(crate) struct Indexer {
     free_bytes_min: u64,
     is_stopped: AtomicBool,
     rounds: AtomicUsize,
+    yielded_at: Mutex<Instant>,
     pub(crate) outages: Outages,
 }
 
@@ -77,6 +81,7 @@ impl Indexer {
             free_bytes_min: reserve_bytes.saturating_mul(2),
             is_stopped: AtomicBool::new(false),
             rounds: AtomicUsize::new(0),
+            yielded_at: Mutex::new(Instant::now()),
             outages,
         }
     }
@@ -218,7 +223,11 @@ impl Indexer {
     /// Indexes the first batches of a range. `floor` is as in [`Span::of`].
     async fn read(&self, partition: PartitionId, range: Range<u64>, floor: u64) -> Result<Span, HubError> {
         // A read from memory never yields.
-        tokio::task::yield_now().await;
+        let yielded_at = *self.yielded_at.lock();
+        if yielded_at.elapsed() >= TIME_SLICE {
+            tokio::task::yield_now().await;
+            *self.yielded_at.lock() = Instant::now();
+        }
         match self.replicas.read(partition, Offset(range.start), self.limits.read_bytes).await {
             Ok(reply) if reply.next.0 > range.start => {
                 let range = range.start..reply.next.0.min(range.end);
@@ -228,7 +237,7 @@ impl Indexer {
                 Err(HubError::Unavailable(format!("record {} of partition {}", range.start, partition.0)))
             }
             Err(HubError::OffsetGone { start, .. }) if start.0 > range.start => {
-                Ok(Span::empty(range.start..start.0.min(range.end)))
+                Ok(Span::lost(range.start..start.0.min(range.end)))
             }
             Err(error) => Err(error),
         }

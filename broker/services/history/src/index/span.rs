@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use fleetline_batch::{BatchHeader, BatchReader, HEADER_BYTES};
+use fleetline_batch::{BatchHeader, BatchReader, HEADER_BYTES, TrustedBatch};
 use fleetline_codec::checksum;
 use fleetline_devices::OUTBOX_PRODUCER;
 use fleetline_hub::stream::StoredBatch;
@@ -14,6 +14,10 @@ use siphasher::sip::SipHasher13;
 
 /// A hash, and the first offset of a batch that has a record with that hash.
 pub(crate) type Entry = (u32, u64);
+
+/// The hash of records that were lost before they were indexed. They may have had any key, so every query reads there and
+/// notices the loss. A key with the same hash only causes needless reads.
+pub(crate) const LOST_HASH: u32 = u32::MAX - 1;
 
 /// Hashes device IDs and topics. Clients choose them, so the seed is random.
 #[derive(Clone, Copy)]
@@ -67,6 +71,11 @@ impl Span {
         Span { range, ..Span::default() }
     }
 
+    /// A span whose records are lost or deleted.
+    pub(crate) fn lost(range: Range<u64>) -> Span {
+        Span { entries: vec![(LOST_HASH, range.start)], ..Span::empty(range) }
+    }
+
     /// Indexes the batches of a range. If the first batch starts earlier, the range grows to include it, down to `floor`.
     pub(crate) fn of(
         hasher: KeyHasher,
@@ -78,18 +87,19 @@ impl Span {
         let batches = &batches[..batches.partition_point(|stored| stored.base_offset.0 < range.end)];
         let mut span =
             Span { anchor: batches.last().map(Anchor::of).unwrap_or_default(), ..Span::empty(range) };
+        span.entries.reserve(batches.len());
         for stored in batches {
             let offset = stored.base_offset.0.max(floor);
             span.range.start = span.range.start.min(offset);
             span.log_bytes += stored.batch.len() as u64;
-            // A query can't read such a batch either.
-            let Ok(reader) = BatchReader::new(stored.batch.clone()) else { continue };
+            // An invalid batch is left out, because a query can't read it either.
             if is_from_outbox(partition, stored) {
+                let Ok(reader) = BatchReader::new(stored.batch.clone()) else { continue };
                 let records = reader.map_while(Result::ok);
                 span.entries
                     .extend(records.map(|view| (hasher.hash(&view.device, is_hub_event(&view)), offset)));
-            } else {
-                span.entries.extend(reader.devices().iter().map(|key| (hasher.hash(key, false), offset)));
+            } else if let Ok(batch) = TrustedBatch::new(&stored.batch) {
+                span.entries.extend(batch.keys().map(|key| (hasher.hash(key, false), offset)));
             }
         }
         span

@@ -415,3 +415,25 @@ async fn the_indexer_reads_many_batches_at_once_and_nothing_when_idle() {
     node.round().await;
     assert_eq!(node.hub.counts.reads.load(Ordering::SeqCst), reads);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_response_reports_records_that_were_lost_before_they_were_indexed() {
+    let check_loss = async |node: &Node| {
+        node.round().await;
+        assert_eq!(node.unindexed(), 0);
+        for order in ["order=oldest", "order=newest"] {
+            assert_eq!(node.get("rare", order).await.json()["partlyExpired"], true);
+        }
+    };
+    let node = Node::start(&hub(), &MemDisk::new(), small());
+    node.round().await;
+    for device in ["a", "rare", "b"] {
+        send(&node.hub, device, "{}");
+    }
+    node.hub.lose_records(0, 1..2);
+    check_loss(&node).await;
+    // The loss moves from the tail into a file.
+    fill(&node.hub, 0..100);
+    check_loss(&node).await;
+    check_loss(&Node::start(&node.hub, &node.disk.restart(), small())).await;
+}
