@@ -25,6 +25,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -163,6 +164,7 @@ impl TcpOptions {
 pub struct TcpTransport {
     shared: Arc<Shared>,
     local_addr: SocketAddr,
+    has_one_append_lane: AtomicBool,
     /// Yields `None` when the last task has ended.
     all_ended: tokio::sync::Mutex<mpsc::Receiver<()>>,
 }
@@ -246,7 +248,18 @@ impl TcpTransport {
             options,
         });
         tokio::spawn(accept::listen(shared.clone(), listener));
-        Ok(Arc::new(TcpTransport { shared, local_addr, all_ended: tokio::sync::Mutex::new(all_ended) }))
+        Ok(Arc::new(TcpTransport {
+            shared,
+            local_addr,
+            has_one_append_lane: AtomicBool::new(false),
+            all_ended: tokio::sync::Mutex::new(all_ended),
+        }))
+    }
+
+    /// Sends all appends to a peer over one connection, so that more of them share a write. A second connection only helps a
+    /// node that has cores to spare for its encryption. To keep the order of appends, call this before the first is sent.
+    pub fn use_one_append_lane(&self) {
+        self.has_one_append_lane.store(true, Ordering::Relaxed);
     }
 
     /// The address that the listener is bound to.
@@ -305,6 +318,10 @@ impl PeerTransport for TcpTransport {
         }
         let peer = self.shared.peers.read().get(&to).cloned();
         let peer = peer.ok_or(TransportError::UnknownPeer(to))?;
+        let lane = match lane {
+            Lane::Append(_) if self.has_one_append_lane.load(Ordering::Relaxed) => Lane::Append(0),
+            other => other,
+        };
         let connection = peer.link(lane).connection(&self.shared).await;
         match connection {
             Ok(connection) => connection.request(message).await,

@@ -5,5 +5,6 @@ mod common;
 mod contract;
 mod copies;
 mod hostile;
+mod lanes;
 mod memory;
 mod moved_peers;

@@ -39,6 +39,9 @@ use crate::storage::stores::{Storage, open_storage};
 use crate::storage::uploads;
 use crate::wiring::bootstrap;
 
+/// A node with fewer worker threads gains nothing from a second connection for its appends to a peer.
+const THREADS_FOR_TWO_LANES: usize = 4;
+
 /// How long a partition must be idle before its replicas stop their timers.
 const QUIESCE_AFTER: Duration = Duration::from_secs(2);
 
@@ -199,6 +202,9 @@ async fn start_driver(
     Driver::start(options, async move |handler| {
         let transport = TcpTransport::start_with_history(tcp, handler, memory);
         let transport = transport.map_err(|error| NodeError::listen(format!("{listen} (peers)"), error))?;
+        if tokio::runtime::Handle::current().metrics().num_workers() < THREADS_FOR_TWO_LANES {
+            transport.use_one_append_lane();
+        }
         Ok(transport as Arc<dyn PeerTransport>)
     })
     .await

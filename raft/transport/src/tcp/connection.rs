@@ -316,6 +316,10 @@ impl Connection {
             self.metrics.sent_bytes.increment(batch_done.bytes as u64);
             self.metrics.sent_frames.increment(batch_done.frames);
             last_sent = Instant::now();
+            if self.lane == Lane::Control {
+                // Between heartbeats, this short timer would otherwise wake the task only to be set again.
+                idle.as_mut().reset(last_sent + every);
+            }
         }
     }
 
