@@ -403,6 +403,12 @@ impl<'a> Sender<'a> {
         }
         if matches!(error, HubError::Fenced { .. }) {
             self.catch_up().await;
+            // With its old fence number, the batch would be refused again.
+            if let Some(first) = failed.pop_front()
+                && let Some(rebuilt) = self.without_ended_sessions(first, &mut failed)
+            {
+                failed.push_front(rebuilt);
+            }
         }
         let mut wait = RETRY_BACKOFF;
         while let Some(sent) = failed.pop_front() {
