@@ -20,6 +20,7 @@ fi
 TRAINING=(
   'core --only append-100B-r3,append-1KiB-r1,read-'
   'mqtt --only qos1-100B,connect-tls'
+  'mqtt --only quiet-plain'
   'topics --only fanout-1x1000-qos0$,fanout-1x1000-qos1$,pairs-1000-qos0$,pairs-1000-qos1'
   'amqp --only ingest-x1000-tls,read-x8-tls'
   'live --only broadcast-1000$,device-to-browser'
