@@ -88,16 +88,19 @@ impl<'a> Reader<'a> {
     }
 
     /// Two bytes, little-endian.
+    #[inline]
     pub fn u16(&mut self, what: &'static str) -> Result<u16, DecodeError> {
         self.array(what).map(u16::from_le_bytes)
     }
 
     /// Four bytes, little-endian.
+    #[inline]
     pub fn u32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
         self.array(what).map(u32::from_le_bytes)
     }
 
     /// Eight bytes, little-endian.
+    #[inline]
     pub fn u64(&mut self, what: &'static str) -> Result<u64, DecodeError> {
         self.array(what).map(u64::from_le_bytes)
     }
@@ -123,11 +126,16 @@ impl<'a> Reader<'a> {
     /// A varint in its shortest form.
     #[inline]
     pub fn varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
-        let rest = self.rest();
-        if let Some(byte) = rest.first().filter(|byte| **byte < 0x80) {
+        if let Some(byte) = self.data.get(self.at).filter(|byte| **byte < 0x80) {
             self.at += 1;
             return Ok(u64::from(*byte));
         }
+        self.long_varint(what)
+    }
+
+    /// This is separate, so that the case of one byte is small enough to be inlined.
+    fn long_varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
+        let rest = self.rest();
         match varint::decode(rest) {
             Ok((value, len)) => {
                 self.at += len;

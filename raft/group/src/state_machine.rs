@@ -39,6 +39,8 @@ use crate::types::{Entry, LogIdOf, SnapshotHandle, SnapshotMeta, StoredMembershi
 /// A round ends at the entry that reaches this size. Rows grow with entries, and no reply is sent before the round's
 /// rows are written. openraft limits the number of entries to 4,096.
 const ROUND_BYTES_MAX: usize = 4 << 20;
+/// The bytes that [`write_id`] writes.
+const ID_BYTES: usize = 17;
 
 type Round = Vec<EntryResponder<TypeConfig>>;
 
@@ -280,10 +282,12 @@ pub(crate) fn read_id(reader: &mut Reader<'_>) -> Result<Option<LogId>, DecodeEr
 }
 
 pub(crate) fn encode_applied(applied: Option<LogId>, membership: &StoredMembership) -> Bytes {
-    let mut out = vec![1];
+    let members = membership_to_bytes(membership.membership());
+    let mut out = Vec::with_capacity(1 + 2 * ID_BYTES + members.len());
+    out.push(1);
     write_id(&mut out, applied);
     write_id(&mut out, membership.log_id().as_ref().map(log_id_from_raft));
-    out.extend_from_slice(&membership_to_bytes(membership.membership()));
+    out.extend_from_slice(&members);
     out.into()
 }
 

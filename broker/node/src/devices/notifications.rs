@@ -141,7 +141,7 @@ impl NodeDevices {
     pub(super) async fn lead(self: Arc<Self>) {
         let mut loops = JoinSet::new();
         let mut known: BTreeMap<PartitionId, Running> = BTreeMap::new();
-        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+        let mut ticks = fleetline_hub::periodic::interval(CHECK_INTERVAL);
         loop {
             ticks.tick().await;
             while loops.try_join_next().is_some() {}

@@ -280,6 +280,8 @@ impl Session {
                 Slot::Work { id, ready: true } => id,
                 _ => return,
             };
+            // An idle connection has no buffer, and a PUBACK has four bytes.
+            out.reserve(4 * self.acks.len());
             encode::puback(out, self.version, id, reason::SUCCESS);
             self.acks.pop_front();
         }
