@@ -43,7 +43,7 @@ use self::fast_failover::NoAnswer;
 use self::fetch_entries::PeerFetcher;
 use self::inbound::{Inbound, InboxItem};
 use self::network::NetworkFactory;
-use self::peer_calls::OpenCalls;
+use self::peer_calls::{CallLimits, OpenCalls};
 use self::quiesce::Resting;
 use self::snapshot_receiver::Receiving;
 use self::torn_write::VoteRestriction;
@@ -115,7 +115,7 @@ pub struct Driver {
     fetcher: Arc<PeerFetcher>,
     groups: RwLock<BTreeMap<GroupId, Arc<GroupEntry>>>,
     service: std::sync::OnceLock<Arc<dyn PeerService>>,
-    calls: Arc<tokio::sync::Semaphore>,
+    calls: CallLimits,
     /// This node is about to stop.
     leaves: AtomicBool,
     /// The peers that are told that this node can't lead.
@@ -158,7 +158,7 @@ impl Driver {
             fetcher: Arc::new(PeerFetcher::new(weak.clone())),
             groups: RwLock::new(BTreeMap::new()),
             service: std::sync::OnceLock::new(),
-            calls: peer_calls::permits(),
+            calls: CallLimits::new(),
             leaves: AtomicBool::new(false),
             declined: RwLock::default(),
             held: RwLock::default(),

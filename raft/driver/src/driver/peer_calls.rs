@@ -3,6 +3,7 @@
 //! `broker/node` registers the service that handles calls, and calls other nodes through [`Driver::call`]. It chooses
 //! the node and defines the payloads. This module only transports them, and distinguishes *not sent* from *unknown*.
 
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +18,20 @@ use fleetline_types::{GroupId, NodeId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use prost::Message;
 use thiserror::Error;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::Driver;
 use crate::messages::{self, MessageError};
 
 /// Calls of peers that are answered at the same time; more are refused.
 const CALLS_MAX: usize = 16_384;
+/// The bytes of one peer's open calls on one append lane; more are refused. The transport stops reading a connection at 64 MiB of
+/// unanswered requests. These calls wait for replication, so they must leave room for its largest frame, or nodes that forward to
+/// each other would deadlock.
+const FORWARDED_BYTES_MAX: usize = 44 << 20;
 
 /// Answers the calls of other nodes.
 #[async_trait]
@@ -133,7 +139,7 @@ pub(crate) fn on_call(
         answer(Err("node is still starting".to_owned()));
         return Ok(());
     };
-    let Ok(permit) = driver.calls.clone().try_acquire_owned() else {
+    let Some(permit) = driver.calls.admit(from, lane, body.len()) else {
         metrics::counter!("fleetline_peer_calls_refused_total").increment(1);
         answer(Err("too many calls at once".to_owned()));
         return Ok(());
@@ -183,6 +189,31 @@ impl OpenCalls {
     }
 }
 
-pub(crate) fn permits() -> Arc<tokio::sync::Semaphore> {
-    Arc::new(tokio::sync::Semaphore::new(CALLS_MAX))
+/// Enforces [`CALLS_MAX`] and [`FORWARDED_BYTES_MAX`].
+#[derive(Debug)]
+pub(crate) struct CallLimits {
+    count: Arc<Semaphore>,
+    bytes: Mutex<BTreeMap<(NodeId, Lane), Arc<Semaphore>>>,
+}
+
+impl CallLimits {
+    pub(crate) fn new() -> CallLimits {
+        CallLimits { count: Arc::new(Semaphore::new(CALLS_MAX)), bytes: Mutex::default() }
+    }
+
+    /// A call counts until its permits are dropped.
+    fn admit(
+        &self,
+        from: NodeId,
+        lane: Lane,
+        bytes: usize,
+    ) -> Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)> {
+        let call = self.count.clone().try_acquire_owned().ok()?;
+        if !matches!(lane, Lane::Append(_)) {
+            return Some((call, None));
+        }
+        let unused = || Arc::new(Semaphore::new(FORWARDED_BYTES_MAX));
+        let room = self.bytes.lock().entry((from, lane)).or_insert_with(unused).clone();
+        Some((call, Some(room.try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()?)))
+    }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_raft_driver::PeerService;
+use fleetline_raft_driver::{CallError, PeerService};
 use fleetline_raft_transport::Lane;
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_types::{GroupId, NodeId};
@@ -81,5 +81,26 @@ fn a_forwarded_append_ends_in_the_task_of_its_group() {
         let (panicked, answer, ()) = tokio::join!(call(1), call(3), stop);
         assert!(panicked.is_err());
         assert_eq!(answer.unwrap(), Bytes::from(task.await.unwrap()));
+    });
+}
+
+/// Sixteen of these calls would fill a TCP connection's limit of unanswered requests.
+#[test]
+fn forwarded_appends_leave_room_for_replication() {
+    on_virtual_time(async {
+        let cluster = TestCluster::start(3).await;
+        cluster.nodes[&NodeId(2)].driver.set_service(Arc::new(TaskId));
+        let batch = Bytes::from(vec![0; 4 << 20]);
+        let burst = |from: u64| {
+            let (driver, limit) = (&cluster.nodes[&NodeId(from)].driver, Duration::from_secs(60));
+            let call = |_| driver.call(NodeId(2), Lane::append_of(GROUP), GROUP, 10, batch.clone(), limit);
+            futures::future::join_all((0..16).map(call))
+        };
+        // Each peer has its own limit, and answered calls no longer count.
+        let (first, other) = tokio::join!(burst(1), burst(3));
+        for answers in [first, other, burst(1).await] {
+            let refused = answers.iter().filter(|answer| matches!(answer, Err(CallError::NotSent { .. })));
+            assert_eq!((answers.iter().flatten().count(), refused.count()), (11, 5));
+        }
     });
 }

@@ -49,7 +49,8 @@ const CROWDED_WRITES: u32 = 16;
 const COPY_BYTES_MAX: usize = 4096;
 /// The least room offered to a read.
 const READ_BYTES: usize = 64 * 1024;
-/// The maximum bytes of one connection's requests that await this node's response.
+/// The maximum bytes of one connection's requests that await this node's response. `FORWARDED_BYTES_MAX` in
+/// `raft/driver` must stay more than a frame below it.
 const INBOUND_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The queue overhead of a frame besides its payload: header, list entry and table entry.
 const FRAME_COST: usize = 128;
