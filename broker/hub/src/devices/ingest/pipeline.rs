@@ -579,6 +579,7 @@ fn bytes_of(record: &RecordRef<'_>) -> usize {
 #[cfg(feature = "testkit")]
 #[cfg(test)]
 mod tests {
+    use fleetline_devices::{AuthRow, Condition, DeviceSpec, Op, PutDevice};
     use futures::FutureExt;
 
     use super::*;
@@ -628,5 +629,43 @@ mod tests {
             assert!(tokio::time::timeout(Duration::from_secs(1), sending).await.is_err());
             assert_eq!(device.link.acked(), u64::from(first + 1));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fenced_batch_is_resent_once_without_the_fenced_device() {
+        let hub = MemoryHub::new(MemoryOptions::default());
+        let put = |name: &str, disabled: bool| {
+            let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=".to_owned();
+            let auth = AuthRow { primary_key: secret.clone(), secondary_key: secret, ..AuthRow::default() };
+            let spec = DeviceSpec { auth, disabled, ..DeviceSpec::default() };
+            let key = DeviceKey::device(name);
+            let put =
+                PutDevice { key: key.clone(), spec, condition: Condition::upsert(), ..PutDevice::default() };
+            hub.apply_to(&key, Op::PutDevice(put));
+        };
+        put("fenced", false);
+        put("connected", false);
+        let connections = Connections::new(1);
+        let pipeline =
+            Pipeline::new(PartitionId(0), hub.node(1), connections.clone(), IngestOptions::default());
+        let mut sending = Box::pin(pipeline.clone().run());
+        assert!(sending.as_mut().now_or_never().is_none());
+        let [fenced, connected] = ["fenced", "connected"].map(|name| {
+            let device = connections.register(DeviceKey::device(name));
+            device.link.opened(1);
+            let record = RecordRef { device: name.as_bytes(), body: b"1", ..RecordRef::default() };
+            assert_eq!(pipeline.push(&device.link, 1, &record), Pushed::Taken);
+            device
+        });
+
+        put("fenced", true);
+        assert!(tokio::time::timeout(Duration::from_secs(10), sending).await.is_err());
+
+        let sizes: Vec<u32> = hub.counts.appends.lock().iter().map(|(count, _)| *count).collect();
+        assert_eq!(sizes, [2, 1]);
+        let stored: Vec<Bytes> = hub.records().into_iter().map(|record| record.device).collect();
+        assert_eq!(stored, [Bytes::from_static(b"connected")]);
+        assert_eq!((fenced.link.is_over(), fenced.link.acked()), (true, 0));
+        assert_eq!((connected.link.is_over(), connected.link.acked()), (false, 1));
     }
 }
