@@ -70,12 +70,8 @@ const CACHE_SHARD_BITS: i32 = 2;
 const TABLE_FORMAT: i32 = 7;
 /// The share of a memtable for its Bloom filter: ten bits for a row of 64 bytes.
 const MEMTABLE_FILTER_RATIO: f64 = 0.02;
-/// The filter counts in [`StateStats::bytes`], and must not make an empty store look large.
+/// Each memtable allocates its whole filter, even while it is nearly empty.
 const MEMTABLE_FILTER_BYTES_MAX: f64 = 256.0 * 1024.0;
-/// Makes an insert search from the last insert of its (group, kind). Most rows replace or follow that row.
-const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.CappedPrefix.5";
-/// Each hint has about 250 bytes, so the hints of many groups would fill smaller memtables.
-const INSERT_HINTS_MEMTABLE_BYTES_MIN: usize = 16 << 20;
 
 /// How to open the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -547,9 +543,6 @@ fn family_options(options: &RocksOptions) -> Result<Options, Error> {
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
     // Without this, the indexes and filters of deleted files fill the cache.
     let mut family = Options::default().get_options_from_string("uncache_aggressiveness=300")?;
-    if options.memtable_bytes >= INSERT_HINTS_MEMTABLE_BYTES_MIN {
-        family = family.get_options_from_string(INSERT_HINTS)?;
-    }
     // A compaction keeps eight bytes for each key of the file that it writes. Deeper levels get larger files, to limit their number.
     family.set_target_file_size_base(16 << 20);
     family.set_target_file_size_multiplier(2);
@@ -677,15 +670,6 @@ mod tests {
             }
         });
         assert!(compared < 1000, "{compared} comparisons");
-    }
-
-    #[test]
-    fn an_insert_searches_from_the_last_row_of_its_group() {
-        let dir = tempfile::tempdir().unwrap();
-        let state = RocksState::open(&RocksOptions::new(dir.path())).unwrap();
-        write_rows(&state, KeyKind::Outbox, 0..10_000);
-        let each = comparisons(|| write_rows(&state, KeyKind::Outbox, 10_000..11_000)) / 1000;
-        assert!((1..15).contains(&each), "{each} comparisons for a row");
     }
 
     #[test]
