@@ -9,7 +9,7 @@ use std::time::Duration;
 use fleetline_log::{NodeLog, SegLog};
 use fleetline_types::{GroupId, LogIndex, Offset};
 
-use crate::placement::pace::ticks;
+use crate::placement::pace::spaced_ticks;
 use crate::replicas::LocalReplicas;
 
 /// An entry stays cached for at least this long, so that it is replicated and applied from memory.
@@ -43,7 +43,7 @@ impl Seen {
 /// Runs until the node stops.
 pub(crate) async fn run(log: Arc<SegLog>, replicas: Arc<LocalReplicas>) {
     let mut groups = BTreeMap::<GroupId, Seen>::new();
-    let mut ticks = ticks(INTERVAL);
+    let mut ticks = spaced_ticks(INTERVAL);
     loop {
         ticks.tick().await;
         let mut before = std::mem::take(&mut groups);
