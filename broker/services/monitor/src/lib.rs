@@ -17,6 +17,7 @@ mod api;
 mod calls;
 mod documents;
 mod evaluator;
+mod first_read;
 mod monitor;
 mod pace;
 mod rules;

@@ -40,6 +40,7 @@ use crate::alarm::Transition;
 use crate::calls::{Answer, Failure, Remark, Reply, Request};
 use crate::documents::{ALARMS, HEAD_KEY, HEADS, Head};
 use crate::evaluator::{Changes, Evaluator, Ledger, Limits};
+use crate::first_read;
 use crate::pace::Pace;
 use crate::rules::{Facts, Rules};
 use crate::sources::{self, LOOKUPS_MAX, PAGE_BYTES};
@@ -55,8 +56,6 @@ const CLOCK_DELAY_MS: u64 = 2_000;
 const STALL_MS: u64 = 10_000;
 /// How often the head is stored if only its offset changes.
 const SAVE_INTERVAL_MS: u64 = 60_000;
-/// A partition's first monitor reads the messages of this time, instead of its whole log.
-const FIRST_READ_MS: u64 = 600_000;
 /// The registry is read again after this time, because disabling a device has no event.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
 /// The operations of an entry, without the head and the activity.
@@ -79,8 +78,6 @@ pub(crate) struct Handover {
     pub(crate) full_until: Option<Instant>,
     /// Since when the task's monitors have done no work without an error.
     pub(crate) failing_since: Option<Instant>,
-    /// The clock at the first attempt to load a monitor, while the partition has no head.
-    first_load_ms: Option<u64>,
     pace: Pace,
 }
 
@@ -117,8 +114,6 @@ pub(crate) struct Monitor {
     setting_version: u64,
     /// The first record that hasn't been evaluated.
     next: Offset,
-    /// As in [`Handover`].
-    first_load_ms: Option<u64>,
     evaluator: Evaluator,
     /// Whether the evaluator has the devices of the registry.
     has_devices: bool,
@@ -146,17 +141,13 @@ impl Monitor {
         handover: &mut Handover,
     ) -> Result<Monitor, AskError> {
         let (devices, hub) = (cluster.devices(), cluster.hub());
-        let first_load_ms = *handover.first_load_ms.get_or_insert_with(|| devices.now_ms());
         // The head is read first, so that any entry during the other reads makes its version stale.
         let head = HEADS.get(&*devices, partition, HEAD_KEY).await?;
         let clock_ms = devices.now_ms();
         let stored = match head.value {
-            Some(stored) => {
-                handover.first_load_ms = None;
-                stored
-            }
+            Some(stored) => stored,
             None => {
-                let from = ReadFrom::Time(TimestampMs(first_load_ms.saturating_sub(FIRST_READ_MS)));
+                let from = ReadFrom::Time(first_read::start(&*cluster, head.version).await?);
                 let next = hub.resolve(partition, from).await?.0;
                 Head { next, activity_from: next, saved_ms: clock_ms, ..Head::default() }
             }
@@ -204,7 +195,6 @@ impl Monitor {
                 limits,
             ),
             has_devices: false,
-            first_load_ms: handover.first_load_ms,
             activity: Activity::default(),
             memory: account.charge(0),
             full_until: handover.full_until,
@@ -292,14 +282,7 @@ impl Monitor {
             self.commit(Vec::new()).await?;
         }
         let activity = Some((self.version, self.activity));
-        let first_load_ms = self.first_load_ms.filter(|_| self.version == 0);
-        Ok(Handover {
-            activity,
-            first_load_ms,
-            full_until: self.full_until,
-            failing_since: None,
-            pace: self.pace,
-        })
+        Ok(Handover { activity, full_until: self.full_until, failing_since: None, pace: self.pace })
     }
 }
 
@@ -386,8 +369,7 @@ impl Monitor {
         // The next monitor must know of the refusal too.
         let is_due = self.evaluator.timeline.has_news_for(&self.stored.timeline)
             && clock_ms.abs_diff(self.stored.saved_ms) >= STALL_MS;
-        // Without a head, the next monitor would skip the records that are older than `FIRST_READ_MS`.
-        if is_due || (self.version == 0 && self.first_waiting.is_some()) {
+        if is_due {
             self.commit(Vec::new()).await?;
         }
         Ok(())

@@ -19,12 +19,14 @@ use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::settings::WatchSetting;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::{Backoff, PartitionId};
+use futures::future::join;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use crate::calls::{Answer, CALL, Failure, Request, has_monitors};
 use crate::evaluator::INCIDENTS_MAX;
+use crate::first_read::store_start;
 use crate::monitor::{Handover, Monitor, Status};
 
 /// The requests that can wait for one monitor.
@@ -197,13 +199,13 @@ impl Service for Monitors {
         let devices = self.cluster.devices();
         let partitions =
             || (0..if has_monitors(&*devices) { devices.partitions() } else { 0 }).map(PartitionId);
-        while_leading(&*self.cluster, partitions, |partition, _| {
+        let monitors = while_leading(&*self.cluster, partitions, |partition, _| {
             let (sender, mailbox) = mpsc::channel(REQUESTS_MAX);
             let status = Arc::new(Mutex::new(Status::default()));
             self.tasks.lock().insert(partition, Task { mailbox: sender, status: status.clone() });
             self.clone().lead(partition, mailbox, status)
-        })
-        .await;
+        });
+        join(store_start(&*self.cluster), monitors).await;
     }
 
     fn health_issues(&self) -> Vec<Finding> {

@@ -2,11 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
+use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_hub::stream::HubError;
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 use serde_json::json;
 
 use super::world::{World, pass};
@@ -276,6 +277,49 @@ async fn a_first_monitor_skips_no_message_after_it_could_not_write() {
     *world.hub.asks.failing.lock() = None;
     pass(10).await;
     assert_eq!(world.history(), ["d hot raised"]);
+}
+
+/// No head can be stored until node 1 has died, long after a rule and a message of the device `d`.
+async fn history_after_a_late_first_head(mut world: World, next_leader: u64) -> Vec<String> {
+    world.create("d", &json!({}));
+    *world.hub.asks.failing.lock() = Some(HubError::DiskFull("no room".to_owned()));
+    world.set_rules(json!({ "hot": { "when": "$body.temp > 80" } })).await;
+    world.send("d", &json!({ "temp": 90 }));
+    pass(900).await;
+    world.kill(1);
+    assert!(world.hub.devices(PartitionId(0)).documents("monitor/", "", 9).unwrap().is_empty());
+    *world.hub.asks.failing.lock() = None;
+    if next_leader == 1 {
+        world.start(1);
+    } else {
+        world.lead(next_leader);
+    }
+    pass(10).await;
+    world.history()
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_head_the_next_leader_starts_at_the_upgrade() {
+    for next_leader in [1, 2] {
+        let world = World::before_upgrade(2, 1);
+        world.create("old", &json!({}));
+        world.send("old", &json!({ "temp": 90 }));
+        pass(3600).await;
+        world.hub.raise_level(Feature::Alarms.level());
+        let upgraded_ms = world.hub.now_ms();
+        pass(5).await;
+        // This pins the stored form.
+        assert_eq!(world.node(1).setting("monitor-start").value, upgraded_ms.to_string());
+        assert_eq!(history_after_a_late_first_head(world, next_leader).await, ["d hot raised"]);
+    }
+}
+
+/// The rule is stored before the services first run.
+#[tokio::test(start_paused = true)]
+async fn without_a_head_and_a_start_time_the_next_leader_skips_no_message() {
+    for next_leader in [1, 2] {
+        assert_eq!(history_after_a_late_first_head(World::new(2, 1), next_leader).await, ["d hot raised"]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

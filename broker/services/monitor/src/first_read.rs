@@ -1,0 +1,77 @@
+//! Where the monitor of a partition without a head starts to read.
+//!
+//! A partition may be unable to store its head for a long time. So the nodes store a time in the control group once, when the
+//! feature level allows monitors.
+//!
+//! Invariant: the start precedes every current rule, however late a monitor asks for it.
+
+use std::time::Duration;
+
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::stream::HubError;
+use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
+use fleetline_types::{Backoff, TimestampMs};
+use tokio::time::sleep;
+
+use crate::calls::has_monitors;
+
+/// An internal hub setting: a time at which the hub had no rules, as decimal milliseconds since 1970.
+const SETTING: &str = "monitor-start";
+/// Reading starts this much earlier, for recent activity and because the clocks of nodes differ.
+const LOOKBACK_MS: u64 = 600_000;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
+
+/// The enqueue time to read from. `head_version` is 0 unless the partition has a head that can't be decoded.
+pub(crate) async fn start(cluster: &dyn Cluster, head_version: u64) -> Result<TimestampMs, HubError> {
+    let mut time_ms = cluster.devices().now_ms();
+    // Otherwise the log was evaluated before, and reading it again would repeat its alarms.
+    if head_version == 0 {
+        // If no such time is known, any retained message may be newer than a rule.
+        time_ms = time_ms.min(time_without_rules(cluster).await?.unwrap_or(0));
+    }
+    Ok(TimestampMs(time_ms.saturating_sub(LOOKBACK_MS)))
+}
+
+/// Waits for the feature level, and stores the setting unless it or a rule exists. Each node runs this once.
+pub(crate) async fn store_start(cluster: &dyn Cluster) {
+    let (devices, mut changes, mut backoff) = (cluster.devices(), cluster.changes(), RETRY);
+    while !has_monitors(&*devices) {
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+    while let Err(error) = try_store(cluster).await {
+        tracing::debug!(%error, "the start time of the monitors wasn't stored");
+        // Another node was faster, or the hub has no room for a setting.
+        if matches!(error, HubError::Invalid(_)) {
+            return;
+        }
+        sleep(backoff.pause()).await;
+    }
+}
+
+async fn try_store(cluster: &dyn Cluster) -> Result<(), HubError> {
+    let Some(time_ms) = time_without_rules(cluster).await? else { return Ok(()) };
+    let stored = cluster.setting(SETTING);
+    if stored.value.is_empty() {
+        cluster.devices().put_setting(SETTING, time_ms.to_string().into(), stored.version).await?;
+    }
+    Ok(())
+}
+
+/// The stored time, or else the current time if the hub has no rules.
+async fn time_without_rules(cluster: &dyn Cluster) -> Result<Option<u64>, HubError> {
+    let clock_ms = cluster.devices().now_ms();
+    if let Some(time_ms) = stored_ms(cluster) {
+        return Ok(Some(time_ms));
+    }
+    cluster.refresh_settings().await?;
+    let setting = cluster.setting(ALARM_RULES.name);
+    let has_no_rules = ALARM_RULES.decode(&setting.value).is_ok_and(|rules| rules.is_empty());
+    Ok(stored_ms(cluster).or(has_no_rules.then_some(clock_ms)))
+}
+
+fn stored_ms(cluster: &dyn Cluster) -> Option<u64> {
+    let stored = cluster.setting(SETTING);
+    str::from_utf8(&stored.value).ok()?.parse().ok()
+}
