@@ -8,6 +8,7 @@ use fleetline_devices::{
     Verify,
 };
 use fleetline_env::real::RealClock;
+use fleetline_hub::devices::hub::MethodCall;
 use fleetline_hub::devices::trouble::TroubleQuery;
 use fleetline_hub::session::{self, OpenError};
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
@@ -172,4 +173,32 @@ async fn a_device_that_leaves_an_unreachable_node_is_no_takeover() {
     let found =
         leader.connections.disconnects().select(&TroubleQuery { limit: 9, ..TroubleQuery::default() });
     assert_eq!(Vec::from_iter(found.iter().map(|entry| entry.count)), [1], "only node 1 was taken over");
+}
+
+/// Sixteen of these calls would fill a TCP connection's limit of unanswered requests. The device never answers.
+#[tokio::test(start_paused = true)]
+async fn direct_methods_leave_room_for_heartbeats() {
+    let network = MemNetwork::new(MemOptions::default());
+    let (nodes, _groups) = three_voters(&network).await;
+    let gateway = devices_on(&nodes[0]).await;
+    let device = gateway.connections.register(DeviceKey::device("d"));
+    device.link.opened(1);
+    let method = MethodCall {
+        place: ConnectionPlace { connection: device.link.id, ..gateway.place() },
+        epoch: 1,
+        payload: Bytes::from(vec![0; 4 << 20]),
+        timeout_ms: 1000,
+        ..MethodCall::default()
+    };
+    let call = GatewayCall { method: Some(method), ..GatewayCall::default() };
+    let burst = |from: u64| {
+        futures::future::join_all((0..16).map(|_| gateway.on_gateway_call(NodeId(from), call.clone())))
+    };
+    // Each peer has its own limit, and answered calls no longer count.
+    let (first, other) = tokio::join!(burst(2), burst(3));
+    for answers in [first, other, burst(2).await] {
+        let outcomes: Vec<u32> = answers.into_iter().map(|answer| answer.method.unwrap().outcome).collect();
+        assert_eq!(outcomes[..10], [MethodAnswer::TIMED_OUT; 10]);
+        assert_eq!(outcomes[10..], [MethodAnswer::BUSY; 6]);
+    }
 }

@@ -67,7 +67,7 @@ impl PeerCalls {
             peer_operation::RUNS => self.devices.on_ask_runs(partition()?, body).await,
             peer_operation::GATEWAY => {
                 let call = GatewayCall::decode(body).map_err(|error| error.to_string())?;
-                Ok(self.devices.at_gateway(call).await.encode_to_vec().into())
+                Ok(self.devices.on_gateway_call(from, call).await.encode_to_vec().into())
             }
             peer_operation::PEER_STATUS => {
                 let call = StatusRequest::decode(body).map_err(|error| error.to_string())?;
