@@ -45,11 +45,12 @@ const CREDENTIAL_PREFIXES: [&str; 2] =
 const FORWARDING_SETTINGS: [&str; 3] = ["mqtt-bridges", "routing", "topic-streams"];
 
 /// Whether the lease covers this setting: a change can revoke access, add a destination or an alarm rule for messages, or raise a
-/// limit beyond which MQTT messages and sessions are dropped.
+/// limit beyond which MQTT messages and sessions are dropped. The start time of the monitors keeps alarm rules from seeing old messages.
 pub(crate) fn is_leased(name: &str) -> bool {
     CREDENTIAL_SETTINGS.contains(&name)
         || FORWARDING_SETTINGS.contains(&name)
         || name == alarm_rules::ALARM_RULES.name
+        || name == fleetline_monitor::START_SETTING
         || name == mqtt::MQTT.name
         || CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
@@ -199,6 +200,7 @@ mod tests {
     #[test]
     fn the_lease_covers_alarm_rules() {
         assert!(is_leased("alarm-rules"));
+        assert!(is_leased("monitor-start"));
     }
 
     #[test]

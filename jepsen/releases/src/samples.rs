@@ -60,7 +60,8 @@ pub(crate) fn documents() -> Vec<(&'static str, &'static str)> {
 
 /// The name and the value of each hub setting.
 pub(crate) fn settings() -> Vec<(&'static str, &'static str)> {
-    [delivery::SETTINGS, fleet::SETTINGS, provisioning::SETTINGS, workflows::SETTINGS].concat()
+    [delivery::SETTINGS, fleet::SETTINGS, monitor::SETTINGS, provisioning::SETTINGS, workflows::SETTINGS]
+        .concat()
 }
 
 /// Checks that the stored samples are still samples today, and returns their number.

@@ -49,7 +49,7 @@ fn restore_head(stored: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -
 }
 
 #[cfg(test)]
-mod samples;
+pub(crate) mod samples;
 
 #[cfg(test)]
 mod tests {

@@ -35,6 +35,7 @@ use fleetline_runtime::Service;
 
 pub use calls::{NewAlarm, Raised, raise};
 pub use documents::DOCUMENTS;
+pub use first_read::START_SETTING;
 pub use fleetline_settings::definitions::alarm_rules::Severity;
 
 /// Constructs the services of one node.

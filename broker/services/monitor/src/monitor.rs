@@ -27,7 +27,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::{AskError, DeviceHub, LeaseState, answered};
 use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
-use fleetline_hub::stream::{Hub, HubError, ReadFrom};
+use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
@@ -144,12 +144,13 @@ impl Monitor {
         // The head is read first, so that any entry during the other reads makes its version stale.
         let head = HEADS.get(&*devices, partition, HEAD_KEY).await?;
         let clock_ms = devices.now_ms();
-        let stored = match head.value {
-            Some(stored) => stored,
+        let (stored, may_lack_records) = match head.value {
+            Some(stored) => (stored, false),
             None => {
-                let from = ReadFrom::Time(first_read::start(&*cluster, head.version).await?);
-                let next = hub.resolve(partition, from).await?.0;
-                Head { next, activity_from: next, saved_ms: clock_ms, ..Head::default() }
+                let start = first_read::start(&*cluster, partition, head.version).await?;
+                let next = start.offset.0;
+                let initial = Head { next, activity_from: next, saved_ms: clock_ms, ..Head::default() };
+                (initial, start.may_lack_records)
             }
         };
         if cluster.setting(ALARM_RULES.name).version < stored.setting_version {
@@ -161,6 +162,10 @@ impl Monitor {
             HubError::Internal(format!("the setting alarm-rules can't be decoded: {error}"))
         })?;
         let rules = Rules::new(&rules, &stored.rules, clock_ms);
+        // No outage is needed, because all timers start now.
+        if may_lack_records && !rules.is_empty() {
+            tracing::warn!(%partition, "records may have been deleted before the alarm rules saw them");
+        }
         let mut timeline = stored.timeline.clone();
         let failing = handover.failing_since.map_or(Duration::ZERO, |since| since.elapsed());
         if started_ms > stored.saved_ms || failing > Duration::from_millis(STALL_MS) {

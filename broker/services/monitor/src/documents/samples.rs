@@ -1,4 +1,4 @@
-//! Golden samples of the documents that monitors store, with every field set.
+//! Golden samples of the documents and settings that monitors store, with every field set.
 //!
 //! `jepsen/releases` includes this file. A sample must never change after a release.
 
@@ -21,3 +21,6 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
         ),
     ),
 ];
+
+/// The name and the value of each hub setting.
+pub(crate) const SETTINGS: &[(&str, &str)] = &[("monitor-start", "1600000000000")];

@@ -11,6 +11,8 @@ use fleetline_types::{Feature, PartitionId};
 use serde_json::json;
 
 use super::world::{World, pass};
+use crate::documents::samples;
+use crate::first_read;
 use crate::monitor::{Handover, Monitor};
 
 /// The devices `alive` and `dead` have just sent, and may be silent for two minutes.
@@ -320,6 +322,37 @@ async fn without_a_head_and_a_start_time_the_next_leader_skips_no_message() {
     for next_leader in [1, 2] {
         assert_eq!(history_after_a_late_first_head(World::new(2, 1), next_leader).await, ["d hot raised"]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_monitor_needs_the_lease_but_not_the_control_log() {
+    let world = World::new(1, 1);
+    world.tampering.is_refresh_failing.store(true, Ordering::SeqCst);
+    world.create("d", &json!({}));
+    world.set_rules(json!({ "hot": { "when": "$body.temp > 80" } })).await;
+    world.send("d", &json!({ "temp": 90 }));
+    pass(5).await;
+    assert_eq!(world.history(), ["d hot raised"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_monitor_notices_that_retention_has_passed_its_start() {
+    let world = World::before_upgrade(1, 1);
+    let start = async || {
+        let start = first_read::start(world.node(1), PartitionId(0), 0).await.unwrap();
+        (start.offset.0, start.may_lack_records)
+    };
+    for _ in 0..3 {
+        world.send("d", &json!({}));
+    }
+    assert_eq!(start().await, (0, false));
+    pass(3600).await;
+    world.send("d", &json!({}));
+    world.hub.trim(0, 1);
+    assert_eq!(start().await, (3, false));
+    let (name, long_ago) = samples::SETTINGS[0];
+    world.hub.put(name, long_ago);
+    assert_eq!(start().await, (1, true));
 }
 
 #[tokio::test(start_paused = true)]

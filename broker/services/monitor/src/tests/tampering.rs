@@ -21,6 +21,8 @@ pub(super) struct Tampering {
     pub(super) is_full: AtomicBool,
     /// Guards always hold.
     pub(super) drops_guards: AtomicBool,
+    /// Settings can't be refreshed, as on a node that the control log doesn't reach.
+    pub(super) is_refresh_failing: AtomicBool,
 }
 
 #[derive(Clone)]
@@ -57,6 +59,13 @@ impl Cluster for TamperedNode {
 
     fn changes(&self) -> watch::Receiver<u64> {
         self.inner.changes()
+    }
+
+    async fn refresh_settings(&self) -> Result<(), HubError> {
+        if self.tampering.is_refresh_failing.load(Ordering::SeqCst) {
+            return Err(HubError::Unavailable("the control group".to_owned()));
+        }
+        Ok(())
     }
 
     fn serve_tier(&self, tier: Tier, service: Arc<dyn ServiceCallHandler>) {
