@@ -36,7 +36,6 @@ use fleetline_devices::{ConnectionPlace, DeviceAnswer, Request};
 use fleetline_env::Clock as _;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer};
-use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 use fleetline_hub::periodic;
 use fleetline_hub::settings::HubSettings;
@@ -51,7 +50,7 @@ use fleetline_types::{GroupId, NodeId, PartitionId, Term};
 use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tracing::{Instrument, Span};
 
 use crate::control_group::Control;
@@ -73,9 +72,6 @@ const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a former leader that is still reachable may take to answer a pending request.
 const FORMER_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The bytes of one peer's open direct method calls. A device may take minutes to answer, and at 64 MiB of unanswered requests the
-/// transport stops reading the connection, which also carries heartbeats and votes.
-const PEER_METHOD_BYTES_MAX: usize = 44 << 20;
 
 /// The device hub of this node.
 pub(crate) struct NodeDevices {
@@ -99,8 +95,6 @@ pub(crate) struct NodeDevices {
     stream_leaders: RwLock<BTreeMap<PartitionId, (Option<NodeId>, Term)>>,
     /// The device connections of this node.
     connections: Arc<Connections>,
-    /// The unused part of [`PEER_METHOD_BYTES_MAX`] for each peer.
-    method_bytes: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     logins: login_limit::LoginLimit,
     batches: session_batches::SessionBatches,
     rechecks: missed_wakes::Rechecks,
@@ -139,7 +133,6 @@ impl NodeDevices {
             refreshes: Arc::default(),
             leaders: watch::channel(Leaders::default()).0,
             stream_leaders: RwLock::default(),
-            method_bytes: Mutex::default(),
             logins: login_limit::LoginLimit::new(parts.partitions),
             batches: session_batches::SessionBatches::new(this),
             rechecks: missed_wakes::Rechecks::default(),
@@ -588,8 +581,15 @@ impl DeviceHub for NodeDevices {
         let body = call.encode_to_vec().into();
         let answer =
             self.driver.call(node, Lane::Control, GroupId::CONTROL, peer_operation::GATEWAY, body, limit);
-        let answer = answer.await.map_err(call_failed)?;
-        GatewayAnswer::decode(answer.as_ref()).map_err(internal)
+        match answer.await {
+            Ok(answer) => GatewayAnswer::decode(answer.as_ref()).map_err(internal),
+            // `Unavailable` would report the device as offline.
+            Err(error) if error.is_busy() && call.method.is_some() => {
+                let method = Some(MethodAnswer::without(MethodAnswer::BUSY));
+                Ok(GatewayAnswer { method, ..GatewayAnswer::default() })
+            }
+            Err(error) => Err(call_failed(error)),
+        }
     }
 
     fn leaders(&self) -> watch::Receiver<Leaders> {
@@ -605,7 +605,7 @@ impl DeviceHub for NodeDevices {
 /// Handlers for calls from other nodes.
 impl NodeDevices {
     /// Wakes connections and calls direct methods of the devices that are connected to this node.
-    async fn at_gateway(&self, call: GatewayCall) -> GatewayAnswer {
+    pub(crate) async fn at_gateway(&self, call: GatewayCall) -> GatewayAnswer {
         call.wakes.iter().for_each(|wake| self.connections.wake(wake));
         if call.wakes.iter().any(|wake| wake.wake == notifications::WAKES_DROPPED) {
             self.rechecks.request(0..self.partitions);
@@ -618,26 +618,6 @@ impl NodeDevices {
             None => None,
         };
         GatewayAnswer { method, ..response }
-    }
-
-    /// Answers a peer's call to this gateway. A direct method beyond [`PEER_METHOD_BYTES_MAX`] is not called.
-    pub(crate) async fn on_gateway_call(&self, from: NodeId, call: GatewayCall) -> GatewayAnswer {
-        static LOG: LogLimit = LogLimit::new();
-        if call.method.is_none() {
-            return self.at_gateway(call).await;
-        }
-        let unused = || Arc::new(Semaphore::new(PEER_METHOD_BYTES_MAX));
-        let room = self.method_bytes.lock().entry(from).or_insert_with(unused).clone();
-        let bytes = u32::try_from(call.encoded_len()).ok();
-        let Some(_permit) = bytes.and_then(|bytes| room.try_acquire_many_owned(bytes).ok()) else {
-            metrics::counter!("fleetline_peer_calls_refused_total").increment(1);
-            if let Some(suppressed) = LOG.allow("direct methods") {
-                tracing::warn!(%from, suppressed, "refused a direct method: too many of this peer's calls are open");
-            }
-            let method = Some(MethodAnswer::without(MethodAnswer::BUSY));
-            return GatewayAnswer { method, ..GatewayAnswer::default() };
-        };
-        self.at_gateway(call).await
     }
 
     /// Answers a request for a partition that this node leads.

@@ -158,7 +158,7 @@ impl Driver {
             fetcher: Arc::new(PeerFetcher::new(weak.clone())),
             groups: RwLock::new(BTreeMap::new()),
             service: std::sync::OnceLock::new(),
-            calls: CallLimits::new(),
+            calls: CallLimits::default(),
             leaves: AtomicBool::new(false),
             declined: RwLock::default(),
             held: RwLock::default(),

@@ -11,6 +11,7 @@ use fleetline_env::real::RealClock;
 use fleetline_hub::devices::hub::MethodCall;
 use fleetline_hub::devices::trouble::TroubleQuery;
 use fleetline_hub::session::{self, OpenError};
+use fleetline_raft_driver::PeerService;
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_types::{Feature, TimestampMs};
 use tokio::time::{sleep, timeout};
@@ -175,12 +176,28 @@ async fn a_device_that_leaves_an_unreachable_node_is_no_takeover() {
     assert_eq!(Vec::from_iter(found.iter().map(|entry| entry.count)), [1], "only node 1 was taken over");
 }
 
+/// Answers only calls to the gateway.
+struct GatewayCalls(Arc<NodeDevices>);
+
+#[async_trait]
+impl PeerService for GatewayCalls {
+    async fn on_call(&self, _: NodeId, _: GroupId, _: u32, body: Bytes) -> Result<Bytes, String> {
+        Ok(self.0.at_gateway(GatewayCall::decode(body).unwrap()).await.encode_to_vec().into())
+    }
+
+    fn is_long(&self, operation: u32, body: &Bytes) -> bool {
+        crate::wiring::peer_calls::is_long(operation, body)
+    }
+}
+
 /// Sixteen of these calls would fill a TCP connection's limit of unanswered requests. The device never answers.
 #[tokio::test(start_paused = true)]
 async fn direct_methods_leave_room_for_heartbeats() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
     let gateway = devices_on(&nodes[0]).await;
+    gateway.driver.set_service(Arc::new(GatewayCalls(gateway.clone())));
+    let peers = [devices_on(&nodes[1]).await, devices_on(&nodes[2]).await];
     let device = gateway.connections.register(DeviceKey::device("d"));
     device.link.opened(1);
     let method = MethodCall {
@@ -191,14 +208,15 @@ async fn direct_methods_leave_room_for_heartbeats() {
         ..MethodCall::default()
     };
     let call = GatewayCall { method: Some(method), ..GatewayCall::default() };
-    let burst = |from: u64| {
-        futures::future::join_all((0..16).map(|_| gateway.on_gateway_call(NodeId(from), call.clone())))
+    let burst = |from: usize| {
+        futures::future::join_all((0..16).map(|_| peers[from].call_gateway(NodeId(1), call.clone())))
     };
     // Each peer has its own limit, and answered calls no longer count.
-    let (first, other) = tokio::join!(burst(2), burst(3));
-    for answers in [first, other, burst(2).await] {
-        let outcomes: Vec<u32> = answers.into_iter().map(|answer| answer.method.unwrap().outcome).collect();
-        assert_eq!(outcomes[..10], [MethodAnswer::TIMED_OUT; 10]);
-        assert_eq!(outcomes[10..], [MethodAnswer::BUSY; 6]);
+    let (first, other) = tokio::join!(burst(0), burst(1));
+    for answers in [first, other, burst(0).await] {
+        let outcomes: Vec<u32> =
+            answers.into_iter().map(|answer| answer.unwrap().method.unwrap().outcome).collect();
+        let count = |wanted: u32| outcomes.iter().filter(|outcome| **outcome == wanted).count();
+        assert_eq!((count(MethodAnswer::TIMED_OUT), count(MethodAnswer::BUSY)), (8, 8));
     }
 }

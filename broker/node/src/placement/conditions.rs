@@ -208,12 +208,17 @@ impl NodeConditions {
         let operation = peer_operation::CONDITION;
         let call =
             self.driver.call(peer, Lane::Control, GroupId::CONTROL, operation, Bytes::new(), POLL_TIMEOUT);
-        let answer = match call.await {
-            Ok(body) => Report::decode(body).map_or(Answer::Silence, Answer::Report),
-            Err(CallError::NotSent { .. }) => Answer::NotSent,
-            Err(CallError::Unknown { .. }) => Answer::Silence,
-        };
-        (peer, answer)
+        (peer, read_answer(call.await))
+    }
+}
+
+fn read_answer(answer: Result<Bytes, CallError>) -> Answer {
+    match answer {
+        Ok(body) => Report::decode(body).map_or(Answer::Silence, Answer::Report),
+        // The link works, because the refusal has arrived.
+        Err(error) if error.is_busy() => Answer::Silence,
+        Err(CallError::NotSent { .. }) => Answer::NotSent,
+        Err(CallError::Unknown { .. }) => Answer::Silence,
     }
 }
 
@@ -244,6 +249,13 @@ mod tests {
         assert_eq!(polls_with_cut(20, true, true), 9);
         assert_eq!(polls_with_cut(POLLS_UNTIL_CUT, true, false), 1);
         assert_eq!(polls_with_cut(1, false, false), 0, "node 3 has died");
+    }
+
+    #[test]
+    fn a_busy_peer_is_no_cut_link() {
+        let failed = |reason: &str| Err(CallError::NotSent { node: NodeId(2), reason: reason.to_owned() });
+        assert!(matches!(read_answer(failed("too many calls at once")), Answer::Silence));
+        assert!(matches!(read_answer(failed("its queue stayed full")), Answer::NotSent));
     }
 
     #[test]

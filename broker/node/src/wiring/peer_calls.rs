@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fleetline_hub::cluster::ServiceId;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayCall};
 use fleetline_raft_driver::{Driver, PeerService};
 use fleetline_types::{GroupId, NodeId, PartitionId};
@@ -67,7 +68,7 @@ impl PeerCalls {
             peer_operation::RUNS => self.devices.on_ask_runs(partition()?, body).await,
             peer_operation::GATEWAY => {
                 let call = GatewayCall::decode(body).map_err(|error| error.to_string())?;
-                Ok(self.devices.on_gateway_call(from, call).await.encode_to_vec().into())
+                Ok(self.devices.at_gateway(call).await.encode_to_vec().into())
             }
             peer_operation::PEER_STATUS => {
                 let call = StatusRequest::decode(body).map_err(|error| error.to_string())?;
@@ -109,8 +110,43 @@ impl PeerService for PeerCalls {
         // Boxed, so that an append doesn't allocate and copy the state of the largest call.
         Box::pin(self.answer(from, group, operation, body)).await
     }
+
+    fn is_long(&self, operation: u32, body: &Bytes) -> bool {
+        is_long(operation, body)
+    }
+}
+
+/// Whether a call may wait for a device, for new records, for users' code or for the members of a Kafka group. Such calls must
+/// not displace the logins, lease renewals, wake-ups and commits on their lane.
+pub(crate) fn is_long(operation: u32, body: &Bytes) -> bool {
+    match operation {
+        peer_operation::GATEWAY => GatewayCall::decode(body.clone()).is_ok_and(|call| call.method.is_some()),
+        peer_operation::READ => true,
+        peer_operation::SERVICE => [ServiceId::FUNCTIONS, ServiceId::WORKFLOWS, ServiceId::KAFKA]
+            .iter()
+            .any(|service| body.starts_with(&service.0.to_le_bytes())),
+        _ => false,
+    }
 }
 
 fn partition_of(group: GroupId) -> Result<PartitionId, String> {
     group.partition().ok_or_else(|| format!("group {group} is not a partition"))
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_hub::devices::hub::WakeCall;
+
+    use super::*;
+
+    #[test]
+    fn calls_that_other_clients_depend_on_are_not_long() {
+        let wakes = GatewayCall { wakes: vec![WakeCall::default()], ..GatewayCall::default() };
+        assert!(!is_long(peer_operation::GATEWAY, &Bytes::from(wakes.encode_to_vec())));
+        assert!(!is_long(peer_operation::RENEW_LEASE, &Bytes::new()));
+        assert!(is_long(peer_operation::READ, &Bytes::new()));
+        let call_of = |service: ServiceId| Bytes::copy_from_slice(&service.0.to_le_bytes());
+        assert!(!is_long(peer_operation::SERVICE, &call_of(ServiceId::TOPICS)));
+        assert!(is_long(peer_operation::SERVICE, &call_of(ServiceId::FUNCTIONS)));
+    }
 }

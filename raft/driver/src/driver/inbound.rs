@@ -170,7 +170,7 @@ fn dispatch(
         MessageKind::Vote | MessageKind::PreVote => on_vote(driver, from, kind, &message, replier),
         MessageKind::Transfer => on_transfer(driver, &message, replier),
         MessageKind::FetchEntries => on_fetch(driver, from, &message, replier),
-        MessageKind::Forward => on_forward(driver, message, replier),
+        MessageKind::Forward => on_forward(driver, from, lane, message, replier),
         MessageKind::Call => super::peer_calls::on_call(driver, from, lane, message, replier),
         MessageKind::SnapshotBegin | MessageKind::SnapshotChunk | MessageKind::SnapshotFinish => {
             super::snapshot_transfer::receive(driver, from, kind, message, replier)
@@ -448,9 +448,20 @@ async fn fetch(
     })
 }
 
-fn on_forward(driver: &Arc<Driver>, message: PeerMessage, replier: Replier) -> Result<(), MessageError> {
+fn on_forward(
+    driver: &Arc<Driver>,
+    from: NodeId,
+    lane: Lane,
+    message: PeerMessage,
+    replier: Replier,
+) -> Result<(), MessageError> {
     let group = message.group;
     let head: pb::Forward = messages::decode(&message)?;
+    let Some(permit) = driver.calls.admit(from, lane, message.len(), || false) else {
+        let refused = super::forward_refused(super::peer_calls::BUSY.to_owned());
+        replier.reply(messages::head_message(group, MessageKind::Forward, &refused));
+        return Ok(());
+    };
     let meta = pb::EntryMeta { head_len: head.head_len, body_len: head.body_len, ..pb::EntryMeta::default() };
     let mut parts = fleetline_peer::split_body(&[meta], messages::whole_body(message.body))?;
     let (head, body) = parts.pop().ok_or(MessageError::Missing("command"))?;
@@ -467,6 +478,7 @@ fn on_forward(driver: &Arc<Driver>, message: PeerMessage, replier: Replier) -> R
         };
         let head = head.encode_to_vec().into();
         replier.reply(PeerMessage { group, kind: MessageKind::Forward as u8, head, body });
+        drop(permit);
     });
     Ok(())
 }

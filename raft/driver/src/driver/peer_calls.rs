@@ -2,6 +2,10 @@
 //!
 //! `broker/node` registers the service that handles calls, and calls other nodes through [`Driver::call`]. It chooses
 //! the node and defines the payloads. This module only transports them, and distinguishes *not sent* from *unknown*.
+//!
+//! Invariants:
+//! 1. On every lane, open calls leave room for Raft's largest frame. Calls may wait for Raft, so Raft must not wait for them.
+//! 2. Calls of one peer or lane use nothing of another's limits, and long calls leave room for short calls.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -21,17 +25,21 @@ use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
 use thiserror::Error;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::Driver;
 use crate::messages::{self, MessageError};
 
-/// Calls of peers that are answered at the same time; more are refused.
-const CALLS_MAX: usize = 16_384;
-/// The bytes of one peer's open calls on one append lane; more are refused. The transport stops reading a connection at 64 MiB of
-/// unanswered requests. These calls wait for replication, so they must leave room for its largest frame, or nodes that forward to
-/// each other would deadlock.
-const FORWARDED_BYTES_MAX: usize = 44 << 20;
+/// The open calls of one peer on one lane; more are refused. The transport stops reading a connection at 64 MiB of unanswered
+/// requests, and adds 128 bytes for each request. This leaves room for a frame of 16 MiB.
+const CALLS_MAX: Load = Load { calls: 20_480, bytes: 44 << 20 };
+/// The lower limit at which [long calls](PeerService::is_long) are refused.
+const LONG_CALLS_MAX: Load = Load { calls: 16_384, bytes: 36 << 20 };
+/// The reason for a refusal at these limits. Other releases send and compare the same text.
+pub(super) const BUSY: &str = "too many calls at once";
+/// The shortest time between two warnings about one peer and lane.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Answers the calls of other nodes.
 #[async_trait]
@@ -45,6 +53,12 @@ pub trait PeerService: Send + Sync + 'static {
         operation: u32,
         body: Bytes,
     ) -> Result<Bytes, String>;
+
+    /// Whether clients can keep many such calls open for a long time. These calls are refused first. It runs on the
+    /// connection's task, so it must not block.
+    fn is_long(&self, _operation: u32, _body: &Bytes) -> bool {
+        false
+    }
 }
 
 /// Why a call has no answer.
@@ -66,6 +80,13 @@ pub enum CallError {
         /// Why.
         reason: String,
     },
+}
+
+impl CallError {
+    /// Whether the node was reached, and refused the call because too many calls are open.
+    pub fn is_busy(&self) -> bool {
+        matches!(self, CallError::NotSent { reason, .. } if reason == BUSY)
+    }
 }
 
 impl Driver {
@@ -91,7 +112,7 @@ impl Driver {
     ) -> Result<Bytes, CallError> {
         let not_sent = |reason: String| CallError::NotSent { node, reason };
         let unknown = |reason: String| CallError::Unknown { node, reason };
-        let deadline = tokio::time::Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         let head = pb::Call { operation }.encode_to_vec().into();
         let body = if body.is_empty() { Vec::new() } else { vec![body] };
         let message = PeerMessage { group, kind: MessageKind::Call as u8, head, body };
@@ -139,9 +160,9 @@ pub(crate) fn on_call(
         answer(Err("node is still starting".to_owned()));
         return Ok(());
     };
-    let Some(permit) = driver.calls.admit(from, lane, body.len()) else {
-        metrics::counter!("fleetline_peer_calls_refused_total").increment(1);
-        answer(Err("too many calls at once".to_owned()));
+    let is_long = || service.is_long(head.operation, &body);
+    let Some(permit) = driver.calls.admit(from, lane, body.len(), is_long) else {
+        answer(Err(BUSY.to_owned()));
         return Ok(());
     };
     let mut call = Box::pin(async move {
@@ -189,31 +210,68 @@ impl OpenCalls {
     }
 }
 
-/// Enforces [`CALLS_MAX`] and [`FORWARDED_BYTES_MAX`].
-#[derive(Debug)]
-pub(crate) struct CallLimits {
-    count: Arc<Semaphore>,
-    bytes: Mutex<BTreeMap<(NodeId, Lane), Arc<Semaphore>>>,
+/// A number of calls, and the bytes of their requests.
+#[derive(Clone, Copy, Debug, Default)]
+struct Load {
+    calls: usize,
+    bytes: usize,
 }
 
-impl CallLimits {
-    pub(crate) fn new() -> CallLimits {
-        CallLimits { count: Arc::new(Semaphore::new(CALLS_MAX)), bytes: Mutex::default() }
+impl Load {
+    fn exceeds(self, limit: Load) -> bool {
+        self.calls > limit.calls || self.bytes > limit.bytes
     }
+}
 
-    /// A call counts until its permits are dropped.
-    fn admit(
+/// The calls of one peer on one lane.
+#[derive(Debug, Default)]
+struct LaneCalls {
+    open: Load,
+    warned: Option<Instant>,
+}
+
+type SharedLaneCalls = Arc<Mutex<LaneCalls>>;
+
+/// Enforces [`CALLS_MAX`] and [`LONG_CALLS_MAX`], for calls and forwarded proposals.
+#[derive(Debug, Default)]
+pub(crate) struct CallLimits(Mutex<BTreeMap<(NodeId, Lane), SharedLaneCalls>>);
+
+impl CallLimits {
+    /// Counts a call until its permit is dropped, or reports its refusal. `is_long` is asked only near the limit.
+    pub(super) fn admit(
         &self,
         from: NodeId,
         lane: Lane,
         bytes: usize,
-    ) -> Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)> {
-        let call = self.count.clone().try_acquire_owned().ok()?;
-        if !matches!(lane, Lane::Append(_)) {
-            return Some((call, None));
+        is_long: impl FnOnce() -> bool,
+    ) -> Option<CallPermit> {
+        let shared = self.0.lock().entry((from, lane)).or_default().clone();
+        let mut calls = shared.lock();
+        let open = Load { calls: calls.open.calls + 1, bytes: calls.open.bytes + bytes };
+        if open.exceeds(CALLS_MAX) || (open.exceeds(LONG_CALLS_MAX) && is_long()) {
+            metrics::counter!("fleetline_peer_calls_refused_total").increment(1);
+            if calls.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL) {
+                calls.warned = Some(Instant::now());
+                tracing::warn!(%from, ?lane, ?open, "refused a call: too many of this peer's calls are open");
+            }
+            return None;
         }
-        let unused = || Arc::new(Semaphore::new(FORWARDED_BYTES_MAX));
-        let room = self.bytes.lock().entry((from, lane)).or_insert_with(unused).clone();
-        Some((call, Some(room.try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()?)))
+        calls.open = open;
+        drop(calls);
+        Some(CallPermit { lane: shared, bytes })
+    }
+}
+
+/// An open call's part of the limits.
+pub(super) struct CallPermit {
+    lane: SharedLaneCalls,
+    bytes: usize,
+}
+
+impl Drop for CallPermit {
+    fn drop(&mut self) {
+        let mut calls = self.lane.lock();
+        calls.open.calls -= 1;
+        calls.open.bytes -= self.bytes;
     }
 }

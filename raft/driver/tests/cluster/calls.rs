@@ -1,10 +1,12 @@
 //! Calls between brokers, as they arrive.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_raft_driver::{CallError, PeerService};
+use fleetline_raft_group::Command;
 use fleetline_raft_transport::Lane;
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_types::{GroupId, NodeId};
@@ -49,6 +51,9 @@ fn appends_are_begun_in_order() {
     runtime.block_on(calls);
 }
 
+/// The operation that [`TaskId`] declares as long.
+const LONG: u32 = 50;
+
 /// Waits for `operation` seconds, and answers with the id of its task. Operation 1 panics instead.
 struct TaskId;
 
@@ -58,6 +63,10 @@ impl PeerService for TaskId {
         tokio::time::sleep(Duration::from_secs(u64::from(operation))).await;
         assert_ne!(operation, 1, "this call panics on purpose");
         Ok(Bytes::from(tokio::task::id().to_string()))
+    }
+
+    fn is_long(&self, operation: u32, _: &Bytes) -> bool {
+        operation == LONG
     }
 }
 
@@ -84,23 +93,81 @@ fn a_forwarded_append_ends_in_the_task_of_its_group() {
     });
 }
 
+/// Makes `count` calls at once. Returns how many were answered, and how many were refused as busy.
+async fn burst(
+    from: &TestNode,
+    to: NodeId,
+    lane: Lane,
+    operation: u32,
+    count: usize,
+    bytes: usize,
+) -> (usize, usize) {
+    let body = Bytes::from(vec![0; bytes]);
+    let mut calls = tokio::task::JoinSet::new();
+    for _ in 0..count {
+        let (driver, body) = (from.driver.clone(), body.clone());
+        calls.spawn(
+            async move { driver.call(to, lane, GROUP, operation, body, Duration::from_secs(60)).await },
+        );
+    }
+    let answers = calls.join_all().await;
+    let refused = answers.iter().filter(|answer| answer.as_ref().is_err_and(CallError::is_busy));
+    (answers.iter().flatten().count(), refused.count())
+}
+
 /// Sixteen of these calls would fill a TCP connection's limit of unanswered requests.
 #[test]
-fn forwarded_appends_leave_room_for_replication() {
+fn calls_leave_room_for_raft_on_every_lane() {
     on_virtual_time(async {
         let cluster = TestCluster::start(3).await;
         cluster.nodes[&NodeId(2)].driver.set_service(Arc::new(TaskId));
-        let batch = Bytes::from(vec![0; 4 << 20]);
-        let burst = |from: u64| {
-            let (driver, limit) = (&cluster.nodes[&NodeId(from)].driver, Duration::from_secs(60));
-            let call = |_| driver.call(NodeId(2), Lane::append_of(GROUP), GROUP, 10, batch.clone(), limit);
-            futures::future::join_all((0..16).map(call))
-        };
-        // Each peer has its own limit, and answered calls no longer count.
-        let (first, other) = tokio::join!(burst(1), burst(3));
-        for answers in [first, other, burst(1).await] {
-            let refused = answers.iter().filter(|answer| matches!(answer, Err(CallError::NotSent { .. })));
-            assert_eq!((answers.iter().flatten().count(), refused.count()), (11, 5));
+        for lane in Lane::ALL {
+            let from = |node: u64| burst(&cluster.nodes[&NodeId(node)], NodeId(2), lane, 10, 16, 4 << 20);
+            // Each peer has its own limit, and answered calls no longer count.
+            let (first, other) = tokio::join!(from(1), from(3));
+            assert_eq!([first, other, from(1).await], [(11, 5); 3], "{lane:?}");
         }
+    });
+}
+
+#[test]
+fn long_calls_leave_room_for_short_calls_and_other_lanes() {
+    on_virtual_time(async {
+        let cluster = TestCluster::start(3).await;
+        let (from, to) = (&cluster.nodes[&NodeId(1)], NodeId(2));
+        cluster.nodes[&to].driver.set_service(Arc::new(TaskId));
+        for (bytes, long, short) in [(0, 16_384, 4096), (4 << 20, 9, 2)] {
+            let after = |seconds: u64, lane: Lane, operation: u32, count: usize| async move {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                burst(from, to, lane, operation, count, bytes).await
+            };
+            let answers = tokio::join!(
+                after(0, Lane::Bulk, LONG, long + 1),
+                after(5, Lane::Bulk, 10, short + 1),
+                after(10, Lane::append_of(GROUP), 2, 1),
+            );
+            assert_eq!(answers, ((long, 1), (short, 1), (1, 0)));
+        }
+    });
+}
+
+#[test]
+fn a_forwarded_proposal_is_repeated_until_its_lane_has_room() {
+    on_virtual_time(async {
+        let cluster = TestCluster::start(3).await;
+        let leader = cluster.leader().await;
+        let from = &cluster.nodes[&NodeId(leader.0 % 3 + 1)];
+        cluster.nodes[&leader].driver.set_service(Arc::new(TaskId));
+        let begun = tokio::time::Instant::now();
+        let propose = async {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            let command = Command { head: Bytes::from_static(b"key"), body: Bytes::from_static(b"value") };
+            let (nodes, limit) = (BTreeSet::from([leader]), Duration::from_secs(60));
+            from.driver.propose_anywhere(GROUP, command, &nodes, limit).await.unwrap();
+            begun.elapsed()
+        };
+        let (calls, committed) = tokio::join!(burst(from, leader, Lane::Control, 10, 11, 4 << 20), propose);
+        assert_eq!(calls, (11, 0));
+        assert!(committed >= Duration::from_secs(10), "{committed:?}");
     });
 }
