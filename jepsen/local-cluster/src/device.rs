@@ -128,14 +128,8 @@ impl DeviceLink {
     /// # Errors
     /// It returns only when the connection ends, or nothing comes for as long as the login had.
     pub fn echo_methods(&mut self) -> io::Result<()> {
-        let options = SubscribeOptions::default();
-        let id = PacketId::new(1).ok_or(ErrorKind::InvalidInput)?;
-        let mut out = Vec::new();
-        encode::subscribe(&mut out, Version::V311, id, None, &[("$iothub/methods/POST/#", options)])
-            .map_err(wrong)?;
+        self.subscribe_methods()?;
         loop {
-            self.stream.write_all(&out)?;
-            out.clear();
             let (topic, payload) = self.next(|packet| match packet {
                 Packet::Publish(call) => {
                     let (_, request) = call.topic.split_once('?')?;
@@ -152,8 +146,31 @@ impl DeviceLink {
                 properties: PublishProperties::default(),
                 payload: &payload,
             };
+            let mut out = Vec::new();
             encode::publish(&mut out, Version::V311, &answer).map_err(wrong)?;
+            self.stream.write_all(&out)?;
         }
+    }
+
+    /// Calls `on_call` for each direct method, and never answers.
+    ///
+    /// # Errors
+    /// As for [`DeviceLink::echo_methods`].
+    pub fn ignore_methods(&mut self, on_call: impl Fn()) -> io::Result<()> {
+        self.subscribe_methods()?;
+        loop {
+            self.next(|packet| matches!(packet, Packet::Publish(_)).then_some(()))?;
+            on_call();
+        }
+    }
+
+    fn subscribe_methods(&mut self) -> io::Result<()> {
+        let options = SubscribeOptions::default();
+        let id = PacketId::new(1).ok_or(ErrorKind::InvalidInput)?;
+        let mut out = Vec::new();
+        encode::subscribe(&mut out, Version::V311, id, None, &[("$iothub/methods/POST/#", options)])
+            .map_err(wrong)?;
+        self.stream.write_all(&out)
     }
 
     /// Waits until the hub closes the connection. Nothing else may come.
