@@ -7,6 +7,7 @@
 //! The rounds and the episodes tell it which faults they cause, and which nodes are members. It decides nothing itself.
 
 mod credentials;
+mod late_body;
 mod probes;
 mod requests;
 

@@ -1,7 +1,8 @@
 //! Issues credentials of each kind, revokes them, and tries them at every node before and after.
 //!
 //! Two credentials of a kind are valid at a time, and the older one is revoked next. So a node that a fault cuts off
-//! always knows a credential that is revoked during the fault.
+//! always knows a credential that is revoked during the fault. Device keys and policy keys also have an HTTPS request open at
+//! each node while they are revoked.
 //!
 //! Invariant: a request that arrives late can't make a revoked credential valid again. A credential is issued by a single
 //! attempt, and abandoned if that fails. Settings are changed only conditionally.
@@ -27,7 +28,8 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::Shared;
-use super::requests::{ANSWER_WITHIN, Mqtt, expiry, other, put_device, sas_token};
+use super::late_body::LateBody;
+use super::requests::{ANSWER_WITHIN, MESSAGE, Mqtt, expiry, other, put_device, sas_token};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// So many revoked credentials of a kind are tried again in each turn.
@@ -35,6 +37,9 @@ const RETRIED: usize = 2;
 /// The hub's list of revoked certificates is limited, so the pause between two of them grows by this much each time.
 const CERTIFICATE_BACKOFF: Duration = Duration::from_millis(500);
 const POLICY: &str = "observer";
+/// How long a silent node can delay a revocation by not asking for the body of a request.
+const BEGIN_WITHIN: Duration = Duration::from_secs(1);
+const QUERY: &[u8] = br#"{"query":"SELECT * FROM devices WHERE deviceId = 'observer'"}"#;
 
 /// A kind of credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,13 +96,16 @@ pub(super) async fn rotate(shared: Arc<Shared>, kind: Kind) {
     let mut issued = 0;
     for turn in 0.. {
         let node = shared.ready_member(turn).await;
-        if let (Ok(node), 2) = (&node, valid.len())
-            && valid[0].revoke(&shared, *node).await.is_ok()
-        {
-            let revocation = Revocation { credential: valid[0].credential(), returned: shared.now() };
-            shared.observed.lock().revocations.push(revocation);
-            revoked.truncate(RETRIED - 1);
-            valid.pop_front().into_iter().for_each(|secret| revoked.push_front(secret));
+        let mut open = Vec::new();
+        if let (Ok(node), 2) = (&node, valid.len()) {
+            let begun = begin_everywhere(&shared, &valid[0], BEGIN_WITHIN).await;
+            if valid[0].revoke(&shared, *node).await.is_ok() {
+                open = begun;
+                let revocation = Revocation { credential: valid[0].credential(), returned: shared.now() };
+                shared.observed.lock().revocations.push(revocation);
+                revoked.truncate(RETRIED - 1);
+                valid.pop_front().into_iter().for_each(|secret| revoked.push_front(secret));
+            }
         }
         try_everywhere(&shared, revoked.iter()).await;
         if let (Ok(node), 0 | 1) = (node, valid.len())
@@ -109,7 +117,41 @@ pub(super) async fn rotate(shared: Arc<Shared>, kind: Kind) {
         try_everywhere(&shared, valid.iter().take(1)).await;
         let backoff = if kind == Kind::ClientCertificate { CERTIFICATE_BACKOFF } else { Duration::ZERO };
         sleep(INTERVAL + backoff * issued as u32).await;
+        // By now, the telemetry of the probes has made the nodes apply a revoked device's fence.
+        finish_all(&shared, open, ANSWER_WITHIN).await;
     }
+}
+
+/// A request that waits for its body at the node with this number.
+struct OpenRequest {
+    credential: Credential,
+    node: usize,
+    request: LateBody,
+}
+
+/// Begins a request with this credential at each node that authorizes it in time.
+async fn begin_everywhere(shared: &Shared, secret: &Secret, limit: Duration) -> Vec<OpenRequest> {
+    let mut attempts = Vec::new();
+    for (number, node) in shared.members() {
+        attempts.push(async move {
+            let request = timeout(limit, secret.begin_request(shared, node)).await.ok()?.ok()??;
+            Some(OpenRequest { credential: secret.credential(), node: number, request })
+        });
+    }
+    join_all(attempts).await.into_iter().flatten().collect()
+}
+
+/// Sends the bodies. Each counts as a new use of its credential.
+async fn finish_all(shared: &Shared, open: Vec<OpenRequest>, limit: Duration) {
+    let mut attempts = Vec::new();
+    for OpenRequest { credential, node, request } in open {
+        attempts.push(async move {
+            let from = shared.now();
+            let was_accepted = matches!(timeout(limit, request.finish()).await, Ok(Ok(())));
+            shared.observed.lock().logins.push(Login { credential, node, from, was_accepted });
+        });
+    }
+    join_all(attempts).await;
 }
 
 async fn try_everywhere(shared: &Shared, secrets: impl Iterator<Item = &Secret>) {
@@ -214,6 +256,24 @@ impl Secret {
         shared.call(node, call).await.map(drop)
     }
 
+    /// Begins a request that has a body, if this kind of credential has such a request.
+    async fn begin_request(&self, shared: &Shared, node: NodeAddresses) -> io::Result<Option<LateBody>> {
+        // Release 0.3.0 checks a credential only at the head.
+        if shared.demands.is_mixed {
+            return Ok(None);
+        }
+        let (hub, name) = (&shared.hub.name, &self.name);
+        let (path, token, body) = match self.kind {
+            Kind::DeviceKey | Kind::ReplacedDeviceKey => {
+                let token = sas_token(&format!("{hub}/devices/{name}"), &self.key, None)?;
+                (format!("/devices/{name}/messages/events"), token, MESSAGE)
+            }
+            Kind::PolicyKey => ("/devices/query".to_owned(), sas_token(hub, &self.key, Some(POLICY))?, QUERY),
+            _ => return Ok(None),
+        };
+        LateBody::begin(&shared.hub, node, &path, &token, body).await.map(Some)
+    }
+
     /// Succeeds if the node accepts the credential. Where possible, the request needs no other node.
     async fn present(&self, shared: &Shared, node: NodeAddresses) -> io::Result<()> {
         let (call, authorization) = match self.kind {
@@ -273,12 +333,13 @@ fn jwt(audience: &str, key: &str) -> String {
 mod tests {
     use fleetline_checker::operations::{Failure, check_revocation};
     use fleetline_client::PartitionId;
-    use fleetline_local_cluster::{ClusterOptions, LocalCluster, fleetline_binary};
+    use fleetline_local_cluster::{ClusterOptions, Device, LocalCluster, fleetline_binary};
 
     use super::*;
     use crate::observer::Demands;
 
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
+    const TIME_LIMIT: Duration = Duration::from_secs(120);
 
     /// A new hub needs a moment until it stores MQTT clients and admits them.
     async fn working_secret(shared: &Shared, node: NodeAddresses, kind: Kind) -> Secret {
@@ -290,6 +351,33 @@ mod tests {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// The same request must succeed before the revocation, or the campaign's check could never fail.
+    #[test]
+    fn a_late_body_is_accepted_only_before_the_revocation() {
+        let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+        let binary = fleetline_binary().unwrap();
+        let demands = Demands { binary, replicas: 1, is_mixed: false, has_time_limits: false };
+        let node = cluster.node(0).addresses();
+        let neighbor = Device::create(&cluster, "neighbor").unwrap();
+        let mut neighbor = neighbor.connect(node, TIME_LIMIT).unwrap();
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let shared = Shared::new(&mut cluster, &demands, (vec![PartitionId(0)], 1)).unwrap();
+            shared.nodes.lock().insert(1, node);
+            for kind in [Kind::DeviceKey, Kind::ReplacedDeviceKey, Kind::PolicyKey] {
+                let secret = working_secret(&shared, node, kind).await;
+                finish_all(&shared, begin_everywhere(&shared, &secret, TIME_LIMIT).await, TIME_LIMIT).await;
+                let open = begin_everywhere(&shared, &secret, TIME_LIMIT).await;
+                secret.revoke(&shared, node).await.unwrap();
+                // Like the probes, this makes the node apply the fence.
+                (0..2).for_each(|_| neighbor.publish("x").unwrap());
+                finish_all(&shared, open, TIME_LIMIT).await;
+                let logins = std::mem::take(&mut shared.observed.lock().logins);
+                let accepted: Vec<bool> = logins.iter().map(|login| login.was_accepted).collect();
+                assert_eq!(accepted, [true, false], "{kind:?}");
+            }
+        });
     }
 
     /// Storing the old key again imitates a hub that has missed its replacement.

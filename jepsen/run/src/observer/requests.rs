@@ -25,7 +25,7 @@ const COMMAND_WITHIN: Duration = Duration::from_secs(40);
 /// Tokens stay valid at a node whose clock is ten years ahead.
 const TOKEN_VALID: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// The ledger of the episodes takes a JSON object for an event of the hub, and any other unknown record for a phantom.
-const MESSAGE: &[u8] = br#"{"probe":true}"#;
+pub const MESSAGE: &[u8] = br#"{"probe":true}"#;
 /// The first bytes of the answers of MQTT 3.1.1.
 const CONNACK: u8 = 0x20;
 const PUBACK: u8 = 0x40;
