@@ -19,9 +19,10 @@ use tokio::sync::{oneshot, watch};
 pub enum Lane {
     /// Heartbeats, votes, transfers of leadership, forwarded control requests.
     Control,
-    /// Appends. Groups are spread over `Append(0)` and `Append(1)` by their number.
+    /// Appends. Groups are spread over `Append(0)` and `Append(1)` by their number. After
+    /// [`use_one_append_lane`](crate::tcp::TcpTransport::use_one_append_lane), all are sent and received on `Append(0)`.
     Append(u8),
-    /// Snapshots, repair.
+    /// Snapshots, repair, forwarded reads and calls between services.
     Bulk,
 }
 

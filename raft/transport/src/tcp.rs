@@ -25,7 +25,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -232,6 +232,7 @@ impl TcpTransport {
             limits: Limits {
                 frame_bytes_max: options.frame_bytes_max,
                 queue_bytes_max: options.lane_queue_bytes_max,
+                answer_bytes_max: Arc::new(AtomicUsize::new(options.lane_queue_bytes_max)),
                 pulse: options.silence.pulse,
             },
             presence: Arc::new(presence),
@@ -260,6 +261,12 @@ impl TcpTransport {
     /// node that has cores to spare for its encryption. To keep the order of appends, call this before the first is sent.
     pub fn use_one_append_lane(&self) {
         self.has_one_append_lane.store(true, Ordering::Relaxed);
+    }
+
+    /// Raises the bytes of unwritten answers beyond which a connection is closed. The default is
+    /// [`TcpOptions::lane_queue_bytes_max`]. Answers can't wait for room, so the limit must hold those that finish together.
+    pub fn raise_answer_limit(&self, bytes: usize) {
+        self.shared.limits.answer_bytes_max.fetch_max(bytes, Ordering::Relaxed);
     }
 
     /// The address that the listener is bound to.

@@ -1,6 +1,7 @@
 //! Tests of the crate through its public interface.
 #![allow(clippy::unwrap_used)]
 
+mod answer_bursts;
 mod common;
 mod contract;
 mod copies;

@@ -116,12 +116,17 @@ impl Sizes {
         (self.limit < 512 * MIB).then(|| self.fitted(usize::MAX, 64 * KIB))
     }
 
-    /// These windows also limit what waits in the queues to peers. The queues keep their size, because a connection whose
-    /// answers overflow is closed.
+    /// These windows also limit what waits in the queues to peers.
     pub(crate) fn group(self, mut config: GroupConfig) -> GroupConfig {
         self.fit(&mut config.append_bytes_max, 128 * KIB);
         self.fit(&mut config.append_window, 2);
         config
+    }
+
+    /// The unwritten answers beyond which a peer's connection is closed. That is at least 64 forwarded reads, which shrink with
+    /// the limit too, and at least four answers of 4 MiB.
+    pub(crate) fn peer_answers(self) -> usize {
+        self.fitted(256 << 20, 16 * MIB)
     }
 
     /// How many snapshots may be sent to one peer at a time.
@@ -206,6 +211,11 @@ mod tests {
     #[test]
     fn the_pool_is_a_quarter_of_the_limit() {
         assert_eq!([0, 256].map(|mib| sizes(mib).pool().capacity()), [usize::MAX, 64 << 20]);
+    }
+
+    #[test]
+    fn answers_to_a_peer_follow_the_limit() {
+        assert_eq!([192, 768, 16 << 10, 0].map(|mib| sizes(mib).peer_answers() >> 20), [16, 64, 256, 256]);
     }
 
     #[test]

@@ -199,9 +199,11 @@ async fn start_driver(
     tcp.era = memory.era();
     tcp.on_refused = cloned_data_dir::listen(memory.clone(), refused_by, failed, tcp.silence.limit);
     let listen = config.peer_listen;
+    let answer_bytes = Sizes::of(config).peer_answers();
     Driver::start(options, async move |handler| {
         let transport = TcpTransport::start_with_history(tcp, handler, memory);
         let transport = transport.map_err(|error| NodeError::listen(format!("{listen} (peers)"), error))?;
+        transport.raise_answer_limit(answer_bytes);
         if tokio::runtime::Handle::current().metrics().num_workers() < THREADS_FOR_TWO_LANES {
             transport.use_one_append_lane();
         }

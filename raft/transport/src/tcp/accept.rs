@@ -89,7 +89,8 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream) -> Result<Arrived, Refu
         shared.addresses.note_source(met.peer, source.ip());
     }
     let metrics = shared.metrics.lane(met.lane).clone();
-    let (connection, queue) = Connection::new(met.peer, met.lane, Side::Answerer, shared.limits, metrics);
+    let (connection, queue) =
+        Connection::new(met.peer, met.lane, Side::Answerer, shared.limits.clone(), metrics);
     let place = Place { shared: shared.clone(), key: (met.peer, lane_index(met.lane)), connection };
     let older = shared.inbound.lock().insert(place.key, place.connection.clone());
     if let Some(older) = older {

@@ -2,7 +2,8 @@
 //!
 //! `link` creates outgoing connections and `accept` creates incoming connections, after the handshake. Requests wait
 //! for space in the queue, but responses cannot wait. While unwritten responses fill half the queue, no more requests
-//! are read. A peer that leaves more than a whole queue unread is disconnected.
+//! are read. Requests that were read before may still finish together, so responses have their own limit. Beyond it, the peer
+//! is disconnected.
 //!
 //! ```text
 //!  send ── room (bytes) ──► queue ──► write task ──► TLS ──► peer
@@ -11,7 +12,7 @@
 //! ```
 //!
 //! Invariants:
-//! 1. The queue holds at most `queue_bytes_max` plus one frame.
+//! 1. The queue holds at most `queue_bytes_max` of requests or `answer_bytes_max` of responses, plus one frame.
 //! 2. Requests that were read and not answered cost at most `INBOUND_BYTES_MAX` plus one frame;
 //!    beyond that the connection is not read.
 //! 3. Once closed, every open request has failed and no new one is taken.
@@ -49,8 +50,8 @@ const CROWDED_WRITES: u32 = 16;
 const COPY_BYTES_MAX: usize = 4096;
 /// The least room offered to a read.
 const READ_BYTES: usize = 64 * 1024;
-/// The maximum bytes of one connection's requests that await this node's response. `FORWARDED_BYTES_MAX` in
-/// `raft/driver` must stay more than a frame below it.
+/// The maximum bytes of one connection's requests that await this node's response. `CALLS_MAX` in `raft/driver`, with
+/// [`FRAME_COST`] for each call, must stay more than a frame below it.
 const INBOUND_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The queue overhead of a frame besides its payload: header, list entry and table entry.
 const FRAME_COST: usize = 128;
@@ -67,10 +68,12 @@ pub(crate) enum Side {
 }
 
 /// Bounds that all connections of a transport share.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Limits {
     pub frame_bytes_max: usize,
     pub queue_bytes_max: usize,
+    /// The unwritten answers beyond which a connection is closed.
+    pub answer_bytes_max: Arc<AtomicUsize>,
     /// The keep-alive interval of an idle side on the control lane.
     pub pulse: Duration,
 }
@@ -115,9 +118,9 @@ impl Connection {
             peer,
             lane,
             side,
-            limits,
             queue,
             room: Semaphore::new(limits.queue_bytes_max),
+            limits,
             queued: AtomicUsize::new(0),
             drained: Notify::new(),
             open: Mutex::new(OpenRequests::new()),
@@ -162,7 +165,7 @@ impl Connection {
             error!(peer = %self.peer, lane = ?self.lane, len, "answer is over the frame limit and was dropped");
             return;
         }
-        if self.queued.load(Ordering::Relaxed) > self.limits.queue_bytes_max {
+        if self.queued.load(Ordering::Relaxed) > self.limits.answer_bytes_max.load(Ordering::Relaxed) {
             if !self.is_closed() {
                 warn!(peer = %self.peer, lane = ?self.lane, "peer doesn't read its answers; disconnecting");
                 self.metrics.answers_overflow.increment(1);

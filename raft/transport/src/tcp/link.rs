@@ -174,7 +174,7 @@ impl Link {
     fn on_connected(&self, shared: &Arc<Shared>, met: Met) -> Outcome {
         let metrics = shared.metrics.lane(self.lane);
         let (connection, queue) =
-            Connection::new(self.peer, self.lane, Side::Requester, shared.limits, metrics.clone());
+            Connection::new(self.peer, self.lane, Side::Requester, shared.limits.clone(), metrics.clone());
         {
             let mut state = self.state.lock();
             if state.closed {
