@@ -13,3 +13,5 @@ pub(crate) mod replication;
 pub(crate) mod shutdown;
 pub(crate) mod startup;
 pub(crate) mod tasks;
+#[cfg(test)]
+mod tcp_tests;
