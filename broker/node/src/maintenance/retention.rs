@@ -9,7 +9,8 @@
 //!
 //! A topic partition is trimmed only after the MQTT broker has copied the messages that wait for sessions. That can take any time,
 //! so topic partitions have their own loop. A device partition with such sessions waits too, for a limited time and in a third
-//! loop, so that no other trim waits with it.
+//! loop, so that no other trim waits with it. On a node that has missed the creation of the topic partitions, that time starts only
+//! when the node has caught up with the control group.
 //!
 //! A nearly full disk is trimmed even if that copying fails, because the disk may be the cause.
 

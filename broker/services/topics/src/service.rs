@@ -221,8 +221,8 @@ impl Topics {
             )
     }
 
-    /// [`Topics::before_trim`] for device partitions, whose trims wait only for a limited time. Call it in each round of
-    /// retention, with all trims that wait, even if there are none.
+    /// [`Topics::before_trim`] for device partitions, whose trims wait only for a limited time once this node knows the topic
+    /// partitions. Call it in each round of retention, with all trims that wait, even if there are none.
     pub async fn before_telemetry_trim(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
         if !due.is_empty() && self.may_have_missed_partitions().await {
             // The limited time doesn't start, because this node can't even try to copy.

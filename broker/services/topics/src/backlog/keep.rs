@@ -46,7 +46,7 @@ pub(crate) const fn outages() -> Outages {
                 "the waiting MQTT messages of partition {partition} can't be saved from retention: {reason}"
             ),
             "resolve the other health issues; retention waits for this, unless the disk is nearly full; in a device partition it \
-             waits for five minutes",
+             waits for five minutes, which start when its leader knows the topic partitions",
         )
     })
 }
