@@ -25,6 +25,7 @@ use fleetline_devices::{
 };
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::{AskError, DeviceHub, LeaseState, answered};
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
 use fleetline_hub::stream::{Hub, HubError};
@@ -140,6 +141,7 @@ impl Monitor {
         started_ms: u64,
         handover: &mut Handover,
     ) -> Result<Monitor, AskError> {
+        static LOG: LogLimit = LogLimit::new();
         let (devices, hub) = (cluster.devices(), cluster.hub());
         // The head is read first, so that any entry during the other reads makes its version stale.
         let head = HEADS.get(&*devices, partition, HEAD_KEY).await?;
@@ -163,8 +165,11 @@ impl Monitor {
         })?;
         let rules = Rules::new(&rules, &stored.rules, clock_ms);
         // No outage is needed, because all timers start now.
-        if may_lack_records && !rules.is_empty() {
-            tracing::warn!(%partition, "records may have been deleted before the alarm rules saw them");
+        if may_lack_records
+            && !rules.is_empty()
+            && let Some(suppressed) = LOG.allow(partition.0)
+        {
+            tracing::warn!(%partition, suppressed, "records may have been deleted before the alarm rules saw them");
         }
         let mut timeline = stored.timeline.clone();
         let failing = handover.failing_since.map_or(Duration::ZERO, |since| since.elapsed());
