@@ -11,7 +11,7 @@ use fleetline_backup::{
     ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Schedule, Sealer, Store, Throttle,
     create_with, open_backups, open_existing_backups, prune_with, verify,
 };
-use fleetline_cli::output::text_or_json;
+use fleetline_cli::output::{print, print_json, progress, text_or_json};
 use fleetline_cli::{CliError, ContextArgs};
 use fleetline_client::Admin;
 use fleetline_client::model::ClusterChange;
@@ -219,12 +219,12 @@ pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), Cl
         BackupCommand::Create(args) => create(context, &args).await,
         BackupCommand::List { place } => {
             let catalog = Catalog::read(&place.open_existing().await?).await.map_err(failed)?;
-            if !fleetline_cli::output::print_json(&catalog.backups.iter().map(to_json).collect::<Vec<_>>()) {
-                catalog.backups.iter().for_each(|backup| println!("{}", line(backup)));
+            if !print_json(&catalog.backups.iter().map(to_json).collect::<Vec<_>>()) {
+                catalog.backups.iter().for_each(|backup| print(&line(backup)));
             }
-            catalog.unreadable.iter().for_each(|unreadable| eprintln!("warning: {unreadable}"));
+            catalog.unreadable.iter().for_each(|unreadable| progress(format!("warning: {unreadable}")));
             if catalog.backups.is_empty() {
-                eprintln!("there is no usable backup in {}", place.place);
+                progress(format!("there is no usable backup in {}", place.place));
             }
             Ok(())
         }
@@ -237,24 +237,24 @@ pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), Cl
                 let earlier = format_time(backup.made_ms);
                 return Err(failed(format!("{skipped}: use an earlier backup, such as --at {earlier}")));
             }
-            catalog.unreadable.iter().for_each(|unreadable| eprintln!("warning: {unreadable}"));
+            catalog.unreadable.iter().for_each(|unreadable| progress(format!("warning: {unreadable}")));
             verify(&store, backup).await.map_err(|error| match error {
                 ArchiveError::Unusable(damage) => failed(catalog.explain_damage(backup, &damage)),
                 error => failed(error),
             })?;
-            println!("{}", text_or_json(&format!("whole: {}", line(backup)), &to_json(backup)));
+            print(&text_or_json(&format!("whole: {}", line(backup)), &to_json(backup)));
             Ok(())
         }
         BackupCommand::Prune { place, keep, check } => {
             let store = place.open_existing().await?;
             let now = now_ms();
             let before = now.saturating_sub(keep.as_millis() as u64);
-            let warn = |warning: String| eprintln!("warning: {warning}");
+            let warn = |warning: String| progress(format!("warning: {warning}"));
             let pruned = prune_with(&store, before, now, place.check(check), warn).await.map_err(failed)?;
             let text = format!("removed {} backups and {} pieces", pruned.backups, pruned.pieces);
             let data =
                 serde_json::json!({ "removedBackups": pruned.backups, "removedPieces": pruned.pieces });
-            println!("{}", text_or_json(&text, &data));
+            print(&text_or_json(&text, &data));
             Ok(())
         }
     }
@@ -283,11 +283,11 @@ async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError
     args.place.show_warnings();
     let store = open_backups(&args.place.place).await.map_err(failed)?;
     if key.is_none() {
-        eprintln!(
+        progress(format!(
             "a backup contains the keys of devices and of the hub's CA: restrict access to {}, or encrypt the backup \
              with --key",
             args.place.place
-        );
+        ));
     }
     let throttle = Throttle::new(args.rate);
     let back_up = async || {
@@ -295,10 +295,10 @@ async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError
         let text = format!("{}, {} of it new", line(&made.backup), mebibytes(made.new_bytes));
         let mut data = to_json(&made.backup);
         data["newBytes"] = made.new_bytes.into();
-        println!("{}", text_or_json(&text, &data));
+        print(&text_or_json(&text, &data));
         Ok::<(), CliError>(())
     };
-    args.schedule().run(back_up, |error| eprintln!("error: {error}")).await
+    args.schedule().run(back_up, |error| progress(format!("error: {error}"))).await
 }
 
 /// Makes one backup, and tells the hub that it has succeeded.
@@ -315,7 +315,7 @@ async fn create_one(
     options.check = args.place.check(args.check);
     options.unlimited_parts = args.place.is_folder();
     let begun = Instant::now();
-    let made = match create_with(&nodes, store, key, now_ms(), options, |line| eprintln!("{line}")).await {
+    let made = match create_with(&nodes, store, key, now_ms(), options, progress).await {
         Ok(made) => made,
         Err(ArchiveError::Cluster(refusal)) if has_nodes_without_backups(&nodes.admin).await => {
             return Err(failed(format!(
@@ -329,10 +329,12 @@ async fn create_one(
         let change =
             ClusterChange::BackupMade { took: begun.elapsed(), warn_after: args.schedule().age_limit() };
         if let Err(error) = nodes.admin.change(change).await {
-            eprintln!("warning: the backup is good, but the hub may not have recorded its time: {error}");
+            progress(format!(
+                "warning: the backup is good, but the hub may not have recorded its time: {error}"
+            ));
         }
     } else if args.warn_after.is_some() {
-        eprintln!("warning: --warn-after has no effect until `fleetline cluster upgrade finish`");
+        progress("warning: --warn-after has no effect until `fleetline cluster upgrade finish`");
     }
     Ok(made)
 }

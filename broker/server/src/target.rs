@@ -77,7 +77,10 @@ pub fn resolve(root: &Command, matches: &ArgMatches, given: ContextArgs) -> Resu
         }
     } else if !is_local && let Some((name, directory)) = NamedContexts::read()?.current()? {
         if context.context.exists() && context.context.canonicalize().ok() != directory.canonicalize().ok() {
-            eprintln!("the default context is {name}, not {}", context.context.display());
+            fleetline_cli::output::progress(format!(
+                "the default context is {name}, not {}",
+                context.context.display()
+            ));
         }
         context.context = directory.to_owned();
     }

@@ -53,10 +53,15 @@ pub(crate) fn single(field: &str, value: &str) -> String {
 }
 
 /// Prints a line with its control characters escaped. A closed standard output is not an error.
-pub(crate) fn print(line: &str) {
+pub fn print(line: &str) {
     let converted = if FORMAT.get() == Some(&Format::Fields) { fields(line) } else { None };
     let line = format!("{}\n", converted.as_deref().unwrap_or(line));
     drop(std::io::stdout().write_all(escape::text(&line).as_bytes()));
+}
+
+/// Prints progress or a warning to standard error. Unlike `eprintln!`, it doesn't panic if that is closed (`2>&1 | head`).
+pub fn progress(line: impl std::fmt::Display) {
+    drop(writeln!(std::io::stderr(), "{line}"));
 }
 
 /// The table of a JSON object.

@@ -1,4 +1,4 @@
-//! `--output json` against a real node: standard output is exactly one JSON document.
+//! The output of commands against a real node. With `--output json`, standard output is exactly one JSON document.
 
 use serde_json::{Value, json};
 
@@ -60,4 +60,18 @@ fn consumer_groups_have_the_standard_verbs() {
         assert_eq!(document(&node, &line)["partitions"][0]["next"], 2, "{line}");
     }
     assert_has(&node.run(&https(&on_jobs("group delete billing --yes")), 0), &["deleted"]);
+}
+
+/// As in `fleetline backup create DIR 2>&1 | head -1`.
+#[test]
+fn a_closed_pipe_does_not_stop_a_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let _node = Node::start(&mut command(directory.path(), "serve"));
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    for line in ["backup create backups", "backup verify backups", "backup list backups"] {
+        let mut backup = command(directory.path(), line);
+        backup.stdout(writer.try_clone().unwrap()).stderr(writer.try_clone().unwrap());
+        assert_eq!(backup.status().unwrap().code(), Some(0), "{line}");
+    }
 }
