@@ -217,6 +217,9 @@ fn main() -> ExitCode {
 }
 
 fn report(error: &CliError) -> ExitCode {
-    eprintln!("error: {}", fleetline_saved::escape::text(&error.to_string()));
+    fleetline_cli::output::progress(format_args!(
+        "error: {}",
+        fleetline_saved::escape::text(&error.to_string())
+    ));
     ExitCode::from(error.exit_code())
 }
