@@ -211,6 +211,10 @@ impl RestoreJob<'_> {
             format_time(self.at_ms.unwrap_or(self.backup.made_ms)),
             self.backup.partitions
         )];
+        if self.at_ms.is_some() {
+            // `backup list` shows this time.
+            report.push(format!("restored from the backup of {}", format_time(self.backup.made_ms)));
+        }
         report.extend(notes.into_iter().chain(about_settings).chain(about_streams));
         if self.later.is_none() && partitions.len() > 1 {
             self.source.warn(SKIPPED_OUTPUTS.to_owned());

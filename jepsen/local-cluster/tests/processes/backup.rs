@@ -58,6 +58,8 @@ fn a_hub_comes_back() {
     assert!(refused.contains("pass the key"), "{refused}");
     let output = cluster.fleetline(&["restore", &place, "--data", data, "--key", &key]).unwrap();
     assert!(output.contains("2 partitions"), "{output}");
+    let newest = listed.lines().last().unwrap().split_whitespace().next().unwrap();
+    assert!(output.contains(newest), "{output} doesn't name the backup of {newest}");
     cluster.forget(2);
     cluster.forget(1);
     cluster.node(0).start(&[]).unwrap();
