@@ -368,7 +368,7 @@ async fn a_reload_without_the_lease_repeats_no_alarm() {
     world.set_rules(rules("tags.site = 'old' OR tags.site = 'new'")).await;
     world.tag("d", &json!({ "site": "new" }));
     pass(900).await;
-    assert_eq!(world.get("/hub/alarms").await["total"], 1);
+    assert_eq!(world.history(), ["d hot raised"]);
     world.node(1).set_lease(LeaseState::Expired);
     for temp in [90, 70] {
         world.send("d", &json!({ "temp": temp }));
