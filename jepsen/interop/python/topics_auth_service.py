@@ -10,7 +10,6 @@ import os
 import random
 import resource
 import ssl
-import statistics
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,12 +19,14 @@ from typing import Any
 from clauses.client import Client
 from clauses.stage import Server, Stage
 from clauses.wire import V5, V311, P, Will, Writer
-from kit import case, equal, expect, hub, main, runner, skip
+from kit import case, equal, expect, hub, main, runner, skip, until
 from kit_memory import metric
 from kit_topics import PASSWORD, make_client
 
 CLIENTS = int(os.environ.get("FLEETLINE_AUTH_CLIENTS", "10000"))
 CALL_S = 0.05
+# More logins than concurrent requests, so that some wait at the service and the others in the node.
+HELD_LOGINS, REQUESTS_MAX = 200, 64
 SECRET = "pass&word=4711"
 BAD_LOGIN, NOT_AUTHORIZED, UNAVAILABLE, BUSY = 0x86, 0x87, 0x88, 0x89
 KEPT = [(P.SESSION_EXPIRY, 600)]
@@ -39,10 +40,19 @@ class Service:
         self.requests: list[dict[str, str]] = []
         self.revoked: set[str] = set()
         self.is_down = False
-        loop = asyncio.new_event_loop()
+        self.answering = asyncio.Event()
+        self.answering.set()
+        self.loop = loop = asyncio.new_event_loop()
         self.server = loop.run_until_complete(asyncio.start_server(self.serve, "127.0.0.1", 0, backlog=1024))
         self.url = f"http://127.0.0.1:{self.server.sockets[0].getsockname()[1]}/auth"
         threading.Thread(target=loop.run_forever, daemon=True).start()
+
+    def hold(self) -> None:
+        """Answers no further request until `release`."""
+        self.loop.call_soon_threadsafe(self.answering.clear)
+
+    def release(self) -> None:
+        self.loop.call_soon_threadsafe(self.answering.set)
 
     def decide(self, request: dict[str, str]) -> dict[str, Any]:
         if request["password"] != SECRET or request["username"] in self.revoked:
@@ -61,6 +71,7 @@ class Service:
                 request = json.loads(await reader.readexactly(int(head.partition(b"content-length:")[2].split()[0])))
                 self.requests.append(request)
                 await asyncio.sleep(self.delay_s)
+                await self.answering.wait()
                 body = json.dumps(self.decide(request)).encode()
                 status = b"503 Service Unavailable" if self.is_down else b"200 OK"
                 writer.write(b"HTTP/1.1 %s\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body))
@@ -169,40 +180,47 @@ async def connect_twice(port: int) -> None:
             writer.transport.abort()
 
 
+def check_held_logins(stage: Stage) -> None:
+    """A connected client exchanges messages while the service holds its answers."""
+    service = Service()
+    # This is the longest timeout that the setting allows.
+    configure({"url": service.url, "maxRequests": REQUESTS_MAX, "timeoutSeconds": 30})
+    ops = runner.info()["ports"][0]["ops"]
+    bob = come(stage, "bob").subscribe("users/bob/#", 0)
+    service.hold()
+    waiting = [knock(stage, f"held-{number}") for number in range(HELD_LOGINS)]
+    until("all logins wait", lambda: metric(ops, "fleetline_topics_logins") >= HELD_LOGINS)
+    until("the service holds requests", lambda: len(service.requests) >= 1 + REQUESTS_MAX)
+    for number in range(10):
+        bob.publish("users/bob/echo", str(number), 0).gets(str(number))
+    equal(metric(ops, "fleetline_topics_logins"), HELD_LOGINS, "the logins that wait after the round trips")
+    service.release()
+    # These clients don't retry. If the messages had waited for a login to time out, that login would be refused.
+    equal({client.connack.code for client in waiting}, {0}, "the CONNACKs of the held logins")
+
+
 @case("topics.auth_service.reconnects", "lone")
 def reconnects() -> None:
-    """All clients connect twice, without the cache. Meanwhile, a connected client doesn't wait for the service."""
+    """Waiting logins don't hold up a connected client. Then all clients connect twice, without the cache."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= most < CLIENTS + 1000:
         skip(f"needs a limit of {CLIENTS + 1000} open files")
     resource.setrlimit(resource.RLIMIT_NOFILE, (CLIENTS + 1000, most))
     service = Service(CALL_S)
-    configure({"url": service.url, "cacheSeconds": 0})
     try:
+        with new_stage() as stage:
+            check_held_logins(stage)
+        configure({"url": service.url, "cacheSeconds": 0})
         with new_stage() as stage, ThreadPoolExecutor(1) as pool:
             ann = come(stage, "ann").subscribe("users/ann/#", 0)
-
-            def round_trip() -> float:
-                begun = time.monotonic()
-                ann.publish("users/ann/echo", "x", 0).gets("x")
-                took = time.monotonic() - begun
-                time.sleep(0.01)
-                return took
-
-            before = [round_trip() for _ in range(100)]
             fleet = pool.submit(asyncio.run, connect_twice(runner.info()["plain"]))
-            during = [round_trip()]
             while not fleet.done():
-                during.append(round_trip())
+                ann.publish("users/ann/echo", "x", 0).gets("x")
+                time.sleep(0.01)
             fleet.result()
     finally:
         configure({})
-    for name, times in (("before", before), ("during", during)):
-        print(
-            f"round trips {name}: median {statistics.median(times) * 1000:.1f} ms, longest {max(times) * 1000:.1f} ms"
-        )
     assert len(service.requests) > 2 * CLIENTS, len(service.requests)
-    assert statistics.median(during) < statistics.median(before) + CALL_S, "messages have waited as long as a call"
 
 
 main()
