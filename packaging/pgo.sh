@@ -23,7 +23,7 @@ TRAINING=(
   'mqtt --only quiet-plain'
   'topics --only fanout-1x1000-qos0$,fanout-1x1000-qos1$,pairs-1000-qos0$,pairs-1000-qos1'
   'amqp --only ingest-x1000-tls,read-x8-tls'
-  'live --only broadcast-1000$,device-to-browser'
+  'live --only broadcast-1000$,device-to-browser-bridge'
   'fleet --devices 10000'
   'routes --only ingest-unmatched,ingest-to-stream,backlog-webhook'
   'workflows --only chain-3-r1,condition-false --records 100000'
