@@ -81,7 +81,7 @@ bench: ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|opera
 	  ROCKSDB_LIB_DIR=$$rocksdb ROCKSDB_STATIC=1 cargo build --quiet --release -p fleetline -p fleetline-load >&2
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 
-package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.
+package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=0 skips profile-guided optimization.
 	@packaging/package.sh "$(BINARY)"
 
 upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.3.0

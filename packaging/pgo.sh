@@ -3,7 +3,7 @@
 #
 #   packaging/pgo.sh BINARY COMMAND...      COMMAND is a cargo command with --target that builds BINARY for this machine
 #
-# portable.sh calls this script for PGO=1. README.md lists its variables. Relative paths start at the project's root.
+# portable.sh calls this script. README.md lists its variables. Relative paths start at the project's root.
 # Both builds use the same command, because a profile names functions by symbols that depend on the target and cargo's profile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -31,11 +31,21 @@ TRAINING=(
 
 # The format of raw profiles changes between major versions of LLVM.
 llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
-profdata=${LLVM_PROFDATA:-$(command -v "$(rustc --print target-libdir)/../bin/llvm-profdata" ||
-  command -v "llvm-profdata-$llvm" || echo llvm-profdata)}
-if [[ $("$profdata" --version 2>&1) != *"LLVM version $llvm."* ]]; then
+find_profdata() {
+  profdata=${LLVM_PROFDATA:-$(command -v "$(rustc --print target-libdir)/../bin/llvm-profdata" ||
+    command -v "llvm-profdata-$llvm" || echo llvm-profdata)}
+  [[ $("$profdata" --version 2>&1) = *"LLVM version $llvm."* ]]
+}
+if ! find_profdata && [ -z "${LLVM_PROFDATA:-}" ] && command -v rustup >/dev/null; then
+  step "installing llvm-tools"
+  rustup component add llvm-tools >&2 || fail "rustup can't add llvm-tools: set LLVM_PROFDATA to an llvm-profdata from LLVM $llvm"
+fi
+if ! find_profdata; then
   fail "$profdata is missing, or is not from LLVM $llvm: run 'rustup component add llvm-tools', or set LLVM_PROFDATA"
 fi
+
+# The training opens thousands of connections.
+ulimit -Sn "$(ulimit -Hn)"
 
 builds=$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")
 if [ -z "${PGO_BENCH:-}" ]; then
@@ -68,9 +78,10 @@ chmod +x "$work/linker"
 build() { "${cargo[@]}" --config "build.rustflags=[$(printf "'%s'," -Cllvm-args=-disable-vp "$@")]"; }
 
 step "the instrumented build"
+# After a failure, no instrumented program must be left where the result is expected.
+trap 'rm -f "$binary"' EXIT
 # On Linux, %c below needs relocatable counters.
 build -Cprofile-generate -Cllvm-args=-runtime-counter-relocation "-Clinker=$work/linker"
-# If a later step fails, no instrumented program must be left where the result is expected.
 mv "$binary" "$work/bin/fleetline"
 
 for cases in "${TRAINING[@]}"; do
@@ -93,3 +104,4 @@ rm -rf "${work:?}/bin" "$work/raw"
 
 step "the final build, with $profile"
 build "-Cprofile-use=$profile"
+trap - EXIT
