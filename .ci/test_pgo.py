@@ -74,8 +74,9 @@ class Portable(unittest.TestCase):
 
     def test_variables_override_the_default(self) -> None:
         self.check("PGO=0", "plain")
-        self.check("LTO=0", "plain")
-        self.check("LTO=1", "plain thin")
+        self.check("LTO=0", "pgo")
+        self.check("LTO=1", "pgo thin")
+        self.check("PGO=0 LTO=1", "plain thin")
         self.check("PGO=1", "pgo thin")
         self.check("PGO=1 LTO=0", "pgo")
         self.check("PGO=1", "plain thin", architecture="aarch64")

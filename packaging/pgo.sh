@@ -96,10 +96,9 @@ for cases in "${TRAINING[@]}"; do
 done
 
 step "merging the profiles"
-"$profdata" merge --output "$work/merged" "$work"/raw/*.profraw
-# A new name for new contents makes cargo rebuild every crate.
-profile=$work/$(sha256sum <"$work/merged" | cut -c1-16).profdata
-mv "$work/merged" "$profile"
+# Cargo rebuilds every crate when this file changes. With a new name for each profile, it would also keep every earlier build.
+profile=$work/merged.profdata
+"$profdata" merge --output "$profile" "$work"/raw/*.profraw
 rm -rf "${work:?}/bin" "$work/raw"
 
 step "the final build, with $profile"

@@ -5,8 +5,8 @@
 #
 # Compiler and C library are those of Zig, from PyPI, whatever this system has: the program needs glibc and nothing else.
 # PROFILE=dev builds as developers do, in a tenth of the time.
-# A release build for this machine tries profile-guided optimization (pgo.sh), unless PGO or LTO is set.
-# PGO=0 builds a plain binary. LTO=1 adds only thin link-time optimization. PGO=1 requires both optimizations.
+# A release build for this machine tries profile-guided optimization (pgo.sh), unless PGO is set.
+# PGO=0 skips that. LTO=1 adds thin link-time optimization. PGO=1 requires both optimizations.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 architecture=${1:?for which processors? x86_64 or aarch64}
@@ -49,7 +49,7 @@ if [ "$pgo" = 1 ] && [ "$architecture" = "$(uname -m)" ]; then
   build=(packaging/pgo.sh "$binary" "${build[@]}")
 elif [ "$pgo" = 1 ]; then
   echo "building for $architecture without PGO: this machine can't run its training" >&2
-elif [ -z "${PGO:-}${LTO:-}" ] && [ "$profile" = release ] && [ "$architecture" = "$(uname -m)" ]; then
+elif [ -z "${PGO:-}" ] && [ "$profile" = release ] && [ "$architecture" = "$(uname -m)" ]; then
   # The load generator handles Ctrl-C and exits with an ordinary error. Without a trap, bash would then continue.
   trap 'exit 130' INT
   status=0
