@@ -121,7 +121,7 @@ class WithPackage(InFolder):
         for path in ("bin/cargo", ".ci/cargo"):
             self.write(path, f"#!/bin/sh\necho '{json.dumps(answer)}'\n").chmod(0o755)
         self.write(".ci/tiers.toml", self.RULES)
-        self.write(".ci/test", "python3 .ci/test_runner.py")
+        self.write(".ci/test", "python3 .ci/test_*.py")
 
     def script(self, *command: str) -> tuple[int, str]:
         variables = {
@@ -190,7 +190,7 @@ class Tiers(WithPackage):
     def test_a_script_that_no_tier_runs_fails(self) -> None:
         self.write("packaging/prove/new.sh")
         self.write("packaging/all.sh", "# packaging/prove/new.sh")
-        self.write(".ci/test", "python3 .ci/test_runner.py; packaging/all.sh")
+        self.write(".ci/test", "python3 .ci/test_*.py; packaging/all.sh")
         self.assertEqual(self.script(".ci/tiers.py"), (1, ".ci/tiers.toml: no tier runs packaging/prove/new.sh\n"))
         self.write("packaging/all.sh", "packaging/prove/new.sh")
         self.assertEqual(self.script(".ci/tiers.py"), (0, ""))
