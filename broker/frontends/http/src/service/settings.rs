@@ -25,6 +25,8 @@ use crate::setting_change;
 
 /// The maximum number of validation errors in one response.
 const PROBLEMS_MAX: usize = 10;
+/// The maximum number of compare-and-sets for a request with `If-Match: *`.
+const ATTEMPTS_MAX: usize = 4;
 /// The settings that accept unknown fields, which a later release may define. In every other setting, a misspelled field could
 /// drop a restriction.
 const WITHOUT_ACCESS_RULES: [&str; 2] = [LIMITS.name, EVENT_HUBS.name];
@@ -45,9 +47,24 @@ pub(crate) fn get(call: &Call) -> Answer {
 pub(crate) async fn put(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
     let setting = find(&call.params.get("name").to_ascii_lowercase())?;
-    let mut value = from_object(&body).map_err(|error| errors::malformed("setting", &error))?;
+    let mut value: Value = from_object(&body).map_err(|error| errors::malformed("setting", &error))?;
     setting.parse_texts(&mut value);
     catch_up(call, setting).await?;
+    let accepts_any = call.header(header::IF_MATCH.as_str()).map(parse_if_match) == Some(IfMatch::Any);
+    for _ in 0..ATTEMPTS_MAX {
+        match replace(call, setting, value.clone()).await {
+            Err(error) if accepts_any && error.status == StatusCode::PRECONDITION_FAILED => {}
+            answer => return answer,
+        }
+        // The other change may have revoked the caller's access. The check must follow the read, so that it covers this version.
+        call.settings = call.hub().settings();
+        call.confirm_caller().await?;
+    }
+    Err(RestError::unavailable("other writers keep changing the setting"))
+}
+
+/// Checks `value` against the call's version of the setting, and replaces only that version.
+async fn replace(call: &Call, setting: &Setting, value: Value) -> Answer {
     let current = call.settings.json(setting);
     validate(setting, &value, &current)?;
     let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer().address, setting, value)
@@ -75,6 +92,10 @@ async fn catch_up(call: &mut Call, setting: &Setting) -> Result<(), RestError> {
 pub(super) async fn store(call: &Call, setting: &Setting, value: &impl Serialize, expected: u64) -> Answer {
     let body = serde_json::to_vec(value).map_err(|error| RestError::internal(error.to_string()))?;
     let stored = call.hub().put_setting(setting.name, body.into(), expected).await;
+    if matches!(stored, Err(HubError::Invalid(_))) {
+        // This node may not have applied the change that caused the refusal.
+        call.hub().sync_settings().await?;
+    }
     stored.map_err(|error| match error {
         HubError::Fenced { .. } | HubError::OutOfSequence { .. } => outdated(),
         // The control group returns the same error for an old version as for an invalid value.

@@ -54,6 +54,51 @@ async fn policies_are_compared_and_set() {
     assert_eq!(world.owner("GET", "/hub/settings/other", &[], "").await.status, 404);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_wildcard_replaces_a_version_that_was_stored_during_the_request() {
+    let world = World::new();
+    let login = world.policy("iothubowner");
+    let head = format!(
+        "PUT /hub/settings/routing?{VERSION} HTTP/1.1\r\nhost: hub.example\r\n{login}\r\nif-match: *\r\ncontent-length: 2\r\n\r\n"
+    );
+    let mut client = world.connect();
+    client.io.write_all(head.as_bytes()).await.unwrap();
+    let early = tokio::time::timeout(Duration::from_secs(5), read_reply(&mut client.io, false)).await;
+    assert!(early.is_err());
+    world.hub.put("routing", "{}");
+    client.io.write_all(b"{}").await.unwrap();
+    assert_eq!(read_reply(&mut client.io, false).await.status, 204);
+    assert_eq!(world.owner("GET", "/hub/settings/routing", &[], "").await.header("etag"), Some("\"2\""));
+}
+
+#[tokio::test]
+async fn a_node_that_is_behind_applies_if_match_to_the_current_version() {
+    for (condition, status) in [("If-Match: *", 204), ("If-Match: \"0\"", 412)] {
+        let world = World::new();
+        world.hub.release.lock().level = 4;
+        world.node.fall_behind();
+        let endpoint =
+            json!({"kind": "stream", "stream": "s", "generation": 5, "startMs": 4, "createdVersion": 1});
+        let routing = json!({"endpoints": {"old": endpoint}}).to_string();
+        world.hub.put("routing", routing.clone());
+        assert_eq!(world.owner("PUT", "/hub/settings/routing", &[condition], &routing).await.status, status);
+        let stored = world.owner("GET", "/hub/settings/routing", &[], "").await.json();
+        assert_eq!(stored["endpoints"]["old"], endpoint);
+    }
+}
+
+#[tokio::test]
+async fn a_wildcard_does_not_undo_the_revocation_of_its_caller() {
+    let world = World::new();
+    let login = world.policy("iothubowner");
+    let path = "/hub/settings/policies";
+    let before = world.owner("GET", path, &[], "").await.json().to_string();
+    world.node.fall_behind();
+    world.hub.put("policies", before.replace(POLICY_KEY, DEVICE_KEY));
+    assert_eq!(world.request(&login, "PUT", path, &["If-Match: *"], before.as_bytes()).await.status, 401);
+    assert_eq!(world.hub.settings().policies["iothubowner"].primary_key, DEVICE_KEY);
+}
+
 /// An endpoint that is taken for new loses its backlog and its parked messages.
 #[tokio::test]
 async fn a_node_that_is_behind_does_not_create_an_endpoint_again() {
