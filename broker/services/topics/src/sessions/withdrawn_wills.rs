@@ -1,7 +1,8 @@
 //! Asks a connection's node whether its will was cancelled or revoked, before the session is taken from that connection.
 //!
-//! Invariant: a connection stays registered until it has saved the withdrawal of its will. So either its node reports the
-//! withdrawal, or the session has changed and the caller's compare-and-set fails.
+//! Invariant: a connection stays registered until it has saved the withdrawal of its will. So if the withdrawal precedes the
+//! check and the node answers, either the node reports it, or the session has changed and the caller's compare-and-set fails.
+//! A withdrawal after the check is missed unless it is saved before that compare-and-set, so the will can still be published.
 
 use std::time::Duration;
 
