@@ -6,7 +6,8 @@
 //! then also share a sync and the writes to each peer.
 //!
 //! Slow disks and links keep many rounds in flight too, but waiting doesn't help there. So sharing begins only when commits take
-//! much longer than the fastest recent commit.
+//! much longer than the fastest recent commit. The commits of shared rounds can't show whether the congestion has ended, so
+//! sharing stops regularly for a short probe.
 //!
 //! The interval follows the time that commits take. It ends early when the senders of the previous round have all returned,
 //! because senders that wait for each acknowledgement would otherwise lose throughput.
@@ -33,6 +34,10 @@ const QUEUEING: u32 = 2;
 /// The interval as a multiple of the commit time.
 const INTERVAL_COMMITS: u32 = 3;
 const INTERVAL_MAX: Duration = Duration::from_millis(20);
+/// A probe begins after this many shared rounds.
+const PROBE_AFTER_ROUNDS: usize = 128;
+/// The commits of a probe, which replace most of the moving average.
+const PROBE_COMMITS: usize = 32;
 
 /// The schedule of the small rounds of one node.
 #[derive(Debug, Default)]
@@ -46,6 +51,8 @@ struct State {
     /// The minimum, which doubles in about 3,000 rounds unless a commit confirms it.
     fastest_commit: Option<Duration>,
     is_sharing: bool,
+    /// Sharing can't begin before this many more rounds have ended.
+    probe_commits: usize,
     /// The groups of the next shared round, each at most once.
     waiting: Vec<Weak<dyn Queue>>,
     /// Since the last shared round began: the proposals that were sent, and those that arrived after their group's commit.
@@ -58,6 +65,7 @@ struct State {
 impl State {
     fn is_congested(&self) -> bool {
         self.groups_in_flight >= CROWD
+            && self.probe_commits == 0
             && self.fastest_commit.is_some_and(|fastest| self.commit_time > fastest * QUEUEING)
     }
 
@@ -80,6 +88,7 @@ impl SharedRounds {
     pub(crate) fn note_ended(&self, took: Option<Duration>) {
         let mut state = self.0.lock();
         state.groups_in_flight -= 1;
+        state.probe_commits = state.probe_commits.saturating_sub(1);
         if let Some(took) = took.map(|took| took.min(INTERVAL_MAX)) {
             state.commit_time = (state.commit_time * 15 + took) / 16;
             state.fastest_commit =
@@ -117,7 +126,7 @@ impl SharedRounds {
     }
 
     async fn run(self: Arc<Self>) {
-        loop {
+        for count in 1..=PROBE_AFTER_ROUNDS {
             let (interval, all_returned) = oneshot::channel();
             let commit_time = {
                 let mut state = self.0.lock();
@@ -129,8 +138,11 @@ impl SharedRounds {
                 timeout((commit_time * INTERVAL_COMMITS).min(INTERVAL_MAX), all_returned).await;
             let (round, is_sharing) = {
                 let mut state = self.0.lock();
-                state.is_sharing =
-                    state.waiting.len() + state.groups_in_flight >= CROWD && !state.waiting.is_empty();
+                let groups = state.waiting.len() + state.groups_in_flight;
+                state.is_sharing = groups >= CROWD && !state.waiting.is_empty();
+                if count == PROBE_AFTER_ROUNDS {
+                    (state.is_sharing, state.probe_commits) = (false, groups + PROBE_COMMITS);
+                }
                 (state.sent, state.returned) = (0, 0);
                 (std::mem::take(&mut state.waiting), state.is_sharing)
             };

@@ -141,3 +141,20 @@ async fn the_last_commit_ends_the_interval_if_the_senders_are_back() {
     });
     assert_eq!(waited, Some(TICK));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_ends_sharing_unless_commits_still_queue() {
+    for (unshared_commit, is_congested) in [(INTERVAL_MAX / 4, false), (INTERVAL_MAX, true)] {
+        let rounds = sharing_node().await;
+        for _ in 1..PROBE_AFTER_ROUNDS {
+            assert!(wait(&rounds).await.is_some());
+        }
+        // The groups of the last shared round commit first.
+        for _ in 0..CROWD + 1 + PROBE_COMMITS {
+            assert_eq!(wait(&rounds).await, None);
+            rounds.note_sent(1);
+            rounds.note_ended(Some(unshared_commit));
+        }
+        assert_eq!(wait(&rounds).await.is_some(), is_congested);
+    }
+}
