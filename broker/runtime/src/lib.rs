@@ -5,6 +5,7 @@
 //! | [`service`] | have the node start, mount and stop a service |
 //! | [`leader`] | run a task while this node leads a partition |
 //! | [`follower`] | process a partition's records at least once, from a stored [`cursor`] |
+//! | [`read_interval`] | read new records on a timer, while the log still has them in memory |
 //! | [`commit`] | store the changes that records cause in the same log entry as the follower's checkpoint |
 //! | [`documents`] | keep small replicated values, with compare-and-set |
 //! | [`consumer_groups`] | list, reset and delete the consumer groups of applications |
@@ -41,6 +42,7 @@ pub mod leader;
 pub mod outbound;
 pub mod ownership;
 pub mod page;
+pub mod read_interval;
 pub mod resources;
 pub mod retry;
 pub mod rpc;

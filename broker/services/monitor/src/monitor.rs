@@ -30,6 +30,7 @@ use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::page::Page;
+use fleetline_runtime::read_interval::ReadInterval;
 use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
@@ -47,7 +48,7 @@ use crate::rules::{Facts, Rules};
 use crate::sources::{self, LOOKUPS_MAX, PAGE_BYTES};
 use crate::timeline::HEARTBEAT_MS;
 
-/// The time between two reads at the end of the log.
+/// The longest time between two reads at the end of the log.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a monitor without work waits for a record.
 const IDLE_TIME: Duration = Duration::from_secs(60);
@@ -129,6 +130,7 @@ pub(crate) struct Monitor {
     confirmed: Option<ConfirmedEnd>,
     /// The clock when the monitor has last finished its work.
     worked_ms: u64,
+    interval: ReadInterval,
     pace: Pace,
 }
 
@@ -190,6 +192,7 @@ impl Monitor {
             has_documents: true,
         };
         let mut monitor = Monitor {
+            interval: ReadInterval::new(READ_INTERVAL, devices.partitions()),
             cluster,
             devices,
             hub,
@@ -337,6 +340,7 @@ impl Monitor {
             // The next monitor reads the page again.
             return Ok(());
         }
+        self.interval.note_read(page.batches.iter().map(|stored| stored.batch.len() as u64).sum());
         self.evaluate(&page).await?;
         if let Some(ConfirmedEnd { end, until_ms, is_complete }) = self.confirmed
             && self.hub.count_records(self.partition, self.next..end).await? == 0
@@ -388,7 +392,7 @@ impl Monitor {
     /// Ends when [`Monitor::work`] should be called again. A monitor without work doesn't wake up before a record arrives.
     ///
     /// Without rules, waking up costs more than the work. So those monitors tick together, at whole intervals after `epoch`.
-    pub(crate) fn pause(&self, epoch: Instant) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn pause(&mut self, epoch: Instant) -> impl Future<Output = ()> + Send + use<> {
         let (hub, partition, next, is_behind) =
             (self.hub.clone(), self.partition, self.next, self.behind.is_some());
         let is_idle = !self.evaluator.has_timers()
@@ -398,10 +402,10 @@ impl Monitor {
             && next.0 == self.stored.next;
         let now = Instant::now();
         let mut tick = now + READ_INTERVAL;
-        if self.evaluator.rules().is_empty() {
-            tick -= Duration::from_nanos(
-                (now.duration_since(epoch).as_nanos() % READ_INTERVAL.as_nanos()) as u64,
-            );
+        if self.evaluator.rules().is_empty() && !is_behind {
+            let interval = self.interval.next_pause();
+            let passed = now.duration_since(epoch).as_nanos() % interval.as_nanos();
+            tick = now + interval - Duration::from_nanos(passed as u64);
         }
         async move {
             if is_behind {

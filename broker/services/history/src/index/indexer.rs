@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::health::{Description, Outages};
+use fleetline_runtime::read_interval::ReadInterval;
 use fleetline_types::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -26,7 +27,7 @@ use crate::index::span::{Anchor, Span};
 use crate::limits::Limits;
 use crate::replicas::{Replica, Replicas};
 
-/// The pause between two reads of a partition's new records.
+/// The longest pause between two reads of a partition's new records.
 const ROUND: Duration = Duration::from_secs(2);
 /// The task yields after this time. On a busy node, yielding for each read would make a round outlast the log's cache.
 const TIME_SLICE: Duration = Duration::from_millis(1);
@@ -34,8 +35,8 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 const REST_FACTOR: u32 = 3;
 /// With more unindexed records, the tail moves to the end and leaves a hole.
 const LAG_RECORDS_MAX: u64 = 4 << 20;
-/// For this many rounds after the start, the files of a partition stay although its replica is missing. It may still be opening.
-const STARTUP_ROUNDS: usize = 300;
+/// For this time after the start, the files of a partition stay although its replica is missing. It may still be opening.
+const STARTUP_TIME: Duration = Duration::from_secs(600);
 const SUBJECT: &str = "index";
 
 /// Why a step has failed. It is repeated in the next round.
@@ -56,6 +57,9 @@ pub(crate) struct Indexer {
     free_bytes_min: u64,
     is_stopped: AtomicBool,
     rounds: AtomicUsize,
+    interval: Mutex<ReadInterval>,
+    started_at: Instant,
+    is_starting: AtomicBool,
     yielded_at: Mutex<Instant>,
     pub(crate) outages: Outages,
 }
@@ -81,6 +85,9 @@ impl Indexer {
             free_bytes_min: reserve_bytes.saturating_mul(2),
             is_stopped: AtomicBool::new(false),
             rounds: AtomicUsize::new(0),
+            interval: Mutex::new(ReadInterval::new(ROUND, 1)),
+            started_at: Instant::now(),
+            is_starting: AtomicBool::new(true),
             yielded_at: Mutex::new(Instant::now()),
             outages,
         }
@@ -103,11 +110,11 @@ impl Indexer {
         for replica in &replicas {
             note(replica, self.maintain(replica, has_room).await, &mut failure);
         }
-        if let Err(error) = self.delete_garbage(&replicas, round).await {
+        if let Err(error) = self.delete_garbage(&replicas).await {
             failure = Some(error);
         }
 
-        let next_round = Instant::now() + ROUND;
+        let next_round = Instant::now() + self.interval.lock().next_pause();
         let mut pending: VecDeque<&Replica> = replicas.iter().filter(|_| has_room).collect();
         while let Some(replica) = pending.pop_front().filter(|_| Instant::now() < next_round) {
             let begun = Instant::now();
@@ -196,6 +203,7 @@ impl Indexer {
                 });
             } else if next < end {
                 let span = self.read(partition, next..end, next).await?;
+                self.interval.lock().note_read(span.log_bytes);
                 self.catalog.with(partition, |index| index.tail.append(&span));
             } else {
                 break;
@@ -264,15 +272,17 @@ impl Indexer {
     }
 
     /// Deletes the files that the catalog doesn't list, unless their partition may still be loaded.
-    async fn delete_garbage(&self, replicas: &[Replica], round: usize) -> io::Result<()> {
-        if !self.catalog.has_garbage.swap(false, Ordering::Relaxed) && round != STARTUP_ROUNDS {
+    async fn delete_garbage(&self, replicas: &[Replica]) -> io::Result<()> {
+        let is_starting = self.started_at.elapsed() < STARTUP_TIME;
+        let was_starting = self.is_starting.swap(is_starting, Ordering::Relaxed);
+        if !self.catalog.has_garbage.swap(false, Ordering::Relaxed) && is_starting == was_starting {
             return Ok(());
         }
         let listed = self.catalog.names();
         let hosted: BTreeSet<PartitionId> = replicas.iter().map(|replica| replica.partition).collect();
         let is_needed = move |partition: PartitionId, name: &str| match listed.get(&partition) {
             Some(names) => names.contains(name),
-            None => round < STARTUP_ROUNDS || hosted.contains(&partition),
+            None => is_starting || hosted.contains(&partition),
         };
         let deleted = self.catalog.folder.run(move |folder| folder.retain(is_needed)).await;
         self.catalog.has_garbage.fetch_or(deleted.is_err(), Ordering::Relaxed);
