@@ -167,6 +167,10 @@ impl Execution<'_> {
                 return Ok(changes);
             }
             let version = snapshot.version(setting);
+            // Another writer may have revoked the caller's access, and the file must not undo that.
+            if version != self.context.first_settings.version(setting) {
+                self.context.confirm_caller().await?;
+            }
             let stored = setting_change::at_level(devices.feature_level(), setting, &value);
             let put = Box::pin(async {
                 devices

@@ -15,7 +15,7 @@ use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_iothub::model::json_text;
 use fleetline_runtime::resources::{ResourceError, ResourceResult, Resources};
 use fleetline_settings::hub_file::{ChangeAction, REQUEST_BYTES_MAX};
-use fleetline_settings::{Setting, checks};
+use fleetline_settings::{HubSettings, Setting, checks};
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -91,6 +91,8 @@ pub(super) struct Context {
     pub(super) principal: Principal,
     pub(super) address: SocketAddr,
     pub(super) options: HubFileOptions,
+    /// The settings before the caller was first confirmed.
+    pub(super) first_settings: Arc<HubSettings>,
     caller: String,
     token: Option<String>,
     resources: Vec<Arc<dyn Resources>>,
@@ -105,6 +107,7 @@ impl Context {
     ) -> Context {
         Context {
             devices: cluster.devices(),
+            first_settings: cluster.devices().settings(),
             cluster,
             principal: request.principal.clone(),
             address: request.peer().address,

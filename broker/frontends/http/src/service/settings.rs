@@ -56,11 +56,15 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
             Err(error) if accepts_any && error.status == StatusCode::PRECONDITION_FAILED => {}
             answer => return answer,
         }
-        // The other change may have revoked the caller's access. The check must follow the read, so that it covers this version.
-        call.settings = call.hub().settings();
-        call.confirm_caller().await?;
+        reload(call).await?;
     }
     Err(RestError::unavailable("other writers keep changing the setting"))
+}
+
+/// Gives the call the node's current settings. They may revoke the caller's access, and the caller must not undo that.
+async fn reload(call: &mut Call) -> Result<(), RestError> {
+    call.settings = call.hub().settings();
+    call.confirm_caller().await
 }
 
 /// Checks `value` against the call's version of the setting, and replaces only that version.
@@ -83,7 +87,7 @@ async fn catch_up(call: &mut Call, setting: &Setting) -> Result<(), RestError> {
     let expected = expected_version(call, known).unwrap_or(known);
     if expected > known {
         call.hub().sync_settings().await?;
-        call.settings = call.hub().settings();
+        reload(call).await?;
     }
     if expected > call.settings.version(setting) { Err(outdated()) } else { Ok(()) }
 }

@@ -88,15 +88,17 @@ async fn a_node_that_is_behind_applies_if_match_to_the_current_version() {
 }
 
 #[tokio::test]
-async fn a_wildcard_does_not_undo_the_revocation_of_its_caller() {
-    let world = World::new();
-    let login = world.policy("iothubowner");
-    let path = "/hub/settings/policies";
-    let before = world.owner("GET", path, &[], "").await.json().to_string();
-    world.node.fall_behind();
-    world.hub.put("policies", before.replace(POLICY_KEY, DEVICE_KEY));
-    assert_eq!(world.request(&login, "PUT", path, &["If-Match: *"], before.as_bytes()).await.status, 401);
-    assert_eq!(world.hub.settings().policies["iothubowner"].primary_key, DEVICE_KEY);
+async fn a_change_does_not_undo_the_revocation_of_its_caller() {
+    for condition in ["If-Match: *", "If-Match: \"2\""] {
+        let world = World::new();
+        let login = world.policy("iothubowner");
+        let path = "/hub/settings/policies";
+        let before = world.owner("GET", path, &[], "").await.json().to_string();
+        world.node.fall_behind();
+        world.hub.put("policies", before.replace(POLICY_KEY, DEVICE_KEY));
+        assert_eq!(world.request(&login, "PUT", path, &[condition], before.as_bytes()).await.status, 401);
+        assert_eq!(world.hub.settings().policies["iothubowner"].primary_key, DEVICE_KEY);
+    }
 }
 
 /// An endpoint that is taken for new loses its backlog and its parked messages.
