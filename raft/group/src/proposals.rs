@@ -71,7 +71,8 @@ struct State {
     is_urgent: bool,
     /// The shared round of the waiting proposals has begun.
     is_released: bool,
-    /// [`SharedRounds`] counts the round in flight. Large, urgent and stuck rounds must not make other groups wait.
+    /// [`SharedRounds`] counts the round in flight. Large and urgent rounds must not make other groups wait. A stuck round counts
+    /// until a later proposal has waited for [`FOLLOW_AFTER`].
     is_counted: bool,
     /// The number of the last round with an urgent proposal.
     last_urgent_round: u64,

@@ -36,7 +36,7 @@ const INTERVAL_COMMITS: u32 = 3;
 const INTERVAL_MAX: Duration = Duration::from_millis(20);
 /// A probe begins after this many shared rounds.
 const PROBE_AFTER_ROUNDS: usize = 128;
-/// The commits of a probe, which replace most of the moving average.
+/// The unshared commits that a probe measures.
 const PROBE_COMMITS: usize = 32;
 
 /// The schedule of the small rounds of one node.
@@ -88,11 +88,15 @@ impl SharedRounds {
     pub(crate) fn note_ended(&self, took: Option<Duration>) {
         let mut state = self.0.lock();
         state.groups_in_flight -= 1;
-        state.probe_commits = state.probe_commits.saturating_sub(1);
         if let Some(took) = took.map(|took| took.min(INTERVAL_MAX)) {
             state.commit_time = (state.commit_time * 15 + took) / 16;
             state.fastest_commit =
                 Some(state.fastest_commit.map_or(took, |fastest| took.min(fastest + fastest / 4096)));
+        }
+        state.probe_commits = state.probe_commits.saturating_sub(1);
+        if state.probe_commits == PROBE_COMMITS {
+            // The last shared round has ended, and its commits must not count.
+            state.commit_time = state.fastest_commit.unwrap_or_default();
         }
         state.end_interval_if_all_returned();
     }

@@ -144,7 +144,7 @@ async fn the_last_commit_ends_the_interval_if_the_senders_are_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_probe_ends_sharing_unless_commits_still_queue() {
-    for (unshared_commit, is_congested) in [(INTERVAL_MAX / 4, false), (INTERVAL_MAX, true)] {
+    for (unshared_commit, is_congested) in [(INTERVAL_MAX / 2, false), (INTERVAL_MAX, true)] {
         let rounds = sharing_node().await;
         for _ in 1..PROBE_AFTER_ROUNDS {
             assert!(wait(&rounds).await.is_some());
