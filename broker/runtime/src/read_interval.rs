@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The bytes that a node's logs may gain during a pause. This is a quarter of the default `log_cache`.
-const NODE_BYTES: u64 = 16 << 20;
+/// The bytes that a node's logs may gain during a pause. This is half the `log_cache` of a node with 256 MiB of memory.
+const NODE_BYTES: u64 = 4 << 20;
+/// Reading fewer bytes from a file costs less than an additional wake-up.
+const READER_BYTES_MIN: u64 = 128 << 10;
 const SHORTEST: Duration = Duration::from_millis(50);
 
 /// Chooses each pause as the longest pause divided by a power of two, so that several readers can wake up together.
@@ -25,7 +27,7 @@ pub struct ReadInterval {
 impl ReadInterval {
     /// For one of `readers` readers, which divide the node's logs between them.
     pub fn new(longest: Duration, readers: u32) -> ReadInterval {
-        let bytes_max = NODE_BYTES / u64::from(readers.max(1));
+        let bytes_max = (NODE_BYTES / u64::from(readers.max(1))).max(READER_BYTES_MIN);
         ReadInterval { longest, bytes_max, current: longest, bytes: 0, chosen_at: Instant::now() }
     }
 
@@ -69,12 +71,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_pause_shrinks_immediately_and_grows_gradually() {
-        assert_eq!(pauses(1, &[0, 8, 100, 100, 10_000]).await, [2000, 2000, 125, 125, 62]);
-        assert_eq!(pauses(1, &[100, 0, 0, 0, 0, 0]).await, [125, 250, 500, 1000, 2000, 2000]);
+        assert_eq!(pauses(1, &[0, 2, 25, 25, 10_000]).await, [2000, 2000, 125, 125, 62]);
+        assert_eq!(pauses(1, &[25, 0, 0, 0, 0, 0]).await, [125, 250, 500, 1000, 2000, 2000]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn readers_share_the_cache() {
-        assert_eq!(pauses(8, &[1, 8]).await, [2000, 250]);
+        assert_eq!(pauses(8, &[0, 2]).await, [2000, 250]);
+        assert_eq!(pauses(4096, &[1]).await, [125]);
     }
 }

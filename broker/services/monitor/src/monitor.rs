@@ -392,6 +392,7 @@ impl Monitor {
     /// Ends when [`Monitor::work`] should be called again. A monitor without work doesn't wake up before a record arrives.
     ///
     /// Without rules, waking up costs more than the work. So those monitors tick together, at whole intervals after `epoch`.
+    /// With rules, the interval doesn't follow the load, because each tick can cost a Raft round.
     pub(crate) fn pause(&mut self, epoch: Instant) -> impl Future<Output = ()> + Send + use<> {
         let (hub, partition, next, is_behind) =
             (self.hub.clone(), self.partition, self.next, self.behind.is_some());
