@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fleetline_devices::DeviceKey;
 use fleetline_http_front::{HubFileApi, StreamsApi};
+use fleetline_hub::memory::Fate;
 use fleetline_runtime::ownership::LEASE;
 use fleetline_settings::hub_file::{ExportPage, Report};
 use fleetline_types::PartitionId;
@@ -187,6 +188,31 @@ async fn a_waiting_file_is_refused_once_its_key_is_revoked() {
     assert_eq!(waiting.await.status, 401);
     set_keys(POLICY_KEY);
     assert!(export(&world).await["devices"].is_null());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_file_does_not_undo_the_revocation_of_its_key() {
+    let world = world();
+    let before = world.owner("GET", "/hub/settings/policies", &[], "").await.json();
+    let sections = json!({
+        "streams": { "alarms": { "partitions": 1 } },
+        "policies": { "iothubowner": before["iothubowner"], "reader": { "rights": ["registryRead"] } },
+    });
+    // The first change takes the lease. The second claims the stream, before the policies are stored.
+    world.hub.asks.next(Fate::done());
+    let claim = world.hub.asks.hold(Fate::done());
+    let mut running = Box::pin(post(&world, "/hub/apply", json!({ "sections": sections })));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut running).await.is_err());
+    assert!(world.hub.settings().streams().get("alarms").is_some());
+    assert!(!world.hub.settings().policies.contains_key("reader"));
+
+    world.hub.put("policies", before.to_string().replace(POLICY_KEY, DEVICE_KEY));
+    drop(claim);
+    let report = running.await;
+    assert_eq!(world.hub.settings().policies["iothubowner"].primary_key, DEVICE_KEY);
+    let failure = report.failure.unwrap();
+    assert_eq!((failure.section.as_str(), failure.is_transient), ("policies", false));
+    assert!(failure.text.contains("the caller is not known"), "{failure:?}");
 }
 
 #[tokio::test]
