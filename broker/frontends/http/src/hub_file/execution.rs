@@ -167,10 +167,6 @@ impl Execution<'_> {
                 return Ok(changes);
             }
             let version = snapshot.version(setting);
-            // Another writer may have revoked the caller's access, and the file must not undo that.
-            if version != self.context.first_settings.version(setting) {
-                self.context.confirm_caller().await?;
-            }
             let stored = setting_change::at_level(devices.feature_level(), setting, &value);
             let put = Box::pin(async {
                 devices
@@ -180,6 +176,7 @@ impl Execution<'_> {
             });
             let object = setting.documented_name().to_owned();
             let Err(error) = self.context.audited(Kind::Hub, ChangeAction::Update, object, put).await else {
+                self.context.note_stored(setting);
                 return Ok(changes);
             };
             cluster.refresh_settings().await?;
@@ -189,6 +186,7 @@ impl Execution<'_> {
             }
             if matches!(error, ResourceError::Transient(_)) && after.json(setting) == value {
                 devices.complete_revocation().await?;
+                self.context.note_stored(setting);
                 return Ok(changes);
             }
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use fleetline_access::audit::{AuditEvent, Kind, Outcome};
 use fleetline_access::decision::AuditTrail;
@@ -11,11 +12,16 @@ use fleetline_access::login::{authenticate_service, claimed_name};
 use fleetline_access::{Action, LoginError, Principal, Resource};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::http::rest::{RestError, RestRequest};
+use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::model::json_text;
 use fleetline_runtime::resources::{ResourceError, ResourceResult, Resources};
+use fleetline_settings::definitions::access::ACCESS;
+use fleetline_settings::definitions::oidc::OIDC;
+use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::hub_file::{ChangeAction, REQUEST_BYTES_MAX};
-use fleetline_settings::{HubSettings, Setting, checks};
+use fleetline_settings::{Setting, checks};
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -84,6 +90,14 @@ pub struct HubFileOptions {
     pub public_keys: &'static [&'static str],
 }
 
+/// The settings that can revoke a caller's access.
+const ACCESS_SETTINGS: [&Setting; 3] = [&POLICIES, &OIDC, &ACCESS];
+
+/// Grows by one with each change of the [`ACCESS_SETTINGS`].
+fn access_version(settings: &HubSettings) -> u64 {
+    ACCESS_SETTINGS.into_iter().map(|setting| settings.version(setting)).sum()
+}
+
 /// The hub and the caller.
 pub(super) struct Context {
     pub(super) cluster: Arc<dyn Cluster>,
@@ -91,8 +105,8 @@ pub(super) struct Context {
     pub(super) principal: Principal,
     pub(super) address: SocketAddr,
     pub(super) options: HubFileOptions,
-    /// The settings before the caller was first confirmed.
-    pub(super) first_settings: Arc<HubSettings>,
+    /// The [`access_version`] that has authorized the caller, plus the caller's own changes since.
+    confirmed_version: AtomicU64,
     caller: String,
     token: Option<String>,
     resources: Vec<Arc<dyn Resources>>,
@@ -107,7 +121,7 @@ impl Context {
     ) -> Context {
         Context {
             devices: cluster.devices(),
-            first_settings: cluster.devices().settings(),
+            confirmed_version: AtomicU64::new(0),
             cluster,
             principal: request.principal.clone(),
             address: request.peer().address,
@@ -122,11 +136,24 @@ impl Context {
     /// revoked meanwhile.
     pub(super) async fn confirm_caller(&self) -> Result<Principal, RestError> {
         let (settings, now_ms) = (self.devices.settings(), self.devices.credential_time_ms());
+        if self.address != PeerInfo::IN_PROCESS && !settings.admits(self.address.ip()) {
+            return Err(RestError::unauthorized());
+        }
         let caller = authenticate_service(&settings, now_ms, self.token.as_deref(), Resource::Hub).await;
         match caller {
-            Ok(principal) if principal.may(Action::WriteSettings, Resource::Hub) => Ok(principal),
+            Ok(principal) if principal.may(Action::WriteSettings, Resource::Hub) => {
+                self.confirmed_version.fetch_max(access_version(&settings), Ordering::Relaxed);
+                Ok(principal)
+            }
             Err(error @ LoginError::Away) => Err(RestError::unavailable(error.to_string())),
             _ => Err(RestError::unauthorized()),
+        }
+    }
+
+    /// A file may replace its caller's own key, so its own change of a setting doesn't stop it.
+    pub(super) fn note_stored(&self, setting: &Setting) {
+        if ACCESS_SETTINGS.iter().any(|access| access.name == setting.name) {
+            self.confirmed_version.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -147,7 +174,7 @@ impl Context {
         Err(RestError::forbidden(text))
     }
 
-    /// Makes one change, and records it in the audit log.
+    /// Makes one change, and records it in the audit log. It is refused if another writer has revoked the caller's access.
     pub(super) async fn audited(
         &self,
         kind: Kind,
@@ -155,6 +182,9 @@ impl Context {
         object: String,
         change: BoxFuture<'_, ResourceResult<()>>,
     ) -> ResourceResult<()> {
+        if access_version(&self.devices.settings()) > self.confirmed_version.load(Ordering::Relaxed) {
+            self.confirm_caller().await?;
+        }
         let mut trail = AuditTrail::new(self.devices.audit(), self.devices.now_ms(), || AuditEvent {
             kind,
             caller: self.caller.clone(),

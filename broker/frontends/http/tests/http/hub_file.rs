@@ -215,6 +215,42 @@ async fn a_running_file_does_not_undo_the_revocation_of_its_key() {
     assert!(failure.text.contains("the caller is not known"), "{failure:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_running_file_stops_when_its_key_or_its_address_is_revoked() {
+    for setting in ["policies", "access"] {
+        let world = world();
+        let revoked = if setting == "access" {
+            json!({ "ipRules": [{ "mask": "0.0.0.0/0", "allow": false }] }).to_string()
+        } else {
+            world
+                .owner("GET", "/hub/settings/policies", &[], "")
+                .await
+                .json()
+                .to_string()
+                .replace(POLICY_KEY, DEVICE_KEY)
+        };
+        let sections = json!({ "streams": { "alarms": { "partitions": 1 } }, "devices": { "late": null } });
+        world.hub.asks.next(Fate::done());
+        let claim = world.hub.asks.hold(Fate::done());
+        let mut running = Box::pin(post(&world, "/hub/apply", json!({ "sections": sections })));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut running).await.is_err());
+        world.hub.put(setting, revoked);
+        drop(claim);
+        let report = running.await;
+        assert_eq!((report.changes.len(), report.failure.unwrap().name.as_str()), (1, "late"), "{setting}");
+    }
+}
+
+#[tokio::test]
+async fn a_file_continues_after_it_has_replaced_its_own_key() {
+    let world = world();
+    let before = world.owner("GET", "/hub/settings/policies", &[], "").await.json();
+    let mut owner = before["iothubowner"].clone();
+    (owner["primaryKey"], owner["secondaryKey"]) = (DEVICE_KEY.into(), DEVICE_KEY.into());
+    let sections = json!({ "policies": { "iothubowner": owner }, "devices": { "late": null } });
+    assert_eq!(apply(&world, sections, false).await, ["Update policies iothubowner", "Create devices late"]);
+}
+
 #[tokio::test]
 async fn an_export_of_several_pages_has_every_device() {
     let world = world();
