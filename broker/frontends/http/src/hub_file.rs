@@ -108,7 +108,7 @@ impl HubFileApi {
         let permit = self.files.clone().acquire_owned().await.map_err(internal)?;
         let file = File::read(&mut request).await?;
         let mut context = self.context(&request).await?;
-        context.principal = context.confirm_caller().await?;
+        context.principal = context.current_caller().await?;
         if context.devices.feature_level() < Feature::HubFile.level() {
             return respond(&Report { needs_upgrade: true, ..Report::default() }, &[]);
         }

@@ -12,6 +12,7 @@ use fleetline_access::login::{authenticate_service, claimed_name};
 use fleetline_access::{Action, LoginError, Principal, Resource};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::settings::HubSettings;
@@ -109,6 +110,8 @@ pub(super) struct Context {
     confirmed_version: AtomicU64,
     caller: String,
     token: Option<String>,
+    /// The token is checked for this time, so that it can't expire while a file is applied.
+    started_ms: u64,
     resources: Vec<Arc<dyn Resources>>,
 }
 
@@ -121,6 +124,7 @@ impl Context {
     ) -> Context {
         Context {
             devices: cluster.devices(),
+            started_ms: cluster.devices().credential_time_ms(),
             confirmed_version: AtomicU64::new(0),
             cluster,
             principal: request.principal.clone(),
@@ -134,20 +138,33 @@ impl Context {
 
     /// Authorizes the caller again, with the current settings. A request can wait for minutes, and its key may have been
     /// revoked meanwhile.
-    pub(super) async fn confirm_caller(&self) -> Result<Principal, RestError> {
-        let (settings, now_ms) = (self.devices.settings(), self.devices.credential_time_ms());
+    pub(super) async fn current_caller(&self) -> Result<Principal, RestError> {
+        let settings = self.devices.settings();
         if self.address != PeerInfo::IN_PROCESS && !settings.admits(self.address.ip()) {
             return Err(RestError::unauthorized());
         }
-        let caller = authenticate_service(&settings, now_ms, self.token.as_deref(), Resource::Hub).await;
+        let caller =
+            authenticate_service(&settings, self.started_ms, self.token.as_deref(), Resource::Hub).await;
         match caller {
-            Ok(principal) if principal.may(Action::WriteSettings, Resource::Hub) => {
-                self.confirmed_version.fetch_max(access_version(&settings), Ordering::Relaxed);
-                Ok(principal)
-            }
+            Ok(principal) if principal.may(Action::WriteSettings, Resource::Hub) => Ok(principal),
             Err(error @ LoginError::Away) => Err(RestError::unavailable(error.to_string())),
             _ => Err(RestError::unauthorized()),
         }
+    }
+
+    /// Fails if another writer has changed the permissions that the plan was made with.
+    pub(super) async fn confirm_caller(&self) -> Result<(), RestError> {
+        settings_lease::confirm(&*self.devices).await?;
+        let version = access_version(&self.devices.settings());
+        if version > self.confirmed_version.load(Ordering::Relaxed)
+            && self.current_caller().await? != self.principal
+        {
+            return Err(RestError::unavailable(
+                "the caller's permissions have changed; apply the file again",
+            ));
+        }
+        self.confirmed_version.fetch_max(version, Ordering::Relaxed);
+        Ok(())
     }
 
     /// A file may replace its caller's own key, so its own change of a setting doesn't stop it.
@@ -182,9 +199,7 @@ impl Context {
         object: String,
         change: BoxFuture<'_, ResourceResult<()>>,
     ) -> ResourceResult<()> {
-        if access_version(&self.devices.settings()) > self.confirmed_version.load(Ordering::Relaxed) {
-            self.confirm_caller().await?;
-        }
+        self.confirm_caller().await?;
         let mut trail = AuditTrail::new(self.devices.audit(), self.devices.now_ms(), || AuditEvent {
             kind,
             caller: self.caller.clone(),

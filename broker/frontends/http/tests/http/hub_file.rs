@@ -216,19 +216,17 @@ async fn a_running_file_does_not_undo_the_revocation_of_its_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_running_file_stops_when_its_key_or_its_address_is_revoked() {
-    for setting in ["policies", "access"] {
+async fn a_running_file_stops_when_its_key_address_or_permission_is_revoked() {
+    let policies = world().owner("GET", "/hub/settings/policies", &[], "").await.json();
+    let mut reduced = policies.clone();
+    reduced["iothubowner"]["actions"] = json!(["!twins/write"]);
+    let denied = json!({ "ipRules": [{ "mask": "0.0.0.0/0", "allow": false }] });
+    for (setting, revoked, cause) in [
+        ("policies", policies.to_string().replace(POLICY_KEY, DEVICE_KEY), "the caller is not known"),
+        ("access", denied.to_string(), "the caller is not known"),
+        ("policies", reduced.to_string(), "permissions have changed"),
+    ] {
         let world = world();
-        let revoked = if setting == "access" {
-            json!({ "ipRules": [{ "mask": "0.0.0.0/0", "allow": false }] }).to_string()
-        } else {
-            world
-                .owner("GET", "/hub/settings/policies", &[], "")
-                .await
-                .json()
-                .to_string()
-                .replace(POLICY_KEY, DEVICE_KEY)
-        };
         let sections = json!({ "streams": { "alarms": { "partitions": 1 } }, "devices": { "late": null } });
         world.hub.asks.next(Fate::done());
         let claim = world.hub.asks.hold(Fate::done());
@@ -237,7 +235,9 @@ async fn a_running_file_stops_when_its_key_or_its_address_is_revoked() {
         world.hub.put(setting, revoked);
         drop(claim);
         let report = running.await;
-        assert_eq!((report.changes.len(), report.failure.unwrap().name.as_str()), (1, "late"), "{setting}");
+        let failure = report.failure.unwrap();
+        assert_eq!((report.changes.len(), failure.name.as_str()), (1, "late"));
+        assert!(failure.text.contains(cause), "{failure:?}");
     }
 }
 
