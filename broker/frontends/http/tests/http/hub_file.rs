@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fleetline_devices::DeviceKey;
 use fleetline_http_front::{HubFileApi, StreamsApi};
+use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::Fate;
 use fleetline_runtime::ownership::LEASE;
 use fleetline_settings::hub_file::{ExportPage, Report};
@@ -239,6 +240,30 @@ async fn a_running_file_stops_when_its_key_address_or_permission_is_revoked() {
         assert_eq!((report.changes.len(), failure.name.as_str()), (1, "late"));
         assert!(failure.text.contains(cause), "{failure:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_file_stops_when_its_node_loses_the_settings_lease() {
+    let mut world = World::new();
+    // Each handle of a node has its own settings lease.
+    let api = HubFileApi::new(world.node.clone(), Vec::new());
+    Arc::get_mut(&mut world.context).unwrap().mounts.push(api);
+    world.hub.raise_level(3);
+    let sections = json!({ "streams": { "alarms": { "partitions": 1 } }, "devices": { "late": null } });
+    world.hub.asks.next(Fate::done());
+    let claim = world.hub.asks.hold(Fate::done());
+    let mut running = Box::pin(post(&world, "/hub/apply", json!({ "sections": sections })));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut running).await.is_err());
+
+    world.node.set_lease(LeaseState::Lost);
+    drop(claim);
+    let report = running.await;
+    let failure = report.failure.unwrap();
+    assert_eq!((report.changes.len(), failure.name.as_str(), failure.is_transient), (1, "late", true));
+    assert!(failure.text.contains("the control group"), "{failure:?}");
+
+    world.node.set_lease(LeaseState::Held);
+    assert_eq!(apply(&world, sections, false).await, ["Create devices late"]);
 }
 
 #[tokio::test]

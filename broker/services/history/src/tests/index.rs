@@ -11,6 +11,7 @@ use fleetline_hub::memory::MemoryHub;
 use fleetline_runtime::Service;
 use fleetline_runtime::page::Page;
 use fleetline_types::{FEATURE_LEVEL, Gaps, NodeId, Offset};
+use tokio::time::Instant;
 
 use super::kit::{FOLDER, Node, PARTITION, RESERVE_BYTES, emit, hub, message, send};
 use crate::limits::Limits;
@@ -285,6 +286,31 @@ async fn files_are_deleted_with_the_option_or_the_replica() {
         former.round().await;
     }
     assert!(former.files().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_round_after_many_new_bytes_is_short_and_does_not_shorten_the_startup_time() {
+    let node = Node::start(&hub(), &MemDisk::new(), Limits::default());
+    let started = Instant::now();
+    node.round().await;
+    let idle = started.elapsed();
+
+    // These 20 MiB fill one file.
+    let body = vec![0_u8; 64 << 10];
+    (0..320).for_each(|_| send(&node.hub, "a", &body));
+    let begun = Instant::now();
+    node.round().await;
+    let busy = begun.elapsed();
+    assert!(busy < idle / 4, "{busy:?} and {idle:?}");
+    assert_eq!(node.unindexed(), 0);
+
+    node.local.is_hosting.store(false, Ordering::SeqCst);
+    while started.elapsed() < Duration::from_secs(600) {
+        node.round().await;
+        assert!(!node.files().is_empty(), "the replica may still be opening after {:?}", started.elapsed());
+    }
+    node.round().await;
+    assert!(node.files().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
