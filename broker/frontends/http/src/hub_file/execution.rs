@@ -63,6 +63,7 @@ struct Execution<'a> {
 impl Execution<'_> {
     async fn all(&self, report: &mut Report) -> Result<(), Failure> {
         for batch in self.planned.sharing.chunks(CLAIMS_AT_ONCE) {
+            self.confirm_caller(batch[0].section).await?;
             let results = join_all(batch.iter().map(|sharing| self.share(sharing))).await;
             for (sharing, result) in batch.iter().zip(results) {
                 result.map_err(|error| failure(sharing.section, &sharing.key, error))?;
@@ -70,6 +71,7 @@ impl Execution<'_> {
         }
         let devices = &*self.context.devices;
         for batch in self.planned.tracking.adoptions.chunks(CLAIMS_AT_ONCE) {
+            self.confirm_caller(batch[0].section).await?;
             let writes = batch.iter().map(|adoption| {
                 ownership::put(devices, adoption.section.documented_name(), &adoption.key, &adoption.claim)
             });
@@ -111,6 +113,7 @@ impl Execution<'_> {
         }
         // These come last, so that a leftover whose removal has failed is still known.
         for batch in self.planned.tracking.listings.chunks(CLAIMS_AT_ONCE) {
+            self.confirm_caller(batch[0].section).await?;
             let writes = batch.iter().map(|change| {
                 let section = change.section.documented_name();
                 listings::set(devices, section, &change.key, &self.planned.owner, change.paths.as_ref())
@@ -121,6 +124,10 @@ impl Execution<'_> {
             }
         }
         Ok(())
+    }
+
+    async fn confirm_caller(&self, section: &Setting) -> Result<(), Failure> {
+        self.context.confirm_caller().await.map_err(|error| failure(section, "", error.into()))
     }
 
     async fn change_setting(
@@ -176,7 +183,7 @@ impl Execution<'_> {
             });
             let object = setting.documented_name().to_owned();
             let Err(error) = self.context.audited(Kind::Hub, ChangeAction::Update, object, put).await else {
-                self.context.note_stored(setting);
+                self.context.note_stored(setting, &snapshot);
                 return Ok(changes);
             };
             cluster.refresh_settings().await?;
@@ -186,7 +193,7 @@ impl Execution<'_> {
             }
             if matches!(error, ResourceError::Transient(_)) && after.json(setting) == value {
                 devices.complete_revocation().await?;
-                self.context.note_stored(setting);
+                self.context.note_stored(setting, &snapshot);
                 return Ok(changes);
             }
         }

@@ -148,6 +148,10 @@ impl Context {
         match caller {
             Ok(principal) if principal.may(Action::WriteSettings, Resource::Hub) => Ok(principal),
             Err(error @ LoginError::Away) => Err(RestError::unavailable(error.to_string())),
+            // A starting node then applies its file again, with the current key.
+            _ if self.address == PeerInfo::IN_PROCESS => {
+                Err(RestError::unavailable("the key has changed while the file was applied"))
+            }
             _ => Err(RestError::unauthorized()),
         }
     }
@@ -168,9 +172,16 @@ impl Context {
     }
 
     /// A file may replace its caller's own key, so its own change of a setting doesn't stop it.
-    pub(super) fn note_stored(&self, setting: &Setting) {
+    pub(super) fn note_stored(&self, setting: &Setting, before: &HubSettings) {
         if ACCESS_SETTINGS.iter().any(|access| access.name == setting.name) {
-            self.confirmed_version.fetch_add(1, Ordering::Relaxed);
+            let version = access_version(before);
+            // After any other change, the caller is checked again.
+            let _ = self.confirmed_version.compare_exchange(
+                version,
+                version + 1,
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
         }
     }
 
