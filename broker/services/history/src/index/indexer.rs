@@ -29,6 +29,9 @@ use crate::replicas::{Replica, Replicas};
 
 /// The longest pause between two reads of a partition's new records.
 const ROUND: Duration = Duration::from_secs(2);
+/// A pause ends early after this many new records, so that the start of a burst is still in the log's cache.
+const BURST_RECORDS: u64 = 16_384;
+const BURST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The task yields after this time. On a busy node, yielding for each read would make a round outlast the log's cache.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// After filling a hole, the task rests this many times as long.
@@ -127,7 +130,20 @@ impl Indexer {
             Some(error) => _ = self.outages.failed(SUBJECT, error),
             None => self.outages.succeeded(SUBJECT),
         }
-        sleep_until(next_round).await;
+        self.pause(&replicas, next_round).await;
+    }
+
+    async fn pause(&self, indexed: &[Replica], until: Instant) {
+        let total = |replicas: &[Replica]| {
+            replicas.iter().map(|replica| replica.count(0..replica.retained.end)).sum::<u64>()
+        };
+        let burst_from = total(indexed) + BURST_RECORDS;
+        loop {
+            sleep_until(until.min(Instant::now() + BURST_CHECK_INTERVAL)).await;
+            if Instant::now() >= until || total(&self.replicas.list()) >= burst_from {
+                return;
+            }
+        }
     }
 
     async fn has_room(&self) -> io::Result<bool> {

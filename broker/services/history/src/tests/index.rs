@@ -272,6 +272,22 @@ async fn the_index_stops_on_a_full_or_failing_disk_and_then_catches_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_burst_of_records_ends_the_pause() {
+    for (batches, pause_ms) in [(1, 2000), (17, 250)] {
+        let node = Node::start(&hub(), &MemDisk::new(), Limits::default());
+        let batch: Vec<EventRow> = (0..1000).map(|_| message("a", "{}")).collect();
+        let begun = tokio::time::Instant::now();
+        tokio::join!(node.round(), async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            for _ in 0..batches {
+                node.hub.store_records(PARTITION, &batch);
+            }
+        });
+        assert_eq!(begun.elapsed(), Duration::from_millis(pause_ms));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn files_are_deleted_with_the_option_or_the_replica() {
     let former = indexed(small()).await;
     let without = Node::start_as(1, false, &former.hub, &former.disk.restart(), small());
