@@ -53,6 +53,9 @@ pub const HANDSHAKES_MAX: usize = 1024;
 pub const HTTP_PLAIN: &str = "http-plain";
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 4096;
+/// A listener lets other tasks run after it has started this many TLS handshakes. A handshake takes up to a millisecond of CPU
+/// time, and every step of a connected device's message would queue behind all started handshakes.
+const HANDSHAKES_PER_TURN: usize = 8;
 
 /// A TLS connection. It is boxed, because it is large and is moved often.
 pub type Tls = Box<tokio_rustls::server::TlsStream<TcpStream>>;
@@ -113,6 +116,7 @@ where
     };
     let mut connections = JoinSet::new();
     let mut closed = std::pin::pin!(closed);
+    let mut started = 0;
     loop {
         while connections.try_join_next().is_some() {}
         let accepted = tokio::select! {
@@ -121,7 +125,16 @@ where
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((socket, address)) => acceptor.spawn_connection(&mut connections, socket, address),
+            Ok((socket, address)) => {
+                let before = connections.len();
+                acceptor.spawn_connection(&mut connections, socket, address);
+                // Refused connections don't count, so that they can't fill the backlog.
+                started += connections.len() - before;
+                if started >= HANDSHAKES_PER_TURN && acceptor.shared.listening.tls.is_some() {
+                    started = 0;
+                    tokio::task::yield_now().await;
+                }
+            }
             Err(error) => {
                 // Usually the process is out of file descriptors, and other connections must end first.
                 tracing::warn!(front = name, %error, "connection can't be accepted");
