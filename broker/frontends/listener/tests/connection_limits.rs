@@ -1,8 +1,9 @@
 //! Connections of one address, and of many behind a load balancer.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::Poll;
 
 use fleetline_access::ip_filter::{Access, IpRule};
 use fleetline_gateway::listen::{ConnectionLimits, HTTP_PLAIN, Listening, Tls, accept_in, bind};
@@ -137,4 +138,36 @@ async fn others_are_not_believed() {
     client.read_exact(&mut word).await.unwrap();
     assert_eq!((heard.as_str(), &word), ("127.0.0.1", b"PROXY"));
     assert_eq!(connect(mqtt, "hello").await.1, "", "there is one place");
+}
+
+/// Connected devices get a turn while many others reconnect.
+#[tokio::test]
+async fn a_backlog_of_tls_connections_is_accepted_eight_at_a_time() {
+    const WAITING: usize = 64;
+    let issued = rcgen::generate_simple_self_signed(["hub.example".to_owned()]).unwrap();
+    let tls = server_config(&issued.cert.pem(), &issued.signing_key.serialize_pem(), &[]).unwrap();
+    let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = listener.local_addr().unwrap();
+    let listening = Listening { hub: hub(), tls: Some(tls), name: "mqtt", handshakes_max: WAITING };
+    let limits = ConnectionLimits::new(WAITING, WAITING, "10.0.0.0/8".parse().unwrap());
+    let mut clients = Vec::new();
+    for _ in 0..WAITING {
+        clients.push(TcpStream::connect(address).await.unwrap());
+    }
+
+    let mut accepting =
+        Box::pin(accept_in(limits, listening, listener, pending(), |_, _| async {}, |_, _| async {}));
+    let runtime = tokio::runtime::Handle::current().metrics();
+    let mut accepted = 0;
+    poll_fn(|context| {
+        // The runtime has one thread, so no other task starts or ends during this poll.
+        let before = runtime.num_alive_tasks();
+        assert!(accepting.as_mut().poll(context).is_pending());
+        let started = runtime.num_alive_tasks() - before;
+        assert!(started <= 8, "one poll started {started} tasks");
+        accepted += started;
+        if accepted < WAITING { Poll::Pending } else { Poll::Ready(()) }
+    })
+    .await;
+    assert_eq!(accepted, clients.len());
 }
