@@ -30,6 +30,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::AsyncRead;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tokio::task::coop::unconstrained;
 
 use crate::tls;
 pub use compat::{Places, accept, accept_in, accept_quic, accept_quic_in, accept_until};
@@ -142,9 +143,9 @@ where
             }
         }
     }
-    // The kernel has connected these already.
+    // The kernel has connected these already. The task's budget would end the loop after 128 of them.
     for _ in 0..BACKLOG {
-        let Some(Ok((socket, address))) = listener.accept().now_or_never() else { break };
+        let Some(Ok((socket, address))) = unconstrained(listener.accept()).now_or_never() else { break };
         acceptor.spawn_connection(&mut connections, socket, address);
     }
     connections

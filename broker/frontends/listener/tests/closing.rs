@@ -21,7 +21,8 @@ async fn who_has_connected_is_served() {
         socket.write_all(&word).await.unwrap();
     };
     let mut clients = Vec::new();
-    for _ in 0..3 {
+    // More than tokio's budget for one poll.
+    for _ in 0..140 {
         clients.push(TcpStream::connect(address).await.unwrap());
     }
     // Closed before it has accepted a connection.
