@@ -57,6 +57,7 @@ async fn policies_are_compared_and_set() {
 #[tokio::test(start_paused = true)]
 async fn a_wildcard_replaces_a_version_that_was_stored_during_the_request() {
     let world = World::new();
+    world.hub.release.lock().level = 4;
     let login = world.policy("iothubowner");
     let head = format!(
         "PUT /hub/settings/routing?{VERSION} HTTP/1.1\r\nhost: hub.example\r\n{login}\r\nif-match: *\r\ncontent-length: 2\r\n\r\n"
