@@ -130,10 +130,13 @@ impl ErrorResponse {
             .and_then(|text| parse_retry_after(text, header(DATE.as_str()), None).ok());
         // When a node dies, whether or not it has acted, nginx answers 502 and Envoy 503.
         let is_from_proxy = message.is_none() && retry_after.is_none();
+        let known_code = ErrorCode::from_name(&code);
         let is_lost = status == StatusCode::GATEWAY_TIMEOUT
+            // A device got a method call, and then disconnected or gave an invalid answer.
+            || known_code == Some(ErrorCode::GenericBadGateway)
             || (is_from_proxy && matches!(status.as_u16(), 502 | 503))
             || text.starts_with(UNKNOWN);
-        let kind = match (status.as_u16(), ErrorCode::from_name(&code)) {
+        let kind = match (status.as_u16(), known_code) {
             _ if is_lost && is_change => ErrorKind::OutcomeUnknown,
             _ if is_lost => ErrorKind::Unavailable,
             (_, Some(ErrorCode::DeviceNotOnline)) => ErrorKind::DeviceOffline,
@@ -179,9 +182,15 @@ mod tests {
     #[test]
     fn only_a_change_has_an_unknown_outcome() {
         let unknown = http_body(ErrorCode::ServerError, "outcome unknown: the leader is gone", "t");
-        for (status, body) in
-            [(500, unknown.as_str()), (503, &unknown), (502, "<html>"), (503, "upstream reset"), (504, "")]
-        {
+        let broken = http_body(ErrorCode::GenericBadGateway, "the device's connection broke", "t");
+        for (status, body) in [
+            (500, unknown.as_str()),
+            (502, &broken),
+            (503, &unknown),
+            (502, "<html>"),
+            (503, "upstream reset"),
+            (504, ""),
+        ] {
             let status = StatusCode::from_u16(status).unwrap();
             let kind =
                 |is_change| ErrorResponse::read(is_change, status, &HeaderMap::new(), body.as_bytes()).kind;
