@@ -9,6 +9,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -24,6 +25,11 @@ const CONNECT_MAX: Duration = Duration::from_secs(10);
 const IDLE_MAX: usize = 32;
 /// How long an unused connection is trusted. A change has an unknown outcome if a firewall has silently dropped it.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(20);
+/// The time between TCP keep-alive probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a node's machine may be silent. It also limits a stalled upload, so it is longer than a failover.
+#[cfg(target_os = "linux")]
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Connection {
     pub sender: SendRequest<RequestBody>,
@@ -111,11 +117,20 @@ async fn connect(options: &RestOptions, address: &str) -> Result<SendRequest<Req
         std::io::ErrorKind::InvalidInput => RestError::Invalid(format!("{address:?} is not HOST:PORT")),
         _ => no_connection(address, error),
     })?;
-    stream.set_nodelay(true).map_err(|error| no_connection(address, error))?;
+    set_socket_options(&stream).map_err(|error| no_connection(address, error))?;
     let stream = TlsConnector::from(options.tls.clone()).connect(name, stream).await;
     let stream =
         stream.map_err(|error| RestError::Tls { address: address.to_owned(), hub: hub.clone(), error })?;
     start_http(address, stream).await
+}
+
+/// Detects a machine that has disappeared. A query would otherwise wait for minutes, and a followed response forever.
+fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
+    let socket = SockRef::from(stream);
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_INTERVAL).with_interval(PROBE_INTERVAL))?;
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(SILENCE_MAX))?;
+    stream.set_nodelay(true)
 }
 
 async fn start_http(
@@ -131,4 +146,20 @@ async fn start_http(
 
 fn no_connection(address: &str, reason: impl ToString) -> RestError {
     RestError::Connect { address: address.to_owned(), reason: reason.to_string() }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_kernel_gives_up_on_a_silent_machine() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        set_socket_options(&stream).unwrap();
+        let socket = SockRef::from(&stream);
+        assert!(socket.keepalive().unwrap());
+        assert!(socket.tcp_keepalive_time().unwrap() < SILENCE_MAX);
+        assert_eq!(socket.tcp_user_timeout().unwrap(), Some(SILENCE_MAX));
+    }
 }
