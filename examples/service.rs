@@ -9,6 +9,7 @@ use fleetline_client::rest::{MethodCall, RestClient, RestError, RestOptions, Twi
 use fleetline_client::{ClientContext, ErrorKind, GroupEvent, GroupMember, MemberOptions, TryStreamExt};
 
 const TEMPERATURE_MAX: f64 = 80.0;
+const ATTEMPTS_PER_FAN: usize = 3;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -37,8 +38,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             let heat = body["temperature"].as_f64().filter(|value| *value > TEMPERATURE_MAX);
             let (Some(sensor), Some(temperature)) = (record.device_id(), heat) else { continue };
             while let Err(error) = start_fans(&hub, sensor, temperature).await {
-                // Starting a fan twice does no harm, so an unknown outcome is retried too.
-                if !error.kind().is_transient() && error.kind() != ErrorKind::OutcomeUnknown {
+                if !error.kind().is_transient() {
                     return Err(error.into());
                 }
                 eprintln!("trying again: {error}");
@@ -57,14 +57,23 @@ async fn start_fans(hub: &RestClient, sensor: &str, temperature: f64) -> Result<
     let fans: Vec<Twin> =
         hub.query::<Twin>("SELECT * FROM devices WHERE tags.role = 'fan'").try_collect().await?;
     for fan in fans.iter().filter(|fan| fan.tags()["cools"] == sensor).map(Twin::target) {
-        match hub.invoke(fan.clone(), &call).await {
+        let mut outcome = hub.invoke(fan.clone(), &call).await;
+        // Starting a fan twice does no harm. The attempts are limited, so that a broken fan can't block the others.
+        for _ in 1..ATTEMPTS_PER_FAN {
+            if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::OutcomeUnknown) {
+                outcome = hub.invoke(fan.clone(), &call).await;
+            }
+        }
+        match outcome {
             Ok(result) => {
                 println!("{} at {temperature}: {} {}", fan.device, result.status(), result.payload())
             }
-            Err(error) if matches!(error.kind(), ErrorKind::DeviceOffline | ErrorKind::NotFound) => {
-                eprintln!("{} was not started: {error}", fan.device);
-            }
-            Err(error) => return Err(error),
+            Err(error) => match error.kind() {
+                ErrorKind::DeviceOffline | ErrorKind::NotFound | ErrorKind::OutcomeUnknown => {
+                    eprintln!("{} has not confirmed its start: {error}", fan.device);
+                }
+                _ => return Err(error),
+            },
         }
     }
     Ok(())

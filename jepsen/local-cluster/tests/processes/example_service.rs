@@ -1,4 +1,4 @@
-//! The example `service` on three nodes, while the node that it uses is killed.
+//! The example `service` when the node that it uses is killed, and when a device is broken.
 
 use std::io::{self, BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -56,4 +56,32 @@ fn the_service_survives_a_killed_node() {
     cluster.node(0).kill().unwrap();
     heat(91.5);
     heat(92.5);
+}
+
+#[test]
+fn the_service_skips_a_fan_that_disconnects_without_an_answer() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+    let node = cluster.node(0).addresses();
+    let [sensor, broken, fan] = ["sensor", "broken", "fan"].map(|id| Device::create(&cluster, id).unwrap());
+    for id in ["broken", "fan"] {
+        cluster.fleetline(&["device", "twin", id, "--tags", r#"{"role":"fan","cools":"sensor"}"#]).unwrap();
+    }
+    std::thread::spawn(move || run_fan(&fan, node));
+    let (called, calls) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        // The read timeout ends each connection.
+        let run =
+            || broken.connect(node, Duration::from_secs(2))?.ignore_methods(|| called.send(()).unwrap());
+        while run().is_err_and(|error| error.kind() != io::ErrorKind::ConnectionRefused) {}
+    });
+
+    let mut command = Command::new(path_of("service"));
+    let mut service = Service(command.arg(cluster.context()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(service.0.stdout.take().unwrap()).lines();
+    for temperature in [90.5, 91.5] {
+        let body = format!(r#"{{"temperature":{temperature}}}"#);
+        sensor.connect(node, TIME_LIMIT).unwrap().publish(&body).unwrap();
+        assert_eq!(lines.next().unwrap().unwrap(), format!("fan at {temperature}: 200 {body}"));
+    }
+    assert!(calls.try_recv().is_ok(), "the broken fan was never called");
 }
