@@ -15,6 +15,7 @@ use fleetline_native::model::{Metadata, NodeInfo, Release};
 use fleetline_native::{HubError, ProtocolError, Reply, Request};
 use fleetline_types::streams::group_coordinator;
 use fleetline_types::{NodeId, PartitionId};
+use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -251,6 +252,14 @@ impl Cluster {
         }
     }
 
+    /// Lets renewed certificates replace those that the nodes refuse. It sends nothing unless the certificates have changed.
+    pub(crate) async fn close_refused(&self) {
+        let (_, version) = self.credentials.clone().config().await;
+        let links: Vec<_> = self.links.lock().values().cloned().collect();
+        let checks: Vec<_> = links.iter().map(|link| link.close_refused(version)).collect();
+        join_all(checks).await;
+    }
+
     /// Returns the running fetch, and starts one if it is due.
     fn start_refresh(&self) -> Option<watch::Receiver<()>> {
         let mut refresh = self.refresh.lock();
@@ -444,11 +453,12 @@ impl Cluster {
     }
 }
 
-/// Keeps the metadata current until the client and everything that it has created are dropped.
+/// Keeps the metadata and the certificates current until the client and everything that it has created are dropped.
 async fn refresh_periodically(cluster: Weak<Cluster>) {
     loop {
         tokio::time::sleep(REFRESH_INTERVAL).await;
         let Some(cluster) = cluster.upgrade() else { return };
+        cluster.close_refused().await;
         cluster.refresh().await;
     }
 }

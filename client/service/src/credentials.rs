@@ -1,6 +1,7 @@
 //! The certificates with which a new connection is made (P45).
 //!
-//! Those of a context directory are read before each connection. Missing or invalid files never replace the certificates in use.
+//! Those of a context directory are read before each connection, and periodically. Missing or invalid files never replace the
+//! certificates in use.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,24 +20,28 @@ struct Current {
     /// The options that `config` was made from.
     options: ClientOptions,
     config: quinn::ClientConfig,
+    /// Counts the changes of the certificates.
+    version: u64,
     /// Why the files were unusable at the last read.
     failure: Option<String>,
 }
 
 impl Credentials {
     pub(crate) fn new(options: &ClientOptions, dir: Option<PathBuf>) -> Result<Credentials, OptionsError> {
-        let current = Current { options: options.clone(), config: options.quic()?, failure: None };
+        let current =
+            Current { options: options.clone(), config: options.quic()?, version: 0, failure: None };
         Ok(Credentials { dir, current: Mutex::new(current) })
     }
 
-    /// The QUIC settings for a new connection.
-    pub(crate) async fn config(self: Arc<Self>) -> quinn::ClientConfig {
+    /// The QUIC settings for a new connection, and the version of their certificates.
+    pub(crate) async fn config(self: Arc<Self>) -> (quinn::ClientConfig, u64) {
         if self.dir.is_some() {
             let this = self.clone();
             // It fails only when the runtime shuts down.
             drop(tokio::task::spawn_blocking(move || this.read_again()).await);
         }
-        self.current.lock().config.clone()
+        let current = self.current.lock();
+        (current.config.clone(), current.version)
     }
 
     pub(crate) fn replace(
@@ -76,6 +81,7 @@ impl Current {
             let options = ClientOptions { authority_pem, identity, ..self.options.clone() };
             self.config = options.quic()?;
             self.options = options;
+            self.version += 1;
         }
         Ok(())
     }

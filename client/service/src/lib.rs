@@ -85,7 +85,8 @@ use futures::stream::BoxStream;
 use scope::Scope;
 
 /// A context directory, for a client that outlives its certificates. The client reads `authority.pem`, `client.pem` and
-/// `client.key` before each new connection. While they are missing or invalid, it keeps the previous certificates.
+/// `client.key` before each new connection, and every 10 seconds. While they are missing or invalid, it keeps the previous
+/// certificates.
 #[derive(Clone, Debug)]
 pub struct ClientContext {
     /// The options of [`ClientOptions::from_context`]. You can change all but the certificates.
@@ -188,6 +189,8 @@ impl Client {
 
     /// Replaces the CA certificate, and this client's certificate chain and private key, all PEM. New connections use them,
     /// also those of existing producers and consumers. A client from a [`ClientContext`] follows its files instead.
+    ///
+    /// A connection whose certificate the node refuses is replaced within about 10 seconds. Other connections stay open.
     ///
     /// # Errors
     /// [`OptionsError`] if they can't be used. The previous certificates then stay in use.

@@ -18,6 +18,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -27,7 +28,7 @@ use fleetline_native::frame::{FrameKind, frame_bytes};
 use fleetline_native::model::{Metadata, NodeInfo};
 use fleetline_native::{HubError, ProtocolError, Reply, Request, error_map, proto};
 use fleetline_types::NodeId;
-use futures::future::{BoxFuture, FutureExt, Shared};
+use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, Endpoint, EndpointConfig, SendStream, VarInt};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -129,6 +130,10 @@ pub(crate) struct NodeConnection {
     /// Credit that the node gives a reader at the most.
     read_credit_max: u64,
     is_forwarded: bool,
+    /// The version of the certificates that it was made with.
+    credentials_version: u64,
+    /// The node is known to accept its certificate. A node closes the connection when that changes.
+    is_accepted: AtomicBool,
     /// The largest batch that the node accepts.
     batch_bytes_max: usize,
     /// The way to the next connection to the same node. It is opened when this connection has no stream left.
@@ -247,6 +252,30 @@ impl Link {
             state.finish(&result);
         }
         result
+    }
+
+    /// Closes each connection to this node whose certificate is both older than `version` and refused. A node keeps such a
+    /// connection open, so the new certificate would never be used.
+    pub(crate) fn close_refused(&self, version: u64) -> BoxFuture<'_, ()> {
+        let live = self.state.lock().live();
+        Box::pin(async move {
+            let Some(open) = live else { return };
+            let mut others = Vec::new();
+            for link in open.reads.iter().chain(&open.overflow) {
+                others.push(link.close_refused(version));
+            }
+            join_all(others).await;
+            if open.credentials_version < version
+                && open.is_refused(self.connector.options.connect_timeout).await
+            {
+                let reason = "the refused certificate was replaced";
+                if open.watcher.is_some() {
+                    let event = ConnectionEvent::Disconnected { node: open.node, reason: reason.to_owned() };
+                    self.connector.events.report(event);
+                }
+                open.close(reason);
+            }
+        })
     }
 }
 
@@ -371,7 +400,7 @@ impl Connector {
         config.max_udp_payload_size(self.options.mtu_upper_bound.max(1472)).map_err(|e| e.to_string())?;
         let endpoint =
             Endpoint::new(config, None, socket, Arc::new(quinn::TokioRuntime)).map_err(|e| e.to_string())?;
-        let mut config = self.credentials.clone().config().await;
+        let (mut config, credentials_version) = self.credentials.clone().config().await;
         // Behind a small window, unread batches would wait on a forwarding node and block its other streams.
         if self.lane == Lane::SmallReads && wanted.is_none() {
             let transport = self.options.transport(SMALL_WINDOW_BYTES).map_err(|e| e.to_string())?;
@@ -404,6 +433,8 @@ impl Connector {
             node,
             read_credit_max,
             is_forwarded: wanted.is_some(),
+            credentials_version,
+            is_accepted: AtomicBool::new(false),
             batch_bytes_max,
             overflow: None,
             reads: Vec::new(),
@@ -446,15 +477,32 @@ impl Connector {
 impl Drop for Link {
     fn drop(&mut self) {
         if let Some(open) = self.state.lock().current.take() {
-            if let Some(watcher) = &open.watcher {
-                watcher.abort();
-            }
-            open.connection.close(VarInt::from_u32(CloseCode::Done.code()), b"client is done");
+            open.close("client is done");
         }
     }
 }
 
 impl NodeConnection {
+    /// Closes the connection without reporting a loss.
+    fn close(&self, reason: &str) {
+        if let Some(watcher) = &self.watcher {
+            watcher.abort();
+        }
+        self.connection.close(VarInt::from_u32(CloseCode::Done.code()), reason.as_bytes());
+    }
+
+    /// Whether the node gives this connection no access. Every accepted certificate may read metadata, whatever its rights.
+    async fn is_refused(&self, within: Duration) -> bool {
+        if self.is_accepted.load(Ordering::Relaxed) {
+            return false;
+        }
+        // An overflow connection may have another certificate, so none is used.
+        let call = async { self.open_bi(0).await.map_err(CallError::Lost)?.call(Request::Metadata).await };
+        let answer = answer_within(within, call).await;
+        self.is_accepted.store(answer.is_ok(), Ordering::Relaxed);
+        matches!(answer, Err(CallError::Hub(HubError::Forbidden(_))))
+    }
+
     /// The node's id.
     pub(crate) fn node(&self) -> NodeId {
         self.node

@@ -1,5 +1,6 @@
 //! The application's controls: error kinds, streams, pause and seek, properties, certificates and connection events.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_client::model::ReadFrom;
@@ -7,13 +8,16 @@ use fleetline_client::{
     Client, ConnectionEvent, ConsumeError, ConsumerOptions, ErrorKind, GroupEvent, GroupMember, HubError,
     MemberOptions, NodeId, Offset, PartitionId, ProducerOptions, Record, StreamExt,
 };
-use tokio::time::timeout;
+use fleetline_native::Request;
+use tokio::time::{sleep, timeout};
 
+use crate::cluster::Target;
 use crate::integration::backlog::NEVER;
 use crate::integration::fake::{Fault, build};
 use crate::integration::faults::{LONG, small_batches};
 use crate::integration::nodes::{Authority, Nodes};
 use crate::integration::produce::read_all;
+use crate::node_connection::{CallError, Lane, NodeConnection};
 
 const P0: PartitionId = PartitionId(0);
 const P1: PartitionId = PartitionId(1);
@@ -172,6 +176,76 @@ async fn a_reconnect_is_reported_and_uses_the_new_certificate() {
     };
     let (metadata, ()) = tokio::join!(admin.metadata(), renew);
     metadata.unwrap();
+}
+
+/// The connections of all lanes to all nodes.
+async fn connections(client: &Client) -> Option<Vec<Arc<NodeConnection>>> {
+    let mut all = Vec::new();
+    for link in client.cluster.candidates(Target::Any) {
+        let requests = link.connection().await.ok()?;
+        for lane in [Lane::LargeReads, Lane::SmallReads] {
+            all.push(requests.for_reads(lane).await.ok()?);
+        }
+        all.push(requests);
+    }
+    Some(all)
+}
+
+/// Whether all `connections` are open, and `forbidden` of them have no access.
+async fn are_open(connections: &[Arc<NodeConnection>], forbidden: usize) -> bool {
+    let mut found = 0;
+    for connection in connections {
+        match connection.call(Request::Metadata, NEVER).await {
+            Ok(_) => {}
+            Err(CallError::Hub(HubError::Forbidden(_))) => found += 1,
+            Err(_) => return false,
+        }
+    }
+    found == forbidden
+}
+
+/// Waits until exactly `count` of the client's connections have no access. Returns all connections.
+async fn until_forbidden(client: &Client, count: usize) -> Vec<Arc<NodeConnection>> {
+    let reached = async {
+        loop {
+            if let Some(all) = connections(client).await
+                && are_open(&all, count).await
+            {
+                return all;
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(NEVER, reached).await.expect("the access of the connections doesn't change")
+}
+
+#[tokio::test]
+async fn a_renewed_certificate_replaces_a_revoked_one_on_all_connections() {
+    let nodes = Nodes::start(2, 1);
+    let client = nodes.client().await;
+    until_forbidden(&client, 0).await;
+    nodes.revoke_client();
+    let refused = until_forbidden(&client, 6).await;
+    client.cluster.close_refused().await;
+    assert!(are_open(&refused, 6).await, "closed although there is no other certificate");
+
+    client.set_certificates(nodes.authority.pem.clone(), nodes.authority.admin.clone()).unwrap();
+    until_forbidden(&client, 0).await;
+    client.admin().metadata().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_renewal_keeps_accepted_connections_even_after_a_refused_call() {
+    let nodes = Nodes::start(1, 1);
+    let client = nodes.client().await;
+    let accepted = until_forbidden(&client, 0).await;
+    for connection in &accepted {
+        let refused = connection.call(Request::LocalPartitions, NEVER).await;
+        assert!(matches!(refused, Err(CallError::Hub(HubError::Forbidden(_)))));
+    }
+    client.set_certificates(nodes.authority.pem.clone(), nodes.authority.stranger()).unwrap();
+    client.cluster.close_refused().await;
+    assert!(are_open(&accepted, 0).await);
 }
 
 #[tokio::test]

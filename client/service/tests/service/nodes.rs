@@ -20,6 +20,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use tokio::runtime::Runtime;
+use tokio::sync::watch;
 
 use crate::integration::fake::{FakeNode, Store};
 
@@ -88,6 +89,7 @@ struct Known {
     client: CertificateDer<'static>,
     admin: CertificateDer<'static>,
     expiry: Option<SystemTime>,
+    revocations: watch::Receiver<u64>,
 }
 
 impl Authorizer for Known {
@@ -99,10 +101,14 @@ impl Authorizer for Known {
         self.expiry
     }
 
+    fn changes(&self) -> Option<watch::Receiver<u64>> {
+        Some(self.revocations.clone())
+    }
+
     fn identify(&self, certs: Option<&[CertificateDer<'_>]>) -> Access {
         match certs.and_then(|certs| certs.first()) {
             Some(cert) if *cert == self.admin => Access::Admin,
-            Some(cert) if *cert == self.client => Access::Client,
+            Some(cert) if *cert == self.client && *self.revocations.borrow() == 0 => Access::Client,
             _ => Access::Anonymous,
         }
     }
@@ -142,6 +148,7 @@ pub struct Nodes {
     pub streams_per_connection: u32,
     /// When all certificates expire, for nodes that start from now on.
     pub expiry: Option<SystemTime>,
+    revocations: watch::Sender<u64>,
 }
 
 impl Nodes {
@@ -155,6 +162,7 @@ impl Nodes {
             forwards: true,
             streams_per_connection: QuicLimits::default().streams_per_connection,
             expiry: None,
+            revocations: watch::Sender::new(0),
         };
         for id in 1..=count {
             nodes.launch(NodeId(id), "127.0.0.1:0".parse().unwrap());
@@ -191,6 +199,7 @@ impl Nodes {
             client: certificate(&self.authority.client.0),
             admin: certificate(&self.authority.admin.0),
             expiry: self.expiry,
+            revocations: self.revocations.subscribe(),
         };
         let tls = Arc::new(self.authority.tls_as(Some(&self.authority.admin), b""));
         let forwarding = Forwarding { tls, members: self.directory.clone() };
@@ -202,6 +211,11 @@ impl Nodes {
         self.directory.addresses.lock().insert(id, address);
         self.store.set_node(id, address);
         self.nodes.push(Node { id, address, running: Some((runtime, front)) });
+    }
+
+    /// Revokes the client's certificate on all nodes.
+    pub fn revoke_client(&self) {
+        self.revocations.send_replace(1);
     }
 
     fn take(&mut self, id: u64) -> (Runtime, QuicFront) {
