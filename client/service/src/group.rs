@@ -86,8 +86,7 @@ impl GroupConsumer {
             let _ = consumer.leave().await;
             return Err(error.into());
         }
-        // The handler's timeout runs from here.
-        drop(context.ownership.enter());
+        context.ownership.start_timing();
         Ok(consumer)
     }
 
@@ -118,8 +117,9 @@ impl GroupConsumer {
     /// [`GroupError::Left`] when the member's task has ended.
     pub async fn next(&mut self) -> Result<GroupEvent, GroupError> {
         let ownership = &self.context.ownership;
-        let _inside = ownership.enter();
         loop {
+            // Entering again after each wake-up answers `Ownership::check_presence`.
+            let _inside = ownership.enter();
             if let Some(event) = ownership.next_announcement() {
                 return Ok(event);
             }
@@ -227,6 +227,7 @@ impl GroupMember {
     /// The results of [`GroupMember::next`] as a [`Stream`](futures::Stream). It ends after [`GroupError::Left`].
     ///
     /// Asking for an event releases a revoked partition, so finish each event first: don't use combinators that read ahead.
+    /// [`MemberOptions::handler_timeout`] runs while the stream is not polled.
     pub fn events(&mut self) -> BoxStream<'_, Result<GroupEvent, GroupError>> {
         Box::pin(stream::unfold(Some(&mut self.consumer), |consumer| async move {
             let consumer = consumer?;

@@ -69,6 +69,9 @@ impl Member {
     /// Heartbeats until it is aborted.
     pub(super) async fn run(mut self) {
         loop {
+            if self.context.options.handler_timeout.is_some() {
+                self.context.ownership.check_presence();
+            }
             self.pause().await;
             if self.is_handler_hung() {
                 self.step_aside().await;

@@ -58,8 +58,10 @@ pub(super) struct State {
     lost: BTreeSet<PartitionId>,
     /// The last failure that has not been reported yet.
     failure: Option<ClientError>,
-    /// Since when the application is outside of `next`.
+    /// Since when the application is outside of `next`, or has not polled it after a wake-up.
     away_since: Option<Instant>,
+    /// The application has got its handle, so it can call `next`.
+    is_timed: bool,
 }
 
 pub(super) struct Slot {
@@ -134,7 +136,24 @@ impl Ownership {
         Inside(self)
     }
 
-    /// How long the application has been outside of `next`.
+    /// The handler's timeout runs from here.
+    pub(super) fn start_timing(&self) {
+        self.state.lock().is_timed = true;
+        drop(self.enter());
+    }
+
+    /// Wakes a waiting `next`, and counts the application as away until it polls that call. A call can outlive the
+    /// application's wait for it, for example inside a stream.
+    pub(super) fn check_presence(&self) {
+        let mut state = self.state.lock();
+        if state.is_timed && state.away_since.is_none() {
+            state.away_since = Some(Instant::now());
+            drop(state);
+            self.announce.notify_one();
+        }
+    }
+
+    /// How long the application has been away from `next`.
     pub(super) fn away_for(&self) -> Duration {
         self.state.lock().away_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
@@ -382,6 +401,23 @@ mod tests {
         assert_eq!(last[0].next, Offset(9));
         ownership.end_storing(last[0], false);
         assert_eq!(ownership.released(Duration::MAX), [PartitionId(0)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_wake_up_counts_as_absence_after_the_join() {
+        let (ownership, second) = (ownership(&[]), Duration::from_secs(1));
+        ownership.check_presence();
+        tokio::time::advance(second).await;
+        assert_eq!(ownership.away_for(), Duration::ZERO, "still joining");
+        ownership.start_timing();
+        let _unpolled = ownership.enter();
+        for _ in 0..2 {
+            ownership.check_presence();
+            tokio::time::advance(second).await;
+        }
+        assert_eq!(ownership.away_for(), 2 * second);
+        let _polled = ownership.enter();
+        assert_eq!(ownership.away_for(), Duration::ZERO);
     }
 
     /// A loss is told only for partitions that the application knew, and never for a newer epoch.

@@ -9,6 +9,7 @@ use fleetline_client::{
 };
 use fleetline_hub::stream::Hub;
 use futures::future::select;
+use futures::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::integration::backlog::NEVER;
@@ -268,6 +269,24 @@ async fn a_hung_handler_loses_its_partitions_and_joins_again() {
     other.leave().await.unwrap();
     assert!(matches!(hung.next().await.unwrap(), GroupEvent::Lost(P0)));
     assert_eq!(until(&mut hung, first_offset).await, Offset(0));
+}
+
+#[tokio::test]
+async fn a_handler_that_hangs_after_a_cancelled_wait_loses_its_partitions() {
+    let nodes = Nodes::start(1, 1);
+    nodes.store.fill(P0, 1, 1);
+    let client = nodes.client().await;
+    let group = GroupOptions { revoke_timeout: NEVER * 2, ..GroupOptions::default() };
+    let handler_timeout = Some(Duration::from_millis(200));
+    let mut hung = join(&client, MemberOptions { group, handler_timeout, ..Default::default() }).await;
+    until(&mut hung, first_offset).await;
+    let mut events = hung.events();
+    while events.next().now_or_never().is_some() {}
+    let mut other = join(&client, MemberOptions::default()).await;
+    assert_eq!(until(&mut other, first_offset).await, Offset(0));
+    other.leave().await.unwrap();
+    let reads_again = async { while first_offset(events.next().await.unwrap().unwrap()).is_none() {} };
+    timeout(NEVER, reads_again).await.expect("the member doesn't join again");
 }
 
 #[tokio::test]
