@@ -8,6 +8,7 @@
 mod apply;
 mod export;
 mod parts;
+mod skipped;
 mod sources;
 
 use std::path::PathBuf;

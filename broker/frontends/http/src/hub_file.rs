@@ -12,6 +12,7 @@
 //! Not here: the sections' declarations (`fleetline_settings::hub_file`), and the resources of other services.
 
 mod configured;
+mod credentials;
 mod execution;
 mod export;
 mod identities;

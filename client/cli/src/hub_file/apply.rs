@@ -120,6 +120,12 @@ impl LoadedFile {
     /// Reads several files or directories as one file.
     pub(super) async fn read_all(paths: Vec<PathBuf>) -> Result<LoadedFile, CliError> {
         let parts = blocking(move || Parts::read(&paths)).await?;
+        for path in &parts.skipped {
+            progress!(
+                "warning: {} is skipped, because it is in a subdirectory: add it to the command, or its entries count as dropped",
+                escape::line(&path.to_string_lossy())
+            );
+        }
         Ok(LoadedFile { sections: parts.sections(), parts, warnings: Vec::new(), counts: Counts::default() })
     }
 

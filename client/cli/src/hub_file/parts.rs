@@ -10,6 +10,7 @@ use fleetline_saved::escape;
 use fleetline_settings::hub_file::{self, FileProblem, Report};
 use serde_json::{Map, Value};
 
+use super::skipped;
 use super::sources::{self, ArchivePaths};
 use crate::CliError;
 
@@ -31,6 +32,8 @@ impl Part {
 pub(super) struct Parts {
     parts: Vec<Part>,
     pub(super) archives: ArchivePaths,
+    /// The hub files in subdirectories that were not read.
+    pub(super) skipped: Vec<PathBuf>,
 }
 
 fn unreadable(name: impl std::fmt::Display, cause: impl std::fmt::Display) -> CliError {
@@ -45,10 +48,7 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, CliError> {
     let found: io::Result<Vec<PathBuf>> =
         path.read_dir().and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect());
     let mut files = found.map_err(|cause| unreadable(path.display(), cause))?;
-    files.retain(|file| {
-        let name = file.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
-        !name.starts_with('.') && [".yaml", ".yml", ".json"].iter().any(|end| name.ends_with(end))
-    });
+    files.retain(|file| skipped::has_hub_file_name(file));
     files.sort();
     if files.is_empty() {
         return Err(unreadable(path.display(), "the directory has no .yaml, .yml or .json file"));
@@ -59,11 +59,14 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, CliError> {
 impl Parts {
     /// Reads files, directories, and standard input for `-`. Blocks the thread.
     pub(super) fn read(paths: &[PathBuf]) -> Result<Parts, CliError> {
-        let mut parts = Parts { parts: Vec::new(), archives: ArchivePaths::new() };
+        let mut files = Vec::new();
         for path in paths {
-            for file in files_at(path)? {
-                parts.add(&file)?;
-            }
+            files.extend(files_at(path)?);
+        }
+        let mut parts =
+            Parts { parts: Vec::new(), archives: ArchivePaths::new(), skipped: skipped::find(paths, &files) };
+        for file in &files {
+            parts.add(file)?;
         }
         Ok(parts)
     }
@@ -170,6 +173,24 @@ mod tests {
         let problem = FileProblem::new("devices", "b", fleetline_settings::Problem::new("", "refused"));
         let error = parts.check(&[problem]).unwrap_err().to_string();
         assert!(error.ends_with("b.yml:2: devices.b: refused") && !error.contains("a.yaml"), "{error}");
+    }
+
+    #[test]
+    fn skipped_hub_files_in_subdirectories_are_found() {
+        let text = "streams: {s: {}}";
+        let directory = folder(&[
+            ("a.yaml", "devices: {a: {}}"),
+            ("sub/s.yaml", text),
+            ("sub/deep/d.json", r#"{"devices": {}}"#),
+            ("..data/a.yaml", text),
+            ("app/host.json", "{}"),
+            ("app/data.yaml", text),
+            ("secrets/account.json", r#"{"key": "k"}"#),
+        ]);
+        let [root, sub, deep, moved] =
+            ["", "sub", "sub/deep/d.json", "sub/s.yaml"].map(|name| directory.path().join(name));
+        assert_eq!(Parts::read(std::slice::from_ref(&root)).unwrap().skipped, [deep.clone(), moved]);
+        assert_eq!(Parts::read(&[root, sub]).unwrap().skipped, [deep]);
     }
 
     #[test]

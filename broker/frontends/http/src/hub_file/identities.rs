@@ -35,8 +35,8 @@ use crate::service::SYSTEM_MODULES;
 const PAGE_ROWS: u32 = 200;
 /// The levels of gateways above a device, as in Azure IoT Hub.
 const LEVELS_MAX: usize = 5;
-const KEYS: [&str; 2] = ["primaryKey", "secondaryKey"];
-const THUMBPRINTS: [&str; 2] = ["primaryThumbprint", "secondaryThumbprint"];
+pub(super) const KEYS: [&str; 2] = ["primaryKey", "secondaryKey"];
+pub(super) const THUMBPRINTS: [&str; 2] = ["primaryThumbprint", "secondaryThumbprint"];
 const TWIN_PARTS: [(&str, DocumentLimits); 2] =
     [("tags", DocumentLimits::TAGS), ("desired", DocumentLimits::DESIRED)];
 

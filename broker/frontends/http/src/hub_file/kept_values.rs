@@ -3,7 +3,7 @@
 //! These are the properties of twins, the passwords of MQTT clients, the named keys of function apps, the connections of workflow
 //! apps, and the plain fields of hub settings. `leftovers` decides whether a value is named or removed.
 //!
-//! Not here: the keys that the hub generates, on/off states, retention and compatibility switches. Resetting them could lose
+//! Not here: keys and thumbprints (`credentials`), on/off states, retention and compatibility switches. Resetting them could lose
 //! data or undo a revocation.
 
 use fleetline_runtime::ownership::listings::Paths;

@@ -4,7 +4,8 @@
 //!
 //! Invariants:
 //! 1. Each plan names every leftover, until it is gone, listed again or forgotten.
-//! 2. A leftover is removed only if the request both adopts and prunes, and no other owner lists it.
+//! 2. A leftover is removed only if the request both adopts and prunes, and no other owner lists it. A credential is never removed.
+//! 3. A claimed entry has a listing too, because its claim ends if somebody deletes it and creates it again.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +22,8 @@ use fleetline_types::Feature;
 use futures::future::join_all;
 use serde_json::Value;
 
-use super::kept_values;
 use super::request::{Context, Mode};
+use super::{credentials, kept_values};
 use crate::service::SYSTEM_MODULES;
 
 /// The bytes of the paths that one owner records for one entry. Several owners share a document of 64 KiB.
@@ -75,7 +76,8 @@ struct Subject {
     /// The entry's name as the file spells it. `None` if the file has dropped it.
     name: Option<String>,
     stored: Option<Stored>,
-    is_claimed: bool,
+    /// The claim that covers the stored entry.
+    claim: Option<Claim>,
     /// The other owners that list it.
     others: Listers,
 }
@@ -166,12 +168,12 @@ impl Tracker<'_> {
                 };
                 let claim =
                     claims.and_then(|claims| claims.get(&key)).filter(|claim| !claim.owner.is_empty());
-                let is_claimed = claim
-                    .zip(stored.as_ref())
-                    .is_some_and(|(claim, stored)| claim.identity == stored.identity);
+                let claim = claim
+                    .filter(|claim| stored.as_ref().is_some_and(|stored| claim.identity == stored.identity))
+                    .cloned();
                 let mut others = listers.remove(&key).unwrap_or_default();
                 let before = others.remove(self.owner);
-                let subject = Subject { section, key, name, stored, is_claimed, others };
+                let subject = Subject { section, key, name, stored, claim, others };
                 let paths = if subject.name.is_some() || subject.is_plain() {
                     self.track_listed(&subject, before.as_ref())
                 } else {
@@ -190,12 +192,12 @@ impl Tracker<'_> {
         let section = subject.section;
         let mut entry = self.entry(subject);
         let mut paths = kept_values::listed(section, &entry);
-        let mut is_unowned = false;
+        let mut dropped = before.cloned().unwrap_or_default();
+        let credential_paths = self.track_credentials(subject, &entry, &mut dropped);
         if let Some(stored) = &subject.stored {
-            let mut dropped = before.cloned().unwrap_or_default();
             dropped.retain(|path| {
                 kept_values::stays(section, &entry, &stored.value, path)
-                    && !subject.others.values().any(|paths| paths.contains(path))
+                    && !self.name_if_shared(subject, path)
             });
             if self.mode.removes_leftovers() && !dropped.is_empty() {
                 kept_values::remove(section, &mut entry, &stored.value, &dropped);
@@ -204,10 +206,9 @@ impl Tracker<'_> {
                 dropped.iter().for_each(|path| self.name_leftover(subject, path));
                 paths.extend(dropped);
             }
-            is_unowned = !subject.is_claimed && !subject.is_built_in();
+            let is_unowned = subject.claim.is_none() && !subject.is_built_in();
             if is_unowned && self.mode.adopts && !subject.is_owner_policy() {
                 self.adopt(subject, stored);
-                is_unowned = false;
             }
         }
         let mut bytes = 0;
@@ -221,16 +222,56 @@ impl Tracker<'_> {
                 "{place} has so many values that only the first {count} are named if the file drops them"
             ));
         }
-        (is_unowned || !paths.is_empty()).then_some(paths)
+        paths.extend(credential_paths);
+        (!subject.is_built_in() || !paths.is_empty()).then_some(paths)
+    }
+
+    /// Takes the credentials out of the earlier listing, and names the dropped ones. Returns those for the new listing.
+    fn track_credentials(&mut self, subject: &Subject, entry: &Value, before: &mut Paths) -> Paths {
+        let section = subject.section;
+        let policy = self.settings.get(POLICIES.name).filter(|_| section.name == POLICIES.name);
+        let policy = policy.map(|policies| policies[&subject.key].clone());
+        let entry = policy.as_ref().unwrap_or(entry);
+        let mut paths = credentials::listed(section, entry);
+        let Some(stored) = &subject.stored else { return paths };
+        for path in credentials::listed(section, &stored.value) {
+            let stays = before.remove(&path) && credentials::stays(section, entry, &path);
+            if stays && !self.mode.forgets && !self.name_if_shared(subject, &path) {
+                let place = subject.path(&path);
+                self.tracking.leftovers += usize::from(!credentials::is_like_export(section, entry));
+                self.tracking.warnings.push(format!(
+                    "{place} is no longer in the file, but stays valid: replace it in the file, or keep it with --forget"
+                ));
+                paths.insert(path);
+            }
+        }
+        paths
+    }
+
+    /// Names a dropped entry or value if other owners list it, and returns whether they do.
+    fn name_if_shared(&mut self, subject: &Subject, inside: &[String]) -> bool {
+        let owners: Vec<&str> = if let Some(claim) = subject.claim.as_ref().filter(|_| inside.is_empty()) {
+            claim.owner.split(',').filter(|owner| *owner != self.owner).collect()
+        } else {
+            let others =
+                subject.others.iter().filter(|(_, paths)| inside.is_empty() || paths.contains(inside));
+            others.map(|(owner, _)| owner.as_str()).collect()
+        };
+        for owner in &owners {
+            let place = subject.path(inside);
+            self.tracking.warnings.push(format!("{place} stays, because the owner {owner} lists it"));
+        }
+        !owners.is_empty()
     }
 
     /// Handles an entry that the file has dropped, and returns whether its listing stays.
     fn track_dropped(&mut self, subject: &Subject) -> bool {
         let Some(stored) = &subject.stored else { return false };
-        if subject.is_claimed {
+        let is_shared = self.name_if_shared(subject, &[]);
+        if subject.claim.is_some() {
             return !self.mode.prunes;
         }
-        if subject.is_built_in() || !subject.others.is_empty() || self.mode.forgets {
+        if subject.is_built_in() || is_shared || self.mode.forgets {
             return false;
         }
         if self.mode.removes_leftovers() && !subject.is_owner_policy() {

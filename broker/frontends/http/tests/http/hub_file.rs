@@ -513,3 +513,59 @@ async fn dropped_values_are_named_and_removed_on_request() {
     let all = export(&world).await;
     assert_eq!((&all["oidc"], &all["devices"]["old"]["tags"]), (&Value::Null, &json!({ "shared": 2 })));
 }
+
+#[tokio::test]
+async fn dropped_credentials_are_named_until_they_are_replaced_or_forgotten() {
+    let (world, _) = existing_hub().await;
+    let mut file = json!({
+        "policies": { "app": { "rights": ["registryRead"], "primaryKey": POLICY_KEY } },
+        "devices": { "keyed": {}, "signed": {} },
+    });
+    let mut full = file.clone();
+    full["policies"]["app"]["secondaryKey"] = DEVICE_KEY.into();
+    full["devices"] =
+        json!({ "keyed": { "primaryKey": DEVICE_KEY }, "signed": { "primaryThumbprint": "AB".repeat(20) } });
+    leftovers(&world, &full, "a", &[]).await;
+    let before = export(&world).await;
+    let page = world.owner("GET", "/hub/export", &[], "").await.json();
+    let body = json!({ "sections": page["sections"], "owner": "a" }).to_string();
+    let plan = world.owner("POST", "/hub/plan", &[], &body).await.json();
+    assert_eq!(plan["leftovers"], 0, "an export is no drift: {plan}");
+    assert!(plan["warnings"].to_string().contains("policies.app.primaryKey"), "{plan}");
+
+    let dropped =
+        ["policies.app.secondaryKey", "devices.keyed.primaryKey", "devices.signed.primaryThumbprint"];
+    assert_eq!(leftovers(&world, &file, "a", &["prune", "adopt"]).await, dropped);
+    assert_eq!(export(&world).await, before);
+    file["devices"]["keyed"]["primaryKey"] = POLICY_KEY.into();
+    assert_eq!(leftovers(&world, &file, "a", &[]).await, [dropped[0], dropped[2]]);
+    leftovers(&world, &file, "a", &["forget"]).await;
+    assert_eq!(leftovers(&world, &file, "a", &[]).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_dropped_entry_that_somebody_has_created_again_is_a_leftover() {
+    let (world, _) = existing_hub().await;
+    leftovers(&world, &json!({ "devices": { "r": {} } }), "a", &[]).await;
+    world.owner("DELETE", "/devices/r", &[], "").await;
+    world.add_device("r").await;
+    for _ in 0..2 {
+        assert_eq!(leftovers(&world, &json!({}), "a", &["prune"]).await, ["devices.r"]);
+    }
+    assert_eq!(leftovers(&world, &json!({}), "a", &["prune", "adopt"]).await, [""; 0]);
+    assert!(export(&world).await["devices"]["r"].is_null());
+}
+
+#[tokio::test]
+async fn a_dropped_entry_is_named_with_the_owner_that_still_lists_it() {
+    let (world, mut file) = existing_hub().await;
+    file["policies"]["app"] = json!({ "rights": ["registryRead"] });
+    for owner in ["a", "b"] {
+        leftovers(&world, &file, owner, &[]).await;
+    }
+    let body = json!({ "sections": {}, "owner": "a", "prune": true }).to_string();
+    let reply = world.owner("POST", "/hub/apply", &[], &body).await.json();
+    let expected = ["policies.app", "policies.vendor", "devices.old"]
+        .map(|place| format!("{place} stays, because the owner b lists it"));
+    assert_eq!((&reply["warnings"], &reply["leftovers"]), (&json!(expected), &json!(0)));
+}
