@@ -155,6 +155,7 @@ fn main() -> ExitCode {
         Ok(context) => context,
         Err(error) => return report(&error),
     };
+    let names_context = target::names_context(&conventions::Chosen::of(&root, &matches));
     // A node would keep the definitions for as long as it runs.
     drop(root);
     let is_node = matches!(arguments.command, Command::Serve(_) | Command::Dev(_));
@@ -189,7 +190,7 @@ fn main() -> ExitCode {
         match arguments.command {
             Command::Serve(args) => serve::run(*args).await,
             Command::Dev(args) => dev::run(*args).await,
-            Command::Ready(args) => ready::run(&arguments.context, &args).await,
+            Command::Ready(args) => ready::run(&arguments.context, names_context, &args).await,
             Command::CaCertificate => fleetline_cli::print_ca_certificate(&arguments.context),
             Command::HubFile(command) => {
                 command.run_for_exit_code(&arguments.context).await.map(|code| exit_code = code)

@@ -26,16 +26,20 @@ pub struct ReadyArgs {
     #[arg(long, value_name = "DURATION", value_parser = fleetline_values::parse_timeout)]
     wait: Option<Duration>,
     /// The node's operations port. Default: the address in the context directory, or else 127.0.0.1:4480.
+    /// Without this option, a context that you name must exist.
     #[arg(long, env = "FLEETLINE_OPS_LISTEN", value_name = "ADDR:PORT")]
     ops_listen: Option<SocketAddr>,
 }
 
-/// Succeeds if the node is ready.
-pub async fn run(context: &ContextArgs, args: &ReadyArgs) -> Result<(), CliError> {
+/// Succeeds if the node is ready. The default port never replaces a context that the user named and that doesn't exist.
+pub async fn run(context: &ContextArgs, is_named: bool, args: &ReadyArgs) -> Result<(), CliError> {
     let (start, wait) = (Instant::now(), args.wait.unwrap_or_default());
+    let needs_context = is_named && args.ops_listen.is_none_or(|address| address.port() == 0);
     loop {
         let waited = start.elapsed();
+        let is_missing = needs_context && crate::target::is_missing(context);
         let outcome = match address(context, args, waited) {
+            Some(_) if is_missing => Err(format!("the context {} does not exist", context.context.display())),
             Some(address) => check(address).await,
             None => Err(format!("the node of {} is not ready: it is starting", context.context.display())),
         };

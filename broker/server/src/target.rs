@@ -14,6 +14,9 @@ use fleetline_saved::variable;
 use crate::conventions::Chosen;
 
 const CONNECTION_STRING: &str = "FLEETLINE_HUB_CONNECTION_STRING";
+/// The value of `FLEETLINE_CONTEXT` in the container images.
+const IMAGE_CONTEXT: &str = "/var/lib/fleetline/client";
+const PUBLIC_KEYS: [&str; 2] = [KEY, EMULATOR_KEY];
 
 /// The commands that act on no hub, or on a node of this machine. They ignore connection strings and `fleetline context use`.
 const LOCAL: [&str; 21] = [
@@ -63,8 +66,7 @@ impl Named {
 /// The context that the chosen command uses.
 pub fn resolve(root: &Command, matches: &ArgMatches, given: ContextArgs) -> Result<ContextArgs, CliError> {
     let chosen = Chosen::of(root, matches);
-    let has_flag = chosen.matches.value_source("context") == Some(ValueSource::CommandLine);
-    let named = Named::of(has_flag, variable("FLEETLINE_CONTEXT").is_some());
+    let named = Named::of(is_given(&chosen, "context"), variable("FLEETLINE_CONTEXT").is_some());
     let is_local = LOCAL.iter().any(|path| chosen.is_below(path));
     if is_local && !chosen.is_below("ready") {
         return Ok(given);
@@ -84,61 +86,124 @@ pub fn resolve(root: &Command, matches: &ArgMatches, given: ContextArgs) -> Resu
         }
         context.context = directory.to_owned();
     }
-    if !is_local {
-        check_one_hub(&chosen, &context, named)?;
+    if is_local {
+        return Ok(context);
+    }
+    if !chosen.has("connection_string") || STREAM_READERS.iter().any(|path| chosen.is_below(path)) {
+        check_certificates(&chosen, &context, named)?;
+    } else if is_given(&chosen, "policy") {
+        check_policy(&chosen, &context, named)?;
+    } else {
+        check_connection_string(&chosen, &context, named)?;
     }
     Ok(context)
 }
 
-/// Refuses a command that would use one of two different hubs, although the other was named at least as explicitly.
-fn check_one_hub(chosen: &Chosen<'_>, context: &ContextArgs, context_named: Named) -> Result<(), CliError> {
+/// Whether the user named the context. The variable that the images set is only a default.
+pub fn names_context(chosen: &Chosen<'_>) -> bool {
+    is_given(chosen, "context") || variable("FLEETLINE_CONTEXT").is_some_and(|path| path != IMAGE_CONTEXT)
+}
+
+/// Whether the context directory is known not to exist. That of another user may only be unreadable.
+pub fn is_missing(context: &ContextArgs) -> bool {
+    matches!(context.context.try_exists(), Ok(false))
+}
+
+fn is_given(chosen: &Chosen<'_>, id: &str) -> bool {
+    chosen.matches.try_contains_id(id).unwrap_or(false)
+        && chosen.matches.value_source(id) == Some(ValueSource::CommandLine)
+}
+
+/// The connection string and the HTTPS address, from flags or else from variables.
+fn named_hub(chosen: &Chosen<'_>) -> Result<HubArgs, CliError> {
     let flag = |id: &str| {
         let value = chosen.matches.try_get_one::<String>(id).ok().flatten();
-        value.filter(|_| chosen.matches.value_source(id) == Some(ValueSource::CommandLine)).cloned()
+        value.filter(|_| is_given(chosen, id)).cloned()
     };
-    let (string_flag, https_flag) = (flag("connection_string"), flag("https"));
-    let uses_rest =
-        chosen.has("connection_string") && !STREAM_READERS.iter().any(|path| chosen.is_below(path));
-    let has_flag = string_flag.is_some() || https_flag.is_some();
-    // A flag overrides the variables. The REST API follows them anyway, so only --context can contradict them there.
-    let is_settled = if uses_rest {
-        context_named != Named::ByFlag || string_flag.is_some()
-    } else {
-        context_named == Named::ByFlag && !has_flag
+    let connection_string = match flag("connection_string") {
+        Some(text) => Some(text),
+        None => fleetline_saved::secret(CONNECTION_STRING, variable).map_err(CliError::Usage)?,
     };
-    if is_settled {
+    let https = flag("https").or_else(|| variable("FLEETLINE_HTTPS"));
+    Ok(HubArgs { connection_string, https, ..HubArgs::default() })
+}
+
+/// Checks a command that connects with the context's certificates.
+fn check_certificates(
+    chosen: &Chosen<'_>,
+    context: &ContextArgs,
+    context_named: Named,
+) -> Result<(), CliError> {
+    let hub_named = Named::of(is_given(chosen, "connection_string") || is_given(chosen, "https"), true);
+    if context_named > hub_named {
         return Ok(());
     }
-    let connection_string = match (flag("policy"), string_flag) {
-        (Some(_), _) => None,
-        (None, Some(text)) => Some(text),
-        (None, None) => fleetline_saved::secret(CONNECTION_STRING, variable).map_err(CliError::Usage)?,
-    };
-    let hub = HubArgs {
-        connection_string,
-        https: https_flag.or_else(|| variable("FLEETLINE_HTTPS")),
-        ..HubArgs::default()
-    };
-    if hub.connection_string.is_none() && (uses_rest || hub.https.is_none()) {
+    let hub = named_hub(chosen)?;
+    if hub.connection_string.is_none() && hub.https.is_none() {
         return Ok(());
     }
     // A context without hub.json can't be compared, so it counts if it was named as explicitly.
-    let is_trusted = hub.connection_string.is_none() || context_named >= Named::of(has_flag, true);
-    if hub.is_hub_of(context, &[KEY, EMULATOR_KEY])?.unwrap_or(is_trusted) {
+    let is_trusted = hub.connection_string.is_none() || context_named == hub_named;
+    if hub.is_hub_of(context, &PUBLIC_KEYS)?.unwrap_or(is_trusted) {
         return Ok(());
     }
     let (command, directory) = (&chosen.path, context.context.display());
-    Err(CliError::Usage(if uses_rest {
-        format!(
-            "--context {directory} and {CONNECTION_STRING} name different hubs\nhint: unset the variable, or give the \
-             connection string with --connection-string"
-        )
-    } else {
-        format!(
-            "`fleetline {command}` needs a context, and {directory} is not that of the hub which the connection string or \
-             HTTPS address names\nhint: name the hub's context with --context, without --connection-string and --https"
-        )
-    }))
+    Err(CliError::Usage(format!(
+        "`fleetline {command}` needs a context, and {directory} is not that of the hub which the connection string or \
+         HTTPS address names\nhint: name the hub's context with --context, without --connection-string and --https"
+    )))
+}
+
+/// Checks a REST command with `--policy`, which takes the hub from the context and ignores the connection string.
+fn check_policy(chosen: &Chosen<'_>, context: &ContextArgs, context_named: Named) -> Result<(), CliError> {
+    if context_named > Named::of(is_given(chosen, "connection_string"), true) {
+        return Ok(());
+    }
+    let hub = named_hub(chosen)?;
+    let differs = |hub: &HubArgs| matches!(hub.is_hub_of(context, &PUBLIC_KEYS), Ok(Some(false)));
+    // The command follows --https, so that address alone is no conflict.
+    if hub.connection_string.is_some() && differs(&hub) && differs(&HubArgs { https: None, ..hub }) {
+        return Err(CliError::Usage(format!(
+            "--policy uses the context {}, but it and the connection string name different hubs\nhint: leave out --policy, \
+             or name the hub's context with --context, without --connection-string",
+            context.context.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Checks a REST command without `--policy`, which prefers the connection string to the context.
+fn check_connection_string(
+    chosen: &Chosen<'_>,
+    context: &ContextArgs,
+    context_named: Named,
+) -> Result<(), CliError> {
+    let hub_named = Named::of(is_given(chosen, "connection_string"), true);
+    if context_named < hub_named || !names_context(chosen) {
+        return Ok(());
+    }
+    let hub = named_hub(chosen)?;
+    if hub.connection_string.is_none() {
+        return Ok(());
+    }
+    let directory = context.context.display();
+    let (problem, may_be_same) = match hub.is_hub_of(context, &PUBLIC_KEYS)? {
+        Some(false) => (
+            format!("the context {directory} and the connection string seem to name different hubs"),
+            // A hub has more names and keys than hub.json lists. TLS refuses a hub that the context's CA didn't certify.
+            !is_given(chosen, "authority") && context.context.join("hub-authority.pem").is_file(),
+        ),
+        None if is_missing(context) => (format!("the context {directory} does not exist"), true),
+        _ => return Ok(()),
+    };
+    if may_be_same && context_named == hub_named {
+        fleetline_cli::output::progress(format!("warning: {problem}; the connection string is used"));
+        return Ok(());
+    }
+    Err(CliError::Usage(format!(
+        "{problem}\nhint: give either a context (--context, FLEETLINE_CONTEXT) or a connection string \
+         (--connection-string, {CONNECTION_STRING})"
+    )))
 }
 
 #[cfg(test)]

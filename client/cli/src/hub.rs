@@ -42,7 +42,7 @@ pub struct HubArgs {
         value_name = "TEXT"
     )]
     pub connection_string: Option<String>,
-    /// Use this policy from `hub.json`. Overrides --connection-string.
+    /// Use this policy from `hub.json`. Overrides --connection-string, which must name the same hub.
     #[arg(long, global = true, value_name = "NAME")]
     pub policy: Option<String>,
     /// The CA certificate (PEM) that verifies the hub. Default: the CA in the context directory, or else the system's CAs.

@@ -15,7 +15,12 @@ fn write_context(directory: &Path) {
 
 /// The exit code, and both outputs.
 fn run(home: &Path, line: &str, connection_string: &str) -> (Option<i32>, String) {
+    run_in_context(home, line, connection_string, "")
+}
+
+fn run_in_context(home: &Path, line: &str, connection_string: &str, context: &str) -> (Option<i32>, String) {
     let mut command = command(&line.split(' ').collect::<Vec<_>>());
+    command.env("FLEETLINE_CONTEXT", context);
     command.current_dir(home).env("FLEETLINE_CONTEXTS_FILE", home.join("settings/contexts.json"));
     let ended = command.env("FLEETLINE_HUB_CONNECTION_STRING", connection_string).output().unwrap();
     (ended.status.code(), [text(&ended.stdout), text(&ended.stderr)].concat())
@@ -47,6 +52,45 @@ fn no_command_uses_another_hub_than_the_named_hub() {
     }
     let (code, output) = run(home.path(), "device list --context fleetline-data/client", OTHER_HUB);
     assert!(code == Some(2) && output.contains("name different hubs"), "{output}");
+}
+
+/// A command that is accepted fails at its CA certificate, with exit code 1.
+#[test]
+fn rest_commands_compare_the_context_with_the_connection_string() {
+    let home = tempfile::tempdir().unwrap();
+    write_context(&home.path().join("fleetline-data/client"));
+    write_context(&home.path().join("a"));
+    std::fs::write(home.path().join("a/hub-authority.pem"), "").unwrap();
+    for (flags, variable, context, expected, part) in [
+        ("--policy p --connection-string OTHER", "", "", 2, "different hubs"),
+        ("--policy p", OTHER_HUB, "", 2, "different hubs"),
+        ("--policy p", OWN_HUB, "", 1, "none.pem"),
+        ("--policy p --https :3", "", "", 1, "none.pem"),
+        ("--policy p --context a", OTHER_HUB, "", 1, "none.pem"),
+        ("--context typo", OTHER_HUB, "", 2, "typo does not exist"),
+        ("--context a --connection-string OTHER", "", "", 2, "different hubs"),
+        ("--connection-string OTHER", "", "a", 1, "none.pem"),
+        ("", OTHER_HUB, "a", 2, "different hubs"),
+        ("", OWN_HUB, "a", 1, "none.pem"),
+        ("", OTHER_HUB, "typo", 1, "warning: the context typo"),
+    ] {
+        let line = format!("device delete d --ca-file none.pem {flags}").replace("OTHER", OTHER_HUB);
+        let (code, output) = run_in_context(home.path(), line.trim_end(), variable, context);
+        assert!(code == Some(expected) && output.contains(part), "{line} in {context}: {code:?} {output}");
+    }
+    let (code, output) = run_in_context(home.path(), "device delete d", OTHER_HUB, "a");
+    assert!(code == Some(1) && output.contains("warning: the context a"), "{output}");
+}
+
+#[test]
+fn ready_asks_no_node_if_the_named_context_is_missing() {
+    let home = tempfile::tempdir().unwrap();
+    for (line, context) in [("--context typo ready", ""), ("ready", "typo")] {
+        // Port 0 replaces the default port, at which a real hub may listen.
+        let (code, output) =
+            run_in_context(home.path(), &format!("{line} --ops-listen 127.0.0.1:0"), "", context);
+        assert!(code == Some(1) && output.contains("typo does not exist"), "{line}: {output}");
+    }
 }
 
 #[test]
