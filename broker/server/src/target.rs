@@ -163,11 +163,17 @@ fn check_policy(chosen: &Chosen<'_>, context: &ContextArgs, context_named: Named
     let differs = |hub: &HubArgs| matches!(hub.is_hub_of(context, &PUBLIC_KEYS), Ok(Some(false)));
     // The command follows --https, so that address alone is no conflict.
     if hub.connection_string.is_some() && differs(&hub) && differs(&HubArgs { https: None, ..hub }) {
-        return Err(CliError::Usage(format!(
-            "--policy uses the context {}, but it and the connection string name different hubs\nhint: leave out --policy, \
-             or name the hub's context with --context, without --connection-string",
-            context.context.display()
-        )));
+        let directory = context.context.display();
+        let problem = format!(
+            "--policy uses the context {directory}, but the connection string seems to name a different hub"
+        );
+        if is_given(chosen, "connection_string") {
+            return Err(CliError::Usage(format!(
+                "{problem}\nhint: leave out --policy or --connection-string"
+            )));
+        }
+        // The flag overrides the variable, as --context does.
+        fleetline_cli::output::progress(format!("warning: {problem}"));
     }
     Ok(())
 }
@@ -187,16 +193,15 @@ fn check_connection_string(
         return Ok(());
     }
     let directory = context.context.display();
-    let (problem, may_be_same) = match hub.is_hub_of(context, &PUBLIC_KEYS)? {
-        Some(false) => (
-            format!("the context {directory} and the connection string seem to name different hubs"),
-            // A hub has more names and keys than hub.json lists. TLS refuses a hub that the context's CA didn't certify.
-            !is_given(chosen, "authority") && context.context.join("hub-authority.pem").is_file(),
-        ),
-        None if is_missing(context) => (format!("the context {directory} does not exist"), true),
+    let problem = match hub.is_hub_of(context, &PUBLIC_KEYS)? {
+        Some(false) => {
+            format!("the context {directory} and the connection string seem to name different hubs")
+        }
+        None if is_missing(context) => format!("the context {directory} does not exist"),
         _ => return Ok(()),
     };
-    if may_be_same && context_named == hub_named {
+    // Both may mean the same hub, because a hub has more addresses and keys than hub.json lists.
+    if context_named == hub_named {
         fleetline_cli::output::progress(format!("warning: {problem}; the connection string is used"));
         return Ok(());
     }

@@ -60,17 +60,16 @@ fn rest_commands_compare_the_context_with_the_connection_string() {
     let home = tempfile::tempdir().unwrap();
     write_context(&home.path().join("fleetline-data/client"));
     write_context(&home.path().join("a"));
-    std::fs::write(home.path().join("a/hub-authority.pem"), "").unwrap();
     for (flags, variable, context, expected, part) in [
-        ("--policy p --connection-string OTHER", "", "", 2, "different hubs"),
-        ("--policy p", OTHER_HUB, "", 2, "different hubs"),
+        ("--policy p --connection-string OTHER", "", "", 2, "different hub"),
+        ("--policy p", OTHER_HUB, "", 1, "warning: --policy uses the context"),
         ("--policy p", OWN_HUB, "", 1, "none.pem"),
         ("--policy p --https :3", "", "", 1, "none.pem"),
         ("--policy p --context a", OTHER_HUB, "", 1, "none.pem"),
         ("--context typo", OTHER_HUB, "", 2, "typo does not exist"),
-        ("--context a --connection-string OTHER", "", "", 2, "different hubs"),
+        ("--context a --connection-string OTHER", "", "", 1, "warning: the context a"),
         ("--connection-string OTHER", "", "a", 1, "none.pem"),
-        ("", OTHER_HUB, "a", 2, "different hubs"),
+        ("", OTHER_HUB, "a", 1, "warning: the context a"),
         ("", OWN_HUB, "a", 1, "none.pem"),
         ("", OTHER_HUB, "typo", 1, "warning: the context typo"),
     ] {
@@ -78,8 +77,6 @@ fn rest_commands_compare_the_context_with_the_connection_string() {
         let (code, output) = run_in_context(home.path(), line.trim_end(), variable, context);
         assert!(code == Some(expected) && output.contains(part), "{line} in {context}: {code:?} {output}");
     }
-    let (code, output) = run_in_context(home.path(), "device delete d", OTHER_HUB, "a");
-    assert!(code == Some(1) && output.contains("warning: the context a"), "{output}");
 }
 
 #[test]
