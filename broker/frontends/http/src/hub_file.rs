@@ -114,7 +114,7 @@ impl HubFileApi {
             return respond(&Report { needs_upgrade: true, ..Report::default() }, &[]);
         }
         let mut planned = planning::plan(&context, file).await?;
-        let warnings = std::mem::take(&mut planned.warnings);
+        let mut warnings = std::mem::take(&mut planned.warnings);
         let (adopted, leftovers) = (planned.tracking.adoptions.len(), planned.tracking.leftovers);
         if !writes
             || !planned.has_work()
@@ -130,11 +130,13 @@ impl HubFileApi {
             let work = async {
                 context.cluster.refresh_settings().await?;
                 context.confirm_caller().await?;
-                Ok::<Report, RestError>(execution::run(&context, planned).await)
+                Ok::<_, RestError>(execution::run(&context, planned).await)
             };
             lease::hold(&*context.devices, work).await?
         });
-        respond(&Outcome { report: task.await.map_err(internal)??, adopted, leftovers }, &warnings)
+        let (report, warning) = task.await.map_err(internal)??;
+        warnings.extend(warning);
+        respond(&Outcome { report, adopted, leftovers }, &warnings)
     }
 
     async fn export(self: Arc<Self>, request: RestRequest) -> RestResult {

@@ -66,7 +66,10 @@ fn revocations_stops_and_backups_work_on_a_full_disk() {
     });
     assert!(try_run(&cluster, "device create new").is_err());
 
-    fs::write(root.join("hub.yaml"), "devices: { lost: { status: disabled } }\n").unwrap();
+    // The new key changes the device's listing, for which there is no room.
+    let file =
+        "devices: { lost: { status: disabled, primaryKey: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY= } }\n";
+    fs::write(root.join("hub.yaml"), file).unwrap();
     for line in [
         "device update stolen --disable",
         "apply ROOT/hub.yaml",

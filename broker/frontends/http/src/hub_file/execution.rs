@@ -3,7 +3,9 @@
 //! Another node may have applied a file since the plan was made. So each resource is read again, and checked again if it has changed.
 
 use fleetline_access::audit::Kind;
+use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::http::rest::RestError;
+use fleetline_hub::stream::HubError;
 use fleetline_runtime::ownership::{self, Claim, listings};
 use fleetline_runtime::resources::{Entry, ResourceError, ResourceResult, Resources};
 use fleetline_settings::Setting;
@@ -21,13 +23,17 @@ const SETTING_ATTEMPTS: u32 = 8;
 /// The claims that are written at a time.
 const CLAIMS_AT_ONCE: usize = 32;
 
-pub(super) async fn run(context: &Context, mut planned: Planned) -> Report {
+/// Returns the report, and a warning if the disk had no room for the listings.
+pub(super) async fn run(context: &Context, mut planned: Planned) -> (Report, Option<String>) {
     for steps in planned.steps.values_mut() {
         steps.writes.sort_by_key(|write| write.rank);
     }
     let mut report = std::mem::take(&mut planned.report);
-    report.failure = Execution { context, planned: &planned }.all(&mut report).await.err();
-    report
+    let outcome = Execution { context, planned: &planned }.all(&mut report).await;
+    match outcome {
+        Ok(warning) => (report, warning),
+        Err(failure) => (Report { failure: Some(failure), ..report }, None),
+    }
 }
 
 fn failure(section: &Setting, name: &str, error: ResourceError) -> Failure {
@@ -61,7 +67,7 @@ struct Execution<'a> {
 }
 
 impl Execution<'_> {
-    async fn all(&self, report: &mut Report) -> Result<(), Failure> {
+    async fn all(&self, report: &mut Report) -> Result<Option<String>, Failure> {
         for batch in self.planned.sharing.chunks(CLAIMS_AT_ONCE) {
             self.confirm_caller(batch[0].section).await?;
             let results = join_all(batch.iter().map(|sharing| self.share(sharing))).await;
@@ -112,6 +118,12 @@ impl Execution<'_> {
             }
         }
         // These come last, so that a leftover whose removal has failed is still known.
+        self.write_listings().await
+    }
+
+    /// A full disk only causes a warning, because a file that has revoked access must not seem to have failed.
+    async fn write_listings(&self) -> Result<Option<String>, Failure> {
+        let devices = &*self.context.devices;
         for batch in self.planned.tracking.listings.chunks(CLAIMS_AT_ONCE) {
             self.confirm_caller(batch[0].section).await?;
             let writes = batch.iter().map(|change| {
@@ -120,10 +132,15 @@ impl Execution<'_> {
             });
             let results = join_all(writes).await;
             for (change, result) in batch.iter().zip(results) {
+                if let Err(AskError::Hub(HubError::DiskFull(_))) = result {
+                    let warning = "a disk is full, so later warnings about leftovers can be incomplete: apply this file \
+                                   again when there is space";
+                    return Ok(Some(warning.to_owned()));
+                }
                 result.map_err(|error| failure(change.section, &change.key, error.into()))?;
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     async fn confirm_caller(&self, section: &Setting) -> Result<(), Failure> {
