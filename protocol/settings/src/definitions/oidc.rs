@@ -13,7 +13,7 @@ pub const OIDC: Setting = Setting::new(
 .documented_as("oidc")
 .with_remarks(
     "Register the console with the redirect URI https://HUB/console/. Every change to this setting signs out all \
-     users. `{}` turns OIDC off.",
+     users. Outside a hub file, `{}` turns OIDC off.",
 )
 .with_example(
     r#"{
