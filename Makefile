@@ -13,7 +13,7 @@ FROM ?= 0.3.0
 DEBUG = "$${CARGO_TARGET_DIR:-target}/debug"
 
 .PHONY: help run test test-all test-release setup binary test-tools fmt lint loom sim mutation-tests chaos fuzz interop \
-  bench deny package upgrade zoo provers
+  optimized bench deny package upgrade zoo provers
 
 help: ## Shows this list.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /  make \1\t/' | expand -t 24
@@ -30,6 +30,12 @@ binary: setup
 
 test-tools: binary
 	@.ci/cargo build -p fleetline-jepsen -p fleetline-fuzz --bins
+
+# The node and the load generator, in target/release.
+optimized:
+	@.ci/setup.sh
+	@rocksdb=$$(.ci/rocksdb.sh --static); \
+	  ROCKSDB_LIB_DIR=$$rocksdb ROCKSDB_STATIC=1 cargo build --quiet --release -p fleetline -p fleetline-load >&2
 
 run: setup ## Runs the demo: real flights as devices, two functions, and a live page. Ctrl-C stops it. WASM=1 adds WebAssembly.
 	@.ci/setup.sh node:nodejs npm:npm
@@ -75,10 +81,7 @@ interop: binary ## Runs all cases of the public SDKs and clients (Python, Node, 
 	@jepsen/interop/setup.sh
 	@.ci/supervise.py jepsen/interop/run.py --no-setup
 
-bench: ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|health|kafka|workflows|scale|catch-up SECONDS=5 PEERS=1; JSON lines on standard output.
-	@.ci/setup.sh
-	@rocksdb=$$(.ci/rocksdb.sh --static); \
-	  ROCKSDB_LIB_DIR=$$rocksdb ROCKSDB_STATIC=1 cargo build --quiet --release -p fleetline -p fleetline-load >&2
+bench: optimized ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|health|kafka|workflows|scale|catch-up SECONDS=5 PEERS=1; JSON lines on standard output.
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 
 package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=0 skips profile-guided optimization.
