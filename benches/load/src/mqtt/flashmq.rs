@@ -29,7 +29,8 @@ pub fn start(wanted: Wanted) -> Outcome<Brokers> {
         "storage_dir {}\nallow_anonymous true\nlog_level error\nthread_count 2\n\
          max_qos_msg_pending_per_client 65000\nmax_qos_bytes_pending_per_client 100000000\n\
          client_max_write_buffer_size 16777216\n\
-         listen {{\n  protocol mqtt\n  port {}\n  inet_protocol ip4\n  inet4_bind_address 127.0.0.1\n{}}}\n",
+         listen {{\n  protocol mqtt\n  port {}\n  tcp_nodelay true\n  \
+         inet_protocol ip4\n  inet4_bind_address 127.0.0.1\n{}}}\n",
         servers.root().display(),
         addresses[0].port(),
         tls.unwrap_or_default(),
