@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use crate::http_get;
 
@@ -235,10 +235,13 @@ impl NodeProcess {
         Ok(self.log())
     }
 
-    fn signal(&self, signal: Signal) -> io::Result<()> {
+    fn running_pid(&self) -> io::Result<Pid> {
         let pid = self.pid().and_then(|pid| Pid::from_raw(pid as i32));
-        let pid = pid.ok_or_else(|| io::Error::other(format!("node {} doesn't run", self.number)))?;
-        kill_process(pid, signal).map_err(io::Error::from)
+        pid.ok_or_else(|| io::Error::other(format!("node {} doesn't run", self.number)))
+    }
+
+    fn signal(&self, signal: Signal) -> io::Result<()> {
+        kill_process(self.running_pid()?, signal).map_err(io::Error::from)
     }
 
     /// Kills it at once, as the kernel would (SIGKILL), and waits until it is gone.
@@ -273,6 +276,18 @@ impl NodeProcess {
     /// When it doesn't run.
     pub fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP)
+    }
+
+    /// Freezes the process, and waits until all its threads have stopped. After [`NodeProcess::pause`] alone, the node
+    /// still answers until the kernel schedules the thread that receives the signal.
+    ///
+    /// # Errors
+    /// When it doesn't run.
+    pub fn pause_and_wait(&self) -> io::Result<()> {
+        self.pause()?;
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(self.running_pid()?), options)?;
+        Ok(())
     }
 
     /// Lets it go on (SIGCONT).

@@ -171,7 +171,7 @@ fn a_frozen_leader() {
     let status = cluster.fleetline(&["cluster", "status", "--json"]).unwrap();
     let frozen = leader(&serde_json::from_str(&status).unwrap()).unwrap();
     let place = cluster.place_of(frozen).unwrap();
-    cluster.node(place).pause().unwrap();
+    cluster.node(place).pause_and_wait().unwrap();
     for _ in 0..5 {
         produce(&cluster, 50);
     }

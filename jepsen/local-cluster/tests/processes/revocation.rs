@@ -31,16 +31,17 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
     };
     status(&cluster, &laptop).unwrap();
 
-    cluster.node(2).pause().unwrap();
+    cluster.node(2).pause_and_wait().unwrap();
     cluster
         .wait_status(|status| status["control_leader"].as_u64().is_some_and(|leader| leader != 3))
         .unwrap();
     run(&cluster, 0, &owner, &["hub", "settings", "set", "policies", "--remove", "service"]).unwrap();
-    (0..2).for_each(|place| cluster.node(place).pause().unwrap());
+    (0..2).for_each(|place| cluster.node(place).pause_and_wait().unwrap());
     cluster.node(2).resume().unwrap();
     // The node may or may not find the revocation among the packets that were sent during the pause. A valid key shows that it
     // needs the lease in both cases.
-    run(&cluster, 2, &revoked, &list).unwrap_err();
+    let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
+    assert!(!refusal.contains("was sent to node"), "the revoked key was accepted: {refusal}");
     let refusal = run(&cluster, 2, &owner, &list).unwrap_err();
     assert!(refusal.contains("must confirm this node's credentials"), "{refusal}");
 
