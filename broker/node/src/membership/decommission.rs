@@ -27,6 +27,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_WAIT: Duration = Duration::from_secs(10);
 /// The interval between retries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the replicas are asked again because partitions have moved during the check.
+const RECHECKS_MAX: usize = 3;
 
 fn not_fresh(reason: String) -> HubError {
     HubError::Unavailable(format!("the control group ({reason})"))
@@ -93,7 +95,7 @@ impl Decommissioner {
             fresh.map_err(not_fresh)?;
             return Err(HubError::NotFound(format!("node {}", node.0)));
         }
-        let mut seen = self.see(&state, departure).await;
+        let (state, mut seen) = self.see(state, departure).await;
         seen.alive.retain(|node| Some(*node) != silent);
         removal_check::check(&state, &seen, departure).map_err(HubError::Invalid)?;
         fresh.map_err(not_fresh)?;
@@ -127,15 +129,30 @@ impl Decommissioner {
         Ok(replicas)
     }
 
-    async fn see(&self, state: &ControlState, departure: Departure) -> Seen {
+    /// Returns the observations, and the control state that they belong to.
+    async fn see(&self, mut state: Arc<ControlState>, departure: Departure) -> (Arc<ControlState>, Seen) {
         let control = self.driver.group(GroupId::CONTROL).map(|group| group.status().voters);
         let leaves = match departure {
             Departure::Drain(_) | Departure::Remove { force: false, .. } => None,
             Departure::Remove { node, force: true } | Departure::Replace { old: node, .. } => Some(node),
         };
-        let (alive, moving) = tokio::join!(self.answering(state), self.moving(state, leaves));
-        let seen = Seen { alive, control: control.unwrap_or_default(), moving, ..Seen::default() };
-        Seen { silent: self.silent(state, &seen, leaves).await, ..seen }
+        let (alive, moving) = tokio::join!(self.answering(&state), self.moving(&state, leaves));
+        let mut seen = Seen { alive, control: control.unwrap_or_default(), moving, ..Seen::default() };
+        seen.silent = self.silent(&state, &seen, leaves).await;
+        // Probing a lost node takes seconds. A replica that has moved away meanwhile is deleted, and looks unable to vote.
+        for _ in 0..RECHECKS_MAX {
+            if seen.silent.is_empty() || self.control.refresh().await.is_err() {
+                break;
+            }
+            let newer = self.control.view();
+            if newer.placements == state.placements {
+                break;
+            }
+            state = newer;
+            seen.moving = self.moving(&state, leaves).await;
+            seen.silent = self.silent(&state, &seen, leaves).await;
+        }
+        (state, seen)
     }
 
     /// The non-voting replicas on reachable nodes, in all groups whose majority matters when `leaves` departs.

@@ -13,7 +13,7 @@ use fleetline_env::real::RealClock;
 use fleetline_raft_driver::PeerService;
 use fleetline_raft_group::Group;
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
-use fleetline_types::{GroupId, NodeId};
+use fleetline_types::{GroupId, NodeId, PartitionId};
 
 use crate::control_group::Control;
 use crate::membership::decommission::Decommissioner;
@@ -68,6 +68,54 @@ async fn node(network: &MemNetwork, id: u64) -> Node {
     Node { control, group, membership, decommissioner, join_tokens, _directory: directory }
 }
 
+fn add(disk: &str) -> ControlCommand {
+    ControlCommand::AddNode {
+        disk_id: disk.to_owned(),
+        client_address: format!("{disk}:1"),
+        peer_address: format!("{disk}:2"),
+        zone: String::new(),
+        feature_level: 1,
+    }
+}
+
+fn bootstrap() -> ControlCommand {
+    ControlCommand::Bootstrap {
+        cluster: "c".to_owned(),
+        partitions: 2,
+        replicas: 1,
+        authority_pem: String::new(),
+        authority_key_pem: String::new(),
+    }
+}
+
+/// Node 2 has no replica. That prevents the removal of node 3 only while the partition is placed on both nodes.
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_moves_away_during_the_check_does_not_prevent_a_removal() {
+    let network = MemNetwork::new(MemOptions::default());
+    let one = node(&network, 1).await;
+    let _two = node(&network, 2).await;
+    one.group.initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
+    for command in [bootstrap(), add("a"), add("b"), add("dead")] {
+        one.control.propose(&command).await.unwrap();
+    }
+    let place = async |nodes: &[u64], epoch: u64| {
+        let (partition, replicas) = (PartitionId(0), nodes.iter().copied().map(NodeId).collect());
+        let placed = ControlCommand::SetPlacement { partition, replicas, expected_epoch: epoch - 1 };
+        one.control.propose(&placed).await.unwrap();
+        one.control.propose(&ControlCommand::PlacementReached { partition, epoch }).await.unwrap();
+    };
+    place(&[1, 2, 3], 1).await;
+    let remove = Departure::Remove { node: NodeId(3), force: true };
+    let refusal = one.decommissioner.depart(remove).await.unwrap_err().to_string();
+    assert!(refusal.contains("2 can't vote"), "{refusal}");
+
+    let (removed, ()) = tokio::join!(one.decommissioner.depart(remove), async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        place(&[1], 2).await;
+    });
+    removed.unwrap();
+}
+
 /// No command treats a reachable node as lost. A node that is removed normally learns it from the others, and keeps running
 /// until every group has removed it.
 #[tokio::test]
@@ -77,21 +125,7 @@ async fn a_node_leaves_and_learns_it() {
     let two = node(&network, 2).await;
     one.group.initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
     assert_eq!(two.membership.is_member().await, None, "there is no cluster yet");
-    let add = |disk: &str| ControlCommand::AddNode {
-        disk_id: disk.to_owned(),
-        client_address: format!("{disk}:1"),
-        peer_address: format!("{disk}:2"),
-        zone: String::new(),
-        feature_level: 1,
-    };
-    let bootstrap = ControlCommand::Bootstrap {
-        cluster: "c".to_owned(),
-        partitions: 2,
-        replicas: 1,
-        authority_pem: String::new(),
-        authority_key_pem: String::new(),
-    };
-    for command in [bootstrap, add("a"), add("b")] {
+    for command in [bootstrap(), add("a"), add("b")] {
         one.control.propose(&command).await.unwrap();
     }
     one.group.add_learner(NodeId(2)).await.unwrap();
@@ -143,13 +177,6 @@ async fn the_last_use_of_a_token() {
         replicas: 1,
         authority_pem: authority.certificate_pem().to_owned(),
         authority_key_pem: authority.key_pem(),
-    };
-    let add = |disk: &str| ControlCommand::AddNode {
-        disk_id: disk.to_owned(),
-        client_address: format!("{disk}:1"),
-        peer_address: format!("{disk}:2"),
-        zone: String::new(),
-        feature_level: 1,
     };
     for command in [bootstrap, add("a"), add("b")] {
         one.control.propose(&command).await.unwrap();
