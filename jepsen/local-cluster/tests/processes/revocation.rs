@@ -41,7 +41,7 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
     // The node may or may not find the revocation among the packets that were sent during the pause. A valid key shows that it
     // needs the lease in both cases.
     let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
-    assert!(!refusal.contains("was sent to node"), "the revoked key was accepted: {refusal}");
+    assert!(refusal.contains("IotHubUnauthorized") || refusal.contains("must confirm"), "{refusal}");
     let refusal = run(&cluster, 2, &owner, &list).unwrap_err();
     assert!(refusal.contains("must confirm this node's credentials"), "{refusal}");
 
@@ -62,5 +62,5 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
     wait_for_issue(false);
     run(&cluster, 2, &owner, &["hub", "settings", "show", "limits"]).unwrap();
     let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
-    assert!(!refusal.contains("must confirm this node's credentials"), "{refusal}");
+    assert!(refusal.contains("IotHubUnauthorized"), "{refusal}");
 }

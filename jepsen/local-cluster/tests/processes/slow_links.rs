@@ -100,7 +100,7 @@ fn a_leader_without_a_majority_is_reported() {
         // Leadership may move while the followers are being frozen.
         let Some(leader) = (0..3).find(leads) else { continue };
         let followers = [(leader + 1) % 3, (leader + 2) % 3];
-        followers.into_iter().for_each(|place| cluster.node(place).pause().unwrap());
+        followers.into_iter().for_each(|place| cluster.node(place).pause_and_wait().unwrap());
         if leads(&leader) {
             break leader;
         }
