@@ -25,7 +25,7 @@ use crate::{CliError, ContextArgs, wait_for_node};
 /// The default policy, which permits every command.
 const POLICY: &str = "iothubowner";
 /// Port of a hub whose name has none.
-const HTTPS_PORT: u16 = 443;
+pub(crate) const HTTPS_PORT: u16 = 443;
 
 /// How to reach the hub's HTTPS interface. No option is needed on a node's machine.
 #[derive(Args, Clone, Default)]
@@ -42,7 +42,7 @@ pub struct HubArgs {
         value_name = "TEXT"
     )]
     pub connection_string: Option<String>,
-    /// Use this policy from `hub.json`. Overrides --connection-string, which must name the same hub.
+    /// Use the context's hub with this policy from `hub.json`, instead of a connection string.
     #[arg(long, global = true, value_name = "NAME")]
     pub policy: Option<String>,
     /// The CA certificate (PEM) that verifies the hub. Default: the CA in the context directory, or else the system's CAs.

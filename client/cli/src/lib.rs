@@ -64,6 +64,7 @@ mod query;
 mod rest;
 mod routing;
 mod same_hub;
+mod served_certificate;
 mod signalr;
 mod signals;
 mod stream;

@@ -1,15 +1,16 @@
-//! Decides whether a connection string and a context directory name the same hub, without connecting to either.
+//! Decides whether a connection string and a context directory name the same hub.
 
 use fleetline_iothub::connection_string::ConnectionString;
 use serde_json::Value;
 
-use crate::hub::{HubArgs, parse, split_port};
-use crate::{CliError, ContextArgs, wait_for_node};
+use crate::hub::{HTTPS_PORT, HubArgs, parse, split_port};
+use crate::{CliError, ContextArgs, served_certificate, wait_for_node};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Match {
     No,
     /// The address is another name of the hub, or that of a copy, which a restore or an export has given the same keys.
+    /// Without a connection string, the key is the context's own, so the address can belong to any hub.
     ByKeyOnly,
     Yes,
 }
@@ -18,22 +19,39 @@ impl HubArgs {
     /// Whether these arguments name the hub of the context. `None` if the context has no `hub.json` to compare with.
     ///
     /// The addresses must agree. A secret key that both have is accepted instead, with a warning. All development hubs have the
-    /// `public_keys`.
+    /// `public_keys`. An address with the certificate of another cluster is never accepted.
     ///
     /// # Errors
     /// The connection string or the address is malformed.
     pub fn is_hub_of(&self, context: &ContextArgs, public_keys: &[&str]) -> Result<Option<bool>, CliError> {
         wait_for_node::wait_for_node(&context.context);
         let text = fleetline_saved::read(context.context.join("hub.json")).unwrap_or_default();
-        let Ok(hub) = serde_json::from_str::<Value>(&text) else { return Ok(None) };
-        let found = self.matches(&hub, public_keys)?;
-        if found == Match::ByKeyOnly {
+        let hub = serde_json::from_str::<Value>(&text).unwrap_or_default();
+        let found = if hub.is_null() { None } else { Some(self.matches(&hub, public_keys)?) };
+        let is_other = |(host, port): (String, u16)| {
+            served_certificate::is_of_other_cluster(&context.context, &host, port)
+        };
+        if found == Some(Match::No) || self.address_to_check(&hub, found).is_some_and(is_other) {
+            return Ok(Some(false));
+        }
+        if found == Some(Match::ByKeyOnly) {
             progress!(
-                "warning: the context {} counts as the named hub because it has the same key, although its address differs",
+                "warning: the context {} is assumed to belong to the named hub, although its address differs",
                 context.context.display()
             );
         }
-        Ok(Some(found != Match::No))
+        Ok(found.map(|_| true))
+    }
+
+    /// The named address, unless it is exactly that of the context. A loopback address alone proves nothing for a copied context.
+    fn address_to_check(&self, hub: &Value, found: Option<Match>) -> Option<(String, u16)> {
+        let own = hub["hostName"].as_str().unwrap_or_default();
+        let given = self.connection_string.as_deref().and_then(|text| parse(text.trim()).ok());
+        let (name, named_port) = split_port(given.as_ref().map_or(own, |given| &given.host_name)).ok()?;
+        let (host, port) = split_port(self.https.as_deref().unwrap_or_default()).ok()?;
+        let host = if host.is_empty() { name } else { host };
+        let is_own = found == Some(Match::Yes) && host.eq_ignore_ascii_case(&split_port(own).ok()?.0);
+        (!is_own && !host.is_empty()).then(|| (host, port.or(named_port).unwrap_or(HTTPS_PORT)))
     }
 
     fn matches(&self, hub: &Value, public_keys: &[&str]) -> Result<Match, CliError> {
@@ -62,7 +80,7 @@ impl HubArgs {
         let is_own_port =
             |port: u16| ["ports", "publicPorts"].iter().any(|ports| hub[*ports]["https"] == port);
         // A development hub's own connection string has no port.
-        let has_port = port.or(named_port).map_or(has_key || is_own_port(443), is_own_port);
+        let has_port = port.or(named_port).map_or(has_key || is_own_port(HTTPS_PORT), is_own_port);
         Ok(has_port && is_own_host(&name.to_ascii_lowercase()) && is_own_host(&host.to_ascii_lowercase()))
     }
 }

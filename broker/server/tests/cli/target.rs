@@ -1,7 +1,8 @@
-//! Which hub a command acts on. The contexts have no certificates, so no command connects, and each error shows its choice.
+//! Which hub a command acts on. Most contexts have no certificates, so their commands don't connect, and each error shows the choice.
 
 use std::path::Path;
 
+use super::containers::{self, Node};
 use super::{command, text};
 
 const OTHER_HUB: &str = "HostName=localhost:2;SharedAccessKeyName=p;SharedAccessKey=b3RoZXI=";
@@ -113,4 +114,42 @@ fn contexts_have_names_and_a_default() {
     expect("audit --context prod", 2, "both a named context and a directory");
     expect("context delete prod", 0, "the hub on this machine");
     expect("audit", 1, "fleetline-data/client");
+}
+
+#[test]
+fn the_address_of_another_cluster_is_recognized_by_its_certificate() {
+    let homes = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let [own, other] =
+        homes.each_ref().map(|home| Node::start(&mut containers::command(home.path(), "serve")));
+    let expect = |variable: &str, value: &str, code: i32, part: &str| {
+        let mut produce = containers::command(homes[0].path(), "stream produce --count 1");
+        let ended = produce.env(variable, value).output().unwrap();
+        let errors = text(&ended.stderr);
+        assert!(ended.status.code() == Some(code) && errors.contains(part), "{value}: {ended:?}");
+        errors.to_owned()
+    };
+    let (own_address, other_address) = (own.address("https"), other.address("https"));
+    expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
+    assert!(!expect("FLEETLINE_HTTPS", &own_address, 0, "").contains("warning"));
+    // Like a tunnel, this listener has the hub's certificate on another port.
+    assert!(!expect("FLEETLINE_HTTPS", &own.address("mqtt"), 0, "warning").contains("key"));
+    // Operators need the context most when the address is down.
+    expect("FLEETLINE_HTTPS", "127.0.0.1:0", 0, "warning");
+
+    // A copy from `export --secrets` has the same keys.
+    let string = own.run("connection-string", 0);
+    let copy = format!("HostName={other_address};{}", string.trim().split_once(';').unwrap().1);
+    expect("FLEETLINE_HUB_CONNECTION_STRING", &copy, 2, "needs a context");
+
+    // The hub of a copied context can have the same port as a hub on this machine.
+    let path = homes[0].path().join("data/client/hub.json");
+    let mut hub: serde_json::Value = std::fs::read_to_string(&path).unwrap().parse().unwrap();
+    hub["ports"]["https"] = other_address.split_once(':').unwrap().1.parse().unwrap();
+    std::fs::write(&path, hub.to_string()).unwrap();
+    expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
+
+    // A context from `cluster context` has no hub.json.
+    std::fs::remove_file(path).unwrap();
+    expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
+    expect("FLEETLINE_HTTPS", &own_address, 0, "");
 }
