@@ -41,7 +41,10 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
     // The node may or may not find the revocation among the packets that were sent during the pause. A valid key shows that it
     // needs the lease in both cases.
     let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
-    assert!(refusal.contains("IotHubUnauthorized") || refusal.contains("must confirm"), "{refusal}");
+    assert!(
+        is_unknown_key(&refusal) || refusal.contains("must confirm this node's credentials"),
+        "{refusal}"
+    );
     let refusal = run(&cluster, 2, &owner, &list).unwrap_err();
     assert!(refusal.contains("must confirm this node's credentials"), "{refusal}");
 
@@ -62,5 +65,10 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
     wait_for_issue(false);
     run(&cluster, 2, &owner, &["hub", "settings", "show", "limits"]).unwrap();
     let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
-    assert!(refusal.contains("IotHubUnauthorized"), "{refusal}");
+    assert!(is_unknown_key(&refusal), "{refusal}");
+}
+
+/// `IotHubUnauthorizedAccess` would mean a valid key without the permission.
+fn is_unknown_key(refusal: &str) -> bool {
+    refusal.contains("IotHubUnauthorized") && !refusal.contains("IotHubUnauthorizedAccess")
 }
