@@ -113,7 +113,7 @@ const TEXT_COMMANDS: &[&str] = &[
 /// The commands that print a JSON document by default.
 const JSON_COMMANDS: &[&str] =
     &["device invoke", "device twin", "enroll show", "hub settings show", "mqtt client show", "route show"];
-/// Its `--json` chooses between two formats of a file.
+/// It writes a file, which has no table form.
 const FILE_COMMAND: &str = "export";
 
 const OUTPUT: &str = "output_format";
@@ -245,7 +245,7 @@ fn with_output(command: Command, path: &str) -> Command {
         command.get_arguments().find(|argument| argument.get_id() == JSON).map(Arg::is_global_set);
     let prints_json = JSON_COMMANDS.contains(&path);
     let is_listed = prints_json || TEXT_COMMANDS.contains(&path);
-    if (is_inherited.is_none() && !is_listed) || has_flag(&command, "output") || path == FILE_COMMAND {
+    if (is_inherited.is_none() && !is_listed) || has_flag(&command, "output") {
         return command;
     }
     let help = if prints_json {
@@ -253,7 +253,8 @@ fn with_output(command: Command, path: &str) -> Command {
     } else {
         "The format of the data. `--output json` is the same as --json"
     };
-    let output = Arg::new(OUTPUT).long("output").value_name("FORMAT").value_parser(["table", "json"]);
+    let formats = if path == FILE_COMMAND { vec![JSON] } else { vec!["table", JSON] };
+    let output = Arg::new(OUTPUT).long("output").value_name("FORMAT").value_parser(formats);
     let command = command.arg(output.help(help).help_heading(None).global(is_inherited == Some(true)));
     if is_inherited.is_some() {
         return command;

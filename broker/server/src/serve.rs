@@ -70,7 +70,8 @@ pub struct ServeArgs {
     /// Address for Kafka clients without TLS: off or address:port.
     #[arg(long, value_name = "ADDR:PORT")]
     pub kafka_plain_listen: Option<FrontListen>,
-    /// Directory with the Python, Node and Java workers, from `fleetline functions workers install`.
+    /// Directory with the Python, Node and Java workers, from `fleetline functions workers install`. C# apps and custom
+    /// handlers also need this option.
     #[arg(long, value_name = "DIR")]
     pub workers: Option<PathBuf>,
     /// Cache directory for compiled WebAssembly components. Default: in the data directory.

@@ -10,6 +10,7 @@ mod export;
 mod parts;
 mod skipped;
 mod sources;
+mod unlisted;
 
 use std::path::PathBuf;
 
@@ -20,6 +21,7 @@ use serde_json::json;
 
 pub use self::apply::{ApplyError, ApplyOptions, LoadedFile};
 use self::export::ExportHubArgs;
+use self::unlisted::KnownEntries;
 use crate::hub::HubArgs;
 use crate::rest::Rest;
 use crate::{CliError, ContextArgs};
@@ -69,6 +71,7 @@ pub struct ApplyArgs {
     prune: bool,
     /// Take over the existing entries that the file lists, so that --prune deletes them once the file drops them. With --prune,
     /// also remove the entries and values that the file has already dropped, such as tags, passwords and fields of settings.
+    /// The hub's other entries stay, and a warning names them.
     #[arg(long)]
     adopt: bool,
     /// Keep the dropped entries and values that only --prune --adopt would remove, and stop naming them.
@@ -81,7 +84,7 @@ pub struct ApplyArgs {
     #[arg(long, value_name = "NAME", default_value = apply::DEFAULT_OWNER)]
     owner: String,
     /// Only check the file, as far as that is possible without a hub.
-    #[arg(long, conflicts_with_all = ["dry_run", "prune", "adopt", "forget", "exit_code", "json"])]
+    #[arg(long, conflicts_with_all = ["dry_run", "prune", "adopt", "forget", "exit_code"])]
     check: bool,
     /// Print the changes as JSON.
     #[arg(long)]
@@ -119,7 +122,11 @@ impl ApplyArgs {
         let mut file = LoadedFile::read_all(self.files.clone()).await?;
         if self.check {
             file.check()?;
-            say!("no errors found; use --dry-run to also check the file against a hub");
+            if self.json {
+                self.print(&Report::default());
+            } else {
+                say!("no errors found; use --dry-run to also check the file against a hub");
+            }
             return Ok(0);
         }
         let hub = self.hub.find(context).map_err(|error| file.check().err().unwrap_or(error))?;
@@ -133,9 +140,13 @@ impl ApplyArgs {
             ..ApplyOptions::new(std::env::temp_dir())
         };
         let mut differs = false;
+        let mut known = self.adopt.then(|| KnownEntries::of_file(&file.sections));
         file.apply(&mut rest, &options, |report, warnings| {
             differs = !report.kept.is_empty() || (self.dry_run && !report.changes.is_empty());
             self.print(report);
+            if let Some(known) = &mut known {
+                known.add(report);
+            }
             warnings.iter().for_each(|warning| progress!("warning: {warning}"));
         })
         .await?;
@@ -144,6 +155,15 @@ impl ApplyArgs {
         }
         if let Some(context) = rest.hub().context.as_ref().filter(|_| !self.dry_run) {
             file.wait_for_keys(context).await;
+        }
+        if let Some(known) = known {
+            // The file may have replaced the key of `rest`.
+            let listing = async { known.warn_of_others(&mut Rest::new(self.hub.find(context)?)).await };
+            if let Err(error) = listing.await {
+                progress!(
+                    "warning: entries that the file doesn't list stay, and they can't all be named: {error}"
+                );
+            }
         }
         Ok(if self.exit_code && (differs || file.counts.leftovers > 0) { DRIFT } else { 0 })
     }

@@ -4,15 +4,8 @@ use super::*;
 use crate::program;
 
 /// The commands without `--output` whose data is a file with a format of its own, such as PEM.
-const FILE_COMMANDS: &[&str] = &[
-    "ca-certificate",
-    "cluster key",
-    "cluster prepare",
-    "completions",
-    "device export",
-    "export",
-    "update keygen",
-];
+const FILE_COMMANDS: &[&str] =
+    &["ca-certificate", "cluster key", "cluster prepare", "completions", "device export", "update keygen"];
 /// The commands without `--output` that print only progress, instructions, or a confirmation of their work. A command that
 /// prints a value which scripts need, such as an ID or a key, doesn't belong here.
 const MESSAGE_COMMANDS: &[&str] = &[
@@ -129,7 +122,7 @@ fn every_command_follows_the_conventions() {
             || ["Lists ", "Shows "].iter().any(|verb| about.starts_with(verb))
             || (about.to_lowercase().contains("prints ") && !prints_file)
             || has_flag(&command, JSON);
-        if !command.has_subcommands() && path != FILE_COMMAND {
+        if !command.has_subcommands() {
             require(has_output || !prints_data, "it prints data, so it needs --json and --output");
         }
         if !command.is_subcommand_required_set() {
@@ -208,6 +201,8 @@ fn output_chooses_the_format() {
         ("device list --output table", false, None),
         ("workflows --output json list", true, None),
         ("workflows list --output=json", true, None),
+        ("apply a --check --output json", true, None),
+        ("export --output json", true, None),
         ("mqtt sessions", false, None),
         ("mqtt sessions --json", false, Some(Format::Json)),
         ("mqtt sessions --output json", false, Some(Format::Json)),
@@ -220,9 +215,7 @@ fn output_chooses_the_format() {
         let chosen = Chosen::of(&root, &matches);
         assert_eq!((chosen.is_on(JSON), chosen.format()), (own_json, format), "{line}");
     }
-    for line in
-        ["device list --output table --json", "device list --output yaml", "apply a --check --output json"]
-    {
+    for line in ["device list --output table --json", "device list --output yaml", "export --output table"] {
         assert!(parsed(line).is_err(), "{line}");
     }
 }

@@ -8,6 +8,7 @@
 mod containers;
 mod data_key;
 mod health;
+mod hub_file;
 mod images;
 mod memory;
 mod output;

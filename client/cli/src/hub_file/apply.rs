@@ -101,7 +101,7 @@ struct Outcome {
 pub struct LoadedFile {
     parts: Parts,
     /// The sections of all parts, as they are sent.
-    sections: Map<String, Value>,
+    pub(super) sections: Map<String, Value>,
     /// From the last response.
     pub(super) counts: Counts,
     /// The warnings of the last response.

@@ -42,6 +42,24 @@ pub struct ExportHubArgs {
     hub: HubArgs,
 }
 
+/// Passes the sections of each page of an export to `on_page`, and returns the hub's warnings.
+pub(super) async fn read_pages(
+    rest: &mut Rest,
+    with_secrets: bool,
+    mut on_page: impl FnMut(Map<String, Value>),
+) -> Result<Vec<String>, CliError> {
+    let first = Call::new(Method::GET, &["hub", "export"]).query("secrets", &with_secrets.to_string());
+    let mut next = Some(first.clone());
+    let mut warnings = Vec::new();
+    while let Some(call) = next {
+        let WithWarnings::<ExportPage> { body: page, warnings: more } = request(rest, call).await?;
+        warnings.extend(more);
+        on_page(page.sections);
+        next = page.next.map(|from| first.clone().query("from", &from));
+    }
+    Ok(warnings)
+}
+
 impl ExportHubArgs {
     pub(super) async fn run(&self, context: &ContextArgs) -> Result<(), CliError> {
         let mut rest = Rest::new(self.hub.find(context)?);
@@ -89,21 +107,16 @@ impl ExportHubArgs {
 
     /// Reads all pages, and merges their entries.
     async fn sections(&self, rest: &mut Rest) -> Result<WithWarnings<Map<String, Value>>, CliError> {
-        let first = Call::new(Method::GET, &["hub", "export"]).query("secrets", &self.secrets.to_string());
-        let mut next = Some(first.clone());
         let mut sections = Map::new();
-        let mut warnings = Vec::new();
-        while let Some(call) = next {
-            let WithWarnings::<ExportPage> { body: page, warnings: more } = request(rest, call).await?;
-            warnings.extend(more);
-            for (name, value) in page.sections {
+        let warnings = read_pages(rest, self.secrets, |page| {
+            for (name, value) in page {
                 match (sections.entry(name).or_insert(Value::Null), value) {
                     (Value::Object(entries), Value::Object(more)) => entries.extend(more),
                     (section, value) => *section = value,
                 }
             }
-            next = page.next.map(|from| first.clone().query("from", &from));
-        }
+        })
+        .await?;
         Ok(WithWarnings { body: sections, warnings })
     }
 
