@@ -450,9 +450,24 @@ async fn rows_of_all(
 
 async fn gather(admin: &Admin) -> Result<Status, CliError> {
     let metadata = admin.metadata().await?;
-    let reports =
-        admin.partitions().await?.into_iter().map(|report| (report.node.node, report.partitions.ok()));
-    Ok(summarize(metadata, reports))
+    let (mut reports, mut refusal) = (Vec::new(), None);
+    for report in admin.partitions().await? {
+        let partitions = match report.partitions {
+            Err(error) if error.kind() == fleetline_client::ErrorKind::Forbidden => {
+                refusal = Some(error);
+                None
+            }
+            answer => answer.ok(),
+        };
+        reports.push((report.node.node, partitions));
+    }
+    // A missing permission must not look like an outage.
+    if let Some(refusal) = refusal
+        && reports.iter().all(|(_, partitions)| partitions.is_none())
+    {
+        return Err(refusal.into());
+    }
+    Ok(summarize(metadata, reports.into_iter()))
 }
 
 /// Combines the nodes' reports. A node may still list replicas that were moved away from it, so replicas are counted

@@ -41,3 +41,14 @@ fn an_operator_reads_a_history_and_handles_an_alarm() {
     assert_has(&run(&format!("alarm show {id}"), 0), &["cleared, acknowledged", "note: called"]);
     assert_eq!(run("alarm list", 0), "");
 }
+
+#[test]
+fn a_missing_permission_is_no_outage() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::start(&mut command(directory.path(), "serve"));
+    node.run("client create reader --read", 0);
+    for line in ["cluster status", "cluster health"] {
+        let refusal = node.run(&format!("{line} --context ./reader"), 1);
+        assert!(refusal.contains("admin") && !refusal.contains("down"), "{line}: {refusal}");
+    }
+}
