@@ -142,12 +142,18 @@ fn check_certificates(
     if hub.connection_string.is_none() && hub.https.is_none() {
         return Ok(());
     }
-    // A context without hub.json can't be compared, so it counts if it was named as explicitly.
+    // A context that can't be compared counts if it was named as explicitly.
     let is_trusted = hub.connection_string.is_none() || context_named == hub_named;
-    if hub.is_hub_of(context, &PUBLIC_KEYS)?.unwrap_or(is_trusted) {
+    let (command, directory) = (&chosen.path, context.context.display());
+    let is_same = hub.is_hub_of(context, &PUBLIC_KEYS)?;
+    if is_same.unwrap_or(is_trusted) {
+        if is_same.is_none() && !is_missing(context) {
+            fleetline_cli::output::progress(format!(
+                "warning: the context {directory} is used, although it can't be compared with the named hub"
+            ));
+        }
         return Ok(());
     }
-    let (command, directory) = (&chosen.path, context.context.display());
     Err(CliError::Usage(format!(
         "`fleetline {command}` needs a context, and {directory} is not that of the hub which the connection string or \
          HTTPS address names\nhint: name the hub's context with --context, without --connection-string and --https"

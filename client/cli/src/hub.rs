@@ -23,7 +23,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use crate::{CliError, ContextArgs, wait_for_node};
 
 /// The default policy, which permits every command.
-const POLICY: &str = "iothubowner";
+pub(crate) const POLICY: &str = "iothubowner";
 /// Port of a hub whose name has none.
 pub(crate) const HTTPS_PORT: u16 = 443;
 
@@ -261,7 +261,7 @@ impl HubFile {
 }
 
 /// The machines of the nodes that a context directory names, beside this one.
-fn other_hosts(folder: &Path, host: &str) -> Vec<String> {
+pub(crate) fn other_hosts(folder: &Path, host: &str) -> Vec<String> {
     let text = fleetline_saved::read(folder.join("endpoints")).unwrap_or_default();
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     let mut hosts: Vec<String> = Vec::new();

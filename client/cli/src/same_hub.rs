@@ -3,20 +3,19 @@
 use fleetline_iothub::connection_string::ConnectionString;
 use serde_json::Value;
 
-use crate::hub::{HTTPS_PORT, HubArgs, parse, split_port};
+use crate::hub::{HTTPS_PORT, HubArgs, other_hosts, parse, split_port};
 use crate::{CliError, ContextArgs, served_certificate, wait_for_node};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Match {
     No,
-    /// The address is another name of the hub, or that of a copy, which a restore or an export has given the same keys.
-    /// Without a connection string, the key is the context's own, so the address can belong to any hub.
-    ByKeyOnly,
+    /// Only the address differs. It may be another name of the hub, or belong to a copy with the same keys and CA.
+    Assumed,
     Yes,
 }
 
 impl HubArgs {
-    /// Whether these arguments name the hub of the context. `None` if the context has no `hub.json` to compare with.
+    /// Whether these arguments name the hub of the context. `None` if neither a `hub.json` nor a certificate can tell.
     ///
     /// The addresses must agree. A secret key that both have is accepted instead, with a warning. All development hubs have the
     /// `public_keys`. An address with the certificate of another cluster is never accepted.
@@ -27,20 +26,24 @@ impl HubArgs {
         wait_for_node::wait_for_node(&context.context);
         let text = fleetline_saved::read(context.context.join("hub.json")).unwrap_or_default();
         let hub = serde_json::from_str::<Value>(&text).unwrap_or_default();
-        let found = if hub.is_null() { None } else { Some(self.matches(&hub, public_keys)?) };
-        let is_other = |(host, port): (String, u16)| {
-            served_certificate::is_of_other_cluster(&context.context, &host, port)
-        };
-        if found == Some(Match::No) || self.address_to_check(&hub, found).is_some_and(is_other) {
-            return Ok(Some(false));
+        let mut found = if hub.is_null() { None } else { Some(self.matches(&hub, public_keys)?) };
+        if found != Some(Match::No)
+            && let Some((host, port)) = self.address_to_check(&hub, found)
+        {
+            found = match served_certificate::is_of_same_cluster(&context.context, &host, port) {
+                Some(false) => Some(Match::No),
+                Some(true) if other_hosts(&context.context, "").contains(&host) => found.or(Some(Match::Yes)),
+                Some(true) => found.or(Some(Match::Assumed)),
+                None => found,
+            };
         }
-        if found == Some(Match::ByKeyOnly) {
+        if found == Some(Match::Assumed) {
             progress!(
                 "warning: the context {} is assumed to belong to the named hub, although its address differs",
                 context.context.display()
             );
         }
-        Ok(found.map(|_| true))
+        Ok(found.map(|found| found != Match::No))
     }
 
     /// The named address, unless it is exactly that of the context. A loopback address alone proves nothing for a copied context.
@@ -66,7 +69,7 @@ impl HubArgs {
         let has_key = key.is_some() && own.iter().any(is_own);
         match self.has_address_of(hub, &given, has_key) {
             Ok(true) => Ok(Match::Yes),
-            _ if has_key && key.is_some_and(|key| !public_keys.contains(&key)) => Ok(Match::ByKeyOnly),
+            _ if has_key && key.is_some_and(|key| !public_keys.contains(&key)) => Ok(Match::Assumed),
             other => other.map(|_| Match::No),
         }
     }
@@ -96,8 +99,8 @@ mod tests {
         let string =
             |host: &str, key: &str| format!("HostName={host};SharedAccessKeyName=p;SharedAccessKey={key}");
         for (own_key, host, key, https, expected) in [
-            ("secret", "balancer:443", "secret", None, Match::ByKeyOnly),
-            ("secret", "hub", "secret", Some("copy:8443"), Match::ByKeyOnly),
+            ("secret", "balancer:443", "secret", None, Match::Assumed),
+            ("secret", "hub", "secret", Some("copy:8443"), Match::Assumed),
             ("secret", "hub", "secret", None, Match::Yes),
             ("secret", "hub:8443", "second", None, Match::Yes),
             ("secret", "hub", "second", Some(":8443"), Match::Yes),

@@ -1,6 +1,6 @@
-//! Recognizes another cluster by the certificate at its HTTPS address.
+//! Recognizes a cluster by the certificate at its HTTPS address.
 //!
-//! Invariant: the certificate is not verified, so no data is sent, and the result can only refuse a command.
+//! Invariant: the certificate is not verified, so no data is sent. The result guards against mistakes, and authenticates nobody.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -18,22 +18,17 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The organization of a cluster's built-in CA. The CA's common name is the cluster's name, also after a rotation.
 const ORGANIZATION: &str = "fleetline";
 
-/// Whether the address has a certificate from the built-in CA of another cluster than the context's. Blocks the thread.
+/// Whether the address has a certificate from the built-in CA of the context's cluster. Blocks the thread.
 ///
-/// The result is false for an unreachable address and for any other CA, because the address may be a proxy of the same hub.
-pub(crate) fn is_of_other_cluster(context: &Path, host: &str, port: u16) -> bool {
-    let pem = fleetline_saved::read(context.join("hub-authority.pem")).unwrap_or_default();
-    let own: Vec<String> = CertificateDer::pem_slice_iter(pem.as_bytes())
-        .filter_map(|der| issuing_cluster(&der.ok()?))
-        .collect();
-    if own.is_empty() {
-        return false;
-    }
+/// `None` if the address is unreachable, or if either side has no built-in CA. The address may then be a proxy of the same hub.
+pub(crate) fn is_of_same_cluster(context: &Path, host: &str, port: u16) -> Option<bool> {
+    let pem = fleetline_saved::read(context.join("authority.pem")).ok()?;
+    let own = CertificateDer::pem_slice_iter(pem.as_bytes()).find_map(|der| issuing_cluster(&der.ok()?))?;
     let host = host.trim_matches(['[', ']']).to_owned();
     let (sender, receiver) = mpsc::sync_channel(1);
     // Name resolution has no timeout of its own.
     std::thread::spawn(move || sender.send(served_cluster(host, port)));
-    matches!(receiver.recv_timeout(TIMEOUT), Ok(Some(cluster)) if !own.contains(&cluster))
+    Some(receiver.recv_timeout(TIMEOUT).ok()?? == own)
 }
 
 fn served_cluster(host: String, port: u16) -> Option<String> {

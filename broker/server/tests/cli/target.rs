@@ -148,8 +148,10 @@ fn the_address_of_another_cluster_is_recognized_by_its_certificate() {
     std::fs::write(&path, hub.to_string()).unwrap();
     expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
 
-    // A context from `cluster context` has no hub.json.
+    // A context from `client create` has neither hub.json nor the CA file for devices.
+    std::fs::remove_file(path.with_file_name("hub-authority.pem")).unwrap();
     std::fs::remove_file(path).unwrap();
     expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
     expect("FLEETLINE_HTTPS", &own_address, 0, "");
+    expect("FLEETLINE_HTTPS", "127.0.0.1:0", 0, "can't be compared");
 }
