@@ -18,6 +18,13 @@ fn adopting_names_the_entries_that_were_deleted_from_an_export() {
         assert!(ended.status.success(), "{ended:?}");
         text(&ended.stderr).to_owned()
     };
+    node.run(&https("stream create Alarms --partitions 1"), 0);
+    let short = apply(&json!({ "streams": { "alarms": { "partitions": 1 } } }), "--adopt --dry-run");
+    assert_has(&short, &["of policies that"]);
+    for part in ["iothubowner", "of streams", "of event-hubs", "of mqtt"] {
+        assert!(!short.contains(part), "{short}");
+    }
+
     let devices: Value = (10..33).map(|number| (format!("d{number}"), json!({}))).collect();
     apply(&json!({ "devices": devices }), "--owner others");
     node.run(&https("mqtt client create old"), 0);
