@@ -142,14 +142,14 @@ fn check_certificates(
     if hub.connection_string.is_none() && hub.https.is_none() {
         return Ok(());
     }
-    // A context that can't be compared counts if it was named as explicitly.
-    let is_trusted = hub.connection_string.is_none() || context_named == hub_named;
+    // A context that can't be compared counts if it was named too.
+    let is_trusted = hub.connection_string.is_none() || context_named == hub_named || names_context(chosen);
     let (command, directory) = (&chosen.path, context.context.display());
     let is_same = hub.is_hub_of(context, &PUBLIC_KEYS)?;
     if is_same.unwrap_or(is_trusted) {
         if is_same.is_none() && !is_missing(context) {
             fleetline_cli::output::progress(format!(
-                "warning: the context {directory} is used, although it can't be compared with the named hub"
+                "warning: the context {directory} is assumed to belong to the named hub"
             ));
         }
         return Ok(());

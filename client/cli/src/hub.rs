@@ -261,7 +261,7 @@ impl HubFile {
 }
 
 /// The machines of the nodes that a context directory names, beside this one.
-pub(crate) fn other_hosts(folder: &Path, host: &str) -> Vec<String> {
+fn other_hosts(folder: &Path, host: &str) -> Vec<String> {
     let text = fleetline_saved::read(folder.join("endpoints")).unwrap_or_default();
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     let mut hosts: Vec<String> = Vec::new();

@@ -3,7 +3,7 @@
 use fleetline_iothub::connection_string::ConnectionString;
 use serde_json::Value;
 
-use crate::hub::{HTTPS_PORT, HubArgs, other_hosts, parse, split_port};
+use crate::hub::{HTTPS_PORT, HubArgs, parse, split_port};
 use crate::{CliError, ContextArgs, served_certificate, wait_for_node};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,16 +26,13 @@ impl HubArgs {
         wait_for_node::wait_for_node(&context.context);
         let text = fleetline_saved::read(context.context.join("hub.json")).unwrap_or_default();
         let hub = serde_json::from_str::<Value>(&text).unwrap_or_default();
-        let mut found = if hub.is_null() { None } else { Some(self.matches(&hub, public_keys)?) };
+        let found = if hub.is_null() { None } else { Some(self.matches(&hub, public_keys)?) };
+        // A matching certificate proves nothing, because a restored copy has the same CA.
         if found != Some(Match::No)
             && let Some((host, port)) = self.address_to_check(&hub, found)
+            && served_certificate::is_of_same_cluster(&context.context, &host, port) == Some(false)
         {
-            found = match served_certificate::is_of_same_cluster(&context.context, &host, port) {
-                Some(false) => Some(Match::No),
-                Some(true) if other_hosts(&context.context, "").contains(&host) => found.or(Some(Match::Yes)),
-                Some(true) => found.or(Some(Match::Assumed)),
-                None => found,
-            };
+            return Ok(Some(false));
         }
         if found == Some(Match::Assumed) {
             progress!(

@@ -81,6 +81,15 @@ fn rest_commands_compare_the_context_with_the_connection_string() {
 }
 
 #[test]
+fn a_named_context_without_hub_json_can_be_combined_with_a_connection_string() {
+    let home = tempfile::tempdir().unwrap();
+    std::fs::create_dir(home.path().join("admin")).unwrap();
+    let line = format!("device monitor --connection-string {OWN_HUB} --https :0");
+    let (code, output) = run_in_context(home.path(), &line, "", "admin");
+    assert!(code == Some(1) && output.contains("admin is assumed"), "{output}");
+}
+
+#[test]
 fn ready_asks_no_node_if_the_named_context_is_missing() {
     let home = tempfile::tempdir().unwrap();
     for (line, context) in [("--context typo ready", ""), ("ready", "typo")] {
@@ -152,6 +161,14 @@ fn the_address_of_another_cluster_is_recognized_by_its_certificate() {
     std::fs::remove_file(path.with_file_name("hub-authority.pem")).unwrap();
     std::fs::remove_file(path).unwrap();
     expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
-    expect("FLEETLINE_HTTPS", &own_address, 0, "");
-    expect("FLEETLINE_HTTPS", "127.0.0.1:0", 0, "can't be compared");
+    expect("FLEETLINE_HTTPS", &own_address, 0, "is assumed");
+    expect("FLEETLINE_HTTPS", "127.0.0.1:0", 0, "is assumed");
+
+    // A restored copy has the same certificate, so that alone doesn't justify the default context.
+    let same_ca = copy.replace(&other_address, &own_address);
+    for line in ["context create prod data/client", "context use prod"] {
+        assert_eq!(run(homes[0].path(), line, "").0, Some(0));
+    }
+    let (code, output) = run(homes[0].path(), "cluster retention 1h 1GiB", &same_ca);
+    assert!(code == Some(2) && output.contains("needs a context"), "{output}");
 }
