@@ -145,6 +145,14 @@ fn the_address_of_another_cluster_is_recognized_by_its_certificate() {
     // Operators need the context most when the address is down.
     expect("FLEETLINE_HTTPS", "127.0.0.1:0", 0, "warning");
 
+    // A frozen node accepts the connection and never answers. A node that stops closes it during the handshake.
+    let [frozen, stopping] = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = [&frozen, &stopping].map(|listener| listener.local_addr().unwrap().to_string());
+    std::thread::spawn(move || drop(stopping.accept()));
+    for address in addresses {
+        expect("FLEETLINE_HTTPS", &address, 0, "is assumed");
+    }
+
     // A copy from `export --secrets` has the same keys.
     let string = own.run("connection-string", 0);
     let copy = format!("HostName={other_address};{}", string.trim().split_once(';').unwrap().1);
