@@ -9,7 +9,7 @@ PEERS ?= 1
 SEED ?= 1
 MINUTES ?= 10
 TARGET ?= all
-FROM ?= 0.3.0
+FROM ?= 0.4.0
 DEBUG = "$${CARGO_TARGET_DIR:-target}/debug"
 
 .PHONY: help run test test-all test-release setup binary test-tools fmt lint loom sim mutation-tests chaos fuzz interop \
@@ -87,7 +87,7 @@ bench: optimized ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|
 package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=0 skips profile-guided optimization.
 	@packaging/package.sh "$(BINARY)"
 
-upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.3.0
+upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.4.0
 	@.ci/supervise.py packaging/upgrade.sh "$(FROM)"
 
 # Former target names.
