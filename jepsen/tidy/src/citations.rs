@@ -1,15 +1,15 @@
 //! Citations in comments must exist: a document of this tree, a section of it, a promise, a public standard.
 //!
 //! A document is cited by its path from the root or from the file's folder, a section by its anchor behind a `#`,
-//! a promise by its number in `docs/start/guarantees.md`. A section sign is for public standards, which stand on the
-//! same line.
+//! a promise by its number in `docs/reference/guarantees.md`. A section sign is for public standards, which stand on
+//! the same line.
 
 use std::path::Path;
 
 use crate::{Problem, links};
 
 /// Where promises are numbered.
-pub const PROMISES: &str = "docs/start/guarantees.md";
+pub const PROMISES: &str = "docs/reference/guarantees.md";
 
 /// Kinds of files that are looked at, and what begins a comment there. Of Python every line counts, as
 /// documentation may have any number of them.
@@ -41,7 +41,7 @@ pub fn check(root: &Path, path: &str, text: &str, promises: &str) -> Vec<Problem
             if is_document(word) && !leads_somewhere(root, path, word) {
                 wrong(format!("{word} isn't there: say the rule, or cite a page that is"));
             }
-            if is_numbered(word) && !promises.contains(&format!("\n| {word} ")) {
+            if is_numbered(word) && !promises.contains(&format!("\n## {word} ")) {
                 wrong(format!("{word} is no promise of {PROMISES}"));
             }
         }
@@ -87,7 +87,7 @@ mod tests {
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, text).unwrap();
         }
-        let promises = "\n| P1 no loss | x |\n| P12 takeover | x |\n";
+        let promises = "\n## P1 no loss\n\nP2 is only mentioned.\n\n## P12 takeover\n";
         check(dir.path(), path, text, promises).iter().map(|problem| problem.line).collect()
     }
 
