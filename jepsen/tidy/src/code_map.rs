@@ -1,11 +1,11 @@
-//! The code map of `docs/contributing/architecture.md` has every crate of the workspace, and nothing else.
+//! The code map of `docs/contributing/code-map.md` has every crate of the workspace, and nothing else.
 
 use std::collections::BTreeSet;
 
 use crate::Problem;
 
 /// The document with the map.
-pub const PATH: &str = "docs/contributing/architecture.md";
+pub const PATH: &str = "docs/contributing/code-map.md";
 /// The heading above it ends so.
 const HEADING: &str = "Code map";
 
