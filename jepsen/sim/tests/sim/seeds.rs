@@ -181,6 +181,7 @@ fn a_quiet_partition_frees_its_log() {
 
 /// Ordinary seeds have too few partitions for a node to share its rounds.
 #[test]
+#[cfg_attr(not(feature = "zoo"), ignore = "needs the feature `zoo`")]
 fn shared_rounds_hold() {
     let waits = (1..=2).map(|seed| {
         let options = Options {
