@@ -1,16 +1,15 @@
 //! Short runs of the scenarios `apps` and `backups` of `fleetline-jepsen fleet`.
 
+mod common;
+
 use std::error::Error;
-use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
 /// Runs a scenario, requires the verdict `valid`, and returns the scenario's figures.
 fn run(scenario: &str) -> Result<Value, Box<dyn Error>> {
-    let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
-        .args(["fleet", "--only", scenario, "--seconds", "30", "--every", "10"])
-        .stderr(Stdio::inherit())
-        .output()?;
+    let output =
+        common::jepsen().args(["fleet", "--only", scenario, "--seconds", "30", "--every", "10"]).output()?;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     let line: Value = serde_json::from_slice(&output.stdout)?;
     assert!(line["verdict"] == "valid", "{line:#}");

@@ -1,18 +1,29 @@
 //! A short campaign with real processes, on whatever this machine can do; what it can't is told.
 
-use std::process::{Command, Stdio};
+mod common;
+
+use std::env;
+
+use common::{jepsen, path};
 
 /// Leaders are killed and frozen, the network breaks, power fails: nothing is lost, and the verdict says so in
-/// one line of JSON. Where a tool is missing, its nemesis is named with the reason, and the others count.
+/// one line of JSON. A fault that the kernel doesn't allow is named with the reason, and the others count.
 #[test]
 fn a_short_campaign_is_valid() {
+    for (tool, package) in
+        [("ip", "iproute2"), ("nft", "nftables"), ("mkfs.ext4", "e2fsprogs"), ("perl", "perl")]
+    {
+        assert!(
+            env::split_paths(&path()).any(|dir| dir.join(tool).is_file()),
+            "install the package {package}"
+        );
+    }
     let report = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
+    let output = jepsen()
         .args(["run", "--rounds", "4", "--seed", "5", "--rate", "20000", "--calm", "1"])
         .args(["--nemesis", "kill,pause,partition,power-all", "--no-time-limits"])
         .arg("--report")
         .arg(report.path())
-        .stderr(Stdio::inherit())
         .output()
         .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -33,11 +44,7 @@ fn a_short_campaign_is_valid() {
 /// Messages of QoS 2 come once and in order, though nodes are killed meanwhile.
 #[test]
 fn messages_come_once() {
-    let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
-        .args(["once", "--messages", "30000", "--every", "2"])
-        .stderr(Stdio::inherit())
-        .output()
-        .unwrap();
+    let output = jepsen().args(["once", "--messages", "30000", "--every", "2"]).output().unwrap();
     let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(output.status.success() && line["verdict"] == "valid", "{line:#}");
     assert!(line["came_once_in_order"].as_u64() >= Some(30_000), "{line:#}");
@@ -48,12 +55,11 @@ fn messages_come_once() {
 #[test]
 fn a_short_endurance_campaign_is_valid() {
     let report = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
+    let output = jepsen()
         .args(["endurance", "--messages", "250000", "--rate", "40000", "--partitions", "1"])
         .args(["--retention-mib", "4", "--nemesis", "kill", "--calm", "3", "--seed", "5"])
         .arg("--report")
         .arg(report.path())
-        .stderr(Stdio::inherit())
         .output()
         .unwrap();
     let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -67,14 +73,10 @@ fn a_short_endurance_campaign_is_valid() {
 /// Each message of a fleet with odd devices is delivered or a dead letter, while twins, routes and leaders change.
 #[test]
 fn a_mixed_fleet_is_accounted_for() {
-    if fleetline_local_cluster::LocalPostgres::programs().is_none() {
-        eprintln!("skipped: PostgreSQL is not installed");
-        return;
-    }
-    let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
+    assert!(fleetline_local_cluster::LocalPostgres::programs().is_some(), "install the package postgresql");
+    let output = jepsen()
         .args(["routes", "--mixed-fleet", "--devices", "120", "--seconds", "8", "--every", "5"])
         .arg("--no-time-limits")
-        .stderr(Stdio::inherit())
         .output()
         .unwrap();
     let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -87,11 +89,7 @@ fn a_mixed_fleet_is_accounted_for() {
 /// Each incident has exactly one alarm, although leaders are killed and the whole hub is down for a minute.
 #[test]
 fn alarms_equal_those_of_the_model() {
-    let output = Command::new(env!("CARGO_BIN_EXE_fleetline-jepsen"))
-        .args(["fleet", "--only", "alarms", "--devices", "300"])
-        .stderr(Stdio::inherit())
-        .output()
-        .unwrap();
+    let output = jepsen().args(["fleet", "--only", "alarms", "--devices", "300"]).output().unwrap();
     let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     if line["verdict"] == "unknown" {
         eprintln!("skipped: this machine is too slow for a verdict: {line}");

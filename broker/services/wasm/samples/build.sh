@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds the sample functions as WebAssembly components: build.sh [OUT], by default target/wasm-samples.
 #
-# Needs Node 20.19 or later with npm; on Debian it installs them when they are missing and it may. The tool
-# comes from the npm registry in the versions of package-lock.json, into OUT/.tool (400 MB; it may be
+# Needs Node 20.19 or later with npm; on Debian it installs them when they are missing, unless INSTALL_PACKAGES=0.
+# The tool comes from the npm registry in the versions of package-lock.json, into OUT/.tool (400 MB; it may be
 # removed). What is built already isn't built again, and then nothing is fetched.
 #
 # package.json names preview2-shim because componentize-js 0.23 imports it without saying so.
@@ -17,7 +17,8 @@ tool=$out/.tool
 sum() { cat "$@" | sha256sum | cut -d' ' -f1; }
 
 have_tool() {
-  "$root/.ci/setup.sh" node:nodejs npm:npm
+  if [ "${INSTALL_PACKAGES:-1}" != 0 ]; then "$root/.ci/setup.sh" node:nodejs npm:npm; fi
+  command -v npm >/dev/null || { echo "building WebAssembly functions needs the packages nodejs and npm" >&2; exit 1; }
   "$here/check-node.sh"
   local wanted
   wanted=$(sum "$here/package.json" "$here/package-lock.json")
@@ -33,6 +34,9 @@ have_tool() {
 }
 
 mkdir -p "$out"
+# A second build would delete the tool of the first.
+exec 9<"$out"
+flock 9
 cp "$here/host.json" "$out/host.json"
 for source in "$here"/*/function.js; do
   name=$(basename "$(dirname "$source")")

@@ -1,4 +1,4 @@
-//! Tests with real processes: `cargo build -p fleetline` first, or name a binary in `FLEETLINE_BIN`.
+//! Tests with real processes. `fleetline_binary` says which binary they run.
 #![allow(clippy::unwrap_used)]
 
 mod account;

@@ -1,6 +1,7 @@
 //! The sample, built by `samples/build.sh`: a real toolchain's component.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 
 use fleetline_wasm::{STATE, WasmHost, WasmOptions, apply_changes};
@@ -10,10 +11,19 @@ use serde_json::{Value as Json, json};
 
 use crate::integration::app::{LIMIT, Lines, output, start};
 
+/// The checkout's own samples. `.ci/test` builds them before its tests, and under `cargo test` this function does.
+fn default_samples() -> PathBuf {
+    if std::env::var_os("CARGO").is_some() {
+        let mut build = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/samples/build.sh"));
+        let output = build.env("INSTALL_PACKAGES", "0").output().unwrap();
+        assert!(output.status.success(), "samples/build.sh: {}", String::from_utf8_lossy(&output.stderr));
+    }
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../../target/wasm-samples").into()
+}
+
 /// Where the built samples are.
 fn samples() -> PathBuf {
-    let default = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../target/wasm-samples");
-    let folder = std::env::var_os("FLEETLINE_WASM_SAMPLES").map_or_else(|| default.into(), PathBuf::from);
+    let folder = std::env::var_os("FLEETLINE_WASM_SAMPLES").map_or_else(default_samples, PathBuf::from);
     assert!(
         folder.join("averages/function.wasm").is_file(),
         "the samples aren't in {}: build them with broker/services/wasm/samples/build.sh {}",

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::process::Command;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use fleetline_worker::{HttpMessage, Invocation, InvocationResult, LogLine, Outcome, Value};
@@ -13,10 +14,22 @@ use tokio::sync::Notify;
 /// Longer than any function of the tests takes.
 pub const LONG: Duration = Duration::from_secs(300);
 
+/// The checkout's own workers. `.ci/test` installs them before its tests, and under `cargo test` the first test does.
+fn default_prefix() -> PathBuf {
+    static FAILURE: LazyLock<Option<String>> = LazyLock::new(|| {
+        std::env::var_os("CARGO")?;
+        let mut setup = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/setup.sh"));
+        let output = setup.env("WORKER_LANGUAGES", "python,node").output().unwrap();
+        (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
+    });
+    if let Some(reason) = &*FAILURE {
+        panic!("the workers can't be installed:\n{reason}");
+    }
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target/workers")
+}
+
 pub fn prefix() -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let prefix =
-        std::env::var_os("FLEETLINE_WORKERS").map_or_else(|| root.join("target/workers"), PathBuf::from);
+    let prefix = std::env::var_os("FLEETLINE_WORKERS").map_or_else(default_prefix, PathBuf::from);
     assert!(
         prefix.join("python.stamp").is_file() && prefix.join("node.stamp").is_file(),
         "{} has no worker packages: run `broker/services/workers/setup.sh {}` first, or set FLEETLINE_WORKERS",

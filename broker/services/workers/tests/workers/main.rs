@@ -1,6 +1,6 @@
 //! Real Python and Node workers with apps as their authors would write them (`tests/apps`).
 //!
-//! Needs the folder that `broker/services/workers/setup.sh` makes; says so when it is missing.
+//! They need the folder that `broker/services/workers/setup.sh` makes. Under `cargo test`, they run that script.
 
 #![allow(clippy::unwrap_used)]
 
