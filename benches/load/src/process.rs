@@ -335,6 +335,9 @@ pub fn version(program: &Path) -> String {
 mod tests {
     use super::*;
 
+    /// A new child process shares this process's sockets until its `exec`, which keeps their ports in use.
+    static SPAWNING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
     /// Times are found behind a name that looks like more fields; what is cut off is no zero.
     #[test]
     fn times_are_found() {
@@ -355,6 +358,7 @@ mod tests {
     /// after the drop.
     #[test]
     fn processes_are_watched_and_killed() {
+        let _turn = SPAWNING.lock();
         let mut servers = Servers::new().unwrap();
         servers.start(Path::new("/bin/sleep"), ["600"]).unwrap();
         servers.check().unwrap();
@@ -374,6 +378,7 @@ mod tests {
     /// A server's child processes count as the server, and end with it.
     #[test]
     fn families_belong_together() {
+        let _turn = SPAWNING.lock();
         let mut servers = Servers::new().unwrap();
         servers.start(Path::new("/bin/sh"), ["-c", "sleep 600 & wait"]).unwrap();
         let family = loop {
@@ -398,6 +403,7 @@ mod tests {
     /// Ports are different and can be bound.
     #[test]
     fn ports_are_free() {
+        let _turn = SPAWNING.lock();
         let mut ports = free_ports(20).unwrap();
         TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0])).unwrap();
         ports.sort_unstable();

@@ -60,6 +60,7 @@ mod tests {
 
     #[test]
     fn a_text_line_stays_one_line() {
+        let _turn = crate::tests::SUBSCRIBING.lock();
         let captured = Captured::default();
         let output = captured.clone();
         let subscriber = tracing_subscriber::fmt()

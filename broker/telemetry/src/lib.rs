@@ -211,6 +211,9 @@ fn with_fronts(level: &str) -> String {
 mod tests {
     use super::{LogFormat, Metrics, PrometheusBuilder, gauges_of, has_no_level, init_logs, with_fronts};
 
+    /// Held by each test that creates a subscriber. While a second subscriber wants a span, the first can't disable it.
+    pub(crate) static SUBSCRIBING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
     #[test]
     fn a_filter_without_a_level_is_noticed() {
         assert!(["loud", "tokio,hyper"].into_iter().all(has_no_level));
@@ -239,6 +242,7 @@ mod tests {
     /// Libraries create spans constantly, even for each log entry. Without a collector, none is created.
     #[test]
     fn nothing_is_made_for_nobody() {
+        let _turn = SUBSCRIBING.lock();
         init_logs("info", LogFormat::Text).unwrap();
         assert!(tracing::debug_span!("one").is_disabled());
         assert!(tracing::info_span!(target: "openraft", "one").is_disabled());

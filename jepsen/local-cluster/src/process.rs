@@ -90,6 +90,8 @@ fn take(port: u16) -> bool {
 /// A port that is free for TCP and for UDP, from below those that the system gives to connections: there anybody could
 /// get it before the node does.
 pub(crate) fn free_port() -> io::Result<SocketAddr> {
+    // The tests of one process keep more than the usual 1,024 files in `DRAWN`. A few tests also work without this.
+    drop(fleetline_env::descriptors::allow_all());
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let first = range.split_whitespace().next().and_then(|first| first.parse().ok());
     let ports = first.filter(|first| *first > PORT_MIN + 1000).unwrap_or(32_768) - PORT_MIN;

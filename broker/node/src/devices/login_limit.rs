@@ -138,12 +138,24 @@ pub(super) fn report(partition: PartitionId, reason: &'static str) {
 
 #[cfg(test)]
 mod tests {
+    use std::env;
+    use std::process::Command;
+
     use futures::future::join_all;
 
     use super::*;
+    use crate::storage::data_key::tests::SPAWNING;
 
+    /// Other tests report to `DEFERRED_LOGINS` too, each with its own clock. So this test needs a process of its own.
     #[tokio::test(start_paused = true)]
     async fn a_deferred_login_becomes_a_health_issue() {
+        let alone = ["--exact", "devices::login_limit::tests::a_deferred_login_becomes_a_health_issue"];
+        if !env::args().skip(1).take(2).eq(alone) {
+            let _spawning = SPAWNING.write();
+            let output = Command::new(env::current_exe().unwrap()).args(alone).output().unwrap();
+            let text = String::from_utf8_lossy(&output.stdout);
+            return assert!(text.contains("ok. 1 passed"), "{text}");
+        }
         report(PartitionId(0), "memory");
         tokio::time::advance(Duration::from_secs(15)).await;
         let issues = DEFERRED_LOGINS.issues();

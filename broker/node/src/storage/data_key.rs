@@ -226,4 +226,4 @@ pub(crate) fn link_client_dir(root: &Path, folder: &Path) -> Result<(), NodeErro
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -9,6 +9,7 @@ use fleetline_snapshot::SnapshotMeta;
 use fleetline_state::{KeyKind, StateBatch};
 use fleetline_streams::StreamCommand;
 use fleetline_types::{GroupId, LogId, LogIndex, PartitionId};
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::*;
 use crate::storage::data_dir::{DataDir, Identity};
@@ -19,17 +20,22 @@ use crate::storage::stores::{Storage, open_storage};
 const SECRET: &str = "AkeyThatLetsSomebodyIn";
 const G: GroupId = GroupId(1);
 
+/// A new child process shares this process's file locks until its `exec`, so a log that was just closed can't be opened.
+/// Tests that start a process hold this for writing.
+pub(crate) static SPAWNING: RwLock<()> = RwLock::new(());
+
 fn pem(kind: &str) -> String {
     format!("-----BEGIN {kind}-----\n{SECRET}\n-----END {kind}-----\n")
 }
 
 struct Folder {
     root: tempfile::TempDir,
+    _no_spawning: RwLockReadGuard<'static, ()>,
 }
 
 impl Folder {
     fn new() -> Folder {
-        Folder { root: tempfile::tempdir().unwrap() }
+        Folder { root: tempfile::tempdir().unwrap(), _no_spawning: SPAWNING.read_recursive() }
     }
 
     fn data(&self) -> PathBuf {
@@ -320,6 +326,7 @@ fn what_is_sealed_in_the_log() {
 
 #[test]
 fn keys() {
+    let _spawning = SPAWNING.write();
     let encoded = STANDARD.encode([7; 32]);
     assert_eq!(key(&format!("command:echo {encoded}")), Ok([7; 32]));
     for (source, part) in [
@@ -336,6 +343,7 @@ fn keys() {
 
 #[test]
 fn a_hanging_key_command_is_given_up() {
+    let _spawning = SPAWNING.write();
     let error = printed("sleep 600", Duration::ZERO).unwrap_err();
     assert!(error.starts_with("sleep: it didn't end within"), "{error}");
 }

@@ -10,6 +10,8 @@ async fn failures_reach_the_log_of_the_node_at_a_limited_rate() {
     let core = &rig.services[0].core;
     let file = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish();
+    // With only one subscriber in the process, another test's thread that reaches the log line first would disable it.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     tracing::subscriber::with_default(subscriber, || {
         for _ in 0..100 {
             core.say_failed("app", "noisy", "an invocation", "KeyError", "first frame\nsecond frame");
