@@ -135,6 +135,24 @@ fn the_script_is_complete() {
     check(&folder);
 }
 
+/// A binary that reports the version of an earlier release can't be told apart from that release.
+#[test]
+fn the_version_is_above_every_release() {
+    // A pre-release such as 0.5.0-rc.1 counts as 0.5.0.
+    let current =
+        [env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"), env!("CARGO_PKG_VERSION_PATCH")]
+            .join(".");
+    let numbers =
+        |version: &str| -> Vec<u64> { version.split('.').map(|part| part.parse().unwrap()).collect() };
+    for folder in releases() {
+        let release = folder.file_name().unwrap().to_str().unwrap();
+        assert!(
+            numbers(&current) > numbers(release),
+            "{release} is a recorded release, and the workspace's version is {current}: raise it in Cargo.toml"
+        );
+    }
+}
+
 /// A release can't read a command or a kind of row that was added later, so an addition needs a new feature level.
 #[test]
 fn new_stored_forms_have_a_new_level() {
