@@ -64,7 +64,7 @@ class Checks:
             self.gaps[f"{what}: not checked because of {reason}"] += 1
 
     def _item(self, item: Item) -> None:
-        path = self.names.of_item(item)
+        path = self.api.main_path(item)
         assert path is not None
         syntax = Syntax(self.names, item.crate)
         if item.kind in ("struct", "enum", "type_alias"):
@@ -200,7 +200,7 @@ class Checks:
                 result = f" -> {(named if has_lender else syntax).type(signature['output'])}"
             except Inexpressible:
                 call = f"let _: {self._inferred(syntax, signature['output'], 'function')} = {call};"
-        is_const = header["is_const"] and not call.startswith("let ") and self.names.of_item(item) not in ZOO_HOOKS
+        is_const = header["is_const"] and not call.startswith("let ") and self.api.main_path(item) not in ZOO_HOOKS
         qualifier = "async " if header["is_async"] else "const " if is_const else ""
         fresh = sorted(lifetimes(syntax.self_type) & {IMPL_LIFETIME} | ({RESULT_LIFETIME} if has_lender else set()))
         name = f"call_{item.name}" if callee == subject else "_".join(subject.split("::")[-2:])
@@ -216,7 +216,7 @@ class Checks:
         own_trait = self.api.find(impl.crate, trait["id"]) if trait else None
         if any(item and item not in self.api.paths for item in (owner, own_trait)):
             return
-        path = self.names.of_item(named) if (named := owner or own_trait) else None
+        path = self.api.main_path(named) if (named := owner or own_trait) else None
         path = path or f"{impl.crate.name}::foreign"
         syntax = Syntax(self.names, impl.crate, elided=IMPL_LIFETIME)
         type = syntax.type(impl.inner["for"])

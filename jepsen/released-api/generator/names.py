@@ -1,6 +1,6 @@
 """Chooses the path by which the generated code names a type or a trait."""
 
-from api import Api, Crate, Item
+from api import Api, Crate
 
 # Rustdoc knows only where a third party's item is defined, which is often a private module. Such an item is
 # exported from the longest of these modules that contains it, or else from the root of its crate. In `std`, the
@@ -8,14 +8,21 @@ from api import Api, Crate, Item
 PUBLIC_MODULES = [
     "futures::future",
     "futures::stream",
+    "http::request",
+    "http::response",
     "http_body_util::combinators",
     "hyper::body",
+    "hyper::upgrade",
+    "jiff::civil",
     "jiff::tz",
+    "object_store::aws",
     "prost::encoding",
     "ring::hmac",
     "rustls::client",
+    "rustls::pki_types::pem",
     "rustls::server",
     "serde::de",
+    "std::os::fd",
     "std::sync::atomic",
     "std::sync::mpsc",
     "tokio::io",
@@ -48,21 +55,14 @@ PUBLIC_PATHS = {
 
 
 class Names:
-    def __init__(self, api: Api, newest: Api, dependencies: set[str]) -> None:
+    def __init__(self, api: Api, dependencies: set[str]) -> None:
         self.api = api
-        self.newest = newest
         self.dependencies = dependencies | {"std"}
-
-    def of_item(self, item: Item) -> str | None:
-        """An old release's item gets the path that the newest release prefers, so that equal checks have equal text."""
-        path = self.api.main_path(item)
-        successor = next((new for new in self.newest.exports.get(path or "", []) if new.kind == item.kind), None)
-        return self.newest.main_path(successor) if successor else path
 
     def of_id(self, crate: Crate, id: int) -> str | None:
         """None if the item is private, or belongs to a crate that the check doesn't depend on."""
         if item := self.api.find(crate, id):
-            return self.of_item(item)
+            return self.api.main_path(item)
         if id not in crate.summaries or crate.summaries[id]["path"][0] in self.api.crates:
             return None
         parts: list[str] = crate.summaries[id]["path"]

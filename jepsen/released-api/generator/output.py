@@ -22,20 +22,15 @@ PRELUDE = {
 RESERVED = {"Any", "Probe", *(path.split("::")[-1] for path in PRELUDE)}
 
 
-def write(directory: Path, checks: dict[str, list[Check]], packages: list[tuple[str, str]]) -> None:
-    """`checks` has the checks of each version, newest first. `packages` are the names and directories of the newest."""
-    items: dict[str, list[str]] = defaultdict(list)
-    for version, of_version in checks.items():
-        by_crate: dict[str, list[Check]] = defaultdict(list)
-        for check in sorted(of_version):
-            by_crate[check.subject.split("::")[0]].append(check)
-        for crate, of_crate in by_crate.items():
-            first, *rest = rust_items(of_crate)
-            items[crate] += [f"\n// Release {version}\n{first}", *rest]
+def write(directory: Path, checks: set[Check], packages: list[tuple[str, str]]) -> None:
+    """`packages` are the names and directories of the release's packages."""
+    by_crate: dict[str, list[Check]] = defaultdict(list)
+    for check in sorted(checks):
+        by_crate[check.subject.split("::")[0]].append(check)
 
     files = {}
-    for crate, of_crate in sorted(items.items()):
-        for number, part in enumerate(split(of_crate), 1):
+    for crate, of_crate in by_crate.items():
+        for number, part in enumerate(split(rust_items(of_crate)), 1):
             name = crate.removeprefix("fleetline_") + (f"_{number}" if number > 1 else "")
             files[name] = f"//! The released API of `{crate}`.\n{NOTICE}\n{with_imports(with_unique_functions(part))}"
     lines = [f'directory!("{name}", "{place}");\n' for name, place in packages]
@@ -63,7 +58,7 @@ def rust_items(checks: list[Check]) -> list[str]:
 
 
 def split(items: list[str]) -> list[str]:
-    parts = [""]
+    parts = ["\n"]
     for item in items:
         if parts[-1].count("\n") > LINES_PER_FILE:
             parts.append("\n")

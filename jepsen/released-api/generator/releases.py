@@ -1,4 +1,4 @@
-"""Lists the releases, and builds the rustdoc JSON of their product crates."""
+"""Finds the newest release, and builds the rustdoc JSON of its product crates."""
 
 import json
 import os
@@ -20,10 +20,10 @@ class Release:
     commit: str
 
 
-def releases() -> list[Release]:
-    """The releases in the table of packaging/releases, newest first."""
+def newest_release() -> Release:
+    """The last release in the table of packaging/releases."""
     table = (ROOT / "packaging/releases/README.md").read_text()
-    return [Release(*row) for row in reversed(re.findall(r"^\| `([\d.]+)` \| `([0-9a-f]+)` \|", table, re.MULTILINE))]
+    return Release(*re.findall(r"^\| `([\d.]+)` \| `([0-9a-f]+)` \|", table, re.MULTILINE)[-1])
 
 
 def document(release: Release, cache: Path) -> Path:

@@ -1,4 +1,4 @@
-//! Uses the public API of every release, so that this crate stops compiling when a change would break a user's program.
+//! Uses the released public API, so that this crate stops compiling when a change would break a user's program.
 //!
 //! Type checking is the whole test: `cargo clippy --workspace` runs it. README.md says what is checked, how to repair a
 //! failure, and how to add a release. Exclude `src/generated` from workspace-wide renames.
@@ -19,6 +19,7 @@ extern crate fleetline_pki as fleetline_auth;
 extern crate fleetline_realtime_protocol as fleetline_signalr;
 extern crate fleetline_topics_service as fleetline_topics_tier;
 
+mod handwritten;
 #[macro_use]
 mod support;
 

@@ -13,7 +13,6 @@ use std::fmt::{Debug};
 use std::hash::{Hash};
 use std::num::{NonZeroU32};
 
-// Release 0.3.0
 fn constants() { use fleetline_acl as m; constants!(m; CLIENT_BYTES_MAX: usize, LEVEL: u32, LEVEL_HEADER: &str, NAME_BYTES_MAX: usize) }
 const _: () = { use fleetline_acl::{CLIENT_BYTES_MAX, LEVEL, LEVEL_HEADER, NAME_BYTES_MAX, Permissions, Rules, filter, hash, needs_level}; };
 fn Permissions_traits(x: Permissions) -> impl Clone + Debug + Default + Eq + Hash + PartialEq + Send + Sync + Unpin { x }

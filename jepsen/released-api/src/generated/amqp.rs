@@ -15,7 +15,6 @@ use std::error::{Error as std_error_Error};
 use std::fmt::{Debug, Display};
 use std::hash::{Hash};
 
-// Release 0.3.0
 fn Accept_literal<'a>(x: Accept<'a>) { Accept { ..x }; }
 const _: () = { use fleetline_amqp::{Accept, Blocked, DecodeError, DeliveryState, Engine, EngineOptions, Error, Event, FrameError, Info, Limits, LinkId, OpenInfo, Outcome, PeerOutcome, Receipt, Received, Refusal, Send, SentId, Writer, condition, frame, message, performative, sasl, terminus, value}; };
 fn Accept_traits<'a>(x: Accept<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
@@ -66,7 +65,7 @@ fn EngineOptions_literal(x: EngineOptions) { EngineOptions { ..x }; }
 fn EngineOptions_traits(x: EngineOptions) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn EngineOptions_fields(x: &EngineOptions) { fields!(x; container_id: String, limits: Limits, mechanisms: Vec<&'static str>) }
 fn Error_literal(x: amqp_Error) { amqp_Error { ..x }; }
-fn Error_traits(x: amqp_Error) -> impl Clone + Debug + Display + Eq + From<DecodeError> + From<FrameError> + PartialEq + Send + Sync + Unpin { x }
+fn Error_traits(x: amqp_Error) -> impl Clone + Debug + Display + Eq + std_error_Error + From<DecodeError> + From<FrameError> + PartialEq + Send + Sync + Unpin { x }
 fn Error_fields(x: &amqp_Error) { fields!(x; condition: Cow<'static, str>, description: String, info: Vec<(&'static str, Info)>) }
 fn Error_new(a: &'static str, b: impl Into<String>) -> amqp_Error { amqp_Error::new(a, b) }
 fn Error_with(a: amqp_Error, b: &'static str, c: Info) -> amqp_Error { amqp_Error::with(a, b, c) }
@@ -112,6 +111,7 @@ fn Writer_new<'b>(a: &'b mut Vec<u8>) -> Writer<'b> { <Writer<'b>>::new(a) }
 fn Writer_null<'b>(a: &mut Writer<'b>) { <Writer<'b>>::null(a) }
 fn Writer_opt_binary<'imp>(a: &mut Writer<'imp>, b: Option<&[u8]>) { <Writer<'imp>>::opt_binary(a, b) }
 fn Writer_opt_bool<'imp>(a: &mut Writer<'imp>, b: Option<bool>) { <Writer<'imp>>::opt_bool(a, b) }
+fn Writer_opt_map<'imp>(a: &mut Writer<'imp>, b: Option<Map<'_>>) { <Writer<'imp>>::opt_map(a, b) }
 fn Writer_opt_string<'imp>(a: &mut Writer<'imp>, b: Option<&str>) { <Writer<'imp>>::opt_string(a, b) }
 fn Writer_opt_symbol<'imp>(a: &mut Writer<'imp>, b: Option<&str>) { <Writer<'imp>>::opt_symbol(a, b) }
 fn Writer_opt_timestamp<'imp>(a: &mut Writer<'imp>, b: Option<i64>) { <Writer<'imp>>::opt_timestamp(a, b) }
@@ -180,8 +180,7 @@ fn MessageWriter_properties<'ret, 'b>(a: &'ret mut MessageWriter<'b>, b: &Proper
 fn MessageWriter_section<'ret, 'b>(a: &'ret mut MessageWriter<'b>, b: &[u8]) -> &'ret mut MessageWriter<'b> { <MessageWriter<'b>>::section(a, b) }
 fn MessageWriter_value<'ret, 'b>(a: &'ret mut MessageWriter<'b>, b: impl FnOnce(&mut Writer<'_>)) -> &'ret mut MessageWriter<'b> { <MessageWriter<'b>>::value(a, b) }
 fn Properties_literal<'a>(x: Properties<'a>) { Properties { ..x }; }
-fn Properties_traits<'a>(x: Properties<'a>) -> impl Clone + Copy + Debug + PartialEq + Send + Sync + Unpin { x }
-fn Properties_traits__2<'imp>(x: Properties<'imp>) -> impl Default { x }
+fn Properties_traits<'a>(x: Properties<'a>) -> impl Clone + Copy + Debug + Default + PartialEq + Send + Sync + Unpin { x }
 fn Properties_fields<'a>(x: &Properties<'a>) { fields!(x; absolute_expiry_time: Option<i64>, content_encoding: Option<&'a str>, content_type: Option<&'a str>, correlation_id: Value<'a>, creation_time: Option<i64>, group_id: Option<&'a str>, group_sequence: Option<u32>, message_id: Value<'a>, reply_to: Option<&'a str>, reply_to_group_id: Option<&'a str>, subject: Option<&'a str>, to: Option<&'a str>, user_id: Option<&'a [u8]>) }
 fn Section_literal<'a>(x: Section<'a>) { Section { ..x }; }
 fn Section_traits<'a>(x: Section<'a>) -> impl Clone + Copy + Debug + PartialEq + Send + Sync + Unpin { x }
@@ -220,8 +219,7 @@ fn Open_literal<'a>(x: Open<'a>) { Open { ..x }; }
 fn Open_traits<'a>(x: Open<'a>) -> impl Clone + Debug + Default + PartialEq + Send + Sync + Unpin { x }
 fn Open_fields<'a>(x: &Open<'a>) { fields!(x; channel_max: Option<u16>, container_id: &'a str, desired_capabilities: Symbols<'a>, hostname: Option<&'a str>, idle_time_out: Option<u32>, incoming_locales: Symbols<'a>, max_frame_size: Option<u32>, offered_capabilities: Symbols<'a>, outgoing_locales: Symbols<'a>, properties: Option<Map<'a>>) }
 fn PeerError_literal<'a>(x: PeerError<'a>) { PeerError { ..x }; }
-fn PeerError_traits<'a>(x: PeerError<'a>) -> impl Clone + Copy + Debug + PartialEq + Send + Sync + Unpin { x }
-fn PeerError_traits__2<'imp>(x: PeerError<'imp>) -> impl Default { x }
+fn PeerError_traits<'a>(x: PeerError<'a>) -> impl Clone + Copy + Debug + Default + PartialEq + Send + Sync + Unpin { x }
 fn PeerError_fields<'a>(x: &PeerError<'a>) { fields!(x; condition: &'a str, description: &'a str, info: Value<'a>) }
 fn Performative_variants<'a>(x: &mut Performative<'a>) { variants!(x, Performative; Attach(Box<Attach<'a>>), Begin(Begin<'a>), Close(Close<'a>), Detach(Detach<'a>), Disposition(Disposition<'a>), End(End<'a>), Flow(Flow), Open(Open<'a>), Transfer(Transfer<'a>)) }
 fn Performative_traits<'a>(x: Performative<'a>) -> impl Clone + Debug + PartialEq + Send + Sync + Unpin { x }
@@ -288,7 +286,7 @@ fn Symbols_traits<'a>(x: Symbols<'a>) -> impl Clone + Copy + Debug + Default + P
 fn Symbols_variants<'a>(x: &mut Symbols<'a>) { variants!(x, Symbols; Many(Array<'a>), None, One(&'a str)) }
 fn Symbols_contains<'a>(a: &Symbols<'a>, b: &str) -> bool { <Symbols<'a>>::contains(a, b) }
 fn Value_variants<'a>(x: &mut Value<'a>) { variants!(x, Value; Array(Array<'a>), Binary(&'a [u8]), Bool(bool), Byte(i8), Char(char), Decimal(&'a [u8]), Described(Described<'a>), Double(f64), Float(f32), Int(i32), List(List<'a>), Long(i64), Map(Map<'a>), Null, Short(i16), String(&'a str), Symbol(&'a str), Timestamp(i64), Ubyte(u8), Uint(u32), Ulong(u64), Ushort(u16), Uuid([u8; 16])) }
-fn Value_traits<'a>(x: Value<'a>) -> impl Clone + Copy + Debug + PartialEq + Send + Sync + Unpin { x }
+fn Value_traits<'a>(x: Value<'a>) -> impl Clone + Copy + Debug + Default + PartialEq + Send + Sync + Unpin { x }
 fn Value_as_i64<'a>(a: &Value<'a>) -> Option<i64> { <Value<'a>>::as_i64(a) }
 fn Value_as_map<'a>(a: &Value<'a>) -> Option<Map<'a>> { <Value<'a>>::as_map(a) }
 fn Value_as_text<'a>(a: &Value<'a>) -> Option<&'a str> { <Value<'a>>::as_text(a) }

@@ -10,13 +10,12 @@ use fleetline_batch::{RecordView};
 use fleetline_devices::after_restore::documents::{DocumentKind};
 use fleetline_hub::devices::{DeviceGateway};
 use fleetline_hub::provisioning::{Registrar};
+use fleetline_hub::socket_io::{Stream};
 use fleetline_hub::stream::{Hub};
 use std::fmt::{Debug};
 use std::sync::{Arc};
 use std::time::{Duration};
-use tokio::io::{AsyncRead, AsyncWrite};
 
-// Release 0.3.0
 const _: () = { use fleetline_amqp_front::{AmqpContext, AmqpIdentity, AmqpLimits, DOCUMENTS, WEBSOCKET_PATHS, WEBSOCKET_PROTOCOL, encode_event, serve}; };
 fn AmqpContext_traits(x: AmqpContext) -> impl Send + Sync + Unpin { x }
 fn AmqpContext_connections(a: &AmqpContext) -> usize { AmqpContext::connections(a) }
@@ -32,4 +31,4 @@ fn AmqpLimits_traits(x: AmqpLimits) -> impl Clone + Debug + Default + Send + Syn
 fn AmqpLimits_fields(x: &AmqpLimits) { fields!(x; commands_window: u32, connections_max: usize, deliveries_max: usize, devices_max: usize, engine: Limits, events_window: u32, login_timeout: Duration, output_bytes_max: usize, owner_interval: Duration, poll_interval: Duration, read_bytes: u64, readers_max: usize, requests_window: u32, services_max: usize, telemetry_window: u32, token_timeout: Duration, tokens_max: usize, waiting_bytes_max: usize) }
 fn constants() { use fleetline_amqp_front as m; constants!(m; DOCUMENTS: &[DocumentKind], WEBSOCKET_PATHS: [&str; 2], WEBSOCKET_PROTOCOL: &str) }
 fn call_encode_event(a: &RecordView, b: u64, c: u64) -> Vec<u8> { fleetline_amqp_front::encode_event(a, b, c) }
-async fn call_serve<IO>(a: Arc<AmqpContext>, b: IO, c: PeerInfo) where IO: AsyncRead + AsyncWrite + Unpin + Send + 'static { fleetline_amqp_front::serve::<IO>(a, b, c).await }
+async fn call_serve<IO: Stream>(a: Arc<AmqpContext>, b: IO, c: PeerInfo) { fleetline_amqp_front::serve::<IO>(a, b, c).await }

@@ -4,12 +4,13 @@
 
 use crate::support::*;
 use fleetline_archive::{ArchiveError, Backup, Catalog, Check, Choice, Copy as archive_Copy, CreateOptions, Made, Nodes, Piece, Pruned, Refusal, RestoreOptions, RestoreSource, Schedule, Store, Throttle, Unreadable};
-use fleetline_archive::store::{CloudStore};
+use fleetline_archive::store::{CloudStore, MonitoredStore, StoreFailure};
 use fleetline_config::{ObjectPlace};
 use fleetline_native::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo};
 use fleetline_seal::{Sealer};
 use fleetline_types::{GroupId, LogId};
-use object_store::{Error as object_store_Error, ObjectStore};
+use object_store::{Error as object_store_Error, ObjectStore, Result as object_store_Result};
+use object_store::aws::{AmazonS3Builder};
 use object_store::client::{HttpConnector};
 use serde::{Serialize};
 use serde::de::{Deserialize};
@@ -21,8 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc};
 use std::time::{Duration};
 
-// Release 0.3.0
-const _: () = { use fleetline_archive::{ArchiveError, Backup, Catalog, Check, Choice, Copy, CreateOptions, Made, Nodes, ORIGIN_LEVEL, Piece, Pruned, Refusal, RestoreOptions, RestoreSource, Schedule, Sealer, Store, Throttle, Unreadable, create, create_with, fetch, list, open_backups, open_existing_backups, prune, prune_with, store, verify}; };
+const _: () = { use fleetline_archive::{ArchiveError, Backup, Catalog, Check, Choice, Copy, CreateOptions, HOLD_ID_PREFIX, Made, Nodes, ORIGIN_LEVEL, Piece, Pruned, Refusal, RestoreOptions, RestoreSource, Schedule, Sealer, Store, Throttle, Unreadable, create, create_with, fetch, list, open_backups, open_existing_backups, prune, prune_with, store, verify}; };
 fn ArchiveError_variants(x: &mut ArchiveError) { variants!(x, ArchiveError; Cluster(Refusal), File { path: String, reason: String }, Store(object_store_Error), Unusable(String)) }
 fn ArchiveError_traits(x: ArchiveError) -> impl Debug + Display + std_error_Error + From<Refusal> + From<object_store_Error> + Send + Sync + Unpin { x }
 fn Backup_traits(x: Backup) -> impl Clone + Debug + Default + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
@@ -30,6 +30,7 @@ fn Backup_bytes(a: &Backup) -> u64 { Backup::bytes(a) }
 fn Backup_fields(x: &Backup) { fields!(x; cluster: String, era: u32, groups: BTreeMap<u32, archive_Copy>, level: u32, made_ms: u64, partitions: u32, release: String) }
 fn Backup_is_sealed(a: &Backup) -> bool { Backup::is_sealed(a) }
 fn Backup_opens_with(a: &Backup, b: Option<&Sealer>) -> bool { Backup::opens_with(a, b) }
+fn Backup_second_round(a: &Backup) -> Option<(u64, Backup)> { Backup::second_round(a) }
 fn Backup_title(a: &Backup) -> String { Backup::title(a) }
 fn Catalog_traits(x: Catalog) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
 fn Catalog_fields(x: &Catalog) { fields!(x; backups: Vec<Backup>, unreadable: Vec<Unreadable>) }
@@ -46,6 +47,7 @@ fn Copy_fields(x: &archive_Copy) { fields!(x; last: u64, pieces: Vec<Piece>, ter
 fn Copy_last_id(a: &archive_Copy) -> LogId { archive_Copy::last_id(a) }
 fn CreateOptions_traits(x: CreateOptions) -> impl Clone + Copy + Debug + Default + Send + Sync + Unpin { x }
 fn CreateOptions_fields(x: &CreateOptions) { fields!(x; check: Check, full: bool, unlimited_parts: bool) }
+fn constants() { use fleetline_archive as m; constants!(m; HOLD_ID_PREFIX: &str, ORIGIN_LEVEL: u32) }
 fn Made_literal(x: Made) { Made { ..x }; }
 fn Made_traits(x: Made) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn Made_fields(x: &Made) { fields!(x; backup: Backup, new_bytes: u64) }
@@ -53,11 +55,12 @@ const _: () = { struct Probe<Any>(Any); impl<Any> Nodes for Probe<Any> where Sel
     fn metadata(self: &Self) -> impl Future<Output = Result<Metadata, Refusal>> + Send { async { any() } }
     fn part(self: &Self, _: &NodeInfo, _: ArchiveRequest) -> impl Future<Output = Result<ArchivePiece, Refusal>> + Send { async { any() } }
 } };
+fn Nodes_hold<Any: Nodes>(a: &Any, b: &NodeInfo, c: ArchiveRequest) -> impl Future<Output = Result<(), Refusal>> + Send { <Any as Nodes>::hold(a, b, c) }
 fn Nodes_metadata<Any: Nodes>(a: &Any) -> impl Future<Output = Result<Metadata, Refusal>> + Send { <Any as Nodes>::metadata(a) }
 fn Nodes_origin<Any: Nodes>(a: &Any) -> impl Future<Output = Result<Option<String>, Refusal>> + Send { <Any as Nodes>::origin(a) }
 fn Nodes_part<Any: Nodes>(a: &Any, b: &NodeInfo, c: ArchiveRequest) -> impl Future<Output = Result<ArchivePiece, Refusal>> + Send { <Any as Nodes>::part(a, b, c) }
 fn Nodes_stream_retention_bytes<Any: Nodes>(a: &Any) -> impl Future<Output = Result<u64, Refusal>> + Send { <Any as Nodes>::stream_retention_bytes(a) }
-fn constants() { use fleetline_archive as m; constants!(m; ORIGIN_LEVEL: u32) }
+fn Nodes_time_ms<Any: Nodes>(a: &Any) -> impl Future<Output = Result<Option<u64>, Refusal>> + Send { <Any as Nodes>::time_ms(a) }
 fn Piece_literal(x: Piece) { Piece { ..x }; }
 fn Piece_traits(x: Piece) -> impl Clone + Debug + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Piece_fields(x: &Piece) { fields!(x; bytes: u64, first: u64, last: u64, object: String, sealed: bool, sha256: String) }
@@ -99,10 +102,17 @@ async fn call_open_existing_backups(a: &ObjectPlace) -> Result<Store, ArchiveErr
 async fn call_prune(a: &Store, b: u64, c: u64) -> Result<Pruned, ArchiveError> { fleetline_archive::prune(a, b, c).await }
 async fn call_prune_with(a: &Store, b: u64, c: u64, d: Check, e: impl Fn(String)) -> Result<Pruned, ArchiveError> { fleetline_archive::prune_with(a, b, c, d, e).await }
 fn CloudStore_literal(x: CloudStore) { CloudStore { ..x }; }
-const _: () = { use fleetline_archive::store::{CloudStore, open_backups, open_cloud, open_container, open_directory, open_existing_backups}; };
+const _: () = { use fleetline_archive::store::{CloudStore, METADATA_SERVICE, MonitoredStore, StoreFailure, open_backups, open_bucket, open_cloud, open_container, open_directory, open_existing_backups}; };
 fn CloudStore_traits(x: CloudStore) -> impl Send + Sync + Unpin { x }
 fn CloudStore_fields(x: &CloudStore) { fields!(x; store: Store, warning: Option<String>) }
+fn constants__2() { use fleetline_archive::store as m; constants!(m; METADATA_SERVICE: &str) }
+fn MonitoredStore_traits(x: MonitoredStore) -> impl Debug + Display + ObjectStore + Send + Sync + Unpin { x }
+async fn MonitoredStore_check(a: &MonitoredStore) -> object_store_Result<(), StoreFailure> { MonitoredStore::check(a).await }
+fn MonitoredStore_new(a: ObjectPlace, b: usize, c: Option<Store>) -> MonitoredStore { MonitoredStore::new(a, b, c) }
+async fn MonitoredStore_open<'ret>(a: &'ret MonitoredStore) -> object_store_Result<&'ret Store, StoreFailure> { MonitoredStore::open(a).await }
+fn StoreFailure_traits(x: StoreFailure) -> impl Debug + Display + std_error_Error + Send + Sync + Unpin { x }
 async fn call_open_backups__2(a: &ObjectPlace) -> Result<Store, ArchiveError> { fleetline_archive::store::open_backups(a).await }
+fn call_open_bucket(a: AmazonS3Builder, b: impl HttpConnector + Clone) -> Result<Store, object_store_Error> { fleetline_archive::store::open_bucket(a, b) }
 async fn call_open_cloud(a: &ObjectPlace) -> Result<CloudStore, String> { fleetline_archive::store::open_cloud(a).await }
 fn call_open_container(a: &str, b: &str, c: impl HttpConnector) -> Result<Store, String> { fleetline_archive::store::open_container(a, b, c) }
 fn call_open_directory(a: &Path, b: usize) -> Result<Store, String> { fleetline_archive::store::open_directory(a, b) }

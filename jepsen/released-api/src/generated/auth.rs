@@ -17,8 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc};
 use std::time::{Duration, SystemTime};
 
-// Release 0.3.0
-const _: () = { use fleetline_auth::{AuthError, Authority, CertFolder, CertificateRequest, ClientAuth, DataCerts, Fingerprint, Identity, JoinToken, LIFETIME_LEAF, Lifetime, Limits, LiveKey, LiveTls, Role, RsaPair, SecretHash, TlsBundle, TokenError, certified_key, fingerprint_of, front_client, front_client_anonymous, hosts_of, identity_of, is_front_of, is_trusted, join_client, limits_of, node_name, read_pem, serial_of, serial_of_pem}; };
+const _: () = { use fleetline_auth::{AuthError, Authority, CertFolder, CertificateRequest, ClientAuth, DataCerts, Fingerprint, Identity, JoinToken, LIFETIME_LEAF, Lifetime, Limits, LiveKey, LiveTls, Role, RsaPair, SecretHash, TlsBundle, TokenError, certified_key, expiry_of, fingerprint_of, front_client, front_client_anonymous, hosts_of, identity_of, is_front_of, is_trusted, join_client, limits_of, node_name, read_pem, serial_of, serial_of_pem}; };
 fn AuthError_variants(x: &mut AuthError) { variants!(x, AuthError; BadHost(String), BadName(String), File { path: PathBuf, source: std_io_Error }, Incomplete(PathBuf), KeyExposed { path: PathBuf, mode: u32 }, KeyMismatch(&'static str), Make(String), Malformed { what: &'static str, reason: String }, NotAnAuthority, NotOneName(usize), Refused { name: String, reason: String }, Tls(String), UnknownName(String), WrongCluster { found: String, expected: String }, WrongRole { found: String, expected: String }, WrongUsage(String)) }
 fn AuthError_traits(x: AuthError) -> impl Debug + Display + std_error_Error + Send + Sync + Unpin { x }
 fn Authority_traits(x: Authority) -> impl Debug + Send + Sync + Unpin { x }
@@ -115,6 +114,7 @@ fn TlsBundle_verify(a: &TlsBundle, b: Option<&str>, c: SystemTime) -> Result<(),
 fn TokenError_variants(x: &mut TokenError) { variants!(x, TokenError; Addresses(&'static str), Checksum, Encoding, Layout(&'static str), Prefix, TooLong(usize)) }
 fn TokenError_traits(x: TokenError) -> impl Clone + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
 fn call_certified_key(a: &str, b: &str) -> Result<Arc<CertifiedKey>, AuthError> { fleetline_auth::certified_key(a, b) }
+fn call_expiry_of(a: &CertificateDer<'_>) -> Option<SystemTime> { fleetline_auth::expiry_of(a) }
 fn call_fingerprint_of(a: &str) -> Result<Fingerprint, AuthError> { fleetline_auth::fingerprint_of(a) }
 fn call_front_client(a: &TlsBundle, b: &[&[u8]]) -> Result<Arc<ClientConfig>, AuthError> { fleetline_auth::front_client(a, b) }
 fn call_front_client_anonymous(a: &str, b: &[&[u8]]) -> Result<Arc<ClientConfig>, AuthError> { fleetline_auth::front_client_anonymous(a, b) }
@@ -128,8 +128,3 @@ fn call_node_name(a: NodeId, b: &str) -> String { fleetline_auth::node_name(a, b
 fn call_read_pem(a: &Path, b: bool) -> Result<String, AuthError> { fleetline_auth::read_pem(a, b) }
 fn call_serial_of(a: &CertificateDer<'_>) -> Result<String, AuthError> { fleetline_auth::serial_of(a) }
 fn call_serial_of_pem(a: &str) -> Result<String, AuthError> { fleetline_auth::serial_of_pem(a) }
-
-// Release 0.1.0
-fn DataCerts_load__2(a: &Path, b: &str, c: NodeId) -> Result<Option<DataCerts>, AuthError> { DataCerts::load(a, b, c) }
-fn DataCerts_load_or_create__2(a: &Path, b: &str, c: NodeId, d: &[String]) -> Result<DataCerts, AuthError> { DataCerts::load_or_create(a, b, c, d) }
-fn DataCerts_store__2(a: &Path, b: &TlsBundle, c: Option<&Authority>) -> Result<(), AuthError> { DataCerts::store(a, b, c) }

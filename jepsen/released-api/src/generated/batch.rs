@@ -4,14 +4,14 @@
 
 use crate::support::*;
 use bytes::{Bytes};
-use fleetline_batch::{BatchBuilder, BatchError, BatchHeader, BatchIndex, BatchReader, Compression, Producer, Properties, PushError, RecordRef, RecordView, SystemProperties};
+use fleetline_batch::{BatchBuilder, BatchError, BatchHeader, BatchIndex, BatchReader, Compression, Producer, Properties, PushError, RecordRef, RecordView, SystemProperties, TrustedBatch};
 use fleetline_codec::{DecodeError};
 use fleetline_types::{ProducerId, TimestampMs};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
+use std::ops::{Range};
 
-// Release 0.3.0
-const _: () = { use fleetline_batch::{BatchBuilder, BatchError, BatchHeader, BatchIndex, BatchReader, Compression, HEADER_BYTES, Producer, Properties, PushError, RecordRef, RecordView, SystemProperties, limits, restamp}; };
+const _: () = { use fleetline_batch::{BatchBuilder, BatchError, BatchHeader, BatchIndex, BatchReader, Compression, HEADER_BYTES, Producer, Properties, PushError, RecordRef, RecordView, SystemProperties, TrustedBatch, limits, restamp}; };
 fn BatchBuilder_traits(x: BatchBuilder) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn BatchBuilder_clear(a: &mut BatchBuilder) { BatchBuilder::clear(a) }
 fn BatchBuilder_count(a: &BatchBuilder) -> u32 { BatchBuilder::count(a) }
@@ -22,6 +22,7 @@ fn BatchBuilder_new(a: usize) -> BatchBuilder { BatchBuilder::new(a) }
 fn BatchBuilder_push(a: &mut BatchBuilder, b: &RecordRef<'_>) -> Result<(), PushError> { BatchBuilder::push(a, b) }
 fn BatchBuilder_set_fence(a: &mut BatchBuilder, b: u32) { BatchBuilder::set_fence(a, b) }
 fn BatchBuilder_with_large_records(a: BatchBuilder) -> BatchBuilder { BatchBuilder::with_large_records(a) }
+fn BatchBuilder_with_long_keys(a: BatchBuilder) -> BatchBuilder { BatchBuilder::with_long_keys(a) }
 fn BatchBuilder_with_records_max(a: BatchBuilder, b: u32) -> BatchBuilder { BatchBuilder::with_records_max(a, b) }
 fn BatchError_traits(x: BatchError) -> impl Clone + Debug + Display + Eq + Error + From<DecodeError> + PartialEq + Send + Sync + Unpin { x }
 fn BatchError_variants(x: &mut BatchError) { variants!(x, BatchError; Compression(String), Decode(DecodeError), Device { index: u64, devices: usize }, Length { claimed: usize, found: usize }) }
@@ -40,6 +41,7 @@ fn BatchReader_traits(x: BatchReader) -> impl Debug + Iterator<Item = Result<Rec
 fn BatchReader_devices<'ret>(a: &'ret BatchReader) -> &'ret [Bytes] { BatchReader::devices(a) }
 fn BatchReader_has(a: &BatchReader, b: impl Fn(u64, &mut dyn Iterator<Item = u8>) -> bool) -> bool { BatchReader::has(a, b) }
 fn BatchReader_header<'ret>(a: &'ret BatchReader) -> &'ret BatchHeader { BatchReader::header(a) }
+fn BatchReader_longest_key(a: &BatchReader) -> usize { BatchReader::longest_key(a) }
 fn BatchReader_new(a: Bytes) -> Result<BatchReader, BatchError> { BatchReader::new(a) }
 fn Compression_exhaustive(x: &Compression) { match *x { Compression::Lz4 {} | Compression::None {} => {} } }
 fn Compression_traits(x: Compression) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -47,6 +49,7 @@ fn Compression_variants(x: &mut Compression) { variants!(x, Compression; Lz4, No
 fn constants() { use fleetline_batch as m; constants!(m; HEADER_BYTES: usize) }
 fn Producer_literal(x: Producer) { Producer { ..x }; }
 fn Producer_traits(x: Producer) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Producer_constants() { constants!(<Producer>; RESUME: u64) }
 fn Producer_fields(x: &Producer) { fields!(x; epoch: u32, first_sequence: u64, id: ProducerId) }
 fn Properties_traits(x: Properties) -> impl Clone + Debug + Iterator<Item = (Bytes, Bytes)> + Send + Sync + Unpin { x }
 fn PushError_traits(x: PushError) -> impl Clone + Copy + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
@@ -62,6 +65,10 @@ fn RecordView_property_slices<'ret>(a: &'ret RecordView) -> impl Iterator<Item =
 fn RecordView_system(a: &RecordView) -> SystemProperties { RecordView::system(a) }
 fn RecordView_system_slices<'ret>(a: &'ret RecordView) -> impl Iterator<Item = (u8, &'ret [u8])> { RecordView::system_slices(a) }
 fn SystemProperties_traits(x: SystemProperties) -> impl Clone + Debug + Iterator<Item = (u8, Bytes)> + Send + Sync + Unpin { x }
-fn constants__2() { use fleetline_batch::limits as m; constants!(m; BATCH_BYTES_DEFAULT: usize, BATCH_BYTES_MAX: usize, DEVICE_ID_BYTES_MAX: usize, EXPANSION_MAX: usize, PROPERTIES_MAX: usize, PROPERTY_BYTES_MAX: usize, RECORDS_MAX: u32) }
-const _: () = { use fleetline_batch::limits::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DEVICE_ID_BYTES_MAX, EXPANSION_MAX, PROPERTIES_MAX, PROPERTY_BYTES_MAX, RECORDS_MAX}; };
+fn TrustedBatch_traits<'a>(x: TrustedBatch<'a>) -> impl Debug + Send + Sync + Unpin { x }
+fn TrustedBatch_keys<'ret, 'a>(a: &'ret TrustedBatch<'a>) -> impl Iterator<Item = &'ret [u8]> { <TrustedBatch<'a>>::keys(a) }
+fn TrustedBatch_last_of_runs<'a>(a: &TrustedBatch<'a>, b: Range<u64>) -> Vec<(u64, RecordView)> { <TrustedBatch<'a>>::last_of_runs(a, b) }
+fn TrustedBatch_new<'a>(a: &'a Bytes) -> Result<TrustedBatch<'a>, BatchError> { <TrustedBatch<'a>>::new(a) }
+fn constants__2() { use fleetline_batch::limits as m; constants!(m; BATCH_BYTES_DEFAULT: usize, BATCH_BYTES_MAX: usize, DEVICE_ID_BYTES_MAX: usize, EXPANSION_MAX: usize, LONG_KEY_BYTES_MAX: usize, PROPERTIES_MAX: usize, PROPERTY_BYTES_MAX: usize, RECORDS_MAX: u32) }
+const _: () = { use fleetline_batch::limits::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DEVICE_ID_BYTES_MAX, EXPANSION_MAX, LONG_KEY_BYTES_MAX, PROPERTIES_MAX, PROPERTY_BYTES_MAX, RECORDS_MAX}; };
 fn call_restamp(a: &Bytes, b: Producer) -> Result<Bytes, BatchError> { fleetline_batch::restamp(a, b) }

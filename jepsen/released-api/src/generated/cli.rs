@@ -5,25 +5,31 @@
 use crate::support::*;
 use bytes::{Bytes};
 use clap::{Args, FromArgMatches, Subcommand, ValueEnum};
-use fleetline_cli::{Ack, ApplyError, ApplyOptions, AuditArgs, Call, CliError, ClientCommand, ClusterCommand, ConfigArgs, ConnectionStringArgs, ConsoleAddresses, ConsoleArgs, ContextArgs, CreateArgs, CreateClientArgs, CreateMqttClientArgs, DeployArgs, Deployed, DeviceArgs, DeviceCommand, EnrollArgs, ExportArgs, FirmwareCommand, FleetCommand, FunctionOf, FunctionsArgs, FunctionsCommand, Hub, HubArgs, HubCommand, HubFileCommand, HubNounArgs, HubNounCommand, HubSettingsCommand, ImportArgs, IndexArgs, InstallArgs, InvokeArgs, JobArgs, KeysArgs, ListArgs, LoadedFile, LogsArgs, ModulesCommand, MonitorArgs, MqttArgs, MqttClientCommand, MqttCommand, MqttRuleCommand, NamedClusterCommand, QueryArgs, RealtimeArgs, RealtimeCommand, Reply, Rest, RoutingCommand, RuleTarget, SendArgs, SetArgs, SettingsArgs, ShowArgs, ShrinkArgs, SimulateArgs, StartArgs, Starting, StreamArgs, StreamCommand, TwinArgs, UpdateArgs, WorkersCommand, WorkflowsArgs};
+use fleetline_cli::{Ack, AlarmArgs, ApplyError, ApplyOptions, AuditArgs, Call, CliError, ClientCommand, ClusterCommand, ConfigArgs, ConnectionStringArgs, ConsoleAddresses, ConsoleArgs, ContextArgs, ContextCommand, CreateArgs, CreateClientArgs, CreateMqttClientArgs, DeployArgs, Deployed, DeviceArgs, DeviceCommand, EnrollArgs, ExportArgs, FirmwareCommand, FleetCommand, FunctionOf, FunctionsArgs, FunctionsCommand, Hub, HubArgs, HubCommand, HubFileCommand, HubNounArgs, HubNounCommand, HubSettingsCommand, ImportArgs, IndexArgs, InstallArgs, InvokeArgs, JobArgs, KeysArgs, LeaderCommand, ListArgs, LoadedFile, LogsArgs, ModulesCommand, MonitorArgs, MqttArgs, MqttClientCommand, MqttCommand, MqttRuleCommand, NamedClusterCommand, NamedContexts, QueryArgs, RealtimeArgs, RealtimeCommand, ReplicasArgs, Reply, Rest, RoutingCommand, RuleTarget, SendArgs, SetArgs, SettingsArgs, ShowArgs, ShrinkArgs, SimulateArgs, StartArgs, Starting, StreamArgs, StreamCommand, TwinArgs, UpdateArgs, WorkersCommand, WorkflowsArgs};
+use fleetline_cli::output::{Format};
 use fleetline_client::{Admin, ClientError, ConsumeError, GroupError, SendError};
+use fleetline_client::rest::{RestError};
 use fleetline_settings::hub_file::{Report};
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 use rustls::client::{ClientConfig};
+use serde::{Serialize};
+use serde::de::{Deserialize};
 use serde_json::{Value};
 use std::error::{Error as std_error_Error};
 use std::fmt::{Debug, Display};
 use std::io::{Error as std_io_Error};
 use std::net::{SocketAddr};
+use std::os::fd::{AsFd};
 use std::path::{Path, PathBuf};
+use std::process::{Stdio};
 use std::sync::{Arc};
 use std::time::{Duration};
 use tokio::io::{DuplexStream};
 
-// Release 0.3.0
-const _: () = { use fleetline_cli::{Ack, ApplyError, ApplyOptions, AuditArgs, Call, CliError, ClientCommand, ClusterCommand, ConfigArgs, ConnectionStringArgs, ConsoleAddresses, ConsoleArgs, ContextArgs, CreateArgs, CreateClientArgs, CreateMqttClientArgs, DeployArgs, Deployed, DeviceArgs, DeviceCommand, EnrollArgs, ExportArgs, FirmwareCommand, FleetCommand, FunctionOf, FunctionsArgs, FunctionsCommand, Hub, HubArgs, HubCommand, HubFileCommand, HubNounArgs, HubNounCommand, HubSettingsCommand, ImportArgs, IndexArgs, InstallArgs, InvokeArgs, JobArgs, KeysArgs, ListArgs, LoadedFile, LogsArgs, ModulesCommand, MonitorArgs, MqttArgs, MqttClientCommand, MqttCommand, MqttRuleCommand, NamedClusterCommand, QueryArgs, RealtimeArgs, RealtimeCommand, Reply, Rest, RoutingCommand, RuleTarget, SendArgs, SetArgs, SettingsArgs, ShowArgs, ShrinkArgs, SimulateArgs, StartArgs, Starting, StreamArgs, StreamCommand, TwinArgs, UpdateArgs, WorkersCommand, WorkflowsArgs, app_name_of, bytes, cluster, console_addresses, deploy, duration, hub, print_ca_certificate, resume_cluster, stream}; };
+const _: () = { use fleetline_cli::{Ack, AlarmArgs, ApplyError, ApplyOptions, AuditArgs, Call, CliError, ClientCommand, ClusterCommand, ConfigArgs, ConnectionStringArgs, ConsoleAddresses, ConsoleArgs, ContextArgs, ContextCommand, CreateArgs, CreateClientArgs, CreateMqttClientArgs, DeployArgs, Deployed, DeviceArgs, DeviceCommand, EnrollArgs, ExportArgs, FirmwareCommand, FleetCommand, FunctionOf, FunctionsArgs, FunctionsCommand, Hub, HubArgs, HubCommand, HubFileCommand, HubNounArgs, HubNounCommand, HubSettingsCommand, ImportArgs, IndexArgs, InstallArgs, InvokeArgs, JobArgs, KeysArgs, LeaderCommand, ListArgs, LoadedFile, LogsArgs, ModulesCommand, MonitorArgs, MqttArgs, MqttClientCommand, MqttCommand, MqttRuleCommand, NamedClusterCommand, NamedContexts, QueryArgs, RealtimeArgs, RealtimeCommand, ReplicasArgs, Reply, Rest, RoutingCommand, RuleTarget, SendArgs, SetArgs, SettingsArgs, ShowArgs, ShrinkArgs, SimulateArgs, StartArgs, Starting, StreamArgs, StreamCommand, TwinArgs, UpdateArgs, WorkersCommand, WorkflowsArgs, app_name_of, bytes, cluster, console_addresses, deploy, duration, hub, output, print_ca_certificate, resume_cluster, stream}; };
 fn Ack_traits(x: Ack) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin + ValueEnum { x }
 fn Ack_variants(x: &mut Ack) { variants!(x, Ack; Full, Negative, None, Positive) }
+fn AlarmArgs_traits(x: AlarmArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn ApplyError_traits(x: ApplyError) -> impl Debug + Display + std_error_Error + From<CliError> + Send + Sync + Unpin { x }
 fn ApplyError_variants(x: &mut ApplyError) { variants!(x, ApplyError; Rejected(CliError), Transient(CliError)) }
 fn ApplyOptions_traits(x: ApplyOptions) -> impl Clone + Debug + Send + Sync + Unpin { x }
@@ -40,7 +46,7 @@ fn Call_json(a: Call, b: &Value) -> Call { Call::json(a, b) }
 fn Call_new(a: Method, b: &[&str]) -> Call { Call::new(a, b) }
 fn Call_query(a: Call, b: &str, c: &str) -> Call { Call::query(a, b, c) }
 fn Call_reads(a: Call) -> Call { Call::reads(a) }
-fn CliError_traits(x: CliError) -> impl Debug + Display + std_error_Error + From<ApplyError> + From<ClientError> + From<ConsumeError> + From<GroupError> + From<SendError> + From<std_io_Error> + Send + Sync + Unpin { x }
+fn CliError_traits(x: CliError) -> impl Debug + Display + std_error_Error + From<ApplyError> + From<ClientError> + From<ConsumeError> + From<GroupError> + From<SendError> + From<RestError> + From<std_io_Error> + Send + Sync + Unpin { x }
 fn CliError_variants(x: &mut CliError) { variants!(x, CliError; Failed(String), Unknown(String), Usage(String)) }
 fn CliError_exit_code(a: &CliError) -> u8 { CliError::exit_code(a) }
 fn ClientCommand_variants(x: &mut ClientCommand) { variants!(x, ClientCommand; Create(CreateClientArgs), List { json: bool }, Revoke { certificates: Vec<String> }) }
@@ -57,6 +63,9 @@ fn ContextArgs_literal(x: ContextArgs) { ContextArgs { ..x }; }
 fn ContextArgs_traits(x: ContextArgs) -> impl Args + Clone + Debug + FromArgMatches + Send + Sync + Unpin { x }
 async fn ContextArgs_admin(a: &ContextArgs) -> Result<Admin, CliError> { ContextArgs::admin(a).await }
 fn ContextArgs_fields(x: &ContextArgs) { fields!(x; context: PathBuf) }
+fn ContextCommand_variants(x: &mut ContextCommand) { variants!(x, ContextCommand; Create { name: String, directory: PathBuf }, Delete { name: String }, List, Use { name: Option<String>, none: bool }) }
+fn ContextCommand_traits(x: ContextCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
+fn ContextCommand_run(a: ContextCommand) -> Result<(), CliError> { ContextCommand::run(a) }
 fn CreateArgs_traits(x: CreateArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn CreateClientArgs_literal(x: CreateClientArgs) { CreateClientArgs { ..x }; }
 fn CreateClientArgs_traits(x: CreateClientArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
@@ -73,7 +82,7 @@ fn ExportArgs_traits(x: ExportArgs) -> impl Args + Debug + FromArgMatches + Send
 fn FirmwareCommand_traits(x: FirmwareCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
 fn FirmwareCommand_variants(x: &mut FirmwareCommand) { variants!(x, FirmwareCommand; Rollout(_), Update(_)) }
 async fn FirmwareCommand_run(a: FirmwareCommand, b: &ContextArgs) -> Result<(), CliError> { FirmwareCommand::run(a, b).await }
-fn FleetCommand_variants(x: &mut FleetCommand) { variants!(x, FleetCommand; Config(ConfigArgs), Enroll(EnrollArgs), Index(IndexArgs), Job(JobArgs), Query(QueryArgs)) }
+fn FleetCommand_variants(x: &mut FleetCommand) { variants!(x, FleetCommand; Alarm(AlarmArgs), Config(ConfigArgs), Enroll(EnrollArgs), Index(IndexArgs), Job(JobArgs), Query(QueryArgs)) }
 fn FleetCommand_traits(x: FleetCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
 async fn FleetCommand_run(a: FleetCommand, b: &ContextArgs) -> Result<(), CliError> { FleetCommand::run(a, b).await }
 fn FunctionOf_traits(x: FunctionOf) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
@@ -88,11 +97,13 @@ fn HubArgs_literal(x: HubArgs) { HubArgs { ..x }; }
 fn HubArgs_traits(x: HubArgs) -> impl Args + Clone + Debug + Default + FromArgMatches + Send + Sync + Unpin { x }
 fn HubArgs_fields(x: &HubArgs) { fields!(x; authority: Option<PathBuf>, connection_string: Option<String>, https: Option<String>, policy: Option<String>) }
 fn HubArgs_find(a: &HubArgs, b: &ContextArgs) -> Result<Hub, CliError> { HubArgs::find(a, b) }
+fn HubArgs_is_hub_of(a: &HubArgs, b: &ContextArgs, c: &[&str]) -> Result<Option<bool>, CliError> { HubArgs::is_hub_of(a, b, c) }
 fn HubCommand_variants(x: &mut HubCommand) { variants!(x, HubCommand; Audit(AuditArgs), Client(ClientCommand), ConnectionString(ConnectionStringArgs), Console(ConsoleArgs), Device(DeviceArgs), Functions(FunctionsArgs), Hub(HubNounArgs), Mqtt(MqttArgs), Realtime(RealtimeArgs)) }
 fn HubCommand_traits(x: HubCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
 fn HubFileCommand_variants(x: &mut HubFileCommand) { variants!(x, HubFileCommand; Apply(Box<_>), Export(Box<_>)) }
 fn HubFileCommand_traits(x: HubFileCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
 async fn HubFileCommand_run(a: HubFileCommand, b: &ContextArgs) -> Result<(), CliError> { HubFileCommand::run(a, b).await }
+async fn HubFileCommand_run_for_exit_code(a: HubFileCommand, b: &ContextArgs) -> Result<u8, CliError> { HubFileCommand::run_for_exit_code(a, b).await }
 fn HubNounArgs_traits(x: HubNounArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn HubNounCommand_traits(x: HubNounCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
 fn HubNounCommand_variants(x: &mut HubNounCommand) { variants!(x, HubNounCommand; Loudest, Prove { name: String, certificate: Option<PathBuf> }, RollKey { policy: String }, Settings(HubSettingsCommand)) }
@@ -106,6 +117,9 @@ fn InstallArgs_fields(x: &InstallArgs) { fields!(x; folder: PathBuf) }
 fn InvokeArgs_traits(x: InvokeArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn JobArgs_traits(x: JobArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn KeysArgs_traits(x: KeysArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
+fn LeaderCommand_traits(x: LeaderCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
+fn LeaderCommand_variants(x: &mut LeaderCommand) { variants!(x, LeaderCommand; Maintenance { node: String, end: bool, wait: Duration }, UnpinLeaders) }
+async fn LeaderCommand_run(a: LeaderCommand, b: &ContextArgs) -> Result<(), CliError> { LeaderCommand::run(a, b).await }
 fn ListArgs_traits(x: ListArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn LoadedFile_traits(x: LoadedFile) -> impl Send + Sync + Unpin { x }
 async fn LoadedFile_apply(a: &mut LoadedFile, b: &mut Rest, c: &ApplyOptions, d: impl FnOnce(&Report, &[String])) -> Result<(), ApplyError> { LoadedFile::apply(a, b, c, d).await }
@@ -125,10 +139,17 @@ fn MqttRuleCommand_traits(x: MqttRuleCommand) -> impl Debug + FromArgMatches + S
 fn MqttRuleCommand_variants(x: &mut MqttRuleCommand) { variants!(x, MqttRuleCommand; Delete { target: RuleTarget }, List, Set { target: RuleTarget, levels: Option<usize> }) }
 fn NamedClusterCommand_traits(x: NamedClusterCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
 async fn NamedClusterCommand_run(a: NamedClusterCommand, b: &ContextArgs) -> Result<(), CliError> { NamedClusterCommand::run(a, b).await }
+fn NamedContexts_traits(x: NamedContexts) -> impl Debug + Default + Send + Serialize + Sync + Unpin { x }
+fn NamedContexts_traits__2(x: NamedContexts) -> impl for<'de> Deserialize<'de> where NamedContexts: Default { x }
+fn NamedContexts_current<'ret>(a: &'ret NamedContexts) -> Result<Option<(&'ret str, &'ret Path)>, CliError> { NamedContexts::current(a) }
+fn NamedContexts_read() -> Result<NamedContexts, CliError> { NamedContexts::read() }
+fn NamedContexts_resolve(a: &NamedContexts, b: &Path) -> Result<PathBuf, CliError> { NamedContexts::resolve(a, b) }
 fn QueryArgs_traits(x: QueryArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn RealtimeArgs_traits(x: RealtimeArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn RealtimeCommand_variants(x: &mut RealtimeCommand) { variants!(x, RealtimeCommand; ConnectionString) }
 fn RealtimeCommand_traits(x: RealtimeCommand) -> impl Debug + FromArgMatches + Send + Subcommand + Sync + Unpin { x }
+fn ReplicasArgs_traits(x: ReplicasArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
+async fn ReplicasArgs_run(a: ReplicasArgs, b: &ContextArgs) -> Result<(), CliError> { ReplicasArgs::run(a, b).await }
 fn Reply_literal(x: Reply) { Reply { ..x }; }
 fn Reply_traits(x: Reply) -> impl Debug + Send + Sync + Unpin { x }
 fn Reply_fields(x: &Reply) { fields!(x; body: Bytes, headers: HeaderMap) }
@@ -156,9 +177,10 @@ async fn ShrinkArgs_run(a: ShrinkArgs, b: &ContextArgs) -> Result<(), CliError> 
 fn SimulateArgs_traits(x: SimulateArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 fn StartArgs_literal(x: StartArgs) { StartArgs { ..x }; }
 fn StartArgs_traits(x: StartArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
-fn StartArgs_fields(x: &StartArgs) { fields!(x; app: Option<String>, data: PathBuf, folder: PathBuf, listen: SocketAddr, workers: Option<PathBuf>) }
+fn StartArgs_fields(x: &StartArgs) { fields!(x; app: Option<String>, data: PathBuf, debug: bool, debug_port: Option<u16>, folder: PathBuf, https_listen: Option<SocketAddr>, listen: SocketAddr, require_keys: bool, workers: Option<PathBuf>) }
 fn Starting_traits(x: Starting) -> impl Debug + Send + Sync + Unpin { x }
 fn Starting_announce(a: &Path) -> Option<Starting> { Starting::announce(a) }
+fn Starting_is_announced(a: &Path) -> bool { Starting::is_announced(a) }
 fn StreamArgs_traits(x: StreamArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 async fn StreamArgs_run(a: StreamArgs, b: &ContextArgs) -> Result<(), CliError> { StreamArgs::run(a, b).await }
 fn StreamCommand_variants(x: &mut StreamCommand) { variants!(x, StreamCommand; Consume(_), Groups { group: Option<String> }, Produce(_), Tail(_)) }
@@ -176,9 +198,16 @@ fn call_addresses(a: &ContextArgs, b: &HubArgs, c: Duration) -> Result<ConsoleAd
 async fn call_deploy(a: &mut Rest, b: &str, c: &Path, d: bool, e: &[(String, String)], f: impl FnMut(String)) -> Result<Deployed, CliError> { fleetline_cli::deploy(a, b, c, d, e, f).await }
 fn call_duration(a: &str) -> Result<Duration, String> { fleetline_cli::duration(a) }
 async fn call_hub(a: &ContextArgs, b: HubCommand) -> Result<(), CliError> { fleetline_cli::hub(a, b).await }
+const _: () = { use fleetline_cli::output::{Format, for_child, is_json, print, print_json, progress, set, text_or_json}; };
+fn Format_traits(x: Format) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Format_variants(x: &mut Format) { variants!(x, Format; Fields, Json) }
+fn call_for_child(a: impl AsFd + Into<Stdio>) -> Stdio { fleetline_cli::output::for_child(a) }
+fn call_is_json() -> bool { fleetline_cli::output::is_json() }
+fn call_print(a: &str) { fleetline_cli::output::print(a) }
+fn call_print_json(a: &impl Serialize) -> bool { fleetline_cli::output::print_json(a) }
+fn call_progress(a: impl Display) { fleetline_cli::output::progress(a) }
+fn call_set(a: Format) { fleetline_cli::output::set(a) }
+fn call_text_or_json(a: &str, b: &Value) -> String { fleetline_cli::output::text_or_json(a, b) }
 fn call_print_ca_certificate(a: &ContextArgs) -> Result<(), CliError> { fleetline_cli::print_ca_certificate(a) }
 async fn call_resume(a: &ContextArgs) -> Result<(), CliError> { fleetline_cli::resume_cluster(a).await }
 async fn call_stream(a: &ContextArgs, b: StreamCommand) -> Result<(), CliError> { fleetline_cli::stream(a, b).await }
-
-// Release 0.1.0
-fn ClusterCommand_variants__2(x: &mut ClusterCommand) { variants!(x, ClusterCommand; Status { json: bool }, Token { valid_for: Duration }) }

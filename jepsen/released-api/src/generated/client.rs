@@ -5,22 +5,34 @@
 use crate::support::*;
 use bytes::{Bytes};
 use fleetline_batch::{Compression};
-use fleetline_client::{Admin, BatchReceipt, Client, ClientError, ClientOptions, ConsumeError, Consumer, ConsumerOptions, GroupConsumer, GroupError, GroupEvent, GroupOptions, NodePartitions, NodeRelease, OptionsError, Position, Positions, Producer, ProducerOptions, ReceivedBatch, ReceivedRecord, Record, Records, SendError, SendReceipt};
+use fleetline_client::{Admin, BatchReceipt, Client, ClientContext, ClientError, ClientOptions, ConnectionEvent, ConsumeError, Consumer, ConsumerOptions, ErrorKind, GroupConsumer, GroupError, GroupEvent, GroupHandle, GroupMember, GroupOptions, MemberOptions, NodePartitions, NodeRelease, OptionsError, PlacementAdmin, Position, Positions, Producer, ProducerOptions, ReceivedBatch, ReceivedRecord, Record, RecordCounter, Records, SendError, SendReceipt};
+use fleetline_client::rest::{Aggregate, Alarm, AlarmFilter, AlarmPage, AlarmRule, Authentication, Credential, CsvPage, DeviceHealth, ErrorResponse, Feedback, HistoryPage, HistoryQuery, HistoryRow, Identity, Job, Message, MethodCall, MethodResult, NewAlarm, NewJob, Pages, PastTime, Request, Response, RestClient, RestError, RestOptions, Retained, RuleTrial, Target, Trouble, TroubleReport, Twin, TwinPatch};
 use fleetline_native::{HubError, ProtocolError};
-use fleetline_native::model::{Appended, ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Release, RenewalStep, Report, StoredBatch};
+use fleetline_native::model::{Appended, ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Release, RenewalStep, Report, StoredBatch};
 use fleetline_types::{MemberId, NodeId, Offset, PartitionId, ProducerId, TimestampMs};
 use fleetline_types::streams::{NamedStream, StreamRetention};
+use futures::future::{BoxFuture};
+use futures::stream::{BoxStream};
+use http::{HeaderMap, HeaderName, Method, StatusCode};
+use rustls::{RootCertStore};
+use rustls::client::{ClientConfig};
+use serde::{Serialize};
+use serde::de::{Deserialize, DeserializeOwned};
+use serde_json::{Value};
+use std::collections::{BTreeMap};
 use std::error::{Error as std_error_Error};
 use std::fmt::{Debug, Display};
 use std::hash::{Hash};
-use std::io::{Error as std_io_Error};
+use std::io::{Error as std_io_Error, Result as std_io_Result};
 use std::iter::{IntoIterator};
+use std::ops::{Range};
 use std::path::{Path, PathBuf};
+use std::str::{FromStr};
 use std::sync::{Arc};
 use std::time::{Duration};
+use tokio::io::{DuplexStream};
 
-// Release 0.3.0
-const _: () = { use fleetline_client::{Admin, BatchReceipt, Client, ClientError, ClientOptions, Compression, ConsumeError, Consumer, ConsumerOptions, GroupConsumer, GroupError, GroupEvent, GroupOptions, HubError, MemberId, NamedStream, NodeId, NodePartitions, NodeRelease, Offset, OptionsError, PartitionId, Position, Positions, Producer, ProducerOptions, ReceivedBatch, ReceivedRecord, Record, Records, SendError, SendReceipt, StreamRetention, TimestampMs, join, model, partition_of_key}; };
+const _: () = { use fleetline_client::{Admin, BatchReceipt, Client, ClientContext, ClientError, ClientOptions, Compression, ConnectionEvent, ConsumeError, Consumer, ConsumerOptions, ErrorKind, GroupConsumer, GroupError, GroupEvent, GroupHandle, GroupMember, GroupOptions, HubError, MemberId, MemberOptions, NamedStream, NodeId, NodePartitions, NodeRelease, Offset, OptionsError, PartitionId, PlacementAdmin, Position, Positions, Producer, ProducerOptions, ReceivedBatch, ReceivedRecord, Record, RecordCounter, Records, SendError, SendReceipt, Stream, StreamExt, StreamRetention, TimestampMs, TryStreamExt, join, model, partition_of_key, rest}; };
 fn Admin_traits(x: Admin) -> impl Clone + Send + Sync + Unpin { x }
 async fn Admin_archive(a: &Admin, b: &NodeInfo, c: ArchiveRequest) -> Result<ArchivePiece, ClientError> { send(Admin::archive(a, b, c)).await }
 async fn Admin_audit(a: &Admin, b: TimestampMs, c: u32) -> Result<Vec<(NodeInfo, Result<String, ClientError>)>, ClientError> { send(Admin::audit(a, b, c)).await }
@@ -46,16 +58,23 @@ fn BatchReceipt_partition(a: &BatchReceipt) -> PartitionId { BatchReceipt::parti
 fn Client_traits(x: Client) -> impl Clone + Send + Sync + Unpin { x }
 fn Client_admin(a: &Client) -> Admin { Client::admin(a) }
 async fn Client_connect(a: ClientOptions) -> Result<Client, ClientError> { send(Client::connect(a)).await }
+fn Client_connection_events(a: &Client) -> BoxStream<'static, ConnectionEvent> { Client::connection_events(a) }
 fn Client_consumer(a: &Client, b: PartitionId, c: ReadFrom, d: ConsumerOptions) -> Consumer { Client::consumer(a, b, c, d) }
 async fn Client_group(a: &Client, b: &str, c: GroupOptions) -> Result<GroupConsumer, GroupError> { send(Client::group(a, b, c)).await }
 fn Client_metadata(a: &Client) -> Arc<Metadata> { Client::metadata(a) }
 fn Client_partitions(a: &Client) -> Vec<PartitionId> { Client::partitions(a) }
 fn Client_producer(a: &Client, b: ProducerOptions) -> Result<Producer, ClientError> { Client::producer(a, b) }
+fn Client_set_certificates(a: &Client, b: String, c: (String, String)) -> Result<(), OptionsError> { Client::set_certificates(a, b, c) }
 async fn Client_stream(a: &Client, b: &str) -> Result<Client, ClientError> { send(Client::stream(a, b)).await }
+fn ClientContext_traits(x: ClientContext) -> impl Clone + Debug + Send + Sync + Unpin { x }
+async fn ClientContext_connect(a: ClientContext) -> Result<Client, ClientError> { send(ClientContext::connect(a)).await }
+fn ClientContext_fields(x: &ClientContext) { fields!(x; options: ClientOptions) }
+fn ClientContext_read(a: impl AsRef<Path>) -> Result<ClientContext, OptionsError> { ClientContext::read(a) }
 fn ClientError_exhaustive(x: &ClientError) { match *x { ClientError::Hub { 0: _ } | ClientError::Options { 0: _ } | ClientError::Protocol { 0: _ } | ClientError::Unknown { reason: _, what: _ } | ClientError::Unreachable { reason: _, what: _ } => {} } }
 fn ClientError_traits(x: ClientError) -> impl Debug + Display + std_error_Error + From<OptionsError> + From<HubError> + From<ProtocolError> + Send + Sync + Unpin { x }
 fn ClientError_variants(x: &mut ClientError) { variants!(x, ClientError; Hub(HubError), Options(OptionsError), Protocol(ProtocolError), Unknown { what: &'static str, reason: String }, Unreachable { what: &'static str, reason: String }) }
 fn ClientError_is_definite(a: &ClientError) -> bool { ClientError::is_definite(a) }
+fn ClientError_kind(a: &ClientError) -> ErrorKind { ClientError::kind(a) }
 fn ClientOptions_complete(x: &ClientOptions) { let ClientOptions { authority_pem: _, backoff_max: _, backoff_min: _, client_name: _, cluster: _, connect_timeout: _, endpoints: _, identity: _, idle_timeout: _, keep_alive: _, mtu_upper_bound: _, request_timeout: _ } = x; }
 fn ClientOptions_literal(x: ClientOptions) { ClientOptions { ..x }; }
 fn ClientOptions_traits(x: ClientOptions) -> impl Clone + Debug + Send + Sync + Unpin { x }
@@ -63,10 +82,14 @@ fn ClientOptions_fields(x: &ClientOptions) { fields!(x; authority_pem: String, b
 fn ClientOptions_from_context(a: impl AsRef<Path>) -> Result<ClientOptions, OptionsError> { ClientOptions::from_context(a) }
 fn ClientOptions_new(a: Vec<String>, b: String) -> ClientOptions { ClientOptions::new(a, b) }
 fn Compression_alias(x: &Compression) { of(x).is::<fleetline_client::Compression>() }
+fn ConnectionEvent_traits(x: ConnectionEvent) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ConnectionEvent_variants(x: &mut ConnectionEvent) { variants!(x, ConnectionEvent; ConnectFailed { address: String, reason: String }, Connected { node: NodeId }, Disconnected { node: NodeId, reason: String }, Missed(u64)) }
 fn ConsumeError_exhaustive(x: &ConsumeError) { match *x { ConsumeError::Damaged { offset: _, partition: _, reason: _ } | ConsumeError::Hub { 0: _ } | ConsumeError::OffsetGone { asked: _, partition: _, start: _ } | ConsumeError::Unavailable { partition: _, reason: _ } => {} } }
 fn ConsumeError_variants(x: &mut ConsumeError) { variants!(x, ConsumeError; Damaged { partition: PartitionId, offset: Offset, reason: String }, Hub(HubError), OffsetGone { partition: PartitionId, asked: Offset, start: Offset }, Unavailable { partition: PartitionId, reason: String }) }
 fn ConsumeError_traits(x: ConsumeError) -> impl Debug + Display + std_error_Error + From<HubError> + Send + Sync + Unpin { x }
+fn ConsumeError_kind(a: &ConsumeError) -> ErrorKind { ConsumeError::kind(a) }
 fn Consumer_traits(x: Consumer) -> impl Send + Sync + Unpin { x }
+fn Consumer_into_stream(a: Consumer) -> BoxStream<'static, Result<ReceivedRecord, ConsumeError>> { Consumer::into_stream(a) }
 async fn Consumer_next(a: &mut Consumer) -> Result<Vec<ReceivedRecord>, ConsumeError> { send(Consumer::next(a)).await }
 async fn Consumer_next_batch(a: &mut Consumer) -> Result<ReceivedBatch, ConsumeError> { send(Consumer::next_batch(a)).await }
 fn Consumer_partition(a: &Consumer) -> PartitionId { Consumer::partition(a) }
@@ -76,6 +99,9 @@ fn ConsumerOptions_complete(x: &ConsumerOptions) { let ConsumerOptions { credit_
 fn ConsumerOptions_literal(x: ConsumerOptions) { ConsumerOptions { ..x }; }
 fn ConsumerOptions_traits(x: ConsumerOptions) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn ConsumerOptions_fields(x: &ConsumerOptions) { fields!(x; credit_bytes: u64, unreachable_timeout: Duration) }
+fn ErrorKind_variants(x: &mut ErrorKind) { variants!(x, ErrorKind; Busy, Conflict, Damaged, DeviceOffline, Forbidden, Invalid, NotFound, NotOwner, OffsetOutOfRange, Other, OutcomeUnknown, TooLarge, Unavailable) }
+fn ErrorKind_traits(x: ErrorKind) -> impl Clone + Copy + Debug + Eq + for<'imp> From<&'imp HubError> + Hash + PartialEq + Send + Sync + Unpin { x }
+fn ErrorKind_is_transient(a: ErrorKind) -> bool { ErrorKind::is_transient(a) }
 fn GroupConsumer_traits(x: GroupConsumer) -> impl Send + Sync + Unpin { x }
 async fn GroupConsumer_checkpoint(a: &GroupConsumer, b: PartitionId, c: Offset) -> Result<(), GroupError> { send(GroupConsumer::checkpoint(a, b, c)).await }
 fn GroupConsumer_group<'ret>(a: &'ret GroupConsumer) -> &'ret str { GroupConsumer::group(a) }
@@ -86,15 +112,33 @@ fn GroupConsumer_owned(a: &GroupConsumer) -> Vec<PartitionId> { GroupConsumer::o
 fn GroupError_exhaustive(x: &GroupError) { match *x { GroupError::Client { 0: _ } | GroupError::Fenced { 0: _ } | GroupError::Left {} | GroupError::NotOwned { 0: _ } => {} } }
 fn GroupError_variants(x: &mut GroupError) { variants!(x, GroupError; Client(ClientError), Fenced(PartitionId), Left, NotOwned(PartitionId)) }
 fn GroupError_traits(x: GroupError) -> impl Debug + Display + std_error_Error + From<ClientError> + Send + Sync + Unpin { x }
+fn GroupError_kind(a: &GroupError) -> ErrorKind { GroupError::kind(a) }
 fn GroupEvent_exhaustive(x: &GroupEvent) { match *x { GroupEvent::Assigned { next: _, partition: _ } | GroupEvent::Batch { 0: _ } | GroupEvent::Gap { asked: _, partition: _, start: _ } | GroupEvent::Lost { 0: _ } | GroupEvent::Revoking { 0: _ } => {} } }
 fn GroupEvent_variants(x: &mut GroupEvent) { variants!(x, GroupEvent; Assigned { partition: PartitionId, next: Option<Offset> }, Batch(ReceivedBatch), Gap { partition: PartitionId, asked: Offset, start: Offset }, Lost(PartitionId), Revoking(PartitionId)) }
 fn GroupEvent_traits(x: GroupEvent) -> impl Debug + Send + Sync + Unpin { x }
+fn GroupHandle_traits(x: GroupHandle) -> impl Clone + Send + Sync + Unpin { x }
+fn GroupHandle_mark_processed(a: &GroupHandle, b: PartitionId, c: Offset) { GroupHandle::mark_processed(a, b, c) }
+fn GroupHandle_pause(a: &GroupHandle, b: PartitionId) -> Result<(), GroupError> { GroupHandle::pause(a, b) }
+fn GroupHandle_resume(a: &GroupHandle, b: PartitionId) -> Result<(), GroupError> { GroupHandle::resume(a, b) }
+fn GroupHandle_seek(a: &GroupHandle, b: PartitionId, c: Offset) -> Result<(), GroupError> { GroupHandle::seek(a, b, c) }
+fn GroupMember_traits(x: GroupMember) -> impl Send + Sync + Unpin { x }
+async fn GroupMember_checkpoint(a: &GroupMember, b: PartitionId, c: Offset) -> Result<(), GroupError> { send(GroupMember::checkpoint(a, b, c)).await }
+fn GroupMember_events<'ret>(a: &'ret mut GroupMember) -> BoxStream<'ret, Result<GroupEvent, GroupError>> { GroupMember::events(a) }
+fn GroupMember_handle(a: &GroupMember) -> GroupHandle { GroupMember::handle(a) }
+async fn GroupMember_join(a: &Client, b: &str, c: MemberOptions) -> Result<GroupMember, GroupError> { send(GroupMember::join(a, b, c)).await }
+async fn GroupMember_leave(a: GroupMember) -> Result<(), GroupError> { send(GroupMember::leave(a)).await }
+fn GroupMember_mark_processed(a: &GroupMember, b: PartitionId, c: Offset) { GroupMember::mark_processed(a, b, c) }
+fn GroupMember_member(a: &GroupMember) -> MemberId { GroupMember::member(a) }
+async fn GroupMember_next(a: &mut GroupMember) -> Result<GroupEvent, GroupError> { send(GroupMember::next(a)).await }
+fn GroupMember_owned(a: &GroupMember) -> Vec<PartitionId> { GroupMember::owned(a) }
 fn GroupOptions_complete(x: &GroupOptions) { let GroupOptions { batches_waiting: _, consumer: _, revoke_timeout: _, session_timeout: _, start: _ } = x; }
 fn GroupOptions_literal(x: GroupOptions) { GroupOptions { ..x }; }
 fn GroupOptions_traits(x: GroupOptions) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn GroupOptions_fields(x: &GroupOptions) { fields!(x; batches_waiting: usize, consumer: ConsumerOptions, revoke_timeout: Duration, session_timeout: Duration, start: ReadFrom) }
 fn HubError_alias(x: &HubError) { of(x).is::<fleetline_client::HubError>() }
 fn MemberId_alias(x: &MemberId) { of(x).is::<fleetline_client::MemberId>() }
+fn MemberOptions_traits(x: MemberOptions) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn MemberOptions_fields(x: &MemberOptions) { fields!(x; checkpoint_interval: Duration, group: GroupOptions, handler_timeout: Option<Duration>, outage_timeout: Option<Duration>, require_start: bool, start_wait: Option<Duration>) }
 fn NamedStream_alias(x: &NamedStream) { of(x).is::<fleetline_client::NamedStream>() }
 fn NodeId_alias(x: &NodeId) { of(x).is::<fleetline_client::NodeId>() }
 fn NodePartitions_complete(x: &NodePartitions) { let NodePartitions { node: _, partitions: _ } = x; }
@@ -110,6 +154,12 @@ fn OptionsError_exhaustive(x: &OptionsError) { match *x { OptionsError::File { e
 fn OptionsError_traits(x: OptionsError) -> impl Debug + Display + std_error_Error + Send + Sync + Unpin { x }
 fn OptionsError_variants(x: &mut OptionsError) { variants!(x, OptionsError; File { path: PathBuf, error: std_io_Error }, Invalid(String)) }
 fn PartitionId_alias(x: &PartitionId) { of(x).is::<fleetline_client::PartitionId>() }
+fn PlacementAdmin_traits(x: PlacementAdmin) -> impl Clone + Send + Sync + Unpin { x }
+async fn PlacementAdmin_change_leaders(a: &PlacementAdmin, b: LeaderChange) -> Result<(), ClientError> { send(PlacementAdmin::change_leaders(a, b)).await }
+async fn PlacementAdmin_drain(a: &PlacementAdmin, b: NodeId, c: bool) -> Result<(), ClientError> { send(PlacementAdmin::drain(a, b, c)).await }
+fn PlacementAdmin_new(a: &Admin) -> PlacementAdmin { PlacementAdmin::new(a) }
+async fn PlacementAdmin_replication_factor(a: &PlacementAdmin) -> Result<u32, ClientError> { send(PlacementAdmin::replication_factor(a)).await }
+async fn PlacementAdmin_set_replication_factor(a: &PlacementAdmin, b: u32, c: bool) -> Result<(), ClientError> { send(PlacementAdmin::set_replication_factor(a, b, c)).await }
 fn Position_complete(x: &Position) { let Position { offset: _, partition: _ } = x; }
 fn Position_literal(x: Position) { Position { ..x }; }
 fn Position_traits(x: Position) -> impl Clone + Copy + Debug + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
@@ -143,20 +193,30 @@ fn ReceivedRecord_complete(x: &ReceivedRecord) { let ReceivedRecord { body: _, d
 fn ReceivedRecord_literal(x: ReceivedRecord) { ReceivedRecord { ..x }; }
 fn ReceivedRecord_traits(x: ReceivedRecord) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn ReceivedRecord_fields(x: &ReceivedRecord) { fields!(x; body: Bytes, device: Bytes, enqueued: TimestampMs, offset: Offset, properties: Vec<(Bytes, Bytes)>, system: Vec<(u8, Bytes)>, time: TimestampMs) }
+fn ReceivedRecord_content_type<'ret>(a: &'ret ReceivedRecord) -> Option<&'ret str> { ReceivedRecord::content_type(a) }
+fn ReceivedRecord_device_id<'ret>(a: &'ret ReceivedRecord) -> Option<&'ret str> { ReceivedRecord::device_id(a) }
+fn ReceivedRecord_message_id<'ret>(a: &'ret ReceivedRecord) -> Option<&'ret str> { ReceivedRecord::message_id(a) }
+fn ReceivedRecord_property<'ret>(a: &'ret ReceivedRecord, b: &str) -> Option<&'ret str> { ReceivedRecord::property(a, b) }
+fn ReceivedRecord_source<'ret>(a: &'ret ReceivedRecord) -> &'ret str { ReceivedRecord::source(a) }
+fn ReceivedRecord_system_property<'ret>(a: &'ret ReceivedRecord, b: &str) -> Option<&'ret str> { ReceivedRecord::system_property(a, b) }
 fn Record_traits<'a>(x: Record<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
 fn Record_at<'a>(a: Record<'a>, b: TimestampMs) -> Record<'a> { <Record<'a>>::at(a, b) }
 fn Record_new<'a>(a: &'a str, b: &'a (impl AsRef<[u8]> + ?Sized)) -> Record<'a> { <Record<'a>>::new(a, b) }
 fn Record_with_properties<'a>(a: Record<'a>, b: &'a [(&'a [u8], &'a [u8])]) -> Record<'a> { <Record<'a>>::with_properties(a, b) }
+fn RecordCounter_traits(x: RecordCounter) -> impl Clone + Send + Sync + Unpin { x }
+async fn RecordCounter_count(a: &RecordCounter, b: PartitionId, c: Range<Offset>) -> Result<u64, ClientError> { send(RecordCounter::count(a, b, c)).await }
+fn RecordCounter_new(a: &Admin) -> RecordCounter { RecordCounter::new(a) }
 fn Records_traits(x: Records) -> impl Iterator<Item = Result<ReceivedRecord, String>> + Send + Sync + Unpin { x }
 fn SendError_exhaustive(x: &SendError) { match *x { SendError::Failed { 0: _ } | SendError::Unknown { 0: _ } => {} } }
 fn SendError_traits(x: SendError) -> impl Clone + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
 fn SendError_variants(x: &mut SendError) { variants!(x, SendError; Failed(String), Unknown(String)) }
+fn SendError_kind(a: &SendError) -> ErrorKind { SendError::kind(a) }
 fn SendReceipt_traits(x: SendReceipt) -> impl Debug + Future<Output = Result<Position, SendError>> + Send + Sync + Unpin { x }
 fn SendReceipt_partition(a: &SendReceipt) -> PartitionId { SendReceipt::partition(a) }
 fn StreamRetention_alias(x: &StreamRetention) { of(x).is::<fleetline_client::StreamRetention>() }
 fn TimestampMs_alias(x: &TimestampMs) { of(x).is::<fleetline_client::TimestampMs>() }
 async fn call_join(a: ClientOptions, b: JoinRequest) -> Result<JoinReply, ClientError> { send(fleetline_client::join(a, b)).await }
-const _: () = { use fleetline_client::model::{Appended, ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Release, RenewalStep, Report, StoredBatch}; };
+const _: () = { use fleetline_client::model::{Appended, ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Release, RenewalStep, Report, StoredBatch}; };
 fn Appended_alias(x: &Appended) { of(x).is::<fleetline_client::model::Appended>() }
 fn ArchivePiece_alias(x: &ArchivePiece) { of(x).is::<fleetline_client::model::ArchivePiece>() }
 fn ArchiveRequest_alias(x: &ArchiveRequest) { of(x).is::<fleetline_client::model::ArchiveRequest>() }
@@ -168,6 +228,7 @@ fn GroupAssignment_alias(x: &GroupAssignment) { of(x).is::<fleetline_client::mod
 fn GroupDescription_alias(x: &GroupDescription) { of(x).is::<fleetline_client::model::GroupDescription>() }
 fn JoinReply_alias(x: &JoinReply) { of(x).is::<fleetline_client::model::JoinReply>() }
 fn JoinRequest_alias(x: &JoinRequest) { of(x).is::<fleetline_client::model::JoinRequest>() }
+fn LeaderChange_alias(x: &LeaderChange) { of(x).is::<fleetline_client::model::LeaderChange>() }
 fn Metadata_alias(x: &Metadata) { of(x).is::<fleetline_client::model::Metadata>() }
 fn NodeInfo_alias(x: &NodeInfo) { of(x).is::<fleetline_client::model::NodeInfo>() }
 fn PartitionInfo_alias(x: &PartitionInfo) { of(x).is::<fleetline_client::model::PartitionInfo>() }
@@ -178,3 +239,267 @@ fn RenewalStep_alias(x: &RenewalStep) { of(x).is::<fleetline_client::model::Rene
 fn Report_alias(x: &Report) { of(x).is::<fleetline_client::model::Report>() }
 fn StoredBatch_alias(x: &StoredBatch) { of(x).is::<fleetline_client::model::StoredBatch>() }
 fn call_partition_of_key(a: &[u8], b: u32) -> PartitionId { fleetline_client::partition_of_key(a, b) }
+const _: () = { use fleetline_client::rest::{Aggregate, Alarm, AlarmFilter, AlarmPage, AlarmRule, Authentication, Credential, CsvPage, DeviceHealth, ErrorResponse, Feedback, HeaderName, HistoryPage, HistoryQuery, HistoryRow, Identity, Job, Message, Method, MethodCall, MethodResult, NewAlarm, NewJob, Pages, PastTime, Request, Response, RestClient, RestError, RestOptions, Retained, RuleTrial, StatusCode, Target, Trouble, TroubleReport, Twin, TwinPatch, Value, json, parse_authorities, split_port, tls_config}; };
+fn Aggregate_traits(x: Aggregate) -> impl Clone + Copy + Debug + for<'de> Deserialize<'de> + PartialEq + Send + Sync + Unpin { x }
+fn Aggregate_fields(x: &Aggregate) { fields!(x; avg: Option<f64>, count: u64, max: Option<f64>, min: Option<f64>, skipped: u64) }
+fn Alarm_traits(x: Alarm) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn Alarm_acknowledged_at(a: &Alarm) -> Option<TimestampMs> { Alarm::acknowledged_at(a) }
+fn Alarm_cleared_at(a: &Alarm) -> Option<TimestampMs> { Alarm::cleared_at(a) }
+fn Alarm_device_id<'ret>(a: &'ret Alarm) -> &'ret str { Alarm::device_id(a) }
+fn Alarm_id<'ret>(a: &'ret Alarm) -> &'ret str { Alarm::id(a) }
+fn Alarm_into_json(a: Alarm) -> Value { Alarm::into_json(a) }
+fn Alarm_is_active(a: &Alarm) -> bool { Alarm::is_active(a) }
+fn Alarm_json<'ret>(a: &'ret Alarm) -> &'ret Value { Alarm::json(a) }
+fn Alarm_raised_at(a: &Alarm) -> Option<TimestampMs> { Alarm::raised_at(a) }
+fn Alarm_rule<'ret>(a: &'ret Alarm) -> &'ret str { Alarm::rule(a) }
+fn Alarm_severity<'ret>(a: &'ret Alarm) -> &'ret str { Alarm::severity(a) }
+fn Alarm_values<'ret>(a: &'ret Alarm) -> &'ret Value { Alarm::values(a) }
+fn Alarm_with(a: Alarm, b: &str, c: impl Into<Value>) -> Alarm { Alarm::with(a, b, c) }
+fn AlarmFilter_traits(x: AlarmFilter) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn AlarmFilter_acknowledged(a: AlarmFilter, b: bool) -> AlarmFilter { AlarmFilter::acknowledged(a, b) }
+fn AlarmFilter_device(a: AlarmFilter, b: &str) -> AlarmFilter { AlarmFilter::device(a, b) }
+fn AlarmFilter_rule(a: AlarmFilter, b: &str) -> AlarmFilter { AlarmFilter::rule(a, b) }
+fn AlarmFilter_severity(a: AlarmFilter, b: &str) -> AlarmFilter { AlarmFilter::severity(a, b) }
+fn AlarmFilter_since(a: AlarmFilter, b: impl Into<PastTime>) -> AlarmFilter { AlarmFilter::since(a, b) }
+fn AlarmFilter_state(a: AlarmFilter, b: &str) -> AlarmFilter { AlarmFilter::state(a, b) }
+fn AlarmPage_traits(x: AlarmPage) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn AlarmPage_alarms(a: &AlarmPage) -> Vec<Alarm> { AlarmPage::alarms(a) }
+fn AlarmPage_into_json(a: AlarmPage) -> Value { AlarmPage::into_json(a) }
+fn AlarmPage_json<'ret>(a: &'ret AlarmPage) -> &'ret Value { AlarmPage::json(a) }
+fn AlarmPage_missing_partitions(a: &AlarmPage) -> Vec<PartitionId> { AlarmPage::missing_partitions(a) }
+fn AlarmPage_total(a: &AlarmPage) -> u64 { AlarmPage::total(a) }
+fn AlarmPage_with(a: AlarmPage, b: &str, c: impl Into<Value>) -> AlarmPage { AlarmPage::with(a, b, c) }
+fn AlarmRule_traits(x: AlarmRule) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn AlarmRule_clear(a: AlarmRule, b: &str) -> AlarmRule { AlarmRule::clear(a, b) }
+fn AlarmRule_clear_for(a: AlarmRule, b: Duration) -> AlarmRule { AlarmRule::clear_for(a, b) }
+fn AlarmRule_into_json(a: AlarmRule) -> Value { AlarmRule::into_json(a) }
+fn AlarmRule_json<'ret>(a: &'ret AlarmRule) -> &'ret Value { AlarmRule::json(a) }
+fn AlarmRule_lasting(a: AlarmRule, b: Duration) -> AlarmRule { AlarmRule::lasting(a, b) }
+fn AlarmRule_silent_for(a: Duration) -> AlarmRule { AlarmRule::silent_for(a) }
+fn AlarmRule_target(a: AlarmRule, b: &str) -> AlarmRule { AlarmRule::target(a, b) }
+fn AlarmRule_when(a: &str) -> AlarmRule { AlarmRule::when(a) }
+fn AlarmRule_with(a: AlarmRule, b: &str, c: impl Into<Value>) -> AlarmRule { AlarmRule::with(a, b, c) }
+fn Authentication_variants(x: &mut Authentication) { variants!(x, Authentication; CertificateAuthority, Key(Option<String>), Thumbprint(String)) }
+fn Authentication_traits(x: Authentication) -> impl Send + Sync + Unpin { x }
+fn Credential_traits(x: Credential) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn Credential_of_device(a: &str, b: &str, c: &str) -> Result<Credential, RestError> { Credential::of_device(a, b, c) }
+fn Credential_of_policy(a: &str) -> Result<Credential, RestError> { Credential::of_policy(a) }
+fn Credential_token(a: &Credential) -> String { Credential::token(a) }
+fn CsvPage_traits(x: CsvPage) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn CsvPage_fields(x: &CsvPage) { fields!(x; header: String, retained: Retained, rows: String) }
+fn DeviceHealth_traits(x: DeviceHealth) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn DeviceHealth_address<'ret>(a: &'ret DeviceHealth) -> Option<&'ret str> { DeviceHealth::address(a) }
+fn DeviceHealth_alarms(a: &DeviceHealth) -> Vec<Alarm> { DeviceHealth::alarms(a) }
+fn DeviceHealth_connection_changed_at(a: &DeviceHealth) -> Option<TimestampMs> { DeviceHealth::connection_changed_at(a) }
+fn DeviceHealth_disconnect_reason<'ret>(a: &'ret DeviceHealth) -> Option<&'ret str> { DeviceHealth::disconnect_reason(a) }
+fn DeviceHealth_disconnects(a: &DeviceHealth) -> Option<Trouble> { DeviceHealth::disconnects(a) }
+fn DeviceHealth_into_json(a: DeviceHealth) -> Value { DeviceHealth::into_json(a) }
+fn DeviceHealth_is_connected(a: &DeviceHealth) -> bool { DeviceHealth::is_connected(a) }
+fn DeviceHealth_json<'ret>(a: &'ret DeviceHealth) -> &'ret Value { DeviceHealth::json(a) }
+fn DeviceHealth_last_message_at(a: &DeviceHealth) -> Option<TimestampMs> { DeviceHealth::last_message_at(a) }
+fn DeviceHealth_missing_nodes(a: &DeviceHealth) -> Vec<NodeId> { DeviceHealth::missing_nodes(a) }
+fn DeviceHealth_missing_partitions(a: &DeviceHealth) -> Vec<PartitionId> { DeviceHealth::missing_partitions(a) }
+fn DeviceHealth_refusals(a: &DeviceHealth) -> Option<Trouble> { DeviceHealth::refusals(a) }
+fn DeviceHealth_with(a: DeviceHealth, b: &str, c: impl Into<Value>) -> DeviceHealth { DeviceHealth::with(a, b, c) }
+fn ErrorResponse_traits(x: ErrorResponse) -> impl Clone + Debug + Display + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ErrorResponse_fields(x: &ErrorResponse) { fields!(x; code: String, has_known_format: bool, is_outcome_unknown: bool, message: String, retry_after: Option<Duration>, status: StatusCode) }
+fn Feedback_traits(x: Feedback) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Feedback_variants(x: &mut Feedback) { variants!(x, Feedback; Full, Negative, Positive) }
+fn HistoryPage_traits(x: HistoryPage) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn HistoryPage_fields(x: &HistoryPage) { fields!(x; retained: Retained, rows: Vec<HistoryRow>) }
+fn HistoryQuery_traits(x: HistoryQuery) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn HistoryQuery_device(a: &str) -> HistoryQuery { HistoryQuery::device(a) }
+fn HistoryQuery_events(a: HistoryQuery, b: &[&str]) -> HistoryQuery { HistoryQuery::events(a, b) }
+fn HistoryQuery_field(a: HistoryQuery, b: &str) -> HistoryQuery { HistoryQuery::field(a, b) }
+fn HistoryQuery_include_deleted(a: HistoryQuery) -> HistoryQuery { HistoryQuery::include_deleted(a) }
+fn HistoryQuery_module(a: HistoryQuery, b: &str) -> HistoryQuery { HistoryQuery::module(a, b) }
+fn HistoryQuery_newest_first(a: HistoryQuery) -> HistoryQuery { HistoryQuery::newest_first(a) }
+fn HistoryQuery_page_size(a: HistoryQuery, b: u32) -> HistoryQuery { HistoryQuery::page_size(a, b) }
+fn HistoryQuery_since(a: HistoryQuery, b: impl Into<PastTime>) -> HistoryQuery { HistoryQuery::since(a, b) }
+fn HistoryQuery_step(a: HistoryQuery, b: Duration) -> HistoryQuery { HistoryQuery::step(a, b) }
+fn HistoryQuery_topic(a: &str) -> HistoryQuery { HistoryQuery::topic(a) }
+fn HistoryQuery_until(a: HistoryQuery, b: impl Into<PastTime>) -> HistoryQuery { HistoryQuery::until(a, b) }
+fn HistoryRow_traits(x: HistoryRow) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn HistoryRow_aggregate(a: &HistoryRow, b: &str) -> Option<Aggregate> { HistoryRow::aggregate(a, b) }
+fn HistoryRow_body<'ret>(a: &'ret HistoryRow) -> &'ret [u8] { HistoryRow::body(a) }
+fn HistoryRow_count(a: &HistoryRow) -> Option<u64> { HistoryRow::count(a) }
+fn HistoryRow_event_type<'ret>(a: &'ret HistoryRow) -> Option<&'ret str> { HistoryRow::event_type(a) }
+fn HistoryRow_json_text<'ret>(a: &'ret HistoryRow) -> &'ret str { HistoryRow::json_text(a) }
+fn HistoryRow_module_id<'ret>(a: &'ret HistoryRow) -> Option<&'ret str> { HistoryRow::module_id(a) }
+fn HistoryRow_number(a: &HistoryRow, b: &str) -> Option<f64> { HistoryRow::number(a, b) }
+fn HistoryRow_offset(a: &HistoryRow) -> Option<Offset> { HistoryRow::offset(a) }
+fn HistoryRow_properties<'ret>(a: &'ret HistoryRow) -> &'ret BTreeMap<String, String> { HistoryRow::properties(a) }
+fn HistoryRow_text<'ret>(a: &'ret HistoryRow) -> Option<&'ret str> { HistoryRow::text(a) }
+fn HistoryRow_time(a: &HistoryRow) -> TimestampMs { HistoryRow::time(a) }
+fn HistoryRow_value<'ret>(a: &'ret HistoryRow, b: &str) -> Option<&'ret str> { HistoryRow::value(a, b) }
+fn Identity_traits(x: Identity) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn Identity_enabled(a: Identity, b: bool) -> Identity { Identity::enabled(a, b) }
+fn Identity_into_json(a: Identity) -> Value { Identity::into_json(a) }
+fn Identity_is_connected(a: &Identity) -> bool { Identity::is_connected(a) }
+fn Identity_is_enabled(a: &Identity) -> bool { Identity::is_enabled(a) }
+fn Identity_json<'ret>(a: &'ret Identity) -> &'ret Value { Identity::json(a) }
+fn Identity_new(a: impl Into<Target>, b: Authentication) -> Identity { Identity::new(a, b) }
+fn Identity_primary_key<'ret>(a: &'ret Identity) -> Option<&'ret str> { Identity::primary_key(a) }
+fn Identity_target(a: &Identity) -> Target { Identity::target(a) }
+fn Identity_with(a: Identity, b: &str, c: impl Into<Value>) -> Identity { Identity::with(a, b, c) }
+fn Job_traits(x: Job) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn Job_failed(a: &Job) -> Option<u64> { Job::failed(a) }
+fn Job_has_ended(a: &Job) -> bool { Job::has_ended(a) }
+fn Job_id<'ret>(a: &'ret Job) -> &'ret str { Job::id(a) }
+fn Job_into_json(a: Job) -> Value { Job::into_json(a) }
+fn Job_json<'ret>(a: &'ret Job) -> &'ret Value { Job::json(a) }
+fn Job_status<'ret>(a: &'ret Job) -> &'ret str { Job::status(a) }
+fn Job_succeeded(a: &Job) -> Option<u64> { Job::succeeded(a) }
+fn Job_with(a: Job, b: &str, c: impl Into<Value>) -> Job { Job::with(a, b, c) }
+fn Message_traits(x: Message) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Message_fields(x: &Message) { fields!(x; body: Bytes, content_type: Option<String>, correlation_id: Option<String>, expiry: Option<TimestampMs>, feedback: Option<Feedback>, message_id: Option<String>, properties: Vec<(String, String)>) }
+fn Message_new(a: impl Into<Bytes>) -> Message { Message::new(a) }
+fn Message_property_header(a: &str) -> Result<HeaderName, RestError> { Message::property_header(a) }
+fn MethodCall_traits(x: MethodCall) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn MethodCall_connect_timeout(a: MethodCall, b: Duration) -> MethodCall { MethodCall::connect_timeout(a, b) }
+fn MethodCall_into_json(a: MethodCall) -> Value { MethodCall::into_json(a) }
+fn MethodCall_json<'ret>(a: &'ret MethodCall) -> &'ret Value { MethodCall::json(a) }
+fn MethodCall_new(a: &str, b: Value) -> MethodCall { MethodCall::new(a, b) }
+fn MethodCall_response_timeout(a: MethodCall, b: Duration) -> MethodCall { MethodCall::response_timeout(a, b) }
+fn MethodCall_with(a: MethodCall, b: &str, c: impl Into<Value>) -> MethodCall { MethodCall::with(a, b, c) }
+fn MethodResult_traits(x: MethodResult) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn MethodResult_into_json(a: MethodResult) -> Value { MethodResult::into_json(a) }
+fn MethodResult_json<'ret>(a: &'ret MethodResult) -> &'ret Value { MethodResult::json(a) }
+fn MethodResult_payload<'ret>(a: &'ret MethodResult) -> &'ret Value { MethodResult::payload(a) }
+fn MethodResult_status(a: &MethodResult) -> i64 { MethodResult::status(a) }
+fn MethodResult_with(a: MethodResult, b: &str, c: impl Into<Value>) -> MethodResult { MethodResult::with(a, b, c) }
+fn NewAlarm_traits(x: NewAlarm) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn NewAlarm_description(a: NewAlarm, b: &str) -> NewAlarm { NewAlarm::description(a, b) }
+fn NewAlarm_into_json(a: NewAlarm) -> Value { NewAlarm::into_json(a) }
+fn NewAlarm_json<'ret>(a: &'ret NewAlarm) -> &'ret Value { NewAlarm::json(a) }
+fn NewAlarm_new(a: &str, b: &str) -> NewAlarm { NewAlarm::new(a, b) }
+fn NewAlarm_severity(a: NewAlarm, b: &str) -> NewAlarm { NewAlarm::severity(a, b) }
+fn NewAlarm_with(a: NewAlarm, b: &str, c: impl Into<Value>) -> NewAlarm { NewAlarm::with(a, b, c) }
+fn NewJob_traits(x: NewJob) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn NewJob_into_json(a: NewJob) -> Value { NewJob::into_json(a) }
+fn NewJob_invoke(a: &str, b: &MethodCall) -> NewJob { NewJob::invoke(a, b) }
+fn NewJob_json<'ret>(a: &'ret NewJob) -> &'ret Value { NewJob::json(a) }
+fn NewJob_rate(a: NewJob, b: f64) -> NewJob { NewJob::rate(a, b) }
+fn NewJob_retry(a: &Job) -> NewJob { NewJob::retry(a) }
+fn NewJob_start_at(a: NewJob, b: TimestampMs) -> NewJob { NewJob::start_at(a, b) }
+fn NewJob_update_twin(a: &str, b: &TwinPatch) -> NewJob { NewJob::update_twin(a, b) }
+fn NewJob_with(a: NewJob, b: &str, c: impl Into<Value>) -> NewJob { NewJob::with(a, b, c) }
+fn NewJob_within(a: NewJob, b: Duration) -> NewJob { NewJob::within(a, b) }
+fn Pages_traits(x: Pages) -> impl Send + Sync + Unpin { x }
+fn Pages_has_more(a: &Pages) -> bool { Pages::has_more(a) }
+async fn Pages_next(a: &mut Pages) -> Result<Option<Response>, RestError> { send(Pages::next(a)).await }
+fn Pages_rows<T: DeserializeOwned + Send + 'static>(a: Pages) -> BoxStream<'static, Result<T, RestError>> { Pages::rows::<T>(a) }
+fn PastTime_variants(x: &mut PastTime) { variants!(x, PastTime; Ago(Duration), At(TimestampMs)) }
+fn PastTime_traits(x: PastTime) -> impl Clone + Copy + Debug + Display + Eq + From<TimestampMs> + From<Duration> + FromStr<Err = RestError> + PartialEq + Send + Sync + Unpin { x }
+fn Request_traits(x: Request) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn Request_bytes(a: Request, b: Bytes) -> Request { Request::bytes(a, b) }
+fn Request_error(a: &Request, b: StatusCode, c: &HeaderMap, d: &[u8]) -> RestError { Request::error(a, b, c, d) }
+fn Request_header(a: Request, b: HeaderName, c: &str) -> Result<Request, RestError> { Request::header(a, b, c) }
+fn Request_hub_waits(a: Request, b: Duration) -> Request { Request::hub_waits(a, b) }
+fn Request_if_match(a: Request, b: &str) -> Result<Request, RestError> { Request::if_match(a, b) }
+fn Request_json(a: Request, b: &Value) -> Request { Request::json(a, b) }
+fn Request_new(a: Method, b: &[&str]) -> Request { Request::new(a, b) }
+fn Request_query(a: Request, b: &str, c: &str) -> Request { Request::query(a, b, c) }
+fn Request_reads(a: Request) -> Request { Request::reads(a) }
+fn Request_stream(a: Request, b: u64, c: impl Fn() -> std_io_Result<BoxStream<'static, std_io_Result<Bytes>>> + Send + Sync + 'static) -> Request { Request::stream(a, b, c) }
+fn Response_traits(x: Response) -> impl Debug + Send + Sync + Unpin { x }
+fn Response_fields(x: &Response) { fields!(x; body: Bytes, headers: HeaderMap, status: StatusCode) }
+fn Response_header<'ret>(a: &'ret Response, b: &str) -> Option<&'ret str> { Response::header(a, b) }
+fn Response_json<T: DeserializeOwned>(a: &Response) -> Result<T, RestError> { Response::json::<T>(a) }
+fn RestClient_traits(x: RestClient) -> impl Clone + Send + Sync + Unpin { x }
+async fn RestClient_acknowledge_alarm(a: &RestClient, b: &str, c: Option<&str>) -> Result<Alarm, RestError> { send(RestClient::acknowledge_alarm(a, b, c)).await }
+async fn RestClient_alarm(a: &RestClient, b: &str) -> Result<Alarm, RestError> { send(RestClient::alarm(a, b)).await }
+fn RestClient_alarm_pages(a: &RestClient, b: &AlarmFilter) -> BoxStream<'static, Result<AlarmPage, RestError>> { RestClient::alarm_pages(a, b) }
+fn RestClient_alarms(a: &RestClient, b: &AlarmFilter) -> BoxStream<'static, Result<Alarm, RestError>> { RestClient::alarms(a, b) }
+async fn RestClient_call(a: &RestClient, b: &Request) -> Result<Response, RestError> { send(RestClient::call(a, b)).await }
+async fn RestClient_call_once(a: &RestClient, b: &Request) -> Result<Response, RestError> { send(RestClient::call_once(a, b)).await }
+async fn RestClient_cancel_job(a: &RestClient, b: &str) -> Result<Job, RestError> { send(RestClient::cancel_job(a, b)).await }
+async fn RestClient_clear_alarm(a: &RestClient, b: &str, c: Option<&str>) -> Result<Alarm, RestError> { send(RestClient::clear_alarm(a, b, c)).await }
+async fn RestClient_create_identity(a: &RestClient, b: &Identity) -> Result<Identity, RestError> { send(RestClient::create_identity(a, b)).await }
+async fn RestClient_create_job(a: &RestClient, b: &str, c: &NewJob) -> Result<Job, RestError> { send(RestClient::create_job(a, b, c)).await }
+async fn RestClient_delete_identity(a: &RestClient, b: impl Into<Target>) -> Result<(), RestError> { RestClient::delete_identity(a, b).await }
+async fn RestClient_device_health(a: &RestClient, b: &str) -> Result<DeviceHealth, RestError> { send(RestClient::device_health(a, b)).await }
+async fn RestClient_follow(a: &RestClient, b: Request) -> Result<BoxStream<'static, Result<Bytes, RestError>>, RestError> { send(RestClient::follow(a, b)).await }
+fn RestClient_history(a: &RestClient, b: &HistoryQuery) -> BoxStream<'static, Result<HistoryRow, RestError>> { RestClient::history(a, b) }
+fn RestClient_history_csv(a: &RestClient, b: &HistoryQuery) -> BoxStream<'static, Result<CsvPage, RestError>> { RestClient::history_csv(a, b) }
+fn RestClient_history_pages(a: &RestClient, b: &HistoryQuery) -> BoxStream<'static, Result<HistoryPage, RestError>> { RestClient::history_pages(a, b) }
+async fn RestClient_identity(a: &RestClient, b: impl Into<Target>) -> Result<Identity, RestError> { RestClient::identity(a, b).await }
+async fn RestClient_invoke(a: &RestClient, b: impl Into<Target>, c: &MethodCall) -> Result<MethodResult, RestError> { RestClient::invoke(a, b, c).await }
+async fn RestClient_job(a: &RestClient, b: &str) -> Result<Job, RestError> { send(RestClient::job(a, b)).await }
+fn RestClient_jobs(a: &RestClient, b: Option<&str>) -> BoxStream<'static, Result<Job, RestError>> { RestClient::jobs(a, b) }
+async fn RestClient_modules(a: &RestClient, b: &str) -> Result<Vec<Identity>, RestError> { send(RestClient::modules(a, b)).await }
+fn RestClient_new(a: RestOptions) -> RestClient { RestClient::new(a) }
+fn RestClient_pages(a: &RestClient, b: Request) -> Pages { RestClient::pages(a, b) }
+async fn RestClient_purge_messages(a: &RestClient, b: impl Into<Target>) -> Result<u64, RestError> { RestClient::purge_messages(a, b).await }
+fn RestClient_query<T: DeserializeOwned + Send + 'static>(a: &RestClient, b: &str) -> BoxStream<'static, Result<T, RestError>> { RestClient::query::<T>(a, b) }
+fn RestClient_query_pages(a: &RestClient, b: &str) -> Pages { RestClient::query_pages(a, b) }
+async fn RestClient_raise_alarm(a: &RestClient, b: &NewAlarm) -> Result<Alarm, RestError> { send(RestClient::raise_alarm(a, b)).await }
+async fn RestClient_replace_twin(a: &RestClient, b: impl Into<Target>, c: &TwinPatch) -> Result<Twin, RestError> { RestClient::replace_twin(a, b, c).await }
+async fn RestClient_send_message(a: &RestClient, b: impl Into<Target>, c: &Message) -> Result<String, RestError> { RestClient::send_message(a, b, c).await }
+fn RestClient_set_credential(a: &RestClient, b: Credential) { RestClient::set_credential(a, b) }
+async fn RestClient_test_alarm_rule(a: &RestClient, b: &AlarmRule, c: impl Into<PastTime>, d: Option<&str>) -> Result<RuleTrial, RestError> { RestClient::test_alarm_rule(a, b, c, d).await }
+async fn RestClient_trouble(a: &RestClient, b: impl Into<PastTime>, c: u32) -> Result<TroubleReport, RestError> { RestClient::trouble(a, b, c).await }
+async fn RestClient_twin(a: &RestClient, b: impl Into<Target>) -> Result<Twin, RestError> { RestClient::twin(a, b).await }
+async fn RestClient_update_identity(a: &RestClient, b: &Identity) -> Result<Identity, RestError> { send(RestClient::update_identity(a, b)).await }
+async fn RestClient_update_twin(a: &RestClient, b: impl Into<Target>, c: &TwinPatch) -> Result<Twin, RestError> { RestClient::update_twin(a, b, c).await }
+fn RestError_variants(x: &mut RestError) { variants!(x, RestError; Connect { address: String, reason: String }, Invalid(String), NoResponse(String), Response(ErrorResponse), Tls { address: String, hub: String, error: std_io_Error }, Unknown(String), Unreadable(String)) }
+fn RestError_traits(x: RestError) -> impl Debug + Display + std_error_Error + Send + Sync + Unpin { x }
+fn RestError_kind(a: &RestError) -> ErrorKind { RestError::kind(a) }
+fn RestError_retry_after(a: &RestError) -> Option<Duration> { RestError::retry_after(a) }
+fn RestOptions_traits(x: RestOptions) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn RestOptions_fields(x: &RestOptions) { fields!(x; addresses: Vec<String>, credential: Credential, host_name: String, in_process: Option<Arc<dyn Fn() -> DuplexStream + Send + Sync>>, retry_time: Duration, tls: Arc<ClientConfig>, user_agent: String, wait_for_start: Option<Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>>) }
+fn RestOptions_from_context(a: impl AsRef<Path>, b: &str) -> Result<RestOptions, RestError> { RestOptions::from_context(a, b) }
+fn RestOptions_from_parts(a: String, b: Arc<ClientConfig>, c: Credential) -> RestOptions { RestOptions::from_parts(a, b, c) }
+fn RestOptions_new(a: &str, b: Option<&str>) -> Result<RestOptions, RestError> { RestOptions::new(a, b) }
+fn Retained_traits(x: Retained) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Retained_fields(x: &Retained) { fields!(x; from: Option<TimestampMs>, is_partly_expired: bool) }
+fn RuleTrial_traits(x: RuleTrial) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn RuleTrial_alarms(a: &RuleTrial) -> Vec<Alarm> { RuleTrial::alarms(a) }
+fn RuleTrial_into_json(a: RuleTrial) -> Value { RuleTrial::into_json(a) }
+fn RuleTrial_is_complete(a: &RuleTrial) -> bool { RuleTrial::is_complete(a) }
+fn RuleTrial_json<'ret>(a: &'ret RuleTrial) -> &'ret Value { RuleTrial::json(a) }
+fn RuleTrial_messages(a: &RuleTrial) -> u64 { RuleTrial::messages(a) }
+fn RuleTrial_missing_partitions(a: &RuleTrial) -> Vec<PartitionId> { RuleTrial::missing_partitions(a) }
+fn RuleTrial_skipped(a: &RuleTrial) -> u64 { RuleTrial::skipped(a) }
+fn RuleTrial_total(a: &RuleTrial) -> u64 { RuleTrial::total(a) }
+fn RuleTrial_with(a: RuleTrial, b: &str, c: impl Into<Value>) -> RuleTrial { RuleTrial::with(a, b, c) }
+fn Target_traits(x: Target) -> impl Clone + Debug + Eq + for<'imp> From<&'imp str> + for<'imp> From<&'imp String> + PartialEq + Send + Sync + Unpin { x }
+fn Target_fields(x: &Target) { fields!(x; device: String, module: Option<String>) }
+fn Target_new(a: &str, b: Option<&str>) -> Target { Target::new(a, b) }
+fn Trouble_traits(x: Trouble) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn Trouble_address<'ret>(a: &'ret Trouble) -> Option<&'ret str> { Trouble::address(a) }
+fn Trouble_count(a: &Trouble) -> u64 { Trouble::count(a) }
+fn Trouble_device_id<'ret>(a: &'ret Trouble) -> &'ret str { Trouble::device_id(a) }
+fn Trouble_first_at(a: &Trouble) -> Option<TimestampMs> { Trouble::first_at(a) }
+fn Trouble_into_json(a: Trouble) -> Value { Trouble::into_json(a) }
+fn Trouble_json<'ret>(a: &'ret Trouble) -> &'ret Value { Trouble::json(a) }
+fn Trouble_last_at(a: &Trouble) -> Option<TimestampMs> { Trouble::last_at(a) }
+fn Trouble_reason<'ret>(a: &'ret Trouble) -> &'ret str { Trouble::reason(a) }
+fn Trouble_with(a: Trouble, b: &str, c: impl Into<Value>) -> Trouble { Trouble::with(a, b, c) }
+fn TroubleReport_traits(x: TroubleReport) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn TroubleReport_active_alarms(a: &TroubleReport) -> u64 { TroubleReport::active_alarms(a) }
+fn TroubleReport_alarms(a: &TroubleReport) -> Vec<Alarm> { TroubleReport::alarms(a) }
+fn TroubleReport_disconnects(a: &TroubleReport) -> Vec<Trouble> { TroubleReport::disconnects(a) }
+fn TroubleReport_into_json(a: TroubleReport) -> Value { TroubleReport::into_json(a) }
+fn TroubleReport_json<'ret>(a: &'ret TroubleReport) -> &'ret Value { TroubleReport::json(a) }
+fn TroubleReport_missing_nodes(a: &TroubleReport) -> Vec<NodeId> { TroubleReport::missing_nodes(a) }
+fn TroubleReport_missing_partitions(a: &TroubleReport) -> Vec<PartitionId> { TroubleReport::missing_partitions(a) }
+fn TroubleReport_refusals(a: &TroubleReport) -> Vec<Trouble> { TroubleReport::refusals(a) }
+fn TroubleReport_with(a: TroubleReport, b: &str, c: impl Into<Value>) -> TroubleReport { TroubleReport::with(a, b, c) }
+fn Twin_traits(x: Twin) -> impl Clone + Debug + for<'de> Deserialize<'de> + From<Value> + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn Twin_desired<'ret>(a: &'ret Twin) -> &'ret Value { Twin::desired(a) }
+fn Twin_etag<'ret>(a: &'ret Twin) -> &'ret str { Twin::etag(a) }
+fn Twin_into_json(a: Twin) -> Value { Twin::into_json(a) }
+fn Twin_json<'ret>(a: &'ret Twin) -> &'ret Value { Twin::json(a) }
+fn Twin_reported<'ret>(a: &'ret Twin) -> &'ret Value { Twin::reported(a) }
+fn Twin_tags<'ret>(a: &'ret Twin) -> &'ret Value { Twin::tags(a) }
+fn Twin_target(a: &Twin) -> Target { Twin::target(a) }
+fn Twin_with(a: Twin, b: &str, c: impl Into<Value>) -> Twin { Twin::with(a, b, c) }
+fn TwinPatch_traits(x: TwinPatch) -> impl Clone + Debug + Default + PartialEq + Send + Sync + Unpin { x }
+fn TwinPatch_fields(x: &TwinPatch) { fields!(x; desired: Option<Value>, etag: Option<String>, tags: Option<Value>) }
+fn TwinPatch_desired(a: TwinPatch, b: Value) -> TwinPatch { TwinPatch::desired(a, b) }
+fn TwinPatch_if_match(a: TwinPatch, b: &str) -> TwinPatch { TwinPatch::if_match(a, b) }
+fn TwinPatch_tags(a: TwinPatch, b: Value) -> TwinPatch { TwinPatch::tags(a, b) }
+fn call_parse_authorities(a: &str) -> Result<RootCertStore, RestError> { fleetline_client::rest::parse_authorities(a) }
+fn call_split_port(a: &str) -> Result<(String, Option<u16>), RestError> { fleetline_client::rest::split_port(a) }
+fn call_tls_config(a: RootCertStore) -> Arc<ClientConfig> { fleetline_client::rest::tls_config(a) }

@@ -6,6 +6,7 @@ use crate::support::*;
 use bytes::{Bytes};
 use fleetline_cluster::{ControlCommand, ControlError, ControlReply, ControlState, HubSetting, Member, Placement, Rising, Settings, Token};
 use fleetline_cluster::guard::{Departure, Seen};
+use fleetline_cluster::leadership::{Comparison, Conditions, DiskCondition, Handicap};
 use fleetline_cluster::placement::{PlacementChange};
 use fleetline_cluster::reconcile::{Observed, ReconcileStep};
 use fleetline_codec::{DecodeError};
@@ -17,9 +18,8 @@ use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::time::{Duration};
 
-// Release 0.3.0
-const _: () = { use fleetline_cluster::{ControlCommand, ControlError, ControlReply, ControlState, HUB_SETTING_BYTES_MAX, HubSetting, LARGE_SETTING_BYTES_MAX, Member, Placement, Rising, Settings, TOPIC_PARTITIONS_MAX, Token, after_restore, guard, placement, reconcile, removal_check, renewal}; };
-fn ControlCommand_variants(x: &mut ControlCommand) { variants!(x, ControlCommand; AddNode { disk_id: String, client_address: String, peer_address: String, zone: String, feature_level: u32 }, Bootstrap { cluster: String, partitions: u32, replicas: u32, authority_pem: String, authority_key_pem: String }, CreateToken { id: String, secret_hash: Bytes, expires: TimestampMs, now: TimestampMs }, PlacementReached { partition: PartitionId, epoch: u64 }, PutHubSetting { name: String, value: Bytes, expected_version: u64 }, RaiseFeatureLevel { to: u32 }, RemoveNode { node: NodeId, force: bool }, ReplaceNode { old: NodeId, new: NodeId }, SetDraining { node: NodeId, draining: bool }, SetPlacement { partition: PartitionId, replicas: Vec<NodeId>, expected_epoch: u64 }, SetRetention { time_ms: u64, bytes: u64 }) }
+const _: () = { use fleetline_cluster::{ControlCommand, ControlError, ControlReply, ControlState, HUB_SETTING_BYTES_MAX, HubSetting, LARGE_SETTING_BYTES_MAX, Member, Placement, Rising, Settings, TOPIC_PARTITIONS_MAX, Token, after_restore, entry_time, guard, leadership, placement, reconcile, removal_check, renewal}; };
+fn ControlCommand_variants(x: &mut ControlCommand) { variants!(x, ControlCommand; AddNode { disk_id: String, client_address: String, peer_address: String, zone: String, feature_level: u32 }, Bootstrap { cluster: String, partitions: u32, replicas: u32, authority_pem: String, authority_key_pem: String }, CreateToken { id: String, secret_hash: Bytes, expires: TimestampMs, now: TimestampMs }, Drain { node: NodeId, fewer_replicas: bool }, PlacementReached { partition: PartitionId, epoch: u64 }, PutHubSetting { name: String, value: Bytes, expected_version: u64 }, RaiseFeatureLevel { to: u32 }, RemoveNode { node: NodeId, force: bool }, ReplaceNode { old: NodeId, new: NodeId }, SetDraining { node: NodeId, draining: bool }, SetPlacement { partition: PartitionId, replicas: Vec<NodeId>, expected_epoch: u64 }, SetReplicas { replicas: u32 }, SetRetention { time_ms: u64, bytes: u64 }) }
 fn ControlCommand_traits(x: ControlCommand) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn ControlCommand_decode(a: &[u8]) -> Result<ControlCommand, DecodeError> { ControlCommand::decode(a) }
 fn ControlCommand_decode_entry(a: &[u8], b: &Bytes) -> Result<ControlCommand, DecodeError> { ControlCommand::decode_entry(a, b) }
@@ -33,17 +33,32 @@ fn ControlReply_decode(a: &[u8]) -> Result<ControlReply, DecodeError> { ControlR
 fn ControlReply_encode(a: &ControlReply) -> Bytes { ControlReply::encode(a) }
 fn ControlState_literal(x: ControlState) { ControlState { ..x }; }
 fn ControlState_traits(x: ControlState) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ControlState_constants() { constants!(<ControlState>; MAINTENANCE_SETTING: &'static str, PINNED_LEADERS_SETTING: &'static str) }
 fn ControlState_apply(a: &mut ControlState, b: &ControlCommand, c: &mut StateBatch) -> ControlReply { ControlState::apply(a, b, c) }
+fn ControlState_check_replication_factor(a: &ControlState, b: u32, c: bool, d: &BTreeSet<NodeId>) -> Result<(), String> { ControlState::check_replication_factor(a, b, c, d) }
+fn ControlState_expected_replicas(a: &ControlState) -> usize { ControlState::expected_replicas(a) }
+fn ControlState_fields(x: &ControlState) { fields!(x; first_voters: BTreeMap<PartitionId, BTreeSet<NodeId>>, hub: BTreeMap<String, HubSetting>, nodes: BTreeMap<NodeId, Member>, placements: BTreeMap<PartitionId, Placement>, settings: Settings, tokens: BTreeMap<String, Token>) }
 fn ControlState_has_partition(a: &ControlState, b: PartitionId) -> bool { ControlState::has_partition(a, b) }
-fn ControlState_fields(x: &ControlState) { fields!(x; hub: BTreeMap<String, HubSetting>, nodes: BTreeMap<NodeId, Member>, placements: BTreeMap<PartitionId, Placement>, settings: Settings, tokens: BTreeMap<String, Token>) }
+fn ControlState_hub_setting_bytes_max(a: &ControlState) -> usize { ControlState::hub_setting_bytes_max(a) }
+fn ControlState_hub_value(a: &ControlState, b: &str) -> Bytes { ControlState::hub_value(a, b) }
+fn ControlState_hub_version(a: &ControlState, b: &str) -> u64 { ControlState::hub_version(a, b) }
+fn ControlState_is_expected_majority(a: &ControlState, b: usize) -> bool { ControlState::is_expected_majority(a, b) }
+fn ControlState_is_forming(a: &ControlState) -> bool { ControlState::is_forming(a) }
 fn ControlState_level_known_by_all(a: &ControlState) -> u32 { ControlState::level_known_by_all(a) }
 fn ControlState_load(a: &dyn StateStore) -> Result<ControlState, StateError> { ControlState::load(a) }
 fn ControlState_move_rate(a: &ControlState) -> u64 { ControlState::move_rate(a) }
+fn ControlState_nodes_in_maintenance(a: &ControlState) -> BTreeSet<NodeId> { ControlState::nodes_in_maintenance(a) }
 fn ControlState_partitions(a: &ControlState) -> impl Iterator<Item = PartitionId> + use<> { ControlState::partitions(a) }
+fn ControlState_pinned_leaders(a: &ControlState) -> BTreeMap<PartitionId, NodeId> { ControlState::pinned_leaders(a) }
 fn ControlState_streams(a: &ControlState) -> StreamCatalog { ControlState::streams(a) }
 fn ControlState_streams_version(a: &ControlState) -> u64 { ControlState::streams_version(a) }
+fn ControlState_supports_pins(a: &ControlState) -> bool { ControlState::supports_pins(a) }
+fn ControlState_to_expect_replicas(a: &ControlState, b: usize) -> Option<ControlCommand> { ControlState::to_expect_replicas(a, b) }
 fn ControlState_to_move_at(a: &ControlState, b: u64) -> ControlCommand { ControlState::to_move_at(a, b) }
+fn ControlState_to_update_expected_replicas(a: &ControlState) -> Option<ControlCommand> { ControlState::to_update_expected_replicas(a) }
 fn ControlState_topic_partitions(a: &ControlState) -> u32 { ControlState::topic_partitions(a) }
+fn ControlState_with_maintenance(a: &ControlState, b: NodeId, c: bool) -> Bytes { ControlState::with_maintenance(a, b, c) }
+fn ControlState_with_pinned_leader(a: &ControlState, b: PartitionId, c: NodeId) -> Bytes { ControlState::with_pinned_leader(a, b, c) }
 fn constants() { use fleetline_cluster as m; constants!(m; HUB_SETTING_BYTES_MAX: usize, LARGE_SETTING_BYTES_MAX: usize, TOPIC_PARTITIONS_MAX: u32) }
 fn HubSetting_literal(x: HubSetting) { HubSetting { ..x }; }
 fn HubSetting_traits(x: HubSetting) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -66,12 +81,18 @@ fn Settings_fields(x: &Settings) { fields!(x; authority_key_pem: String, authori
 fn Token_literal(x: Token) { Token { ..x }; }
 fn Token_traits(x: Token) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Token_fields(x: &Token) { fields!(x; expires: TimestampMs, secret_hash: Bytes) }
+fn call_controls_access(a: &str) -> bool { fleetline_cluster::after_restore::controls_access(a) }
+const _: () = { use fleetline_cluster::after_restore::{controls_access, placed_partition, raise_level, raise_versions, renew, replace_setting, take_rights}; };
 fn call_placed_partition(a: KeyKind, b: &[u8]) -> Option<PartitionId> { fleetline_cluster::after_restore::placed_partition(a, b) }
-const _: () = { use fleetline_cluster::after_restore::{placed_partition, renew, replace_setting, take_rights}; };
+fn call_raise_level(a: &mut ControlState, b: u32) -> Option<(Vec<u8>, Bytes)> { fleetline_cluster::after_restore::raise_level(a, b) }
+fn call_raise_versions(a: &mut ControlState, b: u64, c: &[&str]) -> Vec<(Vec<u8>, Bytes)> { fleetline_cluster::after_restore::raise_versions(a, b, c) }
 fn call_renew(a: KeyKind, b: &[u8], c: &Bytes, d: NodeId) -> Result<Option<Bytes>, DecodeError> { fleetline_cluster::after_restore::renew(a, b, c, d) }
 fn call_replace_setting(a: &mut ControlState, b: &str, c: Bytes) -> (Vec<u8>, Bytes) { fleetline_cluster::after_restore::replace_setting(a, b, c) }
 fn call_take_rights(a: &mut ControlState, b: &ControlState) -> Vec<(Vec<u8>, Bytes)> { fleetline_cluster::after_restore::take_rights(a, b) }
-const _: () = { use fleetline_cluster::guard::{Departure, Seen, check}; };
+fn call_add(a: Bytes, b: TimestampMs, c: u32) -> Bytes { fleetline_cluster::entry_time::add(a, b, c) }
+const _: () = { use fleetline_cluster::entry_time::{add, split}; };
+fn call_split<'ret>(a: &'ret [u8]) -> Result<(Option<TimestampMs>, &'ret [u8]), DecodeError> { fleetline_cluster::entry_time::split(a) }
+const _: () = { use fleetline_cluster::guard::{Departure, Seen, check, check_earlier_releases, drains_to_cancel}; };
 fn Departure_traits(x: Departure) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Departure_variants(x: &mut Departure) { variants!(x, Departure; Drain(NodeId), Remove { node: NodeId, force: bool }, Replace { old: NodeId, new: NodeId }) }
 fn Departure_nodes(a: &Departure) -> impl Iterator<Item = NodeId> + use<> { Departure::nodes(a) }
@@ -79,12 +100,31 @@ fn Seen_literal(x: Seen) { Seen { ..x }; }
 fn Seen_traits(x: Seen) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Seen_fields(x: &Seen) { fields!(x; alive: BTreeSet<NodeId>, control: BTreeSet<NodeId>, moving: BTreeMap<PartitionId, BTreeSet<NodeId>>, silent: BTreeSet<(GroupId, NodeId)>) }
 fn call_check(a: &ControlState, b: &Seen, c: Departure) -> Result<(), String> { fleetline_cluster::guard::check(a, b, c) }
+fn call_check_earlier_releases(a: &ControlState, b: NodeId) -> Result<(), String> { fleetline_cluster::guard::check_earlier_releases(a, b) }
+fn call_drains_to_cancel(a: &ControlState, b: NodeId) -> Vec<NodeId> { fleetline_cluster::guard::drains_to_cancel(a, b) }
+const _: () = { use fleetline_cluster::leadership::{Comparison, Conditions, DiskCondition, Handicap, SYNC_OVERDUE}; };
+fn Comparison_variants(x: &mut Comparison) { variants!(x, Comparison; Better(Handicap), Same, Unknown, Worse(Handicap)) }
+fn Comparison_traits(x: Comparison) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Conditions_literal(x: Conditions) { Conditions { ..x }; }
+fn Conditions_traits(x: Conditions) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Conditions_compare(a: &Conditions, b: NodeId, c: NodeId, d: &[NodeId]) -> Comparison { Conditions::compare(a, b, c, d) }
+fn Conditions_fields(x: &Conditions) { fields!(x; cut_links: BTreeSet<(NodeId, NodeId)>, disks: BTreeMap<NodeId, DiskCondition>, maintenance: BTreeSet<NodeId>) }
+fn Conditions_is_unimpaired(a: &Conditions, b: NodeId) -> bool { Conditions::is_unimpaired(a, b) }
+fn Conditions_successors(a: &Conditions, b: NodeId, c: &[NodeId]) -> Vec<(NodeId, Handicap)> { Conditions::successors(a, b, c) }
+fn DiskCondition_literal(x: DiskCondition) { DiskCondition { ..x }; }
+fn DiskCondition_traits(x: DiskCondition) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn DiskCondition_fields(x: &DiskCondition) { fields!(x; current_sync: Duration, is_full: bool, slowest_sync: Duration) }
+fn Handicap_traits(x: Handicap) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Handicap_variants(x: &mut Handicap) { variants!(x, Handicap; CutLink, FullDisk, Maintenance, SlowDisk) }
+fn constants__2() { use fleetline_cluster::leadership as m; constants!(m; SYNC_OVERDUE: Duration) }
 fn PlacementChange_literal(x: PlacementChange) { PlacementChange { ..x }; }
-const _: () = { use fleetline_cluster::placement::{PlacementChange, control_voters, plan, replica_count}; };
+const _: () = { use fleetline_cluster::placement::{PlacementChange, avoidable_zone_majority, control_voters, plan, plan_avoiding, replica_count}; };
 fn PlacementChange_traits(x: PlacementChange) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn PlacementChange_fields(x: &PlacementChange) { fields!(x; expected_epoch: u64, partition: PartitionId, replicas: Vec<NodeId>) }
+fn call_avoidable_zone_majority<'a>(a: &'a ControlState, b: &[NodeId]) -> Option<&'a str> { fleetline_cluster::placement::avoidable_zone_majority(a, b) }
 fn call_control_voters(a: &ControlState, b: &BTreeSet<NodeId>, c: &BTreeSet<NodeId>) -> BTreeSet<NodeId> { fleetline_cluster::placement::control_voters(a, b, c) }
 fn call_plan(a: &ControlState, b: &BTreeSet<NodeId>, c: usize) -> Vec<PlacementChange> { fleetline_cluster::placement::plan(a, b, c) }
+fn call_plan_avoiding(a: &ControlState, b: &BTreeSet<NodeId>, c: &BTreeSet<NodeId>, d: usize) -> Vec<PlacementChange> { fleetline_cluster::placement::plan_avoiding(a, b, c, d) }
 fn call_replica_count(a: u32, b: usize) -> usize { fleetline_cluster::placement::replica_count(a, b) }
 fn Observed_literal(x: Observed) { Observed { ..x }; }
 const _: () = { use fleetline_cluster::reconcile::{Observed, ReconcileStep, next_step}; };
@@ -94,12 +134,17 @@ fn Observed_caught_up(a: &Observed, b: NodeId) -> bool { Observed::caught_up(a, 
 fn ReconcileStep_variants(x: &mut ReconcileStep) { variants!(x, ReconcileStep; AddLearner(NodeId), ChangeVoters(BTreeSet<NodeId>), Done, RemoveLearners(BTreeSet<NodeId>), TransferLeader(NodeId), Wait) }
 fn ReconcileStep_traits(x: ReconcileStep) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn call_next_step(a: &[NodeId], b: &BTreeSet<NodeId>, c: &Observed) -> ReconcileStep { fleetline_cluster::reconcile::next_step(a, b, c) }
-const _: () = { use fleetline_cluster::removal_check::{Departure, Seen, check}; };
+const _: () = { use fleetline_cluster::removal_check::{Departure, Seen, check, check_earlier_releases, drains_to_cancel}; };
 fn Departure_alias(x: &Departure) { of(x).is::<fleetline_cluster::removal_check::Departure>() }
 fn Seen_alias(x: &Seen) { of(x).is::<fleetline_cluster::removal_check::Seen>() }
 fn call_check__2(a: &ControlState, b: &Seen, c: Departure) -> Result<(), String> { fleetline_cluster::removal_check::check(a, b, c) }
+fn call_check_earlier_releases__2(a: &ControlState, b: NodeId) -> Result<(), String> { fleetline_cluster::removal_check::check_earlier_releases(a, b) }
+fn call_drains_to_cancel__2(a: &ControlState, b: NodeId) -> Vec<NodeId> { fleetline_cluster::removal_check::drains_to_cancel(a, b) }
+fn call_controls_access__2(a: &str) -> bool { fleetline_cluster::renewal::controls_access(a) }
+const _: () = { use fleetline_cluster::renewal::{controls_access, placed_partition, raise_level, raise_versions, renew, replace_setting, take_rights}; };
 fn call_placed_partition__2(a: KeyKind, b: &[u8]) -> Option<PartitionId> { fleetline_cluster::renewal::placed_partition(a, b) }
-const _: () = { use fleetline_cluster::renewal::{placed_partition, renew, replace_setting, take_rights}; };
+fn call_raise_level__2(a: &mut ControlState, b: u32) -> Option<(Vec<u8>, Bytes)> { fleetline_cluster::renewal::raise_level(a, b) }
+fn call_raise_versions__2(a: &mut ControlState, b: u64, c: &[&str]) -> Vec<(Vec<u8>, Bytes)> { fleetline_cluster::renewal::raise_versions(a, b, c) }
 fn call_renew__2(a: KeyKind, b: &[u8], c: &Bytes, d: NodeId) -> Result<Option<Bytes>, DecodeError> { fleetline_cluster::renewal::renew(a, b, c, d) }
 fn call_replace_setting__2(a: &mut ControlState, b: &str, c: Bytes) -> (Vec<u8>, Bytes) { fleetline_cluster::renewal::replace_setting(a, b, c) }
 fn call_take_rights__2(a: &mut ControlState, b: &ControlState) -> Vec<(Vec<u8>, Bytes)> { fleetline_cluster::renewal::take_rights(a, b) }

@@ -9,7 +9,6 @@ use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::iter::{IntoIterator};
 
-// Release 0.3.0
 const _: () = { use fleetline_codec::{BytesReader, DecodeError, Reader, VARINT_BYTES_MAX, Writer, checksum, checksum_append, checksum_combine, checksum_replace_prefix, kit, unzigzag, varint_len, zigzag}; };
 fn BytesReader_traits(x: BytesReader) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn BytesReader_bytes(a: &mut BytesReader, b: &'static str, c: usize) -> Result<Bytes, DecodeError> { BytesReader::bytes(a, b, c) }
@@ -24,6 +23,7 @@ fn BytesReader_with<T>(a: &mut BytesReader, b: impl FnOnce(&mut Reader<'_>) -> R
 fn DecodeError_variants(x: &mut DecodeError) { variants!(x, DecodeError; BadChecksum { what: &'static str, expected: u32, found: u32 }, BadMagic { what: &'static str, expected: u32, found: u32 }, BadVarint { what: &'static str }, Invalid { what: &'static str, reason: &'static str }, OverLimit { what: &'static str, value: u64, limit: u64 }, Trailing { what: &'static str, count: usize }, Truncated { what: &'static str, need: usize, have: usize }, UnknownField { what: &'static str }, UnknownKind { what: &'static str, found: u32 }, UnknownVersion { what: &'static str, found: u32, highest: u32 }) }
 fn DecodeError_traits(x: DecodeError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
 fn DecodeError_is_newer_format(a: &DecodeError) -> bool { DecodeError::is_newer_format(a) }
+fn DecodeError_unknown_version(a: &'static str, b: u8, c: u8) -> DecodeError { DecodeError::unknown_version(a, b, c) }
 fn Reader_traits<'a>(x: Reader<'a>) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn Reader_bytes<'a>(a: &mut Reader<'a>, b: &'static str, c: usize) -> Result<&'a [u8], DecodeError> { <Reader<'a>>::bytes(a, b, c) }
 fn Reader_count<'a>(a: &mut Reader<'a>, b: &'static str, c: usize, d: usize) -> Result<usize, DecodeError> { <Reader<'a>>::count(a, b, c, d) }
@@ -46,6 +46,7 @@ fn Reader_varint<'a>(a: &mut Reader<'a>, b: &'static str) -> Result<u64, DecodeE
 fn Reader_varint_signed<'a>(a: &mut Reader<'a>, b: &'static str) -> Result<i64, DecodeError> { <Reader<'a>>::varint_signed(a, b) }
 fn Reader_varint_u32<'a>(a: &mut Reader<'a>, b: &'static str) -> Result<u32, DecodeError> { <Reader<'a>>::varint_u32(a, b) }
 fn Reader_varint_up_to<'a>(a: &mut Reader<'a>, b: &'static str, c: u64) -> Result<u64, DecodeError> { <Reader<'a>>::varint_up_to(a, b, c) }
+fn Reader_version<'a>(a: &mut Reader<'a>, b: &'static str, c: &'static str, d: u8) -> Result<u8, DecodeError> { <Reader<'a>>::version(a, b, c, d) }
 fn constants() { use fleetline_codec as m; constants!(m; VARINT_BYTES_MAX: usize) }
 fn Writer_traits<'a, B: Debug + BufMut>(x: Writer<'a, B>) -> impl Debug { x }
 fn Writer_traits__2<'a, B: BufMut>(x: Writer<'a, B>) -> impl Send where B: Send { x }

@@ -7,6 +7,7 @@ use bytes::{Bytes};
 use fleetline_access::audit::{CallerName};
 use fleetline_console::{Asset, Call, Console, ConsoleParts, Counters, FeedScope, FunctionsView, Live, Machine, Meters, OtherFeeds, Reply, SignInError};
 use fleetline_hub::devices::hub::{DeviceHub};
+use fleetline_hub::http::dispatch::{HasStatus};
 use fleetline_hub::mount::{HttpMount};
 use fleetline_hub::stream::{Hub};
 use fleetline_runtime::{Service};
@@ -20,7 +21,6 @@ use std::pin::{Pin};
 use std::sync::{Arc};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn constants() { use fleetline_console as m; constants!(m; AUDIENCE: &str) }
 const _: () = { use fleetline_console::{AUDIENCE, Asset, Call, Console, ConsoleParts, Counters, FeedScope, FunctionsView, Live, Machine, Meters, OtherFeeds, Reply, SignInError, limits, live, sign_in_token, sign_in_url}; };
 fn Asset_literal(x: Asset) { Asset { ..x }; }
@@ -74,12 +74,12 @@ const _: () = { struct Probe<Any>(Any); impl<Any> OtherFeeds for Probe<Any> wher
 fn OtherFeeds_node_reports<'life0, 'async_trait, Any: OtherFeeds>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = Vec<Value>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as OtherFeeds>::node_reports(a) }
 fn OtherFeeds_positions<'life0, 'async_trait, Any: OtherFeeds>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = Vec<Value>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as OtherFeeds>::positions(a) }
 fn Reply_literal(x: Reply) { Reply { ..x }; }
-fn Reply_traits(x: Reply) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Reply_traits(x: Reply) -> impl Clone + Debug + Eq + HasStatus + PartialEq + Send + Sync + Unpin { x }
 fn Reply_fields(x: &Reply) { fields!(x; body: Bytes, caller: Option<CallerName>, headers: Vec<(HeaderName, String)>, status: StatusCode) }
 fn SignInError_traits(x: SignInError) -> impl Clone + Copy + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
 fn SignInError_variants(x: &mut SignInError) { variants!(x, SignInError; Key) }
-fn constants__2() { use fleetline_console::limits as m; constants!(m; BODY_BYTES_MAX: usize, BODY_SHOWN_MAX: usize, BODY_TIME: Duration, CLOCK_SKEW: Duration, CODES_MAX: usize, COUNTS_AT_ONCE: usize, COUNTS_TTL: Duration, COUNTS_WAIT: Duration, FAILURES_ADDRESSES_MAX: usize, FAILURES_MAX: u32, FAILURES_WINDOW: Duration, FEED_LAG_MAX: u64, FEED_TAIL_RECORDS: u64, GROUPS_MAX: usize, HUB_TOKEN_TTL: Duration, LIST_ASK: u32, LIST_SCAN_MAX: usize, MODULES_MAX: u32, PAGE_DEFAULT: usize, PAGE_MAX: usize, POSITIONS_KEPT_MAX: usize, POSITIONS_MAX: usize, POSITION_BODY_MAX: usize, PROPERTIES_SHOWN_MAX: usize, SAMPLE_MAX: usize, SAMPLE_TEXT_MAX: usize, SCANS_MAX: usize, SCAN_BYTES_MAX: u64, SCAN_RECORDS_MAX: u64, SCAN_STEP_RECORDS: u64, SEARCH_BYTES_MAX: usize, TELEMETRY_DEFAULT: usize, TELEMETRY_MAX: usize, TICK: Duration, TICK_BYTES_MAX: u64, TICK_PARTITIONS_MAX: usize, TICK_PARTITION_BYTES_MIN: u64, TOKEN_BYTES_MAX: usize, TOKEN_TTL_MAX: Duration) }
-const _: () = { use fleetline_console::limits::{BODY_BYTES_MAX, BODY_SHOWN_MAX, BODY_TIME, CLOCK_SKEW, CODES_MAX, COUNTS_AT_ONCE, COUNTS_TTL, COUNTS_WAIT, FAILURES_ADDRESSES_MAX, FAILURES_MAX, FAILURES_WINDOW, FEED_LAG_MAX, FEED_TAIL_RECORDS, GROUPS_MAX, HUB_TOKEN_TTL, LIST_ASK, LIST_SCAN_MAX, MODULES_MAX, PAGE_DEFAULT, PAGE_MAX, POSITIONS_KEPT_MAX, POSITIONS_MAX, POSITION_BODY_MAX, PROPERTIES_SHOWN_MAX, SAMPLE_MAX, SAMPLE_TEXT_MAX, SCANS_MAX, SCAN_BYTES_MAX, SCAN_RECORDS_MAX, SCAN_STEP_RECORDS, SEARCH_BYTES_MAX, TELEMETRY_DEFAULT, TELEMETRY_MAX, TICK, TICK_BYTES_MAX, TICK_PARTITIONS_MAX, TICK_PARTITION_BYTES_MIN, TOKEN_BYTES_MAX, TOKEN_TTL_MAX}; };
+fn constants__2() { use fleetline_console::limits as m; constants!(m; BODY_BYTES_MAX: usize, BODY_SHOWN_MAX: usize, BODY_TIME: Duration, CLOCK_SKEW: Duration, CODES_MAX: usize, COUNTS_AT_ONCE: usize, COUNTS_TTL: Duration, COUNTS_WAIT: Duration, FAILURES_ADDRESSES_MAX: usize, FAILURES_MAX: u32, FAILURES_WINDOW: Duration, FEED_CONNECTION_TTL: Duration, FEED_LAG_MAX: u64, FEED_TAIL_RECORDS: u64, GROUPS_MAX: usize, HUB_TOKEN_TTL: Duration, LIST_ASK: u32, LIST_SCAN_MAX: usize, MODULES_MAX: u32, PAGE_DEFAULT: usize, PAGE_MAX: usize, POSITIONS_KEPT_MAX: usize, POSITIONS_MAX: usize, POSITION_BODY_MAX: usize, PROPERTIES_SHOWN_MAX: usize, SAMPLE_MAX: usize, SAMPLE_TEXT_MAX: usize, SCANS_MAX: usize, SCAN_BYTES_MAX: u64, SCAN_RECORDS_MAX: u64, SCAN_STEP_RECORDS: u64, SEARCH_BYTES_MAX: usize, TELEMETRY_DEFAULT: usize, TELEMETRY_MAX: usize, TICK: Duration, TICK_BYTES_MAX: u64, TICK_PARTITIONS_MAX: usize, TICK_PARTITION_BYTES_MIN: u64, TOKEN_BYTES_MAX: usize, TOKEN_TTL_MAX: Duration) }
+const _: () = { use fleetline_console::limits::{BODY_BYTES_MAX, BODY_SHOWN_MAX, BODY_TIME, CLOCK_SKEW, CODES_MAX, COUNTS_AT_ONCE, COUNTS_TTL, COUNTS_WAIT, FAILURES_ADDRESSES_MAX, FAILURES_MAX, FAILURES_WINDOW, FEED_CONNECTION_TTL, FEED_LAG_MAX, FEED_TAIL_RECORDS, GROUPS_MAX, HUB_TOKEN_TTL, LIST_ASK, LIST_SCAN_MAX, MODULES_MAX, PAGE_DEFAULT, PAGE_MAX, POSITIONS_KEPT_MAX, POSITIONS_MAX, POSITION_BODY_MAX, PROPERTIES_SHOWN_MAX, SAMPLE_MAX, SAMPLE_TEXT_MAX, SCANS_MAX, SCAN_BYTES_MAX, SCAN_RECORDS_MAX, SCAN_STEP_RECORDS, SEARCH_BYTES_MAX, TELEMETRY_DEFAULT, TELEMETRY_MAX, TICK, TICK_BYTES_MAX, TICK_PARTITIONS_MAX, TICK_PARTITION_BYTES_MIN, TOKEN_BYTES_MAX, TOKEN_TTL_MAX}; };
 const _: () = { use fleetline_console::live::{Counters, FeedScope, FunctionsView, Live, Machine, Meters, OtherFeeds}; };
 fn Counters_alias(x: &Counters) { of(x).is::<fleetline_console::live::Counters>() }
 fn FeedScope_alias(x: &FeedScope) { of(x).is::<fleetline_console::live::FeedScope>() }

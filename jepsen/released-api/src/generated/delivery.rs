@@ -4,21 +4,29 @@
 
 use crate::support::*;
 use fleetline_delivery::{Delivery, DeliveryOptions, TopicPartitions};
+use fleetline_delivery::owners::{Batch, Courier, Destination, Failure, Limits, Outbox, Outlet, Outputs, Owner, OwnerKind, OwnerNames, ParkedMessages, SendersBefore, Turn, Unfit, Wait};
 use fleetline_devices::after_restore::documents::{DocumentKind};
 use fleetline_hub::cluster::{Cluster};
+use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::http::rest::{RestApi};
 use fleetline_native::{HubError};
+use fleetline_outbound::{OutboundError};
+use fleetline_routes::{Message, Origin, Output, Position};
 use fleetline_runtime::{Service};
-use fleetline_types::{PartitionId};
-use std::fmt::{Debug};
+use fleetline_types::{Offset, PartitionId, Term};
+use futures::future::{BoxFuture};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Debug, Display};
+use std::ops::{Range};
 use std::path::{PathBuf};
 use std::pin::{Pin};
 use std::sync::{Arc};
+use std::time::{Duration};
 
-// Release 0.3.0
 fn constants() { use fleetline_delivery as m; constants!(m; DOCUMENTS: &[DocumentKind]) }
-const _: () = { use fleetline_delivery::{DOCUMENTS, Delivery, DeliveryOptions, TopicPartitions}; };
+const _: () = { use fleetline_delivery::{DOCUMENTS, Delivery, DeliveryOptions, TopicPartitions, owners}; };
 fn Delivery_traits(x: Delivery) -> impl RestApi + Send + Service + Sync + Unpin { x }
+fn Delivery_add_owners(a: &Delivery, b: Arc<OwnerKind>) { Delivery::add_owners(a, b) }
 fn Delivery_new(a: Arc<dyn Cluster>, b: DeliveryOptions) -> Arc<Delivery> { Delivery::new(a, b) }
 fn Delivery_services(a: &Arc<Delivery>) -> [Arc<dyn Service>; 2] { Delivery::services(a) }
 fn DeliveryOptions_traits(x: DeliveryOptions) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
@@ -30,3 +38,86 @@ const _: () = { struct Probe<Any>(Any); impl<Any> TopicPartitions for Probe<Any>
 } };
 fn TopicPartitions_ensure<'life0, 'async_trait, Any: TopicPartitions>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as TopicPartitions>::ensure(a) }
 fn TopicPartitions_partition_of<Any: TopicPartitions>(a: &Any, b: &str) -> Option<PartitionId> { <Any as TopicPartitions>::partition_of(a, b) }
+fn Batch_literal<'a>(x: Batch<'a>) { Batch { ..x }; }
+const _: () = { use fleetline_delivery::owners::{Batch, Courier, Destination, Failure, Limits, Message, Origin, Outbox, Outlet, Output, Outputs, Owner, OwnerKind, OwnerNames, ParkedMessages, SendersBefore, Turn, Unfit, Wait}; };
+fn Batch_traits<'a>(x: Batch<'a>) -> impl Clone + Copy + Send + Sync + Unpin { x }
+fn Batch_fields<'a>(x: &Batch<'a>) { fields!(x; call_timeout: Option<Duration>, is_held: bool, is_parked: bool, is_resend: bool, outputs: &'a [Output], partition: PartitionId, term: Term) }
+fn Batch_new<'a>(a: PartitionId, b: &'a [Output]) -> Batch<'a> { <Batch<'a>>::new(a, b) }
+fn Courier_traits(x: Courier) -> impl Send + Sync + Unpin { x }
+async fn Courier_deliver(a: &mut Courier, b: &Outlet, c: Outputs, d: Turn) -> Result<Wait, HubError> { Courier::deliver(a, b, c, d).await }
+async fn Courier_deliver_apart(a: &mut Courier, b: &Outlet, c: &[Output]) -> Result<(), HubError> { Courier::deliver_apart(a, b, c).await }
+async fn Courier_load(a: &Courier) -> Result<(), HubError> { Courier::load(a).await }
+fn Courier_lost(a: &Courier, b: u64) { Courier::lost(a, b) }
+fn Courier_move_to(a: &mut Courier, b: Offset) { Courier::move_to(a, b) }
+fn Courier_new(a: Arc<Outbox>, b: Arc<dyn Owner>, c: PartitionId, d: Term) -> Courier { Courier::new(a, b, c, d) }
+fn Courier_next(a: &Courier) -> Offset { Courier::next(a) }
+fn Courier_parked(a: &Courier) -> ParkedMessages { Courier::parked(a) }
+fn Courier_report(a: &Courier, b: &Failure) { Courier::report(a, b) }
+fn Courier_resending(a: &Courier) -> BoxFuture<'static, ()> { Courier::resending(a) }
+async fn Courier_wait(a: &mut Courier, b: Wait) -> Turn { Courier::wait(a, b).await }
+fn Destination_dyn(x: &dyn Destination) {}
+const _: () = { struct Probe<Any>(Any); impl<Any> Destination for Probe<Any> where Self: Send + Sync + 'static {
+    fn deliver<'life0, 'life1, 'async_trait>(self: &'life0 Self, _: Batch<'life1>) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { any() }
+} };
+fn Destination_deliver<'life0, 'life1, 'async_trait, Any: Destination>(a: &'life0 Any, b: Batch<'life1>) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Destination>::deliver(a, b) }
+fn Destination_inspect<Any: Destination>(a: &Any, b: &Output) -> Result<(), Unfit> { <Any as Destination>::inspect(a, b) }
+fn Destination_limits<Any: Destination>(a: &Any) -> Limits { <Any as Destination>::limits(a) }
+fn Destination_prepare<'life0, 'async_trait, Any: Destination>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Destination>::prepare(a) }
+fn Destination_rehearse<'life0, 'life1, 'async_trait, Any: Destination>(a: &'life0 Any, b: Batch<'life1>) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Destination>::rehearse(a, b) }
+fn Destination_release<'life0, 'async_trait, Any: Destination>(a: &'life0 Any, b: PartitionId, c: Term, d: Position) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Destination>::release(a, b, c, d) }
+fn Failure_traits(x: Failure) -> impl Clone + Debug + Eq + From<AskError> + From<HubError> + From<OutboundError> + PartialEq + Send + Sync + Unpin { x }
+fn Failure_variants(x: &mut Failure) { variants!(x, Failure; Endpoint { reason: String, retry_after: Option<Duration> }, Gone(String), Refused { reason: String, index: Option<usize> }, Suspect(String)) }
+fn Failure_endpoint(a: impl Display) -> Failure { Failure::endpoint(a) }
+fn Failure_refused(a: impl Display) -> Failure { Failure::refused(a) }
+fn Failure_refused_at(a: usize, b: impl Display) -> Failure { Failure::refused_at(a, b) }
+fn Limits_literal(x: Limits) { Limits { ..x }; }
+fn Limits_traits(x: Limits) -> impl Clone + Copy + Debug + Default + Send + Sync + Unpin { x }
+fn Limits_fields(x: &Limits) { fields!(x; batch_bytes: usize, batch_outputs: usize, call_timeout: Option<Duration>, in_flight: usize, is_ordered: bool, lanes: usize, linger: Duration, stores_positions: bool) }
+fn Message_alias(x: &Message) { of(x).is::<fleetline_delivery::owners::Message>() }
+fn Origin_alias(x: &Origin) { of(x).is::<fleetline_delivery::owners::Origin>() }
+fn Outbox_traits(x: Outbox) -> impl Send + Sync + Unpin { x }
+fn Outbox_dropped(a: &Outbox, b: &str, c: &str) { Outbox::dropped(a, b, c) }
+fn Outbox_name<'ret>(a: &'ret Outbox) -> &'ret str { Outbox::name(a) }
+fn Outbox_outlet(a: &Outbox, b: Arc<dyn Destination>) -> Arc<Outlet> { Outbox::outlet(a, b) }
+fn Outbox_retry_now(a: &Outbox) { Outbox::retry_now(a) }
+fn Outbox_set_unreachable(a: &Outbox, b: Option<&Failure>) { Outbox::set_unreachable(a, b) }
+fn Outlet_traits(x: Outlet) -> impl Send + Sync + Unpin { x }
+fn Output_alias(x: &Output) { of(x).is::<fleetline_delivery::owners::Output>() }
+fn Outputs_literal(x: Outputs) { Outputs { ..x }; }
+fn Outputs_traits(x: Outputs) -> impl Default + Send + Sync + Unpin { x }
+fn Outputs_fields(x: &Outputs) { fields!(x; bytes: usize, lag: u64, next: Offset, outputs: Vec<Output>) }
+fn Owner_dyn(x: &dyn Owner) {}
+const _: () = { struct Probe<Any>(Any); impl<Any> Owner for Probe<Any> where Self: Send + Sync + 'static {
+    fn outlet(self: &Self) -> Option<Result<Arc<Outlet>, Failure>> { any() }
+    fn outputs_from<'life0, 'async_trait>(self: &'life0 Self, _: Offset, _: Duration) -> Pin<Box<dyn Future<Output = Result<Outputs, HubError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait { any() }
+    fn rebuild<'life0, 'life1, 'async_trait>(self: &'life0 Self, _: Offset, _: &'life1 str, _: bool) -> Pin<Box<dyn Future<Output = Result<Outputs, HubError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { any() }
+} };
+fn Owner_backlog_from<'life0, 'life1, 'life2, 'async_trait, Any: Owner>(a: &'life0 Any, b: Offset, c: &'life1 SendersBefore<'life2>) -> Pin<Box<dyn Future<Output = Result<Outputs, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as Owner>::backlog_from(a, b, c) }
+fn Owner_needs_fencing<Any: Owner>(a: &Any) -> bool { <Any as Owner>::needs_fencing(a) }
+fn Owner_outlet<Any: Owner>(a: &Any) -> Option<Result<Arc<Outlet>, Failure>> { <Any as Owner>::outlet(a) }
+fn Owner_outputs_from<'life0, 'async_trait, Any: Owner>(a: &'life0 Any, b: Offset, c: Duration) -> Pin<Box<dyn Future<Output = Result<Outputs, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Owner>::outputs_from(a, b, c) }
+fn Owner_rebuild<'life0, 'life1, 'async_trait, Any: Owner>(a: &'life0 Any, b: Offset, c: &'life1 str, d: bool) -> Pin<Box<dyn Future<Output = Result<Outputs, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Owner>::rebuild(a, b, c, d) }
+fn Owner_save_checkpoint<'life0, 'async_trait, Any: Owner>(a: &'life0 Any, b: Offset) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Owner>::save_checkpoint(a, b) }
+fn OwnerKind_traits(x: OwnerKind) -> impl Send + Sync + Unpin { x }
+async fn OwnerKind_backlogs(a: &OwnerKind, b: &str, c: PartitionId) -> Result<BTreeMap<String, Range<u64>>, HubError> { OwnerKind::backlogs(a, b, c).await }
+async fn OwnerKind_delete_dead_letters(a: &OwnerKind, b: &str, c: PartitionId, d: &(dyn Fn() -> bool + Sync)) -> Result<(), HubError> { OwnerKind::delete_dead_letters(a, b, c, d).await }
+async fn OwnerKind_has_dead_letters(a: &OwnerKind, b: &str, c: PartitionId) -> Result<bool, HubError> { OwnerKind::has_dead_letters(a, b, c).await }
+fn OwnerKind_new(a: Arc<dyn DeviceHub>, b: &'static str, c: impl Fn() -> OwnerNames + Send + Sync + 'static) -> Arc<OwnerKind> { OwnerKind::new(a, b, c) }
+fn OwnerKind_of_dead_letters(a: Arc<dyn DeviceHub>, b: &'static str, c: impl Fn() -> OwnerNames + Send + Sync + 'static) -> Arc<OwnerKind> { OwnerKind::of_dead_letters(a, b, c) }
+fn OwnerKind_outbox(a: &OwnerKind, b: &str) -> Arc<Outbox> { OwnerKind::outbox(a, b) }
+fn OwnerNames_literal(x: OwnerNames) { OwnerNames { ..x }; }
+fn OwnerNames_traits(x: OwnerNames) -> impl Send + Sync + Unpin { x }
+fn OwnerNames_fields(x: &OwnerNames) { fields!(x; kept_prefixes: Vec<String>, names: Vec<String>, version: u64) }
+fn ParkedMessages_traits(x: ParkedMessages) -> impl Send + Sync + Unpin { x }
+async fn ParkedMessages_add_dead_letters(a: &ParkedMessages, b: &[Output], c: &str) -> Result<(), HubError> { ParkedMessages::add_dead_letters(a, b, c).await }
+fn ParkedMessages_has_backlog(a: &ParkedMessages, b: &str) -> bool { ParkedMessages::has_backlog(a, b) }
+fn ParkedMessages_has_room_in_queue(a: &ParkedMessages, b: &str) -> bool { ParkedMessages::has_room_in_queue(a, b) }
+fn ParkedMessages_has_sender(a: &ParkedMessages, b: &str) -> bool { ParkedMessages::has_sender(a, b) }
+fn ParkedMessages_is_empty(a: &ParkedMessages) -> bool { ParkedMessages::is_empty(a) }
+async fn ParkedMessages_senders_with_deletions(a: &ParkedMessages) -> Result<BTreeSet<String>, HubError> { ParkedMessages::senders_with_deletions(a).await }
+fn SendersBefore_alias<'a>(x: &SendersBefore<'a>) { of(x).is::<dyn Fn(Offset) -> Vec<String> + Send + Sync + 'a>() }
+fn Turn_traits(x: Turn) -> impl Default + Send + Sync + Unpin { x }
+fn Unfit_traits(x: Unfit) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Unfit_variants(x: &mut Unfit) { variants!(x, Unfit; Empty, Refused(String)) }
+fn Wait_traits(x: Wait) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Wait_variants(x: &mut Wait) { variants!(x, Wait; Nothing, Pass(usize), Room, Time(Duration)) }

@@ -8,7 +8,6 @@ use fleetline_cli::{CliError};
 use fleetline_demo::{DemoArgs};
 use std::fmt::{Debug};
 
-// Release 0.3.0
 const _: () = { use fleetline_demo::{DemoArgs, run}; };
 fn DemoArgs_traits(x: DemoArgs) -> impl Args + Debug + FromArgMatches + Send + Sync + Unpin { x }
 async fn call_run(a: DemoArgs) -> Result<(), CliError> { fleetline_demo::run(a).await }

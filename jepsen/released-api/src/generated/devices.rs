@@ -5,39 +5,55 @@
 use crate::support::*;
 use bytes::{Buf, BufMut, Bytes};
 use fleetline_codec::{DecodeError as codec_DecodeError};
-use fleetline_devices::{AckMode, Answers, Ask, AskDocuments, Assigned, Assignment, AssignmentChange, AuthKind, AuthRow, BeginUpload, Bulk, BulkItem, CertificateProof, CloseSession, CommandRow, Commit, CommitReply, Condition, Configure, Connect, ConnectionPlace, Count, CountRow, Counted, DeclaredIndex, DeleteDevice, DesiredChange, DeviceAnswer, DeviceCommand, DeviceError, DeviceHead, DeviceKey, DeviceLimits, DeviceQuery, DeviceReply, DeviceRequest, DeviceRow, DeviceSpec, DeviceState, DeviceView, DocumentRow, DropJob, Effect, Emit, ErrorReply, EventRow, ExpireCommands, FeedbackRow, FenceRow, FinishUpload, FleetAnswer, FleetAsk, GatewaySync, GuardedAppend, GuardedBulk, ImportDevice, IndexPath, IndexesRow, JobResult, JobResultRow, List, LockCommand, LockFeedback, NamedDocument, NoteResult, Once, Op, OpenSession, Outcome, Page, PatchReported, PatchTwin, Proof, ProofError, Property, PublishOnce, PurgeCommands, PutDevice, PutDocument, QueueRow, Reindex, Report, Request, SendCommand, SessionOpened, SessionRow, SetIndexes, Settle, SettleCommand, SettleFeedback, Shown, Subscribe, SubscriptionRow, SystemPropertyRow, TwinRow, UploadRow, Verified, Verify, Wake, WillRow};
+use fleetline_devices::{AckMode, ActivityRow, ActivityTime, Answers, Arrival, Arrive, Ask, AskDocuments, Assigned, Assignment, AssignmentChange, AuthKind, AuthRow, BeginUpload, Bulk, BulkItem, CertificateProof, CloseSession, CommandRow, Commit, CommitReply, Condition, Configure, Connect, ConnectionPlace, Count, CountRow, Counted, CredentialSlot, DeclaredIndex, DeleteDevice, Depart, DesiredChange, DeviceAnswer, DeviceCommand, DeviceError, DeviceHead, DeviceKey, DeviceLimits, DeviceQuery, DeviceReply, DeviceRequest, DeviceRow, DeviceSpec, DeviceState, DeviceView, Discard, DisconnectReason, DocumentRow, Doubt, DropJob, Effect, Emit, ErrorReply, EventRow, ExpireCommands, FeedbackRow, FenceRow, FinishUpload, FleetAnswer, FleetAsk, GatewayGrant, GatewayProof, GatewaySync, GuardedAppend, GuardedBulk, ImportDevice, IndexPath, IndexesRow, InstalledUpdate, JobResult, JobResultRow, List, LockCommand, LockFeedback, MovedIdentity, NamedDocument, NoteActivity, NoteDelivery, NoteResult, Once, Op, OpenSession, Outcome, Page, Parcel, PartialUpdate, PatchReported, PatchTwin, Proof, ProofError, Property, PublishOnce, PurgeCommands, PutDevice, PutDocument, QueueRow, Reindex, Report, Request, SendCommand, SessionOpened, SessionRow, SetIndexes, SetUpdateToken, Settle, SettleCommand, SettleFeedback, ShortKeys, Shown, Subscribe, SubscriptionRow, SystemPropertyRow, Ticket, TwinAt, TwinRow, UploadRow, Urgency, Verified, Verify, Wake, WillRow};
 use fleetline_devices::after_restore::{Newer, Renewal, Wishes};
 use fleetline_devices::after_restore::documents::{Adopt, AfterRestore, DocumentKind, NewerDocuments, Offsets, Revoke, Rewrite};
+use fleetline_devices::edge_gateways::{Revocation};
 use fleetline_devices::search::{Found, FoundRow, Output, Search, SearchedJob};
 use fleetline_iothub::errors::{ErrorCode};
 use fleetline_iothub::model::{Authentication, Device, Module};
 use fleetline_query::{Filter};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_twins::{DocumentLimits};
-use fleetline_types::{GroupId, LogId, PartitionId};
+use fleetline_types::{GroupId, LogId, LogIndex, Offset, PartitionId};
 use prost::{DecodeError as prost_DecodeError, Message, UnknownEnumValue};
 use prost::encoding::{DecodeContext, WireType};
 use serde_json::{Value};
-use std::collections::{BTreeMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::hash::{Hash};
 use std::iter::{IntoIterator};
+use std::ops::{Range, RangeInclusive};
 use std::sync::{Arc};
 
-// Release 0.3.0
-fn constants() { use fleetline_devices as m; constants!(m; ASSIGNMENTS_MAX: usize, COMMIT_HEAD_KIND: u8, FLEET_LEVEL: u32, HEAD_KIND: u8, INDEXES_MAX: usize, JOB_PAYLOAD_MAX: usize, ONCE_HEAD_KIND: u8, OUTBOX_PRODUCER: u64, REINDEX_MAX: u32) }
-const _: () = { use fleetline_devices::{ASSIGNMENTS_MAX, AckMode, Answers, Ask, AskDocuments, Assigned, Assignment, AssignmentChange, AuthKind, AuthRow, BeginUpload, Bulk, BulkItem, COMMIT_HEAD_KIND, CertificateProof, CloseSession, CommandRow, Commit, CommitReply, Condition, Configure, Connect, ConnectionPlace, Count, CountRow, Counted, DeclaredIndex, DeleteDevice, DesiredChange, DeviceAnswer, DeviceCommand, DeviceError, DeviceHead, DeviceKey, DeviceLimits, DeviceQuery, DeviceReply, DeviceRequest, DeviceRow, DeviceSpec, DeviceState, DeviceView, DocumentRow, DropJob, Effect, Emit, ErrorReply, EventRow, ExpireCommands, FLEET_LEVEL, FeedbackRow, FenceRow, FinishUpload, FleetAnswer, FleetAsk, GatewaySync, GuardedAppend, GuardedBulk, HEAD_KIND, INDEXES_MAX, ImportDevice, IndexPath, IndexesRow, JOB_PAYLOAD_MAX, JobResult, JobResultRow, List, LockCommand, LockFeedback, NamedDocument, NoteResult, ONCE_HEAD_KIND, OUTBOX_PRODUCER, Once, Op, OpenSession, Outcome, Page, PatchReported, PatchTwin, Proof, ProofError, Property, PublishOnce, PurgeCommands, PutDevice, PutDocument, QueueRow, REINDEX_MAX, Reindex, Report, Request, SendCommand, SessionOpened, SessionRow, SetIndexes, Settle, SettleCommand, SettleFeedback, Shown, Subscribe, SubscriptionRow, SystemPropertyRow, TwinRow, UploadRow, Verified, Verify, Wake, WillRow, after_restore, assignment_prefix, assignment_state, check_derived_rows, check_proof, endpoints, job_state, json, limits, missed_fences, renewal, said_scopes, scope_owner, search, strict_decode}; };
+fn constants() { use fleetline_devices as m; constants!(m; ADDRESS_PROPERTY: &str, ARRIVAL_SUFFIX: &str, ARRIVING_REASON: &str, ASSIGNMENTS_MAX: usize, COMMIT_HEAD_KIND: u8, EDGE_MODULES: [&str; 2], EXPECTED_TEXT: &str, FLEET_LEVEL: u32, HEAD_KIND: u8, INDEXES_MAX: usize, JOB_PAYLOAD_MAX: usize, MESSAGES_FORBIDDEN: &str, ONCE_HEAD_KIND: u8, OUTBOX_PRODUCER: u64, PARCEL_BYTES_MAX: usize, REINDEX_MAX: u32, TICKETS_PREFIX: &str) }
+const _: () = { use fleetline_devices::{ADDRESS_PROPERTY, ARRIVAL_SUFFIX, ARRIVING_REASON, ASSIGNMENTS_MAX, AckMode, ActivityRow, ActivityTime, Answers, Arrival, Arrive, Ask, AskDocuments, Assigned, Assignment, AssignmentChange, AuthKind, AuthRow, BeginUpload, Bulk, BulkItem, COMMIT_HEAD_KIND, CertificateProof, CloseSession, CommandRow, Commit, CommitReply, Condition, Configure, Connect, ConnectionPlace, Count, CountRow, Counted, CredentialSlot, DeclaredIndex, DeleteDevice, Depart, DesiredChange, DeviceAnswer, DeviceCommand, DeviceError, DeviceHead, DeviceKey, DeviceLimits, DeviceQuery, DeviceReply, DeviceRequest, DeviceRow, DeviceSpec, DeviceState, DeviceView, Discard, DisconnectReason, DocumentRow, Doubt, DropJob, EDGE_MODULES, EXPECTED_TEXT, Effect, Emit, ErrorReply, EventRow, ExpireCommands, FLEET_LEVEL, FeedbackRow, FenceRow, FinishUpload, FleetAnswer, FleetAsk, GatewayGrant, GatewayProof, GatewaySync, GuardedAppend, GuardedBulk, HEAD_KIND, INDEXES_MAX, ImportDevice, IndexPath, IndexesRow, InstalledUpdate, JOB_PAYLOAD_MAX, JobResult, JobResultRow, List, LockCommand, LockFeedback, MESSAGES_FORBIDDEN, MovedIdentity, NamedDocument, NoteActivity, NoteDelivery, NoteResult, ONCE_HEAD_KIND, OUTBOX_PRODUCER, Once, Op, OpenSession, Outcome, PARCEL_BYTES_MAX, Page, Parcel, PartialUpdate, PatchReported, PatchTwin, Proof, ProofError, Property, PublishOnce, PurgeCommands, PutDevice, PutDocument, QueueRow, REINDEX_MAX, Reindex, Report, Request, SendCommand, SessionOpened, SessionRow, SetIndexes, SetUpdateToken, Settle, SettleCommand, SettleFeedback, ShortKeys, Shown, Subscribe, SubscriptionRow, SystemPropertyRow, TICKETS_PREFIX, Ticket, TwinAt, TwinRow, UploadRow, Urgency, Verified, Verify, Wake, WillRow, after_restore, assignment_prefix, assignment_state, check_derived_rows, check_proof, copy_conflict, edge_gateways, endpoints, is_conditional, job_state, json, level_limits, limits, missed_fences, normalize_scopes, renewal, said_scopes, scope_owner, search, strict_decode, twin_history}; };
 fn AckMode_traits(x: AckMode) -> impl Clone + Copy + Debug + Default + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + TryFrom<i32, Error = UnknownEnumValue> + Unpin { x }
 fn AckMode_variants(x: &mut AckMode) { variants!(x, AckMode; Full, Negative, None, Positive) }
 fn AckMode_from_i32(a: i32) -> Option<AckMode> { AckMode::from_i32(a) }
 const fn AckMode_is_valid(a: i32) -> bool { AckMode::is_valid(a) }
+fn AckMode_name(a: AckMode) -> &'static str { AckMode::name(a) }
+fn AckMode_parse(a: &str) -> Option<AckMode> { AckMode::parse(a) }
+fn ActivityRow_literal(x: ActivityRow) { ActivityRow { ..x }; }
+fn ActivityRow_traits(x: ActivityRow) -> impl Clone + Copy + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn ActivityRow_fields(x: &ActivityRow) { fields!(x; message_ms: u64) }
+fn ActivityTime_literal(x: ActivityTime) { ActivityTime { ..x }; }
+fn ActivityTime_traits(x: ActivityTime) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn ActivityTime_fields(x: &ActivityTime) { fields!(x; key: DeviceKey, message_ms: u64) }
 fn Answers_literal<'a>(x: Answers<'a>) { Answers { ..x }; }
 fn Answers_traits<'a>(x: Answers<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
 fn Answers_answer<'imp>(a: &Answers<'imp>, b: &Request) -> Result<Option<DeviceAnswer>, StateError> { <Answers<'imp>>::answer(a, b) }
 fn Answers_ends<'imp>(a: &Answers<'imp>, b: &[u8], c: impl Fn(&ConnectionPlace) -> bool) -> Result<Page<BulkItem>, StateError> { <Answers<'imp>>::ends(a, b, c) }
 fn Answers_fields<'a>(x: &Answers<'a>) { fields!(x; head: DeviceHead, now_ms: u64, query: DeviceQuery<'a>) }
 fn Answers_judge<'imp>(a: &Answers<'imp>, b: u64, c: &DeviceKey, d: &Proof) -> Result<Result<Verified, ErrorReply>, StateError> { <Answers<'imp>>::judge(a, b, c, d) }
+fn Answers_verify_proof<'imp>(a: &Answers<'imp>, b: u64, c: &DeviceKey, d: &Proof) -> Result<Result<Verified, ErrorReply>, StateError> { <Answers<'imp>>::verify_proof(a, b, c, d) }
+fn Arrival_literal(x: Arrival) { Arrival { ..x }; }
+fn Arrival_traits(x: Arrival) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn Arrival_fields(x: &Arrival) { fields!(x; departure: String, ticket: String) }
+fn Arrive_literal(x: Arrive) { Arrive { ..x }; }
+fn Arrive_traits(x: Arrive) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn Arrive_fields(x: &Arrive) { fields!(x; key: DeviceKey, parcel: Parcel, ticket: Ticket) }
 fn Ask_literal(x: Ask) { Ask { ..x }; }
 fn Ask_traits(x: Ask) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn Ask_fields(x: &Ask) { fields!(x; after: u64, epoch: u64, key: DeviceKey, limit: u32) }
@@ -66,9 +82,11 @@ fn AuthKind_from_i32(a: i32) -> Option<AuthKind> { AuthKind::from_i32(a) }
 const fn AuthKind_is_valid(a: i32) -> bool { AuthKind::is_valid(a) }
 fn AuthRow_literal(x: AuthRow) { AuthRow { ..x }; }
 fn AuthRow_traits(x: AuthRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn AuthRow_check_new_keys(a: &AuthRow, b: &AuthRow) -> Result<(), DeviceError> { AuthRow::check_new_keys(a, b) }
 fn AuthRow_fields(x: &AuthRow) { fields!(x; kind: i32, primary_key: String, primary_thumbprint: String, secondary_key: String, secondary_thumbprint: String) }
 fn AuthRow_kind(a: &AuthRow) -> AuthKind { AuthRow::kind(a) }
 fn AuthRow_set_kind(a: &mut AuthRow, b: AuthKind) { AuthRow::set_kind(a, b) }
+fn AuthRow_short_keys<'ret>(a: &'ret AuthRow) -> impl Iterator<Item = &'ret str> { AuthRow::short_keys(a) }
 fn BeginUpload_literal(x: BeginUpload) { BeginUpload { ..x }; }
 fn BeginUpload_traits(x: BeginUpload) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn BeginUpload_fields(x: &BeginUpload) { fields!(x; auth_version: u64, key: DeviceKey, upload: UploadRow) }
@@ -84,8 +102,10 @@ fn CertificateProof_traits(x: CertificateProof) -> impl Clone + Debug + Default 
 fn CertificateProof_fields(x: &CertificateProof) { fields!(x; chained: bool, common_name: String, sha1: String, sha256: String) }
 fn CloseSession_literal(x: CloseSession) { CloseSession { ..x }; }
 fn CloseSession_traits(x: CloseSession) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn CloseSession_fields(x: &CloseSession) { fields!(x; epoch: u64, expiry_secs: Option<u32>, graceful: bool, key: DeviceKey) }
+fn CloseSession_fields(x: &CloseSession) { fields!(x; epoch: u64, expiry_secs: Option<u32>, fence: bool, graceful: bool, key: DeviceKey, reason: i32) }
 fn CloseSession_expiry_secs(a: &CloseSession) -> u32 { CloseSession::expiry_secs(a) }
+fn CloseSession_reason(a: &CloseSession) -> DisconnectReason { CloseSession::reason(a) }
+fn CloseSession_set_reason(a: &mut CloseSession, b: DisconnectReason) { CloseSession::set_reason(a, b) }
 fn CommandRow_literal(x: CommandRow) { CommandRow { ..x }; }
 fn CommandRow_traits(x: CommandRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn CommandRow_fields(x: &CommandRow) { fields!(x; ack: i32, body: Bytes, deliveries: u32, enqueued_ms: u64, expires_ms: u64, lock_token: String, locked_until_ms: u64, message_id: String, properties: Vec<Property>, sequence: u64, system: Vec<SystemPropertyRow>) }
@@ -109,12 +129,13 @@ fn Condition_constants() { constants!(<Condition>; ABSENT: u32, ANY: u32, TAG: u
 fn Condition_traits(x: Condition) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn Condition_absent() -> Condition { Condition::absent() }
 fn Condition_any() -> Condition { Condition::any() }
+fn Condition_at_version(a: u64) -> Condition { Condition::at_version(a) }
 fn Condition_fields(x: &Condition) { fields!(x; kind: u32, tag: u64) }
 fn Condition_tag(a: u64) -> Condition { Condition::tag(a) }
 fn Condition_upsert() -> Condition { Condition::upsert() }
 fn Configure_literal(x: Configure) { Configure { ..x }; }
 fn Configure_traits(x: Configure) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn Configure_fields(x: &Configure) { fields!(x; assignments: Vec<AssignmentChange>, desired: Bytes, if_reported_version: u64, if_version: u64, key: DeviceKey) }
+fn Configure_fields(x: &Configure) { fields!(x; assignments: Vec<AssignmentChange>, desired: Bytes, if_reported_version: u64, if_version: u64, installed: Option<Box<InstalledUpdate>>, key: DeviceKey) }
 fn Connect_literal(x: Connect) { Connect { ..x }; }
 fn Connect_traits(x: Connect) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn Connect_fields(x: &Connect) { fields!(x; open: OpenSession, proof: Proof) }
@@ -131,19 +152,26 @@ fn Counted_variants(x: &mut Counted) { variants!(x, Counted; Assignment, Job) }
 fn Counted_traits(x: Counted) -> impl Clone + Copy + Debug + Default + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + TryFrom<i32, Error = UnknownEnumValue> + Unpin { x }
 fn Counted_from_i32(a: i32) -> Option<Counted> { Counted::from_i32(a) }
 const fn Counted_is_valid(a: i32) -> bool { Counted::is_valid(a) }
+fn CredentialSlot_variants(x: &mut CredentialSlot) { variants!(x, CredentialSlot; Authority, DevicePrimary, DeviceSecondary, Gateway, Policy, Primary, Secondary, Unknown) }
+fn CredentialSlot_traits(x: CredentialSlot) -> impl Clone + Copy + Debug + Default + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + TryFrom<i32, Error = UnknownEnumValue> + Unpin { x }
+fn CredentialSlot_from_i32(a: i32) -> Option<CredentialSlot> { CredentialSlot::from_i32(a) }
+const fn CredentialSlot_is_valid(a: i32) -> bool { CredentialSlot::is_valid(a) }
 fn DeclaredIndex_literal(x: DeclaredIndex) { DeclaredIndex { ..x }; }
 fn DeclaredIndex_traits(x: DeclaredIndex) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn DeclaredIndex_fields(x: &DeclaredIndex) { fields!(x; complete: bool, number: u32, path: IndexPath) }
 fn DeleteDevice_literal(x: DeleteDevice) { DeleteDevice { ..x }; }
 fn DeleteDevice_traits(x: DeleteDevice) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn DeleteDevice_fields(x: &DeleteDevice) { fields!(x; condition: Condition, key: DeviceKey) }
+fn Depart_literal(x: Depart) { Depart { ..x }; }
+fn Depart_traits(x: Depart) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn Depart_fields(x: &Depart) { fields!(x; key: DeviceKey, refuses_messages: bool, ticket: Ticket) }
 fn DesiredChange_literal(x: DesiredChange) { DesiredChange { ..x }; }
 fn DesiredChange_traits(x: DesiredChange) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn DesiredChange_fields(x: &DesiredChange) { fields!(x; patch: Bytes, version: u64) }
 fn DeviceAnswer_literal(x: DeviceAnswer) { DeviceAnswer { ..x }; }
 fn DeviceAnswer_traits(x: DeviceAnswer) -> impl Clone + Debug + Default + Message + PartialEq + Send + Sync + Unpin { x }
 fn DeviceAnswer_changed(a: DeviceReply) -> DeviceAnswer { DeviceAnswer::changed(a) }
-fn DeviceAnswer_fields(x: &DeviceAnswer) { fields!(x; changes: Vec<DesiredChange>, commands: Vec<CommandRow>, committed: Option<DeviceReply>, documents: Vec<NamedDocument>, end: u64, error: Option<ErrorReply>, fences: Vec<FenceRow>, fences_forgotten: bool, fleet: Option<FleetAnswer>, found: Option<Found>, head: Option<DeviceHead>, next: Bytes, reply: Option<DeviceReply>, verified: Option<Verified>, views: Vec<DeviceView>) }
+fn DeviceAnswer_fields(x: &DeviceAnswer) { fields!(x; changes: Vec<DesiredChange>, commands: Vec<CommandRow>, committed: Option<DeviceReply>, documents: Vec<NamedDocument>, end: u64, error: Option<ErrorReply>, fences: Vec<FenceRow>, fences_forgotten: bool, fleet: Option<FleetAnswer>, found: Option<Found>, head: Option<DeviceHead>, moving: Option<ErrorReply>, next: Bytes, reply: Option<DeviceReply>, verified: Option<Verified>, views: Vec<DeviceView>) }
 fn DeviceAnswer_connected(a: Verified, b: DeviceReply) -> DeviceAnswer { DeviceAnswer::connected(a, b) }
 fn DeviceAnswer_refused(a: ErrorReply) -> DeviceAnswer { DeviceAnswer::refused(a) }
 fn DeviceCommand_literal(x: DeviceCommand) { DeviceCommand { ..x }; }
@@ -155,17 +183,19 @@ fn DeviceCommand_encode_entry(a: &DeviceCommand) -> (Bytes, Bytes) { DeviceComma
 fn DeviceCommand_fit_level(a: &mut DeviceCommand, b: u32) -> Result<(), DeviceError> { DeviceCommand::fit_level(a, b) }
 fn DeviceCommand_is_head(a: &[u8]) -> bool { DeviceCommand::is_head(a) }
 fn DeviceCommand_leave_out_level_2(a: &mut DeviceCommand) { DeviceCommand::leave_out_level_2(a) }
+fn DeviceCommand_leave_out_level_4(a: &mut DeviceCommand) { DeviceCommand::leave_out_level_4(a) }
 fn DeviceCommand_level(a: &DeviceCommand) -> u32 { DeviceCommand::level(a) }
 fn DeviceCommand_new(a: Op) -> DeviceCommand { DeviceCommand::new(a) }
 fn DeviceCommand_fields(x: &DeviceCommand) { fields!(x; now_ms: u64, op: Option<Op>) }
-fn DeviceError_variants(x: &mut DeviceError) { variants!(x, DeviceError; AuthChanged(String), Disabled(String), Exists(String), Fenced { device: String, given: u64 }, HubModule(String), Invalid(String), Limit(String), LockLost(String), ModuleExists(String), ModuleNotFound(String), NotFound(String), Precondition { what: &'static str, current: u64, expected: u64 }, QueueFull(String), TakesNothing(String), TooLarge(String), Twin { code: u32, text: String }, UploadNotFound(String)) }
+fn DeviceCommand_urgency(a: &DeviceCommand, b: DeviceQuery<'_>) -> Result<Urgency, StateError> { DeviceCommand::urgency(a, b) }
+fn DeviceError_variants(x: &mut DeviceError) { variants!(x, DeviceError; AuthChanged(String), Departed(String), Disabled(String), Exists(String), Expected(String), Fenced { device: String, given: u64 }, HubModule(String), Invalid(String), Limit(String), LockLost(String), ModuleExists(String), ModuleNotFound(String), NotFound(String), Precondition { what: &'static str, current: u64, expected: u64 }, QueueFull(String), TakesNothing(String), TooLarge(String), Twin { code: u32, text: String }, UploadNotFound(String)) }
 fn DeviceError_traits(x: DeviceError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
 fn DeviceError_code(a: &DeviceError) -> ErrorCode { DeviceError::code(a) }
 fn DeviceError_invalid(a: impl Into<String>) -> DeviceError { DeviceError::invalid(a) }
 fn DeviceError_reply(a: &DeviceError) -> DeviceReply { DeviceError::reply(a) }
 fn DeviceHead_literal(x: DeviceHead) { DeviceHead { ..x }; }
 fn DeviceHead_traits(x: DeviceHead) -> impl Clone + Copy + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn DeviceHead_fields(x: &DeviceHead) { fields!(x; connected: u64, devices: u64, disabled: u64, documents: u64, feedback: u64, fence: u32, fence_oldest: u32, outbox_done: u64, outbox_next: u64) }
+fn DeviceHead_fields(x: &DeviceHead) { fields!(x; connected: u64, deleted_etag: u64, devices: u64, disabled: u64, documents: u64, feedback: u64, fence: u32, fence_oldest: u32, outbox_done: u64, outbox_next: u64) }
 fn DeviceKey_literal(x: DeviceKey) { DeviceKey { ..x }; }
 fn DeviceKey_traits(x: DeviceKey) -> impl Clone + Debug + Default + Eq + Hash + Message + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
 fn DeviceKey_fields(x: &DeviceKey) { fields!(x; device: String, module: String) }
@@ -193,11 +223,13 @@ fn DeviceQuery_devices<'a>(a: &DeviceQuery<'a>, b: &[u8], c: usize) -> Result<Pa
 fn DeviceQuery_document<'a>(a: &DeviceQuery<'a>, b: &str) -> Result<Option<DocumentRow>, StateError> { <DeviceQuery<'a>>::document(a, b) }
 fn DeviceQuery_documents<'a>(a: &DeviceQuery<'a>, b: &str, c: &str, d: usize) -> Result<Vec<(String, DocumentRow)>, StateError> { <DeviceQuery<'a>>::documents(a, b, c, d) }
 fn DeviceQuery_fences<'a>(a: &DeviceQuery<'a>, b: u32, c: usize) -> Result<Option<Vec<FenceRow>>, StateError> { <DeviceQuery<'a>>::fences(a, b, c) }
+fn DeviceQuery_first_own_command<'a>(a: &DeviceQuery<'a>, b: &DeviceKey) -> Result<u64, StateError> { <DeviceQuery<'a>>::first_own_command(a, b) }
 fn DeviceQuery_head<'a>(a: &DeviceQuery<'a>) -> Result<DeviceHead, StateError> { <DeviceQuery<'a>>::head(a) }
 fn DeviceQuery_indexed<'imp>(a: &DeviceQuery<'imp>, b: &[u8], c: &[u8], d: usize) -> Result<Vec<Bytes>, StateError> { <DeviceQuery<'imp>>::indexed(a, b, c, d) }
 fn DeviceQuery_indexes<'imp>(a: &DeviceQuery<'imp>) -> Result<IndexesRow, StateError> { <DeviceQuery<'imp>>::indexes(a) }
 fn DeviceQuery_job_result<'imp>(a: &DeviceQuery<'imp>, b: u64, c: &DeviceKey) -> Result<Option<JobResultRow>, StateError> { <DeviceQuery<'imp>>::job_result(a, b, c) }
 fn DeviceQuery_job_results<'imp>(a: &DeviceQuery<'imp>, b: u64, c: u32, d: &[u8], e: usize) -> Result<Page<JobResult>, StateError> { <DeviceQuery<'imp>>::job_results(a, b, c, d, e) }
+fn DeviceQuery_last_message_ms<'a>(a: &DeviceQuery<'a>, b: &DeviceKey) -> Result<u64, StateError> { <DeviceQuery<'a>>::last_message_ms(a, b) }
 fn DeviceQuery_modules<'a>(a: &DeviceQuery<'a>, b: &str) -> Result<Vec<DeviceRow>, StateError> { <DeviceQuery<'a>>::modules(a, b) }
 fn DeviceQuery_new<'a>(a: &'a dyn StateStore, b: PartitionId) -> DeviceQuery<'a> { <DeviceQuery<'a>>::new(a, b) }
 fn DeviceQuery_outbox<'a>(a: &DeviceQuery<'a>, b: usize) -> Result<(u64, Vec<EventRow>), StateError> { <DeviceQuery<'a>>::outbox(a, b) }
@@ -214,32 +246,50 @@ fn DeviceRequest_fields(x: &DeviceRequest) { fields!(x; request: Option<Request>
 fn DeviceRow_literal(x: DeviceRow) { DeviceRow { ..x }; }
 fn DeviceRow_traits(x: DeviceRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn DeviceRow_fields(x: &DeviceRow) { fields!(x; auth_version: u64, created_ms: u64, etag: u64, generation: String, key: DeviceKey, spec: DeviceSpec, status_changed_ms: u64) }
+fn DeviceRow_gateway_scope(a: &DeviceRow) -> Option<String> { DeviceRow::gateway_scope(a) }
+fn DeviceRow_is_in_scope(a: &DeviceRow, b: &str) -> bool { DeviceRow::is_in_scope(a, b) }
 fn DeviceRow_parents(a: &DeviceRow) -> Vec<String> { DeviceRow::parents(a) }
 fn DeviceRow_scope(a: &DeviceRow) -> String { DeviceRow::scope(a) }
 fn DeviceSpec_literal(x: DeviceSpec) { DeviceSpec { ..x }; }
 fn DeviceSpec_traits(x: DeviceSpec) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn DeviceSpec_fields(x: &DeviceSpec) { fields!(x; auth: AuthRow, device_scope: String, disabled: bool, edge: bool, managed_by: String, parent_scopes: Vec<String>, status_reason: String) }
+fn DeviceSpec_fields(x: &DeviceSpec) { fields!(x; auth: AuthRow, device_scope: String, disabled: bool, edge: bool, managed_by: String, parent_scopes: Vec<String>, status_reason: String, update_token_hash: Vec<u8>) }
 fn DeviceState_traits(x: DeviceState) -> impl Send + Sync + Unpin { x }
 fn DeviceState_apply(a: &mut DeviceState, b: LogId, c: &DeviceCommand, d: &mut StateBatch) -> Result<DeviceReply, StateError> { DeviceState::apply(a, b, c, d) }
 fn DeviceState_batch_passes(a: &DeviceState, b: u32, c: &Bytes) -> Result<bool, StateError> { DeviceState::batch_passes(a, b, c) }
+fn DeviceState_batches_lost(a: &mut DeviceState, b: Range<LogIndex>) { DeviceState::batches_lost(a, b) }
 fn DeviceState_document(a: &DeviceState, b: &str) -> Result<Option<DocumentRow>, StateError> { DeviceState::document(a, b) }
 fn DeviceState_documents(a: &DeviceState, b: &str, c: &str, d: usize) -> Result<Vec<(String, DocumentRow)>, StateError> { DeviceState::documents(a, b, c, d) }
 fn DeviceState_end_of_round(a: &mut DeviceState, b: &mut StateBatch) { DeviceState::end_of_round(a, b) }
+fn DeviceState_entries_lost(a: &mut DeviceState, b: Range<LogIndex>) { DeviceState::entries_lost(a, b) }
 fn DeviceState_head(a: &DeviceState) -> DeviceHead { DeviceState::head(a) }
 fn DeviceState_limits(a: &DeviceState) -> DeviceLimits { DeviceState::limits(a) }
 fn DeviceState_load(a: Arc<dyn StateStore>, b: PartitionId) -> Result<DeviceState, StateError> { DeviceState::load(a, b) }
+fn DeviceState_note_dropped(a: &mut DeviceState, b: impl Display) { DeviceState::note_dropped(a, b) }
 fn DeviceState_outbox_appended(a: &mut DeviceState, b: u64, c: u64, d: &mut StateBatch) -> Result<(), DeviceError> { DeviceState::outbox_appended(a, b, c, d) }
 fn DeviceState_outbox_fits(a: &DeviceState, b: u64, c: u64) -> Result<(), DeviceError> { DeviceState::outbox_fits(a, b, c) }
 fn DeviceState_published(a: &mut DeviceState) -> Vec<Effect> { DeviceState::published(a) }
 fn DeviceState_reindex(a: &mut DeviceState, b: u32, c: &mut StateBatch) -> Result<DeviceReply, StateError> { DeviceState::reindex(a, b, c) }
 fn DeviceState_set_level(a: &mut DeviceState, b: u32) { DeviceState::set_level(a, b) }
 fn DeviceState_set_limits(a: &mut DeviceState, b: DeviceLimits) { DeviceState::set_limits(a, b) }
+fn DeviceState_take_discards(a: &mut DeviceState) -> Vec<Discard> { DeviceState::take_discards(a) }
+fn DeviceState_take_doubts(a: &mut DeviceState) -> BTreeSet<(Doubt, String)> { DeviceState::take_doubts(a) }
 fn DeviceView_literal(x: DeviceView) { DeviceView { ..x }; }
 fn DeviceView_traits(x: DeviceView) -> impl Clone + Debug + Default + Message + PartialEq + Send + Sync + Unpin { x }
-fn DeviceView_fields(x: &DeviceView) { fields!(x; commands: u32, device: DeviceRow, session: Option<SessionRow>, twin: TwinRow) }
+fn DeviceView_fields(x: &DeviceView) { fields!(x; commands: u32, device: DeviceRow, last_message_ms: u64, session: Option<SessionRow>, twin: TwinRow) }
+fn Discard_traits(x: Discard) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Discard_variants(x: &mut Discard) { variants!(x, Discard; DeadLettered { key: DeviceKey, message_id: String }, FeedbackDropped { reason: &'static str, records: u64 }) }
+fn DisconnectReason_variants(x: &mut DisconnectReason) { variants!(x, DisconnectReason; ClientDisconnect, ConnectionLost, KeepAliveTimeout, NodeLost, NodeStopped, ProtocolError, Revoked, TakenOver, TokenExpired, Unknown) }
+fn DisconnectReason_traits(x: DisconnectReason) -> impl Clone + Copy + Debug + Default + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + TryFrom<i32, Error = UnknownEnumValue> + Unpin { x }
+fn DisconnectReason_constants() { constants!(<DisconnectReason>; PROPERTY: &str) }
+fn DisconnectReason_from_i32(a: i32) -> Option<DisconnectReason> { DisconnectReason::from_i32(a) }
+const fn DisconnectReason_is_valid(a: i32) -> bool { DisconnectReason::is_valid(a) }
+fn DisconnectReason_name(a: DisconnectReason) -> &'static str { DisconnectReason::name(a) }
+fn DisconnectReason_parse(a: &str) -> Option<DisconnectReason> { DisconnectReason::parse(a) }
 fn DocumentRow_literal(x: DocumentRow) { DocumentRow { ..x }; }
 fn DocumentRow_traits(x: DocumentRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn DocumentRow_fields(x: &DocumentRow) { fields!(x; changed_ms: u64, value: Bytes, version: u64) }
+fn Doubt_traits(x: Doubt) -> impl Clone + Copy + Debug + Display + Eq + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
+fn Doubt_variants(x: &mut Doubt) { variants!(x, Doubt; Disabled, Dropped, Kept) }
 fn DropJob_literal(x: DropJob) { DropJob { ..x }; }
 fn DropJob_traits(x: DropJob) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn DropJob_fields(x: &DropJob) { fields!(x; job: u64) }
@@ -264,13 +314,13 @@ fn FeedbackRow_outcome(a: &FeedbackRow) -> Outcome { FeedbackRow::outcome(a) }
 fn FeedbackRow_set_outcome(a: &mut FeedbackRow, b: Outcome) { FeedbackRow::set_outcome(a, b) }
 fn FenceRow_literal(x: FenceRow) { FenceRow { ..x }; }
 fn FenceRow_traits(x: FenceRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn FenceRow_fields(x: &FenceRow) { fields!(x; index: u64, key: DeviceKey, number: u32, with_modules: bool) }
+fn FenceRow_fields(x: &FenceRow) { fields!(x; index: u64, key: DeviceKey, number: u32, spared: Vec<u64>, with_modules: bool) }
 fn FinishUpload_literal(x: FinishUpload) { FinishUpload { ..x }; }
 fn FinishUpload_traits(x: FinishUpload) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn FinishUpload_fields(x: &FinishUpload) { fields!(x; auth_version: u64, correlation_id: String, event: EventRow, key: DeviceKey) }
 fn FleetAnswer_literal(x: FleetAnswer) { FleetAnswer { ..x }; }
 fn FleetAnswer_traits(x: FleetAnswer) -> impl Clone + Debug + Default + Message + PartialEq + Send + Sync + Unpin { x }
-fn FleetAnswer_fields(x: &FleetAnswer) { fields!(x; counts: Vec<Count>, indexes: Option<IndexesRow>, next: Bytes, results: Vec<JobResult>, views: Vec<DeviceView>) }
+fn FleetAnswer_fields(x: &FleetAnswer) { fields!(x; counts: Vec<Count>, indexes: Option<IndexesRow>, next: Bytes, results: Vec<JobResult>, twins_at: Vec<TwinAt>, views: Vec<DeviceView>) }
 fn FleetAsk_traits(x: FleetAsk) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn FleetAsk_allows_stale_answer(a: &FleetAsk) -> bool { FleetAsk::allows_stale_answer(a) }
 fn FleetAsk_assigned(a: u64, b: Vec<u32>, c: Option<u64>, d: Bytes, e: u32) -> FleetAsk { FleetAsk::assigned(a, b, c, d, e) }
@@ -279,6 +329,13 @@ fn FleetAsk_indexes() -> FleetAsk { FleetAsk::indexes() }
 fn FleetAsk_results(a: u64, b: u32, c: Bytes, d: u32) -> FleetAsk { FleetAsk::results(a, b, c, d) }
 fn FleetAsk_results_of(a: DeviceKey, b: Vec<u64>) -> FleetAsk { FleetAsk::results_of(a, b) }
 fn FleetAsk_twins(a: Vec<DeviceKey>) -> FleetAsk { FleetAsk::twins(a) }
+fn FleetAsk_twins_at(a: impl IntoIterator<Item = (DeviceKey, u64)>) -> FleetAsk { FleetAsk::twins_at(a) }
+fn GatewayGrant_literal(x: GatewayGrant) { GatewayGrant { ..x }; }
+fn GatewayGrant_traits(x: GatewayGrant) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn GatewayGrant_fields(x: &GatewayGrant) { fields!(x; auth_version: u64, scope: String) }
+fn GatewayProof_literal(x: GatewayProof) { GatewayProof { ..x }; }
+fn GatewayProof_traits(x: GatewayProof) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn GatewayProof_fields(x: &GatewayProof) { fields!(x; device: String, scope: String, token: String) }
 fn GatewaySync_literal(x: GatewaySync) { GatewaySync { ..x }; }
 fn GatewaySync_traits(x: GatewaySync) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn GatewaySync_fields(x: &GatewaySync) { fields!(x; place: ConnectionPlace) }
@@ -294,7 +351,7 @@ fn GuardedAppend_is_head(a: &[u8]) -> bool { GuardedAppend::is_head(a) }
 fn GuardedBulk_literal(x: GuardedBulk) { GuardedBulk { ..x }; }
 fn GuardedBulk_traits(x: GuardedBulk) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn GuardedBulk_for_job(a: GuardedBulk, b: u64) -> GuardedBulk { GuardedBulk::for_job(a, b) }
-fn GuardedBulk_fields(x: &GuardedBulk) { fields!(x; job: u64, ops: Vec<BulkItem>) }
+fn GuardedBulk_fields(x: &GuardedBulk) { fields!(x; job: u64, new_documents: u32, ops: Vec<BulkItem>) }
 fn GuardedBulk_new(a: Op, b: impl IntoIterator<Item = Op>) -> GuardedBulk { GuardedBulk::new(a, b) }
 fn ImportDevice_literal(x: ImportDevice) { ImportDevice { ..x }; }
 fn ImportDevice_traits(x: ImportDevice) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
@@ -309,6 +366,9 @@ fn IndexesRow_fields(x: &IndexesRow) { fields!(x; build_from: Bytes, built_in_co
 fn IndexesRow_declares(a: &IndexesRow, b: &[IndexPath]) -> bool { IndexesRow::declares(a, b) }
 fn IndexesRow_is_complete(a: &IndexesRow) -> bool { IndexesRow::is_complete(a) }
 fn IndexesRow_prefix(a: &IndexesRow, b: &[impl AsRef<str>], c: &Value) -> Option<Vec<u8>> { IndexesRow::prefix(a, b, c) }
+fn InstalledUpdate_literal(x: InstalledUpdate) { InstalledUpdate { ..x }; }
+fn InstalledUpdate_traits(x: InstalledUpdate) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn InstalledUpdate_fields(x: &InstalledUpdate) { fields!(x; name: String, offer_id: u32, sha256: String, version: String) }
 fn JobResult_literal(x: JobResult) { JobResult { ..x }; }
 fn JobResult_traits(x: JobResult) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn JobResult_fields(x: &JobResult) { fields!(x; job: u64, key: DeviceKey, row: JobResultRow) }
@@ -325,9 +385,18 @@ fn LockCommand_fields(x: &LockCommand) { fields!(x; auth_version: u64, key: Devi
 fn LockFeedback_literal(x: LockFeedback) { LockFeedback { ..x }; }
 fn LockFeedback_traits(x: LockFeedback) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn LockFeedback_fields(x: &LockFeedback) { fields!(x; lock_ms: u64, token: String) }
+fn MovedIdentity_literal(x: MovedIdentity) { MovedIdentity { ..x }; }
+fn MovedIdentity_traits(x: MovedIdentity) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn MovedIdentity_fields(x: &MovedIdentity) { fields!(x; messages: Vec<CommandRow>, module: String, spec: DeviceSpec, twin: TwinRow) }
 fn NamedDocument_literal(x: NamedDocument) { NamedDocument { ..x }; }
 fn NamedDocument_traits(x: NamedDocument) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn NamedDocument_fields(x: &NamedDocument) { fields!(x; name: String, row: DocumentRow) }
+fn NoteActivity_literal(x: NoteActivity) { NoteActivity { ..x }; }
+fn NoteActivity_traits(x: NoteActivity) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn NoteActivity_fields(x: &NoteActivity) { fields!(x; times: Vec<ActivityTime>) }
+fn NoteDelivery_literal(x: NoteDelivery) { NoteDelivery { ..x }; }
+fn NoteDelivery_traits(x: NoteDelivery) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn NoteDelivery_fields(x: &NoteDelivery) { fields!(x; epoch: u64, key: DeviceKey, sequence: u64, session_ended: bool) }
 fn NoteResult_literal(x: NoteResult) { NoteResult { ..x }; }
 fn NoteResult_traits(x: NoteResult) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn NoteResult_fields(x: &NoteResult) { fields!(x; expected: Option<u32>, job: u64, key: DeviceKey, result: JobResultRow) }
@@ -341,15 +410,18 @@ fn Once_encode_head(a: &Once) -> Bytes { Once::encode_head(a) }
 fn Once_fields(x: &Once) { fields!(x; fence: String, names: Vec<String>, now_ms: u64, number: u64, released: Vec<String>, turn: u64) }
 fn Once_is_head(a: &[u8]) -> bool { Once::is_head(a) }
 fn Once_is_late(a: &Once, b: &[u8]) -> bool { Once::is_late(a, b) }
-fn Op_variants(x: &mut Op) { variants!(x, Op; BeginUpload(BeginUpload), Bulk(Bulk), CloseSession(CloseSession), Configure(Configure), DeleteDevice(DeleteDevice), DropJob(DropJob), Emit(Emit), ExpireCommands(ExpireCommands), FinishUpload(FinishUpload), GuardedBulk(GuardedBulk), ImportDevice(Box<ImportDevice>), LockCommand(LockCommand), LockFeedback(LockFeedback), NoteResult(NoteResult), OpenSession(OpenSession), PatchReported(PatchReported), PatchTwin(PatchTwin), PurgeCommands(PurgeCommands), PutDevice(PutDevice), PutDocument(PutDocument), Reindex(Reindex), Report(Report), SendCommand(SendCommand), SetIndexes(SetIndexes), SettleCommand(SettleCommand), SettleFeedback(SettleFeedback), Subscribe(Subscribe)) }
+fn Op_variants(x: &mut Op) { variants!(x, Op; Arrive(Box<Arrive>), BeginUpload(BeginUpload), Bulk(Bulk), CloseSession(CloseSession), Configure(Configure), DeleteDevice(DeleteDevice), Depart(Depart), DropJob(DropJob), Emit(Emit), ExpireCommands(ExpireCommands), FinishUpload(FinishUpload), GuardedBulk(GuardedBulk), ImportDevice(Box<ImportDevice>), LockCommand(LockCommand), LockFeedback(LockFeedback), NoteActivity(NoteActivity), NoteDelivery(NoteDelivery), NoteResult(NoteResult), OpenSession(OpenSession), PatchReported(PatchReported), PatchTwin(PatchTwin), PurgeCommands(PurgeCommands), PutDevice(PutDevice), PutDocument(PutDocument), Reindex(Reindex), Report(Report), SendCommand(SendCommand), SetIndexes(SetIndexes), SetUpdateToken(SetUpdateToken), SettleCommand(SettleCommand), SettleFeedback(SettleFeedback), Subscribe(Subscribe)) }
 fn Op_traits(x: Op) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Op_bulk(a: impl IntoIterator<Item = Op>) -> Op { Op::bulk(a) }
 fn Op_encode(a: &Op, b: &mut impl BufMut) { Op::encode(a, b) }
 fn Op_encoded_len(a: &Op) -> usize { Op::encoded_len(a) }
 fn Op_items<'ret>(a: &'ret Op) -> &'ret [BulkItem] { Op::items(a) }
 fn Op_merge(a: &mut Option<Op>, b: u32, c: WireType, d: &mut impl Buf, e: DecodeContext) -> Result<(), prost_DecodeError> { Op::merge(a, b, c, d, e) }
 fn OpenSession_literal(x: OpenSession) { OpenSession { ..x }; }
 fn OpenSession_traits(x: OpenSession) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn OpenSession_fields(x: &OpenSession) { fields!(x; auth_version: u64, clean: bool, expiry_secs: u32, fresh: bool, key: DeviceKey, model_id: String, place: ConnectionPlace, will: Option<WillRow>) }
+fn OpenSession_fields(x: &OpenSession) { fields!(x; address: String, auth_version: u64, clean: bool, continues: u64, credential: i32, expiry_secs: u32, fresh: bool, gateway: Option<Box<GatewayGrant>>, key: DeviceKey, model_id: String, place: ConnectionPlace, unreachable_nodes: Vec<u64>, will: Option<WillRow>) }
+fn OpenSession_credential(a: &OpenSession) -> CredentialSlot { OpenSession::credential(a) }
+fn OpenSession_set_credential(a: &mut OpenSession, b: CredentialSlot) { OpenSession::set_credential(a, b) }
 fn Outcome_traits(x: Outcome) -> impl Clone + Copy + Debug + Default + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + TryFrom<i32, Error = UnknownEnumValue> + Unpin { x }
 fn Outcome_variants(x: &mut Outcome) { variants!(x, Outcome; DeliveryCountExceeded, Expired, Purged, Rejected, Success) }
 fn Outcome_from_i32(a: i32) -> Option<Outcome> { Outcome::from_i32(a) }
@@ -362,6 +434,19 @@ fn Page_traits__4<T>(x: Page<T>) -> impl Send where T: Send { x }
 fn Page_traits__5<T>(x: Page<T>) -> impl Sync where T: Sync { x }
 fn Page_traits__6<T>(x: Page<T>) -> impl Unpin where T: Unpin { x }
 fn Page_fields<T>(x: &Page<T>) { fields!(x; next: Option<Bytes>, rows: Vec<T>) }
+fn Parcel_literal(x: Parcel) { Parcel { ..x }; }
+fn Parcel_traits(x: Parcel) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn Parcel_after_restore(a: Parcel) -> Parcel { Parcel::after_restore(a) }
+fn Parcel_fields(x: &Parcel) { fields!(x; departure: String, device: String, identities: Vec<MovedIdentity>, refusal: String) }
+fn Parcel_from_bytes(a: &[u8]) -> Result<Parcel, DeviceError> { Parcel::from_bytes(a) }
+fn Parcel_has_messages(a: &Parcel) -> bool { Parcel::has_messages(a) }
+fn Parcel_to_bytes(a: &Parcel) -> Bytes { Parcel::to_bytes(a) }
+fn Parcel_with_device(a: &[u8]) -> Option<Parcel> { Parcel::with_device(a) }
+fn PartialUpdate_literal(x: PartialUpdate) { PartialUpdate { ..x }; }
+fn PartialUpdate_traits(x: PartialUpdate) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn PartialUpdate_fields(x: &PartialUpdate) { fields!(x; device_scope: Option<String>, edge: Option<bool>, keeps_managed_by: bool, keeps_parent_scopes: bool, keeps_status_reason: bool, parent_scopes: Vec<String>) }
+fn PartialUpdate_device_scope<'ret>(a: &'ret PartialUpdate) -> &'ret str { PartialUpdate::device_scope(a) }
+fn PartialUpdate_edge(a: &PartialUpdate) -> bool { PartialUpdate::edge(a) }
 fn PatchReported_literal(x: PatchReported) { PatchReported { ..x }; }
 fn PatchReported_traits(x: PatchReported) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn PatchReported_fields(x: &PatchReported) { fields!(x; epoch: u64, if_version: u64, key: DeviceKey, patch: Bytes) }
@@ -385,7 +470,7 @@ fn PurgeCommands_traits(x: PurgeCommands) -> impl Clone + Debug + Default + Eq +
 fn PurgeCommands_fields(x: &PurgeCommands) { fields!(x; key: DeviceKey) }
 fn PutDevice_literal(x: PutDevice) { PutDevice { ..x }; }
 fn PutDevice_traits(x: PutDevice) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn PutDevice_fields(x: &PutDevice) { fields!(x; condition: Condition, desired: Bytes, key: DeviceKey, new_primary_key: String, new_secondary_key: String, spec: DeviceSpec, tags: Bytes) }
+fn PutDevice_fields(x: &PutDevice) { fields!(x; auth_version: u64, condition: Condition, desired: Bytes, keeps_auth: bool, keeps_status: bool, key: DeviceKey, new_primary_key: String, new_secondary_key: String, partial: Option<Box<PartialUpdate>>, spec: DeviceSpec, tags: Bytes) }
 fn PutDocument_literal(x: PutDocument) { PutDocument { ..x }; }
 fn PutDocument_traits(x: PutDocument) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn PutDocument_fields(x: &PutDocument) { fields!(x; condition: Condition, delete: bool, name: String, value: Bytes) }
@@ -409,14 +494,21 @@ fn SendCommand_traits(x: SendCommand) -> impl Clone + Debug + Default + Eq + Mes
 fn SendCommand_fields(x: &SendCommand) { fields!(x; command: CommandRow, key: DeviceKey) }
 fn SessionOpened_literal(x: SessionOpened) { SessionOpened { ..x }; }
 fn SessionOpened_traits(x: SessionOpened) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn SessionOpened_fields(x: &SessionOpened) { fields!(x; desired_version: u64, present: bool, session: SessionRow) }
+fn SessionOpened_fields(x: &SessionOpened) { fields!(x; desired_names: String, desired_version: u64, names_omitted: bool, present: bool, session: SessionRow) }
 fn SessionRow_literal(x: SessionRow) { SessionRow { ..x }; }
 fn SessionRow_traits(x: SessionRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn SessionRow_fields(x: &SessionRow) { fields!(x; active_ms: u64, changed_ms: u64, clean: bool, connected: bool, epoch: u64, expiry_secs: u32, place: ConnectionPlace, subscriptions: Vec<SubscriptionRow>, will: Option<WillRow>) }
+fn SessionRow_fields(x: &SessionRow) { fields!(x; active_ms: u64, address: String, changed_ms: u64, clean: bool, connected: bool, credential: i32, epoch: u64, expiry_secs: u32, gateway: Option<Box<GatewayGrant>>, place: ConnectionPlace, reason: i32, subscriptions: Vec<SubscriptionRow>, will: Option<WillRow>) }
+fn SessionRow_credential(a: &SessionRow) -> CredentialSlot { SessionRow::credential(a) }
 fn SessionRow_has_expired(a: &SessionRow, b: u64) -> bool { SessionRow::has_expired(a, b) }
+fn SessionRow_reason(a: &SessionRow) -> DisconnectReason { SessionRow::reason(a) }
+fn SessionRow_set_credential(a: &mut SessionRow, b: CredentialSlot) { SessionRow::set_credential(a, b) }
+fn SessionRow_set_reason(a: &mut SessionRow, b: DisconnectReason) { SessionRow::set_reason(a, b) }
 fn SetIndexes_literal(x: SetIndexes) { SetIndexes { ..x }; }
 fn SetIndexes_traits(x: SetIndexes) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn SetIndexes_fields(x: &SetIndexes) { fields!(x; paths: Vec<IndexPath>) }
+fn SetUpdateToken_literal(x: SetUpdateToken) { SetUpdateToken { ..x }; }
+fn SetUpdateToken_traits(x: SetUpdateToken) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn SetUpdateToken_fields(x: &SetUpdateToken) { fields!(x; hash: Bytes, key: DeviceKey) }
 fn Settle_variants(x: &mut Settle) { variants!(x, Settle; Abandon, Complete, Reject) }
 fn Settle_traits(x: Settle) -> impl Clone + Copy + Debug + Default + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + TryFrom<i32, Error = UnknownEnumValue> + Unpin { x }
 fn Settle_from_i32(a: i32) -> Option<Settle> { Settle::from_i32(a) }
@@ -431,7 +523,12 @@ fn SettleFeedback_traits(x: SettleFeedback) -> impl Clone + Debug + Default + Eq
 fn SettleFeedback_set_settle(a: &mut SettleFeedback, b: Settle) { SettleFeedback::set_settle(a, b) }
 fn SettleFeedback_fields(x: &SettleFeedback) { fields!(x; settle: i32, token: String) }
 fn SettleFeedback_settle(a: &SettleFeedback) -> Settle { SettleFeedback::settle(a) }
-fn Shown_variants(x: &mut Shown) { variants!(x, Shown; Certificate(CertificateProof), Policy(bool), Token(String)) }
+fn ShortKeys_traits(x: ShortKeys) -> impl Debug + Default + Send + Sync + Unpin { x }
+fn ShortKeys_add_refusals(a: ShortKeys, b: DeviceReply) -> DeviceReply { ShortKeys::add_refusals(a, b) }
+fn ShortKeys_find(a: &DeviceCommand, b: DeviceQuery<'_>) -> Result<ShortKeys, StateError> { ShortKeys::find(a, b) }
+fn ShortKeys_is_empty(a: &ShortKeys) -> bool { ShortKeys::is_empty(a) }
+fn ShortKeys_remove_from(a: &ShortKeys, b: &mut DeviceCommand) -> Result<(), DeviceError> { ShortKeys::remove_from(a, b) }
+fn Shown_variants(x: &mut Shown) { variants!(x, Shown; Certificate(CertificateProof), Gateway(GatewayProof), Policy(bool), Token(String)) }
 fn Shown_traits(x: Shown) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Shown_encode(a: &Shown, b: &mut impl BufMut) { Shown::encode(a, b) }
 fn Shown_encoded_len(a: &Shown) -> usize { Shown::encoded_len(a) }
@@ -445,17 +542,28 @@ fn SubscriptionRow_fields(x: &SubscriptionRow) { fields!(x; filter: String, qos:
 fn SystemPropertyRow_literal(x: SystemPropertyRow) { SystemPropertyRow { ..x }; }
 fn SystemPropertyRow_traits(x: SystemPropertyRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn SystemPropertyRow_fields(x: &SystemPropertyRow) { fields!(x; id: u32, value: String) }
+fn Ticket_literal(x: Ticket) { Ticket { ..x }; }
+fn Ticket_traits(x: Ticket) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn Ticket_fields(x: &Ticket) { fields!(x; name: String, version: u64) }
+fn TwinAt_literal(x: TwinAt) { TwinAt { ..x }; }
+fn TwinAt_traits(x: TwinAt) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn TwinAt_fields(x: &TwinAt) { fields!(x; exact_from: Vec<u64>, twin: Option<TwinRow>, until: u64) }
 fn TwinRow_literal(x: TwinRow) { TwinRow { ..x }; }
 fn TwinRow_traits(x: TwinRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn TwinRow_fields(x: &TwinRow) { fields!(x; arrival: Option<Box<Arrival>>, assignments: Vec<Assignment>, copied_changes: u64, desired: Bytes, installed: Option<Box<InstalledUpdate>>, model_id: String, recent: Vec<DesiredChange>, reported: Bytes, reports: u64, tags: Bytes, version: u64) }
 fn TwinRow_assignment<'ret>(a: &'ret TwinRow, b: u64) -> Option<&'ret Assignment> { TwinRow::assignment(a, b) }
-fn TwinRow_fields(x: &TwinRow) { fields!(x; assignments: Vec<Assignment>, desired: Bytes, model_id: String, recent: Vec<DesiredChange>, reported: Bytes, tags: Bytes, version: u64) }
+fn TwinRow_has_own_data(a: &TwinRow) -> bool { TwinRow::has_own_data(a) }
 fn TwinRow_reported_version(a: &TwinRow) -> u64 { TwinRow::reported_version(a) }
+fn TwinRow_shown_version(a: &TwinRow) -> u64 { TwinRow::shown_version(a) }
 fn UploadRow_literal(x: UploadRow) { UploadRow { ..x }; }
 fn UploadRow_traits(x: UploadRow) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn UploadRow_fields(x: &UploadRow) { fields!(x; blob: String, correlation_id: String, expires_ms: u64, started_ms: u64) }
+fn Urgency_traits(x: Urgency) -> impl Clone + Copy + Debug + Eq + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
+fn Urgency_variants(x: &mut Urgency) { variants!(x, Urgency; Data, FollowUp, Revocation) }
 fn Verified_literal(x: Verified) { Verified { ..x }; }
 fn Verified_traits(x: Verified) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
-fn Verified_fields(x: &Verified) { fields!(x; auth_version: u64, epoch: u64, fence: u32, generation: String, kind: i32, method: String) }
+fn Verified_admit(a: &Verified, b: OpenSession) -> OpenSession { Verified::admit(a, b) }
+fn Verified_fields(x: &Verified) { fields!(x; auth_version: u64, credential: i32, epoch: u64, fence: u32, generation: String, kind: i32, method: String) }
 fn Verify_literal(x: Verify) { Verify { ..x }; }
 fn Verify_traits(x: Verify) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn Verify_fields(x: &Verify) { fields!(x; key: DeviceKey, proof: Proof) }
@@ -479,7 +587,7 @@ fn Wishes_fields(x: &Wishes) { fields!(x; keep_commands: bool, last_entry: u64, 
 const _: () = { use fleetline_devices::after_restore::documents::{Adopt, AfterRestore, DocumentKind, NewerDocuments, Offsets, Revoke, Rewrite, renew}; };
 fn Adopt_alias(x: &Adopt) { of(x).is::<fn(&Bytes) -> Option<(Bytes, &'static str)>>() }
 fn AfterRestore_traits(x: AfterRestore) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
-fn AfterRestore_variants(x: &mut AfterRestore) { variants!(x, AfterRestore; Delete, FollowNewer(Revoke), FollowNewerAndAdopt(Revoke, Adopt), Keep, Rewrite(Rewrite)) }
+fn AfterRestore_variants(x: &mut AfterRestore) { variants!(x, AfterRestore; Delete, FollowNewer(Revoke), FollowNewerAndAdopt(Revoke, Adopt), Keep, Rewrite(Rewrite), RewriteOrCreate(Rewrite)) }
 fn DocumentKind_literal(x: DocumentKind) { DocumentKind { ..x }; }
 fn DocumentKind_traits(x: DocumentKind) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
 fn DocumentKind_fields(x: &DocumentKind) { fields!(x; after_restore: AfterRestore, prefix: &'static str) }
@@ -492,6 +600,10 @@ const _: () = { struct Probe<Any>(Any); impl<Any> Offsets for Probe<Any> {
     fn position(self: &Self, _: u32, _: u64) -> u64 { any() }
     fn record(self: &Self, _: u32, _: u64) -> Option<u64> { any() }
 } };
+fn Offsets_applied_record<Any: Offsets>(a: &Any, b: u32, c: u64) -> Option<u64> { <Any as Offsets>::applied_record(a, b, c) }
+fn Offsets_boundary<Any: Offsets>(a: &Any, b: u32, c: u64) -> u64 { <Any as Offsets>::boundary(a, b, c) }
+fn Offsets_gap<Any: Offsets>(a: &Any, b: u32) -> Option<Range<Offset>> { <Any as Offsets>::gap(a, b) }
+fn Offsets_loss<Any: Offsets>(a: &Any, b: u32) -> Option<RangeInclusive<u64>> { <Any as Offsets>::loss(a, b) }
 fn Offsets_position<Any: Offsets>(a: &Any, b: u32, c: u64) -> u64 { <Any as Offsets>::position(a, b, c) }
 fn Offsets_record<Any: Offsets>(a: &Any, b: u32, c: u64) -> Option<u64> { <Any as Offsets>::record(a, b, c) }
 fn Revoke_alias(x: &Revoke) { of(x).is::<fn(&Bytes, Option<&Bytes>) -> Option<(Bytes, &'static str)>>() }
@@ -504,24 +616,42 @@ fn constants__3() { use fleetline_devices::assignment_state as m; constants!(m; 
 const _: () = { use fleetline_devices::assignment_state::{APPLIED, DONE, FAILED, OFFERED, REFUSED, STARTED, SUCCEEDED, TARGETED}; };
 fn call_check_derived_rows(a: &[(KeyKind, Bytes, Bytes)]) -> Result<(), String> { fleetline_devices::check_derived_rows(a) }
 fn call_check_proof(a: &DeviceRow, b: &Proof) -> Result<(), ProofError> { fleetline_devices::check_proof(a, b) }
-fn constants__4() { use fleetline_devices::endpoints as m; constants!(m; EVENTS: u64, TELEMETRY: u64) }
+fn call_copy_conflict(a: bool, b: &[String], c: &[String]) -> Option<String> { fleetline_devices::copy_conflict(a, b, c) }
+fn constants__4() { use fleetline_devices::edge_gateways as m; constants!(m; DOCUMENTS: &[DocumentKind], EDGE_HUB: &str, REVOCATIONS: &str) }
+const _: () = { use fleetline_devices::edge_gateways::{DOCUMENTS, EDGE_HUB, REVOCATIONS, Revocation, revocable_by}; };
+fn Revocation_literal(x: Revocation) { Revocation { ..x }; }
+fn Revocation_traits(x: Revocation) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn Revocation_deletion(a: &str, b: u64) -> Op { Revocation::deletion(a, b) }
+fn Revocation_name(a: &str) -> String { Revocation::name(a) }
+fn Revocation_read(a: &DocumentRow) -> Result<Revocation, prost_DecodeError> { Revocation::read(a) }
+fn Revocation_fields(x: &Revocation) { fields!(x; scopes: Vec<String>) }
+fn call_revocable_by(a: &Op) -> Vec<String> { fleetline_devices::edge_gateways::revocable_by(a) }
+fn constants__5() { use fleetline_devices::endpoints as m; constants!(m; EVENTS: u64, TELEMETRY: u64) }
 const _: () = { use fleetline_devices::endpoints::{EVENTS, TELEMETRY}; };
-fn foreign_traits(x: i32) -> impl From<AckMode> + From<AuthKind> + From<Counted> + From<Outcome> + From<Settle> + From<Output> { x }
-fn constants__5() { use fleetline_devices::job_state as m; constants!(m; CALLING: u32, CANCELLED: u32, COMPLETED: u32, FAILED: u32, WAITING: u32) }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum AckMode> + for<'_derivative_strum> From<&'_derivative_strum DisconnectReason> + From<AckMode> + From<DisconnectReason> { x }
+fn foreign_traits__2(x: i32) -> impl From<AckMode> + From<AuthKind> + From<Counted> + From<CredentialSlot> + From<DisconnectReason> + From<Outcome> + From<Settle> + From<Output> { x }
+fn call_is_conditional(a: &Op) -> bool { fleetline_devices::is_conditional(a) }
+fn constants__6() { use fleetline_devices::job_state as m; constants!(m; CALLING: u32, CANCELLED: u32, COMPLETED: u32, FAILED: u32, WAITING: u32) }
 const _: () = { use fleetline_devices::job_state::{CALLING, CANCELLED, COMPLETED, FAILED, WAITING}; };
 fn call_authentication(a: &AuthRow) -> Authentication { fleetline_devices::json::authentication(a) }
-const _: () = { use fleetline_devices::json::{authentication, device, module, twin}; };
+const _: () = { use fleetline_devices::json::{authentication, device, device_of, module, module_of, twin}; };
 fn call_device(a: &DeviceRow, b: Option<&SessionRow>, c: u32) -> Device { fleetline_devices::json::device(a, b, c) }
+fn call_device_of(a: &DeviceView) -> Device { fleetline_devices::json::device_of(a) }
 fn call_module(a: &DeviceRow, b: Option<&SessionRow>, c: u32) -> Module { fleetline_devices::json::module(a, b, c) }
+fn call_module_of(a: &DeviceView) -> Module { fleetline_devices::json::module_of(a) }
 fn call_twin(a: &DeviceView) -> Result<Value, StateError> { fleetline_devices::json::twin(a) }
-fn constants__6() { use fleetline_devices::limits as m; constants!(m; BULK_MAX: usize, COMMAND_MAX: usize, COMMAND_TTL_MS: u64, COMMAND_TTL_MS_MAX: u64, COMMIT_BYTES_MAX: usize, DELIVERIES_MAX: u32, DESIRED_CHANGES_BYTES: usize, DESIRED_CHANGES_KEPT: usize, DOCUMENTS_MAX: u64, DOCUMENT_BYTES_MAX: usize, DOCUMENT_NAME_MAX: usize, FEEDBACK_DELIVERIES_MAX: u32, FEEDBACK_LOCK_MAX: usize, FEEDBACK_MAX: u64, FEEDBACK_TTL_MS: u64, FENCES_KEPT: u32, FILTERS_MAX: usize, MESSAGE_MAX: usize, MODULES_MAX: usize, PROPERTIES_MAX: usize, QUEUE_MAX: u32, STATUS_REASON_MAX: usize, SUBSCRIPTIONS_MAX: usize, TEXT_BYTES_MAX: usize, UPLOADS_MAX: usize) }
-const _: () = { use fleetline_devices::limits::{BULK_MAX, COMMAND_MAX, COMMAND_TTL_MS, COMMAND_TTL_MS_MAX, COMMIT_BYTES_MAX, DELIVERIES_MAX, DESIRED_CHANGES_BYTES, DESIRED_CHANGES_KEPT, DOCUMENTS_MAX, DOCUMENT_BYTES_MAX, DOCUMENT_NAME_MAX, DeviceLimits, FEEDBACK_DELIVERIES_MAX, FEEDBACK_LOCK_MAX, FEEDBACK_MAX, FEEDBACK_TTL_MS, FENCES_KEPT, FILTERS_MAX, MESSAGE_MAX, MODULES_MAX, PROPERTIES_MAX, QUEUE_MAX, STATUS_REASON_MAX, SUBSCRIPTIONS_MAX, TEXT_BYTES_MAX, UPLOADS_MAX}; };
-fn DeviceLimits_alias(x: &DeviceLimits) { of(x).is::<fleetline_devices::limits::DeviceLimits>() }
+fn constants__7() { use fleetline_devices::level_limits as m; constants!(m; BULK_MAX: usize, COMMAND_MAX: usize, COMMAND_TTL_MS: u64, COMMAND_TTL_MS_MAX: u64, COMMIT_BYTES_MAX: usize, DELIVERIES_MAX: u32, DESIRED_CHANGES_BYTES: usize, DESIRED_CHANGES_KEPT: usize, DOCUMENTS_MAX: u64, DOCUMENT_BYTES_MAX: usize, DOCUMENT_NAME_MAX: usize, FEEDBACK_DELIVERIES_MAX: u32, FEEDBACK_LOCK_MAX: usize, FEEDBACK_MAX: u64, FEEDBACK_TTL_MS: u64, FENCES_KEPT: u32, FILTERS_MAX: usize, MESSAGE_MAX: usize, MODULES_MAX: usize, PROPERTIES_MAX: usize, QUEUE_MAX: u32, STATUS_REASON_MAX: usize, SUBSCRIPTIONS_MAX: usize, TEXT_BYTES_MAX: usize, TOPIC_DOCUMENT_NAME_MAX: usize, UPLOADS_MAX: usize) }
+const _: () = { use fleetline_devices::level_limits::{BULK_MAX, COMMAND_MAX, COMMAND_TTL_MS, COMMAND_TTL_MS_MAX, COMMIT_BYTES_MAX, DELIVERIES_MAX, DESIRED_CHANGES_BYTES, DESIRED_CHANGES_KEPT, DOCUMENTS_MAX, DOCUMENT_BYTES_MAX, DOCUMENT_NAME_MAX, DeviceLimits, FEEDBACK_DELIVERIES_MAX, FEEDBACK_LOCK_MAX, FEEDBACK_MAX, FEEDBACK_TTL_MS, FENCES_KEPT, FILTERS_MAX, MESSAGE_MAX, MODULES_MAX, PROPERTIES_MAX, QUEUE_MAX, STATUS_REASON_MAX, SUBSCRIPTIONS_MAX, TEXT_BYTES_MAX, TOPIC_DOCUMENT_NAME_MAX, UPLOADS_MAX}; };
+fn DeviceLimits_alias(x: &DeviceLimits) { of(x).is::<fleetline_devices::level_limits::DeviceLimits>() }
+fn constants__8() { use fleetline_devices::limits as m; constants!(m; BULK_MAX: usize, COMMAND_MAX: usize, COMMAND_TTL_MS: u64, COMMAND_TTL_MS_MAX: u64, COMMIT_BYTES_MAX: usize, DELIVERIES_MAX: u32, DESIRED_CHANGES_BYTES: usize, DESIRED_CHANGES_KEPT: usize, DOCUMENTS_MAX: u64, DOCUMENT_BYTES_MAX: usize, DOCUMENT_NAME_MAX: usize, FEEDBACK_DELIVERIES_MAX: u32, FEEDBACK_LOCK_MAX: usize, FEEDBACK_MAX: u64, FEEDBACK_TTL_MS: u64, FENCES_KEPT: u32, FILTERS_MAX: usize, MESSAGE_MAX: usize, MODULES_MAX: usize, PROPERTIES_MAX: usize, QUEUE_MAX: u32, STATUS_REASON_MAX: usize, SUBSCRIPTIONS_MAX: usize, TEXT_BYTES_MAX: usize, TOPIC_DOCUMENT_NAME_MAX: usize, UPLOADS_MAX: usize) }
+const _: () = { use fleetline_devices::limits::{BULK_MAX, COMMAND_MAX, COMMAND_TTL_MS, COMMAND_TTL_MS_MAX, COMMIT_BYTES_MAX, DELIVERIES_MAX, DESIRED_CHANGES_BYTES, DESIRED_CHANGES_KEPT, DOCUMENTS_MAX, DOCUMENT_BYTES_MAX, DOCUMENT_NAME_MAX, DeviceLimits, FEEDBACK_DELIVERIES_MAX, FEEDBACK_LOCK_MAX, FEEDBACK_MAX, FEEDBACK_TTL_MS, FENCES_KEPT, FILTERS_MAX, MESSAGE_MAX, MODULES_MAX, PROPERTIES_MAX, QUEUE_MAX, STATUS_REASON_MAX, SUBSCRIPTIONS_MAX, TEXT_BYTES_MAX, TOPIC_DOCUMENT_NAME_MAX, UPLOADS_MAX}; };
+fn DeviceLimits_alias__2(x: &DeviceLimits) { of(x).is::<fleetline_devices::limits::DeviceLimits>() }
 fn call_missed(a: u32, b: u32) -> u32 { fleetline_devices::missed_fences(a, b) }
+fn call_normalize_scopes(a: &str, b: bool, c: Option<String>, d: Vec<String>) -> (String, Vec<String>) { fleetline_devices::normalize_scopes(a, b, c, d) }
 const _: () = { use fleetline_devices::renewal::{Newer, Renewal, STEP, Wishes, documents, note_newer, raise_versions}; };
 fn Newer_alias__2(x: &Newer) { of(x).is::<fleetline_devices::renewal::Newer>() }
 fn Renewal_alias(x: &Renewal) { of(x).is::<fleetline_devices::renewal::Renewal>() }
-fn constants__7() { use fleetline_devices::renewal as m; constants!(m; STEP: u64) }
+fn constants__9() { use fleetline_devices::renewal as m; constants!(m; STEP: u64) }
 fn Wishes_alias(x: &Wishes) { of(x).is::<fleetline_devices::renewal::Wishes>() }
 const _: () = { use fleetline_devices::renewal::documents::{Adopt, AfterRestore, DocumentKind, NewerDocuments, Offsets, Revoke, Rewrite, renew}; };
 fn Adopt_alias__2(x: &Adopt) { of(x).is::<fleetline_devices::renewal::documents::Adopt>() }
@@ -533,7 +663,7 @@ fn Rewrite_alias__2(x: &Rewrite) { of(x).is::<fleetline_devices::renewal::docume
 fn call_renew__2(a: &dyn StateStore, b: PartitionId, c: &[DocumentKind], d: &dyn Offsets) -> Result<(), StateError> { fleetline_devices::renewal::documents::renew(a, b, c, d) }
 fn call_note_newer__2(a: &mut Newer, b: KeyKind, c: &Bytes, d: &[u8]) -> Result<(), StateError> { fleetline_devices::renewal::note_newer(a, b, c, d) }
 fn call_raise_versions__2(a: &dyn StateStore, b: GroupId, c: u64) -> Result<(), StateError> { fleetline_devices::renewal::raise_versions(a, b, c) }
-fn call_said_scopes(a: &str, b: bool, c: Option<String>, d: Vec<String>) -> (String, Vec<String>) { fleetline_devices::said_scopes(a, b, c, d) }
+fn call_normalize_scopes__2(a: &str, b: bool, c: Option<String>, d: Vec<String>) -> (String, Vec<String>) { fleetline_devices::said_scopes(a, b, c, d) }
 fn call_scope_owner<'ret>(a: &'ret str) -> Option<&'ret str> { fleetline_devices::scope_owner(a) }
 fn Found_literal(x: Found) { Found { ..x }; }
 const _: () = { use fleetline_devices::search::{Found, FoundRow, Output, Search, SearchedJob, matches, run, twin_json}; };
@@ -560,3 +690,10 @@ fn call_run(a: DeviceQuery<'_>, b: &Search) -> Result<DeviceAnswer, StateError> 
 fn call_twin__2(a: &DeviceView) -> Result<Value, StateError> { fleetline_devices::search::twin_json(a) }
 fn call_read<M: Message + Default>(a: &'static str, b: &[u8]) -> Result<M, codec_DecodeError> { fleetline_devices::strict_decode::read::<M>(a, b) }
 const _: () = { use fleetline_devices::strict_decode::{read}; };
+fn constants__10() { use fleetline_devices::twin_history as m; constants!(m; DOCUMENTS: &[DocumentKind], PARTS: [&[&str]; 3]) }
+const _: () = { use fleetline_devices::twin_history::{DOCUMENTS, PARTS, exact_from, set_stream, to_json, trim, watch}; };
+fn call_exact_from(a: &TwinAt, b: &[Vec<String>]) -> u64 { fleetline_devices::twin_history::exact_from(a, b) }
+fn call_set_stream(a: &mut DeviceState, b: Offset, c: Offset) { fleetline_devices::twin_history::set_stream(a, b, c) }
+fn call_to_json(a: &TwinRow) -> Result<Value, StateError> { fleetline_devices::twin_history::to_json(a) }
+fn call_trim(a: &mut DeviceState, b: Offset, c: &mut StateBatch) -> Result<(), StateError> { fleetline_devices::twin_history::trim(a, b, c) }
+fn call_watch(a: &[Vec<String>]) -> PutDocument { fleetline_devices::twin_history::watch(a) }

@@ -16,7 +16,6 @@ use serde_json::{Map, Value};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
 
-// Release 0.3.0
 fn DpsCode_literal(x: DpsCode) { DpsCode(x.0); }
 const _: () = { use fleetline_dps::{DpsCode, DpsError, FEATURE_LEVEL, enrollment, error, keys, names, registration, topics}; };
 fn DpsCode_fields(x: &DpsCode) { fields!(x; 0: u32) }
@@ -129,7 +128,7 @@ fn call_check_scope(a: &str) -> Result<(), String> { fleetline_dps::names::check
 fn call_generate_scope(a: [u8; 4]) -> String { fleetline_dps::names::generate_scope(a) }
 fn call_is_generated_scope(a: &str) -> bool { fleetline_dps::names::is_generated_scope(a) }
 fn AttestationResult_literal(x: AttestationResult) { AttestationResult { ..x }; }
-const _: () = { use fleetline_dps::registration::{AttestationResult, Operation, REQUEST_BYTES_MAX, RegistrationRequest, RegistrationState, Status, Substatus, TpmResult}; };
+const _: () = { use fleetline_dps::registration::{AttestationResult, Operation, POLL_FINISHED_SECONDS, REQUEST_BYTES_MAX, RegistrationRequest, RegistrationState, Status, Substatus, TpmResult}; };
 fn AttestationResult_traits(x: AttestationResult) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn AttestationResult_traits__2(x: AttestationResult) -> impl for<'de> Deserialize<'de> where AttestationResult: Default { x }
 fn AttestationResult_fields(x: &AttestationResult) { fields!(x; certificate_info: Option<CertificateInfo>, enrollment_group_id: Option<String>) }
@@ -140,7 +139,7 @@ fn Operation_http_status(a: &Operation) -> u16 { Operation::http_status(a) }
 fn Operation_new(a: String, b: RegistrationState) -> Operation { Operation::new(a, b) }
 fn Operation_fields(x: &Operation) { fields!(x; operation_id: String, registration_state: RegistrationState, status: Status) }
 fn Operation_retry_after(a: &Operation) -> Option<u64> { Operation::retry_after(a) }
-fn constants__2() { use fleetline_dps::registration as m; constants!(m; REQUEST_BYTES_MAX: usize) }
+fn constants__2() { use fleetline_dps::registration as m; constants!(m; POLL_FINISHED_SECONDS: u64, REQUEST_BYTES_MAX: usize) }
 fn RegistrationRequest_literal(x: RegistrationRequest) { RegistrationRequest { ..x }; }
 fn RegistrationRequest_traits(x: RegistrationRequest) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn RegistrationRequest_traits__2(x: RegistrationRequest) -> impl for<'de> Deserialize<'de> where RegistrationRequest: Default { x }

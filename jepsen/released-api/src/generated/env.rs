@@ -15,7 +15,6 @@ use std::path::{Path};
 use std::sync::{Arc};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn Clock_dyn(x: &dyn Clock) {}
 const _: () = { use fleetline_env::{Clock, Disk, DiskFile, Entropy, FileLock, Monotonic, OpenMode, descriptors, growing, incremental_sync, memory, real, resident, resident_memory}; };
 const _: () = { struct Probe<Any>(Any); impl<Any> Clock for Probe<Any> where Self: Send + Sync + Debug + 'static {
@@ -54,6 +53,7 @@ const _: () = { struct Probe<Any>(Any); impl<Any> DiskFile for Probe<Any> where 
     fn sync_data(self: &Self) -> std_io_Result<()> { any() }
     fn write_at(self: &Self, _: u64, _: &[IoSlice<'_>]) -> std_io_Result<()> { any() }
 } };
+fn DiskFile_drop_cached<Any: DiskFile>(a: &Any) -> std_io_Result<()> { <Any as DiskFile>::drop_cached(a) }
 fn DiskFile_len<Any: DiskFile>(a: &Any) -> std_io_Result<u64> { <Any as DiskFile>::len(a) }
 fn DiskFile_read_at<Any: DiskFile>(a: &Any, b: u64, c: &mut [u8]) -> std_io_Result<usize> { <Any as DiskFile>::read_at(a, b, c) }
 fn DiskFile_set_len<Any: DiskFile>(a: &Any, b: u64) -> std_io_Result<()> { <Any as DiskFile>::set_len(a, b) }
@@ -110,10 +110,12 @@ fn MemDisk_describe(a: &MemDisk, b: usize) -> String { MemDisk::describe(a, b) }
 fn MemDisk_handles(a: &MemDisk) -> u64 { MemDisk::handles(a) }
 fn MemDisk_images_after(a: &MemDisk, b: usize, c: u64, d: usize) -> Vec<MemDisk> { MemDisk::images_after(a, b, c, d) }
 fn MemDisk_inject(a: &MemDisk, b: FaultRule) { MemDisk::inject(a, b) }
+fn MemDisk_make_unreadable(a: &MemDisk, b: &Path, c: Range<u64>) -> std_io_Result<()> { MemDisk::make_unreadable(a, b, c) }
 fn MemDisk_new() -> MemDisk { MemDisk::new() }
 fn MemDisk_power_off_after(a: &MemDisk, b: u64) { MemDisk::power_off_after(a, b) }
 fn MemDisk_record(a: &MemDisk) { MemDisk::record(a) }
 fn MemDisk_recorded(a: &MemDisk) -> usize { MemDisk::recorded(a) }
+fn MemDisk_restart(a: &MemDisk) -> MemDisk { MemDisk::restart(a) }
 fn MemDisk_set_capacity(a: &MemDisk, b: Option<u64>) { MemDisk::set_capacity(a, b) }
 fn MemDisk_set_handles_max(a: &MemDisk, b: Option<u64>) { MemDisk::set_handles_max(a, b) }
 fn MemDisk_state_after(a: &MemDisk, b: usize) -> MemDisk { MemDisk::state_after(a, b) }

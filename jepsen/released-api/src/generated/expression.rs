@@ -4,6 +4,7 @@
 
 use crate::support::*;
 use fleetline_expression::{Budget, Context, Error as expression_Error, FixedContext, Object, Reference, Source, Template, Value as expression_Value};
+use fleetline_expression::arm::{Resolved, Scope};
 use fleetline_expression::document::{Document, Lines, RepeatedKey, SyntaxError};
 use fleetline_expression::syntax::{Access, Call, Expression, Operand, Text};
 use indexmap::{IndexMap};
@@ -13,6 +14,7 @@ use serde::{Serialize};
 use serde::de::{Deserialize};
 use serde_json::{Value as serde_json_Value};
 use std::borrow::{Cow};
+use std::collections::{BTreeSet};
 use std::error::{Error as std_error_Error};
 use std::fmt::{Debug, Display};
 use std::hash::{Hash};
@@ -20,9 +22,8 @@ use std::iter::{FromIterator, IntoIterator};
 use std::ops::{Index};
 use std::sync::{Arc};
 
-// Release 0.3.0
 fn constants() { use fleetline_expression as m; constants!(m; BYTES_MAX: usize, DEPTH_MAX: usize, OPERATIONS_MAX: usize) }
-const _: () = { use fleetline_expression::{BYTES_MAX, Budget, Context, DEPTH_MAX, Error, FixedContext, OPERATIONS_MAX, Object, Reference, Source, Template, Value, access, call, call_within, closest, document, function_names, syntax, time}; };
+const _: () = { use fleetline_expression::{BYTES_MAX, Budget, Context, DEPTH_MAX, Error, FixedContext, OPERATIONS_MAX, Object, Reference, Source, Template, Value, access, arm, call, call_within, closest, document, function_names, syntax, time}; };
 fn Budget_traits(x: Budget) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
 fn Budget_allocate(a: &mut Budget, b: usize) -> Result<(), expression_Error> { Budget::allocate(a, b) }
 fn Budget_operations_used(a: &Budget) -> usize { Budget::operations_used(a) }
@@ -94,6 +95,24 @@ fn Value_to_serde(a: &expression_Value) -> serde_json_Value { expression_Value::
 fn Value_to_text<'ret>(a: &'ret expression_Value) -> Cow<'ret, str> { expression_Value::to_text(a) }
 fn Value_type_name(a: &expression_Value) -> &'static str { expression_Value::type_name(a) }
 fn call_access<'a>(a: &'a expression_Value, b: &expression_Value, c: bool, d: &mut Budget) -> Result<&'a expression_Value, expression_Error> { fleetline_expression::access(a, b, c, d) }
+fn constants__2() { use fleetline_expression::arm as m; constants!(m; DEPLOYMENT: &str) }
+const _: () = { use fleetline_expression::arm::{DEPLOYMENT, Resolved, Scope, convert, has_copy_loop, is_secure, is_word, unique_string, unknown_cause}; };
+fn Resolved_literal(x: Resolved) { Resolved { ..x }; }
+fn Resolved_traits(x: Resolved) -> impl Clone + Send + Sync + Unpin { x }
+fn Resolved_fields(x: &Resolved) { fields!(x; is_secret: bool, value: expression_Value) }
+fn Scope_traits(x: Scope) -> impl Send + Sync + Unpin { x }
+fn Scope_nested(a: &mut Scope, b: &expression_Value, c: &mut Budget) -> Option<Scope> { Scope::nested(a, b, c) }
+fn Scope_new(a: &expression_Value, b: &str, c: impl IntoIterator<Item = (String, expression_Value)>) -> Scope { Scope::new(a, b, c) }
+fn Scope_parameter_names(a: &Scope) -> impl Iterator<Item = String> { Scope::parameter_names(a) }
+fn Scope_partial(a: &expression_Value) -> Scope { Scope::partial(a) }
+fn Scope_resolve(a: &mut Scope, b: &expression_Value, c: &mut Budget) -> Result<Resolved, Vec<String>> { Scope::resolve(a, b, c) }
+fn Scope_written_strings<'ret>(a: &'ret Scope) -> &'ret BTreeSet<String> { Scope::written_strings(a) }
+fn call_convert(a: &str, b: &expression_Value, c: &expression_Value) -> Result<expression_Value, String> { fleetline_expression::arm::convert(a, b, c) }
+fn call_has_copy_loop(a: &expression_Value) -> bool { fleetline_expression::arm::has_copy_loop(a) }
+fn call_is_secure(a: &expression_Value) -> bool { fleetline_expression::arm::is_secure(a) }
+fn call_is_word(a: &expression_Value, b: &str) -> bool { fleetline_expression::arm::is_word(a, b) }
+fn call_unique_string(a: &str) -> String { fleetline_expression::arm::unique_string(a) }
+fn call_unknown_cause<'ret>(a: &'ret expression_Value) -> Option<&'ret str> { fleetline_expression::arm::unknown_cause(a) }
 fn call_call(a: &str, b: &[expression_Value], c: &mut dyn Context) -> Result<expression_Value, expression_Error> { fleetline_expression::call(a, b, c) }
 fn call_call_within(a: &str, b: &[expression_Value], c: &mut dyn Context, d: &mut Budget) -> Result<expression_Value, expression_Error> { fleetline_expression::call_within(a, b, c, d) }
 fn call_closest<'a>(a: &str, b: impl IntoIterator<Item = &'a str>) -> Option<&'a str> { fleetline_expression::closest(a, b) }
@@ -128,12 +147,13 @@ fn Text_traits(x: Text) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn Text_variants(x: &mut Text) { variants!(x, Text; Interpolated(Vec<Expression>), Whole(Expression)) }
 fn call_parse_expression(a: &str) -> Result<Expression, expression_Error> { fleetline_expression::syntax::parse_expression(a) }
 fn call_parse_text(a: &str) -> Result<Text, expression_Error> { fleetline_expression::syntax::parse_text(a) }
-fn constants__2() { use fleetline_expression::time as m; constants!(m; TICKS_PER_MS: i64) }
-const _: () = { use fleetline_expression::time::{TICKS_PER_MS, add_ms, duration_ms, format_ms, parse_ms, parse_ms_in, parse_ticks, zone}; };
+fn constants__3() { use fleetline_expression::time as m; constants!(m; TICKS_PER_MS: i64) }
+const _: () = { use fleetline_expression::time::{TICKS_PER_MS, add_ms, duration_ms, format_ms, parse_ms, parse_ms_in, parse_ticks, reformat, zone}; };
 fn call_add_ms(a: i64, b: i64, c: &str) -> Result<i64, expression_Error> { fleetline_expression::time::add_ms(a, b, c) }
 fn call_duration_ms(a: &str) -> Result<u64, expression_Error> { fleetline_expression::time::duration_ms(a) }
 fn call_format_ms(a: i64) -> String { fleetline_expression::time::format_ms(a) }
 fn call_parse_ms(a: &str) -> Result<i64, expression_Error> { fleetline_expression::time::parse_ms(a) }
 fn call_parse_ms_in(a: &str, b: &TimeZone) -> Result<i64, expression_Error> { fleetline_expression::time::parse_ms_in(a, b) }
 fn call_parse_ticks(a: &str) -> Result<i64, expression_Error> { fleetline_expression::time::parse_ticks(a) }
+fn call_reformat(a: &str, b: &str) -> Result<String, expression_Error> { fleetline_expression::time::reformat(a, b) }
 fn call_zone(a: &str) -> Result<TimeZone, expression_Error> { fleetline_expression::time::zone(a) }

@@ -12,7 +12,6 @@ use object_store::{ObjectStore};
 use std::io::{Result as std_io_Result};
 use std::sync::{Arc};
 
-// Release 0.3.0
 fn constants() { use fleetline_fleet as m; constants!(m; DOCUMENTS: &[DocumentKind]) }
 const _: () = { use fleetline_fleet::{DOCUMENTS, FirmwareOptions, UpdateStorage, services}; };
 fn FirmwareOptions_literal(x: FirmwareOptions) { FirmwareOptions { ..x }; }

@@ -5,18 +5,26 @@
 use crate::support::*;
 use bytes::{Buf, BufMut, Bytes};
 use fleetline_batch::{RecordView};
-use fleetline_devices::{DeviceView, Op};
+use fleetline_bindings::blob_store::{BlobError, BlobRef};
+use fleetline_bindings::delivery::{OutputError, OutputSender, RemoteOutputs};
+use fleetline_bindings::mqtt_api::{TopicMessage, TopicsOut};
+use fleetline_bindings::records::{RecordKind};
+use fleetline_bindings::signalr_api::{ConnectionInfo, Destination, GroupAction, Member, RealtimeError, RealtimeOut};
+use fleetline_bindings::workflow_outputs::{OutputBinding, OutputOrigin, PlacedOutput};
+use fleetline_delivery::owners::{OwnerKind};
+use fleetline_devices::{DeviceView};
 use fleetline_devices::after_restore::documents::{DocumentKind};
-use fleetline_functions::{ClientEvent, ClientReply, ConnectionInfo, Destination, FunctionNumbers, Functions, FunctionsError, FunctionsOptions, GroupAction, KeptLine, Member, Printer, RealtimeError, RealtimeOut, Schedule, ScheduleError, TopicMessage, TopicsOut};
-use fleetline_functions::workflow_api::{BlobRef, BlobStore, DurableApi, DurableCall, DurableFailure, DurableOutcome, DurableRequest, ManagementUrls, OutputBinding, OutputError, OutputOrigin, PlacedOutput, RecordKind, RemoteOutputs};
+use fleetline_functions::{ClientEvent, ClientReply, FunctionNumbers, Functions, FunctionsError, FunctionsOptions, KeptLine, LocalOptions, Printer, Schedule, ScheduleError};
+use fleetline_functions::workflow_api::{BlobStore, DurableApi, DurableCall, DurableFailure, DurableOutcome, DurableRequest, ManagementUrls};
 use fleetline_hub::cluster::{Cluster, ServiceCallHandler};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::mount::{Body, HttpMount};
 use fleetline_native::{HubError};
 use fleetline_runtime::{Service, Table};
-use fleetline_types::{PartitionId};
 use fleetline_workers::{WorkerError, WorkerKind};
-use http::{HeaderMap, Method, Request, Response};
+use http::{HeaderMap, Method};
+use http::request::{Request};
+use http::response::{Response};
 use prost::{DecodeError, Message};
 use prost::encoding::{DecodeContext, WireType};
 use serde::{Serialize};
@@ -31,19 +39,15 @@ use std::pin::{Pin};
 use std::sync::{Arc, Weak};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn constants() { use fleetline_functions as m; constants!(m; APP_SETTING_PREFIX: &str, DOCUMENTS: &[DocumentKind]) }
-const _: () = { use fleetline_functions::{APP_SETTING_PREFIX, ClientEvent, ClientReply, ConnectionInfo, DOCUMENTS, Destination, FunctionNumbers, Functions, FunctionsError, FunctionsOptions, GroupAction, KeptLine, Member, Printer, RealtimeError, RealtimeOut, Schedule, ScheduleError, TopicMessage, TopicsOut, pack, workflow_api}; };
+const _: () = { use fleetline_functions::{APP_SETTING_PREFIX, ClientEvent, ClientReply, ConnectionInfo, DOCUMENTS, Destination, FunctionNumbers, Functions, FunctionsError, FunctionsOptions, GroupAction, KeptLine, LocalOptions, Member, Printer, RealtimeError, RealtimeOut, Schedule, ScheduleError, TopicMessage, TopicsOut, pack, workflow_api}; };
 fn ClientEvent_literal(x: ClientEvent) { ClientEvent { ..x }; }
 fn ClientEvent_traits(x: ClientEvent) -> impl Clone + Debug + Default + PartialEq + Send + Sync + Unpin { x }
 fn ClientEvent_fields(x: &ClientEvent) { fields!(x; arguments: Bytes, category: String, claims: Vec<(String, String)>, connection: String, error: Option<String>, event: String, headers: Vec<(String, String)>, hub: String, query: Vec<(String, String)>, user: Option<String>) }
 fn ClientReply_traits(x: ClientReply) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn ClientReply_variants(x: &mut ClientReply) { variants!(x, ClientReply; Error(String), Result(Bytes)) }
-fn ConnectionInfo_literal(x: ConnectionInfo) { ConnectionInfo { ..x }; }
-fn ConnectionInfo_traits(x: ConnectionInfo) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
-fn ConnectionInfo_fields(x: &ConnectionInfo) { fields!(x; access_token: String, url: String) }
-fn Destination_variants(x: &mut Destination) { variants!(x, Destination; All, Connection(String), Group(String), User(String)) }
-fn Destination_traits(x: Destination) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ConnectionInfo_alias(x: &ConnectionInfo) { of(x).is::<fleetline_functions::ConnectionInfo>() }
+fn Destination_alias(x: &Destination) { of(x).is::<fleetline_functions::Destination>() }
 fn FunctionNumbers_literal(x: FunctionNumbers) { FunctionNumbers { ..x }; }
 fn FunctionNumbers_traits(x: FunctionNumbers) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn FunctionNumbers_traits__2(x: FunctionNumbers) -> impl for<'de> Deserialize<'de> where FunctionNumbers: Default { x }
@@ -54,6 +58,7 @@ fn Functions_traits(x: Functions) -> impl HttpMount + Send + Service + ServiceCa
 fn Functions_apps_with_http_function(a: &Functions, b: &str) -> Vec<String> { Functions::apps_with_http_function(a, b) }
 async fn Functions_call_durable(a: &Functions, b: &DurableCall) -> DurableOutcome { Functions::call_durable(a, b).await }
 async fn Functions_call_http_function(a: &Functions, b: &str, c: &str, d: Request<Bytes>) -> Response<Bytes> { Functions::call_http_function(a, b, c, d).await }
+fn Functions_dead_letter_owners(a: &Functions) -> Arc<OwnerKind> { Functions::dead_letter_owners(a) }
 async fn Functions_delete(a: &Arc<Functions>, b: &str) -> Result<(), FunctionsError> { Functions::delete(a, b).await }
 async fn Functions_deliver_outputs(a: &Functions, b: RemoteOutputs, c: Duration) -> Result<(), OutputError> { Functions::deliver_outputs(a, b, c).await }
 async fn Functions_deploy(a: &Arc<Functions>, b: &str, c: Bytes) -> Result<u64, FunctionsError> { Functions::deploy(a, b, c).await }
@@ -66,10 +71,12 @@ fn Functions_management_urls(a: &Functions, b: &str, c: Option<&str>) -> Option<
 fn Functions_new(a: Arc<dyn Cluster>, b: Arc<dyn RealtimeOut>, c: Vec<Arc<dyn WorkerKind>>, d: FunctionsOptions) -> Arc<Functions> { Functions::new(a, b, c, d) }
 async fn Functions_on_client_event(a: &Functions, b: ClientEvent) -> Option<ClientReply> { Functions::on_client_event(a, b).await }
 fn Functions_orchestrators(a: &Functions, b: &str) -> Vec<String> { Functions::orchestrators(a, b) }
+fn Functions_output_sender(a: &Functions) -> Arc<OutputSender> { Functions::output_sender(a) }
 fn Functions_publish_to(a: &Functions, b: Arc<dyn TopicsOut>) { Functions::publish_to(a, b) }
 async fn Functions_rollback(a: &Arc<Functions>, b: &str, c: u64) -> Result<(), FunctionsError> { Functions::rollback(a, b, c).await }
 async fn Functions_run(a: Arc<Functions>) { Functions::run(a).await }
 async fn Functions_run_local(a: Arc<Functions>, b: &str, c: PathBuf, d: Printer) -> Result<(), FunctionsError> { Functions::run_local(a, b, c, d).await }
+async fn Functions_run_local_with(a: Arc<Functions>, b: &str, c: PathBuf, d: LocalOptions, e: Printer) -> Result<(), FunctionsError> { Functions::run_local_with(a, b, c, d, e).await }
 fn Functions_serve_durable(a: &Functions, b: Weak<dyn DurableApi>) { Functions::serve_durable(a, b) }
 async fn Functions_set_enabled(a: &Functions, b: &str, c: &str, d: bool) -> Result<(), FunctionsError> { Functions::set_enabled(a, b, c, d).await }
 fn Functions_set_origin(a: &Functions, b: String) { Functions::set_origin(a, b) }
@@ -78,31 +85,22 @@ async fn Functions_status(a: &Functions, b: &str) -> Result<Value, FunctionsErro
 async fn Functions_status_all(a: &Functions) -> Value { Functions::status_all(a).await }
 async fn Functions_stop(a: &Functions) { Functions::stop(a).await }
 fn Functions_wants_client_event(a: &Functions, b: &str, c: &str, d: &str) -> bool { Functions::wants_client_event(a, b, c, d) }
-fn FunctionsError_traits(x: FunctionsError) -> impl Clone + Debug + Display + Eq + std_error_Error + From<AskError> + From<HubError> + From<WorkerError> + From<std_io_Error> + PartialEq + Send + Sync + Unpin { x }
+fn FunctionsError_traits(x: FunctionsError) -> impl Clone + Debug + Display + Eq + std_error_Error + From<BlobError> + From<AskError> + From<HubError> + From<WorkerError> + From<std_io_Error> + PartialEq + Send + Sync + Unpin { x }
 fn FunctionsError_variants(x: &mut FunctionsError) { variants!(x, FunctionsError; Conflict(String), Damaged { app: String, reason: String }, Disk(String), Hub(HubError), Invalid(String), NotFound(String), TooLarge(String), Worker(WorkerError)) }
 fn FunctionsOptions_literal(x: FunctionsOptions) { FunctionsOptions { ..x }; }
 fn FunctionsOptions_traits(x: FunctionsOptions) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn FunctionsOptions_fields(x: &FunctionsOptions) { fields!(x; apps_max: usize, archive_bytes_max: usize, backoff: (Duration, Duration), batch_bytes: usize, concurrency: usize, crashes_max: u32, event_batch: usize, function_timeout: Duration, function_timeout_max: Duration, http_bodies_max: usize, http_body_max: usize, http_body_timeout: Duration, http_outstanding: usize, idle_stop: Duration, log_line_bytes: usize, log_lines: usize, peer_timeout: Duration, read_bytes: u64, read_wait: Duration, revoke_grace: Duration, scale_interval: Duration, scratch: PathBuf, session_timeout: Duration, skip_checkpoint: u64, skip_interval: Duration, stop_grace: Duration, timer_grace: Duration, unpacked_bytes_max: u64, unpacked_files_max: usize, versions_kept: usize) }
 fn FunctionsOptions_new(a: impl Into<PathBuf>) -> FunctionsOptions { FunctionsOptions::new(a) }
-fn GroupAction_variants(x: &mut GroupAction) { variants!(x, GroupAction; Add(Member, String), Remove(Member, String), RemoveAll(Member)) }
-fn GroupAction_traits(x: GroupAction) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn GroupAction_alias(x: &GroupAction) { of(x).is::<fleetline_functions::GroupAction>() }
 fn KeptLine_literal(x: KeptLine) { KeptLine { ..x }; }
 fn KeptLine_traits(x: KeptLine) -> impl Clone + Debug + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn KeptLine_fields(x: &KeptLine) { fields!(x; at_ms: u64, function: String, invocation: Option<String>, level: String, message: String, node: u64, number: u64) }
-fn Member_traits(x: Member) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
-fn Member_variants(x: &mut Member) { variants!(x, Member; Connection(String), User(String)) }
+fn LocalOptions_literal(x: LocalOptions) { LocalOptions { ..x }; }
+fn LocalOptions_traits(x: LocalOptions) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn LocalOptions_fields(x: &LocalOptions) { fields!(x; is_debugged: bool, is_key_optional: bool, origin: Option<String>, python_packages: Option<PathBuf>, settings: BTreeMap<String, String>) }
+fn Member_alias(x: &Member) { of(x).is::<fleetline_functions::Member>() }
 fn Printer_alias(x: &Printer) { of(x).is::<Arc<dyn Fn(&KeptLine) + Send + Sync>>() }
-fn RealtimeError_variants(x: &mut RealtimeError) { variants!(x, RealtimeError; Busy(String), Refused(String)) }
-fn RealtimeError_traits(x: RealtimeError) -> impl Clone + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
-fn RealtimeOut_dyn(x: &dyn RealtimeOut) {}
-const _: () = { struct Probe<Any>(Any); impl<Any> RealtimeOut for Probe<Any> where Self: Send + Sync + 'static {
-    fn group<'life0, 'life1, 'async_trait>(self: &'life0 Self, _: &'life1 str, _: GroupAction) -> Pin<Box<dyn Future<Output = Result<(), RealtimeError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { any() }
-    fn negotiate(self: &Self, _: &str, _: Option<&str>, _: &[(String, String)], _: Duration) -> Result<ConnectionInfo, RealtimeError> { any() }
-    fn send<'life0, 'life1, 'life2, 'async_trait>(self: &'life0 Self, _: &'life1 str, _: Destination, _: &'life2 str, _: Bytes) -> Pin<Box<dyn Future<Output = Result<(), RealtimeError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { any() }
-} };
-fn RealtimeOut_group<'life0, 'life1, 'async_trait, Any: RealtimeOut>(a: &'life0 Any, b: &'life1 str, c: GroupAction) -> Pin<Box<dyn Future<Output = Result<(), RealtimeError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as RealtimeOut>::group(a, b, c) }
-fn RealtimeOut_negotiate<Any: RealtimeOut>(a: &Any, b: &str, c: Option<&str>, d: &[(String, String)], e: Duration) -> Result<ConnectionInfo, RealtimeError> { <Any as RealtimeOut>::negotiate(a, b, c, d, e) }
-fn RealtimeOut_send<'life0, 'life1, 'life2, 'async_trait, Any: RealtimeOut>(a: &'life0 Any, b: &'life1 str, c: Destination, d: &'life2 str, e: Bytes) -> Pin<Box<dyn Future<Output = Result<(), RealtimeError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as RealtimeOut>::send(a, b, c, d, e) }
+fn RealtimeError_alias(x: &RealtimeError) { of(x).is::<fleetline_functions::RealtimeError>() }
 fn Schedule_traits(x: Schedule) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn Schedule_is_monitored_by_default(a: &Schedule) -> bool { Schedule::is_monitored_by_default(a) }
 fn Schedule_latest(a: &Schedule, b: u64, c: u64) -> Option<(u64, u64)> { Schedule::latest(a, b, c) }
@@ -111,19 +109,10 @@ fn Schedule_parse(a: &str, b: &str) -> Result<Schedule, ScheduleError> { Schedul
 fn ScheduleError_literal(x: ScheduleError) { ScheduleError { ..x }; }
 fn ScheduleError_traits(x: ScheduleError) -> impl Clone + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
 fn ScheduleError_fields(x: &ScheduleError) { fields!(x; reason: String, text: String) }
-fn TopicMessage_literal(x: TopicMessage) { TopicMessage { ..x }; }
-fn TopicMessage_traits(x: TopicMessage) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
-fn TopicMessage_fields(x: &TopicMessage) { fields!(x; payload: Bytes, retain: bool, topic: String) }
-fn TopicsOut_dyn(x: &dyn TopicsOut) {}
-const _: () = { struct Probe<Any>(Any); impl<Any> TopicsOut for Probe<Any> where Self: Send + Sync + 'static {
-    fn publish<'life0, 'life1, 'life2, 'async_trait>(self: &'life0 Self, _: &'life1 str, _: &'life2 TopicMessage) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { any() }
-} };
-fn TopicsOut_publish<'life0, 'life1, 'life2, 'async_trait, Any: TopicsOut>(a: &'life0 Any, b: &'life1 str, c: &'life2 TopicMessage) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as TopicsOut>::publish(a, b, c) }
+fn TopicMessage_alias(x: &TopicMessage) { of(x).is::<fleetline_functions::TopicMessage>() }
 fn call_pack(a: &Path, b: &FunctionsOptions) -> Result<Vec<u8>, FunctionsError> { fleetline_functions::pack(a, b) }
-fn BlobRef_literal(x: BlobRef) { BlobRef { ..x }; }
 const _: () = { use fleetline_functions::workflow_api::{BlobRef, BlobStore, DURABLE_CALL_BYTES_MAX, DURABLE_VALUE_BYTES_MAX, DurableApi, DurableCall, DurableFailure, DurableOutcome, DurableRequest, ManagementUrls, ORCHESTRATOR_STATE_MARK, OutputBinding, OutputError, OutputOrigin, PlacedOutput, RecordKind, RemoteOutputs, is_sent_by_workflow, place_output, record_kind, sandbox_response, twin_change, twin_json}; };
-fn BlobRef_traits(x: BlobRef) -> impl Clone + Debug + Default + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
-fn BlobRef_fields(x: &BlobRef) { fields!(x; id: String, sha256: String, size: u64) }
+fn BlobRef_alias(x: &BlobRef) { of(x).is::<fleetline_functions::workflow_api::BlobRef>() }
 fn BlobStore_traits(x: BlobStore) -> impl Clone + Copy + Send + Sync + Unpin { x }
 async fn BlobStore_get(a: BlobStore, b: &dyn DeviceHub, c: &str, d: &BlobRef) -> Result<Bytes, FunctionsError> { BlobStore::get(a, b, c, d).await }
 const fn BlobStore_new(a: Table<Bytes>) -> BlobStore { BlobStore::new(a) }
@@ -138,6 +127,7 @@ const _: () = { struct Probe<Any>(Any); impl<Any> DurableApi for Probe<Any> wher
 } };
 fn DurableApi_answer<'life0, 'async_trait, Any: DurableApi>(a: &'life0 Any, b: DurableRequest) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as DurableApi>::answer(a, b) }
 fn DurableApi_forget_app<'life0, 'life1, 'async_trait, Any: DurableApi>(a: &'life0 Any, b: &'life1 str) -> Pin<Box<dyn Future<Output = ()> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as DurableApi>::forget_app(a, b) }
+fn DurableApi_try_forget_app<'life0, 'life1, 'async_trait, Any: DurableApi>(a: &'life0 Any, b: &'life1 str) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as DurableApi>::try_forget_app(a, b) }
 fn DurableCall_literal(x: DurableCall) { DurableCall { ..x }; }
 fn DurableCall_traits(x: DurableCall) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn DurableCall_fields(x: &DurableCall) { fields!(x; app: String, id: String, input: Bytes, instance: String, is_activity: bool, name: String) }
@@ -155,26 +145,15 @@ fn DurableRequest_fields(x: &DurableRequest) { fields!(x; app: String, body: Byt
 fn ManagementUrls_traits(x: ManagementUrls) -> impl Clone + Send + Sync + Unpin { x }
 fn ManagementUrls_all(a: &ManagementUrls, b: &str) -> Value { ManagementUrls::all(a, b) }
 fn ManagementUrls_status(a: &ManagementUrls, b: &str) -> String { ManagementUrls::status(a, b) }
-fn OutputBinding_traits<'a>(x: OutputBinding<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
-fn OutputBinding_variants<'a>(x: &mut OutputBinding<'a>) { variants!(x, OutputBinding; Command, Event { stream: &'a str }, Mqtt, SignalR { hub: &'a str }, Twin) }
-fn OutputError_traits(x: OutputError) -> impl Clone + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
-fn OutputError_variants(x: &mut OutputError) { variants!(x, OutputError; Refused(String), Unavailable(String)) }
-fn OutputOrigin_literal<'a>(x: OutputOrigin<'a>) { OutputOrigin { ..x }; }
-fn OutputOrigin_traits<'a>(x: OutputOrigin<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
-fn OutputOrigin_fields<'a>(x: &OutputOrigin<'a>) { fields!(x; id: &'a str, now_ms: u64, own: Option<PartitionId>, workflow: &'a str) }
-fn PlacedOutput_literal(x: PlacedOutput) { PlacedOutput { ..x }; }
-fn PlacedOutput_traits(x: PlacedOutput) -> impl Clone + Debug + Send + Sync + Unpin { x }
-fn PlacedOutput_fields(x: &PlacedOutput) { fields!(x; changes: Vec<Op>, remote: RemoteOutputs) }
-fn RecordKind_traits(x: RecordKind) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
-fn RecordKind_variants(x: &mut RecordKind) { variants!(x, RecordKind; DeviceEvent, Other, Telemetry, TwinChange) }
-fn RemoteOutputs_traits(x: RemoteOutputs) -> impl Clone + Debug + Send + Sync + Unpin { x }
-fn RemoteOutputs_is_empty(a: &RemoteOutputs) -> bool { RemoteOutputs::is_empty(a) }
+fn OutputBinding_alias<'a>(x: &OutputBinding<'a>) { of(x).is::<fleetline_functions::workflow_api::OutputBinding<'a>>() }
+fn OutputError_alias(x: &OutputError) { of(x).is::<fleetline_functions::workflow_api::OutputError>() }
+fn OutputOrigin_alias<'a>(x: &OutputOrigin<'a>) { of(x).is::<fleetline_functions::workflow_api::OutputOrigin<'a>>() }
+fn PlacedOutput_alias(x: &PlacedOutput) { of(x).is::<fleetline_functions::workflow_api::PlacedOutput>() }
+fn RecordKind_alias(x: &RecordKind) { of(x).is::<fleetline_functions::workflow_api::RecordKind>() }
+fn RemoteOutputs_alias(x: &RemoteOutputs) { of(x).is::<fleetline_functions::workflow_api::RemoteOutputs>() }
 fn call_is_sent_by_workflow(a: &RecordView, b: &str) -> bool { fleetline_functions::workflow_api::is_sent_by_workflow(a, b) }
 fn call_place_output(a: &dyn Cluster, b: OutputBinding<'_>, c: Bytes, d: OutputOrigin<'_>) -> Result<PlacedOutput, String> { fleetline_functions::workflow_api::place_output(a, b, c, d) }
 fn call_record_kind(a: &RecordView) -> RecordKind { fleetline_functions::workflow_api::record_kind(a) }
 fn call_set_apart(a: &mut Response<Body>) { fleetline_functions::workflow_api::sandbox_response(a) }
 fn call_twin_change(a: &RecordView) -> Value { fleetline_functions::workflow_api::twin_change(a) }
 fn call_twin_json(a: &DeviceView) -> Result<Value, String> { fleetline_functions::workflow_api::twin_json(a) }
-
-// Release 0.2.0
-fn Functions_traits__2(x: Functions) -> impl ServiceCallHandler { x }

@@ -4,28 +4,30 @@
 
 use crate::support::*;
 use bytes::{Bytes};
-use fleetline_access::{LoginError, Principal, Resource};
+use fleetline_access::{Action, LoginError, Principal, Resource};
 use fleetline_access::device_ca::{DeviceAuthority};
 use fleetline_access::ip_filter::{Access as access_ip_filter_Access, IpRule};
 use fleetline_access::login::{Presented, ShownCertificate};
 use fleetline_access::networks::{Networks};
-use fleetline_access::peer::{Chained, PeerInfo};
+use fleetline_access::peer::{Chained, MoveRule, PeerInfo};
 use fleetline_access::policy::{Policy, Right};
 use fleetline_access::revocation::{Credential, Grant};
 use fleetline_access::route::{Route as access_route_Route};
 use fleetline_access::settings::{AccessSettings};
 use fleetline_batch::{BatchBuilder, PushError, RecordView};
 use fleetline_devices::{AuthRow, DeviceAnswer, DeviceKey, EventRow, FeedbackRow, Op, SessionRow};
-use fleetline_gateway::listen::{ConnectionLimits, Listening, Stream, Tls, WaitForRsa};
+use fleetline_devices::after_restore::documents::{DocumentKind};
+use fleetline_gateway::listen::{ConnectionLimits, Listening, Tls, WaitForRsa};
 use fleetline_gateway::ops::{OpsOptions, OpsServer, Ready, RenderMetrics, Status};
 use fleetline_gateway::tls::{TlsError};
-use fleetline_http_front::{BytesLeft, HttpContext, HttpLimits, HubFileApi, HubFileOptions, NodeQueries, ObjectFront, ObjectLimits, StreamsApi, WebSocketHandler, WebSocketStream};
+use fleetline_http_front::{BytesLeft, ConsumerGroupsApi, HttpContext, HttpLimits, HubFileApi, HubFileOptions, NodeQueries, ObjectFront, ObjectLimits, StreamsApi, UploadService, WebSocketHandler, WebSocketStream};
 use fleetline_hub::cluster::{RawSetting, ServiceId, Tier};
 use fleetline_hub::devices::{DeviceGateway};
+use fleetline_hub::devices::activity::{Activity};
 use fleetline_hub::devices::connections::{Connections, Link, MethodJob, Registered};
 use fleetline_hub::devices::drain::{Drain};
-use fleetline_hub::devices::hub::{AskError, DeviceHub, GatewayAnswer, GatewayCall, Leaders, MethodAnswer, MethodCall, TopSender, WakeCall};
-use fleetline_hub::devices::identities::{InvalidField};
+use fleetline_hub::devices::hub::{AskError, DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer, MethodCall, TopSender, WakeCall};
+use fleetline_hub::devices::identities::{InvalidField, Mentions};
 use fleetline_hub::devices::ingest::{Ingest, IngestOptions, Pushed};
 use fleetline_hub::devices::limits::{Limiter};
 use fleetline_hub::devices::methods::{Invocation, MethodError};
@@ -34,9 +36,11 @@ use fleetline_hub::devices::record::{Stamps};
 use fleetline_hub::devices::refusals::{DeviceRefusal, Refusals};
 use fleetline_hub::devices::revocation::{Reviews};
 use fleetline_hub::devices::runs::{Runs};
+use fleetline_hub::devices::trouble::{Disconnects, Trouble, TroubleQuery};
 use fleetline_hub::mount::{Body};
 use fleetline_hub::provisioning::{ChainVerdict};
 use fleetline_hub::settings::{HubSettings, MqttGroup, SettingsCache};
+use fleetline_hub::socket_io::{Stream};
 use fleetline_hub::stream::{Hub};
 use fleetline_iothub::model::{Authentication, ExportImportDevice};
 use fleetline_iothub::sas::{SasToken};
@@ -69,7 +73,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet};
 use tokio_rustls::server::{TlsStream};
 
-// Release 0.3.0
 const _: () = { use fleetline_gateway::{access, devices, http, hub, limits, listen, mqtt, ops, quic, tiers, tls}; };
 const _: () = { use fleetline_gateway::access::{Access, Authorizer, Caller, Rights, check, check_produce, check_read, required}; };
 fn Access_alias(x: &native_front_access_Access) { of(x).is::<fleetline_gateway::access::Access>() }
@@ -79,8 +82,10 @@ fn call_check(a: &Caller, b: &Request) -> Result<(), HubError> { fleetline_gatew
 fn call_check_produce(a: &Caller) -> Result<(), HubError> { fleetline_gateway::access::check_produce(a) }
 fn call_check_read(a: &Caller) -> Result<(), HubError> { fleetline_gateway::access::check_read(a) }
 fn call_required(a: &Request) -> native_front_access_Access { fleetline_gateway::access::required(a) }
-const _: () = { use fleetline_gateway::devices::{DeviceGateway, closing, connections, drain, events, feedback, hub, identities, ingest, limits, login, methods, mqtt_bridges, mqtt_groups, outbox, rate_limits, record, record_origin, refusals, revocation, runs, settings, standing}; };
+const _: () = { use fleetline_gateway::devices::{DeviceGateway, activity, closing, connections, drain, events, feedback, hub, identities, ingest, limits, login, methods, mqtt_bridges, mqtt_groups, outbox, rate_limits, record, record_origin, refusals, revocation, runs, settings, settings_lease, standing, trouble}; };
 fn DeviceGateway_alias(x: &DeviceGateway) { of(x).is::<fleetline_gateway::devices::DeviceGateway>() }
+const _: () = { use fleetline_gateway::devices::activity::{Activity}; };
+fn Activity_alias(x: &Activity) { of(x).is::<fleetline_gateway::devices::activity::Activity>() }
 const _: () = { use fleetline_gateway::devices::closing::{Closing}; };
 fn Drain_alias(x: &Drain) { of(x).is::<fleetline_gateway::devices::closing::Closing>() }
 const _: () = { use fleetline_gateway::devices::connections::{Connections, Link, MethodJob, Registered}; };
@@ -97,25 +102,29 @@ fn call_push_event(a: &mut BatchBuilder, b: &EventRow) -> Result<(), PushError> 
 fn constants__2() { use fleetline_gateway::devices::feedback as m; constants!(m; MEDIA_TYPE: &str) }
 const _: () = { use fleetline_gateway::devices::feedback::{MEDIA_TYPE, body}; };
 fn call_body(a: &[FeedbackRow]) -> String { fleetline_gateway::devices::feedback::body(a) }
-const _: () = { use fleetline_gateway::devices::hub::{AskError, DeviceHub, GatewayAnswer, GatewayCall, Leaders, LoudDevice, MethodAnswer, MethodCall, TopSender, WakeCall, answered}; };
+const _: () = { use fleetline_gateway::devices::hub::{AskError, DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, LoudDevice, MethodAnswer, MethodCall, TopSender, WakeCall, answered}; };
 fn AskError_alias(x: &AskError) { of(x).is::<fleetline_gateway::devices::hub::AskError>() }
 fn GatewayAnswer_alias(x: &GatewayAnswer) { of(x).is::<fleetline_gateway::devices::hub::GatewayAnswer>() }
 fn GatewayCall_alias(x: &GatewayCall) { of(x).is::<fleetline_gateway::devices::hub::GatewayCall>() }
 fn Leaders_alias(x: &Leaders) { of(x).is::<fleetline_gateway::devices::hub::Leaders>() }
+fn LeaseState_alias(x: &LeaseState) { of(x).is::<fleetline_gateway::devices::hub::LeaseState>() }
 fn TopSender_alias(x: &TopSender) { of(x).is::<fleetline_gateway::devices::hub::LoudDevice>() }
 fn MethodAnswer_alias(x: &MethodAnswer) { of(x).is::<fleetline_gateway::devices::hub::MethodAnswer>() }
 fn MethodCall_alias(x: &MethodCall) { of(x).is::<fleetline_gateway::devices::hub::MethodCall>() }
 fn TopSender_alias__2(x: &TopSender) { of(x).is::<fleetline_gateway::devices::hub::TopSender>() }
 fn WakeCall_alias(x: &WakeCall) { of(x).is::<fleetline_gateway::devices::hub::WakeCall>() }
 fn call_answered(a: DeviceAnswer) -> Result<DeviceAnswer, AskError> { fleetline_gateway::devices::hub::answered(a) }
-const _: () = { use fleetline_gateway::devices::identities::{InvalidField, auth_row, authentication, check_ids, key_of, new_key, operation}; };
+const _: () = { use fleetline_gateway::devices::identities::{InvalidField, Mentions, auth_row, authentication, check_ids, is_omitted, key_of, new_key, operation, partial_operation}; };
 fn InvalidField_alias(x: &InvalidField) { of(x).is::<fleetline_gateway::devices::identities::InvalidField>() }
+fn Mentions_alias(x: &Mentions) { of(x).is::<fleetline_gateway::devices::identities::Mentions>() }
 fn call_auth_row(a: &Authentication, b: impl Fn() -> String) -> Result<AuthRow, InvalidField> { fleetline_gateway::devices::identities::auth_row(a, b) }
 fn call_authentication(a: &AuthRow) -> Authentication { fleetline_gateway::devices::identities::authentication(a) }
 fn call_check_ids(a: &DeviceKey) -> Result<(), InvalidField> { fleetline_gateway::devices::identities::check_ids(a) }
+fn call_is_omitted(a: &Authentication) -> bool { fleetline_gateway::devices::identities::is_omitted(a) }
 fn call_key_of(a: &ExportImportDevice) -> DeviceKey { fleetline_gateway::devices::identities::key_of(a) }
 fn call_new_key(a: &dyn DeviceHub) -> String { fleetline_gateway::devices::identities::new_key(a) }
 fn call_operation(a: ExportImportDevice, b: impl Fn() -> String) -> Result<Op, InvalidField> { fleetline_gateway::devices::identities::operation(a, b) }
+fn call_partial_operation(a: ExportImportDevice, b: &Mentions, c: impl Fn() -> String) -> Result<Op, InvalidField> { fleetline_gateway::devices::identities::partial_operation(a, b, c) }
 const _: () = { use fleetline_gateway::devices::ingest::{Ingest, IngestOptions, Pushed}; };
 fn Ingest_alias(x: &Ingest) { of(x).is::<fleetline_gateway::devices::ingest::Ingest>() }
 fn IngestOptions_alias(x: &IngestOptions) { of(x).is::<fleetline_gateway::devices::ingest::IngestOptions>() }
@@ -124,7 +133,7 @@ const _: () = { use fleetline_gateway::devices::limits::{Limiter, Pause}; };
 fn Limiter_alias(x: &Limiter) { of(x).is::<fleetline_gateway::devices::limits::Limiter>() }
 fn Throttle_alias(x: &Throttle) { of(x).is::<fleetline_gateway::devices::limits::Pause>() }
 fn constants__3() { use fleetline_gateway::devices::login as m; constants!(m; EMULATOR_KEY: &str) }
-const _: () = { use fleetline_gateway::devices::login::{EMULATOR_KEY, LoginError, Presented, ShownCertificate, accepts_host, authenticate_service, claimed_name, device_login, policy_with_key, service_login, signed_in_any_form, verify_for_path, verify_key, verify_service}; };
+const _: () = { use fleetline_gateway::devices::login::{EMULATOR_KEY, LoginError, Presented, ShownCertificate, accepts_host, authenticate_service, claimed_name, device_login, gateway_login, policy_with_key, service_login, signed_in_any_form, verify_for_path, verify_key, verify_service}; };
 fn LoginError_alias(x: &LoginError) { of(x).is::<fleetline_gateway::devices::login::LoginError>() }
 fn Presented_alias(x: &Presented) { of(x).is::<fleetline_gateway::devices::login::Presented>() }
 fn ShownCertificate_alias(x: &ShownCertificate) { of(x).is::<fleetline_gateway::devices::login::ShownCertificate>() }
@@ -132,6 +141,7 @@ fn call_accepts_host(a: &dyn AccessSettings, b: &SasToken, c: &str) -> bool { fl
 async fn call_authenticate_service(a: &dyn AccessSettings, b: u64, c: Option<&str>, d: Resource<'_>) -> Result<Principal, LoginError> { fleetline_gateway::devices::login::authenticate_service(a, b, c, d).await }
 fn call_claimed_name(a: Option<&str>, b: Option<&ShownCertificate>) -> String { fleetline_gateway::devices::login::claimed_name(a, b) }
 fn call_device_login(a: &dyn AccessSettings, b: u64, c: &DeviceKey, d: Option<&str>, e: Option<&ShownCertificate>, f: impl Fn(&ShownCertificate) -> bool) -> Result<Presented, LoginError> { fleetline_gateway::devices::login::device_login(a, b, c, d, e, f) }
+fn call_gateway_login(a: &dyn AccessSettings, b: u64, c: &str) -> Result<Presented, LoginError> { fleetline_gateway::devices::login::gateway_login(a, b, c) }
 fn call_policy_with_key(a: &dyn AccessSettings, b: impl Fn(&str, &str) -> bool) -> Result<Principal, LoginError> { fleetline_gateway::devices::login::policy_with_key(a, b) }
 fn call_service_login<'a>(a: &'a dyn AccessSettings, b: u64, c: Option<&str>, d: &[Right], e: &str, f: Option<&str>) -> Result<&'a Policy, LoginError> { fleetline_gateway::devices::login::service_login(a, b, c, d, e, f) }
 fn call_signed_in_any_form(a: &Policy, b: &SasToken) -> bool { fleetline_gateway::devices::login::signed_in_any_form(a, b) }
@@ -176,9 +186,10 @@ const _: () = { use fleetline_gateway::devices::refusals::{DeviceRefusal, Refusa
 fn DeviceRefusal_alias(x: &DeviceRefusal) { of(x).is::<fleetline_gateway::devices::refusals::DeviceRefusal>() }
 fn Refusals_alias(x: &Refusals) { of(x).is::<fleetline_gateway::devices::refusals::Refusals>() }
 fn constants__9() { use fleetline_gateway::devices::revocation as m; constants!(m; REVOCATION_DELAY_MAX: Duration) }
-const _: () = { use fleetline_gateway::devices::revocation::{REVOCATION_DELAY_MAX, Reviews, follow}; };
+const _: () = { use fleetline_gateway::devices::revocation::{REVOCATION_DELAY_MAX, Reviews, follow, is_admitted}; };
 fn Reviews_alias(x: &Reviews) { of(x).is::<fleetline_gateway::devices::revocation::Reviews>() }
 async fn call_follow(a: Arc<dyn DeviceHub>, b: Arc<Connections>) { fleetline_gateway::devices::revocation::follow(a, b).await }
+fn call_is_admitted(a: &Link, b: &HubSettings) -> bool { fleetline_gateway::devices::revocation::is_admitted(a, b) }
 const _: () = { use fleetline_gateway::devices::runs::{Runs}; };
 fn Runs_alias(x: &Runs) { of(x).is::<fleetline_gateway::devices::runs::Runs>() }
 fn constants__10() { use fleetline_gateway::devices::settings as m; constants!(m; ACCESS: &str, AUTHORITIES: &str, LIMITS: &str, POLICIES: &str, REALTIME: &str, TOPIC_STREAMS: &str) }
@@ -193,16 +204,27 @@ fn Policy_alias(x: &Policy) { of(x).is::<fleetline_gateway::devices::settings::P
 fn Rates_alias(x: &Rates) { of(x).is::<fleetline_gateway::devices::settings::Rates>() }
 fn Right_alias(x: &Right) { of(x).is::<fleetline_gateway::devices::settings::Right>() }
 fn call_default_policies(a: impl FnMut() -> String) -> BTreeMap<String, Policy> { fleetline_gateway::devices::settings::default_policies(a) }
+async fn call_confirm(a: &dyn DeviceHub) -> Result<(), HubError> { fleetline_gateway::devices::settings_lease::confirm(a).await }
+const _: () = { use fleetline_gateway::devices::settings_lease::{confirm, confirm_for, confirm_if, uses_settings}; };
+async fn call_confirm_for(a: &dyn DeviceHub, b: Action) -> Result<(), HubError> { fleetline_gateway::devices::settings_lease::confirm_for(a, b).await }
+async fn call_confirm_if(a: &dyn DeviceHub, b: impl FnOnce() -> bool) -> Result<(), HubError> { fleetline_gateway::devices::settings_lease::confirm_if(a, b).await }
+fn call_uses_settings(a: Option<&str>, b: &PeerInfo) -> bool { fleetline_gateway::devices::settings_lease::uses_settings(a, b) }
 const _: () = { use fleetline_gateway::devices::standing::{Basis, Ground, LATEST, Reviews, follow}; };
 fn Credential_alias(x: &Credential) { of(x).is::<fleetline_gateway::devices::standing::Basis>() }
 fn Grant_alias(x: &Grant) { of(x).is::<fleetline_gateway::devices::standing::Ground>() }
 fn constants__11() { use fleetline_gateway::devices::standing as m; constants!(m; LATEST: Duration) }
 fn Reviews_alias__2(x: &Reviews) { of(x).is::<fleetline_gateway::devices::standing::Reviews>() }
 async fn call_follow__2(a: Arc<dyn DeviceHub>, b: Arc<Connections>) { fleetline_gateway::devices::standing::follow(a, b).await }
-const _: () = { use fleetline_gateway::http::{Body, BytesLeft, Chained, HttpContext, HttpLimits, HttpMount, HubFileApi, HubFileOptions, NodeQueries, ObjectFront, ObjectLimits, PeerInfo, StreamsApi, WebSocketHandler, WebSocketStream, routes, serve, serve_unencrypted}; };
+const _: () = { use fleetline_gateway::devices::trouble::{Disconnects, Trouble, TroubleQuery}; };
+fn Disconnects_alias(x: &Disconnects) { of(x).is::<fleetline_gateway::devices::trouble::Disconnects>() }
+fn Trouble_alias(x: &Trouble) { of(x).is::<fleetline_gateway::devices::trouble::Trouble>() }
+fn TroubleQuery_alias(x: &TroubleQuery) { of(x).is::<fleetline_gateway::devices::trouble::TroubleQuery>() }
+const _: () = { use fleetline_gateway::http::{Body, BytesLeft, Chained, ConsumerGroupsApi, DOCUMENTS, HttpContext, HttpLimits, HttpMount, HubFileApi, HubFileOptions, NodeQueries, ObjectFront, ObjectLimits, PeerInfo, StreamsApi, UploadService, WebSocketHandler, WebSocketStream, routes, serve, serve_unencrypted}; };
 fn Body_alias(x: &Body) { of(x).is::<fleetline_gateway::http::Body>() }
 fn BytesLeft_alias(x: &BytesLeft) { of(x).is::<fleetline_gateway::http::BytesLeft>() }
 fn Chained_alias(x: &Chained) { of(x).is::<fleetline_gateway::http::Chained>() }
+fn ConsumerGroupsApi_alias(x: &ConsumerGroupsApi) { of(x).is::<fleetline_gateway::http::ConsumerGroupsApi>() }
+fn constants__12() { use fleetline_gateway::http as m; constants!(m; DOCUMENTS: &[DocumentKind]) }
 fn HttpContext_alias(x: &HttpContext) { of(x).is::<fleetline_gateway::http::HttpContext>() }
 fn HttpLimits_alias(x: &HttpLimits) { of(x).is::<fleetline_gateway::http::HttpLimits>() }
 fn HubFileApi_alias(x: &HubFileApi) { of(x).is::<fleetline_gateway::http::HubFileApi>() }
@@ -212,6 +234,7 @@ fn ObjectFront_alias(x: &ObjectFront) { of(x).is::<fleetline_gateway::http::Obje
 fn ObjectLimits_alias(x: &ObjectLimits) { of(x).is::<fleetline_gateway::http::ObjectLimits>() }
 fn PeerInfo_alias(x: &PeerInfo) { of(x).is::<fleetline_gateway::http::PeerInfo>() }
 fn StreamsApi_alias(x: &StreamsApi) { of(x).is::<fleetline_gateway::http::StreamsApi>() }
+fn UploadService_alias(x: &UploadService) { of(x).is::<fleetline_gateway::http::UploadService>() }
 fn WebSocketHandler_alias(x: &WebSocketHandler) { of(x).is::<fleetline_gateway::http::WebSocketHandler>() }
 fn WebSocketStream_alias(x: &WebSocketStream) { of(x).is::<fleetline_gateway::http::WebSocketStream>() }
 fn call_routes() -> Vec<&'static access_route_Route> { fleetline_gateway::http::routes() }
@@ -239,20 +262,19 @@ fn call_leading(a: &Request, b: u32) -> Option<PartitionId> { fleetline_gateway:
 const _: () = { use fleetline_gateway::limits::{LimitError, QuicLimits}; };
 fn LimitError_alias(x: &LimitError) { of(x).is::<fleetline_gateway::limits::LimitError>() }
 fn QuicLimits_alias(x: &QuicLimits) { of(x).is::<fleetline_gateway::limits::QuicLimits>() }
-const _: () = { use fleetline_gateway::listen::{ConnectionLimits, HANDSHAKES_MAX, HTTP_PLAIN, Listening, Places, Stream, Tls, WaitForRsa, accept, accept_in, accept_quic, accept_quic_in, accept_until, accept_with_rsa, bind, keep_from_clients, peer_info}; };
+const _: () = { use fleetline_gateway::listen::{ConnectionLimits, HANDSHAKES_MAX, HTTP_PLAIN, Listening, Places, Stream, Tls, WaitForRsa, accept, accept_in, accept_movable_quic, accept_quic, accept_quic_in, accept_until, accept_with_rsa, bind, keep_from_clients, peer_info}; };
 fn ConnectionLimits_traits(x: ConnectionLimits) -> impl Debug + Send + Sync + Unpin { x }
 fn ConnectionLimits_new(a: usize, b: usize, c: Networks) -> Arc<ConnectionLimits> { ConnectionLimits::new(a, b, c) }
-fn constants__12() { use fleetline_gateway::listen as m; constants!(m; HANDSHAKES_MAX: usize, HTTP_PLAIN: &str) }
+fn constants__13() { use fleetline_gateway::listen as m; constants!(m; HANDSHAKES_MAX: usize, HTTP_PLAIN: &str) }
 fn Listening_literal(x: Listening) { Listening { ..x }; }
 fn Listening_traits(x: Listening) -> impl Clone + Send + Sync + Unpin { x }
 fn Listening_fields(x: &Listening) { fields!(x; handshakes_max: usize, hub: Arc<dyn DeviceHub>, name: &'static str, tls: Option<Arc<ServerConfig>>) }
 fn ConnectionLimits_alias(x: &ConnectionLimits) { of(x).is::<fleetline_gateway::listen::Places>() }
-fn Stream_dyn(x: &dyn Stream) {}
-fn Stream_traits<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(x: T) -> impl Stream { x }
 fn Tls_alias(x: &Tls) { of(x).is::<Box<TlsStream<TcpStream>>>() }
 fn WaitForRsa_alias(x: &WaitForRsa) { of(x).is::<Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>() }
 async fn call_accept<P, T, PF, TF>(a: Listening, b: TcpListener, c: P, d: T) where P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static, T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static, PF: Future<Output = ()> + Send + 'static, TF: Future<Output = ()> + Send + 'static { fleetline_gateway::listen::accept::<P, T, PF, TF>(a, b, c, d).await }
 async fn call_accept_in<P, T, PF, TF>(a: Arc<ConnectionLimits>, b: Listening, c: TcpListener, d: impl Future<Output = ()> + Send, e: P, f: T) -> JoinSet<()> where P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static, T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static, PF: Future<Output = ()> + Send + 'static, TF: Future<Output = ()> + Send + 'static { fleetline_gateway::listen::accept_in::<P, T, PF, TF>(a, b, c, d, e, f).await }
+async fn call_accept_movable_quic<T, TF>(a: Arc<ConnectionLimits>, b: Arc<dyn DeviceHub>, c: Endpoint, d: T) where T: Fn(Join<RecvStream, SendStream>, PeerInfo, MoveRule) -> TF + Clone + Send + 'static, TF: Future<Output = ()> + Send + 'static { fleetline_gateway::listen::accept_movable_quic::<T, TF>(a, b, c, d).await }
 async fn call_accept_quic<T, TF>(a: Arc<dyn DeviceHub>, b: Endpoint, c: T) where T: Fn(Join<RecvStream, SendStream>, PeerInfo) -> TF + Clone + Send + 'static, TF: Future<Output = ()> + Send + 'static { fleetline_gateway::listen::accept_quic::<T, TF>(a, b, c).await }
 async fn call_accept_quic_in<T, TF>(a: Arc<ConnectionLimits>, b: Arc<dyn DeviceHub>, c: Endpoint, d: T) where T: Fn(Join<RecvStream, SendStream>, PeerInfo) -> TF + Clone + Send + 'static, TF: Future<Output = ()> + Send + 'static { fleetline_gateway::listen::accept_quic_in::<T, TF>(a, b, c, d).await }
 async fn call_accept_until<P, T, PF, TF>(a: Listening, b: TcpListener, c: impl Future<Output = ()> + Send, d: P, e: T) -> JoinSet<()> where P: Fn(TcpStream, PeerInfo) -> PF + Clone + Send + 'static, T: Fn(Tls, PeerInfo) -> TF + Clone + Send + 'static, PF: Future<Output = ()> + Send + 'static, TF: Future<Output = ()> + Send + 'static { fleetline_gateway::listen::accept_until::<P, T, PF, TF>(a, b, c, d, e).await }
@@ -260,11 +282,12 @@ async fn call_accept_with_rsa<P, T, PF, TF>(a: Arc<ConnectionLimits>, b: Option<
 fn call_bind(a: SocketAddr) -> std_io_Result<TcpListener> { fleetline_gateway::listen::bind(a) }
 fn call_keep_from_clients(a: u64) { fleetline_gateway::listen::keep_from_clients(a) }
 fn call_peer_info(a: &Arc<dyn DeviceHub>, b: SocketAddr, c: Option<&[CertificateDer<'_>]>) -> PeerInfo { fleetline_gateway::listen::peer_info(a, b, c) }
-const _: () = { use fleetline_gateway::mqtt::{MqttContext, MqttLimits, serve, serve_tls}; };
+const _: () = { use fleetline_gateway::mqtt::{MqttContext, MqttLimits, serve, serve_movable, serve_tls}; };
 fn MqttContext_alias(x: &MqttContext) { of(x).is::<fleetline_gateway::mqtt::MqttContext>() }
 fn MqttLimits_alias(x: &MqttLimits) { of(x).is::<fleetline_gateway::mqtt::MqttLimits>() }
-fn call_serve__2<IO>(a: Arc<MqttContext>, b: IO, c: PeerInfo) -> impl Future<Output = ()> + Send + 'static where IO: AsyncRead + AsyncWrite + Unpin + Send + 'static { fleetline_gateway::mqtt::serve::<IO>(a, b, c) }
-fn call_serve_tls<IO>(a: Arc<MqttContext>, b: IO, c: PeerInfo) -> impl Future<Output = ()> + Send + 'static where IO: AsyncRead + AsyncWrite + Unpin + Send + 'static { fleetline_gateway::mqtt::serve_tls::<IO>(a, b, c) }
+fn call_serve__2<IO: Stream>(a: Arc<MqttContext>, b: IO, c: PeerInfo) -> impl Future<Output = ()> + Send + 'static { fleetline_gateway::mqtt::serve::<IO>(a, b, c) }
+fn call_serve_movable<IO: Stream>(a: Arc<MqttContext>, b: IO, c: PeerInfo, d: MoveRule) -> impl Future<Output = ()> + Send + 'static { fleetline_gateway::mqtt::serve_movable::<IO>(a, b, c, d) }
+fn call_serve_tls<IO: Stream>(a: Arc<MqttContext>, b: IO, c: PeerInfo) -> impl Future<Output = ()> + Send + 'static { fleetline_gateway::mqtt::serve_tls::<IO>(a, b, c) }
 fn OpsOptions_literal(x: OpsOptions) { OpsOptions { ..x }; }
 const _: () = { use fleetline_gateway::ops::{OpsOptions, OpsServer, Ready, RenderMetrics, Status}; };
 fn OpsOptions_traits(x: OpsOptions) -> impl Clone + Send + Sync + Unpin { x }
@@ -273,6 +296,7 @@ fn OpsServer_traits(x: OpsServer) -> impl Send + Sync + Unpin { x }
 fn OpsServer_local_addr(a: &OpsServer) -> SocketAddr { OpsServer::local_addr(a) }
 async fn OpsServer_shutdown(a: OpsServer, b: Duration) { OpsServer::shutdown(a, b).await }
 async fn OpsServer_start(a: OpsOptions) -> std_io_Result<OpsServer> { OpsServer::start(a).await }
+async fn OpsServer_start_behind(a: Networks, b: OpsOptions) -> std_io_Result<OpsServer> { OpsServer::start_behind(a, b).await }
 fn Ready_alias(x: &Ready) { of(x).is::<Arc<dyn Fn() -> Result<(), String> + Send + Sync>>() }
 fn RenderMetrics_alias(x: &RenderMetrics) { of(x).is::<Arc<dyn Fn() -> String + Send + Sync>>() }
 fn Status_alias(x: &Status) { of(x).is::<Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Value> + Send>> + Send + Sync>>() }
@@ -305,10 +329,3 @@ fn call_is_chained(a: &HubSettings, b: &ShownCertificate, c: u64) -> bool { flee
 fn call_server_config(a: &str, b: &str, c: &[&[u8]]) -> Result<Arc<ServerConfig>, TlsError> { fleetline_gateway::tls::server_config(a, b, c) }
 fn call_shown(a: Option<&[CertificateDer<'_>]>) -> Option<Arc<ShownCertificate>> { fleetline_gateway::tls::shown(a) }
 fn call_validate_chain(a: &TrustedCa, b: &ShownCertificate, c: u64) -> ChainVerdict { fleetline_gateway::tls::validate_chain(a, b, c) }
-
-// Release 0.2.0
-fn call_device_login__2(a: &HubSettings, b: u64, c: &DeviceKey, d: Option<&str>, e: Option<&ShownCertificate>, f: impl Fn(&ShownCertificate) -> bool) -> Result<Presented, LoginError> { fleetline_gateway::devices::login::device_login(a, b, c, d, e, f) }
-fn call_service_login__2<'a>(a: &'a HubSettings, b: u64, c: Option<&str>, d: &[Right], e: &str, f: Option<&str>) -> Result<&'a Policy, LoginError> { fleetline_gateway::devices::login::service_login(a, b, c, d, e, f) }
-
-// Release 0.1.0
-async fn call_serve__3<IO>(a: Arc<MqttContext>, b: IO, c: PeerInfo) where IO: AsyncRead + AsyncWrite + Unpin + Send + 'static { fleetline_gateway::mqtt::serve::<IO>(a, b, c).await }

@@ -10,11 +10,11 @@ use serde::{Serialize};
 use serde::de::{Deserialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug};
+use std::iter::{IntoIterator};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn Bound_literal(x: Bound) { Bound { ..x }; }
-const _: () = { use fleetline_health::{Bound, Certificate, Cluster, Finding, Node, State, Watch, backup, cluster, leader_without_majority, memory_pressure, memory_tight, no_changes, node, outbound_paused, retained_limit, too_few_replicas}; };
+const _: () = { use fleetline_health::{Bound, Certificate, Cluster, Finding, Node, State, Watch, backup, blame_cut_links, cluster, cut_link, device_authority, in_maintenance, is_caused_by_cut_link, leader_without_majority, memory_pressure, memory_tight, no_changes, node, outbound_paused, retained_limit, too_few_replicas, waiting_for_seeds, zone_majority}; };
 fn Bound_traits(x: Bound) -> impl Clone + Debug + PartialEq + Send + Sync + Unpin { x }
 fn Bound_fields(x: &Bound) { fields!(x; max: f64, meaning: String, name: String, then: String, value: f64) }
 fn Certificate_variants(x: &mut Certificate) { variants!(x, Certificate; Administrator, Authority, Front, Node) }
@@ -27,6 +27,7 @@ fn Cluster_fields<'a>(x: &Cluster<'a>) { fields!(x; is_whole: bool, metadata: &'
 fn Finding_literal(x: Finding) { Finding { ..x }; }
 fn Finding_traits(x: Finding) -> impl Clone + Debug + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Finding_fields(x: &Finding) { fields!(x; id: String, lasts_s: u64, node: Option<u64>, state: State, subject: String, todo: String, what: String) }
+fn Finding_new(a: &str, b: State, c: impl Into<String>, d: impl Into<String>) -> Finding { Finding::new(a, b, c, d) }
 fn Node_literal(x: Node) { Node { ..x }; }
 fn Node_traits(x: Node) -> impl Clone + Debug + Default + PartialEq + Send + Sync + Unpin { x }
 fn Node_fields(x: &Node) { fields!(x; authority_until_s: Option<i64>, bounds: Vec<Bound>, bytes_a_day: u64, certificate_until_s: Option<i64>, clock_ahead_s: f64, differing: BTreeSet<u32>, free_bytes: u64, leaders: BTreeMap<u32, u64>, levels: BTreeMap<NodeId, u32>, log_stopped: bool, node: NodeId, now_s: i64, reserve_bytes: u64) }
@@ -37,7 +38,13 @@ fn Watch_traits(x: Watch) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn Watch_look(a: &mut Watch, b: Vec<Finding>, c: Duration) -> Vec<Finding> { Watch::look(a, b, c) }
 fn Watch_worst(a: &[Finding]) -> Option<State> { Watch::worst(a) }
 fn call_backup(a: Duration, b: Duration) -> Option<Finding> { fleetline_health::backup(a, b) }
+fn call_blame_cut_links(a: &mut Vec<Finding>) { fleetline_health::blame_cut_links(a) }
 fn call_cluster(a: &Cluster<'_>) -> Vec<Finding> { fleetline_health::cluster(a) }
+fn call_cut_link(a: NodeId, b: NodeId) -> Finding { fleetline_health::cut_link(a, b) }
+fn call_device_authority(a: &str, b: &str, c: i64, d: i64) -> Option<Finding> { fleetline_health::device_authority(a, b, c, d) }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum Certificate> + for<'_derivative_strum> From<&'_derivative_strum State> + From<Certificate> + From<State> { x }
+fn call_in_maintenance(a: NodeId) -> Finding { fleetline_health::in_maintenance(a) }
+fn call_is_caused_by_cut_link<'a>(a: &Finding, b: impl IntoIterator<Item = &'a Finding>) -> bool { fleetline_health::is_caused_by_cut_link(a, b) }
 fn call_leader_without_majority(a: NodeId, b: &[GroupId]) -> Option<Finding> { fleetline_health::leader_without_majority(a, b) }
 fn call_memory_pressure(a: NodeId) -> Finding { fleetline_health::memory_pressure(a) }
 fn call_memory_tight(a: NodeId, b: u64, c: u64) -> Option<Finding> { fleetline_health::memory_tight(a, b, c) }
@@ -46,3 +53,5 @@ fn call_node(a: &Node) -> Vec<Finding> { fleetline_health::node(a) }
 fn call_outbound_paused(a: &str) -> Finding { fleetline_health::outbound_paused(a) }
 fn call_retained_limit(a: NodeId, b: PartitionId, c: (u64, u64), d: (u64, u64)) -> Option<Finding> { fleetline_health::retained_limit(a, b, c, d) }
 fn call_too_few_replicas(a: &Metadata, b: usize) -> Option<Finding> { fleetline_health::too_few_replicas(a, b) }
+fn call_waiting_for_seeds(a: usize) -> Finding { fleetline_health::waiting_for_seeds(a) }
+fn call_zone_majority(a: &str, b: &[u32]) -> Finding { fleetline_health::zone_majority(a, b) }

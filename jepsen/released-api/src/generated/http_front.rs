@@ -6,7 +6,8 @@ use crate::support::*;
 use fleetline_access::networks::{Networks};
 use fleetline_access::peer::{Chained, PeerInfo};
 use fleetline_access::route::{Route};
-use fleetline_http_front::{BytesLeft, HttpContext, HttpLimits, HubFileApi, HubFileOptions, NodeQueries, ObjectFront, ObjectLimits, StreamsApi, WebSocketHandler, WebSocketStream};
+use fleetline_devices::after_restore::documents::{DocumentKind};
+use fleetline_http_front::{BytesLeft, ConsumerGroupsApi, HttpContext, HttpLimits, HubFileApi, HubFileOptions, NodeQueries, ObjectFront, ObjectLimits, StreamsApi, UploadService, WebSocketHandler, WebSocketStream};
 use fleetline_hub::cluster::{Cluster};
 use fleetline_hub::devices::{DeviceGateway};
 use fleetline_hub::http::rest::{RestApi};
@@ -21,11 +22,13 @@ use std::sync::{Arc};
 use std::time::{Duration};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-// Release 0.3.0
-const _: () = { use fleetline_http_front::{Body, BytesLeft, Chained, HttpContext, HttpLimits, HttpMount, HubFileApi, HubFileOptions, NodeQueries, ObjectFront, ObjectLimits, PeerInfo, StreamsApi, WebSocketHandler, WebSocketStream, routes, serve, serve_unencrypted}; };
+const _: () = { use fleetline_http_front::{Body, BytesLeft, Chained, ConsumerGroupsApi, DOCUMENTS, HttpContext, HttpLimits, HttpMount, HubFileApi, HubFileOptions, NodeQueries, ObjectFront, ObjectLimits, PeerInfo, StreamsApi, UploadService, WebSocketHandler, WebSocketStream, routes, serve, serve_unencrypted}; };
 fn Body_alias(x: &Body) { of(x).is::<fleetline_http_front::Body>() }
 fn BytesLeft_alias(x: &BytesLeft) { of(x).is::<Arc<dyn Fn() -> std_io_Result<u64> + Send + Sync>>() }
 fn Chained_alias(x: &Chained) { of(x).is::<fleetline_http_front::Chained>() }
+fn ConsumerGroupsApi_traits(x: ConsumerGroupsApi) -> impl RestApi + Send + Service + Sync + Unpin { x }
+fn ConsumerGroupsApi_new(a: Arc<dyn Cluster>) -> Arc<ConsumerGroupsApi> { ConsumerGroupsApi::new(a) }
+fn constants() { use fleetline_http_front as m; constants!(m; DOCUMENTS: &[DocumentKind]) }
 fn HttpContext_literal(x: HttpContext) { HttpContext { ..x }; }
 fn HttpContext_traits(x: HttpContext) -> impl Send + Sync + Unpin { x }
 fn HttpContext_fields(x: &HttpContext) { fields!(x; amqp_websocket: Option<WebSocketHandler>, gateway: Arc<DeviceGateway>, limits: HttpLimits, mounts: Vec<Arc<dyn HttpMount>>, objects: Option<Arc<ObjectFront>>, websocket: WebSocketHandler) }
@@ -49,6 +52,8 @@ fn ObjectLimits_fields(x: &ObjectLimits) { fields!(x; blob_bytes_max: u64, block
 fn PeerInfo_alias(x: &PeerInfo) { of(x).is::<fleetline_http_front::PeerInfo>() }
 fn StreamsApi_traits(x: StreamsApi) -> impl RestApi + Send + Service + Sync + Unpin { x }
 fn StreamsApi_new(a: Arc<dyn Cluster>) -> Arc<StreamsApi> { StreamsApi::new(a) }
+fn UploadService_traits(x: UploadService) -> impl Send + Service + Sync + Unpin { x }
+fn UploadService_new(a: Arc<dyn Cluster>, b: &Arc<ObjectFront>, c: bool) -> Arc<UploadService> { UploadService::new(a, b, c) }
 fn WebSocketHandler_alias(x: &WebSocketHandler) { of(x).is::<Arc<dyn Fn(WebSocketStream) -> BoxFuture<'static, ()> + Send + Sync>>() }
 fn WebSocketStream_traits(x: WebSocketStream) -> impl AsyncRead + AsyncWrite + Send + Unpin { x }
 fn WebSocketStream_peer<'ret>(a: &'ret WebSocketStream) -> &'ret PeerInfo { WebSocketStream::peer(a) }

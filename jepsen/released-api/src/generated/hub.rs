@@ -5,37 +5,34 @@
 use crate::support::*;
 use bytes::{Bytes};
 use fleetline_access::{Action, LoginError, Principal, Resource};
-use fleetline_access::audit::{Audit, AuditEvent, CallerName, Kind, Outcome};
+use fleetline_access::audit::{Audit, AuditEvent, CallerName, Chunk, Feed, Kind, Outcome};
+use fleetline_access::decision::{AuditTrail, Denied};
 use fleetline_access::device_ca::{DeviceAuthority};
 use fleetline_access::ip_filter::{Access, IpRule};
 use fleetline_access::login::{Presented, ShownCertificate};
-use fleetline_access::networks::{Networks};
-use fleetline_access::oidc::{Claims, ClientIdentity, Clients, Identity, Issuer, People, Role, Services, SignIn};
-use fleetline_access::oidc::flow::{Attempt, FlowError, Session};
-use fleetline_access::oidc::session::{Person};
-use fleetline_access::oidc::testkit::{TestIssuer};
 use fleetline_access::peer::{Chained, PeerInfo};
 use fleetline_access::policy::{Policy, Right};
 use fleetline_access::revocation::{Credential, Grant};
-use fleetline_access::route::{NoRoute, Params, Query, Route as access_route_Route};
+use fleetline_access::route::{Found, InvalidParameter, NoRoute, Params, Query, Route as access_route_Route};
 use fleetline_access::settings::{AccessSettings};
+use fleetline_amqp::{Writer};
+use fleetline_amqp::value::{Map, Value as amqp_value_Value};
 use fleetline_batch::{BatchBuilder, PushError, RecordRef, RecordView};
-use fleetline_devices::{AuthRow, CommandRow, Commit, ConnectionPlace, DesiredChange, DeviceAnswer, DeviceKey, DeviceQuery, DeviceReply, DeviceView, ErrorReply, EventRow, FeedbackRow, FenceRow, Op, OpenSession, Proof, Request as devices_Request, SessionOpened, SessionRow, Settle, SubscriptionRow, Wake};
+use fleetline_devices::{AuthRow, CommandRow, Commit, ConnectionPlace, DesiredChange, DeviceAnswer, DeviceKey, DeviceQuery, DeviceReply, DeviceView, DisconnectReason, Emit, ErrorReply, EventRow, FeedbackRow, FenceRow, Op, OpenSession, Proof, Request as devices_Request, SessionOpened, SessionRow, Settle, SubscriptionRow, Verify, Wake};
 use fleetline_devices::after_restore::documents::{DocumentKind};
-use fleetline_dps::{DpsError};
-use fleetline_dps::enrollment::{TpmAttestation};
-use fleetline_dps::names::{Address};
-use fleetline_dps::registration::{Operation, RegistrationRequest};
 use fleetline_functions::{FunctionsError};
+use fleetline_hub::alarm_events::{AlarmChange, AlarmEvent};
+use fleetline_hub::amqp_event::{Metric, Original, Stored};
 use fleetline_hub::budgets::{Budget};
-use fleetline_hub::budgets::input::{InputShare, Reservation};
+use fleetline_hub::budgets::input::{InputShare};
 use fleetline_hub::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
 use fleetline_hub::conversation::{CommandCursor, DesiredCursor, DeviceSession, Done, End, Ending, OpenError, TwinAnswer, Work};
 use fleetline_hub::devices::{DeviceGateway};
+use fleetline_hub::devices::activity::{Activity};
 use fleetline_hub::devices::connections::{Connections, Link, MethodJob, Registered};
 use fleetline_hub::devices::drain::{Drain};
-use fleetline_hub::devices::hub::{AskError, DeviceHub, GatewayAnswer, GatewayCall, Leaders, MethodAnswer, MethodCall, TopSender, WakeCall};
-use fleetline_hub::devices::identities::{InvalidField};
+use fleetline_hub::devices::hub::{AskError, DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer, MethodCall, TopSender, WakeCall};
+use fleetline_hub::devices::identities::{InvalidField, Mentions};
 use fleetline_hub::devices::ingest::{Ingest, IngestOptions, Pushed};
 use fleetline_hub::devices::limits::{Limiter};
 use fleetline_hub::devices::methods::{Invocation, MethodError};
@@ -44,50 +41,57 @@ use fleetline_hub::devices::record::{Stamps};
 use fleetline_hub::devices::refusals::{DeviceRefusal, Refusals};
 use fleetline_hub::devices::revocation::{Reviews};
 use fleetline_hub::devices::runs::{Runs};
+use fleetline_hub::devices::trouble::{Disconnects, Trouble, TroubleQuery};
 use fleetline_hub::grid::{GridSource};
+use fleetline_hub::http::body::{BodyError};
+use fleetline_hub::http::dispatch::{HasStatus, Protocol};
 use fleetline_hub::http::range::{ByteRange};
 use fleetline_hub::http::rest::{Endpoint, Handler, RestApi, RestError, RestRequest, RestResult};
 use fleetline_hub::log_limit::{LogLimit};
 use fleetline_hub::manual::{Row};
 use fleetline_hub::memory::{Counts, Fate, Faults, MemoryHub, MemoryNode, MemoryOptions, PartitionBackup};
-use fleetline_hub::mount::{Body, HttpMount, Unencrypted};
-use fleetline_hub::named_streams::{ChangeError, Source};
-use fleetline_hub::provisioning::{ChainVerdict, Registrant, Registrar, ValidateChain};
-use fleetline_hub::search::{PageOptions, Position, QueryPage, Selected};
+use fleetline_hub::memory_pool::{MemoryPool};
+use fleetline_hub::memory_pool::input::{RequestMemory};
+use fleetline_hub::mount::{Body, Unencrypted};
 use fleetline_hub::settings::{HubSettings, MqttGroup, SettingsCache};
 use fleetline_hub::stream::{Hub};
+use fleetline_hub::visible::{Last};
 use fleetline_iothub::errors::{ErrorCode};
 use fleetline_iothub::model::{Authentication, CloudToDeviceMethod, CloudToDeviceMethodResult, ExportImportDevice};
 use fleetline_iothub::sas::{SasToken};
 use fleetline_native::{HubError};
 use fleetline_native::model::{Appended, ClusterChange, Release};
 use fleetline_outbound::{AddressRule};
-use fleetline_query::{Filter, Statement, Table};
+use fleetline_realtime::{GroupError, PublishError};
 use fleetline_runs::{AskDue, AskEnded, Committed, Due, EngineRow, RunAnswer, RunCommit, RunFilter, RunHead, RunId, RunRequest, TurnRow, WorkflowRow};
+use fleetline_runtime::consumer_groups::{ChangeError};
 use fleetline_runtime::resources::{ResourceError};
 use fleetline_runtime::retry::{ClusterError};
 use fleetline_settings::definitions::limits::{Limits, Rates};
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route as settings_definitions_mqtt_bridges_Route};
-use fleetline_settings::trusted_ca::{TrustedCa};
 use fleetline_streams::{StreamQuery};
 use fleetline_types::{MemberId, NodeId, Offset, PartitionId, Term};
-use fleetline_types::streams::{NamedStream, StreamCatalog, StreamError, StreamRetention};
+use fleetline_types::streams::{NamedStream};
 use futures::future::{BoxFuture};
 use futures::stream::{Stream};
-use http::{HeaderMap, HeaderValue, Method, Request as http_Request, Response, StatusCode, Uri};
-use http_body_util::combinators::{UnsyncBoxBody};
+use http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use http::request::{Request as http_request_Request};
+use http::response::{Response};
+use hyper::{Error as hyper_Error};
 use hyper::body::{Incoming};
+use hyper::upgrade::{OnUpgrade};
 use parking_lot::{Mutex};
 use prost::{Message};
-use serde_json::{Value};
+use serde::de::{Deserialize};
+use serde_json::{Value as serde_json_Value};
 use std::borrow::{Cow};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::{Error as std_error_Error};
 use std::fmt::{Debug, Display};
 use std::hash::{Hash};
-use std::io::{Error as std_io_Error, Result as std_io_Result};
+use std::io::{Result as std_io_Result};
 use std::iter::{IntoIterator};
-use std::net::{IpAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::{Range};
 use std::pin::{Pin};
 use std::string::{ToString};
@@ -99,17 +103,48 @@ use tokio::sync::oneshot::{Sender as tokio_sync_oneshot_Sender};
 use tokio::sync::watch::{Receiver, Sender as tokio_sync_watch_Sender};
 use tokio::task::{JoinSet};
 
-// Release 0.3.0
-const _: () = { use fleetline_hub::{audit, budgets, cluster, conversation, devices, feedback, grid, http, log_limit, manual, memory, mount, named_streams, networks, outbound, paths, people, provisioning, reply, search, session, settings, socket_io, stream, tiers, traces, visible, wire}; };
-const _: () = { use fleetline_hub::audit::{Audit, AuditEvent, Caller, CallerName, Deed, Kind, Outcome}; };
+const _: () = { use fleetline_hub::{alarm_events, amqp_event, audit, budgets, cluster, conversation, devices, edge_gateways, feedback, grid, http, log_limit, manual, memory, memory_pool, mount, named_streams, networks, outbound, paths, people, periodic, provisioning, reply, search, session, settings, socket_io, stream, tiers, traces, twin_secrets, visible, wire}; };
+fn constants() { use fleetline_hub::alarm_events as m; constants!(m; ALARM_SOURCE: &str, ID_PROPERTY: &str, RULE_PROPERTY: &str, SEVERITY_PROPERTY: &str) }
+const _: () = { use fleetline_hub::alarm_events::{ALARM_SOURCE, AlarmChange, AlarmEvent, ID_PROPERTY, RULE_PROPERTY, SEVERITY_PROPERTY, sample, sample_record}; };
+fn AlarmChange_constants() { constants!(<AlarmChange>; ALL: [AlarmChange; _]) }
+fn AlarmChange_variants(x: &mut AlarmChange) { variants!(x, AlarmChange; Acknowledged, Cleared, Raised) }
+fn AlarmChange_traits(x: AlarmChange) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+const fn AlarmChange_event_type(a: AlarmChange) -> &'static str { AlarmChange::event_type(a) }
+const fn AlarmChange_name(a: AlarmChange) -> &'static str { AlarmChange::name(a) }
+fn AlarmChange_of(a: &RecordView) -> Option<AlarmChange> { AlarmChange::of(a) }
+fn AlarmEvent_literal<'a>(x: AlarmEvent<'a>) { AlarmEvent { ..x }; }
+fn AlarmEvent_traits<'a>(x: AlarmEvent<'a>) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn AlarmEvent_fields<'a>(x: &AlarmEvent<'a>) { fields!(x; body: Bytes, change: AlarmChange, device: &'a str, id: &'a str, rule: &'a str, severity: &'a str, time_ms: u64) }
+fn AlarmEvent_into_emit<'imp>(a: AlarmEvent<'imp>) -> Emit { <AlarmEvent<'imp>>::into_emit(a) }
+fn call_sample<'ret>(a: AlarmChange, b: &'ret str) -> AlarmEvent<'ret> { fleetline_hub::alarm_events::sample(a, b) }
+fn call_sample_record(a: AlarmChange, b: &str) -> Option<RecordView> { fleetline_hub::alarm_events::sample_record(a, b) }
+fn Metric_literal(x: Metric) { Metric { ..x }; }
+const _: () = { use fleetline_hub::amqp_event::{Metric, ORIGINAL_VERSION, Original, Stored, encode_event, event_head, write_pairs}; };
+fn Metric_traits(x: Metric) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Metric_at_least(a: Metric, b: Last) -> Metric { Metric::at_least(a, b) }
+fn Metric_fields(x: &Metric) { fields!(x; last: Last, read_ms: u64) }
+fn constants__2() { use fleetline_hub::amqp_event as m; constants!(m; ORIGINAL_VERSION: u8) }
+fn Original_traits(x: Original) -> impl Debug + Send + Sync + Unpin { x }
+fn Original_of(a: Vec<u8>) -> Option<Original> { Original::of(a) }
+fn Original_parts<'a>(a: &'a Original, b: &'a [u8], c: &'a [u8]) -> Vec<&'a [u8]> { Original::parts(a, b, c) }
+fn Stored_literal<'a>(x: Stored<'a>) { Stored { ..x }; }
+fn Stored_traits<'a>(x: Stored<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
+fn Stored_fields<'a>(x: &Stored<'a>) { fields!(x; enqueued_ms: u64, offset: u64, record: &'a RecordView) }
+fn call_encode_event(a: &RecordView, b: u64, c: u64) -> Vec<u8> { fleetline_hub::amqp_event::encode_event(a, b, c) }
+fn call_event_head(a: &mut Vec<u8>, b: Stored<'_>, c: Option<Metric>) -> Option<Original> { fleetline_hub::amqp_event::event_head(a, b, c) }
+fn call_write_pairs(a: &mut Writer<'_>, b: Map<'_>, c: impl Fn(&amqp_value_Value<'_>) -> bool) { fleetline_hub::amqp_event::write_pairs(a, b, c) }
+const _: () = { use fleetline_hub::audit::{Audit, AuditEvent, Caller, CallerName, Chunk, Deed, Feed, Kind, Outcome, time_of}; };
 fn Audit_alias(x: &Audit) { of(x).is::<fleetline_hub::audit::Audit>() }
 fn AuditEvent_alias(x: &AuditEvent) { of(x).is::<fleetline_hub::audit::AuditEvent>() }
 fn CallerName_alias(x: &CallerName) { of(x).is::<fleetline_hub::audit::Caller>() }
 fn CallerName_alias__2(x: &CallerName) { of(x).is::<fleetline_hub::audit::CallerName>() }
+fn Chunk_alias(x: &Chunk) { of(x).is::<fleetline_hub::audit::Chunk>() }
 fn AuditEvent_alias__2(x: &AuditEvent) { of(x).is::<fleetline_hub::audit::Deed>() }
+fn Feed_alias(x: &Feed) { of(x).is::<fleetline_hub::audit::Feed>() }
 fn Kind_alias(x: &Kind) { of(x).is::<fleetline_hub::audit::Kind>() }
 fn Outcome_alias(x: &Outcome) { of(x).is::<fleetline_hub::audit::Outcome>() }
-fn constants() { use fleetline_hub::budgets as m; constants!(m; APPENDS: Budget, INGEST: Budget, INPUT: Budget, KAFKA: Budget, OUTPUT: Budget, PARTITION_CACHE: Budget, SERVICE: Budget) }
+fn call_time_of<'ret>(a: &'ret str) -> Option<&'ret str> { fleetline_hub::audit::time_of(a) }
+fn constants__3() { use fleetline_hub::budgets as m; constants!(m; APPENDS: Budget, INGEST: Budget, INPUT: Budget, KAFKA: Budget, OUTPUT: Budget, PARTITION_CACHE: Budget, SERVICE: Budget) }
 const _: () = { use fleetline_hub::budgets::{APPENDS, Budget, INGEST, INPUT, KAFKA, OUTPUT, PARTITION_CACHE, SERVICE, input, is_under_pressure, output, report_shed, set_pressure}; };
 fn Budget_traits(x: Budget) -> impl Debug + Send + Sync + Unpin { x }
 fn Budget_cap(a: &Budget, b: usize) -> usize { Budget::cap(a, b) }
@@ -118,14 +153,15 @@ fn Budget_used(a: &Budget) -> usize { Budget::used(a) }
 const _: () = { use fleetline_hub::budgets::input::{InputShare, PAUSED_TURN, Reservation, TURN_TIMEOUT, reserve}; };
 fn InputShare_traits(x: InputShare) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn InputShare_hold(a: &mut InputShare, b: usize) { InputShare::hold(a, b) }
+fn InputShare_new(a: MemoryPool) -> InputShare { InputShare::new(a) }
 fn InputShare_pause(a: &mut InputShare, b: &mut Context<'_>) -> std_io_Result<()> { InputShare::pause(a, b) }
 fn InputShare_pause_during<F: Future + Unpin>(a: &mut InputShare, b: F) -> impl Future<Output = F::Output> { InputShare::pause_during::<F>(a, b) }
-fn constants__2() { use fleetline_hub::budgets::input as m; constants!(m; PAUSED_TURN: Duration, TURN_TIMEOUT: Duration) }
-fn Reservation_traits(x: Reservation) -> impl Debug + Default + Send + Sync + Unpin { x }
-async fn Reservation_run<F: Future>(a: Reservation, b: Pin<&mut F>) -> F::Output { Reservation::run::<F>(a, b).await }
-async fn call_reserve(a: usize) -> Option<Reservation> { fleetline_hub::budgets::input::reserve(a).await }
+fn InputShare_pool<'ret>(a: &'ret InputShare) -> &'ret MemoryPool { InputShare::pool(a) }
+fn constants__4() { use fleetline_hub::budgets::input as m; constants!(m; PAUSED_TURN: Duration, TURN_TIMEOUT: Duration) }
+fn RequestMemory_alias(x: &RequestMemory) { of(x).is::<fleetline_hub::budgets::input::Reservation>() }
+async fn call_reserve(a: usize) -> Option<RequestMemory> { fleetline_hub::budgets::input::reserve(a).await }
 fn call_is_under_pressure() -> bool { fleetline_hub::budgets::is_under_pressure() }
-fn constants__3() { use fleetline_hub::budgets::output as m; constants!(m; STALL_TIMEOUT: Duration) }
+fn constants__5() { use fleetline_hub::budgets::output as m; constants!(m; STALL_TIMEOUT: Duration) }
 const _: () = { use fleetline_hub::budgets::output::{STALL_TIMEOUT, unless_stalled}; };
 async fn call_unless_stalled<T>(a: usize, b: impl Future<Output = T>) -> Option<T> { fleetline_hub::budgets::output::unless_stalled::<T>(a, b).await }
 fn call_report_shed(a: &'static str) { fleetline_hub::budgets::report_shed(a) }
@@ -168,26 +204,30 @@ const _: () = { struct Probe<Any>(Any); impl<Any> ServiceCallHandler for Probe<A
 fn ServiceCallHandler_on_call<'life0, 'async_trait, Any: ServiceCallHandler>(a: &'life0 Any, b: NodeId, c: Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as ServiceCallHandler>::on_call(a, b, c) }
 fn ServiceId_literal(x: ServiceId) { ServiceId(x.0); }
 fn ServiceId_fields(x: &ServiceId) { fields!(x; 0: u32) }
-fn ServiceId_constants() { constants!(<ServiceId>; CONSOLE: ServiceId, DELIVERY: ServiceId, FLEET: ServiceId, FUNCTIONS: ServiceId, KAFKA: ServiceId, KAFKA_BROKERS: ServiceId, NODE_QUERIES: ServiceId, PROVISIONING: ServiceId, REALTIME: ServiceId, TOPICS: ServiceId, UPDATES: ServiceId, WORKFLOWS: ServiceId) }
+fn ServiceId_constants() { constants!(<ServiceId>; AUDIT: ServiceId, CONSOLE: ServiceId, DELIVERY: ServiceId, FLEET: ServiceId, FUNCTIONS: ServiceId, HISTORY: ServiceId, KAFKA: ServiceId, KAFKA_BROKERS: ServiceId, MONITOR: ServiceId, NODE_QUERIES: ServiceId, PROVISIONING: ServiceId, REALTIME: ServiceId, TOPICS: ServiceId, TROUBLE: ServiceId, UPDATES: ServiceId, UPLOADS: ServiceId, WORKFLOWS: ServiceId) }
 fn ServiceId_traits(x: ServiceId) -> impl Clone + Copy + Debug + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
 fn Tier_constants() { constants!(<Tier>; ALL: [Tier; _]) }
 fn Tier_variants(x: &mut Tier) { variants!(x, Tier; Amqp, Console, Functions, Realtime, Topics) }
 fn Tier_traits(x: Tier) -> impl Clone + Copy + Debug + Eq + Hash + PartialEq + Send + Sync + Unpin { x }
 fn Tier_from_number(a: u32) -> Option<Tier> { Tier::from_number(a) }
-const _: () = { use fleetline_hub::conversation::{CommandCursor, Conversation, DesiredCursor, DeviceSession, Done, End, Ending, OpenError, TwinAnswer, Work, close, close_keeping, open, perform, refusal, withdraw}; };
+const _: () = { use fleetline_hub::conversation::{CommandCursor, Conversation, DesiredCursor, DeviceSession, Done, End, Ending, OpenError, TwinAnswer, Work, check_login, close, close_keeping, open, perform, reauthenticate, refusal, withdraw}; };
 fn CommandCursor_traits(x: CommandCursor) -> impl Debug + Default + Send + Sync + Unpin { x }
+fn CommandCursor_constants() { constants!(<CommandCursor>; WINDOW: usize) }
 fn CommandCursor_held(a: &CommandCursor) -> usize { CommandCursor::held(a) }
 fn CommandCursor_is_expected(a: &CommandCursor) -> bool { CommandCursor::is_expected(a) }
 fn CommandCursor_restart(a: &mut CommandCursor, b: impl IntoIterator<Item = u64>) { CommandCursor::restart(a, b) }
 fn CommandCursor_settled(a: &mut CommandCursor, b: u64, c: bool) { CommandCursor::settled(a, b, c) }
+fn CommandCursor_take_ended(a: &mut CommandCursor, b: &[CommandRow]) -> Vec<u64> { CommandCursor::take_ended(a, b) }
 fn CommandCursor_take_new(a: &mut CommandCursor, b: Vec<CommandRow>, c: bool) -> Vec<CommandRow> { CommandCursor::take_new(a, b, c) }
 fn CommandCursor_want(a: &mut CommandCursor, b: bool) { CommandCursor::want(a, b) }
 fn DeviceSession_alias<T, S, C>(x: &DeviceSession<T, S, C>) { of(x).is::<fleetline_hub::conversation::Conversation<T, S, C>>() }
 fn DesiredCursor_traits(x: DesiredCursor) -> impl Debug + Default + Send + Sync + Unpin { x }
+fn DesiredCursor_answered(a: &mut DesiredCursor, b: &TwinAnswer, c: bool) { DesiredCursor::answered(a, b, c) }
 fn DesiredCursor_forgotten(a: &mut DesiredCursor, b: u64) -> bool { DesiredCursor::forgotten(a, b) }
 fn DesiredCursor_looked(a: &mut DesiredCursor) { DesiredCursor::looked(a) }
 fn DesiredCursor_opened(a: &mut DesiredCursor, b: u64, c: bool) { DesiredCursor::opened(a, b, c) }
 fn DesiredCursor_read(a: &mut DesiredCursor, b: u64, c: bool) { DesiredCursor::read(a, b, c) }
+fn DesiredCursor_start(a: &mut DesiredCursor, b: &SessionOpened, c: bool) { DesiredCursor::start(a, b, c) }
 fn DesiredCursor_text_of(a: &mut DesiredCursor, b: &DesiredChange) -> Option<String> { DesiredCursor::text_of(a, b) }
 fn DesiredCursor_want(a: &mut DesiredCursor) { DesiredCursor::want(a) }
 fn DeviceSession_traits<T: Debug, S: Debug, C: Debug>(x: DeviceSession<T, S, C>) -> impl Debug { x }
@@ -228,17 +268,25 @@ fn Work_traits__4<T, S, C>(x: Work<T, S, C>) -> impl Send where T: Send, S: Send
 fn Work_traits__5<T, S, C>(x: Work<T, S, C>) -> impl Sync where T: Sync, S: Sync, C: Sync { x }
 fn Work_traits__6<T, S, C>(x: Work<T, S, C>) -> impl Unpin where T: Unpin, S: Unpin, C: Unpin { x }
 fn Work_must_finish<T, S, C>(a: &Work<T, S, C>) -> bool { <Work<T, S, C>>::must_finish(a) }
+async fn call_check_login(a: &dyn DeviceHub, b: PartitionId, c: Verify) -> Result<(), AskError> { fleetline_hub::conversation::check_login(a, b, c).await }
 async fn call_close<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: &Arc<Link>, d: Ending<T, S, C>) { fleetline_hub::conversation::close::<T, S, C>(a, b, c, d).await }
 async fn call_close_keeping<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: &Arc<Link>, d: Ending<T, S, C>, e: Option<u32>) { fleetline_hub::conversation::close_keeping::<T, S, C>(a, b, c, d, e).await }
 async fn call_open(a: &dyn DeviceHub, b: PartitionId, c: OpenSession, d: Proof) -> Result<(SessionOpened, String), OpenError> { fleetline_hub::conversation::open(a, b, c, d).await }
 async fn call_perform<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: Arc<Link>, d: Work<T, S, C>) -> Result<Done<T, S, C>, End> { fleetline_hub::conversation::perform::<T, S, C>(a, b, c, d).await }
+async fn call_reauthenticate(a: &dyn DeviceHub, b: PartitionId, c: &Link, d: Proof) -> Result<(), OpenError> { fleetline_hub::conversation::reauthenticate(a, b, c, d).await }
 fn call_refusal(a: &dyn DeviceHub, b: ErrorCode, c: &str) -> TwinAnswer { fleetline_hub::conversation::refusal(a, b, c) }
 async fn call_withdraw(a: &dyn DeviceHub, b: PartitionId, c: &DeviceKey, d: &ConnectionPlace) { fleetline_hub::conversation::withdraw(a, b, c, d).await }
 fn DeviceGateway_literal(x: DeviceGateway) { DeviceGateway { ..x }; }
-const _: () = { use fleetline_hub::devices::{DeviceGateway, closing, connections, drain, events, feedback, hub, identities, ingest, limits, login, methods, mqtt_bridges, mqtt_groups, outbox, rate_limits, record, record_origin, refusals, revocation, runs, settings, standing}; };
+const _: () = { use fleetline_hub::devices::{DeviceGateway, activity, closing, connections, drain, events, feedback, hub, identities, ingest, limits, login, methods, mqtt_bridges, mqtt_groups, outbox, rate_limits, record, record_origin, refusals, revocation, runs, settings, settings_lease, standing, trouble}; };
 fn DeviceGateway_traits(x: DeviceGateway) -> impl Send + Sync + Unpin { x }
 fn DeviceGateway_fields(x: &DeviceGateway) { fields!(x; connections: Arc<Connections>, hub: Arc<dyn DeviceHub>, ingest: Arc<Ingest>) }
 fn DeviceGateway_partition_of(a: &DeviceGateway, b: &str) -> PartitionId { DeviceGateway::partition_of(a, b) }
+fn Activity_literal(x: Activity) { Activity { ..x }; }
+const _: () = { use fleetline_hub::devices::activity::{Activity}; };
+fn Activity_traits(x: Activity) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Activity_fields(x: &Activity) { fields!(x; address: Option<String>, connected: bool, created_ms: u64, last_message_ms: Option<u64>, reason: Option<DisconnectReason>, since_ms: Option<u64>) }
+fn Activity_of(a: &DeviceView) -> Activity { Activity::of(a) }
+async fn Activity_read(a: &dyn DeviceHub, b: &DeviceKey) -> Result<Option<Activity>, AskError> { Activity::read(a, b).await }
 const _: () = { use fleetline_hub::devices::closing::{Closing}; };
 fn Drain_alias(x: &Drain) { of(x).is::<fleetline_hub::devices::closing::Closing>() }
 const _: () = { use fleetline_hub::devices::connections::{Connections, Link, MethodJob, Registered}; };
@@ -246,6 +294,7 @@ fn Connections_traits(x: Connections) -> impl Debug + Send + Sync + Unpin { x }
 fn Connections_ask_of(a: &Connections, b: &str) -> Result<(), Throttle> { Connections::ask_of(a, b) }
 async fn Connections_call(a: &Connections, b: MethodCall) -> MethodAnswer { Connections::call(a, b).await }
 fn Connections_closing<'ret>(a: &'ret Connections) -> &'ret Drain { Connections::closing(a) }
+fn Connections_disconnects<'ret>(a: &'ret Connections) -> &'ret Disconnects { Connections::disconnects(a) }
 async fn Connections_end(a: &Connections, b: Duration) { Connections::end(a, b).await }
 fn Connections_fence(a: &Connections, b: &FenceRow) { Connections::fence(a, b) }
 fn Connections_find(a: &Connections, b: u64) -> Option<Arc<Link>> { Connections::find(a, b) }
@@ -257,23 +306,30 @@ fn Connections_matching(a: &Connections, b: impl Fn(&DeviceKey) -> bool) -> Vec<
 fn Connections_new(a: u64) -> Arc<Connections> { Connections::new(a) }
 fn Connections_refusals<'ret>(a: &'ret Connections) -> &'ret Refusals { Connections::refusals(a) }
 fn Connections_register(a: &Arc<Connections>, b: DeviceKey) -> Registered { Connections::register(a, b) }
+fn Connections_register_session(a: &Arc<Connections>, b: DeviceKey) -> Registered { Connections::register_session(a, b) }
 fn Connections_reviews<'ret>(a: &'ret Connections) -> &'ret Reviews { Connections::reviews(a) }
 fn Connections_set_all(a: &Connections, b: u32) { Connections::set_all(a, b) }
 fn Connections_starting_with(a: &Connections, b: &str) -> Vec<Arc<Link>> { Connections::starting_with(a, b) }
 fn Connections_tell(a: &Connections, b: &GatewayCall, c: &mut GatewayAnswer) { Connections::tell(a, b, c) }
 fn Connections_wake(a: &Connections, b: &WakeCall) { Connections::wake(a, b) }
-fn Link_constants() { constants!(<Link>; COMMANDS: u32, DESIRED: u32, DISCONNECT: u32, HAND_OVER: u32, LAPSED: u32, METHODS: u32, SHUTDOWN: u32) }
+fn Link_constants() { constants!(<Link>; CLOCK_STEPPED: u32, COMMANDS: u32, DESIRED: u32, DISCONNECT: u32, HAND_OVER: u32, LAPSED: u32, METHODS: u32, SHUTDOWN: u32) }
 fn Link_traits(x: Link) -> impl Debug + Send + Sync + Unpin { x }
 fn Link_acked(a: &Link) -> u64 { Link::acked(a) }
 fn Link_branch(a: &Link) -> Arc<Link> { Link::branch(a) }
 fn Link_desired_version(a: &Link) -> u64 { Link::desired_version(a) }
 fn Link_end_up_to(a: &Link, b: u64) { Link::end_up_to(a, b) }
+fn Link_ends_because(a: &Link, b: DisconnectReason) { Link::ends_because(a, b) }
 fn Link_epoch(a: &Link) -> u64 { Link::epoch(a) }
 fn Link_has(a: &Link, b: u32) -> bool { Link::has(a, b) }
 fn Link_has_asked(a: &Link) { Link::has_asked(a) }
+fn Link_has_device_session(a: &Link) -> bool { Link::has_device_session(a) }
 fn Link_has_fetched(a: &Link, b: u32) -> bool { Link::has_fetched(a, b) }
 fn Link_fields(x: &Link) { fields!(x; id: u64, key: DeviceKey) }
+fn Link_interrupt(a: &Link) { Link::interrupt(a) }
+fn Link_is_interrupted(a: &Link) -> bool { Link::is_interrupted(a) }
 fn Link_is_over(a: &Link) -> bool { Link::is_over(a) }
+fn Link_is_will_in_doubt(a: &Link) -> bool { Link::is_will_in_doubt(a) }
+fn Link_is_will_withdrawn(a: &Link) -> bool { Link::is_will_withdrawn(a) }
 async fn Link_may_ask(a: &Link) { Link::may_ask(a).await }
 fn Link_opened(a: &Link, b: u64) { Link::opened(a, b) }
 fn Link_passed(a: &Link, b: usize) { Link::passed(a, b) }
@@ -282,9 +338,11 @@ fn Link_poll_changed(a: &Link, b: &mut Context<'_>, c: u64) -> Poll<()> { Link::
 fn Link_refuse_methods(a: &Link) { Link::refuse_methods(a) }
 fn Link_rest_on(a: &Link, b: Grant) { Link::rest_on(a, b) }
 fn Link_set(a: &Link, b: u32) { Link::set(a, b) }
+fn Link_set_will_in_doubt(a: &Link, b: bool) { Link::set_will_in_doubt(a, b) }
 fn Link_starts_from(a: &Link, b: u64, c: bool) { Link::starts_from(a, b, c) }
 fn Link_take(a: &Link) -> u32 { Link::take(a) }
 fn Link_take_methods(a: &Link) -> Vec<MethodJob> { Link::take_methods(a) }
+fn Link_withdraw_will(a: &Link) { Link::withdraw_will(a) }
 fn MethodJob_literal(x: MethodJob) { MethodJob { ..x }; }
 fn MethodJob_traits(x: MethodJob) -> impl Debug + Send + Sync + Unpin { x }
 fn MethodJob_fields(x: &MethodJob) { fields!(x; answer: tokio_sync_oneshot_Sender<MethodAnswer>, call: MethodCall) }
@@ -297,14 +355,14 @@ fn Drain_is_shut(a: &Drain) -> bool { Drain::is_shut(a) }
 fn Drain_shut(a: &Drain) { Drain::shut(a) }
 fn Drain_shutting(a: &Drain) -> impl Future<Output = ()> + Send + use<> { Drain::shutting(a) }
 fn Drain_turn(a: &Drain) -> impl Future<Output = ()> + Send + use<> { Drain::turn(a) }
-fn constants__4() { use fleetline_hub::devices::events as m; constants!(m; CUT_PROPERTY: &str) }
+fn constants__6() { use fleetline_hub::devices::events as m; constants!(m; CUT_PROPERTY: &str) }
 const _: () = { use fleetline_hub::devices::events::{CUT_PROPERTY, events_batch, push_event}; };
 fn call_events_batch(a: u64, b: &[EventRow]) -> Option<Bytes> { fleetline_hub::devices::events::events_batch(a, b) }
 fn call_push_event(a: &mut BatchBuilder, b: &EventRow) -> Result<(), PushError> { fleetline_hub::devices::events::push_event(a, b) }
-fn constants__5() { use fleetline_hub::devices::feedback as m; constants!(m; MEDIA_TYPE: &str) }
+fn constants__7() { use fleetline_hub::devices::feedback as m; constants!(m; MEDIA_TYPE: &str) }
 const _: () = { use fleetline_hub::devices::feedback::{MEDIA_TYPE, body}; };
 fn call_body(a: &[FeedbackRow]) -> String { fleetline_hub::devices::feedback::body(a) }
-const _: () = { use fleetline_hub::devices::hub::{AskError, DeviceHub, GatewayAnswer, GatewayCall, Leaders, LoudDevice, MethodAnswer, MethodCall, TopSender, WakeCall, answered}; };
+const _: () = { use fleetline_hub::devices::hub::{AskError, DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, LoudDevice, MethodAnswer, MethodCall, TopSender, WakeCall, answered}; };
 fn AskError_traits(x: AskError) -> impl Clone + ClusterError + Debug + Display + Eq + std_error_Error + From<HubError> + PartialEq + Send + Sync + Unpin { x }
 fn AskError_variants(x: &mut AskError) { variants!(x, AskError; Hub(HubError), Refused(ErrorReply)) }
 fn DeviceHub_dyn(x: &dyn DeviceHub) {}
@@ -327,15 +385,20 @@ fn DeviceHub_audit<Any: DeviceHub>(a: &Any) -> Arc<Audit> { <Any as DeviceHub>::
 fn DeviceHub_call_gateway<'life0, 'async_trait, Any: DeviceHub>(a: &'life0 Any, b: NodeId, c: GatewayCall) -> Pin<Box<dyn Future<Output = Result<GatewayAnswer, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as DeviceHub>::call_gateway(a, b, c) }
 fn DeviceHub_change<'life0, 'async_trait, Any: DeviceHub>(a: &'life0 Any, b: PartitionId, c: Op) -> Pin<Box<dyn Future<Output = Result<DeviceReply, AskError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as DeviceHub>::change(a, b, c) }
 fn DeviceHub_commit_runs<'life0, 'life1, 'async_trait, Any: DeviceHub>(a: &'life0 Any, b: PartitionId, c: &'life1 RunCommit) -> Pin<Box<dyn Future<Output = Result<Committed, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as DeviceHub>::commit_runs(a, b, c) }
+fn DeviceHub_complete_revocation<'life0, 'async_trait, Any: DeviceHub>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as DeviceHub>::complete_revocation(a) }
+fn DeviceHub_credential_time_ms<Any: DeviceHub>(a: &Any) -> u64 { <Any as DeviceHub>::credential_time_ms(a) }
 fn DeviceHub_feature_level<Any: DeviceHub>(a: &Any) -> u32 { <Any as DeviceHub>::feature_level(a) }
 fn DeviceHub_gateways<Any: DeviceHub>(a: &Any) -> Vec<NodeId> { <Any as DeviceHub>::gateways(a) }
 fn DeviceHub_leaders<Any: DeviceHub>(a: &Any) -> Receiver<Leaders> { <Any as DeviceHub>::leaders(a) }
+fn DeviceHub_memory_pool<Any: DeviceHub>(a: &Any) -> MemoryPool { <Any as DeviceHub>::memory_pool(a) }
 fn DeviceHub_now_ms<Any: DeviceHub>(a: &Any) -> u64 { <Any as DeviceHub>::now_ms(a) }
 fn DeviceHub_partitions<Any: DeviceHub>(a: &Any) -> u32 { <Any as DeviceHub>::partitions(a) }
 fn DeviceHub_place<Any: DeviceHub>(a: &Any) -> ConnectionPlace { <Any as DeviceHub>::place(a) }
 fn DeviceHub_put_setting<'life0, 'life1, 'async_trait, Any: DeviceHub>(a: &'life0 Any, b: &'life1 str, c: Bytes, d: u64) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as DeviceHub>::put_setting(a, b, c, d) }
 fn DeviceHub_random<Any: DeviceHub>(a: &Any, b: &mut [u8]) { <Any as DeviceHub>::random(a, b) }
+fn DeviceHub_renew_settings_lease<'life0, 'async_trait, Any: DeviceHub>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as DeviceHub>::renew_settings_lease(a) }
 fn DeviceHub_settings<Any: DeviceHub>(a: &Any) -> Arc<HubSettings> { <Any as DeviceHub>::settings(a) }
+fn DeviceHub_settings_lease<Any: DeviceHub>(a: &Any) -> LeaseState { <Any as DeviceHub>::settings_lease(a) }
 fn DeviceHub_stream_leader<Any: DeviceHub>(a: &Any, b: PartitionId) -> Option<(NodeId, Term)> { <Any as DeviceHub>::stream_leader(a, b) }
 fn DeviceHub_sync_settings<'life0, 'async_trait, Any: DeviceHub>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as DeviceHub>::sync_settings(a) }
 fn GatewayAnswer_literal(x: GatewayAnswer) { GatewayAnswer { ..x }; }
@@ -345,6 +408,8 @@ fn GatewayCall_literal(x: GatewayCall) { GatewayCall { ..x }; }
 fn GatewayCall_traits(x: GatewayCall) -> impl Clone + Debug + Default + Message + PartialEq + Send + Sync + Unpin { x }
 fn GatewayCall_fields(x: &GatewayCall) { fields!(x; loudest: u32, method: Option<MethodCall>, refused: String, used: bool, wakes: Vec<WakeCall>) }
 fn Leaders_alias(x: &Leaders) { of(x).is::<Arc<Vec<(Option<NodeId>, Term)>>>() }
+fn LeaseState_traits(x: LeaseState) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn LeaseState_variants(x: &mut LeaseState) { variants!(x, LeaseState; Expired, Held, Lost) }
 fn TopSender_alias(x: &TopSender) { of(x).is::<fleetline_hub::devices::hub::LoudDevice>() }
 fn MethodAnswer_literal(x: MethodAnswer) { MethodAnswer { ..x }; }
 fn MethodAnswer_constants() { constants!(<MethodAnswer>; BROKEN: u32, BUSY: u32, DONE: u32, NOT_ONLINE: u32, TIMED_OUT: u32) }
@@ -364,16 +429,20 @@ fn WakeCall_number(a: Wake) -> u32 { WakeCall::number(a) }
 fn WakeCall_reason(a: &WakeCall) -> Option<Wake> { WakeCall::reason(a) }
 fn call_answered(a: DeviceAnswer) -> Result<DeviceAnswer, AskError> { fleetline_hub::devices::hub::answered(a) }
 fn InvalidField_literal(x: InvalidField) { InvalidField { ..x }; }
-const _: () = { use fleetline_hub::devices::identities::{InvalidField, auth_row, authentication, check_ids, key_of, new_key, operation}; };
+const _: () = { use fleetline_hub::devices::identities::{InvalidField, Mentions, auth_row, authentication, check_ids, is_omitted, key_of, new_key, operation, partial_operation}; };
 fn InvalidField_traits(x: InvalidField) -> impl Clone + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
 fn InvalidField_fields(x: &InvalidField) { fields!(x; code: ErrorCode, field: &'static str, text: String) }
 fn InvalidField_new(a: &'static str, b: impl ToString) -> InvalidField { InvalidField::new(a, b) }
+fn Mentions_traits(x: Mentions) -> impl Debug + Default + Send + Sync + Unpin { x }
+fn Mentions_traits__2(x: Mentions) -> impl for<'de> Deserialize<'de> where Mentions: Default { x }
 fn call_auth_row(a: &Authentication, b: impl Fn() -> String) -> Result<AuthRow, InvalidField> { fleetline_hub::devices::identities::auth_row(a, b) }
 fn call_authentication(a: &AuthRow) -> Authentication { fleetline_hub::devices::identities::authentication(a) }
 fn call_check_ids(a: &DeviceKey) -> Result<(), InvalidField> { fleetline_hub::devices::identities::check_ids(a) }
+fn call_is_omitted(a: &Authentication) -> bool { fleetline_hub::devices::identities::is_omitted(a) }
 fn call_key_of(a: &ExportImportDevice) -> DeviceKey { fleetline_hub::devices::identities::key_of(a) }
 fn call_new_key(a: &dyn DeviceHub) -> String { fleetline_hub::devices::identities::new_key(a) }
 fn call_operation(a: ExportImportDevice, b: impl Fn() -> String) -> Result<Op, InvalidField> { fleetline_hub::devices::identities::operation(a, b) }
+fn call_partial_operation(a: ExportImportDevice, b: &Mentions, c: impl Fn() -> String) -> Result<Op, InvalidField> { fleetline_hub::devices::identities::partial_operation(a, b, c) }
 const _: () = { use fleetline_hub::devices::ingest::{Ingest, IngestOptions, Pushed}; };
 fn Ingest_traits(x: Ingest) -> impl Send + Sync + Unpin { x }
 fn Ingest_has_waiting(a: &Ingest, b: PartitionId) -> bool { Ingest::has_waiting(a, b) }
@@ -392,8 +461,8 @@ const _: () = { use fleetline_hub::devices::limits::{Limiter, Pause}; };
 fn Limiter_traits(x: Limiter) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn Limiter_lately(a: &Limiter) -> [u64; 3] { Limiter::lately(a) }
 fn Throttle_alias(x: &Throttle) { of(x).is::<fleetline_hub::devices::limits::Pause>() }
-fn constants__6() { use fleetline_hub::devices::login as m; constants!(m; EMULATOR_KEY: &str) }
-const _: () = { use fleetline_hub::devices::login::{EMULATOR_KEY, LoginError, Presented, ShownCertificate, accepts_host, authenticate_service, claimed_name, device_login, policy_with_key, service_login, signed_in_any_form, verify_for_path, verify_key, verify_service}; };
+fn constants__8() { use fleetline_hub::devices::login as m; constants!(m; EMULATOR_KEY: &str) }
+const _: () = { use fleetline_hub::devices::login::{EMULATOR_KEY, LoginError, Presented, ShownCertificate, accepts_host, authenticate_service, claimed_name, device_login, gateway_login, policy_with_key, service_login, signed_in_any_form, verify_for_path, verify_key, verify_service}; };
 fn LoginError_alias(x: &LoginError) { of(x).is::<fleetline_hub::devices::login::LoginError>() }
 fn Presented_alias(x: &Presented) { of(x).is::<fleetline_hub::devices::login::Presented>() }
 fn ShownCertificate_alias(x: &ShownCertificate) { of(x).is::<fleetline_hub::devices::login::ShownCertificate>() }
@@ -401,6 +470,7 @@ fn call_accepts_host(a: &dyn AccessSettings, b: &SasToken, c: &str) -> bool { fl
 async fn call_authenticate_service(a: &dyn AccessSettings, b: u64, c: Option<&str>, d: Resource<'_>) -> Result<Principal, LoginError> { fleetline_hub::devices::login::authenticate_service(a, b, c, d).await }
 fn call_claimed_name(a: Option<&str>, b: Option<&ShownCertificate>) -> String { fleetline_hub::devices::login::claimed_name(a, b) }
 fn call_device_login(a: &dyn AccessSettings, b: u64, c: &DeviceKey, d: Option<&str>, e: Option<&ShownCertificate>, f: impl Fn(&ShownCertificate) -> bool) -> Result<Presented, LoginError> { fleetline_hub::devices::login::device_login(a, b, c, d, e, f) }
+fn call_gateway_login(a: &dyn AccessSettings, b: u64, c: &str) -> Result<Presented, LoginError> { fleetline_hub::devices::login::gateway_login(a, b, c) }
 fn call_policy_with_key(a: &dyn AccessSettings, b: impl Fn(&str, &str) -> bool) -> Result<Principal, LoginError> { fleetline_hub::devices::login::policy_with_key(a, b) }
 fn call_service_login<'a>(a: &'a dyn AccessSettings, b: u64, c: Option<&str>, d: &[Right], e: &str, f: Option<&str>) -> Result<&'a Policy, LoginError> { fleetline_hub::devices::login::service_login(a, b, c, d, e, f) }
 fn call_signed_in_any_form(a: &Policy, b: &SasToken) -> bool { fleetline_hub::devices::login::signed_in_any_form(a, b) }
@@ -415,14 +485,14 @@ fn Invocation_timeout(a: &Invocation) -> Duration { Invocation::timeout(a) }
 fn MethodError_variants(x: &mut MethodError) { variants!(x, MethodError; Ask(AskError), Refused(ErrorCode, String)) }
 fn MethodError_traits(x: MethodError) -> impl Clone + Debug + Display + Eq + std_error_Error + From<AskError> + PartialEq + Send + Sync + Unpin { x }
 fn call_is_callable(a: &SessionRow) -> bool { fleetline_hub::devices::methods::is_callable(a) }
-fn constants__7() { use fleetline_hub::devices::mqtt_bridges as m; constants!(m; MQTT_BRIDGES: &str) }
+fn constants__9() { use fleetline_hub::devices::mqtt_bridges as m; constants!(m; MQTT_BRIDGES: &str) }
 const _: () = { use fleetline_hub::devices::mqtt_bridges::{MQTT_BRIDGES, MqttBridge, Route}; };
 fn MqttBridge_alias(x: &MqttBridge) { of(x).is::<fleetline_hub::devices::mqtt_bridges::MqttBridge>() }
 fn Route_alias(x: &settings_definitions_mqtt_bridges_Route) { of(x).is::<fleetline_hub::devices::mqtt_bridges::Route>() }
-fn constants__8() { use fleetline_hub::devices::mqtt_groups as m; constants!(m; MQTT_GROUPS: &str) }
+fn constants__10() { use fleetline_hub::devices::mqtt_groups as m; constants!(m; MQTT_GROUPS: &str) }
 const _: () = { use fleetline_hub::devices::mqtt_groups::{MQTT_GROUPS, MqttGroup}; };
 fn MqttGroup_alias(x: &MqttGroup) { of(x).is::<fleetline_hub::devices::mqtt_groups::MqttGroup>() }
-fn constants__9() { use fleetline_hub::devices::outbox as m; constants!(m; CUT_PROPERTY: &str) }
+fn constants__11() { use fleetline_hub::devices::outbox as m; constants!(m; CUT_PROPERTY: &str) }
 const _: () = { use fleetline_hub::devices::outbox::{CUT_PROPERTY, events_batch, push_event}; };
 fn call_events_batch__2(a: u64, b: &[EventRow]) -> Option<Bytes> { fleetline_hub::devices::outbox::events_batch(a, b) }
 fn call_push_event__2(a: &mut BatchBuilder, b: &EventRow) -> Result<(), PushError> { fleetline_hub::devices::outbox::push_event(a, b) }
@@ -431,7 +501,7 @@ fn Limiter_alias(x: &Limiter) { of(x).is::<fleetline_hub::devices::rate_limits::
 fn Throttle_literal(x: Throttle) { Throttle { ..x }; }
 fn Throttle_traits(x: Throttle) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Throttle_fields(x: &Throttle) { fields!(x; is_of_hub: bool, time: Duration) }
-fn constants__10() { use fleetline_hub::devices::record as m; constants!(m; EVENT_HUB_PROPERTY: &str, OUTPUT_SOURCE: &str, TOPICS_SOURCE: &str) }
+fn constants__12() { use fleetline_hub::devices::record as m; constants!(m; EVENT_HUB_PROPERTY: &str, OUTPUT_SOURCE: &str, TOPICS_SOURCE: &str) }
 const _: () = { use fleetline_hub::devices::record::{EVENT_HUB_PROPERTY, OUTPUT_SOURCE, Stamps, TOPICS_SOURCE, auth_method, check_unstamped, event_hubs, is_for, sender}; };
 fn Stamps_literal(x: Stamps) { Stamps { ..x }; }
 fn Stamps_constants() { constants!(<Stamps>; COUNT_MAX: usize) }
@@ -443,7 +513,7 @@ fn call_check_unstamped(a: &Bytes) -> Result<(), HubError> { fleetline_hub::devi
 fn call_event_hubs(a: &RecordView) -> Option<Bytes> { fleetline_hub::devices::record::event_hubs(a) }
 fn call_is_for(a: &[u8], b: &str) -> bool { fleetline_hub::devices::record::is_for(a, b) }
 fn call_sender(a: &RecordView) -> Option<Bytes> { fleetline_hub::devices::record::sender(a) }
-fn constants__11() { use fleetline_hub::devices::record_origin as m; constants!(m; EVENT_HUB_PROPERTY: &str, OUTPUT_SOURCE: &str, TOPICS_SOURCE: &str) }
+fn constants__13() { use fleetline_hub::devices::record_origin as m; constants!(m; EVENT_HUB_PROPERTY: &str, OUTPUT_SOURCE: &str, TOPICS_SOURCE: &str) }
 const _: () = { use fleetline_hub::devices::record_origin::{EVENT_HUB_PROPERTY, OUTPUT_SOURCE, Stamps, TOPICS_SOURCE, auth_method, check_unstamped, event_hubs, is_for, sender}; };
 fn Stamps_alias(x: &Stamps) { of(x).is::<fleetline_hub::devices::record_origin::Stamps>() }
 fn call_auth_method__2(a: &str, b: bool) -> String { fleetline_hub::devices::record_origin::auth_method(a, b) }
@@ -456,15 +526,21 @@ const _: () = { use fleetline_hub::devices::refusals::{DeviceRefusal, Refusals};
 fn DeviceRefusal_traits(x: DeviceRefusal) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn DeviceRefusal_fields(x: &DeviceRefusal) { fields!(x; at_ms: u64, reason: String) }
 fn Refusals_traits(x: Refusals) -> impl Debug + Default + Send + Sync + Unpin { x }
+fn Refusals_confirm(a: &Refusals, b: Trouble) { Refusals::confirm(a, b) }
 fn Refusals_last_of(a: &Refusals, b: &str) -> Option<DeviceRefusal> { Refusals::last_of(a, b) }
 fn Refusals_newest(a: &Refusals, b: usize) -> Vec<(String, DeviceRefusal)> { Refusals::newest(a, b) }
 fn Refusals_note(a: &Refusals, b: &str, c: &str, d: u64) { Refusals::note(a, b, c, d) }
+fn Refusals_note_from(a: &Refusals, b: &str, c: Option<IpAddr>, d: &str, e: u64) { Refusals::note_from(a, b, c, d, e) }
 fn Refusals_remember(a: &Refusals, b: &str, c: String, d: u64) { Refusals::remember(a, b, c, d) }
-fn constants__12() { use fleetline_hub::devices::revocation as m; constants!(m; REVOCATION_DELAY_MAX: Duration) }
-const _: () = { use fleetline_hub::devices::revocation::{REVOCATION_DELAY_MAX, Reviews, follow}; };
+fn Refusals_remember_from(a: &Refusals, b: &str, c: Option<IpAddr>, d: String, e: u64) { Refusals::remember_from(a, b, c, d, e) }
+fn Refusals_select(a: &Refusals, b: &TroubleQuery) -> Vec<Trouble> { Refusals::select(a, b) }
+async fn Refusals_unchecked(a: &Refusals, b: usize) -> Vec<Trouble> { Refusals::unchecked(a, b).await }
+fn constants__14() { use fleetline_hub::devices::revocation as m; constants!(m; REVOCATION_DELAY_MAX: Duration) }
+const _: () = { use fleetline_hub::devices::revocation::{REVOCATION_DELAY_MAX, Reviews, follow, is_admitted}; };
 fn Reviews_traits(x: Reviews) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn Reviews_turn(a: &Reviews) -> impl Future<Output = ()> + Send + use<> { Reviews::turn(a) }
 async fn call_follow(a: Arc<dyn DeviceHub>, b: Arc<Connections>) { fleetline_hub::devices::revocation::follow(a, b).await }
+fn call_is_admitted(a: &Link, b: &HubSettings) -> bool { fleetline_hub::devices::revocation::is_admitted(a, b) }
 const _: () = { use fleetline_hub::devices::runs::{Runs}; };
 fn Runs_traits(x: Runs) -> impl Clone + Send + Sync + Unpin { x }
 async fn Runs_by_key(a: &Runs, b: &str, c: &str) -> Result<Option<RunHead>, HubError> { Runs::by_key(a, b, c).await }
@@ -479,7 +555,7 @@ fn Runs_local(a: Arc<dyn DeviceHub>, b: PartitionId) -> Runs { Runs::local(a, b)
 fn Runs_new(a: Arc<dyn DeviceHub>, b: PartitionId) -> Runs { Runs::new(a, b) }
 async fn Runs_plan(a: &Runs, b: Bytes) -> Result<Option<Bytes>, HubError> { Runs::plan(a, b).await }
 async fn Runs_summary(a: &Runs, b: &str) -> Result<(EngineRow, Vec<WorkflowRow>), HubError> { Runs::summary(a, b).await }
-fn constants__13() { use fleetline_hub::devices::settings as m; constants!(m; ACCESS: &str, AUTHORITIES: &str, LIMITS: &str, POLICIES: &str, REALTIME: &str, TOPIC_STREAMS: &str) }
+fn constants__15() { use fleetline_hub::devices::settings as m; constants!(m; ACCESS: &str, AUTHORITIES: &str, LIMITS: &str, POLICIES: &str, REALTIME: &str, TOPIC_STREAMS: &str) }
 const _: () = { use fleetline_hub::devices::settings::{ACCESS, AUTHORITIES, Access, DeviceAuthority, HubSettings, IpRule, LIMITS, Limits, Made, POLICIES, Policy, REALTIME, Rates, Right, TOPIC_STREAMS, default_policies}; };
 fn Access_alias(x: &Access) { of(x).is::<fleetline_hub::devices::settings::Access>() }
 fn DeviceAuthority_alias(x: &DeviceAuthority) { of(x).is::<fleetline_hub::devices::settings::DeviceAuthority>() }
@@ -491,25 +567,76 @@ fn Policy_alias(x: &Policy) { of(x).is::<fleetline_hub::devices::settings::Polic
 fn Rates_alias(x: &Rates) { of(x).is::<fleetline_hub::devices::settings::Rates>() }
 fn Right_alias(x: &Right) { of(x).is::<fleetline_hub::devices::settings::Right>() }
 fn call_default_policies(a: impl FnMut() -> String) -> BTreeMap<String, Policy> { fleetline_hub::devices::settings::default_policies(a) }
+async fn call_confirm(a: &dyn DeviceHub) -> Result<(), HubError> { fleetline_hub::devices::settings_lease::confirm(a).await }
+const _: () = { use fleetline_hub::devices::settings_lease::{confirm, confirm_for, confirm_if, uses_settings}; };
+async fn call_confirm_for(a: &dyn DeviceHub, b: Action) -> Result<(), HubError> { fleetline_hub::devices::settings_lease::confirm_for(a, b).await }
+async fn call_confirm_if(a: &dyn DeviceHub, b: impl FnOnce() -> bool) -> Result<(), HubError> { fleetline_hub::devices::settings_lease::confirm_if(a, b).await }
+fn call_uses_settings(a: Option<&str>, b: &PeerInfo) -> bool { fleetline_hub::devices::settings_lease::uses_settings(a, b) }
 const _: () = { use fleetline_hub::devices::standing::{Basis, Ground, LATEST, Reviews, follow}; };
 fn Credential_alias(x: &Credential) { of(x).is::<fleetline_hub::devices::standing::Basis>() }
 fn Grant_alias(x: &Grant) { of(x).is::<fleetline_hub::devices::standing::Ground>() }
-fn constants__14() { use fleetline_hub::devices::standing as m; constants!(m; LATEST: Duration) }
+fn constants__16() { use fleetline_hub::devices::standing as m; constants!(m; LATEST: Duration) }
 fn Reviews_alias(x: &Reviews) { of(x).is::<fleetline_hub::devices::standing::Reviews>() }
 async fn call_follow__2(a: Arc<dyn DeviceHub>, b: Arc<Connections>) { fleetline_hub::devices::standing::follow(a, b).await }
-fn constants__15() { use fleetline_hub::feedback as m; constants!(m; MEDIA_TYPE: &str) }
+const _: () = { use fleetline_hub::devices::trouble::{Disconnects, Trouble, TroubleQuery}; };
+fn Disconnects_traits(x: Disconnects) -> impl Debug + Default + Send + Sync + Unpin { x }
+fn Disconnects_note_batch(a: &Disconnects, b: &[u8], c: &[EventRow]) { Disconnects::note_batch(a, b, c) }
+fn Disconnects_select(a: &Disconnects, b: &TroubleQuery) -> Vec<Trouble> { Disconnects::select(a, b) }
+fn Trouble_literal(x: Trouble) { Trouble { ..x }; }
+fn Trouble_traits(x: Trouble) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn Trouble_fields(x: &Trouble) { fields!(x; address: String, cause: String, count: u64, device: String, first_ms: u64, last_ms: u64) }
+fn Trouble_after(a: Trouble, b: &Trouble) -> Trouble { Trouble::after(a, b) }
+fn TroubleQuery_literal(x: TroubleQuery) { TroubleQuery { ..x }; }
+fn TroubleQuery_traits(x: TroubleQuery) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
+fn TroubleQuery_fields(x: &TroubleQuery) { fields!(x; by_count: bool, device: Option<String>, limit: u32, since_ms: u64) }
+fn TroubleQuery_device<'ret>(a: &'ret TroubleQuery) -> &'ret str { TroubleQuery::device(a) }
+fn TroubleQuery_select<'a>(a: &TroubleQuery, b: impl IntoIterator<Item = &'a Trouble>) -> Vec<Trouble> { TroubleQuery::select(a, b) }
+async fn call_complete_revocation(a: &dyn DeviceHub, b: &str) -> Result<(), AskError> { fleetline_hub::edge_gateways::complete_revocation(a, b).await }
+const _: () = { use fleetline_hub::edge_gateways::{complete_revocation, follow}; };
+async fn call_follow__3(a: Arc<dyn DeviceHub>) { fleetline_hub::edge_gateways::follow(a).await }
+fn constants__17() { use fleetline_hub::feedback as m; constants!(m; MEDIA_TYPE: &str) }
 const _: () = { use fleetline_hub::feedback::{MEDIA_TYPE, body}; };
 fn call_body__2(a: &[FeedbackRow]) -> String { fleetline_hub::feedback::body(a) }
 fn GridSource_literal<'a>(x: GridSource<'a>) { GridSource { ..x }; }
-const _: () = { use fleetline_hub::grid::{GridSource, event_data, event_id, event_type, grid_event, guid_of}; };
+const _: () = { use fleetline_hub::grid::{GridSource, HUB_DATA_VERSION, event_data, event_id, event_type, grid_event, guid_of}; };
 fn GridSource_traits<'a>(x: GridSource<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
 fn GridSource_fields<'a>(x: &GridSource<'a>) { fields!(x; host: &'a str, offset: u64, partition: u32) }
-fn call_event_data(a: &str, b: &RecordView) -> Value { fleetline_hub::grid::event_data(a, b) }
+fn constants__18() { use fleetline_hub::grid as m; constants!(m; HUB_DATA_VERSION: &str) }
+fn call_event_data(a: &str, b: &RecordView) -> serde_json_Value { fleetline_hub::grid::event_data(a, b) }
 fn call_event_id(a: GridSource<'_>) -> String { fleetline_hub::grid::event_id(a) }
 fn call_event_type(a: &RecordView) -> Option<&'static str> { fleetline_hub::grid::event_type(a) }
-fn call_grid_event(a: GridSource<'_>, b: &RecordView) -> Value { fleetline_hub::grid::grid_event(a, b) }
+fn call_grid_event(a: GridSource<'_>, b: &RecordView) -> serde_json_Value { fleetline_hub::grid::grid_event(a, b) }
 fn call_guid_of(a: &[&str]) -> String { fleetline_hub::grid::guid_of(a) }
-const _: () = { use fleetline_hub::http::{mount, range, reply, reserved_paths, rest}; };
+const _: () = { use fleetline_hub::http::{body, dispatch, mount, range, reply, reserved_paths, rest}; };
+fn constants__19() { use fleetline_hub::http::body as m; constants!(m; BODY_TIMEOUT: Duration) }
+const _: () = { use fleetline_hub::http::body::{BODY_TIMEOUT, BodyError, read, read_reserving, was_read_by}; };
+fn BodyError_traits(x: BodyError) -> impl Debug + Display + std_error_Error + Send + Sync + Unpin { x }
+fn BodyError_variants(x: &mut BodyError) { variants!(x, BodyError; TimedOut, TooLarge { limit: usize, announced: Option<usize> }, Unreadable(hyper_Error)) }
+async fn call_read(a: &mut Incoming, b: usize, c: Duration) -> Result<Bytes, BodyError> { fleetline_hub::http::body::read(a, b, c).await }
+async fn call_read_reserving<E>(a: &mut Incoming, b: usize, c: Duration, d: impl Fn(usize) -> Result<(), E>, e: fn(BodyError) -> E) -> Result<Bytes, E> { fleetline_hub::http::body::read_reserving::<E>(a, b, c, d, e).await }
+async fn call_was_read_by<F: Future>(a: Pin<&mut F>) -> (F::Output, bool) { fleetline_hub::http::body::was_read_by::<F>(a).await }
+fn HasStatus_dyn(x: &dyn HasStatus) {}
+const _: () = { use fleetline_hub::http::dispatch::{HasStatus, Protocol, dispatch}; };
+const _: () = { struct Probe<Any>(Any); impl<Any> HasStatus for Probe<Any> {
+    fn status(self: &Self) -> StatusCode { any() }
+} };
+fn HasStatus_traits<B>(x: Response<B>) -> impl HasStatus { x }
+fn HasStatus_status<Any: HasStatus>(a: &Any) -> StatusCode { <Any as HasStatus>::status(a) }
+const _: () = { struct Probe<Any, AnyHandler, AnyResponse>(Any, AnyHandler, AnyResponse); impl<Any, AnyHandler, AnyResponse> Protocol for Probe<Any, AnyHandler, AnyResponse> where Self: Send, AnyHandler: Send, AnyResponse: HasStatus + Send {
+    fn handle(self: &mut Self, _: Self::Handler) -> impl Future<Output = Result<Self::Response, RestError>> + Send { async { any() } }
+    fn request(self: &mut Self) -> &mut RestRequest { any() }
+    fn respond(self: &mut Self, _: RestError) -> Self::Response { any() }
+    fn route(self: &mut Self) -> Result<Found<Self::Handler>, RestError> { any() }
+    type Handler = AnyHandler;
+    type Response = AnyResponse;
+} };
+fn Protocol_admit<Any: Protocol>(a: &mut Any) -> impl Future<Output = Result<(), RestError>> + Send { <Any as Protocol>::admit(a) }
+fn Protocol_authorize<Any: Protocol>(a: &mut Any, b: Action) -> impl Future<Output = Result<(), RestError>> + Send { <Any as Protocol>::authorize(a, b) }
+fn Protocol_handle<Any: Protocol>(a: &mut Any, b: Any::Handler) -> impl Future<Output = Result<Any::Response, RestError>> + Send { <Any as Protocol>::handle(a, b) }
+fn Protocol_request<'ret, Any: Protocol>(a: &'ret mut Any) -> &'ret mut RestRequest { <Any as Protocol>::request(a) }
+fn Protocol_respond<Any: Protocol>(a: &mut Any, b: RestError) -> Any::Response { <Any as Protocol>::respond(a, b) }
+fn Protocol_route<Any: Protocol>(a: &mut Any) -> Result<Found<Any::Handler>, RestError> { <Any as Protocol>::route(a) }
+async fn call_dispatch<P: Protocol>(a: &mut P) -> P::Response { fleetline_hub::http::dispatch::dispatch::<P>(a).await }
 const _: () = { use fleetline_hub::http::mount::{Body, Chained, HttpMount, PeerInfo, Unencrypted}; };
 fn Body_alias(x: &Body) { of(x).is::<fleetline_hub::http::mount::Body>() }
 fn Chained_alias(x: &Chained) { of(x).is::<fleetline_hub::http::mount::Chained>() }
@@ -520,7 +647,7 @@ fn ByteRange_variants(x: &mut ByteRange) { variants!(x, ByteRange; Bounded(Range
 fn ByteRange_traits(x: ByteRange) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn ByteRange_parse(a: &str) -> Option<ByteRange> { ByteRange::parse(a) }
 fn ByteRange_within(a: &ByteRange, b: u64) -> Option<Range<u64>> { ByteRange::within(a, b) }
-fn constants__16() { use fleetline_hub::http::reply as m; constants!(m; JSON: &str) }
+fn constants__20() { use fleetline_hub::http::reply as m; constants!(m; JSON: &str) }
 const _: () = { use fleetline_hub::http::reply::{JSON, empty, full, header_value, lasting, no_body, put, text, with_body}; };
 fn call_empty(a: StatusCode) -> Response<Body> { fleetline_hub::http::reply::empty(a) }
 fn call_full(a: impl Into<Bytes>) -> Body { fleetline_hub::http::reply::full(a) }
@@ -530,7 +657,7 @@ fn call_no_body() -> Body { fleetline_hub::http::reply::no_body() }
 fn call_put(a: &mut Response<Body>, b: &str, c: &str) { fleetline_hub::http::reply::put(a, b, c) }
 fn call_text(a: StatusCode, b: &str, c: impl Into<Bytes>) -> Response<Body> { fleetline_hub::http::reply::text(a, b, c) }
 fn call_with_body(a: StatusCode, b: Body) -> Response<Body> { fleetline_hub::http::reply::with_body(a, b) }
-fn constants__17() { use fleetline_hub::http::reserved_paths as m; constants!(m; RESERVED: [&str; 16]) }
+fn constants__21() { use fleetline_hub::http::reserved_paths as m; constants!(m; RESERVED: [&str; 16]) }
 const _: () = { use fleetline_hub::http::reserved_paths::{RESERVED, is_hub_path, is_reserved}; };
 fn call_is_hub_path(a: &str) -> bool { fleetline_hub::http::reserved_paths::is_hub_path(a) }
 fn call_is_reserved(a: &str) -> bool { fleetline_hub::http::reserved_paths::is_reserved(a) }
@@ -546,26 +673,64 @@ const _: () = { struct Probe<Any>(Any); impl<Any> RestApi for Probe<Any> where S
     fn device_hub(self: &Self) -> Arc<dyn DeviceHub> { any() }
 } };
 fn RestApi_device_hub<Any: RestApi>(a: &Any) -> Arc<dyn DeviceHub> { <Any as RestApi>::device_hub(a) }
-fn RestApi_error_body<Any: RestApi>(a: &RestError) -> Value { <Any as RestApi>::error_body(a) }
-fn RestApi_rewrite<Any: RestApi>(a: &mut http_Request<Incoming>) { <Any as RestApi>::rewrite(a) }
+fn RestApi_error_body<Any: RestApi>(a: &RestError) -> serde_json_Value { <Any as RestApi>::error_body(a) }
+fn RestApi_rewrite<Any: RestApi>(a: &mut http_request_Request<Incoming>) { <Any as RestApi>::rewrite(a) }
 fn RestApi_routed_path<'a, Any: RestApi>(a: &Method, b: &'a str) -> Option<Cow<'a, str>> { <Any as RestApi>::routed_path(a, b) }
-fn RestError_traits(x: RestError) -> impl Clone + Debug + Eq + From<NoRoute> + From<ErrorReply> + From<FunctionsError> + From<AskError> + From<HubError> + From<ResourceError> + PartialEq + Send + Sync + Unpin { x }
+fn RestError_traits(x: RestError) -> impl Clone + Debug + Eq + From<InvalidParameter> + From<NoRoute> + From<ErrorReply> + From<FunctionsError> + From<AskError> + From<InvalidField> + From<MethodError> + From<BodyError> + From<HubError> + From<GroupError> + From<PublishError> + From<ChangeError> + From<ResourceError> + PartialEq + Send + Sync + Unpin { x }
 fn RestError_code(a: &RestError) -> ErrorCode { RestError::code(a) }
 fn RestError_coded(a: ErrorCode, b: impl Into<String>) -> RestError { RestError::coded(a, b) }
+fn RestError_forbidden(a: impl Into<String>) -> RestError { RestError::forbidden(a) }
+fn RestError_hub_failure<'ret>(a: &'ret RestError) -> Option<&'ret HubError> { RestError::hub_failure(a) }
+fn RestError_internal(a: impl Into<String>) -> RestError { RestError::internal(a) }
 fn RestError_invalid(a: impl Into<String>) -> RestError { RestError::invalid(a) }
+fn RestError_iot_hub_response(a: &RestError, b: &str) -> Response<Body> { RestError::iot_hub_response(a, b) }
+fn RestError_json_response(a: &RestError, b: &serde_json_Value) -> Response<Body> { RestError::json_response(a, b) }
+fn RestError_method_not_allowed(a: impl Into<String>) -> RestError { RestError::method_not_allowed(a) }
 fn RestError_new(a: StatusCode, b: impl Into<String>) -> RestError { RestError::new(a, b) }
+fn RestError_not_found(a: impl Into<String>) -> RestError { RestError::not_found(a) }
+fn RestError_protocol_code(a: &RestError) -> Option<&'static str> { RestError::protocol_code(a) }
 fn RestError_fields(x: &RestError) { fields!(x; retry_after: Option<u64>, status: StatusCode, text: String) }
+fn RestError_too_large(a: impl Into<String>) -> RestError { RestError::too_large(a) }
+fn RestError_too_many_requests(a: impl Into<String>) -> RestError { RestError::too_many_requests(a) }
 fn RestError_unauthorized() -> RestError { RestError::unauthorized() }
+fn RestError_unavailable(a: impl Into<String>) -> RestError { RestError::unavailable(a) }
+fn RestError_with_protocol_code(a: RestError, b: &'static str) -> RestError { RestError::with_protocol_code(a, b) }
+fn RestError_with_retry_after(a: RestError, b: u64) -> RestError { RestError::with_retry_after(a, b) }
 fn RestRequest_traits(x: RestRequest) -> impl Send + Sync + Unpin { x }
+fn RestRequest_audit_trail<'ret>(a: &'ret mut RestRequest) -> &'ret mut AuditTrail { RestRequest::audit_trail(a) }
+fn RestRequest_audited_object(a: &RestRequest) -> Option<String> { RestRequest::audited_object(a) }
+fn RestRequest_bearer_token<'ret>(a: &'ret RestRequest) -> Option<&'ret str> { RestRequest::bearer_token(a) }
+fn RestRequest_buffered(a: Arc<dyn DeviceHub>, b: SocketAddr, c: http_request_Request<Bytes>) -> RestRequest { RestRequest::buffered(a, b, c) }
+fn RestRequest_buffered_body<'ret>(a: &'ret RestRequest) -> &'ret Bytes { RestRequest::buffered_body(a) }
+fn RestRequest_buffered_body_mut<'ret>(a: &'ret mut RestRequest) -> &'ret mut Bytes { RestRequest::buffered_body_mut(a) }
+async fn RestRequest_confirm_caller(a: &RestRequest) -> Result<(), RestError> { RestRequest::confirm_caller(a).await }
+async fn RestRequest_confirm_settings(a: &RestRequest) -> Result<(), RestError> { RestRequest::confirm_settings(a).await }
+async fn RestRequest_decide(a: &mut RestRequest, b: Result<Principal, LoginError>, c: Action) -> Result<(), Denied> { RestRequest::decide(a, b, c).await }
+fn RestRequest_expect_same_caller(a: &RestRequest, b: Result<Principal, LoginError>) -> Result<(), RestError> { RestRequest::expect_same_caller(a, b) }
+fn RestRequest_extensions<'ret>(a: &'ret RestRequest) -> &'ret Extensions { RestRequest::extensions(a) }
+fn RestRequest_extensions_mut<'ret>(a: &'ret mut RestRequest) -> &'ret mut Extensions { RestRequest::extensions_mut(a) }
+fn RestRequest_hand_over(a: &mut RestRequest) -> RestRequest { RestRequest::hand_over(a) }
+fn RestRequest_header<'ret>(a: &'ret RestRequest, b: &str) -> Option<&'ret str> { RestRequest::header(a, b) }
 fn RestRequest_fields(x: &RestRequest) { fields!(x; headers: HeaderMap, method: Method, params: Params, principal: Principal, query: Query, uri: Uri) }
+fn RestRequest_hub<'ret>(a: &'ret RestRequest) -> &'ret Arc<dyn DeviceHub> { RestRequest::hub(a) }
+fn RestRequest_id<'ret>(a: &'ret RestRequest) -> &'ret str { RestRequest::id(a) }
+fn RestRequest_media_type(a: &RestRequest) -> String { RestRequest::media_type(a) }
+fn RestRequest_new(a: Arc<dyn DeviceHub>, b: PeerInfo, c: http_request_Request<Incoming>) -> RestRequest { RestRequest::new(a, b, c) }
+fn RestRequest_path<'ret>(a: &'ret RestRequest) -> &'ret str { RestRequest::path(a) }
 fn RestRequest_peer<'ret>(a: &'ret RestRequest) -> &'ret PeerInfo { RestRequest::peer(a) }
+fn RestRequest_raw_query<'ret>(a: &'ret RestRequest) -> &'ret str { RestRequest::raw_query(a) }
 async fn RestRequest_read_body(a: &mut RestRequest, b: usize) -> Result<Bytes, RestError> { RestRequest::read_body(a, b).await }
 async fn RestRequest_read_body_within(a: &mut RestRequest, b: usize, c: Duration) -> Result<Bytes, RestError> { RestRequest::read_body_within(a, b, c).await }
 fn RestRequest_refuse(a: &RestRequest, b: &LoginError) -> RestError { RestRequest::refuse(a, b) }
+fn RestRequest_route(a: &RestRequest) -> &'static access_route_Route { RestRequest::route(a) }
+fn RestRequest_set_audited_object(a: &RestRequest, b: String) { RestRequest::set_audited_object(a, b) }
+fn RestRequest_set_credential_check(a: &mut RestRequest, b: impl Fn(&RestRequest) -> Result<(), RestError> + Send + Sync + 'static) { RestRequest::set_credential_check(a, b) }
+fn RestRequest_set_id(a: &mut RestRequest, b: String) { RestRequest::set_id(a, b) }
 fn RestRequest_still_authorized(a: &RestRequest) -> impl Fn() -> bool + Send + 'static + use<> { RestRequest::still_authorized(a) }
 fn RestRequest_take_body(a: &mut RestRequest) -> Option<Incoming> { RestRequest::take_body(a) }
+fn RestRequest_take_upgrade(a: &mut RestRequest) -> Option<OnUpgrade> { RestRequest::take_upgrade(a) }
 fn RestResult_alias(x: &RestResult) { of(x).is::<Result<Response<Body>, RestError>>() }
-fn call_json_response(a: StatusCode, b: &Value) -> Response<Body> { fleetline_hub::http::rest::json_response(a, b) }
+fn call_json_response(a: StatusCode, b: &serde_json_Value) -> Response<Body> { fleetline_hub::http::rest::json_response(a, b) }
 const _: () = { use fleetline_hub::log_limit::{LogLimit}; };
 fn LogLimit_traits(x: LogLimit) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn LogLimit_allow(a: &LogLimit, b: impl Hash) -> Option<u64> { LogLimit::allow(a, b) }
@@ -601,10 +766,12 @@ fn MemoryHub_fields(x: &MemoryHub) { fields!(x; appends: Faults, asks: Faults, a
 fn MemoryHub_apply_to(a: &MemoryHub, b: &DeviceKey, c: Op) -> DeviceReply { MemoryHub::apply_to(a, b, c) }
 fn MemoryHub_back_up(a: &MemoryHub, b: PartitionId) -> PartitionBackup { MemoryHub::back_up(a, b) }
 fn MemoryHub_check_runs(a: &MemoryHub) -> Result<(), HubError> { MemoryHub::check_runs(a) }
+fn MemoryHub_compact(a: &MemoryHub, b: PartitionId) { MemoryHub::compact(a, b) }
 fn MemoryHub_connect(a: &MemoryHub, b: u64, c: Arc<Connections>) { MemoryHub::connect(a, b, c) }
 fn MemoryHub_create_stream(a: &MemoryHub, b: &str, c: u32) -> NamedStream { MemoryHub::create_stream(a, b, c) }
 fn MemoryHub_devices<'ret>(a: &'ret MemoryHub, b: PartitionId) -> DeviceQuery<'ret> { MemoryHub::devices(a, b) }
 fn MemoryHub_events(a: &MemoryHub) -> Vec<EventRow> { MemoryHub::events(a) }
+fn MemoryHub_exhaust_documents(a: &MemoryHub, b: PartitionId) { MemoryHub::exhaust_documents(a, b) }
 fn MemoryHub_expire_member(a: &MemoryHub, b: &str, c: MemberId) { MemoryHub::expire_member(a, b, c) }
 fn MemoryHub_find(a: &MemoryHub, b: &DeviceKey) -> Option<DeviceView> { MemoryHub::find(a, b) }
 fn MemoryHub_forget_producers(a: &MemoryHub) { MemoryHub::forget_producers(a) }
@@ -612,6 +779,7 @@ fn MemoryHub_lead(a: &MemoryHub, b: PartitionId, c: Option<u64>) { MemoryHub::le
 fn MemoryHub_leader(a: &MemoryHub, b: PartitionId) -> Option<NodeId> { MemoryHub::leader(a, b) }
 fn MemoryHub_link(a: &MemoryHub, b: u64, c: u64, d: bool) { MemoryHub::link(a, b, c, d) }
 fn MemoryHub_lose(a: &MemoryHub, b: u64) { MemoryHub::lose(a, b) }
+fn MemoryHub_lose_records(a: &MemoryHub, b: u32, c: Range<u64>) { MemoryHub::lose_records(a, b, c) }
 fn MemoryHub_new(a: MemoryOptions) -> Arc<MemoryHub> { MemoryHub::new(a) }
 fn MemoryHub_node(a: &Arc<MemoryHub>, b: u64) -> Arc<MemoryNode> { MemoryHub::node(a, b) }
 fn MemoryHub_now_ms(a: &MemoryHub) -> u64 { MemoryHub::now_ms(a) }
@@ -635,167 +803,3 @@ fn MemoryHub_take_away(a: &MemoryHub, b: u64, c: PartitionId) { MemoryHub::take_
 fn MemoryHub_trim(a: &MemoryHub, b: u32, c: u64) { MemoryHub::trim(a, b, c) }
 fn MemoryHub_view(a: &MemoryHub, b: &DeviceKey) -> DeviceView { MemoryHub::view(a, b) }
 fn MemoryHub_wake_again(a: &MemoryHub, b: &str, c: Wake) { MemoryHub::wake_again(a, b, c) }
-fn MemoryNode_traits(x: MemoryNode) -> impl Cluster + DeviceHub + Hub + Send + Sync + Unpin { x }
-fn MemoryNode_fall_behind(a: &MemoryNode) { MemoryNode::fall_behind(a) }
-fn MemoryOptions_literal(x: MemoryOptions) { MemoryOptions { ..x }; }
-fn MemoryOptions_traits(x: MemoryOptions) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
-fn MemoryOptions_fields(x: &MemoryOptions) { fields!(x; events_flow: bool, nodes: u64, partitions: u32, settings: HubSettings, time_flows: bool, topics: u32) }
-fn PartitionBackup_traits(x: PartitionBackup) -> impl Send + Sync + Unpin { x }
-const _: () = { use fleetline_hub::mount::{Body, Chained, HttpMount, PeerInfo, Unencrypted}; };
-fn Body_alias__2(x: &Body) { of(x).is::<UnsyncBoxBody<Bytes, std_io_Error>>() }
-fn Chained_alias__2(x: &Chained) { of(x).is::<fleetline_hub::mount::Chained>() }
-fn HttpMount_dyn(x: &dyn HttpMount) {}
-fn HttpMount_traits<S: RestApi>(x: S) -> impl HttpMount { x }
-fn HttpMount_answer<Any: HttpMount>(a: Arc<Any>, b: http_Request<Incoming>, c: PeerInfo) -> BoxFuture<'static, Response<Body>> { <Any as HttpMount>::answer(a, b, c) }
-fn HttpMount_claims<Any: HttpMount>(a: &Any, b: &Method, c: &str) -> bool { <Any as HttpMount>::claims(a, b, c) }
-fn HttpMount_kind<Any: HttpMount>(a: &Any) -> &'static str { <Any as HttpMount>::kind(a) }
-fn HttpMount_owns<Any: HttpMount>(a: &Any, b: &str, c: &str) -> bool { <Any as HttpMount>::owns(a, b, c) }
-fn HttpMount_routes<Any: HttpMount>(a: &Any) -> Vec<&'static access_route_Route> { <Any as HttpMount>::routes(a) }
-fn PeerInfo_alias__2(x: &PeerInfo) { of(x).is::<fleetline_hub::mount::PeerInfo>() }
-fn Unencrypted_literal(x: Unencrypted) { Unencrypted; }
-fn Unencrypted_traits(x: Unencrypted) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
-fn constants__18() { use fleetline_hub::named_streams as m; constants!(m; BUILT_IN_STREAM: &str, CATALOG_SETTING: &str, HUB_PARTITIONS_MAX: u32, NAME_BYTES_MAX: usize, RETENTION_BYTES_MAX: u64, RETENTION_MS_MAX: u64, STREAMS_LEVEL: u32, STREAM_PARTITIONS_DEFAULT: u32, STREAM_PARTITIONS_MAX: u32) }
-const _: () = { use fleetline_hub::named_streams::{BUILT_IN_STREAM, CATALOG_SETTING, ChangeError, HUB_PARTITIONS_MAX, NAME_BYTES_MAX, NamedStream, RETENTION_BYTES_MAX, RETENTION_MS_MAX, STREAMS_LEVEL, STREAM_PARTITIONS_DEFAULT, STREAM_PARTITIONS_MAX, Source, StreamCatalog, StreamError, StreamRetention, built_in, change_retention, check_group, check_name, check_new, check_not_reserved, check_room, create, delete, find, group_coordinator, group_partitions, is_hub_name, resolve, set_retention, split_group, wait_until_ready}; };
-fn ChangeError_traits(x: ChangeError) -> impl Clone + Debug + Display + Eq + std_error_Error + From<HubError> + From<StreamError> + PartialEq + Send + Sync + Unpin { x }
-fn ChangeError_variants(x: &mut ChangeError) { variants!(x, ChangeError; Hub(HubError), NeedsUpgrade, Stream(StreamError)) }
-fn NamedStream_alias(x: &NamedStream) { of(x).is::<fleetline_hub::named_streams::NamedStream>() }
-fn Source_traits(x: Source) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
-fn Source_variants(x: &mut Source) { variants!(x, Source; Devices, Named(NamedStream)) }
-fn Source_partition(a: &Source, b: u32, c: u32) -> Option<PartitionId> { Source::partition(a, b, c) }
-fn Source_partition_count(a: &Source, b: u32) -> u32 { Source::partition_count(a, b) }
-fn StreamCatalog_alias(x: &StreamCatalog) { of(x).is::<fleetline_hub::named_streams::StreamCatalog>() }
-fn StreamError_alias(x: &StreamError) { of(x).is::<fleetline_hub::named_streams::StreamError>() }
-fn StreamRetention_alias(x: &StreamRetention) { of(x).is::<fleetline_hub::named_streams::StreamRetention>() }
-fn call_built_in(a: &HubSettings) -> Option<Source> { fleetline_hub::named_streams::built_in(a) }
-async fn call_change_retention(a: &dyn Cluster, b: &str, c: impl Fn(StreamRetention) -> StreamRetention + Send + Sync) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::change_retention(a, b, c).await }
-fn call_check_group(a: &StreamCatalog, b: &str) -> Result<(), HubError> { fleetline_hub::named_streams::check_group(a, b) }
-fn call_check_name(a: &str) -> Result<(), StreamError> { fleetline_hub::named_streams::check_name(a) }
-fn call_check_new(a: &dyn Cluster, b: &str, c: u32, d: StreamRetention) -> Result<(), ChangeError> { fleetline_hub::named_streams::check_new(a, b, c, d) }
-fn call_check_not_reserved(a: &HubSettings, b: &str) -> Result<(), StreamError> { fleetline_hub::named_streams::check_not_reserved(a, b) }
-fn call_check_room(a: &StreamCatalog, b: PartitionId, c: u64, d: u64) -> Result<(), HubError> { fleetline_hub::named_streams::check_room(a, b, c, d) }
-async fn call_create(a: &dyn Cluster, b: &str, c: u32, d: StreamRetention) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::create(a, b, c, d).await }
-async fn call_delete(a: &dyn Cluster, b: &str) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::delete(a, b).await }
-async fn call_find(a: &dyn Cluster, b: &str) -> Result<Option<NamedStream>, HubError> { fleetline_hub::named_streams::find(a, b).await }
-fn call_group_coordinator(a: &str, b: u32) -> PartitionId { fleetline_hub::named_streams::group_coordinator(a, b) }
-fn call_group_partitions(a: &str) -> Option<u32> { fleetline_hub::named_streams::group_partitions(a) }
-fn call_is_hub_name(a: &HubSettings, b: &str) -> bool { fleetline_hub::named_streams::is_hub_name(a, b) }
-fn call_resolve(a: &HubSettings, b: &str) -> Option<Source> { fleetline_hub::named_streams::resolve(a, b) }
-async fn call_set_retention(a: &dyn Cluster, b: &str, c: StreamRetention) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::set_retention(a, b, c).await }
-fn call_split_group<'ret>(a: &'ret str) -> Option<(u32, &'ret str)> { fleetline_hub::named_streams::split_group(a) }
-async fn call_wait_until_ready(a: &dyn Cluster, b: &NamedStream, c: Duration) -> bool { fleetline_hub::named_streams::wait_until_ready(a, b, c).await }
-const _: () = { use fleetline_hub::networks::{Networks, network_of}; };
-fn Networks_alias(x: &Networks) { of(x).is::<fleetline_hub::networks::Networks>() }
-fn call_network_of(a: IpAddr) -> IpAddr { fleetline_hub::networks::network_of(a) }
-fn constants__19() { use fleetline_hub::outbound as m; constants!(m; PAUSED_SETTING: &str) }
-const _: () = { use fleetline_hub::outbound::{PAUSED_SETTING, allowed, is_paused}; };
-async fn call_allowed(a: &dyn Cluster) { fleetline_hub::outbound::allowed(a).await }
-fn call_is_paused(a: &dyn Cluster) -> bool { fleetline_hub::outbound::is_paused(a) }
-fn constants__20() { use fleetline_hub::paths as m; constants!(m; RESERVED: [&str; 16]) }
-const _: () = { use fleetline_hub::paths::{RESERVED, is_hub_path, is_reserved}; };
-fn call_is_hub_path__2(a: &str) -> bool { fleetline_hub::paths::is_hub_path(a) }
-fn call_is_reserved__2(a: &str) -> bool { fleetline_hub::paths::is_reserved(a) }
-const _: () = { use fleetline_hub::people::{Bearer, Claims, ClientIdentity, Clients, Identity, Issuer, LEEWAY_SECS, People, Role, SIGN_IN, Services, SignIn, Vouched, Who, claimed_caller, fetch_keys, flow, judge, judge_client, jwt, learn, said, session, testkit, validate, validate_client}; };
-fn Claims_alias(x: &Claims) { of(x).is::<fleetline_hub::people::Bearer>() }
-fn Claims_alias__2(x: &Claims) { of(x).is::<fleetline_hub::people::Claims>() }
-fn ClientIdentity_alias(x: &ClientIdentity) { of(x).is::<fleetline_hub::people::ClientIdentity>() }
-fn Clients_alias(x: &Clients) { of(x).is::<fleetline_hub::people::Clients>() }
-fn Identity_alias(x: &Identity) { of(x).is::<fleetline_hub::people::Identity>() }
-fn Issuer_alias(x: &Issuer) { of(x).is::<fleetline_hub::people::Issuer>() }
-fn constants__21() { use fleetline_hub::people as m; constants!(m; LEEWAY_SECS: u64, SIGN_IN: &str) }
-fn People_alias(x: &People) { of(x).is::<fleetline_hub::people::People>() }
-fn Role_alias(x: &Role) { of(x).is::<fleetline_hub::people::Role>() }
-fn Services_alias(x: &Services) { of(x).is::<fleetline_hub::people::Services>() }
-fn SignIn_alias(x: &SignIn) { of(x).is::<fleetline_hub::people::SignIn>() }
-fn ClientIdentity_alias__2(x: &ClientIdentity) { of(x).is::<fleetline_hub::people::Vouched>() }
-fn Identity_alias__2(x: &Identity) { of(x).is::<fleetline_hub::people::Who>() }
-fn call_claimed_caller(a: &str) -> Option<String> { fleetline_hub::people::claimed_caller(a) }
-async fn call_fetch_keys(a: &dyn AccessSettings, b: u64, c: Option<&str>) -> Result<(), LoginError> { fleetline_hub::people::fetch_keys(a, b, c).await }
-const _: () = { use fleetline_hub::people::flow::{Attempt, FlowError, Session, begin, complete, finish, renew}; };
-fn Attempt_alias<'a>(x: &Attempt<'a>) { of(x).is::<fleetline_hub::people::flow::Attempt<'a>>() }
-fn FlowError_alias(x: &FlowError) { of(x).is::<fleetline_hub::people::flow::FlowError>() }
-fn Session_alias(x: &Session) { of(x).is::<fleetline_hub::people::flow::Session>() }
-async fn call_begin(a: &dyn AccessSettings, b: u64, c: Attempt<'_>) -> Result<String, FlowError> { fleetline_hub::people::flow::begin(a, b, c).await }
-async fn call_complete(a: &dyn AccessSettings, b: u64, c: Attempt<'_>, d: &str, e: &str) -> Result<Session, FlowError> { fleetline_hub::people::flow::complete(a, b, c, d, e).await }
-async fn call_finish(a: &dyn AccessSettings, b: u64, c: Attempt<'_>, d: &str, e: &str) -> Result<(Person, String), FlowError> { fleetline_hub::people::flow::finish(a, b, c, d, e).await }
-async fn call_renew(a: &dyn AccessSettings, b: u64, c: &str) -> Result<Session, FlowError> { fleetline_hub::people::flow::renew(a, b, c).await }
-fn call_validate(a: &dyn AccessSettings, b: u64, c: &str) -> Result<Identity, LoginError> { fleetline_hub::people::judge(a, b, c) }
-fn call_validate_client(a: &dyn AccessSettings, b: u64, c: &str) -> Result<ClientIdentity, LoginError> { fleetline_hub::people::judge_client(a, b, c) }
-fn call_jwt<'ret>(a: &'ret str) -> Option<&'ret str> { fleetline_hub::people::jwt(a) }
-async fn call_fetch_keys__2(a: &dyn AccessSettings, b: u64, c: Option<&str>) -> Result<(), LoginError> { fleetline_hub::people::learn(a, b, c).await }
-fn call_claimed_caller__2(a: &str) -> Option<String> { fleetline_hub::people::said(a) }
-fn constants__22() { use fleetline_hub::people::session as m; constants!(m; ISSUER: &str) }
-const _: () = { use fleetline_hub::people::session::{ISSUER, Person, verify}; };
-fn Person_alias(x: &Person) { of(x).is::<fleetline_hub::people::session::Person>() }
-fn call_verify(a: &dyn AccessSettings, b: &str, c: u64) -> Option<Person> { fleetline_hub::people::session::verify(a, b, c) }
-fn constants__23() { use fleetline_hub::people::testkit as m; constants!(m; AUDIENCE: &str, CLIENT: &str, TOPICS: &str) }
-const _: () = { use fleetline_hub::people::testkit::{AUDIENCE, CLIENT, TOPICS, TestIssuer}; };
-fn TestIssuer_alias(x: &TestIssuer) { of(x).is::<fleetline_hub::people::testkit::TestIssuer>() }
-fn call_validate__2(a: &dyn AccessSettings, b: u64, c: &str) -> Result<Identity, LoginError> { fleetline_hub::people::validate(a, b, c) }
-fn call_validate_client__2(a: &dyn AccessSettings, b: u64, c: &str) -> Result<ClientIdentity, LoginError> { fleetline_hub::people::validate_client(a, b, c) }
-const _: () = { use fleetline_hub::provisioning::{ChainVerdict, Registrant, Registrar, ValidateChain}; };
-fn ChainVerdict_traits(x: ChainVerdict) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
-fn ChainVerdict_variants(x: &mut ChainVerdict) { variants!(x, ChainVerdict; Invalid(String), OtherIssuer, Revoked, Valid(usize)) }
-fn Registrant_literal(x: Registrant) { Registrant { ..x }; }
-fn Registrant_traits(x: Registrant) -> impl Clone + Send + Sync + Unpin { x }
-fn Registrant_fields(x: &Registrant) { fields!(x; address: Address, peer: PeerInfo, protocol: &'static str, token: Option<String>) }
-fn Registrar_dyn(x: &dyn Registrar) {}
-const _: () = { struct Probe<Any>(Any); impl<Any> Registrar for Probe<Any> where Self: Send + Sync + 'static {
-    fn authenticate<'life0, 'life1, 'async_trait>(self: &'life0 Self, _: &'life1 Registrant) -> Pin<Box<dyn Future<Output = Result<(), DpsError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { any() }
-    fn has_scope(self: &Self, _: &str) -> bool { any() }
-    fn operation<'life0, 'life1, 'life2, 'async_trait>(self: &'life0 Self, _: &'life1 Registrant, _: &'life2 str) -> Pin<Box<dyn Future<Output = Result<Operation, DpsError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { any() }
-    fn register<'life0, 'life1, 'async_trait>(self: &'life0 Self, _: &'life1 Registrant, _: RegistrationRequest) -> Pin<Box<dyn Future<Output = Result<Operation, DpsError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { any() }
-} };
-fn Registrar_authenticate<'life0, 'life1, 'async_trait, Any: Registrar>(a: &'life0 Any, b: &'life1 Registrant) -> Pin<Box<dyn Future<Output = Result<(), DpsError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Registrar>::authenticate(a, b) }
-fn Registrar_has_scope<Any: Registrar>(a: &Any, b: &str) -> bool { <Any as Registrar>::has_scope(a, b) }
-fn Registrar_operation<'life0, 'life1, 'life2, 'async_trait, Any: Registrar>(a: &'life0 Any, b: &'life1 Registrant, c: &'life2 str) -> Pin<Box<dyn Future<Output = Result<Operation, DpsError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as Registrar>::operation(a, b, c) }
-fn Registrar_register<'life0, 'life1, 'async_trait, Any: Registrar>(a: &'life0 Any, b: &'life1 Registrant, c: RegistrationRequest) -> Pin<Box<dyn Future<Output = Result<Operation, DpsError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Registrar>::register(a, b, c) }
-fn Registrar_tpm_challenge<'life0, 'life1, 'life2, 'async_trait, Any: Registrar>(a: &'life0 Any, b: &'life1 Registrant, c: &'life2 TpmAttestation) -> Pin<Box<dyn Future<Output = Result<Vec<u8>, DpsError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as Registrar>::tpm_challenge(a, b, c) }
-fn ValidateChain_alias(x: &ValidateChain) { of(x).is::<fn(&TrustedCa, &ShownCertificate, u64) -> ChainVerdict>() }
-fn constants__24() { use fleetline_hub::reply as m; constants!(m; JSON: &str) }
-const _: () = { use fleetline_hub::reply::{JSON, empty, full, header_value, lasting, no_body, put, text, with_body}; };
-fn call_empty__2(a: StatusCode) -> Response<Body> { fleetline_hub::reply::empty(a) }
-fn call_full__2(a: impl Into<Bytes>) -> Body { fleetline_hub::reply::full(a) }
-fn call_header_value__2(a: &str) -> Option<HeaderValue> { fleetline_hub::reply::header_value(a) }
-fn call_lasting__2(a: impl Stream<Item = Bytes> + Send + 'static, b: impl Fn() -> bool + Send + 'static) -> Body { fleetline_hub::reply::lasting(a, b) }
-fn call_no_body__2() -> Body { fleetline_hub::reply::no_body() }
-fn call_put__2(a: &mut Response<Body>, b: &str, c: &str) { fleetline_hub::reply::put(a, b, c) }
-fn call_text__2(a: StatusCode, b: &str, c: impl Into<Bytes>) -> Response<Body> { fleetline_hub::reply::text(a, b, c) }
-fn call_with_body__2(a: StatusCode, b: Body) -> Response<Body> { fleetline_hub::reply::with_body(a, b) }
-fn constants__25() { use fleetline_hub::search as m; constants!(m; PAGE_ROWS_DEFAULT: usize, PAGE_ROWS_MAX: usize) }
-const _: () = { use fleetline_hub::search::{PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX, PageOptions, Position, QueryPage, SearchError, Selected, count, count_rows, page, select, select_query}; };
-fn PageOptions_literal(x: PageOptions) { PageOptions { ..x }; }
-fn PageOptions_traits(x: PageOptions) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
-fn PageOptions_fields(x: &PageOptions) { fields!(x; devices: Vec<String>, from: Position, size: usize, skip_barrier: bool) }
-fn Position_literal(x: Position) { Position { ..x }; }
-fn Position_traits(x: Position) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
-fn Position_fields(x: &Position) { fields!(x; key: Bytes, partition: u32, returned: u64) }
-fn QueryPage_literal(x: QueryPage) { QueryPage { ..x }; }
-fn QueryPage_traits(x: QueryPage) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
-fn QueryPage_fields(x: &QueryPage) { fields!(x; examined: u64, next: Option<Position>, plans: BTreeSet<String>, rows: Vec<Bytes>) }
-fn AskError_alias(x: &AskError) { of(x).is::<fleetline_hub::search::SearchError>() }
-fn Selected_literal(x: Selected) { Selected { ..x }; }
-fn Selected_traits(x: Selected) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
-fn Selected_fields(x: &Selected) { fields!(x; next: Option<Bytes>, views: Vec<DeviceView>) }
-async fn call_count(a: &dyn DeviceHub, b: Table, c: &Filter) -> Result<u64, AskError> { fleetline_hub::search::count(a, b, c).await }
-async fn call_count_rows(a: &dyn DeviceHub, b: &Statement) -> Result<u64, AskError> { fleetline_hub::search::count_rows(a, b).await }
-async fn call_page(a: &dyn DeviceHub, b: &Statement, c: &PageOptions) -> Result<QueryPage, AskError> { fleetline_hub::search::page(a, b, c).await }
-async fn call_select(a: &dyn DeviceHub, b: PartitionId, c: Table, d: &Filter, e: Bytes, f: usize) -> Result<Selected, AskError> { fleetline_hub::search::select(a, b, c, d, e, f).await }
-async fn call_select_query(a: &dyn DeviceHub, b: PartitionId, c: &str, d: Bytes, e: usize) -> Result<Selected, AskError> { fleetline_hub::search::select_query(a, b, c, d, e).await }
-const _: () = { use fleetline_hub::session::{CommandCursor, DesiredCursor, DeviceSession, Done, End, Ending, OpenError, TwinAnswer, Work, close, close_keeping, open, perform, refusal, withdraw}; };
-fn CommandCursor_alias(x: &CommandCursor) { of(x).is::<fleetline_hub::session::CommandCursor>() }
-fn DesiredCursor_alias(x: &DesiredCursor) { of(x).is::<fleetline_hub::session::DesiredCursor>() }
-fn DeviceSession_alias__2<T, S, C>(x: &DeviceSession<T, S, C>) { of(x).is::<fleetline_hub::session::DeviceSession<T, S, C>>() }
-fn Done_alias<T, S, C>(x: &Done<T, S, C>) { of(x).is::<fleetline_hub::session::Done<T, S, C>>() }
-fn End_alias(x: &End) { of(x).is::<fleetline_hub::session::End>() }
-fn Ending_alias<T, S, C>(x: &Ending<T, S, C>) { of(x).is::<fleetline_hub::session::Ending<T, S, C>>() }
-fn OpenError_alias(x: &OpenError) { of(x).is::<fleetline_hub::session::OpenError>() }
-fn TwinAnswer_alias(x: &TwinAnswer) { of(x).is::<fleetline_hub::session::TwinAnswer>() }
-fn Work_alias<T, S, C>(x: &Work<T, S, C>) { of(x).is::<fleetline_hub::session::Work<T, S, C>>() }
-async fn call_close__2<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: &Arc<Link>, d: Ending<T, S, C>) { fleetline_hub::session::close::<T, S, C>(a, b, c, d).await }
-async fn call_close_keeping__2<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: &Arc<Link>, d: Ending<T, S, C>, e: Option<u32>) { fleetline_hub::session::close_keeping::<T, S, C>(a, b, c, d, e).await }
-async fn call_open__2(a: &dyn DeviceHub, b: PartitionId, c: OpenSession, d: Proof) -> Result<(SessionOpened, String), OpenError> { fleetline_hub::session::open(a, b, c, d).await }
-async fn call_perform__2<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: Arc<Link>, d: Work<T, S, C>) -> Result<Done<T, S, C>, End> { fleetline_hub::session::perform::<T, S, C>(a, b, c, d).await }
-fn call_refusal__2(a: &dyn DeviceHub, b: ErrorCode, c: &str) -> TwinAnswer { fleetline_hub::session::refusal(a, b, c) }
-async fn call_withdraw__2(a: &dyn DeviceHub, b: PartitionId, c: &DeviceKey, d: &ConnectionPlace) { fleetline_hub::session::withdraw(a, b, c, d).await }
-fn HubSettings_literal(x: HubSettings) { HubSettings { ..x }; }
-const _: () = { use fleetline_hub::settings::{HubSettings, MqttGroup, SettingsCache, parse}; };

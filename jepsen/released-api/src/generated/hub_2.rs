@@ -4,43 +4,71 @@
 
 use crate::support::*;
 use bytes::{Bytes};
-use fleetline_access::{LoginError};
+use fleetline_access::{LoginError, Principal};
 use fleetline_access::audit::{Audit};
 use fleetline_access::device_ca::{DeviceAuthority};
 use fleetline_access::ip_filter::{Access};
-use fleetline_access::login::{Presented, ShownCertificate};
-use fleetline_access::oidc::{ClientIdentity, Identity, Issuer, SignIn};
-use fleetline_access::oidc::flow::{Attempt, FlowError};
+use fleetline_access::login::{ShownCertificate};
+use fleetline_access::networks::{Networks};
+use fleetline_access::oidc::{Claims, ClientIdentity, Clients, Identity, Issuer, People, Role, Services, SignIn};
+use fleetline_access::oidc::flow::{Attempt, FlowError, Session};
+use fleetline_access::oidc::flow::apps::{AppClient, AppSession, AppUser};
 use fleetline_access::oidc::session::{Person};
-use fleetline_access::peer::{PeerInfo};
-use fleetline_access::policy::{Policy, Right};
+use fleetline_access::oidc::testkit::{TestIssuer};
+use fleetline_access::peer::{Chained, PeerInfo};
+use fleetline_access::policy::{Policy};
+use fleetline_access::route::{Route};
 use fleetline_access::settings::{AccessSettings};
 use fleetline_batch::{RecordView};
-use fleetline_devices::{DeviceKey};
+use fleetline_devices::{ConnectionPlace, DeviceKey, DeviceView, OpenSession, Proof, SessionOpened, Verify};
+use fleetline_dps::{DpsError};
+use fleetline_dps::enrollment::{TpmAttestation};
+use fleetline_dps::names::{Address};
+use fleetline_dps::registration::{Operation, RegistrationRequest};
+use fleetline_hub::budgets::{Budget};
 use fleetline_hub::budgets::input::{InputShare};
-use fleetline_hub::cluster::{RawSetting, ServiceId, Tier};
-use fleetline_hub::mount::{Body, HttpMount};
+use fleetline_hub::cluster::{Cluster, RawSetting, ServiceId, Tier};
+use fleetline_hub::conversation::{CommandCursor, DesiredCursor, DeviceSession, Done, End, Ending, OpenError, TwinAnswer, Work};
+use fleetline_hub::devices::connections::{Link};
+use fleetline_hub::devices::hub::{AskError, DeviceHub, LeaseState};
+use fleetline_hub::http::rest::{RestApi};
+use fleetline_hub::memory::{MemoryNode, MemoryOptions, PartitionBackup};
+use fleetline_hub::memory_pool::{Account, MemoryPool, Pace, Purpose, Reservation};
+use fleetline_hub::memory_pool::input::{RequestMemory};
+use fleetline_hub::mount::{Body, HttpMount, Unencrypted};
+use fleetline_hub::named_streams::{ChangeError, Source};
+use fleetline_hub::provisioning::{ChainVerdict, Registrant, Registrar, ValidateChain};
+use fleetline_hub::search::{PageOptions, Position, QueryPage, Selected};
 use fleetline_hub::settings::{HubSettings, MqttGroup, SettingsCache};
-use fleetline_hub::socket_io::{Broken, InputHandler, Wire};
+use fleetline_hub::socket_io::{Broken, InputHandler, Stream as hub_socket_io_Stream, Wire};
 use fleetline_hub::stream::{Hub};
 use fleetline_hub::traces::{Propagator};
 use fleetline_hub::visible::{Found, Last, LastEnqueuedCache};
+use fleetline_iothub::errors::{ErrorCode};
 use fleetline_native::{HubError, Reply, Request as native_Request};
 use fleetline_native::model::{Appended, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Report, StoredBatch};
+use fleetline_outbound::{AddressRule};
+use fleetline_query::{Filter, Statement, Table};
 use fleetline_settings::{Setting};
 use fleetline_settings::definitions::limits::{Limits};
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge};
-use fleetline_types::{MemberId, Offset, PartitionId};
-use fleetline_types::streams::{StreamCatalog};
+use fleetline_settings::trusted_ca::{TrustedCa};
+use fleetline_types::{Gaps, MemberId, Offset, PartitionId, TimestampMs};
+use fleetline_types::streams::{Compaction, NamedStream, StreamCatalog, StreamConfigs, StreamError, StreamRetention};
 use futures::future::{BoxFuture};
-use http::{Method, Request as http_Request, Response};
+use futures::stream::{Stream as futures_stream_Stream};
+use http::{HeaderValue, Method, StatusCode};
+use http::request::{Request as http_request_Request};
+use http::response::{Response};
+use http_body_util::combinators::{UnsyncBoxBody};
 use hyper::body::{Incoming};
 use serde::{Serialize};
 use serde::de::{Deserialize, DeserializeOwned};
 use serde_json::{Value};
-use std::collections::{BTreeMap};
-use std::fmt::{Debug};
-use std::io::{Result as std_io_Result};
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::{Error as std_error_Error};
+use std::fmt::{Debug, Display};
+use std::io::{Error as std_io_Error, Result as std_io_Result};
 use std::net::{IpAddr};
 use std::ops::{Range};
 use std::pin::{Pin};
@@ -48,8 +76,267 @@ use std::sync::{Arc};
 use std::task::{Context, Poll};
 use std::time::{Duration};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, Interval, Sleep};
 use tracing::{Span};
 
+fn MemoryNode_traits(x: MemoryNode) -> impl Cluster + DeviceHub + Hub + Send + Sync + Unpin { x }
+fn MemoryNode_fall_behind(a: &MemoryNode) { MemoryNode::fall_behind(a) }
+fn MemoryNode_set_lease(a: &MemoryNode, b: LeaseState) { MemoryNode::set_lease(a, b) }
+fn MemoryNode_set_refresh_failing(a: &MemoryNode, b: bool) { MemoryNode::set_refresh_failing(a, b) }
+fn MemoryOptions_literal(x: MemoryOptions) { MemoryOptions { ..x }; }
+fn MemoryOptions_traits(x: MemoryOptions) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn MemoryOptions_fields(x: &MemoryOptions) { fields!(x; events_flow: bool, nodes: u64, partitions: u32, settings: HubSettings, time_flows: bool, topics: u32) }
+fn PartitionBackup_traits(x: PartitionBackup) -> impl Send + Sync + Unpin { x }
+fn PartitionBackup_uncommitted_from(a: PartitionBackup, b: u64) -> PartitionBackup { PartitionBackup::uncommitted_from(a, b) }
+const _: () = { use fleetline_hub::memory_pool::{Account, MemoryPool, Pace, Purpose, Reservation, compat, input, output, report_shed}; };
+fn Account_traits(x: Account) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn Account_allowance(a: &Account) -> usize { Account::allowance(a) }
+fn Account_charge(a: &Account, b: usize) -> Reservation { Account::charge(a, b) }
+fn Account_charge_buffer(a: &Account, b: Vec<u8>) -> Bytes { Account::charge_buffer(a, b) }
+fn Account_free(a: &Account) -> usize { Account::free(a) }
+fn Account_guaranteed_share(a: &Account, b: usize) -> Account { Account::guaranteed_share(a, b) }
+fn Account_has_room(a: &Account) -> bool { Account::has_room(a) }
+fn Account_is_contended(a: &Account) -> bool { Account::is_contended(a) }
+fn Account_limit(a: &Account) -> usize { Account::limit(a) }
+async fn Account_reserve(a: &Account, b: usize) -> Reservation { Account::reserve(a, b).await }
+async fn Account_reserve_within(a: &Account, b: usize, c: Duration, d: &'static str) -> Option<Reservation> { Account::reserve_within(a, b, c, d).await }
+fn Account_share(a: &Account, b: usize) -> Account { Account::share(a, b) }
+fn Account_try_reserve(a: &Account, b: usize) -> Option<Reservation> { Account::try_reserve(a, b) }
+fn Account_used(a: &Account) -> usize { Account::used(a) }
+fn MemoryPool_traits(x: MemoryPool) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn MemoryPool_account(a: &MemoryPool, b: Purpose) -> Account { MemoryPool::account(a, b) }
+fn MemoryPool_capacity(a: &MemoryPool) -> usize { MemoryPool::capacity(a) }
+fn MemoryPool_is_under_pressure(a: &MemoryPool) -> bool { MemoryPool::is_under_pressure(a) }
+fn MemoryPool_new(a: impl Fn(u64) -> usize) -> MemoryPool { MemoryPool::new(a) }
+fn MemoryPool_parse_limit(a: &MemoryPool) -> usize { MemoryPool::parse_limit(a) }
+fn MemoryPool_set_limit(a: &MemoryPool, b: Purpose, c: usize) { MemoryPool::set_limit(a, b, c) }
+fn MemoryPool_set_pressure(a: &MemoryPool, b: bool) { MemoryPool::set_pressure(a, b) }
+fn MemoryPool_used_by_service(a: &MemoryPool) -> BTreeMap<&'static str, usize> { MemoryPool::used_by_service(a) }
+fn Pace_traits(x: Pace) -> impl Debug + Default + Send + Sync + Unpin { x }
+async fn Pace_admit_login(a: &Pace) -> bool { Pace::admit_login(a).await }
+async fn Pace_pass(a: &Pace, b: Duration) { Pace::pass(a, b).await }
+fn Purpose_variants(x: &mut Purpose) { variants!(x, Purpose; Backlogs, Deliveries, DurableResponses, FunctionInputs, FunctionRequests, Ingest, Input, KafkaBatches, KafkaRequests, KafkaResponses, Monitors, NativeAppends, Output, OwnAppends, PartitionCache, PeerAppends, Queries, RealtimeBacklogs, RealtimeClients, RealtimeQueues, RetainedMessages, RouteBodies, RouteWindows, SharedSubscriptions, TopicIndex, WorkflowCalls, WorkflowHistories, WorkflowInputs, WorkflowLargeRun, WorkflowRequests, WorkflowResponses, WorkflowResults, WorkflowRuns) }
+fn Purpose_traits(x: Purpose) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Reservation_traits(x: Reservation) -> impl Debug + Send + Sync + Unpin { x }
+fn Reservation_account<'ret>(a: &'ret Reservation) -> &'ret Account { Reservation::account(a) }
+fn Reservation_bytes(a: &Reservation) -> usize { Reservation::bytes(a) }
+fn Reservation_fits(a: &Reservation) -> bool { Reservation::fits(a) }
+fn Reservation_grow(a: &mut Reservation, b: usize) { Reservation::grow(a, b) }
+fn Reservation_resize(a: &mut Reservation, b: usize) { Reservation::resize(a, b) }
+fn Reservation_shrink(a: &mut Reservation, b: usize) { Reservation::shrink(a, b) }
+fn constants() { use fleetline_hub::memory_pool::compat as m; constants!(m; APPENDS: Budget, INGEST: Budget, INPUT: Budget, KAFKA: Budget, OUTPUT: Budget, PARTITION_CACHE: Budget, SERVICE: Budget) }
+const _: () = { use fleetline_hub::memory_pool::compat::{APPENDS, Budget, INGEST, INPUT, KAFKA, OUTPUT, PARTITION_CACHE, SERVICE, input, is_under_pressure, output, report_shed, set_pressure}; };
+fn Budget_alias(x: &Budget) { of(x).is::<fleetline_hub::memory_pool::compat::Budget>() }
+const _: () = { use fleetline_hub::memory_pool::compat::input::{InputShare, PAUSED_TURN, Reservation, TURN_TIMEOUT, reserve}; };
+fn InputShare_alias(x: &InputShare) { of(x).is::<fleetline_hub::memory_pool::compat::input::InputShare>() }
+fn constants__2() { use fleetline_hub::memory_pool::compat::input as m; constants!(m; PAUSED_TURN: Duration, TURN_TIMEOUT: Duration) }
+fn RequestMemory_alias(x: &RequestMemory) { of(x).is::<fleetline_hub::memory_pool::compat::input::Reservation>() }
+async fn call_reserve(a: usize) -> Option<RequestMemory> { fleetline_hub::memory_pool::compat::input::reserve(a).await }
+fn call_is_under_pressure() -> bool { fleetline_hub::memory_pool::compat::is_under_pressure() }
+fn constants__3() { use fleetline_hub::memory_pool::compat::output as m; constants!(m; STALL_TIMEOUT: Duration) }
+const _: () = { use fleetline_hub::memory_pool::compat::output::{STALL_TIMEOUT, unless_stalled}; };
+async fn call_unless_stalled<T>(a: usize, b: impl Future<Output = T>) -> Option<T> { fleetline_hub::memory_pool::compat::output::unless_stalled::<T>(a, b).await }
+fn call_report_shed(a: &'static str) { fleetline_hub::memory_pool::compat::report_shed(a) }
+fn call_set_pressure(a: bool) { fleetline_hub::memory_pool::compat::set_pressure(a) }
+const _: () = { use fleetline_hub::memory_pool::input::{InputShare, PAUSED_TURN, RequestMemory, TURN_TIMEOUT, reserve}; };
+fn InputShare_alias__2(x: &InputShare) { of(x).is::<fleetline_hub::memory_pool::input::InputShare>() }
+fn constants__4() { use fleetline_hub::memory_pool::input as m; constants!(m; PAUSED_TURN: Duration, TURN_TIMEOUT: Duration) }
+fn RequestMemory_traits(x: RequestMemory) -> impl Debug + Default + Send + Sync + Unpin { x }
+async fn RequestMemory_run<F: Future>(a: RequestMemory, b: Pin<&mut F>) -> F::Output { RequestMemory::run::<F>(a, b).await }
+async fn call_reserve__2(a: &MemoryPool, b: usize) -> Option<RequestMemory> { fleetline_hub::memory_pool::input::reserve(a, b).await }
+fn constants__5() { use fleetline_hub::memory_pool::output as m; constants!(m; STALL_TIMEOUT: Duration) }
+const _: () = { use fleetline_hub::memory_pool::output::{STALL_TIMEOUT, unless_stalled}; };
+async fn call_unless_stalled__2<T>(a: &MemoryPool, b: usize, c: impl Future<Output = T>) -> Option<T> { fleetline_hub::memory_pool::output::unless_stalled::<T>(a, b, c).await }
+fn call_report_shed__2(a: &'static str) { fleetline_hub::memory_pool::report_shed(a) }
+const _: () = { use fleetline_hub::mount::{Body, Chained, HttpMount, PeerInfo, Unencrypted}; };
+fn Body_alias(x: &Body) { of(x).is::<UnsyncBoxBody<Bytes, std_io_Error>>() }
+fn Chained_alias(x: &Chained) { of(x).is::<fleetline_hub::mount::Chained>() }
+fn HttpMount_dyn(x: &dyn HttpMount) {}
+fn HttpMount_traits<S: RestApi>(x: S) -> impl HttpMount { x }
+fn HttpMount_answer<Any: HttpMount>(a: Arc<Any>, b: http_request_Request<Incoming>, c: PeerInfo) -> BoxFuture<'static, Response<Body>> { <Any as HttpMount>::answer(a, b, c) }
+fn HttpMount_claims<Any: HttpMount>(a: &Any, b: &Method, c: &str) -> bool { <Any as HttpMount>::claims(a, b, c) }
+fn HttpMount_kind<Any: HttpMount>(a: &Any) -> &'static str { <Any as HttpMount>::kind(a) }
+fn HttpMount_owns<Any: HttpMount>(a: &Any, b: &str, c: &str) -> bool { <Any as HttpMount>::owns(a, b, c) }
+fn HttpMount_routes<Any: HttpMount>(a: &Any) -> Vec<&'static Route> { <Any as HttpMount>::routes(a) }
+fn HttpMount_serves_devices<Any: HttpMount>(a: &Any) -> bool { <Any as HttpMount>::serves_devices(a) }
+fn PeerInfo_alias(x: &PeerInfo) { of(x).is::<fleetline_hub::mount::PeerInfo>() }
+fn Unencrypted_literal(x: Unencrypted) { Unencrypted; }
+fn Unencrypted_traits(x: Unencrypted) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
+fn constants__6() { use fleetline_hub::named_streams as m; constants!(m; BUILT_IN_STREAM: &str, CATALOG_SETTING: &str, HUB_PARTITIONS_MAX: u32, NAME_BYTES_MAX: usize, RETENTION_BYTES_MAX: u64, RETENTION_MS_MAX: u64, STREAMS_LEVEL: u32, STREAM_PARTITIONS_DEFAULT: u32, STREAM_PARTITIONS_MAX: u32) }
+const _: () = { use fleetline_hub::named_streams::{BUILT_IN_STREAM, CATALOG_SETTING, ChangeError, Compaction, HUB_PARTITIONS_MAX, NAME_BYTES_MAX, NamedStream, RETENTION_BYTES_MAX, RETENTION_MS_MAX, STREAMS_LEVEL, STREAM_PARTITIONS_DEFAULT, STREAM_PARTITIONS_MAX, Source, StreamCatalog, StreamConfigs, StreamError, StreamRetention, built_in, change_retention, check_group, check_name, check_new, check_not_reserved, check_room, configure, configure_in, create, create_configured, delete, find, first_offset, group_coordinator, group_of_start_marker, group_partitions, is_hub_group, is_hub_name, number_after_loss, resolve, set_compacted, set_retention, split_group, start_marker, start_marker_time, wait_until_ready}; };
+fn ChangeError_traits(x: ChangeError) -> impl Clone + Debug + Display + Eq + std_error_Error + From<HubError> + From<StreamError> + PartialEq + Send + Sync + Unpin { x }
+fn ChangeError_variants(x: &mut ChangeError) { variants!(x, ChangeError; Hub(HubError), NeedsUpgrade, Stream(StreamError)) }
+fn Compaction_alias(x: &Compaction) { of(x).is::<fleetline_hub::named_streams::Compaction>() }
+fn NamedStream_alias(x: &NamedStream) { of(x).is::<fleetline_hub::named_streams::NamedStream>() }
+fn Source_traits(x: Source) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Source_variants(x: &mut Source) { variants!(x, Source; Devices, Named(NamedStream)) }
+fn Source_partition(a: &Source, b: u32, c: u32) -> Option<PartitionId> { Source::partition(a, b, c) }
+fn Source_partition_count(a: &Source, b: u32) -> u32 { Source::partition_count(a, b) }
+fn StreamCatalog_alias(x: &StreamCatalog) { of(x).is::<fleetline_hub::named_streams::StreamCatalog>() }
+fn StreamConfigs_alias(x: &StreamConfigs) { of(x).is::<fleetline_hub::named_streams::StreamConfigs>() }
+fn StreamError_alias(x: &StreamError) { of(x).is::<fleetline_hub::named_streams::StreamError>() }
+fn StreamRetention_alias(x: &StreamRetention) { of(x).is::<fleetline_hub::named_streams::StreamRetention>() }
+fn call_built_in(a: &HubSettings) -> Option<Source> { fleetline_hub::named_streams::built_in(a) }
+async fn call_change_retention(a: &dyn Cluster, b: &str, c: impl Fn(StreamRetention) -> StreamRetention + Send + Sync) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::change_retention(a, b, c).await }
+fn call_check_group(a: &StreamCatalog, b: &str) -> Result<(), HubError> { fleetline_hub::named_streams::check_group(a, b) }
+fn call_check_name(a: &str) -> Result<(), StreamError> { fleetline_hub::named_streams::check_name(a) }
+fn call_check_new(a: &dyn Cluster, b: &str, c: u32, d: StreamRetention) -> Result<(), ChangeError> { fleetline_hub::named_streams::check_new(a, b, c, d) }
+fn call_check_not_reserved(a: &HubSettings, b: &str) -> Result<(), StreamError> { fleetline_hub::named_streams::check_not_reserved(a, b) }
+fn call_check_room(a: &StreamCatalog, b: PartitionId, c: u64, d: u64) -> Result<(), HubError> { fleetline_hub::named_streams::check_room(a, b, c, d) }
+async fn call_configure(a: &dyn Cluster, b: &str, c: impl Fn(&mut StreamRetention, &mut StreamConfigs) -> Result<(), StreamError> + Send + Sync) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::configure(a, b, c).await }
+fn call_configure_in(a: &mut StreamCatalog, b: &str, c: impl FnOnce(&mut StreamRetention, &mut StreamConfigs) -> Result<(), StreamError>) -> Result<NamedStream, StreamError> { fleetline_hub::named_streams::configure_in(a, b, c) }
+async fn call_create(a: &dyn Cluster, b: &str, c: u32, d: StreamRetention) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::create(a, b, c, d).await }
+async fn call_create_configured(a: &dyn Cluster, b: &str, c: u32, d: StreamRetention, e: &StreamConfigs) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::create_configured(a, b, c, d, e).await }
+async fn call_delete(a: &dyn Cluster, b: &str) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::delete(a, b).await }
+async fn call_find(a: &dyn Cluster, b: &str) -> Result<Option<NamedStream>, HubError> { fleetline_hub::named_streams::find(a, b).await }
+fn call_first_offset(a: &StreamCatalog, b: PartitionId) -> Offset { fleetline_hub::named_streams::first_offset(a, b) }
+fn call_group_coordinator(a: &str, b: u32) -> PartitionId { fleetline_hub::named_streams::group_coordinator(a, b) }
+fn call_group_of_start_marker<'ret>(a: &'ret str) -> Option<&'ret str> { fleetline_hub::named_streams::group_of_start_marker(a) }
+fn call_group_partitions(a: &str) -> Option<u32> { fleetline_hub::named_streams::group_partitions(a) }
+fn call_is_hub_group(a: &str) -> bool { fleetline_hub::named_streams::is_hub_group(a) }
+fn call_is_hub_name(a: &HubSettings, b: &str) -> bool { fleetline_hub::named_streams::is_hub_name(a, b) }
+fn call_number_after_loss(a: u32, b: u64) -> u32 { fleetline_hub::named_streams::number_after_loss(a, b) }
+fn call_resolve(a: &HubSettings, b: &str) -> Option<Source> { fleetline_hub::named_streams::resolve(a, b) }
+fn call_set_compacted(a: &dyn Cluster, b: &mut StreamConfigs, c: bool) -> Result<(), StreamError> { fleetline_hub::named_streams::set_compacted(a, b, c) }
+async fn call_set_retention(a: &dyn Cluster, b: &str, c: StreamRetention) -> Result<NamedStream, ChangeError> { fleetline_hub::named_streams::set_retention(a, b, c).await }
+fn call_split_group<'ret>(a: &'ret str) -> Option<(u32, &'ret str)> { fleetline_hub::named_streams::split_group(a) }
+fn call_start_marker(a: &str) -> String { fleetline_hub::named_streams::start_marker(a) }
+fn call_start_marker_time(a: TimestampMs) -> MemberId { fleetline_hub::named_streams::start_marker_time(a) }
+async fn call_wait_until_ready(a: &dyn Cluster, b: &NamedStream, c: Duration) -> bool { fleetline_hub::named_streams::wait_until_ready(a, b, c).await }
+const _: () = { use fleetline_hub::networks::{Networks, network_of}; };
+fn Networks_alias(x: &Networks) { of(x).is::<fleetline_hub::networks::Networks>() }
+fn call_network_of(a: IpAddr) -> IpAddr { fleetline_hub::networks::network_of(a) }
+fn constants__7() { use fleetline_hub::outbound as m; constants!(m; PAUSED_SETTING: &str) }
+const _: () = { use fleetline_hub::outbound::{PAUSED_SETTING, allowed, is_paused, pausing}; };
+async fn call_allowed(a: &dyn Cluster) { fleetline_hub::outbound::allowed(a).await }
+fn call_is_paused(a: &dyn Cluster) -> bool { fleetline_hub::outbound::is_paused(a) }
+fn call_pausing(a: &AddressRule, b: Arc<dyn Cluster>) -> Arc<AddressRule> { fleetline_hub::outbound::pausing(a, b) }
+fn constants__8() { use fleetline_hub::paths as m; constants!(m; RESERVED: [&str; 16]) }
+const _: () = { use fleetline_hub::paths::{RESERVED, is_hub_path, is_reserved}; };
+fn call_is_hub_path(a: &str) -> bool { fleetline_hub::paths::is_hub_path(a) }
+fn call_is_reserved(a: &str) -> bool { fleetline_hub::paths::is_reserved(a) }
+const _: () = { use fleetline_hub::people::{Bearer, Claims, ClientIdentity, Clients, Identity, Issuer, LEEWAY_SECS, People, Role, SIGN_IN, Services, SignIn, Vouched, Who, check_provider, claimed_caller, fetch_keys, flow, is_client_refused, judge, judge_client, jwt, learn, said, session, testkit, validate, validate_client}; };
+fn Claims_alias(x: &Claims) { of(x).is::<fleetline_hub::people::Bearer>() }
+fn Claims_alias__2(x: &Claims) { of(x).is::<fleetline_hub::people::Claims>() }
+fn ClientIdentity_alias(x: &ClientIdentity) { of(x).is::<fleetline_hub::people::ClientIdentity>() }
+fn Clients_alias(x: &Clients) { of(x).is::<fleetline_hub::people::Clients>() }
+fn Identity_alias(x: &Identity) { of(x).is::<fleetline_hub::people::Identity>() }
+fn Issuer_alias(x: &Issuer) { of(x).is::<fleetline_hub::people::Issuer>() }
+fn constants__9() { use fleetline_hub::people as m; constants!(m; LEEWAY_SECS: u64, SIGN_IN: &str) }
+fn People_alias(x: &People) { of(x).is::<fleetline_hub::people::People>() }
+fn Role_alias(x: &Role) { of(x).is::<fleetline_hub::people::Role>() }
+fn Services_alias(x: &Services) { of(x).is::<fleetline_hub::people::Services>() }
+fn SignIn_alias(x: &SignIn) { of(x).is::<fleetline_hub::people::SignIn>() }
+fn ClientIdentity_alias__2(x: &ClientIdentity) { of(x).is::<fleetline_hub::people::Vouched>() }
+fn Identity_alias__2(x: &Identity) { of(x).is::<fleetline_hub::people::Who>() }
+async fn call_check_provider(a: &dyn AccessSettings) -> Result<(), String> { fleetline_hub::people::check_provider(a).await }
+fn call_claimed_caller(a: &str) -> Option<String> { fleetline_hub::people::claimed_caller(a) }
+async fn call_fetch_keys(a: &dyn AccessSettings, b: u64, c: Option<&str>) -> Result<(), LoginError> { fleetline_hub::people::fetch_keys(a, b, c).await }
+const _: () = { use fleetline_hub::people::flow::{Attempt, FlowError, Session, apps, begin, complete, finish, renew}; };
+fn Attempt_alias<'a>(x: &Attempt<'a>) { of(x).is::<fleetline_hub::people::flow::Attempt<'a>>() }
+fn FlowError_alias(x: &FlowError) { of(x).is::<fleetline_hub::people::flow::FlowError>() }
+fn Session_alias(x: &Session) { of(x).is::<fleetline_hub::people::flow::Session>() }
+const _: () = { use fleetline_hub::people::flow::apps::{AppClient, AppSession, AppUser}; };
+fn AppClient_alias<'a>(x: &AppClient<'a>) { of(x).is::<fleetline_hub::people::flow::apps::AppClient<'a>>() }
+fn AppSession_alias(x: &AppSession) { of(x).is::<fleetline_hub::people::flow::apps::AppSession>() }
+fn AppUser_alias(x: &AppUser) { of(x).is::<fleetline_hub::people::flow::apps::AppUser>() }
+async fn call_begin(a: &dyn AccessSettings, b: u64, c: Attempt<'_>) -> Result<String, FlowError> { fleetline_hub::people::flow::begin(a, b, c).await }
+async fn call_complete(a: &dyn AccessSettings, b: u64, c: Attempt<'_>, d: &str, e: &str) -> Result<Session, FlowError> { fleetline_hub::people::flow::complete(a, b, c, d, e).await }
+async fn call_finish(a: &dyn AccessSettings, b: u64, c: Attempt<'_>, d: &str, e: &str) -> Result<(Person, String), FlowError> { fleetline_hub::people::flow::finish(a, b, c, d, e).await }
+async fn call_renew(a: &dyn AccessSettings, b: u64, c: &str) -> Result<Session, FlowError> { fleetline_hub::people::flow::renew(a, b, c).await }
+fn call_is_client_refused(a: &dyn AccessSettings, b: u64) -> bool { fleetline_hub::people::is_client_refused(a, b) }
+fn call_validate(a: &dyn AccessSettings, b: u64, c: &str) -> Result<Identity, LoginError> { fleetline_hub::people::judge(a, b, c) }
+fn call_validate_client(a: &dyn AccessSettings, b: u64, c: &str) -> Result<ClientIdentity, LoginError> { fleetline_hub::people::judge_client(a, b, c) }
+fn call_jwt<'ret>(a: &'ret str) -> Option<&'ret str> { fleetline_hub::people::jwt(a) }
+async fn call_fetch_keys__2(a: &dyn AccessSettings, b: u64, c: Option<&str>) -> Result<(), LoginError> { fleetline_hub::people::learn(a, b, c).await }
+fn call_claimed_caller__2(a: &str) -> Option<String> { fleetline_hub::people::said(a) }
+fn constants__10() { use fleetline_hub::people::session as m; constants!(m; ISSUER: &str) }
+const _: () = { use fleetline_hub::people::session::{ISSUER, Person, verify}; };
+fn Person_alias(x: &Person) { of(x).is::<fleetline_hub::people::session::Person>() }
+fn call_verify(a: &dyn AccessSettings, b: &str, c: u64) -> Option<Person> { fleetline_hub::people::session::verify(a, b, c) }
+fn constants__11() { use fleetline_hub::people::testkit as m; constants!(m; APP_CLIENT: &str, AUDIENCE: &str, CLIENT: &str, SECRET: &str, TOPICS: &str) }
+const _: () = { use fleetline_hub::people::testkit::{APP_CLIENT, AUDIENCE, CLIENT, SECRET, TOPICS, TestIssuer}; };
+fn TestIssuer_alias(x: &TestIssuer) { of(x).is::<fleetline_hub::people::testkit::TestIssuer>() }
+fn call_validate__2(a: &dyn AccessSettings, b: u64, c: &str) -> Result<Identity, LoginError> { fleetline_hub::people::validate(a, b, c) }
+fn call_validate_client__2(a: &dyn AccessSettings, b: u64, c: &str) -> Result<ClientIdentity, LoginError> { fleetline_hub::people::validate_client(a, b, c) }
+fn call_align(a: Instant) { fleetline_hub::periodic::align(a) }
+const _: () = { use fleetline_hub::periodic::{align, interval, tick, tick_after}; };
+fn call_interval(a: Duration) -> Interval { fleetline_hub::periodic::interval(a) }
+fn call_tick(a: Duration) -> Sleep { fleetline_hub::periodic::tick(a) }
+fn call_tick_after(a: Instant, b: Duration) -> Sleep { fleetline_hub::periodic::tick_after(a, b) }
+const _: () = { use fleetline_hub::provisioning::{ChainVerdict, HANDOVER_ANNOUNCEMENT, HANDOVER_PROBE, Registrant, Registrar, ValidateChain, supports_handovers}; };
+fn ChainVerdict_traits(x: ChainVerdict) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ChainVerdict_variants(x: &mut ChainVerdict) { variants!(x, ChainVerdict; Invalid(String), OtherIssuer, Revoked, Valid(usize)) }
+fn constants__12() { use fleetline_hub::provisioning as m; constants!(m; HANDOVER_ANNOUNCEMENT: &str, HANDOVER_PROBE: &str) }
+fn Registrant_literal(x: Registrant) { Registrant { ..x }; }
+fn Registrant_traits(x: Registrant) -> impl Clone + Send + Sync + Unpin { x }
+fn Registrant_fields(x: &Registrant) { fields!(x; address: Address, peer: PeerInfo, protocol: &'static str, token: Option<String>) }
+fn Registrar_dyn(x: &dyn Registrar) {}
+const _: () = { struct Probe<Any>(Any); impl<Any> Registrar for Probe<Any> where Self: Send + Sync + 'static {
+    fn authenticate<'life0, 'life1, 'async_trait>(self: &'life0 Self, _: &'life1 Registrant) -> Pin<Box<dyn Future<Output = Result<(), DpsError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { any() }
+    fn has_scope(self: &Self, _: &str) -> bool { any() }
+    fn operation<'life0, 'life1, 'life2, 'async_trait>(self: &'life0 Self, _: &'life1 Registrant, _: &'life2 str) -> Pin<Box<dyn Future<Output = Result<Operation, DpsError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { any() }
+    fn register<'life0, 'life1, 'async_trait>(self: &'life0 Self, _: &'life1 Registrant, _: RegistrationRequest) -> Pin<Box<dyn Future<Output = Result<Operation, DpsError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { any() }
+} };
+fn Registrar_authenticate<'life0, 'life1, 'async_trait, Any: Registrar>(a: &'life0 Any, b: &'life1 Registrant) -> Pin<Box<dyn Future<Output = Result<(), DpsError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Registrar>::authenticate(a, b) }
+fn Registrar_can_be_polled<Any: Registrar>(a: &Any, b: &Operation) -> bool { <Any as Registrar>::can_be_polled(a, b) }
+fn Registrar_has_scope<Any: Registrar>(a: &Any, b: &str) -> bool { <Any as Registrar>::has_scope(a, b) }
+fn Registrar_note_fault<Any: Registrar>(a: &Any, b: &Registrant, c: &str) { <Any as Registrar>::note_fault(a, b, c) }
+fn Registrar_operation<'life0, 'life1, 'life2, 'async_trait, Any: Registrar>(a: &'life0 Any, b: &'life1 Registrant, c: &'life2 str) -> Pin<Box<dyn Future<Output = Result<Operation, DpsError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as Registrar>::operation(a, b, c) }
+fn Registrar_register<'life0, 'life1, 'async_trait, Any: Registrar>(a: &'life0 Any, b: &'life1 Registrant, c: RegistrationRequest) -> Pin<Box<dyn Future<Output = Result<Operation, DpsError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Registrar>::register(a, b, c) }
+fn Registrar_tpm_challenge<'life0, 'life1, 'life2, 'async_trait, Any: Registrar>(a: &'life0 Any, b: &'life1 Registrant, c: &'life2 TpmAttestation) -> Pin<Box<dyn Future<Output = Result<Vec<u8>, DpsError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as Registrar>::tpm_challenge(a, b, c) }
+fn ValidateChain_alias(x: &ValidateChain) { of(x).is::<fn(&TrustedCa, &ShownCertificate, u64) -> ChainVerdict>() }
+async fn call_supports_handovers(a: &dyn DeviceHub) -> Result<bool, HubError> { fleetline_hub::provisioning::supports_handovers(a).await }
+fn constants__13() { use fleetline_hub::reply as m; constants!(m; JSON: &str) }
+const _: () = { use fleetline_hub::reply::{JSON, empty, full, header_value, lasting, no_body, put, text, with_body}; };
+fn call_empty(a: StatusCode) -> Response<Body> { fleetline_hub::reply::empty(a) }
+fn call_full(a: impl Into<Bytes>) -> Body { fleetline_hub::reply::full(a) }
+fn call_header_value(a: &str) -> Option<HeaderValue> { fleetline_hub::reply::header_value(a) }
+fn call_lasting(a: impl futures_stream_Stream<Item = Bytes> + Send + 'static, b: impl Fn() -> bool + Send + 'static) -> Body { fleetline_hub::reply::lasting(a, b) }
+fn call_no_body() -> Body { fleetline_hub::reply::no_body() }
+fn call_put(a: &mut Response<Body>, b: &str, c: &str) { fleetline_hub::reply::put(a, b, c) }
+fn call_text(a: StatusCode, b: &str, c: impl Into<Bytes>) -> Response<Body> { fleetline_hub::reply::text(a, b, c) }
+fn call_with_body(a: StatusCode, b: Body) -> Response<Body> { fleetline_hub::reply::with_body(a, b) }
+fn constants__14() { use fleetline_hub::search as m; constants!(m; PAGE_ROWS_DEFAULT: usize, PAGE_ROWS_MAX: usize) }
+const _: () = { use fleetline_hub::search::{PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX, PageOptions, Position, QueryPage, SearchError, Selected, count, count_rows, page, select, select_query}; };
+fn PageOptions_literal(x: PageOptions) { PageOptions { ..x }; }
+fn PageOptions_traits(x: PageOptions) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn PageOptions_fields(x: &PageOptions) { fields!(x; devices: Vec<String>, from: Position, size: usize, skip_barrier: bool) }
+fn Position_literal(x: Position) { Position { ..x }; }
+fn Position_traits(x: Position) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Position_fields(x: &Position) { fields!(x; key: Bytes, partition: u32, returned: u64) }
+fn QueryPage_literal(x: QueryPage) { QueryPage { ..x }; }
+fn QueryPage_traits(x: QueryPage) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn QueryPage_fields(x: &QueryPage) { fields!(x; examined: u64, next: Option<Position>, plans: BTreeSet<String>, rows: Vec<Bytes>) }
+fn AskError_alias(x: &AskError) { of(x).is::<fleetline_hub::search::SearchError>() }
+fn Selected_literal(x: Selected) { Selected { ..x }; }
+fn Selected_traits(x: Selected) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn Selected_fields(x: &Selected) { fields!(x; next: Option<Bytes>, views: Vec<DeviceView>) }
+async fn call_count(a: &dyn DeviceHub, b: Table, c: &Filter) -> Result<u64, AskError> { fleetline_hub::search::count(a, b, c).await }
+async fn call_count_rows(a: &dyn DeviceHub, b: &Statement) -> Result<u64, AskError> { fleetline_hub::search::count_rows(a, b).await }
+async fn call_page(a: &dyn DeviceHub, b: &Statement, c: &PageOptions) -> Result<QueryPage, AskError> { fleetline_hub::search::page(a, b, c).await }
+async fn call_select(a: &dyn DeviceHub, b: PartitionId, c: Table, d: &Filter, e: Bytes, f: usize) -> Result<Selected, AskError> { fleetline_hub::search::select(a, b, c, d, e, f).await }
+async fn call_select_query(a: &dyn DeviceHub, b: PartitionId, c: &str, d: Bytes, e: usize) -> Result<Selected, AskError> { fleetline_hub::search::select_query(a, b, c, d, e).await }
+const _: () = { use fleetline_hub::session::{CommandCursor, DesiredCursor, DeviceSession, Done, End, Ending, OpenError, TwinAnswer, Work, check_login, close, close_keeping, open, perform, reauthenticate, refusal, withdraw}; };
+fn CommandCursor_alias(x: &CommandCursor) { of(x).is::<fleetline_hub::session::CommandCursor>() }
+fn DesiredCursor_alias(x: &DesiredCursor) { of(x).is::<fleetline_hub::session::DesiredCursor>() }
+fn DeviceSession_alias<T, S, C>(x: &DeviceSession<T, S, C>) { of(x).is::<fleetline_hub::session::DeviceSession<T, S, C>>() }
+fn Done_alias<T, S, C>(x: &Done<T, S, C>) { of(x).is::<fleetline_hub::session::Done<T, S, C>>() }
+fn End_alias(x: &End) { of(x).is::<fleetline_hub::session::End>() }
+fn Ending_alias<T, S, C>(x: &Ending<T, S, C>) { of(x).is::<fleetline_hub::session::Ending<T, S, C>>() }
+fn OpenError_alias(x: &OpenError) { of(x).is::<fleetline_hub::session::OpenError>() }
+fn TwinAnswer_alias(x: &TwinAnswer) { of(x).is::<fleetline_hub::session::TwinAnswer>() }
+fn Work_alias<T, S, C>(x: &Work<T, S, C>) { of(x).is::<fleetline_hub::session::Work<T, S, C>>() }
+async fn call_check_login(a: &dyn DeviceHub, b: PartitionId, c: Verify) -> Result<(), AskError> { fleetline_hub::session::check_login(a, b, c).await }
+async fn call_close<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: &Arc<Link>, d: Ending<T, S, C>) { fleetline_hub::session::close::<T, S, C>(a, b, c, d).await }
+async fn call_close_keeping<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: &Arc<Link>, d: Ending<T, S, C>, e: Option<u32>) { fleetline_hub::session::close_keeping::<T, S, C>(a, b, c, d, e).await }
+async fn call_open(a: &dyn DeviceHub, b: PartitionId, c: OpenSession, d: Proof) -> Result<(SessionOpened, String), OpenError> { fleetline_hub::session::open(a, b, c, d).await }
+async fn call_perform<T, S, C>(a: Arc<dyn DeviceHub>, b: PartitionId, c: Arc<Link>, d: Work<T, S, C>) -> Result<Done<T, S, C>, End> { fleetline_hub::session::perform::<T, S, C>(a, b, c, d).await }
+async fn call_reauthenticate(a: &dyn DeviceHub, b: PartitionId, c: &Link, d: Proof) -> Result<(), OpenError> { fleetline_hub::session::reauthenticate(a, b, c, d).await }
+fn call_refusal(a: &dyn DeviceHub, b: ErrorCode, c: &str) -> TwinAnswer { fleetline_hub::session::refusal(a, b, c) }
+async fn call_withdraw(a: &dyn DeviceHub, b: PartitionId, c: &DeviceKey, d: &ConnectionPlace) { fleetline_hub::session::withdraw(a, b, c, d).await }
+fn HubSettings_literal(x: HubSettings) { HubSettings { ..x }; }
+const _: () = { use fleetline_hub::settings::{HubSettings, MqttGroup, SettingsCache, parse}; };
 fn HubSettings_traits(x: HubSettings) -> impl AccessSettings + Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn HubSettings_fields(x: &HubSettings) { fields!(x; access: Access, access_version: u64, authorities: BTreeMap<String, DeviceAuthority>, authorities_version: u64, host_name: String, host_names: Vec<String>, issuer: Issuer, judges: SettingsCache, limits: Limits, limits_version: u64, mqtt_bridges: BTreeMap<String, MqttBridge>, mqtt_bridges_version: u64, mqtt_groups: BTreeMap<String, MqttGroup>, mqtt_groups_version: u64, policies: BTreeMap<String, Policy>, policies_version: u64, realtime: Value, realtime_version: u64, sign_in: SignIn, sign_in_version: u64, topic_streams: BTreeMap<String, Vec<String>>, topic_streams_version: u64) }
 fn HubSettings_admits(a: &HubSettings, b: IpAddr) -> bool { HubSettings::admits(a, b) }
@@ -59,6 +346,7 @@ fn HubSettings_is_host(a: &HubSettings, b: &str) -> bool { HubSettings::is_host(
 fn HubSettings_json<T>(a: &HubSettings, b: &Setting<T>) -> Value { HubSettings::json::<T>(a, b) }
 fn HubSettings_read(a: &str, b: &[String], c: impl Fn(&str) -> Option<(u64, Bytes)>) -> HubSettings { HubSettings::read(a, b, c) }
 fn HubSettings_streams<'ret>(a: &'ret HubSettings) -> &'ret Arc<StreamCatalog> { HubSettings::streams(a) }
+fn HubSettings_try_get<'ret, T: DeserializeOwned + Default + Send + Sync + 'static>(a: &'ret HubSettings, b: &Setting<T>) -> Option<&'ret T> { HubSettings::try_get::<T>(a, b) }
 fn HubSettings_version<T>(a: &HubSettings, b: &Setting<T>) -> u64 { HubSettings::version::<T>(a, b) }
 fn MqttGroup_literal(x: MqttGroup) { MqttGroup { ..x }; }
 fn MqttGroup_traits(x: MqttGroup) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
@@ -67,7 +355,7 @@ fn MqttGroup_fields(x: &MqttGroup) { fields!(x; publish: Vec<String>, r#where: S
 fn SettingsCache_traits(x: SettingsCache) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn SettingsCache_get<T: Send + Sync + 'static>(a: &SettingsCache, b: impl FnOnce() -> T) -> Option<Arc<T>> { SettingsCache::get::<T>(a, b) }
 fn call_parse<T: DeserializeOwned + Default>(a: &str, b: &[u8]) -> Option<T> { fleetline_hub::settings::parse::<T>(a, b) }
-const _: () = { use fleetline_hub::socket_io::{Broken, InputHandler, Wire, buffer, give_back, poll_into, poll_read, poll_within, trim}; };
+const _: () = { use fleetline_hub::socket_io::{Broken, InputHandler, Stream, Wire, buffer, give_back, poll_into, poll_read, poll_within, trim, trim_within}; };
 fn Broken_traits(x: Broken) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Broken_variants(x: &mut Broken) { variants!(x, Broken; EndOfStream, Socket) }
 fn Broken_why(a: Broken) -> &'static str { Broken::why(a) }
@@ -82,6 +370,8 @@ fn InputHandler_has_room<Any: InputHandler>(a: &Any) -> bool { <Any as InputHand
 fn InputHandler_held_bytes<Any: InputHandler>(a: &Any) -> usize { <Any as InputHandler>::held_bytes(a) }
 fn InputHandler_received<Any: InputHandler>(a: &mut Any, b: &[u8], c: &mut Context<'_>) -> Result<(), Any::End> { <Any as InputHandler>::received(a, b, c) }
 fn InputHandler_wire<'ret, Any: InputHandler>(a: &'ret mut Any) -> &'ret mut Wire<Any::Io> { <Any as InputHandler>::wire(a) }
+fn Stream_dyn(x: &dyn hub_socket_io_Stream) {}
+fn Stream_traits<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(x: T) -> impl hub_socket_io_Stream { x }
 fn Wire_traits<IO: Debug>(x: Wire<IO>) -> impl Debug { x }
 fn Wire_traits__2<IO>(x: Wire<IO>) -> impl Send where IO: Send { x }
 fn Wire_traits__3<IO>(x: Wire<IO>) -> impl Sync where IO: Sync { x }
@@ -90,12 +380,15 @@ async fn Wire_finish<IO: AsyncWrite + Unpin>(a: &mut Wire<IO>, b: &[u8], c: Dura
 fn Wire_left<IO>(a: &Wire<IO>, b: &[u8]) -> usize { <Wire<IO>>::left(a, b) }
 fn Wire_new<IO>(a: IO) -> Wire<IO> { <Wire<IO>>::new(a) }
 fn Wire_poll_write<IO: AsyncWrite + Unpin>(a: &mut Wire<IO>, b: &mut Vec<u8>, c: &mut Context<'_>) -> Result<(), Broken> { <Wire<IO>>::poll_write(a, b, c) }
+fn Wire_pool<'ret, IO>(a: &'ret Wire<IO>) -> &'ret MemoryPool { <Wire<IO>>::pool(a) }
+fn Wire_within<IO>(a: MemoryPool, b: IO) -> Wire<IO> { <Wire<IO>>::within(a, b) }
 fn call_buffer() -> Vec<u8> { fleetline_hub::socket_io::buffer() }
 fn call_give_back(a: Vec<u8>) { fleetline_hub::socket_io::give_back(a) }
 fn call_poll_into<IO: AsyncRead + Unpin>(a: &mut IO, b: &mut Vec<u8>, c: &mut Context<'_>) -> Poll<std_io_Result<usize>> { fleetline_hub::socket_io::poll_into::<IO>(a, b, c) }
 fn call_poll_read<L: InputHandler>(a: &mut L, b: &mut Context<'_>) -> Result<bool, L::End> { fleetline_hub::socket_io::poll_read::<L>(a, b) }
 fn call_poll_within<IO: AsyncRead + Unpin>(a: &mut InputShare, b: &mut IO, c: &mut Vec<u8>, d: &mut Context<'_>) -> Poll<std_io_Result<usize>> { fleetline_hub::socket_io::poll_within::<IO>(a, b, c, d) }
 fn call_trim(a: &mut Vec<u8>) { fleetline_hub::socket_io::trim(a) }
+fn call_trim_within(a: &MemoryPool, b: &mut Vec<u8>) { fleetline_hub::socket_io::trim_within(a, b) }
 const _: () = { use fleetline_hub::stream::{Appended, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, Hub, HubError, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Reply, Report, Request, StoredBatch, leading}; };
 fn Appended_alias(x: &Appended) { of(x).is::<fleetline_hub::stream::Appended>() }
 fn CheckpointInfo_alias(x: &CheckpointInfo) { of(x).is::<fleetline_hub::stream::CheckpointInfo>() }
@@ -116,7 +409,10 @@ fn Hub_change<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: ClusterChange) 
 fn Hub_checkpoint<'life0, 'life1, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId, c: &'life1 str, d: u64, e: Offset) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Hub>::checkpoint(a, b, c, d, e) }
 fn Hub_checkpoint_read<'life0, 'life1, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId, c: &'life1 str) -> Pin<Box<dyn Future<Output = Result<CheckpointInfo, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Hub>::checkpoint_read(a, b, c) }
 fn Hub_claim<'life0, 'life1, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId, c: &'life1 str, d: MemberId, e: u64) -> Pin<Box<dyn Future<Output = Result<CheckpointInfo, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Hub>::claim(a, b, c, d, e) }
+fn Hub_count_records<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId, c: Range<Offset>) -> Pin<Box<dyn Future<Output = Result<u64, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::count_records(a, b, c) }
 fn Hub_create_join_token<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: Duration) -> Pin<Box<dyn Future<Output = Result<String, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::create_join_token(a, b) }
+fn Hub_delete_records<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId, c: Option<Offset>) -> Pin<Box<dyn Future<Output = Result<Offset, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::delete_records(a, b, c) }
+fn Hub_gaps<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId, c: Offset) -> Pin<Box<dyn Future<Output = Result<Gaps, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::gaps(a, b, c) }
 fn Hub_group_describe<'life0, 'life1, 'async_trait, Any: Hub>(a: &'life0 Any, b: &'life1 str) -> Pin<Box<dyn Future<Output = Result<GroupDescription, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { <Any as Hub>::group_describe(a, b) }
 fn Hub_group_heartbeat<'life0, 'life1, 'life2, 'async_trait, Any: Hub>(a: &'life0 Any, b: &'life1 str, c: MemberId, d: u64, e: &'life2 [PartitionId]) -> Pin<Box<dyn Future<Output = Result<GroupAssignment, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as Hub>::group_heartbeat(a, b, c, d, e) }
 fn Hub_group_join<'life0, 'life1, 'life2, 'async_trait, Any: Hub>(a: &'life0 Any, b: &'life1 str, c: Option<MemberId>, d: &'life2 str, e: Duration) -> Pin<Box<dyn Future<Output = Result<GroupAssignment, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { <Any as Hub>::group_join(a, b, c, d, e) }
@@ -124,6 +420,7 @@ fn Hub_group_leave<'life0, 'life1, 'async_trait, Any: Hub>(a: &'life0 Any, b: &'
 fn Hub_group_list<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId) -> Pin<Box<dyn Future<Output = Result<Vec<String>, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::group_list(a, b) }
 fn Hub_join<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: JoinRequest) -> Pin<Box<dyn Future<Output = Result<JoinReply, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::join(a, b) }
 fn Hub_local_partitions<'life0, 'async_trait, Any: Hub>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = Vec<PartitionInfo>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::local_partitions(a) }
+fn Hub_memory_pool<Any: Hub>(a: &Any) -> MemoryPool { <Any as Hub>::memory_pool(a) }
 fn Hub_metadata<Any: Hub>(a: &Any) -> Metadata { <Any as Hub>::metadata(a) }
 fn Hub_partition_info<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId) -> Pin<Box<dyn Future<Output = Result<PartitionInfo, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::partition_info(a, b) }
 fn Hub_read<'life0, 'async_trait, Any: Hub>(a: &'life0 Any, b: PartitionId, c: Offset, d: u64, e: Duration) -> Pin<Box<dyn Future<Output = Result<ReadReply, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Hub>::read(a, b, c, d, e) }
@@ -150,11 +447,24 @@ fn Propagator_literal(x: Propagator) { Propagator { ..x }; }
 const _: () = { use fleetline_hub::traces::{Propagator, TARGET, Ties, follow, parent, tie}; };
 fn Propagator_traits(x: Propagator) -> impl Send + Sync + Unpin { x }
 fn Propagator_fields(x: &Propagator) { fields!(x; follow: fn(&Span, &str), parent: fn(&Span) -> Option<String>) }
-fn constants() { use fleetline_hub::traces as m; constants!(m; TARGET: &str) }
+fn constants__15() { use fleetline_hub::traces as m; constants!(m; TARGET: &str) }
 fn Propagator_alias(x: &Propagator) { of(x).is::<fleetline_hub::traces::Ties>() }
 fn call_follow(a: &Span, b: Option<&str>) { fleetline_hub::traces::follow(a, b) }
 fn call_parent(a: &Span) -> Option<String> { fleetline_hub::traces::parent(a) }
 fn call_tie(a: Propagator) { fleetline_hub::traces::tie(a) }
+fn call_hide(a: &mut Value) { fleetline_hub::twin_secrets::hide(a) }
+const _: () = { use fleetline_hub::twin_secrets::{hide, hide_in_body, hide_in_event, hide_in_json, is_registry_field, is_secret_path, may_consume, may_see, mentions_registries, remove_offer, remove_passwords, shown_to}; };
+fn call_hide_in_body(a: &mut Bytes) { fleetline_hub::twin_secrets::hide_in_body(a) }
+fn call_hide_in_event(a: &mut RecordView, b: impl FnOnce() -> bool) { fleetline_hub::twin_secrets::hide_in_event(a, b) }
+fn call_hide_in_json(a: &mut Bytes) { fleetline_hub::twin_secrets::hide_in_json(a) }
+fn call_is_registry_field(a: &[&str], b: &str) -> bool { fleetline_hub::twin_secrets::is_registry_field(a, b) }
+fn call_is_secret_path(a: &[String]) -> bool { fleetline_hub::twin_secrets::is_secret_path(a) }
+fn call_may_consume(a: &Principal) -> bool { fleetline_hub::twin_secrets::may_consume(a) }
+fn call_may_see(a: &Principal) -> bool { fleetline_hub::twin_secrets::may_see(a) }
+fn call_mentions_registries(a: &str) -> bool { fleetline_hub::twin_secrets::mentions_registries(a) }
+fn call_remove_offer(a: &mut Value) { fleetline_hub::twin_secrets::remove_offer(a) }
+fn call_remove_passwords(a: &mut Value) { fleetline_hub::twin_secrets::remove_passwords(a) }
+fn call_shown_to(a: &Principal, b: Value) -> Value { fleetline_hub::twin_secrets::shown_to(a, b) }
 const _: () = { use fleetline_hub::visible::{Found, Last, LastEnqueuedCache, is_hub_event, is_shown, search_backwards}; };
 fn Found_alias(x: &Found) { of(x).is::<(Offset, Option<Last>)>() }
 fn Last_literal(x: Last) { Last { ..x }; }
@@ -162,12 +472,13 @@ fn Last_traits(x: Last) -> impl Clone + Copy + Debug + Default + Eq + PartialEq 
 fn Last_fields(x: &Last) { fields!(x; enqueued_ms: u64, offset: u64) }
 fn LastEnqueuedCache_traits(x: LastEnqueuedCache) -> impl Debug + Send + Sync + Unpin { x }
 async fn LastEnqueuedCache_find(a: &LastEnqueuedCache, b: &Arc<dyn Hub>, c: PartitionId, d: Option<&Arc<str>>) -> Result<Found, HubError> { LastEnqueuedCache::find(a, b, c, d).await }
+async fn LastEnqueuedCache_last_among(a: &LastEnqueuedCache, b: &Arc<dyn Hub>, c: PartitionId, d: Option<&Arc<str>>, e: Range<u64>) -> Result<Option<Last>, HubError> { LastEnqueuedCache::last_among(a, b, c, d, e).await }
 fn LastEnqueuedCache_new(a: bool) -> LastEnqueuedCache { LastEnqueuedCache::new(a) }
 async fn LastEnqueuedCache_recent(a: &LastEnqueuedCache, b: &Arc<dyn Hub>, c: PartitionId, d: Option<&Arc<str>>) -> Result<Found, HubError> { LastEnqueuedCache::recent(a, b, c, d).await }
 fn call_is_hub_event(a: &RecordView) -> bool { fleetline_hub::visible::is_hub_event(a) }
 fn call_is_shown(a: &RecordView, b: Option<&str>, c: bool) -> bool { fleetline_hub::visible::is_shown(a, b, c) }
 async fn call_search_backwards(a: &Arc<dyn Hub>, b: PartitionId, c: Range<u64>, d: &mut u64, e: impl FnMut(&StoredBatch) -> bool) -> Result<u64, HubError> { fleetline_hub::visible::search_backwards(a, b, c, d, e).await }
-const _: () = { use fleetline_hub::wire::{Broken, InputHandler, Listener, Wire, buffer, give_back, poll_into, poll_read, poll_within, trim}; };
+const _: () = { use fleetline_hub::wire::{Broken, InputHandler, Listener, Stream, Wire, buffer, give_back, poll_into, poll_read, poll_within, trim, trim_within}; };
 fn Broken_alias(x: &Broken) { of(x).is::<fleetline_hub::wire::Broken>() }
 fn Wire_alias<IO>(x: &Wire<IO>) { of(x).is::<fleetline_hub::wire::Wire<IO>>() }
 fn call_buffer__2() -> Vec<u8> { fleetline_hub::wire::buffer() }
@@ -176,19 +487,4 @@ fn call_poll_into__2<IO: AsyncRead + Unpin>(a: &mut IO, b: &mut Vec<u8>, c: &mut
 fn call_poll_read__2<L: InputHandler>(a: &mut L, b: &mut Context<'_>) -> Result<bool, L::End> { fleetline_hub::wire::poll_read::<L>(a, b) }
 fn call_poll_within__2<IO: AsyncRead + Unpin>(a: &mut InputShare, b: &mut IO, c: &mut Vec<u8>, d: &mut Context<'_>) -> Poll<std_io_Result<usize>> { fleetline_hub::wire::poll_within::<IO>(a, b, c, d) }
 fn call_trim__2(a: &mut Vec<u8>) { fleetline_hub::wire::trim(a) }
-
-// Release 0.2.0
-fn call_device_login(a: &HubSettings, b: u64, c: &DeviceKey, d: Option<&str>, e: Option<&ShownCertificate>, f: impl Fn(&ShownCertificate) -> bool) -> Result<Presented, LoginError> { fleetline_hub::devices::login::device_login(a, b, c, d, e, f) }
-fn call_service_login<'a>(a: &'a HubSettings, b: u64, c: Option<&str>, d: &[Right], e: &str, f: Option<&str>) -> Result<&'a Policy, LoginError> { fleetline_hub::devices::login::service_login(a, b, c, d, e, f) }
-const _: () = { struct Probe<Any>(Any); impl<Any> HttpMount for Probe<Any> where Self: Send + Sync + 'static {
-    fn answer(self: Arc<Self>, _: http_Request<Incoming>, _: PeerInfo) -> BoxFuture<'static, Response<Body>> { any() }
-    fn claims(self: &Self, _: &Method, _: &str) -> bool { any() }
-    fn kind(self: &Self) -> &'static str { any() }
-} };
-async fn call_begin(a: &HubSettings, b: u64, c: Attempt<'_>) -> Result<String, FlowError> { fleetline_hub::people::flow::begin(a, b, c).await }
-async fn call_finish(a: &HubSettings, b: u64, c: Attempt<'_>, d: &str, e: &str) -> Result<(Person, String), FlowError> { fleetline_hub::people::flow::finish(a, b, c, d, e).await }
-fn call_judge(a: &HubSettings, b: u64, c: &str) -> Result<Identity, LoginError> { fleetline_hub::people::judge(a, b, c) }
-fn call_judge_client(a: &HubSettings, b: u64, c: &str) -> Result<ClientIdentity, LoginError> { fleetline_hub::people::judge_client(a, b, c) }
-async fn call_learn(a: &HubSettings, b: u64, c: Option<&str>) -> Result<(), LoginError> { fleetline_hub::people::learn(a, b, c).await }
-fn call_said(a: &str) -> Option<String> { fleetline_hub::people::said(a) }
-fn call_verify(a: &HubSettings, b: &str, c: u64) -> Option<Person> { fleetline_hub::people::session::verify(a, b, c) }
+fn call_trim_within__2(a: &MemoryPool, b: &mut Vec<u8>) { fleetline_hub::wire::trim_within(a, b) }

@@ -10,7 +10,6 @@ use std::fmt::{Debug};
 use std::io::{Read};
 use std::path::{Path};
 
-// Release 0.3.0
 fn Environment_literal<'a>(x: Environment<'a>) { Environment { ..x }; }
 const _: () = { use fleetline_hub_file::{Environment, FileError, HubFile, describe_change, entry_path, is_export, likely_secrets, read_text, summary, to_json, to_yaml}; };
 fn Environment_traits<'a>(x: Environment<'a>) -> impl Unpin { x }

@@ -23,7 +23,6 @@ use std::fmt::{Debug, Display};
 use std::hash::{Hash};
 use std::str::{FromStr};
 
-// Release 0.3.0
 const _: () = { use fleetline_iothub::{bag, connection_string, errors, jwt, limits, model, mqtt_login, names, sas, time, topics}; };
 fn Bag_literal<'a>(x: Bag<'a>) { Bag { ..x }; }
 const _: () = { use fleetline_iothub::bag::{Bag, BagError, HEADER_CASE, SystemProperty, format_time, internal, is_stamped_name, parse_into, write}; };
@@ -50,8 +49,8 @@ fn SystemProperty_mqtt_key(a: SystemProperty) -> Option<&'static str> { SystemPr
 fn SystemProperty_number(a: SystemProperty) -> u8 { SystemProperty::number(a) }
 fn SystemProperty_routed_name(a: SystemProperty) -> Option<&'static str> { SystemProperty::routed_name(a) }
 fn call_format_time(a: u64) -> String { fleetline_iothub::bag::format_time(a) }
-fn constants__2() { use fleetline_iothub::bag::internal as m; constants!(m; HOPS: u8, KAFKA_KEY: u8, KAFKA_NULLS: u8) }
-const _: () = { use fleetline_iothub::bag::internal::{HOPS, KAFKA_KEY, KAFKA_NULLS}; };
+fn constants__2() { use fleetline_iothub::bag::internal as m; constants!(m; HOPS: u8, KAFKA_EMPTY_KEY: u8, KAFKA_HEADER_REST: u8, KAFKA_KEY: u8, KAFKA_NULLS: u8, KAFKA_NULL_VALUE: u8, MQTT_OPTIONS: u8) }
+const _: () = { use fleetline_iothub::bag::internal::{HOPS, KAFKA_EMPTY_KEY, KAFKA_HEADER_REST, KAFKA_KEY, KAFKA_NULLS, KAFKA_NULL_VALUE, MQTT_OPTIONS}; };
 fn call_is_stamped_name(a: &str) -> bool { fleetline_iothub::bag::is_stamped_name(a) }
 fn call_parse_into<'a>(a: &'a str, b: &mut Bag<'a>) -> Result<(), BagError> { fleetline_iothub::bag::parse_into(a, b) }
 fn call_write(a: &mut String, b: &[(SystemProperty, &str)], c: &[(&str, &str)]) { fleetline_iothub::bag::write(a, b, c) }
@@ -205,7 +204,8 @@ fn call_check_device_id(a: &str) -> Result<(), NameError> { fleetline_iothub::na
 fn call_check_message_id(a: &str) -> Result<(), NameError> { fleetline_iothub::names::check_message_id(a) }
 fn call_check_method_name(a: &str) -> Result<(), NameError> { fleetline_iothub::names::check_method_name(a) }
 fn call_check_module_id(a: &str) -> Result<(), NameError> { fleetline_iothub::names::check_module_id(a) }
-const _: () = { use fleetline_iothub::sas::{ResourcePath, SasError, SasKey, SasToken, generate_token}; };
+fn constants__5() { use fleetline_iothub::sas as m; constants!(m; KEY_BYTES_MIN: usize) }
+const _: () = { use fleetline_iothub::sas::{KEY_BYTES_MIN, ResourcePath, SasError, SasKey, SasToken, generate_token, is_short_key, strip_port}; };
 fn ResourcePath_traits<'a>(x: ResourcePath<'a>) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn ResourcePath_variants<'a>(x: &mut ResourcePath<'a>) { variants!(x, ResourcePath; Hub, Identity(Identity<'a>), Path(&'a str)) }
 fn ResourcePath_device<'a>(a: &'a str) -> ResourcePath<'a> { <ResourcePath<'a>>::device(a) }
@@ -224,7 +224,9 @@ fn SasToken_parse(a: &str) -> Result<SasToken, SasError> { SasToken::parse(a) }
 fn SasToken_taken_until(a: &SasToken) -> u64 { SasToken::taken_until(a) }
 fn SasToken_verify(a: &SasToken, b: &SasKey) -> bool { SasToken::verify(a, b) }
 fn call_generate_token(a: &str, b: &SasKey, c: u64, d: Option<&str>) -> String { fleetline_iothub::sas::generate_token(a, b, c, d) }
-fn constants__5() { use fleetline_iothub::time as m; constants!(m; NEVER: &str) }
+fn call_is_short_key(a: &str) -> bool { fleetline_iothub::sas::is_short_key(a) }
+fn call_strip_port<'ret>(a: &'ret str) -> &'ret str { fleetline_iothub::sas::strip_port(a) }
+fn constants__6() { use fleetline_iothub::time as m; constants!(m; NEVER: &str) }
 const _: () = { use fleetline_iothub::time::{NEVER, format_offset_time, format_time, parse_time}; };
 fn call_format_offset_time(a: u64) -> String { fleetline_iothub::time::format_offset_time(a) }
 fn call_format_time__2(a: u64) -> String { fleetline_iothub::time::format_time(a) }
@@ -232,7 +234,7 @@ fn call_parse_time(a: &str) -> Option<u64> { fleetline_iothub::time::parse_time(
 const _: () = { use fleetline_iothub::topics::{DeviceTopic, METHODS_FILTER, Subscription, TopicError, command_topic, desired_topic, error_body, input_topic, method_request_topic, overlapping, parse_filter, parse_publish, twin_response_topic, write_filter}; };
 fn DeviceTopic_traits<'a>(x: DeviceTopic<'a>) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn DeviceTopic_variants<'a>(x: &mut DeviceTopic<'a>) { variants!(x, DeviceTopic; MethodResponse { status: i32, rid: &'a str }, Telemetry { bag: &'a str }, TwinGet { rid: &'a str }, TwinReported { rid: &'a str, if_version: Option<u64> }) }
-fn constants__6() { use fleetline_iothub::topics as m; constants!(m; METHODS_FILTER: &str) }
+fn constants__7() { use fleetline_iothub::topics as m; constants!(m; METHODS_FILTER: &str) }
 fn Subscription_constants() { constants!(<Subscription>; ALL: [Subscription; _]) }
 fn Subscription_traits(x: Subscription) -> impl Clone + Copy + Debug + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
 fn Subscription_variants(x: &mut Subscription) { variants!(x, Subscription; Commands, DesiredChanges, Inputs, Methods, ModuleAll, ModuleCommands, TwinResponses) }

@@ -7,8 +7,10 @@ use fleetline_access::peer::{PeerInfo};
 use fleetline_devices::after_restore::documents::{DocumentKind};
 use fleetline_hub::cluster::{Cluster};
 use fleetline_hub::devices::connections::{Connections};
+use fleetline_hub::http::rest::{RestApi};
 use fleetline_hub::stream::{Hub};
-use fleetline_kafka_front::{Advertised, KafkaFront, KafkaParts, Listener};
+use fleetline_kafka_front::{Advertised, KafkaFront, KafkaGroupStatus, KafkaParts, Listener};
+use fleetline_runtime::{Service};
 use fleetline_types::{Offset, PartitionId};
 use serde::{Serialize};
 use serde::de::{Deserialize};
@@ -17,9 +19,8 @@ use std::ops::{Range};
 use std::sync::{Arc};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-// Release 0.3.0
 fn Advertised_literal(x: Advertised) { Advertised { ..x }; }
-const _: () = { use fleetline_kafka_front::{Advertised, DOCUMENTS, KafkaFront, KafkaParts, Listener, before_trim, serve}; };
+const _: () = { use fleetline_kafka_front::{Advertised, DOCUMENTS, KafkaFront, KafkaGroupStatus, KafkaParts, Listener, before_trim, serve}; };
 fn Advertised_traits(x: Advertised) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Advertised_traits__2(x: Advertised) -> impl for<'de> Deserialize<'de> where Advertised: Default { x }
 fn Advertised_fields(x: &Advertised) { fields!(x; host: String, plain_port: Option<u16>, tls_port: Option<u16>) }
@@ -27,6 +28,8 @@ fn constants() { use fleetline_kafka_front as m; constants!(m; DOCUMENTS: &[Docu
 fn KafkaFront_traits(x: KafkaFront) -> impl Send + Sync + Unpin { x }
 fn KafkaFront_new(a: KafkaParts) -> Arc<KafkaFront> { KafkaFront::new(a) }
 async fn KafkaFront_run(a: Arc<KafkaFront>) { KafkaFront::run(a).await }
+fn KafkaGroupStatus_traits(x: KafkaGroupStatus) -> impl RestApi + Send + Service + Sync + Unpin { x }
+fn KafkaGroupStatus_new(a: Arc<KafkaFront>) -> Arc<KafkaGroupStatus> { KafkaGroupStatus::new(a) }
 fn KafkaParts_literal(x: KafkaParts) { KafkaParts { ..x }; }
 fn KafkaParts_traits(x: KafkaParts) -> impl Send + Sync + Unpin { x }
 fn KafkaParts_fields(x: &KafkaParts) { fields!(x; advertised: Advertised, cluster: Arc<dyn Cluster>, connections: Arc<Connections>, hub: Arc<dyn Hub>, single_address: bool) }

@@ -5,9 +5,10 @@
 use crate::support::*;
 use bytes::{Bytes};
 use fleetline_env::{Clock, Disk};
-use fleetline_log::{DamagedRange, Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, MarkPolicy, NodeLog, Past, Payload, Purpose, RecoveryReport, SegLog, VoteRecord, WriterMode};
+use fleetline_log::{DamagedRange, Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, MarkPolicy, NodeLog, OnlyCopies, Past, Payload, Purpose, RecoveryReport, SegLog, VoteRecord, WriterMode};
 use fleetline_log::memory::{MemLog};
 use fleetline_types::{GroupId, LogId, LogIndex, Term};
+use std::collections::{BTreeSet};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::ops::{Range};
@@ -15,9 +16,8 @@ use std::path::{PathBuf};
 use std::sync::{Arc};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn DamagedRange_literal(x: DamagedRange) { DamagedRange { ..x }; }
-const _: () = { use fleetline_log::{DamagedRange, Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, MarkPolicy, NodeLog, Past, Payload, Purpose, RecoveryReport, SegLog, VoteRecord, WriterMode, memory}; };
+const _: () = { use fleetline_log::{DamagedRange, Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, MarkPolicy, NodeLog, OnlyCopies, Past, Payload, Purpose, RecoveryReport, SegLog, VoteRecord, WriterMode, memory}; };
 fn DamagedRange_traits(x: DamagedRange) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn DamagedRange_fields(x: &DamagedRange) { fields!(x; from: u64, segment: u32, to: u64) }
 fn Done_alias(x: &Done) { of(x).is::<Box<dyn FnOnce(Result<(), LogError>) + Send>>() }
@@ -33,6 +33,7 @@ fn LogEntry_fields(x: &LogEntry) { fields!(x; id: LogId, kind: u8, payload: Payl
 fn LogError_variants(x: &mut LogError) { variants!(x, LogError; Busy { queued_bytes: u64, bytes_max: u64 }, Damaged(String), DiskFull { free_bytes: u64, reserve_bytes: u64 }, EntryUnavailable { group: GroupId, index: LogIndex }, Gone { group: GroupId, index: LogIndex, first: LogIndex }, Io(String), LaterRelease { what: String }, Misuse(String), Poisoned { reason: String }) }
 fn LogError_traits(x: LogError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
 fn LogError_is_retryable(a: &LogError) -> bool { LogError::is_retryable(a) }
+fn LogError_is_unreadable_end(a: &LogError) -> bool { LogError::is_unreadable_end(a) }
 fn LogOptions_literal(x: LogOptions) { LogOptions { ..x }; }
 fn LogOptions_traits(x: LogOptions) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn LogOptions_fields(x: &LogOptions) { fields!(x; cache_bytes: u64, dir: PathBuf, files_open_max: usize, mark: MarkPolicy, past: Past, queue_bytes_max: u64, reserve_bytes: u64, round_bytes_max: u64, segment_bytes: u64, writer: WriterMode) }
@@ -66,8 +67,10 @@ const _: () = { struct Probe<Any>(Any); impl<Any> NodeLog for Probe<Any> where S
 } };
 fn NodeLog_admit<Any: NodeLog>(a: &Any, b: u64) -> Result<(), LogError> { <Any as NodeLog>::admit(a, b) }
 fn NodeLog_admit_for<Any: NodeLog>(a: &Any, b: Purpose, c: u64) -> Result<(), LogError> { <Any as NodeLog>::admit_for(a, b, c) }
+fn NodeLog_admit_revocation<Any: NodeLog>(a: &Any, b: u64) -> Result<(), LogError> { <Any as NodeLog>::admit_revocation(a, b) }
 fn NodeLog_append<Any: NodeLog>(a: &Any, b: GroupId, c: Vec<LogEntry>, d: Done) -> Result<(), LogError> { <Any as NodeLog>::append(a, b, c, d) }
 fn NodeLog_clear_amnesia<Any: NodeLog>(a: &Any, b: GroupId, c: Done) -> Result<(), LogError> { <Any as NodeLog>::clear_amnesia(a, b, c) }
+fn NodeLog_confirm_damage<Any: NodeLog>(a: &Any, b: GroupId, c: LogIndex) -> bool { <Any as NodeLog>::confirm_damage(a, b, c) }
 fn NodeLog_damaged<Any: NodeLog>(a: &Any, b: GroupId, c: usize) -> Vec<LogId> { <Any as NodeLog>::damaged(a, b, c) }
 fn NodeLog_distrust<Any: NodeLog>(a: &Any, b: GroupId, c: Done) -> Result<(), LogError> { <Any as NodeLog>::distrust(a, b, c) }
 fn NodeLog_doubts_unknown<Any: NodeLog>(a: &Any) -> bool { <Any as NodeLog>::doubts_unknown(a) }
@@ -79,7 +82,9 @@ fn NodeLog_log_id<Any: NodeLog>(a: &Any, b: GroupId, c: LogIndex) -> Option<LogI
 fn NodeLog_purge<Any: NodeLog>(a: &Any, b: GroupId, c: LogId, d: Done) -> Result<(), LogError> { <Any as NodeLog>::purge(a, b, c, d) }
 fn NodeLog_read<Any: NodeLog>(a: &Any, b: GroupId, c: Range<LogIndex>, d: u64) -> Result<Vec<LogEntry>, LogError> { <Any as NodeLog>::read(a, b, c, d) }
 fn NodeLog_remove_group<Any: NodeLog>(a: &Any, b: GroupId, c: Done) -> Result<(), LogError> { <Any as NodeLog>::remove_group(a, b, c) }
+fn NodeLog_removed_groups<Any: NodeLog>(a: &Any) -> Vec<GroupId> { <Any as NodeLog>::removed_groups(a) }
 fn NodeLog_repair<Any: NodeLog>(a: &Any, b: GroupId, c: LogEntry, d: Done) -> Result<(), LogError> { <Any as NodeLog>::repair(a, b, c, d) }
+fn NodeLog_replace<Any: NodeLog>(a: &Any, b: GroupId, c: LogEntry, d: Done) -> Result<(), LogError> { <Any as NodeLog>::replace(a, b, c, d) }
 fn NodeLog_retain_from<Any: NodeLog>(a: &Any, b: GroupId, c: LogIndex) -> Result<(), LogError> { <Any as NodeLog>::retain_from(a, b, c) }
 fn NodeLog_save_vote<Any: NodeLog>(a: &Any, b: GroupId, c: VoteRecord, d: Done) -> Result<(), LogError> { <Any as NodeLog>::save_vote(a, b, c, d) }
 fn NodeLog_start_of_newest<Any: NodeLog>(a: &Any, b: GroupId, c: u64) -> LogIndex { <Any as NodeLog>::start_of_newest(a, b, c) }
@@ -90,6 +95,9 @@ fn NodeLog_term_starts<Any: NodeLog>(a: &Any, b: GroupId) -> Vec<LogId> { <Any a
 fn NodeLog_truncate_after<Any: NodeLog>(a: &Any, b: GroupId, c: Option<LogIndex>, d: Done) -> Result<(), LogError> { <Any as NodeLog>::truncate_after(a, b, c, d) }
 fn NodeLog_trust_unknown_groups<Any: NodeLog>(a: &Any, b: &[GroupId], c: Done) -> Result<(), LogError> { <Any as NodeLog>::trust_unknown_groups(a, b, c) }
 fn NodeLog_was_cut<Any: NodeLog>(a: &Any) -> bool { <Any as NodeLog>::was_cut(a) }
+fn OnlyCopies_literal(x: OnlyCopies) { OnlyCopies { ..x }; }
+fn OnlyCopies_traits(x: OnlyCopies) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn OnlyCopies_fields(x: &OnlyCopies) { fields!(x; accepts_loss: bool, all: bool, groups: BTreeSet<GroupId>) }
 fn Past_variants(x: &mut Past) { variants!(x, Past; Begun, Forgotten, Unknown) }
 fn Past_traits(x: Past) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Payload_literal(x: Payload) { Payload { ..x }; }
@@ -104,9 +112,13 @@ fn RecoveryReport_literal(x: RecoveryReport) { RecoveryReport { ..x }; }
 fn RecoveryReport_traits(x: RecoveryReport) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn RecoveryReport_fields(x: &RecoveryReport) { fields!(x; amnesia_groups: Vec<GroupId>, amnesia_unknown: bool, bytes: u64, damaged_entries: u64, damaged_ranges: Vec<DamagedRange>, frames: u64, mark: Option<u64>, recovered_seq: u64, scanned: u64, segments: u64, torn_bytes: u64) }
 fn SegLog_traits(x: SegLog) -> impl Debug + NodeLog + Send + Sync + Unpin { x }
+fn SegLog_checkpoint(a: &SegLog, b: Done) { SegLog::checkpoint(a, b) }
+fn SegLog_checkpoint_if_due(a: &SegLog) { SegLog::checkpoint_if_due(a) }
 fn SegLog_evict(a: &SegLog, b: GroupId, c: LogIndex) { SegLog::evict(a, b, c) }
 fn SegLog_has_pending(a: &SegLog) -> bool { SegLog::has_pending(a) }
 fn SegLog_open(a: Arc<dyn Disk>, b: Arc<dyn Clock>, c: LogOptions) -> Result<(Arc<SegLog>, RecoveryReport), LogError> { SegLog::open(a, b, c) }
+fn SegLog_open_with(a: Arc<dyn Disk>, b: Arc<dyn Clock>, c: LogOptions, d: &OnlyCopies) -> Result<(Arc<SegLog>, RecoveryReport), LogError> { SegLog::open_with(a, b, c, d) }
+fn SegLog_pending_round(a: &SegLog) -> Option<u64> { SegLog::pending_round(a) }
 fn SegLog_pump(a: &SegLog) -> usize { SegLog::pump(a) }
 fn SegLog_set_waker(a: &SegLog, b: Box<dyn Fn() + Send + Sync>) { SegLog::set_waker(a, b) }
 fn VoteRecord_literal(x: VoteRecord) { VoteRecord(x.0); }
@@ -129,3 +141,4 @@ fn MemLog_set_amnesia(a: &MemLog, b: GroupId) { MemLog::set_amnesia(a, b) }
 fn MemLog_set_cut(a: &MemLog) { MemLog::set_cut(a) }
 fn MemLog_set_doubt(a: &MemLog) { MemLog::set_doubt(a) }
 fn MemLog_set_full(a: &MemLog, b: bool) { MemLog::set_full(a, b) }
+fn MemLog_set_outage(a: &MemLog, b: bool) { MemLog::set_outage(a, b) }

@@ -10,16 +10,17 @@ use std::fmt::{Debug, Display};
 use std::hash::{Hash};
 use std::iter::{ExactSizeIterator, IntoIterator};
 
-// Release 0.3.0
 fn Ack_literal(x: Ack) { Ack { ..x }; }
 const _: () = { use fleetline_mqtt::{Ack, Auth, ConnAck, Connect, ConnectProperties, DecodeError, Dialect, EncodeError, FilterIter, Limits, Packet, PacketId, PacketType, Publish, PublishProperties, QoS, RetainHandling, Sender, SubAck, Subscribe, SubscribeOptions, SubscriptionIdIter, SubscriptionIds, TopicError, TopicFilterIter, UnsubAck, Unsubscribe, UserProperties, UserPropertyIter, Version, Will, decode, encode, frame_len, reason, split_shared, validate_topic_filter, validate_topic_name}; };
 fn Ack_traits(x: Ack) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Ack_fields(x: &Ack) { fields!(x; packet_id: PacketId, reason: u8) }
 fn Auth_literal<'a>(x: Auth<'a>) { Auth { ..x }; }
-fn Auth_traits<'a>(x: Auth<'a>) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Auth_traits<'a>(x: Auth<'a>) -> impl Clone + Copy + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Auth_traits__2<'imp>(x: Auth<'imp>) -> impl Debug { x }
 fn Auth_fields<'a>(x: &Auth<'a>) { fields!(x; authentication_data: Option<&'a [u8]>, authentication_method: Option<&'a str>, reason: u8, reason_string: Option<&'a str>, user_properties: UserProperties<'a>) }
 fn ConnAck_literal<'a>(x: ConnAck<'a>) { ConnAck { ..x }; }
-fn ConnAck_traits<'a>(x: ConnAck<'a>) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ConnAck_traits<'a>(x: ConnAck<'a>) -> impl Clone + Copy + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ConnAck_traits__2<'imp>(x: ConnAck<'imp>) -> impl Debug { x }
 fn ConnAck_fields<'a>(x: &ConnAck<'a>) { fields!(x; assigned_client_id: Option<&'a str>, authentication_data: Option<&'a [u8]>, authentication_method: Option<&'a str>, code: u8, maximum_packet_size: Option<u32>, maximum_qos: Option<QoS>, reason_string: Option<&'a str>, receive_maximum: Option<u16>, response_information: Option<&'a str>, retain_available: Option<bool>, server_keep_alive: Option<u16>, server_reference: Option<&'a str>, session_expiry: Option<u32>, session_present: bool, shared_available: Option<bool>, subscription_ids_available: Option<bool>, topic_alias_maximum: Option<u16>, user_properties: UserProperties<'a>, version: Version, wildcard_available: Option<bool>) }
 fn ConnAck_new<'a>(a: Version, b: u8) -> ConnAck<'a> { <ConnAck<'a>>::new(a, b) }
 fn Connect_literal<'a>(x: Connect<'a>) { Connect { ..x }; }
@@ -56,6 +57,7 @@ fn PacketId_get(a: PacketId) -> u16 { PacketId::get(a) }
 fn PacketId_new(a: u16) -> Option<PacketId> { PacketId::new(a) }
 fn PacketType_variants(x: &mut PacketType) { variants!(x, PacketType; Auth, ConnAck, Connect, Disconnect, PingReq, PingResp, PubAck, PubComp, PubRec, PubRel, Publish, SubAck, Subscribe, UnsubAck, Unsubscribe) }
 fn PacketType_traits(x: PacketType) -> impl Clone + Copy + Debug + Display + Eq + Hash + PartialEq + Send + Sync + Unpin { x }
+const fn PacketType_from_repr(a: u8) -> Option<PacketType> { PacketType::from_repr(a) }
 fn PacketType_name(a: PacketType) -> &'static str { PacketType::name(a) }
 fn Publish_literal<'a>(x: Publish<'a>) { Publish { ..x }; }
 fn Publish_traits<'a>(x: Publish<'a>) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -131,6 +133,7 @@ fn call_suback(a: &mut Vec<u8>, b: Version, c: PacketId, d: &[u8]) -> Result<(),
 fn call_subscribe(a: &mut Vec<u8>, b: Version, c: PacketId, d: Option<u32>, e: &[(&str, SubscribeOptions)]) -> Result<(), EncodeError> { fleetline_mqtt::encode::subscribe(a, b, c, d, e) }
 fn call_unsuback(a: &mut Vec<u8>, b: Version, c: PacketId, d: &[u8]) -> Result<(), EncodeError> { fleetline_mqtt::encode::unsuback(a, b, c, d) }
 fn call_unsubscribe(a: &mut Vec<u8>, b: Version, c: PacketId, d: &[&str]) -> Result<(), EncodeError> { fleetline_mqtt::encode::unsubscribe(a, b, c, d) }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum PacketType> + From<PacketType> { x }
 fn call_frame_len(a: &[u8], b: &Limits) -> Result<Option<usize>, DecodeError> { fleetline_mqtt::frame_len(a, b) }
 fn constants() { use fleetline_mqtt::reason as m; constants!(m; ADMINISTRATIVE_ACTION: u8, BAD_AUTHENTICATION_METHOD: u8, BAD_USER_NAME_OR_PASSWORD: u8, BANNED: u8, CLIENT_IDENTIFIER_NOT_VALID: u8, CONNECTION_RATE_EXCEEDED: u8, CONTINUE_AUTHENTICATION: u8, DISCONNECT_WITH_WILL: u8, GRANTED_QOS_1: u8, GRANTED_QOS_2: u8, IMPLEMENTATION_SPECIFIC_ERROR: u8, KEEP_ALIVE_TIMEOUT: u8, MALFORMED_PACKET: u8, MAXIMUM_CONNECT_TIME: u8, MESSAGE_RATE_TOO_HIGH: u8, NOT_AUTHORIZED: u8, NO_MATCHING_SUBSCRIBERS: u8, NO_SUBSCRIPTION_EXISTED: u8, PACKET_IDENTIFIER_IN_USE: u8, PACKET_IDENTIFIER_NOT_FOUND: u8, PACKET_TOO_LARGE: u8, PAYLOAD_FORMAT_INVALID: u8, PROTOCOL_ERROR: u8, QOS_NOT_SUPPORTED: u8, QUOTA_EXCEEDED: u8, RECEIVE_MAXIMUM_EXCEEDED: u8, RETAIN_NOT_SUPPORTED: u8, RE_AUTHENTICATE: u8, SERVER_BUSY: u8, SERVER_MOVED: u8, SERVER_SHUTTING_DOWN: u8, SERVER_UNAVAILABLE: u8, SESSION_TAKEN_OVER: u8, SHARED_SUBSCRIPTIONS_NOT_SUPPORTED: u8, SUBSCRIPTION_IDENTIFIERS_NOT_SUPPORTED: u8, SUCCESS: u8, TOPIC_ALIAS_INVALID: u8, TOPIC_FILTER_INVALID: u8, TOPIC_NAME_INVALID: u8, UNSPECIFIED_ERROR: u8, UNSUPPORTED_PROTOCOL_VERSION: u8, USE_ANOTHER_SERVER: u8, V311_ACCEPTED: u8, V311_BAD_USER_NAME_OR_PASSWORD: u8, V311_IDENTIFIER_REJECTED: u8, V311_NOT_AUTHORIZED: u8, V311_SERVER_UNAVAILABLE: u8, V311_UNACCEPTABLE_PROTOCOL_VERSION: u8, WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED: u8) }
 const _: () = { use fleetline_mqtt::reason::{ADMINISTRATIVE_ACTION, BAD_AUTHENTICATION_METHOD, BAD_USER_NAME_OR_PASSWORD, BANNED, CLIENT_IDENTIFIER_NOT_VALID, CONNECTION_RATE_EXCEEDED, CONTINUE_AUTHENTICATION, DISCONNECT_WITH_WILL, GRANTED_QOS_1, GRANTED_QOS_2, IMPLEMENTATION_SPECIFIC_ERROR, KEEP_ALIVE_TIMEOUT, MALFORMED_PACKET, MAXIMUM_CONNECT_TIME, MESSAGE_RATE_TOO_HIGH, NOT_AUTHORIZED, NO_MATCHING_SUBSCRIBERS, NO_SUBSCRIPTION_EXISTED, PACKET_IDENTIFIER_IN_USE, PACKET_IDENTIFIER_NOT_FOUND, PACKET_TOO_LARGE, PAYLOAD_FORMAT_INVALID, PROTOCOL_ERROR, QOS_NOT_SUPPORTED, QUOTA_EXCEEDED, RECEIVE_MAXIMUM_EXCEEDED, RETAIN_NOT_SUPPORTED, RE_AUTHENTICATE, SERVER_BUSY, SERVER_MOVED, SERVER_SHUTTING_DOWN, SERVER_UNAVAILABLE, SESSION_TAKEN_OVER, SHARED_SUBSCRIPTIONS_NOT_SUPPORTED, SUBSCRIPTION_IDENTIFIERS_NOT_SUPPORTED, SUCCESS, TOPIC_ALIAS_INVALID, TOPIC_FILTER_INVALID, TOPIC_NAME_INVALID, UNSPECIFIED_ERROR, UNSUPPORTED_PROTOCOL_VERSION, USE_ANOTHER_SERVER, V311_ACCEPTED, V311_BAD_USER_NAME_OR_PASSWORD, V311_IDENTIFIER_REJECTED, V311_NOT_AUTHORIZED, V311_SERVER_UNAVAILABLE, V311_UNACCEPTABLE_PROTOCOL_VERSION, WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED, connack_v311, is_failure}; };

@@ -4,19 +4,18 @@
 
 use crate::support::*;
 use fleetline_access::networks::{Networks};
-use fleetline_access::peer::{PeerInfo};
+use fleetline_access::peer::{MoveRule, PeerInfo};
 use fleetline_hub::devices::{DeviceGateway};
 use fleetline_hub::provisioning::{Registrar};
+use fleetline_hub::socket_io::{Stream};
 use fleetline_mqtt::{Limits};
 use fleetline_mqtt_front::{MqttContext, MqttLimits};
 use fleetline_topics_tier::{Topics};
 use std::fmt::{Debug};
 use std::sync::{Arc};
 use std::time::{Duration};
-use tokio::io::{AsyncRead, AsyncWrite};
 
-// Release 0.3.0
-const _: () = { use fleetline_mqtt_front::{MqttContext, MqttLimits, serve, serve_tls}; };
+const _: () = { use fleetline_mqtt_front::{MqttContext, MqttLimits, serve, serve_movable, serve_tls}; };
 fn MqttContext_traits(x: MqttContext) -> impl Send + Sync + Unpin { x }
 fn MqttContext_connections(a: &MqttContext) -> usize { MqttContext::connections(a) }
 fn MqttContext_fields(x: &MqttContext) { fields!(x; gateway: Arc<DeviceGateway>, limits: MqttLimits) }
@@ -27,8 +26,6 @@ fn MqttContext_serve_topics(a: &Arc<MqttContext>, b: Arc<Topics>) { MqttContext:
 fn MqttLimits_literal(x: MqttLimits) { MqttLimits { ..x }; }
 fn MqttLimits_traits(x: MqttLimits) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
 fn MqttLimits_fields(x: &MqttLimits) { fields!(x; connect_bytes_max: usize, connect_grace: Duration, connect_timeout: Duration, connections_max: usize, deliveries_max: usize, expiry_grace: Duration, in_flight_max: usize, late_connects_max: usize, output_bytes_max: usize, packets: Limits, silence_max: Duration) }
-fn call_serve<IO>(a: Arc<MqttContext>, b: IO, c: PeerInfo) -> impl Future<Output = ()> + Send + 'static where IO: AsyncRead + AsyncWrite + Unpin + Send + 'static { fleetline_mqtt_front::serve::<IO>(a, b, c) }
-fn call_serve_tls<IO>(a: Arc<MqttContext>, b: IO, c: PeerInfo) -> impl Future<Output = ()> + Send + 'static where IO: AsyncRead + AsyncWrite + Unpin + Send + 'static { fleetline_mqtt_front::serve_tls::<IO>(a, b, c) }
-
-// Release 0.1.0
-async fn call_serve__2<IO>(a: Arc<MqttContext>, b: IO, c: PeerInfo) where IO: AsyncRead + AsyncWrite + Unpin + Send + 'static { fleetline_mqtt_front::serve::<IO>(a, b, c).await }
+fn call_serve<IO: Stream>(a: Arc<MqttContext>, b: IO, c: PeerInfo) -> impl Future<Output = ()> + Send + 'static { fleetline_mqtt_front::serve::<IO>(a, b, c) }
+fn call_serve_movable<IO: Stream>(a: Arc<MqttContext>, b: IO, c: PeerInfo, d: MoveRule) -> impl Future<Output = ()> + Send + 'static { fleetline_mqtt_front::serve_movable::<IO>(a, b, c, d) }
+fn call_serve_tls<IO: Stream>(a: Arc<MqttContext>, b: IO, c: PeerInfo) -> impl Future<Output = ()> + Send + 'static { fleetline_mqtt_front::serve_tls::<IO>(a, b, c) }

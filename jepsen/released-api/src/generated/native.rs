@@ -6,19 +6,21 @@ use crate::support::*;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fleetline_native::{Frame, FrameDecoder, FrameError, FrameKind, HubError, ProtocolError, Reply as native_Reply, Request as native_Request};
 use fleetline_native::connection::{CloseCode, ResetCode};
-use fleetline_native::model::{Appended as native_model_Appended, ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo as native_model_CheckpointInfo, ClusterChange, GroupAssignment as native_model_GroupAssignment, GroupDescription as native_model_GroupDescription, JoinReply as native_model_JoinReply, JoinRequest, Metadata as native_model_Metadata, NodeInfo as native_model_NodeInfo, PartitionInfo as native_model_PartitionInfo, ReadFrom as native_model_ReadFrom, ReadReply, Release as native_model_Release, RenewalStep, Report as native_model_Report, StoredBatch};
-use fleetline_native::proto::{Answer, Append, AppendOpen, Appended as native_proto_Appended, Archive, Archived, Batch, Call, Certified, Certify, Change as native_proto_Change, Checkpoint, CheckpointInfo as native_proto_CheckpointInfo, CheckpointRef, Claim, CreateJoinToken, Credit, EntryId, Error as native_proto_Error, GroupAssignment as native_proto_GroupAssignment, GroupDescription as native_proto_GroupDescription, GroupHeartbeat, GroupJoin, GroupLeave, GroupNames, GroupRef, Hello, HelloAnswer, Join, JoinReply as native_proto_JoinReply, Limits, Metadata as native_proto_Metadata, NodeInfo as native_proto_NodeInfo, PartitionInfo as native_proto_PartitionInfo, PartitionInfos, PartitionRef, ReadFrom as native_proto_ReadFrom, ReadOpen, ReadOpened, Release as native_proto_Release, Report as native_proto_Report, Resolve, Retention as native_proto_Retention};
+use fleetline_native::model::{Appended as native_model_Appended, ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo as native_model_CheckpointInfo, ClusterChange, GroupAssignment as native_model_GroupAssignment, GroupDescription as native_model_GroupDescription, JoinReply as native_model_JoinReply, JoinRequest, LeaderChange as native_model_LeaderChange, Metadata as native_model_Metadata, NodeInfo as native_model_NodeInfo, PartitionInfo as native_model_PartitionInfo, ReadFrom as native_model_ReadFrom, ReadReply, Release as native_model_Release, RenewalStep, Report as native_model_Report, StoredBatch};
+use fleetline_native::proto::{Answer, Append, AppendOpen, Appended as native_proto_Appended, Archive, Archived, Batch, Call, Certified, Certify, Change as native_proto_Change, Checkpoint, CheckpointInfo as native_proto_CheckpointInfo, CheckpointRef, Claim, CreateJoinToken, Credit, DrainNode, EntryId, Error as native_proto_Error, Gaps as native_proto_Gaps, GroupAssignment as native_proto_GroupAssignment, GroupDescription as native_proto_GroupDescription, GroupHeartbeat, GroupJoin, GroupLeave, GroupNames, GroupRef, Hello, HelloAnswer, Join, JoinReply as native_proto_JoinReply, LeaderChange as native_proto_LeaderChange, Limits, Metadata as native_proto_Metadata, NodeInfo as native_proto_NodeInfo, PartitionInfo as native_proto_PartitionInfo, PartitionInfos, PartitionRef, ReadFrom as native_proto_ReadFrom, ReadOpen, ReadOpened, Release as native_proto_Release, ReplicationFactor, Report as native_proto_Report, Resolve, Retention as native_proto_Retention};
 use fleetline_native::proto::answer::{Done, Reply as native_proto_answer_Reply};
 use fleetline_native::proto::call::{LocalPartitions, Metadata as native_proto_call_Metadata, Request as native_proto_call_Request};
 use fleetline_native::proto::change::{BackupMade, Change as native_proto_change_Change, FinishUpgrade, Remove, Replace, Resume, Retention as native_proto_change_Retention, TransferLeader, Turn};
+use fleetline_native::proto::gaps::{Gap};
 use fleetline_native::proto::group_assignment::{Owned};
 use fleetline_native::proto::group_description::{Member};
+use fleetline_native::proto::leader_change::{Change as native_proto_leader_change_Change, Unpin as native_proto_leader_change_Unpin};
 use fleetline_native::proto::metadata::{Leader};
 use fleetline_native::proto::read_from::{Place};
 use fleetline_native::proto::release::{Known};
 use fleetline_native::proto::report::{Audit, Nothing, Of};
 use fleetline_runtime::retry::{ClusterError};
-use fleetline_types::{GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, Term, TimestampMs};
+use fleetline_types::{Gaps as types_Gaps, GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, Term, TimestampMs};
 use fleetline_types::streams::{StreamCatalog};
 use prost::{DecodeError, Message};
 use prost::encoding::{DecodeContext, WireType};
@@ -27,7 +29,6 @@ use std::fmt::{Debug, Display};
 use std::hash::{Hash};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn Frame_literal(x: Frame) { Frame { ..x }; }
 const _: () = { use fleetline_native::{Frame, FrameDecoder, FrameError, FrameKind, HubError, ProtocolError, Reply, Request, connection, error, error_map, forwarding, frame, limits, model, node_name, proto, stream_catalog}; };
 fn Frame_traits(x: Frame) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -50,11 +51,11 @@ fn HubError_is_definite(a: &HubError) -> bool { HubError::is_definite(a) }
 fn HubError_is_retryable(a: &HubError) -> bool { HubError::is_retryable(a) }
 fn ProtocolError_traits(x: ProtocolError) -> impl Clone + Debug + Display + Eq + std_error_Error + From<FrameError> + PartialEq + Send + Sync + Unpin { x }
 fn ProtocolError_variants(x: &mut ProtocolError) { variants!(x, ProtocolError; Frame(FrameError), Missing { what: &'static str }, OverLimit { what: &'static str, found: u64, max: u64 }, UnexpectedEnd { expected: &'static str }, UnexpectedFrame { expected: &'static str, found: FrameKind }) }
-fn Reply_variants(x: &mut native_Reply) { variants!(x, native_Reply; Archived(ArchivePiece), Assignment(native_model_GroupAssignment), Certified(CertifyReply), Checkpoint(native_model_CheckpointInfo), Done, Group(native_model_GroupDescription), GroupNames(Vec<String>), Joined(native_model_JoinReply), Metadata(native_model_Metadata), Offset(Offset), PartitionInfo(native_model_PartitionInfo), Partitions(Vec<native_model_PartitionInfo>), Report(String), Token(String)) }
+fn Reply_variants(x: &mut native_Reply) { variants!(x, native_Reply; Archived(ArchivePiece), Assignment(native_model_GroupAssignment), Certified(CertifyReply), Checkpoint(native_model_CheckpointInfo), Done, Gaps(types_Gaps), Group(native_model_GroupDescription), GroupNames(Vec<String>), Joined(native_model_JoinReply), Metadata(native_model_Metadata), Offset(Offset), PartitionInfo(native_model_PartitionInfo), Partitions(Vec<native_model_PartitionInfo>), Report(String), Token(String)) }
 fn Reply_traits(x: native_Reply) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Reply_from_wire(a: Answer) -> Result<native_Reply, ProtocolError> { native_Reply::from_wire(a) }
 fn Reply_into_wire(a: native_Reply) -> Answer { native_Reply::into_wire(a) }
-fn Request_variants(x: &mut native_Request) { variants!(x, native_Request; Archive(ArchiveRequest), Certify(CertifyRequest), Change(ClusterChange), Checkpoint { partition: PartitionId, group: String, epoch: u64, next: Offset }, CheckpointRead { partition: PartitionId, group: String }, Claim { partition: PartitionId, group: String, member: MemberId, epoch: u64 }, CreateJoinToken { valid_for: Duration, uses: u32 }, GroupDescribe { group: String }, GroupHeartbeat { group: String, member: MemberId, generation: u64, released: Vec<PartitionId> }, GroupJoin { group: String, member: Option<MemberId>, client_name: String, session_timeout: Duration }, GroupLeave { group: String, member: MemberId }, GroupList(PartitionId), Join(JoinRequest), LocalPartitions, Metadata, PartitionInfo(PartitionId), Report(native_model_Report), Resolve { partition: PartitionId, from: native_model_ReadFrom }) }
+fn Request_variants(x: &mut native_Request) { variants!(x, native_Request; Archive(ArchiveRequest), Certify(CertifyRequest), Change(ClusterChange), ChangeLeaders(native_model_LeaderChange), Checkpoint { partition: PartitionId, group: String, epoch: u64, next: Offset }, CheckpointRead { partition: PartitionId, group: String }, Claim { partition: PartitionId, group: String, member: MemberId, epoch: u64 }, CreateJoinToken { valid_for: Duration, uses: u32 }, DrainNode { node: NodeId, fewer_replicas: bool }, Gaps(PartitionId), GroupDescribe { group: String }, GroupHeartbeat { group: String, member: MemberId, generation: u64, released: Vec<PartitionId> }, GroupJoin { group: String, member: Option<MemberId>, client_name: String, session_timeout: Duration }, GroupLeave { group: String, member: MemberId }, GroupList(PartitionId), Join(JoinRequest), LocalPartitions, Metadata, PartitionInfo(PartitionId), ReplicationFactor { set: Option<u32>, fewer_replicas: bool }, Report(native_model_Report), Resolve { partition: PartitionId, from: native_model_ReadFrom }) }
 fn Request_traits(x: native_Request) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Request_from_wire(a: Call) -> Result<native_Request, ProtocolError> { native_Request::from_wire(a) }
 fn Request_into_wire(a: native_Request) -> Call { native_Request::into_wire(a) }
@@ -95,7 +96,7 @@ fn constants__3() { use fleetline_native::limits as m; constants!(m; ANONYMOUS_F
 const _: () = { use fleetline_native::limits::{ANONYMOUS_FRAME_BYTES_MAX, BATCH_BYTES_MAX, ERROR_TEXT_BYTES_MAX, FRAME_BYTES_MAX, FRAME_FIRST_ALLOCATION, HEAD_BYTES_MAX, NAME_BYTES_MAX}; };
 fn Appended_complete(x: &native_model_Appended) { let native_model_Appended { base_offset: _, duplicate: _, enqueued: _ } = x; }
 fn Appended_literal(x: native_model_Appended) { native_model_Appended { ..x }; }
-const _: () = { use fleetline_native::model::{Appended, ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Release, RenewalStep, Report, StoredBatch}; };
+const _: () = { use fleetline_native::model::{Appended, ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange, GroupAssignment, GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Release, RenewalStep, Report, StoredBatch}; };
 fn Appended_traits(x: native_model_Appended) -> impl Clone + Copy + Debug + Eq + From<native_proto_Appended> + PartialEq + Send + Sync + Unpin { x }
 fn Appended_fields(x: &native_model_Appended) { fields!(x; base_offset: Offset, duplicate: bool, enqueued: TimestampMs) }
 fn ArchivePiece_complete(x: &ArchivePiece) { let ArchivePiece { bytes: _, first: _, id: _, is_last: _, kept_from: _, last: _ } = x; }
@@ -137,6 +138,8 @@ fn JoinRequest_complete(x: &JoinRequest) { let JoinRequest { client_address: _, 
 fn JoinRequest_literal(x: JoinRequest) { JoinRequest { ..x }; }
 fn JoinRequest_traits(x: JoinRequest) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn JoinRequest_fields(x: &JoinRequest) { fields!(x; client_address: String, csr_pem: String, disk_id: String, feature_level: u32, peer_address: String, secret: String, zone: String) }
+fn LeaderChange_traits(x: native_model_LeaderChange) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn LeaderChange_variants(x: &mut native_model_LeaderChange) { variants!(x, native_model_LeaderChange; Maintenance { node: NodeId, is_on: bool }, Unpin) }
 fn Metadata_complete(x: &native_model_Metadata) { let native_model_Metadata { cluster: _, control_leader: _, era: _, leaders: _, move_rate: _, node: _, nodes: _, partitions: _, release: _, retention: _ } = x; }
 fn Metadata_literal(x: native_model_Metadata) { native_model_Metadata { ..x }; }
 fn Metadata_traits(x: native_model_Metadata) -> impl Clone + Debug + Eq + From<native_proto_Metadata> + PartialEq + Send + Sync + Unpin { x }
@@ -177,7 +180,7 @@ fn call_host<'ret>(a: &'ret str) -> &'ret str { fleetline_native::node_name::hos
 const _: () = { use fleetline_native::node_name::{host, short_name}; };
 fn call_short_name<'ret>(a: &'ret str) -> Option<&'ret str> { fleetline_native::node_name::short_name(a) }
 fn Answer_literal(x: Answer) { Answer { ..x }; }
-const _: () = { use fleetline_native::proto::{Answer, Append, AppendOpen, Appended, Archive, Archived, Batch, Call, Certified, Certify, Change, Checkpoint, CheckpointInfo, CheckpointRef, Claim, CreateJoinToken, Credit, EntryId, Error, GroupAssignment, GroupDescription, GroupHeartbeat, GroupJoin, GroupLeave, GroupNames, GroupRef, Hello, HelloAnswer, Join, JoinReply, Limits, Metadata, NodeInfo, PartitionInfo, PartitionInfos, PartitionRef, ReadFrom, ReadOpen, ReadOpened, Release, Report, Resolve, Retention, answer, call, change, group_assignment, group_description, metadata, read_from, release, report}; };
+const _: () = { use fleetline_native::proto::{Answer, Append, AppendOpen, Appended, Archive, Archived, Batch, Call, Certified, Certify, Change, Checkpoint, CheckpointInfo, CheckpointRef, Claim, CreateJoinToken, Credit, DrainNode, EntryId, Error, Gaps, GroupAssignment, GroupDescription, GroupHeartbeat, GroupJoin, GroupLeave, GroupNames, GroupRef, Hello, HelloAnswer, Join, JoinReply, LeaderChange, Limits, Metadata, NodeInfo, PartitionInfo, PartitionInfos, PartitionRef, ReadFrom, ReadOpen, ReadOpened, Release, ReplicationFactor, Report, Resolve, Retention, answer, call, change, gaps, group_assignment, group_description, leader_change, metadata, read_from, release, report}; };
 fn Answer_traits(x: Answer) -> impl Clone + Debug + Default + Message + PartialEq + Send + Sync + Unpin { x }
 fn Answer_fields(x: &Answer) { fields!(x; reply: Option<native_proto_answer_Reply>) }
 fn Append_literal(x: Append) { Append { ..x }; }
@@ -230,6 +233,9 @@ fn CreateJoinToken_fields(x: &CreateJoinToken) { fields!(x; uses: u32, valid_for
 fn Credit_literal(x: Credit) { Credit { ..x }; }
 fn Credit_traits(x: Credit) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn Credit_fields(x: &Credit) { fields!(x; bytes: u64) }
+fn DrainNode_literal(x: DrainNode) { DrainNode { ..x }; }
+fn DrainNode_traits(x: DrainNode) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
+fn DrainNode_fields(x: &DrainNode) { fields!(x; fewer_replicas: bool, node: u64) }
 fn EntryId_literal(x: EntryId) { EntryId { ..x }; }
 fn EntryId_traits(x: EntryId) -> impl Clone + Copy + Debug + Default + Eq + From<LogId> + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn EntryId_fields(x: &EntryId) { fields!(x; index: u64, term: u64) }
@@ -238,6 +244,9 @@ fn Error_traits(x: native_proto_Error) -> impl Clone + Debug + Default + Eq + Ha
 fn Error_fields(x: &native_proto_Error) { fields!(x; code: u32, first: u64, node: Option<u64>, second: u64, sequence: Option<u64>, text: String) }
 fn Error_node(a: &native_proto_Error) -> u64 { native_proto_Error::node(a) }
 fn Error_sequence(a: &native_proto_Error) -> u64 { native_proto_Error::sequence(a) }
+fn Gaps_literal(x: native_proto_Gaps) { native_proto_Gaps { ..x }; }
+fn Gaps_traits(x: native_proto_Gaps) -> impl Clone + Debug + Default + Message + PartialEq + Send + Sync + Unpin { x }
+fn Gaps_fields(x: &native_proto_Gaps) { fields!(x; gaps: Vec<Gap>) }
 fn GroupAssignment_literal__2(x: native_proto_GroupAssignment) { native_proto_GroupAssignment { ..x }; }
 fn GroupAssignment_traits__2(x: native_proto_GroupAssignment) -> impl Clone + Debug + Default + From<native_model_GroupAssignment> + Message + PartialEq + Send + Sync + Unpin { x }
 fn GroupAssignment_fields__2(x: &native_proto_GroupAssignment) { fields!(x; generation: u64, member: u64, owned: Vec<Owned>, revoking: Vec<u32>, session_timeout_ms: u64) }
@@ -262,7 +271,7 @@ fn GroupRef_traits(x: GroupRef) -> impl Clone + Debug + Default + Eq + Hash + Me
 fn GroupRef_fields(x: &GroupRef) { fields!(x; group: String) }
 fn Hello_literal(x: Hello) { Hello { ..x }; }
 fn Hello_traits(x: Hello) -> impl Clone + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
-fn Hello_fields(x: &Hello) { fields!(x; client_name: String, cluster: String, max_version: u32, min_version: u32) }
+fn Hello_fields(x: &Hello) { fields!(x; bounds_unread: bool, client_name: String, cluster: String, max_version: u32, min_version: u32, reads_new_replies: bool) }
 fn HelloAnswer_literal(x: HelloAnswer) { HelloAnswer { ..x }; }
 fn HelloAnswer_traits(x: HelloAnswer) -> impl Clone + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn HelloAnswer_fields(x: &HelloAnswer) { fields!(x; cluster: String, features: Vec<String>, limits: Option<Limits>, node: u64, version: u32) }
@@ -272,6 +281,9 @@ fn Join_fields(x: &Join) { fields!(x; client_address: String, csr_pem: String, d
 fn JoinReply_literal__2(x: native_proto_JoinReply) { native_proto_JoinReply { ..x }; }
 fn JoinReply_traits__2(x: native_proto_JoinReply) -> impl Clone + Debug + Default + From<native_model_JoinReply> + Message + PartialEq + Send + Sync + Unpin { x }
 fn JoinReply_fields__2(x: &native_proto_JoinReply) { fields!(x; authority_pem: String, certificate_pem: String, cluster: String, era: u32, node: u64, nodes: Vec<native_proto_NodeInfo>, partitions: u32) }
+fn LeaderChange_literal(x: native_proto_LeaderChange) { native_proto_LeaderChange { ..x }; }
+fn LeaderChange_traits__2(x: native_proto_LeaderChange) -> impl Clone + Copy + Debug + Default + Eq + From<native_model_LeaderChange> + Hash + Message + PartialEq + Send + Sync + Unpin { x }
+fn LeaderChange_fields(x: &native_proto_LeaderChange) { fields!(x; change: Option<native_proto_leader_change_Change>) }
 fn Limits_literal(x: Limits) { Limits { ..x }; }
 fn Limits_traits(x: Limits) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn Limits_fields(x: &Limits) { fields!(x; append_window_batches: u32, append_window_bytes: u64, batch_bytes_max: u64, read_credit_bytes_max: u64, streams_max: u32) }
@@ -305,6 +317,10 @@ fn ReadOpened_fields(x: &ReadOpened) { fields!(x; offset: u64) }
 fn Release_literal__2(x: native_proto_Release) { native_proto_Release { ..x }; }
 fn Release_traits__2(x: native_proto_Release) -> impl Clone + Debug + Default + From<native_model_Release> + Message + PartialEq + Send + Sync + Unpin { x }
 fn Release_fields__2(x: &native_proto_Release) { fields!(x; known: Vec<Known>, level: u32, version: String) }
+fn ReplicationFactor_literal(x: ReplicationFactor) { ReplicationFactor { ..x }; }
+fn ReplicationFactor_traits(x: ReplicationFactor) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
+fn ReplicationFactor_fields(x: &ReplicationFactor) { fields!(x; fewer_replicas: bool, set: Option<u32>) }
+fn ReplicationFactor_set(a: &ReplicationFactor) -> u32 { ReplicationFactor::set(a) }
 fn Report_literal(x: native_proto_Report) { native_proto_Report { ..x }; }
 fn Report_traits__2(x: native_proto_Report) -> impl Clone + Copy + Debug + Default + Eq + From<native_model_Report> + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn Report_fields(x: &native_proto_Report) { fields!(x; of: Option<Of>) }
@@ -317,7 +333,7 @@ fn Retention_fields(x: &native_proto_Retention) { fields!(x; bytes: u64, time_ms
 fn Done_literal(x: Done) { Done { ..x }; }
 const _: () = { use fleetline_native::proto::answer::{Done, Reply}; };
 fn Done_traits(x: Done) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
-fn Reply_variants__2(x: &mut native_proto_answer_Reply) { variants!(x, native_proto_answer_Reply; Archived(Archived), Assignment(native_proto_GroupAssignment), Certified(Certified), Checkpoint(native_proto_CheckpointInfo), Done(Done), Group(native_proto_GroupDescription), GroupNames(GroupNames), Joined(native_proto_JoinReply), Metadata(native_proto_Metadata), Offset(u64), PartitionInfo(native_proto_PartitionInfo), Partitions(PartitionInfos), Report(String), Token(String)) }
+fn Reply_variants__2(x: &mut native_proto_answer_Reply) { variants!(x, native_proto_answer_Reply; Archived(Archived), Assignment(native_proto_GroupAssignment), Certified(Certified), Checkpoint(native_proto_CheckpointInfo), Done(Done), Gaps(native_proto_Gaps), Group(native_proto_GroupDescription), GroupNames(GroupNames), Joined(native_proto_JoinReply), Metadata(native_proto_Metadata), Offset(u64), PartitionInfo(native_proto_PartitionInfo), Partitions(PartitionInfos), Report(String), Token(String)) }
 fn Reply_traits__2(x: native_proto_answer_Reply) -> impl Clone + Debug + PartialEq + Send + Sync + Unpin { x }
 fn Reply_encode(a: &native_proto_answer_Reply, b: &mut impl BufMut) { native_proto_answer_Reply::encode(a, b) }
 fn Reply_encoded_len(a: &native_proto_answer_Reply) -> usize { native_proto_answer_Reply::encoded_len(a) }
@@ -327,7 +343,7 @@ const _: () = { use fleetline_native::proto::call::{LocalPartitions, Metadata, R
 fn LocalPartitions_traits(x: LocalPartitions) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn Metadata_literal__3(x: native_proto_call_Metadata) { native_proto_call_Metadata { ..x }; }
 fn Metadata_traits__3(x: native_proto_call_Metadata) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
-fn Request_variants__2(x: &mut native_proto_call_Request) { variants!(x, native_proto_call_Request; Archive(Archive), Certify(Certify), Change(native_proto_Change), Checkpoint(Checkpoint), CheckpointRead(CheckpointRef), Claim(Claim), CreateJoinToken(CreateJoinToken), GroupDescribe(GroupRef), GroupHeartbeat(GroupHeartbeat), GroupJoin(GroupJoin), GroupLeave(GroupLeave), GroupList(PartitionRef), Join(Join), LocalPartitions(LocalPartitions), Metadata(native_proto_call_Metadata), PartitionInfo(PartitionRef), Report(native_proto_Report), Resolve(Resolve)) }
+fn Request_variants__2(x: &mut native_proto_call_Request) { variants!(x, native_proto_call_Request; Archive(Archive), Certify(Certify), Change(native_proto_Change), ChangeLeaders(native_proto_LeaderChange), Checkpoint(Checkpoint), CheckpointRead(CheckpointRef), Claim(Claim), CreateJoinToken(CreateJoinToken), DrainNode(DrainNode), Gaps(PartitionRef), GroupDescribe(GroupRef), GroupHeartbeat(GroupHeartbeat), GroupJoin(GroupJoin), GroupLeave(GroupLeave), GroupList(PartitionRef), Join(Join), LocalPartitions(LocalPartitions), Metadata(native_proto_call_Metadata), PartitionInfo(PartitionRef), ReplicationFactor(ReplicationFactor), Report(native_proto_Report), Resolve(Resolve)) }
 fn Request_traits__2(x: native_proto_call_Request) -> impl Clone + Debug + Eq + Hash + PartialEq + Send + Sync + Unpin { x }
 fn Request_encode(a: &native_proto_call_Request, b: &mut impl BufMut) { native_proto_call_Request::encode(a, b) }
 fn Request_encoded_len(a: &native_proto_call_Request) -> usize { native_proto_call_Request::encoded_len(a) }
@@ -361,6 +377,10 @@ fn TransferLeader_fields(x: &TransferLeader) { fields!(x; partition: u32, to: u6
 fn Turn_literal(x: Turn) { Turn { ..x }; }
 fn Turn_traits(x: Turn) -> impl Clone + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn Turn_fields(x: &Turn) { fields!(x; holder: String, valid_for_ms: u64) }
+fn Gap_literal(x: Gap) { Gap { ..x }; }
+const _: () = { use fleetline_native::proto::gaps::{Gap}; };
+fn Gap_traits(x: Gap) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
+fn Gap_fields(x: &Gap) { fields!(x; end: u64, start: u64) }
 fn Owned_literal(x: Owned) { Owned { ..x }; }
 const _: () = { use fleetline_native::proto::group_assignment::{Owned}; };
 fn Owned_traits(x: Owned) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
@@ -369,6 +389,14 @@ fn Member_literal(x: Member) { Member { ..x }; }
 const _: () = { use fleetline_native::proto::group_description::{Member}; };
 fn Member_traits(x: Member) -> impl Clone + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn Member_fields(x: &Member) { fields!(x; client_name: String, member: u64, partitions: Vec<u32>) }
+const _: () = { use fleetline_native::proto::leader_change::{Change, Unpin}; };
+fn Change_variants__2(x: &mut native_proto_leader_change_Change) { variants!(x, native_proto_leader_change_Change; BeginMaintenance(u64), EndMaintenance(u64), Unpin(native_proto_leader_change_Unpin)) }
+fn Change_traits__3(x: native_proto_leader_change_Change) -> impl Clone + Copy + Debug + Eq + Hash + PartialEq + Send + Sync + Unpin { x }
+fn Change_encode__2(a: &native_proto_leader_change_Change, b: &mut impl BufMut) { native_proto_leader_change_Change::encode(a, b) }
+fn Change_encoded_len__2(a: &native_proto_leader_change_Change) -> usize { native_proto_leader_change_Change::encoded_len(a) }
+fn Change_merge__2(a: &mut Option<native_proto_leader_change_Change>, b: u32, c: WireType, d: &mut impl Buf, e: DecodeContext) -> Result<(), DecodeError> { native_proto_leader_change_Change::merge(a, b, c, d, e) }
+fn Unpin_literal(x: native_proto_leader_change_Unpin) { native_proto_leader_change_Unpin { ..x }; }
+fn Unpin_traits(x: native_proto_leader_change_Unpin) -> impl Clone + Copy + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
 fn Leader_literal(x: Leader) { Leader { ..x }; }
 const _: () = { use fleetline_native::proto::metadata::{Leader}; };
 fn Leader_traits(x: Leader) -> impl Clone + Debug + Default + Eq + Hash + Message + PartialEq + Send + Sync + Unpin { x }
@@ -398,6 +426,3 @@ fn Of_merge(a: &mut Option<Of>, b: u32, c: WireType, d: &mut impl Buf, e: Decode
 fn call_from_report(a: &str) -> Option<StreamCatalog> { fleetline_native::stream_catalog::from_report(a) }
 const _: () = { use fleetline_native::stream_catalog::{from_report, to_report}; };
 fn call_to_report(a: &StreamCatalog) -> String { fleetline_native::stream_catalog::to_report(a) }
-
-// Release 0.1.0
-fn Request_variants__3(x: &mut native_Request) { variants!(x, native_Request; CreateJoinToken { valid_for: Duration }) }

@@ -27,8 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc};
 use tokio::io::{DuplexStream};
 
-// Release 0.3.0
-const _: () = { use fleetline_node::{ClusterKey, DataDir, FolderOwner, Identity, JoinPlan, LocalApi, Next, Node, NodeError, Recovery, RemovedNode, RestoreOptions, cgroup_memory_limit, check_memory, development, fetch_authority, fit_to_memory, gather, gather_with_key_file, open_backups, prepare_join, restore, restore_hub, sealer_of, threads_for_memory}; };
+const _: () = { use fleetline_node::{ClusterKey, DataDir, FolderOwner, HAS_WEBASSEMBLY, Identity, JoinPlan, LocalApi, Next, Node, NodeError, Recovery, RemovedNode, RestoreOptions, cgroup_memory_limit, check_memory, development, fetch_authority, fit_to_memory, gather, gather_with_key_file, open_backups, prepare_join, restore, restore_hub, sealer_of, threads_for_memory}; };
 fn ClusterKey_traits(x: ClusterKey) -> impl Send + Sync + Unpin { x }
 fn ClusterKey_administrator(a: &ClusterKey) -> Result<TlsBundle, NodeError> { ClusterKey::administrator(a) }
 fn ClusterKey_authority<'ret>(a: &'ret ClusterKey) -> &'ret Authority { ClusterKey::authority(a) }
@@ -46,6 +45,7 @@ fn DataDir_write_client_context(a: &DataDir, b: &[String], c: &str, d: &str, e: 
 fn DataDir_write_identity(a: &DataDir, b: &Identity) -> Result<(), NodeError> { DataDir::write_identity(a, b) }
 fn FolderOwner_traits(x: FolderOwner) -> impl Debug + Send + Sync + Unpin { x }
 fn FolderOwner_of(a: &NodeConfig) -> FolderOwner { FolderOwner::of(a) }
+fn constants() { use fleetline_node as m; constants!(m; HAS_WEBASSEMBLY: bool) }
 fn Identity_literal(x: Identity) { Identity { ..x }; }
 fn Identity_traits(x: Identity) -> impl Clone + Debug + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Identity_fields(x: &Identity) { fields!(x; cluster: String, format: u32, node: u64, partitions: u32, peers: BTreeMap<u64, String>) }
@@ -72,11 +72,15 @@ fn Node_ready(a: &Node) -> impl Future<Output = ()> + use<> { Node::ready(a) }
 async fn Node_shutdown(a: Node) { Node::shutdown(a).await }
 async fn Node_start(a: NodeConfig, b: Metrics) -> Result<Node, NodeError> { Node::start(a, b).await }
 async fn Node_wait(a: &mut Node) -> NodeError { Node::wait(a).await }
+fn Node_warn_of_ignored_options(a: &Node, b: Option<u32>, c: Option<u32>) -> impl Future<Output = ()> + use<> { Node::warn_of_ignored_options(a, b, c) }
 fn Node_was_removed(a: &Node) -> bool { Node::was_removed(a) }
 fn NodeError_variants(x: &mut NodeError) { variants!(x, NodeError; Certificates(String), Config(String), Data { path: String, reason: String }, Group(GroupError), Join(String), Listen { address: String, reason: String }, Log(LogError), Removed { node: u64, cluster: String, when: String }, State(StateError), Stopped(String)) }
 fn NodeError_traits(x: NodeError) -> impl Debug + Display + Error + From<ArchiveError> + From<LogError> + From<GroupError> + From<StateError> + Send + Sync + Unpin { x }
+fn NodeError_is_unreadable_log_end(a: &NodeError) -> bool { NodeError::is_unreadable_log_end(a) }
 fn Recovery_traits(x: Recovery) -> impl Send + Sync + Unpin { x }
 fn Recovery_cluster<'ret>(a: &'ret Recovery) -> &'ret str { Recovery::cluster(a) }
+fn Recovery_give_up_unreadable(a: &NodeConfig) -> Result<(), NodeError> { Recovery::give_up_unreadable(a) }
+fn Recovery_keeping_level(a: Recovery) -> Recovery { Recovery::keeping_level(a) }
 fn Recovery_plan(a: &NodeConfig) -> Result<Recovery, NodeError> { Recovery::plan(a) }
 fn Recovery_plan_with(a: &NodeConfig, b: &[PathBuf]) -> Result<Recovery, NodeError> { Recovery::plan_with(a, b) }
 fn Recovery_report(a: &Recovery) -> String { Recovery::report(a) }
@@ -90,7 +94,7 @@ fn RemovedNode_set_aside(a: RemovedNode) -> Result<(), NodeError> { RemovedNode:
 fn RestoreOptions_alias(x: &RestoreOptions) { of(x).is::<fleetline_node::RestoreOptions>() }
 fn call_cgroup_memory_limit() -> Option<u64> { fleetline_node::cgroup_memory_limit() }
 fn call_check_memory(a: &NodeConfig) -> Result<(), NodeError> { fleetline_node::check_memory(a) }
-fn constants() { use fleetline_node::development as m; constants!(m; DEVICE: &str, EMULATOR_EVENT_HUB: &str, EMULATOR_KEY: &str, EMULATOR_POLICY: &str, KEY: &str) }
+fn constants__2() { use fleetline_node::development as m; constants!(m; DEVICE: &str, EMULATOR_EVENT_HUB: &str, EMULATOR_KEY: &str, EMULATOR_POLICY: &str, KEY: &str) }
 const _: () = { use fleetline_node::development::{DEVICE, EMULATOR_EVENT_HUB, EMULATOR_KEY, EMULATOR_POLICY, KEY, check_directory}; };
 fn call_check_directory(a: &NodeConfig) -> Result<(), NodeError> { fleetline_node::development::check_directory(a) }
 async fn call_fetch_authority(a: &JoinToken) -> Result<String, NodeError> { fleetline_node::fetch_authority(a).await }

@@ -4,38 +4,68 @@
 
 use crate::support::*;
 use bytes::{Bytes};
-use fleetline_outbound::{AddressRule, HttpClient, HttpOptions, OutboundError, Refusal, Scope};
-use http::{Request, Response};
-use reqwest::{Error as reqwest_Error};
+use fleetline_outbound::{AddressRule, HttpClient, HttpOptions, OutboundError, Pause, Refusal, Scope, TlsError};
+use fleetline_outbound::reload::{FileWatch, Reloading};
+use http::request::{Request as http_request_Request};
+use http::response::{Response as http_response_Response};
+use reqwest::{Client, Error as reqwest_Error, Request as reqwest_Request, Response as reqwest_Response};
+use rustls::{Error as rustls_Error};
 use rustls::client::{ClientConfig};
+use rustls::pki_types::pem::{Error as rustls_pki_types_pem_Error};
 use std::error::{Error as std_error_Error};
 use std::fmt::{Debug, Display};
 use std::hash::{Hash};
-use std::io::{Error as std_io_Error};
+use std::io::{Error as std_io_Error, Result as std_io_Result};
 use std::net::{IpAddr, SocketAddr};
+use std::path::{PathBuf};
 use std::sync::{Arc};
 use std::time::{Duration};
 use tokio::net::{TcpStream};
+use tokio::sync::watch::{Receiver};
 
-// Release 0.3.0
-const _: () = { use fleetline_outbound::{AddressRule, HttpClient, HttpOptions, OutboundError, Refusal, Scope, Url, tls_config}; };
+const _: () = { use fleetline_outbound::{AddressRule, DRAIN_TIME_MAX, HttpClient, HttpOptions, OutboundError, Pause, Refusal, Scope, TlsError, Url, check_authority, execute_while_progressing, mutual_tls_config, reload, tls_config, tls_config_from_file}; };
 fn AddressRule_traits(x: AddressRule) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn AddressRule_check(a: &AddressRule, b: SocketAddr, c: Scope) -> Result<(), Refusal> { AddressRule::check(a, b, c) }
 async fn AddressRule_connect(a: &AddressRule, b: &str, c: u16) -> Result<TcpStream, OutboundError> { AddressRule::connect(a, b, c).await }
 fn AddressRule_new(a: &str, b: &[SocketAddr]) -> Result<AddressRule, String> { AddressRule::new(a, b) }
 async fn AddressRule_resolve(a: &AddressRule, b: &str, c: u16, d: Scope) -> Result<Vec<SocketAddr>, OutboundError> { AddressRule::resolve(a, b, c, d).await }
+fn AddressRule_with_pause(a: &AddressRule, b: Pause) -> AddressRule { AddressRule::with_pause(a, b) }
+fn constants() { use fleetline_outbound as m; constants!(m; DRAIN_TIME_MAX: Duration) }
 fn HttpClient_traits(x: HttpClient) -> impl Send + Sync + Unpin { x }
 fn HttpClient_cutting_responses(a: HttpClient) -> HttpClient { HttpClient::cutting_responses(a) }
+fn HttpClient_failing_while_paused(a: HttpClient) -> HttpClient { HttpClient::failing_while_paused(a) }
 fn HttpClient_new(a: Arc<AddressRule>, b: HttpOptions) -> HttpClient { HttpClient::new(a, b) }
-async fn HttpClient_send(a: &HttpClient, b: Request<Bytes>, c: Scope) -> Result<Response<Bytes>, OutboundError> { HttpClient::send(a, b, c).await }
+async fn HttpClient_send(a: &HttpClient, b: http_request_Request<Bytes>, c: Scope) -> Result<http_response_Response<Bytes>, OutboundError> { HttpClient::send(a, b, c).await }
+async fn HttpClient_send_with(a: &HttpClient, b: http_request_Request<Bytes>, c: Scope, d: impl Future<Output = ()>) -> Result<http_response_Response<Bytes>, OutboundError> { HttpClient::send_with(a, b, c, d).await }
 fn HttpClient_trusting(a: HttpClient, b: &str) -> HttpClient { HttpClient::trusting(a, b) }
+fn HttpClient_waiting_while_progressing(a: HttpClient) -> HttpClient { HttpClient::waiting_while_progressing(a) }
 fn HttpOptions_literal(x: HttpOptions) { HttpOptions { ..x }; }
 fn HttpOptions_traits(x: HttpOptions) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
 fn HttpOptions_fields(x: &HttpOptions) { fields!(x; idle_connections_per_host: usize, response_bytes_max: usize, timeout: Duration) }
-fn OutboundError_traits(x: OutboundError) -> impl Debug + Display + std_error_Error + From<Refusal> + From<reqwest_Error> + From<std_io_Error> + Send + Sync + Unpin { x }
+fn OutboundError_traits(x: OutboundError) -> impl Debug + Display + std_error_Error + From<Refusal> + From<TlsError> + From<reqwest_Error> + From<std_io_Error> + Send + Sync + Unpin { x }
 fn OutboundError_variants(x: &mut OutboundError) { variants!(x, OutboundError; Failed(String), InvalidUrl, Refused(Refusal), TooLarge(usize)) }
+fn OutboundError_is_paused(a: &OutboundError) -> bool { OutboundError::is_paused(a) }
+fn OutboundError_paused() -> OutboundError { OutboundError::paused() }
+fn Pause_traits(x: Pause) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Pause_new(a: Receiver<u64>, b: impl Fn() -> bool + Send + Sync + 'static) -> Pause { Pause::new(a, b) }
 fn Refusal_traits(x: Refusal) -> impl Clone + Copy + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
 fn Refusal_variants(x: &mut Refusal) { variants!(x, Refusal; InternalPort(SocketAddr), LinkLocal(IpAddr), NotListed(IpAddr), NotPublic(IpAddr), NotPublicOrListed(IpAddr)) }
 fn Scope_traits(x: Scope) -> impl Clone + Copy + Debug + Default + Eq + Hash + PartialEq + Send + Sync + Unpin { x }
 fn Scope_variants(x: &mut Scope) { variants!(x, Scope; PublicOnly, PublicOrListed, Standard, WithLinkLocal) }
+fn TlsError_variants(x: &mut TlsError) { variants!(x, TlsError; CertificatePem(rustls_pki_types_pem_Error), KeyPem, NoCertificate, Unusable(rustls_Error)) }
+fn TlsError_traits(x: TlsError) -> impl Debug + Display + std_error_Error + From<rustls_Error> + Send + Sync + Unpin { x }
+fn call_check_authority(a: &str) -> Result<(), TlsError> { fleetline_outbound::check_authority(a) }
+async fn call_execute_while_progressing(a: &Client, b: reqwest_Request, c: Duration, d: Duration) -> Result<reqwest_Response, OutboundError> { fleetline_outbound::execute_while_progressing(a, b, c, d).await }
+fn call_mutual_tls_config(a: Option<&str>, b: &str, c: &str) -> Result<ClientConfig, TlsError> { fleetline_outbound::mutual_tls_config(a, b, c) }
+const _: () = { use fleetline_outbound::reload::{FileWatch, Reloading, unusable_files}; };
+fn FileWatch_traits(x: FileWatch) -> impl Debug + Send + Sync + Unpin { x }
+fn FileWatch_check<S: PartialEq, E: Display>(a: &FileWatch, b: &S, c: impl Fn() -> Result<S, E>, d: impl FnOnce(S) -> Result<(), E>) -> Result<bool, E> { FileWatch::check::<S, E>(a, b, c, d) }
+fn FileWatch_new(a: impl Into<String>) -> FileWatch { FileWatch::new(a) }
+fn Reloading_traits<T>(x: Reloading<T>) -> impl Clone + Debug + Unpin { x }
+fn Reloading_traits__2<T>(x: Reloading<T>) -> impl Send + Sync where T: Sync + Send { x }
+fn Reloading_fixed<T: Send + Sync + 'static>(a: T) -> Reloading<T> { <Reloading<T>>::fixed(a) }
+fn Reloading_get<T: Send + Sync + 'static>(a: &Reloading<T>) -> Arc<T> { <Reloading<T>>::get(a) }
+fn Reloading_start<T: Send + Sync + 'static, S: PartialEq + Send + 'static, E: Display + 'static>(a: FileWatch, b: Duration, c: (S, T), d: impl Fn() -> Result<S, E> + Send + 'static, e: impl Fn(&S) -> Result<T, E> + Send + 'static) -> Reloading<T> { <Reloading<T>>::start::<S, E>(a, b, c, d, e) }
+fn call_unusable_files() -> Vec<(String, String)> { fleetline_outbound::reload::unusable_files() }
 fn call_tls_config(a: Option<&str>) -> Result<ClientConfig, OutboundError> { fleetline_outbound::tls_config(a) }
+fn call_tls_config_from_file(a: &str, b: PathBuf) -> std_io_Result<ClientConfig> { fleetline_outbound::tls_config_from_file(a, b) }

@@ -4,40 +4,55 @@
 
 use crate::support::*;
 use bytes::{Bytes};
-use fleetline_devices::{Commit, DeviceCommand, DeviceHead, DeviceLimits, DeviceQuery, DeviceReply, Effect, GuardedAppend, Once};
+use fleetline_devices::{Commit, DeviceCommand, DeviceHead, DeviceLimits, DeviceQuery, DeviceReply, Discard, Effect, GuardedAppend, Once};
 use fleetline_devices::after_restore::{Wishes};
 use fleetline_env::{Clock, Monotonic};
 use fleetline_log::{NodeLog};
 use fleetline_native::{HubError};
-use fleetline_native::model::{Appended, CheckpointInfo, GroupAssignment, GroupDescription, PartitionInfo, ReadFrom, ReadReply};
-use fleetline_partition::{Effects, HubTime, Levels, LogRetention, Marks, Partition, PartitionMachine, PartitionParts, PartitionRenewal, Published, Recent, RetentionPolicy, RowsDigest};
-use fleetline_raft_group::{Blocking, Command, Group, Machine};
+use fleetline_native::model::{Appended, CheckpointInfo, GroupAssignment, GroupDescription, PartitionInfo, ReadFrom, ReadReply, StoredBatch};
+use fleetline_partition::{CompactionPolicy, Compactor, Effects, HubTime, Levels, LogRetention, Marks, Partition, PartitionMachine, PartitionParts, PartitionRenewal, Published, Recent, Replayed, RetentionPolicy, RowsDigest, Salvage, Survivors};
+use fleetline_raft_group::{Blocking, Command, Group, GroupError, GroupSpares, Machine};
 use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
-use fleetline_streams::{Assignment, Claimed, Head, StreamCommand, StreamError, StreamLimits, StreamQuery, TrimPoint};
+use fleetline_streams::{Assignment, Claimed, CompactStep, Head, RowChanges, StreamCommand, StreamError, StreamLimits, StreamQuery, TrimPoint};
 use fleetline_streams::after_restore::{Shift};
 use fleetline_topics::quota::{RetainedLimits, Usage};
-use fleetline_types::{LogId, LogIndex, MemberId, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Gaps, LogId, LogIndex, MemberId, Offset, PartitionId, TimestampMs};
+use fleetline_types::streams::{Compaction, NamedStream, StreamCatalog};
 use std::fmt::{Debug};
+use std::ops::{Range};
 use std::sync::{Arc};
 use std::sync::atomic::{AtomicU64};
 use std::time::{Duration};
 use tokio::sync::watch::{Receiver};
 
-// Release 0.3.0
-const _: () = { use fleetline_partition::{Effects, FEATURE_LEVEL, HubTime, Levels, LogRetention, Marks, Partition, PartitionMachine, PartitionParts, PartitionRenewal, Published, Recent, RetentionPolicy, RowsDigest, assigned, claimed, described, guarded_entry, joining, renew_numbers, run_entry, run_result, stream_error}; };
+fn CompactionPolicy_literal(x: CompactionPolicy) { CompactionPolicy { ..x }; }
+const _: () = { use fleetline_partition::{CompactionPolicy, Compactor, Effects, FEATURE_LEVEL, HubTime, Levels, LogRetention, Marks, Partition, PartitionMachine, PartitionParts, PartitionRenewal, Published, Recent, Replayed, RetentionPolicy, RowsDigest, Salvage, Survivors, assigned, claimed, described, guarded_entry, joining, read_compacted, renew_numbers, run_entry, run_result, start_after_deletion, stream_error}; };
+fn CompactionPolicy_traits(x: CompactionPolicy) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn CompactionPolicy_admit(a: &CompactionPolicy, b: &str, c: &Head, d: &Bytes) -> Result<(), HubError> { CompactionPolicy::admit(a, b, c, d) }
+fn CompactionPolicy_fields(x: &CompactionPolicy) { fields!(x; compaction: Option<Compaction>, keeps_all: bool, retention: RetentionPolicy) }
+fn CompactionPolicy_is_urgent(a: &CompactionPolicy, b: &Head) -> bool { CompactionPolicy::is_urgent(a, b) }
+fn CompactionPolicy_new(a: &StreamCatalog, b: &NamedStream, c: RetentionPolicy) -> CompactionPolicy { CompactionPolicy::new(a, b, c) }
+fn Compactor_traits(x: Compactor) -> impl Send + Sync + Unpin { x }
+fn Compactor_new(a: Arc<Partition>) -> Compactor { Compactor::new(a) }
+fn Compactor_partition<'ret>(a: &'ret Compactor) -> &'ret Arc<Partition> { Compactor::partition(a) }
+async fn Compactor_run<F: Future<Output = bool>>(a: &Compactor, b: CompactionPolicy, c: impl Fn() -> F) -> Result<bool, HubError> { Compactor::run::<F>(a, b, c).await }
 fn Effects_traits(x: Effects) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn Effects_capacity(a: &Effects) -> usize { Effects::capacity(a) }
 fn Effects_performed(a: &Effects, b: usize) { Effects::performed(a, b) }
 async fn Effects_settled(a: &Effects) { Effects::settled(a).await }
 async fn Effects_take(a: &Effects) -> Vec<Effect> { Effects::take(a).await }
+async fn Effects_take_discards(a: &Effects) -> Vec<Discard> { Effects::take_discards(a).await }
 fn constants() { use fleetline_partition as m; constants!(m; FEATURE_LEVEL: u32) }
 fn HubTime_traits(x: HubTime) -> impl Clock + Debug + Send + Sync + Unpin { x }
+fn HubTime_credential_time(a: &HubTime) -> TimestampMs { HubTime::credential_time(a) }
 fn HubTime_doubted_start(a: &HubTime) -> Option<TimestampMs> { HubTime::doubted_start(a) }
+fn HubTime_for_credentials(a: &Arc<HubTime>) -> Arc<dyn Clock> { HubTime::for_credentials(a) }
 fn HubTime_hear(a: &HubTime, b: Vec<TimestampMs>, c: usize) -> bool { HubTime::hear(a, b, c) }
 fn HubTime_machine(a: &HubTime) -> TimestampMs { HubTime::machine(a) }
 fn HubTime_new(a: Arc<dyn Clock>, b: TimestampMs) -> HubTime { HubTime::new(a, b) }
 fn HubTime_of_node(a: Arc<dyn Clock>, b: &dyn StateStore, c: u32) -> HubTime { HubTime::of_node(a, b, c) }
+fn HubTime_suspect_ahead_s(a: &HubTime) -> f64 { HubTime::suspect_ahead_s(a) }
 fn Levels_literal(x: Levels) { Levels { ..x }; }
 fn Levels_traits(x: Levels) -> impl Clone + Copy + Debug + Default + Send + Sync + Unpin { x }
 fn Levels_fields(x: &Levels) { fields!(x; devices: fn(u32) -> DeviceLimits, newest: u32, stream: fn(StreamLimits, u32) -> StreamLimits) }
@@ -53,9 +68,11 @@ async fn Partition_barrier(a: &Partition) -> Result<(), HubError> { Partition::b
 async fn Partition_change_devices(a: &Partition, b: DeviceCommand) -> Result<DeviceReply, HubError> { Partition::change_devices(a, b).await }
 async fn Partition_checkpoint(a: &Partition, b: &str, c: u64, d: Offset) -> Result<(), HubError> { Partition::checkpoint(a, b, c, d).await }
 async fn Partition_checkpoint_read(a: &Partition, b: &str) -> Result<CheckpointInfo, HubError> { Partition::checkpoint_read(a, b).await }
+fn Partition_checkpoint_usage(a: &Partition, b: &str) -> Result<(usize, usize), HubError> { Partition::checkpoint_usage(a, b) }
 async fn Partition_claim(a: &Partition, b: &str, c: MemberId, d: u64) -> Result<CheckpointInfo, HubError> { Partition::claim(a, b, c, d).await }
 async fn Partition_commit(a: &Partition, b: Commit) -> Result<DeviceReply, HubError> { Partition::commit(a, b).await }
 async fn Partition_commit_runs(a: &Partition, b: &RunCommit) -> Result<Committed, HubError> { Partition::commit_runs(a, b).await }
+async fn Partition_delete_records(a: &Partition, b: Option<Offset>) -> Result<Offset, HubError> { Partition::delete_records(a, b).await }
 fn Partition_device_head(a: &Partition) -> DeviceHead { Partition::device_head(a) }
 fn Partition_devices<'ret>(a: &'ret Partition) -> DeviceQuery<'ret> { Partition::devices(a) }
 async fn Partition_digest_at(a: &Partition, b: LogId) -> Result<Option<RowsDigest>, HubError> { Partition::digest_at(a, b).await }
@@ -64,6 +81,7 @@ fn Partition_effects(a: &Partition) -> Arc<Effects> { Partition::effects(a) }
 async fn Partition_expire_members(a: &Partition) { Partition::expire_members(a).await }
 async fn Partition_follow_level(a: &Partition, b: u32) -> Result<(), HubError> { Partition::follow_level(a, b).await }
 fn Partition_forget_mark(a: &Partition, b: Duration) { Partition::forget_mark(a, b) }
+fn Partition_gaps(a: &Partition) -> Gaps { Partition::gaps(a) }
 fn Partition_group<'ret>(a: &'ret Partition) -> &'ret Group { Partition::group(a) }
 async fn Partition_group_describe(a: &Partition, b: &str) -> Result<GroupDescription, HubError> { Partition::group_describe(a, b).await }
 async fn Partition_group_heartbeat(a: &Partition, b: &str, c: MemberId, d: &[PartitionId]) -> Result<GroupAssignment, HubError> { Partition::group_heartbeat(a, b, c, d).await }
@@ -74,14 +92,18 @@ fn Partition_head(a: &Partition) -> Head { Partition::head(a) }
 fn Partition_id(a: &Partition) -> PartitionId { Partition::id(a) }
 fn Partition_info(a: &Partition) -> PartitionInfo { Partition::info(a) }
 async fn Partition_keep_retained(a: &Partition, b: RetainedLimits) -> Result<bool, HubError> { Partition::keep_retained(a, b).await }
+fn Partition_lost_entries(a: &Partition) -> usize { Partition::lost_entries(a) }
 async fn Partition_mark(a: &Partition) -> Result<Option<LogId>, HubError> { Partition::mark(a).await }
 fn Partition_new(a: PartitionParts) -> Arc<Partition> { Partition::new(a) }
 async fn Partition_publish_once(a: &Partition, b: Once, c: Bytes) -> Result<DeviceReply, HubError> { Partition::publish_once(a, b, c).await }
 async fn Partition_read(a: &Partition, b: Offset, c: u64, d: Duration) -> Result<ReadReply, HubError> { Partition::read(a, b, c, d).await }
 async fn Partition_read_barrier(a: &Partition) -> Result<(), HubError> { Partition::read_barrier(a).await }
+async fn Partition_read_each(a: &Partition, b: Vec<Offset>, c: u64) -> Vec<ReadReply> { Partition::read_each(a, b, c).await }
+async fn Partition_read_in_background(a: &Partition, b: Offset, c: u64, d: Duration) -> Result<ReadReply, HubError> { Partition::read_in_background(a, b, c, d).await }
 async fn Partition_release(a: &Partition) -> Result<(), HubError> { Partition::release(a).await }
 fn Partition_resolve(a: &Partition, b: ReadFrom) -> Result<Offset, HubError> { Partition::resolve(a, b) }
 fn Partition_retained_usage(a: &Partition) -> Result<Option<Usage>, HubError> { Partition::retained_usage(a) }
+async fn Partition_start_at(a: &Partition, b: Offset) -> Result<(), HubError> { Partition::start_at(a, b).await }
 async fn Partition_trim(a: &Partition, b: RetentionPolicy) -> Result<(), HubError> { Partition::trim(a, b).await }
 async fn Partition_trim_to(a: &Partition, b: TrimPoint) -> Result<(), HubError> { Partition::trim_to(a, b).await }
 fn PartitionMachine_traits(x: PartitionMachine) -> impl Machine + Send + Sync + Unpin { x }
@@ -98,18 +120,33 @@ fn PartitionRenewal_revoked<'ret>(a: &'ret PartitionRenewal) -> &'ret [String] {
 fn PartitionRenewal_rows(a: &mut PartitionRenewal, b: Vec<(KeyKind, Bytes, Bytes)>, c: &dyn StateStore, d: &mut StateBatch) -> Result<(), StateError> { PartitionRenewal::rows(a, b, c, d) }
 fn Published_literal(x: Published) { Published { ..x }; }
 fn Published_traits(x: Published) -> impl Clone + Debug + Send + Sync + Unpin { x }
-fn Published_fields(x: &Published) { fields!(x; devices: Receiver<DeviceHead>, effects: Arc<Effects>, group_changes: Arc<AtomicU64>, head: Receiver<Head>, marks: Arc<Marks>, recent: Arc<Recent>) }
+fn Published_fields(x: &Published) { fields!(x; devices: Receiver<DeviceHead>, effects: Arc<Effects>, gaps: Receiver<Gaps>, group_changes: Arc<AtomicU64>, head: Receiver<Head>, marks: Arc<Marks>, recent: Arc<Recent>) }
 fn Recent_traits(x: Recent) -> impl Debug + Default + Send + Sync + Unpin { x }
+fn Replayed_traits(x: Replayed) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Replayed_variants(x: &mut Replayed) { variants!(x, Replayed; Completely(Range<Offset>), StateLost, UpToDamage(Offset)) }
 fn RetentionPolicy_literal(x: RetentionPolicy) { RetentionPolicy { ..x }; }
 fn RetentionPolicy_traits(x: RetentionPolicy) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn RetentionPolicy_fields(x: &RetentionPolicy) { fields!(x; bytes: u64, time: Duration) }
 fn RowsDigest_alias(x: &RowsDigest) { of(x).is::<[u8; 32]>() }
+fn Salvage_literal<'a>(x: Salvage<'a>) { Salvage { ..x }; }
+fn Salvage_traits<'a>(x: Salvage<'a>) -> impl Send + Sync + Unpin { x }
+fn Salvage_apply_after_loss<'imp>(a: &Salvage<'imp>, b: Offset) -> Result<Range<Offset>, GroupError> { <Salvage<'imp>>::apply_after_loss(a, b) }
+fn Salvage_apply_intact<'imp>(a: &Salvage<'imp>) -> Result<Replayed, GroupError> { <Salvage<'imp>>::apply_intact(a) }
+fn Salvage_fields<'a>(x: &Salvage<'a>) { fields!(x; cluster_level: u32, last: Option<LogId>, log: &'a dyn NodeLog, partition: PartitionId, partitions: u32, spares: GroupSpares, store: Arc<dyn StateStore>) }
+fn Survivors_traits(x: Survivors) -> impl Send + Sync + Unpin { x }
+fn Survivors_end(a: &Survivors) -> Offset { Survivors::end(a) }
+fn Survivors_finish(a: Survivors, b: StreamQuery<'_>) -> Result<(CompactStep, RowChanges), HubError> { Survivors::finish(a, b) }
+fn Survivors_is_full(a: &Survivors) -> bool { Survivors::is_full(a) }
+fn Survivors_new(a: Head) -> Survivors { Survivors::new(a) }
+fn Survivors_take(a: &mut Survivors, b: StoredBatch) -> Result<(), HubError> { Survivors::take(a, b) }
 fn call_assigned(a: Assignment) -> GroupAssignment { fleetline_partition::assigned(a) }
 fn call_claimed(a: Claimed) -> CheckpointInfo { fleetline_partition::claimed(a) }
 fn call_described(a: StreamQuery<'_>, b: &str) -> Result<GroupDescription, HubError> { fleetline_partition::described(a, b) }
 fn call_guarded_entry(a: GuardedAppend, b: u32) -> Result<Command, HubError> { fleetline_partition::guarded_entry(a, b) }
 fn call_joining(a: &str, b: Option<MemberId>, c: &str, d: Duration) -> StreamCommand { fleetline_partition::joining(a, b, c, d) }
+fn call_read_compacted(a: StreamQuery<'_>, b: Offset, c: u64) -> Result<Option<ReadReply>, HubError> { fleetline_partition::read_compacted(a, b, c) }
 fn call_renew_numbers(a: &dyn StateStore, b: PartitionId, c: Shift, d: u64) -> Result<(), StateError> { fleetline_partition::renew_numbers(a, b, c, d) }
 fn call_run_entry(a: &RunCommit, b: u32, c: u64) -> Result<Command, HubError> { fleetline_partition::run_entry(a, b, c) }
 fn call_run_result(a: &RunCommit, b: &[u8]) -> Result<Committed, HubError> { fleetline_partition::run_result(a, b) }
+fn call_start_after_deletion(a: &Head, b: &Gaps, c: Option<Offset>) -> Result<Offset, HubError> { fleetline_partition::start_after_deletion(a, b, c) }
 fn call_stream_error(a: StreamError) -> HubError { fleetline_partition::stream_error(a) }

@@ -13,7 +13,6 @@ use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::hash::{Hash};
 
-// Release 0.3.0
 fn BodyError_literal(x: BodyError) { BodyError { ..x }; }
 const _: () = { use fleetline_peer::{BodyError, MessageKind, MessageVersion, pb, split_body}; };
 fn BodyError_traits(x: BodyError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }

@@ -12,7 +12,6 @@ use fleetline_provisioning::{Provisioning};
 use fleetline_runtime::{Service};
 use std::sync::{Arc};
 
-// Release 0.3.0
 fn constants() { use fleetline_provisioning as m; constants!(m; DOCUMENTS: &[DocumentKind]) }
 const _: () = { use fleetline_provisioning::{DOCUMENTS, Provisioning}; };
 fn Provisioning_traits(x: Provisioning) -> impl Registrar + RestApi + Send + Service + Sync + Unpin { x }

@@ -8,6 +8,7 @@ use fleetline_log::{NodeLog};
 use fleetline_raft_driver::{CallError, Driver, DriverOptions, ForwardError, PeerService, Phase, Sent, Transfer};
 use fleetline_raft_group::{Command, Confirmed, Group, GroupConfig, GroupError, Machine, Reply, SnapshotStore};
 use fleetline_raft_transport::{Lane, PeerHandler, PeerTransport};
+use fleetline_snapshot::{Shortage};
 use fleetline_state::{StateError, StateStore};
 use fleetline_types::{GroupId, NodeId};
 use std::collections::{BTreeSet};
@@ -17,18 +18,22 @@ use std::ops::{AsyncFnOnce};
 use std::pin::{Pin};
 use std::sync::{Arc};
 use std::time::{Duration};
+use tokio::time::{Instant};
 
-// Release 0.3.0
 const _: () = { use fleetline_raft_driver::{CallError, Driver, DriverOptions, ForwardError, PeerService, Phase, Sent, Transfer}; };
 fn CallError_traits(x: CallError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
 fn CallError_variants(x: &mut CallError) { variants!(x, CallError; NotSent { node: NodeId, reason: String }, Unknown { node: NodeId, reason: String }) }
+fn CallError_is_busy(a: &CallError) -> bool { CallError::is_busy(a) }
 fn Driver_traits(x: Driver) -> impl Debug + Send + Sync + Unpin { x }
 async fn Driver_call(a: &Driver, b: NodeId, c: Lane, d: GroupId, e: u32, f: Bytes, g: Duration) -> Result<Bytes, CallError> { Driver::call(a, b, c, d, e, f, g).await }
 async fn Driver_confirm(a: &Arc<Driver>, b: GroupId, c: &BTreeSet<NodeId>, d: Duration) -> Result<Confirmed, String> { Driver::confirm(a, b, c, d).await }
+fn Driver_decline_leadership_from(a: &Driver, b: BTreeSet<NodeId>) { Driver::decline_leadership_from(a, b) }
 fn Driver_fill_replicas_at(a: &Driver, b: u64) { Driver::fill_replicas_at(a, b) }
 async fn Driver_flush_state(a: &Driver) -> Result<(), StateError> { Driver::flush_state(a).await }
 fn Driver_group(a: &Driver, b: GroupId) -> Option<Group> { Driver::group(a, b) }
 fn Driver_groups(a: &Driver) -> Vec<Group> { Driver::groups(a) }
+fn Driver_hold_proposals(a: &Driver, b: GroupId, c: bool) { Driver::hold_proposals(a, b, c) }
+fn Driver_holds_proposals(a: &Driver, b: GroupId) -> bool { Driver::holds_proposals(a, b) }
 fn Driver_leave(a: &Driver) { Driver::leave(a) }
 fn Driver_let_groups_rest(a: &Arc<Driver>, b: Duration) { Driver::let_groups_rest(a, b) }
 fn Driver_limit_transfers(a: &Driver, b: usize) { Driver::limit_transfers(a, b) }
@@ -38,10 +43,12 @@ async fn Driver_probe(a: &Driver, b: NodeId, c: Duration) -> bool { Driver::prob
 async fn Driver_propose_anywhere(a: &Driver, b: GroupId, c: Command, d: &BTreeSet<NodeId>, e: Duration) -> Result<Reply, ForwardError> { Driver::propose_anywhere(a, b, c, d, e).await }
 fn Driver_set_service(a: &Driver, b: Arc<dyn PeerService>) { Driver::set_service(a, b) }
 async fn Driver_shutdown(a: &Driver) { Driver::shutdown(a).await }
+fn Driver_space_shortages(a: &Driver) -> Vec<Shortage> { Driver::space_shortages(a) }
 async fn Driver_start<E>(a: DriverOptions, b: impl AsyncFnOnce(Arc<dyn PeerHandler>) -> Result<Arc<dyn PeerTransport>, E>) -> Result<Arc<Driver>, E> { Driver::start::<E>(a, b).await }
 async fn Driver_start_group(a: &Arc<Driver>, b: GroupId, c: Box<dyn Machine>, d: Arc<SnapshotStore>) -> Result<Group, GroupError> { Driver::start_group(a, b, c, d).await }
 async fn Driver_stop_group(a: &Driver, b: GroupId) { Driver::stop_group(a, b).await }
 fn Driver_store<'ret>(a: &'ret Driver) -> &'ret Arc<dyn StateStore> { Driver::store(a) }
+fn Driver_timer_origin(a: &Driver) -> Instant { Driver::timer_origin(a) }
 fn Driver_transfers(a: &Driver) -> Vec<Transfer> { Driver::transfers(a) }
 fn Driver_transport<'ret>(a: &'ret Driver) -> &'ret Arc<dyn PeerTransport> { Driver::transport(a) }
 async fn Driver_votes(a: &Driver, b: NodeId, c: GroupId, d: Duration) -> bool { Driver::votes(a, b, c, d).await }
@@ -54,6 +61,7 @@ fn PeerService_dyn(x: &dyn PeerService) {}
 const _: () = { struct Probe<Any>(Any); impl<Any> PeerService for Probe<Any> where Self: Send + Sync + 'static {
     fn on_call<'life0, 'async_trait>(self: &'life0 Self, _: NodeId, _: GroupId, _: u32, _: Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait { any() }
 } };
+fn PeerService_is_long<Any: PeerService>(a: &Any, b: u32, c: &Bytes) -> bool { <Any as PeerService>::is_long(a, b, c) }
 fn PeerService_on_call<'life0, 'async_trait, Any: PeerService>(a: &'life0 Any, b: NodeId, c: GroupId, d: u32, e: Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as PeerService>::on_call(a, b, c, d, e) }
 fn Phase_variants(x: &mut Phase) { variants!(x, Phase; CatchingUp, Installing, Joining, Preparing, Sending) }
 fn Phase_traits(x: Phase) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -65,3 +73,4 @@ fn Sent_fields(x: &Sent) { fields!(x; bytes: u64, lasts: Duration, new: u64) }
 fn Transfer_literal(x: Transfer) { Transfer { ..x }; }
 fn Transfer_traits(x: Transfer) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Transfer_fields(x: &Transfer) { fields!(x; group: GroupId, phase: Phase, phase_lasts: Duration, sent: Option<Sent>, to: NodeId) }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum Phase> + From<Phase> { x }

@@ -5,22 +5,25 @@
 use crate::support::*;
 use bytes::{Bytes};
 use fleetline_codec::{DecodeError};
+use fleetline_env::{Disk};
 use fleetline_log::{LogEntry, LogError, NodeLog};
-use fleetline_raft_group::{Answer, AppendRequest, AppendResponse, Blocking, Command, Confirmed, Entry, EntryFetcher, EntryKind, Fetched, FleetRuntime, Group, GroupConfig, GroupError, GroupInstant, GroupOptions, GroupStatus, LogIdOf, Machine, MachineError, Membership, NetworkSnapshot, ProposeError, Raft, Remains, Replay, ReplicaLag, Reply, SnapshotHandle, SnapshotMeta as raft_group_SnapshotMeta, SnapshotStore, Standing, StoredMembership, TypeConfig, Vote};
+use fleetline_raft_group::{Answer, AppendRequest, AppendResponse, Blocking, Command, Confirmed, Entry, EntryFetcher, EntryKind, Fetched, FleetRuntime, Group, GroupConfig, GroupError, GroupInstant, GroupOptions, GroupSpares, GroupStatus, Installation, LogHold, LogHolds, LogIdOf, Machine, MachineError, Membership, NetworkSnapshot, ProposeError, Raft, Remains, Replay, ReplicaLag, Reply, SharedRounds, SnapshotHandle, SnapshotMeta as raft_group_SnapshotMeta, SnapshotStore, Spare, SpareEntries, Standing, StoredMembership, TypeConfig, Vote};
+use fleetline_seal::{Sealer};
 use fleetline_snapshot::{SnapshotDir, SnapshotError, SnapshotMeta as snapshot_SnapshotMeta, SnapshotSource, Staging};
 use fleetline_state::{StateBatch, StateError, StateStore};
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Term};
 use std::collections::{BTreeSet};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
-use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::ops::{Add, AddAssign, Range, Sub, SubAssign};
+use std::path::{PathBuf};
 use std::pin::{Pin};
 use std::sync::{Arc};
 use std::time::{Duration};
 use tokio::sync::watch::{Receiver};
+use tokio::time::{Instant};
 
-// Release 0.3.0
-const _: () = { use fleetline_raft_group::{Answer, AppendRequest, AppendResponse, Blocking, Command, Confirmed, Entry, EntryFetcher, EntryKind, Fetched, FleetRuntime, Group, GroupConfig, GroupError, GroupInstant, GroupOptions, GroupStatus, LogIdOf, Machine, MachineError, Membership, NetworkSnapshot, ProposeError, Raft, Remains, Replay, ReplicaLag, Reply, SnapshotHandle, SnapshotMeta, SnapshotStore, Standing, StoredMembership, TypeConfig, Vote, align_ticks, entry_from_log, entry_to_log, is_whole, log_id_from_raft, log_id_to_raft, raft_meta, seed_this_thread, stored_voters, vote_from_parts, vote_parts}; };
+const _: () = { use fleetline_raft_group::{Answer, AppendRequest, AppendResponse, Blocking, Command, Confirmed, Entry, EntryFetcher, EntryKind, Fetched, FleetRuntime, Group, GroupConfig, GroupError, GroupInstant, GroupOptions, GroupSpares, GroupStatus, Installation, LogHold, LogHolds, LogIdOf, Machine, MachineError, Membership, NetworkSnapshot, ProposeError, Raft, Remains, Replay, ReplicaLag, Reply, SharedRounds, SnapshotHandle, SnapshotMeta, SnapshotStore, Spare, SpareEntries, Standing, StoredMembership, TypeConfig, Vote, align_ticks, entry_from_log, entry_to_log, finish_installation, is_whole, log_id_from_raft, log_id_to_raft, raft_meta, seed_this_thread, stored_applied, stored_voters, unapplied_damage, vote_from_parts, vote_parts, write_first_entry}; };
 fn Answer_traits<T>(x: Answer<T>) -> impl Send + Sync where T: Send { x }
 fn Answer_traits__2<T>(x: Answer<T>) -> impl Unpin { x }
 fn AppendRequest_alias(x: &AppendRequest) { of(x).is::<_>() }
@@ -50,7 +53,9 @@ fn Fetched_variants(x: &mut Fetched) { variants!(x, Fetched; Entry(LogEntry), Ne
 fn FleetRuntime_traits(x: FleetRuntime) -> impl Debug + Send + Sync + Unpin { x }
 fn Group_traits(x: Group) -> impl Clone + Debug + Send + Sync + Unpin { x }
 async fn Group_add_learner(a: &Group, b: NodeId) -> Result<(), ProposeError> { Group::add_learner(a, b).await }
+async fn Group_allows_campaign(a: &Group, b: NodeId, c: Term, d: Term) -> bool { Group::allows_campaign(a, b, c, d).await }
 fn Group_applied(a: &Group) -> Receiver<Option<LogId>> { Group::applied(a) }
+fn Group_awaited_candidate(a: &Group) -> Option<NodeId> { Group::awaited_candidate(a) }
 async fn Group_change_voters(a: &Group, b: &BTreeSet<NodeId>) -> Result<(), ProposeError> { Group::change_voters(a, b).await }
 async fn Group_compact(a: &Group, b: LogIndex, c: Duration) -> Result<(), GroupError> { Group::compact(a, b, c).await }
 async fn Group_confirm(a: &Group) -> Result<Confirmed, ProposeError> { Group::confirm(a).await }
@@ -58,17 +63,25 @@ async fn Group_ended(a: &Group) { Group::ended(a).await }
 fn Group_flushed(a: &Group) -> Option<LogIndex> { Group::flushed(a) }
 fn Group_has_ended(a: &Group) -> bool { Group::has_ended(a) }
 fn Group_has_reader(a: &Group) -> bool { Group::has_reader(a) }
+fn Group_has_three_voters(a: &Group) -> bool { Group::has_three_voters(a) }
 fn Group_heard_leader(a: &Group) { Group::heard_leader(a) }
 fn Group_heartbeat_answered(a: &Group, b: Duration) { Group::heartbeat_answered(a, b) }
 fn Group_id(a: &Group) -> GroupId { Group::id(a) }
 async fn Group_initialize(a: &Group, b: &BTreeSet<NodeId>) -> Result<(), GroupError> { Group::initialize(a, b).await }
 fn Group_is_leader(a: &Group) -> bool { Group::is_leader(a) }
+fn Group_is_only_replica(a: &Group) -> bool { Group::is_only_replica(a) }
+fn Group_is_only_voter(a: &Group) -> bool { Group::is_only_voter(a) }
+fn Group_is_transferring(a: &Group) -> bool { Group::is_transferring(a) }
 async fn Group_is_whole(a: &Group, b: LogIndex) -> Result<bool, GroupError> { Group::is_whole(a, b).await }
 fn Group_leader(a: &Group) -> (Option<NodeId>, Term) { Group::leader(a) }
 async fn Group_led_after(a: &Group, b: Term, c: Duration) -> bool { Group::led_after(a, b, c).await }
 fn Group_may_campaign(a: &Group, b: bool) { Group::may_campaign(a, b) }
+fn Group_may_confirm_before_sync(a: &Group, b: (Term, NodeId), c: Option<LogId>) -> bool { Group::may_confirm_before_sync(a, b, c) }
+fn Group_note_confirmation(a: &Group, b: NodeId, c: Term, d: Instant) { Group::note_confirmation(a, b, c, d) }
 fn Group_note_reader(a: &Group) { Group::note_reader(a) }
 async fn Group_propose(a: &Group, b: Command) -> Result<Reply, ProposeError> { Group::propose(a, b).await }
+async fn Group_propose_records(a: &Group, b: Command) -> Result<Reply, ProposeError> { Group::propose_records(a, b).await }
+fn Group_proposes_only_records(a: &Group) -> bool { Group::proposes_only_records(a) }
 fn Group_raft<'ret>(a: &'ret Group) -> &'ret Raft { Group::raft(a) }
 async fn Group_read_barrier(a: &Group) -> Result<(), ProposeError> { Group::read_barrier(a).await }
 async fn Group_release(a: &Group, b: LogIndex, c: Duration) -> Result<(), GroupError> { Group::release(a, b, c).await }
@@ -79,12 +92,14 @@ fn Group_rest(a: &Group) { Group::rest(a) }
 fn Group_rests(a: &Group) -> bool { Group::rests(a) }
 fn Group_set_flushed(a: &Group, b: LogIndex) { Group::set_flushed(a, b) }
 fn Group_snapshots<'ret>(a: &'ret Group) -> &'ret Arc<SnapshotStore> { Group::snapshots(a) }
+fn Group_spawn(a: &Group, b: impl Future<Output = ()> + Send + 'static) { Group::spawn(a, b) }
 fn Group_standing(a: &Group) -> Option<Standing> { Group::standing(a) }
 fn Group_status(a: &Group) -> GroupStatus { Group::status(a) }
 async fn Group_status_changed(a: &Group) { Group::status_changed(a).await }
 async fn Group_stop(a: &Group) { Group::stop(a).await }
 fn Group_stretch(a: &Group, b: Duration) -> Duration { Group::stretch(a, b) }
 async fn Group_succeed_leader_of(a: &Group, b: Term) -> Result<(), ProposeError> { Group::succeed_leader_of(a, b).await }
+fn Group_supervise_ticks(a: &Group) -> bool { Group::supervise_ticks(a) }
 async fn Group_transfer_leader(a: &Group, b: NodeId) -> Result<(), ProposeError> { Group::transfer_leader(a, b).await }
 fn Group_vote_answered(a: &Group, b: Duration) { Group::vote_answered(a, b) }
 async fn Group_wait_heartbeats(a: &Group, b: u32) { Group::wait_heartbeats(a, b).await }
@@ -101,13 +116,24 @@ fn GroupError_traits(x: GroupError) -> impl Clone + Debug + Display + Eq + Error
 fn GroupError_variants(x: &mut GroupError) { variants!(x, GroupError; Config(String), Damaged { group: GroupId, index: LogIndex, reason: String }, Log(LogError), Machine(MachineError), Raft(String), Snapshot(String), State(StateError), StateLost { group: GroupId, purged: LogIndex, reason: String }) }
 fn GroupError_is_damaged_state(a: &GroupError) -> bool { GroupError::is_damaged_state(a) }
 fn GroupError_waits_for_peers(a: &GroupError) -> bool { GroupError::waits_for_peers(a) }
+fn GroupError_waits_for_space(a: &GroupError) -> bool { GroupError::waits_for_space(a) }
 fn GroupInstant_traits(x: GroupInstant) -> impl Add<Duration, Output = GroupInstant> + AddAssign<Duration> + Clone + Copy + Debug + Eq + Ord + PartialEq + PartialOrd + Send + Sub<Output = Duration> + Sub<Duration, Output = GroupInstant> + SubAssign<Duration> + Sync + Unpin { x }
 fn GroupOptions_literal(x: GroupOptions) { GroupOptions { ..x }; }
 fn GroupOptions_traits(x: GroupOptions) -> impl Send + Sync + Unpin { x }
 fn GroupOptions_fields(x: &GroupOptions) { fields!(x; config: GroupConfig, fetcher: Arc<dyn EntryFetcher>, group: GroupId, log: Arc<dyn NodeLog>, machine: Box<dyn Machine>, node: NodeId, snapshots: Arc<SnapshotStore>, store: Arc<dyn StateStore>) }
+fn GroupSpares_traits(x: GroupSpares) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn GroupSpares_repair(a: &GroupSpares, b: &dyn NodeLog, c: GroupId) -> Result<usize, LogError> { GroupSpares::repair(a, b, c) }
+fn GroupSpares_restore_end(a: &GroupSpares, b: &dyn NodeLog, c: GroupId) -> Result<usize, LogError> { GroupSpares::restore_end(a, b, c) }
 fn GroupStatus_literal(x: GroupStatus) { GroupStatus { ..x }; }
 fn GroupStatus_traits(x: GroupStatus) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn GroupStatus_fields(x: &GroupStatus) { fields!(x; applied: Option<LogIndex>, is_leader: bool, joint: bool, last: Option<LogIndex>, leader: Option<NodeId>, learners: BTreeSet<NodeId>, replicas: Vec<ReplicaLag>, stopped: Option<String>, term: Term, voters: BTreeSet<NodeId>) }
+fn Installation_traits(x: Installation) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Installation_variants(x: &mut Installation) { variants!(x, Installation; Damaged, Finished, Mixed) }
+fn LogHold_traits(x: LogHold) -> impl Debug + Send + Sync + Unpin { x }
+fn LogHolds_traits(x: LogHolds) -> impl Debug + Default + Send + Sync + Unpin { x }
+fn LogHolds_hold(a: &LogHolds, b: LogIndex) -> LogHold { LogHolds::hold(a, b) }
+fn LogHolds_peer_is_down(a: &LogHolds, b: NodeId) { LogHolds::peer_is_down(a, b) }
+fn LogHolds_transfer_progressed(a: &LogHolds, b: NodeId, c: LogIndex) { LogHolds::transfer_progressed(a, b, c) }
 fn LogIdOf_alias(x: &LogIdOf) { of(x).is::<_>() }
 fn Machine_dyn(x: &dyn Machine) {}
 const _: () = { struct Probe<Any>(Any); impl<Any> Machine for Probe<Any> where Self: Send + Sync + 'static {
@@ -117,10 +143,13 @@ const _: () = { struct Probe<Any>(Any); impl<Any> Machine for Probe<Any> where S
     fn published(self: &mut Self, _: LogId) { any() }
 } };
 fn Machine_apply<Any: Machine>(a: &mut Any, b: LogId, c: &Command, d: &mut StateBatch) -> Result<Reply, MachineError> { <Any as Machine>::apply(a, b, c, d) }
+fn Machine_batches_lost<Any: Machine>(a: &mut Any, b: Range<LogIndex>) { <Any as Machine>::batches_lost(a, b) }
 fn Machine_end_of_round<Any: Machine>(a: &mut Any, b: &mut StateBatch) -> Result<(), MachineError> { <Any as Machine>::end_of_round(a, b) }
 fn Machine_ends_round<Any: Machine>(a: &Any, b: &Command) -> bool { <Any as Machine>::ends_round(a, b) }
+fn Machine_entries_lost<Any: Machine>(a: &mut Any, b: Range<LogIndex>) { <Any as Machine>::entries_lost(a, b) }
 fn Machine_load<Any: Machine>(a: &mut Any, b: &dyn StateStore) -> Result<(), MachineError> { <Any as Machine>::load(a, b) }
 fn Machine_published<Any: Machine>(a: &mut Any, b: LogId) { <Any as Machine>::published(a, b) }
+fn Machine_spare<Any: Machine>(a: &Any, b: &Command) -> Spare { <Any as Machine>::spare(a, b) }
 fn MachineError_traits(x: MachineError) -> impl Clone + Debug + Display + Eq + Error + From<StateError> + PartialEq + Send + Sync + Unpin { x }
 fn MachineError_variants(x: &mut MachineError) { variants!(x, MachineError; State(StateError), UnknownEntry { id: LogId, reason: String }) }
 fn Membership_alias(x: &Membership) { of(x).is::<_>() }
@@ -132,19 +161,29 @@ fn Remains_literal(x: Remains) { Remains { ..x }; }
 fn Remains_traits(x: Remains) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Remains_fields(x: &Remains) { fields!(x; forgotten: bool, group: GroupId, last: Option<LogId>, unusable: u64, voted: Term, voters: BTreeSet<NodeId>) }
 async fn Remains_give_way(a: &Remains, b: &dyn NodeLog) -> Result<(), GroupError> { Remains::give_way(a, b).await }
+fn Remains_including_damage(a: &dyn NodeLog, b: &dyn StateStore, c: GroupId) -> Result<Remains, GroupError> { Remains::including_damage(a, b, c) }
 async fn Remains_live_again(a: &Remains, b: &dyn NodeLog, c: NodeId) -> Result<(), GroupError> { Remains::live_again(a, b, c).await }
 fn Remains_of(a: &dyn NodeLog, b: &dyn StateStore, c: GroupId) -> Result<Remains, GroupError> { Remains::of(a, b, c) }
+async fn Remains_restore_end(a: &Remains, b: &dyn NodeLog, c: &dyn StateStore, d: &GroupSpares, e: NodeId) -> Result<Remains, GroupError> { Remains::restore_end(a, b, c, d, e).await }
 async fn Remains_take_over(a: &Remains, b: &dyn NodeLog, c: NodeId) -> Result<(), GroupError> { Remains::take_over(a, b, c).await }
 fn Replay_traits(x: Replay) -> impl Send + Sync + Unpin { x }
 fn Replay_applied(a: &Replay) -> Option<LogId> { Replay::applied(a) }
 fn Replay_apply(a: &mut Replay, b: Vec<LogEntry>) -> Result<(), GroupError> { Replay::apply(a, b) }
+fn Replay_apply_after_loss(a: &mut Replay, b: &dyn NodeLog, c: Option<LogId>) -> Result<u64, GroupError> { Replay::apply_after_loss(a, b, c) }
+fn Replay_apply_intact(a: &mut Replay, b: &dyn NodeLog, c: Option<LogId>) -> Result<bool, GroupError> { Replay::apply_intact(a, b, c) }
 fn Replay_begin(a: GroupId, b: Box<dyn Machine>, c: Arc<dyn StateStore>) -> Result<Replay, GroupError> { Replay::begin(a, b, c) }
+fn Replay_exact_prefix(a: &Replay, b: &[LogEntry]) -> usize { Replay::exact_prefix(a, b) }
+fn Replay_find_ahead<T>(a: &Replay, b: &dyn NodeLog, c: Option<LogId>, d: impl Fn(&Command) -> Option<T>) -> Result<Option<T>, GroupError> { Replay::find_ahead::<T>(a, b, c, d) }
+fn Replay_is_continued_by(a: &Replay, b: &dyn NodeLog) -> bool { Replay::is_continued_by(a, b) }
+fn Replay_skip(a: &mut Replay, b: u64) -> Result<(), GroupError> { Replay::skip(a, b) }
+fn Replay_with_spares(a: Replay, b: GroupSpares) -> Replay { Replay::with_spares(a, b) }
 fn ReplicaLag_literal(x: ReplicaLag) { ReplicaLag { ..x }; }
 fn ReplicaLag_traits(x: ReplicaLag) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn ReplicaLag_fields(x: &ReplicaLag) { fields!(x; matched: Option<LogIndex>, node: NodeId) }
 fn Reply_literal(x: Reply) { Reply(x.0); }
 fn Reply_fields(x: &Reply) { fields!(x; 0: Bytes) }
 fn Reply_traits(x: Reply) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn SharedRounds_traits(x: SharedRounds) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn SnapshotHandle_traits(x: SnapshotHandle) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn SnapshotHandle_variants(x: &mut SnapshotHandle) { variants!(x, SnapshotHandle; Own, Received) }
 fn SnapshotMeta_alias(x: &raft_group_SnapshotMeta) { of(x).is::<_>() }
@@ -152,11 +191,22 @@ fn SnapshotStore_traits(x: SnapshotStore) -> impl Debug + Send + Sync + Unpin { 
 async fn SnapshotStore_archive(a: &SnapshotStore, b: Option<LogId>) -> Result<SnapshotSource, SnapshotError> { SnapshotStore::archive(a, b).await }
 fn SnapshotStore_begin(a: &SnapshotStore, b: &snapshot_SnapshotMeta) -> Result<Staging, SnapshotError> { SnapshotStore::begin(a, b) }
 fn SnapshotStore_blocking(a: &SnapshotStore) -> Blocking { SnapshotStore::blocking(a) }
+fn SnapshotStore_dir<'ret>(a: &'ret SnapshotStore) -> &'ret SnapshotDir { SnapshotStore::dir(a) }
 fn SnapshotStore_discard_pending(a: &SnapshotStore) -> Result<(), GroupError> { SnapshotStore::discard_pending(a) }
 async fn SnapshotStore_forget(a: &SnapshotStore) -> Result<(), GroupError> { SnapshotStore::forget(a).await }
+fn SnapshotStore_holds<'ret>(a: &'ret SnapshotStore) -> &'ret LogHolds { SnapshotStore::holds(a) }
 fn SnapshotStore_new(a: GroupId, b: SnapshotDir, c: Arc<dyn NodeLog>, d: Arc<dyn StateStore>, e: Blocking) -> SnapshotStore { SnapshotStore::new(a, b, c, d, e) }
 async fn SnapshotStore_source(a: &SnapshotStore, b: Option<LogId>) -> Result<SnapshotSource, SnapshotError> { SnapshotStore::source(a, b).await }
 async fn SnapshotStore_start_anew(a: &SnapshotStore) -> Result<(), GroupError> { SnapshotStore::start_anew(a).await }
+async fn SnapshotStore_transfer_ended(a: &SnapshotStore, b: NodeId, c: LogIndex) { SnapshotStore::transfer_ended(a, b, c).await }
+fn SnapshotStore_with_spares(a: SnapshotStore, b: Arc<SpareEntries>) -> SnapshotStore { SnapshotStore::with_spares(a, b) }
+fn Spare_variants(x: &mut Spare) { variants!(x, Spare; Buffered, Durable, None) }
+fn Spare_traits(x: Spare) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn SpareEntries_traits(x: SpareEntries) -> impl Debug + Send + Sync + Unpin { x }
+fn SpareEntries_discard(a: &SpareEntries, b: impl Fn(GroupId, LogIndex) -> bool) { SpareEntries::discard(a, b) }
+fn SpareEntries_new(a: Arc<dyn Disk>, b: PathBuf, c: Option<Arc<Sealer>>) -> SpareEntries { SpareEntries::new(a, b, c) }
+fn SpareEntries_of_group(a: &SpareEntries, b: GroupId) -> GroupSpares { SpareEntries::of_group(a, b) }
+fn SpareEntries_repair_all(a: &SpareEntries, b: &dyn NodeLog) -> Result<(), LogError> { SpareEntries::repair_all(a, b) }
 fn Standing_literal(x: Standing) { Standing { ..x }; }
 fn Standing_traits(x: Standing) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Standing_fields(x: &Standing) { fields!(x; last: LogId, leader: NodeId, others: BTreeSet<NodeId>, term: Term) }
@@ -167,11 +217,15 @@ fn Vote_alias(x: &Vote) { of(x).is::<_>() }
 fn call_align_ticks(a: Duration) { fleetline_raft_group::align_ticks(a) }
 fn call_entry_from_log(a: LogEntry) -> Result<Entry, DecodeError> { fleetline_raft_group::entry_from_log(a) }
 fn call_entry_to_log(a: Entry) -> LogEntry { fleetline_raft_group::entry_to_log(a) }
+async fn call_finish_installation(a: &SnapshotStore, b: &dyn NodeLog, c: &dyn StateStore, d: GroupId) -> Result<Installation, GroupError> { fleetline_raft_group::finish_installation(a, b, c, d).await }
 fn call_is_whole(a: &dyn NodeLog, b: &dyn StateStore, c: GroupId) -> bool { fleetline_raft_group::is_whole(a, b, c) }
 fn call_log_id_from_raft(a: &LogIdOf) -> LogId { fleetline_raft_group::log_id_from_raft(a) }
 fn call_log_id_to_raft(a: LogId) -> LogIdOf { fleetline_raft_group::log_id_to_raft(a) }
 fn call_raft_meta(a: &snapshot_SnapshotMeta) -> Result<raft_group_SnapshotMeta, GroupError> { fleetline_raft_group::raft_meta(a) }
 fn call_seed_this_thread(a: Option<u64>) { fleetline_raft_group::seed_this_thread(a) }
+fn call_stored_applied(a: &dyn StateStore, b: GroupId) -> Result<Option<LogId>, GroupError> { fleetline_raft_group::stored_applied(a, b) }
 fn call_stored_voters(a: &dyn StateStore, b: GroupId) -> Result<BTreeSet<NodeId>, GroupError> { fleetline_raft_group::stored_voters(a, b) }
+fn call_unapplied_damage(a: &dyn NodeLog, b: &dyn StateStore, c: GroupId) -> Result<u64, GroupError> { fleetline_raft_group::unapplied_damage(a, b, c) }
 fn call_vote_from_parts(a: Term, b: NodeId, c: bool) -> Vote { fleetline_raft_group::vote_from_parts(a, b, c) }
 fn call_vote_parts(a: &Vote) -> (Term, NodeId, bool) { fleetline_raft_group::vote_parts(a) }
+async fn call_write_first_entry(a: &dyn NodeLog, b: GroupId, c: &BTreeSet<NodeId>) -> Result<(), GroupError> { fleetline_raft_group::write_first_entry(a, b, c).await }

@@ -6,11 +6,14 @@ use crate::support::*;
 use bytes::{Bytes};
 use fleetline_raft_transport::{Lane, PeerAddress, PeerHandler, PeerMessage, PeerTransport, RefusedReason, Replier, ReplyFuture, TransportError};
 use fleetline_raft_transport::memory::{CutMode, LinkFaults, MemNetwork, MemOptions, MemTransport, NetworkCounters};
-use fleetline_raft_transport::tcp::{Admit, Identify, Incarnation, IsEraFinal, IsRemoved, Listen, Refused, Remember, Silence, TcpOptions, TcpTransport};
+use fleetline_raft_transport::starts::{Claim, Outdated, Retired, Sighting, StartHistory};
+use fleetline_raft_transport::tcp::{Admit, HistoryStore, Identify, Incarnation, IsEraFinal, IsRemoved, Listen, Refused, Remember, Silence, TcpOptions, TcpTransport};
 use fleetline_types::{GroupId, NodeId};
 use rustls::client::{ClientConfig};
 use rustls::pki_types::{CertificateDer};
 use rustls::server::{ServerConfig};
+use serde::{Serialize};
+use serde::de::{Deserialize};
 use std::collections::{BTreeMap};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
@@ -23,8 +26,7 @@ use std::time::{Duration};
 use tokio::sync::oneshot::{Sender};
 use tokio::sync::watch::{Receiver};
 
-// Release 0.3.0
-const _: () = { use fleetline_raft_transport::{Lane, PeerAddress, PeerHandler, PeerMessage, PeerTransport, RefusedReason, Replier, ReplyFuture, TransportError, memory, tcp}; };
+const _: () = { use fleetline_raft_transport::{Lane, PeerAddress, PeerHandler, PeerMessage, PeerTransport, RefusedReason, Replier, ReplyFuture, TransportError, memory, starts, tcp}; };
 fn Lane_constants() { constants!(<Lane>; ALL: [Lane; _]) }
 fn Lane_variants(x: &mut Lane) { variants!(x, Lane; Append(u8), Bulk, Control) }
 fn Lane_traits(x: Lane) -> impl Clone + Copy + Debug + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
@@ -75,6 +77,7 @@ fn ReplyFuture_traits(x: ReplyFuture) -> impl Debug + Future<Output = Result<Pee
 fn ReplyFuture_channel() -> (Sender<Result<PeerMessage, TransportError>>, ReplyFuture) { ReplyFuture::channel() }
 fn TransportError_variants(x: &mut TransportError) { variants!(x, TransportError; Broken(NodeId), Closed, TooLarge { len: usize, limit: usize }, UnknownPeer(NodeId), Unreachable { node: NodeId, reason: String }) }
 fn TransportError_traits(x: TransportError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum RefusedReason> + From<RefusedReason> { x }
 const _: () = { use fleetline_raft_transport::memory::{CutMode, LinkFaults, MemNetwork, MemOptions, MemTransport, NetworkCounters}; };
 fn CutMode_traits(x: CutMode) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn CutMode_variants(x: &mut CutMode) { variants!(x, CutMode; Fail, Hang, HangThenBreak(Duration)) }
@@ -103,8 +106,37 @@ fn MemTransport_traits(x: MemTransport) -> impl Debug + PeerTransport + Send + S
 fn NetworkCounters_literal(x: NetworkCounters) { NetworkCounters { ..x }; }
 fn NetworkCounters_traits(x: NetworkCounters) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn NetworkCounters_fields(x: &NetworkCounters) { fields!(x; answered: u64, broken: u64, connected: u64, delivered: u64, discarded: u64, dropped: u64, duplicated: u64, held: u64, requests: u64) }
-const _: () = { use fleetline_raft_transport::tcp::{Admit, Identify, Incarnation, IsEraFinal, IsRemoved, Listen, Refused, Remember, Silence, TcpOptions, TcpTransport}; };
+const _: () = { use fleetline_raft_transport::starts::{Claim, Outdated, Retired, Sighting, StartHistory, meet}; };
+fn Claim_traits(x: Claim) -> impl Clone + Debug + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn Outdated_literal(x: Outdated) { Outdated; }
+fn Outdated_traits(x: Outdated) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Retired_traits(x: Retired) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Retired_variants(x: &mut Retired) { variants!(x, Retired; Duplicate, Rebuild) }
+fn Sighting_traits(x: Sighting) -> impl Clone + Debug + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn StartHistory_traits(x: StartHistory) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
+fn StartHistory_traits__2(x: StartHistory) -> impl for<'de> Deserialize<'de> where StartHistory: Default { x }
+fn StartHistory_admit(a: &mut StartHistory, b: NodeId, c: &Claim) -> bool { StartHistory::admit(a, b, c) }
+fn StartHistory_admit_by_number(a: &mut StartHistory, b: NodeId, c: &str) -> Result<(), Outdated> { StartHistory::admit_by_number(a, b, c) }
+fn StartHistory_announce(a: &mut StartHistory, b: NodeId) -> Result<(), Outdated> { StartHistory::announce(a, b) }
+fn StartHistory_begin(a: &mut StartHistory, b: &str, c: u64) { StartHistory::begin(a, b, c) }
+fn StartHistory_claim(a: &mut StartHistory, b: NodeId, c: &[Sighting]) -> Result<Claim, Outdated> { StartHistory::claim(a, b, c) }
+fn StartHistory_forget_peers(a: &mut StartHistory) { StartHistory::forget_peers(a) }
+fn StartHistory_forget_removed(a: &mut StartHistory, b: impl Fn(NodeId) -> bool) { StartHistory::forget_removed(a, b) }
+fn StartHistory_incarnation(a: &StartHistory) -> Incarnation { StartHistory::incarnation(a) }
+fn StartHistory_inherited(a: u64, b: &str, c: BTreeMap<u64, String>) -> StartHistory { StartHistory::inherited(a, b, c) }
+fn StartHistory_newest<'ret>(a: &'ret StartHistory) -> (u64, &'ret str) { StartHistory::newest(a) }
+fn StartHistory_note_rival(a: &mut StartHistory) { StartHistory::note_rival(a) }
+fn StartHistory_retire(a: &mut StartHistory) -> Retired { StartHistory::retire(a) }
+fn StartHistory_seen<'ret>(a: &'ret StartHistory) -> &'ret BTreeMap<u64, String> { StartHistory::seen(a) }
+fn StartHistory_sightings_of(a: &StartHistory, b: NodeId) -> Vec<Sighting> { StartHistory::sightings_of(a, b) }
+fn call_meet(a: (NodeId, &mut StartHistory), b: (NodeId, &mut StartHistory)) -> Result<(), NodeId> { fleetline_raft_transport::starts::meet(a, b) }
+const _: () = { use fleetline_raft_transport::tcp::{Admit, HistoryStore, Identify, Incarnation, IsEraFinal, IsRemoved, Listen, Refused, Remember, Silence, TcpOptions, TcpTransport}; };
 fn Admit_alias(x: &Admit) { of(x).is::<Arc<dyn Fn(NodeId, &str) -> bool + Send + Sync>>() }
+fn HistoryStore_dyn(x: &dyn HistoryStore) {}
+const _: () = { struct Probe<Any>(Any); impl<Any> HistoryStore for Probe<Any> where Self: Send + Sync {
+    fn update(self: &Self, _: &mut dyn FnMut(&mut StartHistory)) -> std_io_Result<()> { any() }
+} };
+fn HistoryStore_update<Any: HistoryStore>(a: &Any, b: &mut dyn FnMut(&mut StartHistory)) -> std_io_Result<()> { <Any as HistoryStore>::update(a, b) }
 fn Identify_alias(x: &Identify) { of(x).is::<Arc<dyn Fn(&CertificateDer<'_>) -> Option<NodeId> + Send + Sync>>() }
 fn Incarnation_literal(x: Incarnation) { Incarnation { ..x }; }
 fn Incarnation_traits(x: Incarnation) -> impl Clone + Debug + Display + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -126,5 +158,8 @@ fn TcpOptions_fields(x: &TcpOptions) { fields!(x; admit: Admit, client_tls: Arc<
 fn TcpOptions_new(a: NodeId, b: impl Into<String>, c: impl Into<String>, d: Listen, e: Arc<ServerConfig>, f: Arc<ClientConfig>, g: Identify) -> TcpOptions { TcpOptions::new(a, b, c, d, e, f, g) }
 fn TcpTransport_traits(x: TcpTransport) -> impl Debug + PeerTransport + Send + Sync + Unpin { x }
 fn TcpTransport_local_addr(a: &TcpTransport) -> SocketAddr { TcpTransport::local_addr(a) }
+fn TcpTransport_raise_answer_limit(a: &TcpTransport, b: usize) { TcpTransport::raise_answer_limit(a, b) }
 fn TcpTransport_refused(a: &TcpTransport, b: RefusedReason) -> u64 { TcpTransport::refused(a, b) }
 fn TcpTransport_start(a: TcpOptions, b: Arc<dyn PeerHandler>) -> std_io_Result<Arc<TcpTransport>> { TcpTransport::start(a, b) }
+fn TcpTransport_start_with_history(a: TcpOptions, b: Arc<dyn PeerHandler>, c: Arc<dyn HistoryStore>) -> std_io_Result<Arc<TcpTransport>> { TcpTransport::start_with_history(a, b, c) }
+fn TcpTransport_use_one_append_lane(a: &TcpTransport) { TcpTransport::use_one_append_lane(a) }

@@ -18,7 +18,6 @@ use std::pin::{Pin};
 use std::sync::{Arc};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn constants() { use fleetline_realtime as m; constants!(m; CONSOLE_HUB: &str, DOCUMENTS: &[DocumentKind], SETTING: &str) }
 const _: () = { use fleetline_realtime::{CONSOLE_HUB, ClientEvent, ClientEventKind, ClientEvents, DOCUMENTS, Destination, Encoded, EventAnswer, GroupAction, GroupError, HubOptions, InvokeError, PublishError, Realtime, RealtimeLimits, RealtimeOptions, RealtimeStats, SETTING}; };
 fn ClientEvent_literal(x: ClientEvent) { ClientEvent { ..x }; }
@@ -65,6 +64,7 @@ async fn Realtime_is_user_in_group(a: &Realtime, b: &str, c: &str, d: &str) -> R
 async fn Realtime_is_watched(a: &Realtime, b: &str) -> Result<bool, GroupError> { Realtime::is_watched(a, b).await }
 fn Realtime_negotiate(a: &Realtime, b: &str, c: Option<&str>, d: &[(String, String)], e: Duration) -> Option<(String, String)> { Realtime::negotiate(a, b, c, d, e) }
 fn Realtime_negotiate_console(a: &Realtime, b: &str, c: Duration, d: u64) -> Option<(String, String)> { Realtime::negotiate_console(a, b, c, d) }
+fn Realtime_negotiate_until(a: &Realtime, b: &str, c: Option<&str>, d: &[(String, String)], e: Duration, f: u64) -> Option<(String, String)> { Realtime::negotiate_until(a, b, c, d, e, f) }
 fn Realtime_new(a: Arc<dyn Cluster>, b: RealtimeOptions) -> Arc<Realtime> { Realtime::new(a, b) }
 fn Realtime_on_client_event(a: &Realtime, b: Arc<dyn ClientEvents>) { Realtime::on_client_event(a, b) }
 fn Realtime_publish(a: &Realtime, b: &str, c: &Destination, d: Encoded) -> Result<(), PublishError> { Realtime::publish(a, b, c, d) }
@@ -82,6 +82,3 @@ fn RealtimeOptions_new(a: impl Into<String>) -> RealtimeOptions { RealtimeOption
 fn RealtimeStats_literal(x: RealtimeStats) { RealtimeStats { ..x }; }
 fn RealtimeStats_traits(x: RealtimeStats) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn RealtimeStats_fields(x: &RealtimeStats) { fields!(x; connections: usize, directory_keys: usize, hubs: Vec<String>, lost: u64, published: u64, queued_bytes: usize, received: u64, sent: u64, sent_bytes: u64, slow_clients: u64, upstream_failed: u64, waiting_bytes: usize) }
-
-// Release 0.2.0
-fn Realtime_traits__2(x: Realtime) -> impl ServiceCallHandler { x }

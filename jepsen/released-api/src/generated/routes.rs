@@ -5,11 +5,12 @@
 use crate::support::*;
 use bytes::{Bytes};
 use fleetline_batch::{RecordView};
-use fleetline_query::{InvalidQuery, TextTemplate};
-use fleetline_routes::{Counts, InvalidRule, Message, Origin, Output, Position, RouteCount, Rules, Scope, Template};
+use fleetline_query::{Expression, InvalidQuery, JsonText, Path, TextTemplate};
+use fleetline_routes::{Aggregation, Birth, Counts, Inputs, InvalidRule, Message, Origin, Output, Position, RenderedRequest, RequestTemplate, RouteCount, Rules, Scope, Template, Threads, Window, WindowCounts, WindowResult};
+use fleetline_routes::conditions::{Inspected};
 use fleetline_routes::import::{Imported};
 use fleetline_settings::{Setting};
-use fleetline_settings::definitions::routing::{BuiltIn, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, FallbackRoute, Files, Influxdb, InvalidField, Kafka, OnConflict, ParsedRoute, Postgres, PostgresAddress, PostgresTls, Route, Routing, SaslMechanism, Source, StreamTarget, TopicTarget, Webhook, WebhookFormat};
+use fleetline_settings::definitions::routing::{BuiltIn, ColumnType, Decode, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, FallbackRoute, Files, Influxdb, InvalidField, Kafka, OnConflict, ParsedRoute, Piece, Place, Postgres, PostgresAddress, PostgresTls, Route, Routing, SaslMechanism, Source, StreamTarget, TopicTarget, Webhook, WebhookFormat};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use serde::{Serialize};
 use serde::de::{Deserialize};
@@ -21,17 +22,34 @@ use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::sync::{Arc};
 
-// Release 0.3.0
-const _: () = { use fleetline_routes::{Counts, FALLBACK_ROUTE, InvalidRule, Message, Origin, Output, Position, RouteCount, Rules, Scope, Template, grid, import, setting, stamps, testing}; };
+const _: () = { use fleetline_routes::{Aggregation, Birth, Counts, DECODED_BYTES_MAX, FALLBACK_ROUTE, Inputs, InvalidRule, JsonText, Message, Origin, Output, Position, RenderedRequest, RequestTemplate, RouteCount, Rules, Scope, Template, Threads, Window, WindowCounts, WindowResult, conditions, grid, import, setting, stamps, testing, twin_paths}; };
+fn Aggregation_traits(x: Aggregation) -> impl Send + Sync + Unpin { x }
+fn Aggregation_add(a: &mut Aggregation, b: &Rules, c: &Message, d: Inputs<'_>, e: bool) { Aggregation::add(a, b, c, d, e) }
+fn Aggregation_exclude(a: &mut Aggregation, b: &Rules, c: &Message, d: Inputs<'_>) -> bool { Aggregation::exclude(a, b, c, d) }
+fn Aggregation_finish(a: Aggregation) -> (Vec<WindowResult>, WindowCounts) { Aggregation::finish(a) }
+fn Aggregation_new(a: usize) -> Aggregation { Aggregation::new(a) }
+fn Aggregation_until(a: &Aggregation) -> Option<Offset> { Aggregation::until(a) }
+fn Birth_traits(x: Birth) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Birth_decode(a: &[u8]) -> Option<Birth> { Birth::decode(a) }
+fn Birth_encode(a: &Birth) -> Bytes { Birth::encode(a) }
+fn Birth_of_payload(a: &Bytes) -> Result<Birth, String> { Birth::of_payload(a) }
+fn Birth_outdated() -> Birth { Birth::outdated() }
 fn Counts_traits(x: Counts) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
 fn Counts_clear(a: &mut Counts) { Counts::clear(a) }
 fn Counts_iter<'ret>(a: &'ret Counts) -> impl Iterator<Item = (&'ret str, RouteCount)> { Counts::iter(a) }
-fn constants() { use fleetline_routes as m; constants!(m; FALLBACK_ROUTE: &str) }
+fn Counts_merge(a: &mut Counts, b: &Counts) { Counts::merge(a, b) }
+fn constants() { use fleetline_routes as m; constants!(m; DECODED_BYTES_MAX: usize, FALLBACK_ROUTE: &str) }
+fn Inputs_literal<'a>(x: Inputs<'a>) { Inputs { ..x }; }
+fn Inputs_traits<'a>(x: Inputs<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
+fn Inputs_traits__2<'imp>(x: Inputs<'imp>) -> impl Default { x }
+fn Inputs_fields<'a>(x: &Inputs<'a>) { fields!(x; birth: Option<&'a Birth>, parse_bytes_max: usize, twin: Option<&'a Value>) }
 fn InvalidRule_traits(x: InvalidRule) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
+fn JsonText_alias(x: &JsonText) { of(x).is::<fleetline_routes::JsonText>() }
 fn Message_literal(x: Message) { Message { ..x }; }
 fn Message_traits(x: Message) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn Message_fields(x: &Message) { fields!(x; enqueued: TimestampMs, offset: Offset, origin: Origin, partition: PartitionId, record: RecordView) }
 fn Message_key<'ret>(a: &'ret Message) -> &'ret Bytes { Message::key(a) }
+fn Message_mqtt_options(a: &Message) -> Option<(u8, bool)> { Message::mqtt_options(a) }
 fn Message_property<'ret>(a: &'ret Message, b: &str) -> Option<Cow<'ret, str>> { Message::property(a, b) }
 fn Message_sender(a: &Message) -> Option<(String, String)> { Message::sender(a) }
 fn Message_source(a: &Message) -> Option<Source> { Message::source(a) }
@@ -42,16 +60,21 @@ fn Origin_variants(x: &mut Origin) { variants!(x, Origin; Devices, Stream(Arc<st
 fn Output_literal(x: Output) { Output { ..x }; }
 fn Output_traits(x: Output) -> impl Clone + Debug + for<'de> Deserialize<'de> + Send + Serialize + Sync + Unpin { x }
 fn Output_body<'ret>(a: &'ret Output) -> &'ret Bytes { Output::body(a) }
-fn Output_fields(x: &Output) { fields!(x; defect: Option<String>, enrichments: Vec<(String, String)>, fingerprint: u32, index: u32, is_last: bool, message: Message, route: Arc<str>, scope: Scope, selected: Option<Bytes>) }
+fn Output_fields(x: &Output) { fields!(x; decode: Option<Decode>, decoded: Option<Bytes>, defect: Option<String>, enrichments: Vec<(String, String)>, fingerprint: u32, index: u32, is_last: bool, message: Message, needs_body: bool, parse_bytes_max: usize, route: Arc<str>, scope: Scope, selected: Option<Bytes>) }
+fn Output_enrichment<'ret>(a: &'ret Output, b: &str) -> Option<&'ret str> { Output::enrichment(a, b) }
 fn Output_id(a: &Output) -> String { Output::id(a) }
+fn Output_is_binary_body(a: &Output, b: &JsonText) -> bool { Output::is_binary_body(a, b) }
+fn Output_is_whole_body(a: &Output, b: &JsonText) -> bool { Output::is_whole_body(a, b) }
 fn Output_json_body<'ret>(a: &'ret Output) -> Option<&'ret RawValue> { Output::json_body(a) }
 fn Output_json_form(a: &Output) -> impl Serialize { Output::json_form(a) }
 fn Output_new(a: Message) -> Output { Output::new(a) }
+fn Output_parsed_bytes(a: &Output) -> usize { Output::parsed_bytes(a) }
 fn Output_properties<'ret>(a: &'ret Output) -> impl Iterator<Item = (&'ret [u8], &'ret [u8])> { Output::properties(a) }
 fn Output_size(a: &Output) -> usize { Output::size(a) }
 fn Output_system(a: &Output) -> Vec<(&'static str, String)> { Output::system(a) }
 fn Output_text_properties<'ret>(a: &'ret Output) -> BTreeMap<Cow<'ret, str>, Cow<'ret, str>> { Output::text_properties(a) }
 fn Output_to_json(a: &Output) -> Value { Output::to_json(a) }
+fn Output_with_fields<T>(a: &Output, b: impl FnMut(Option<&JsonText>) -> T) -> Result<T, String> { Output::with_fields::<T>(a, b) }
 fn Position_literal(x: Position) { Position { ..x }; }
 fn Position_traits(x: Position) -> impl Clone + Copy + Debug + Default + Eq + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
 fn Position_advanced_to(a: Position, b: Position) -> Position { Position::advanced_to(a, b) }
@@ -61,20 +84,56 @@ fn Position_before(a: &Output) -> Position { Position::before(a) }
 fn Position_covers(a: Position, b: &Output) -> bool { Position::covers(a, b) }
 fn Position_fields(x: &Position) { fields!(x; fingerprint: u32, index: u32, offset: u64) }
 fn Position_is_past(a: Position, b: Position) -> bool { Position::is_past(a, b) }
+fn RenderedRequest_literal(x: RenderedRequest) { RenderedRequest { ..x }; }
+fn RenderedRequest_traits(x: RenderedRequest) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn RenderedRequest_fields(x: &RenderedRequest) { fields!(x; body: Option<String>, url_suffix: String) }
+fn RenderedRequest_url(a: &RenderedRequest, b: &str) -> String { RenderedRequest::url(a, b) }
+fn RequestTemplate_traits(x: RequestTemplate) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn RequestTemplate_of(a: &Webhook) -> Result<Option<RequestTemplate>, InvalidRule> { RequestTemplate::of(a) }
+fn RequestTemplate_render(a: &RequestTemplate, b: &Output) -> Result<RenderedRequest, String> { RequestTemplate::render(a, b) }
 fn RouteCount_literal(x: RouteCount) { RouteCount { ..x }; }
 fn RouteCount_traits(x: RouteCount) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn RouteCount_fields(x: &RouteCount) { fields!(x; errors: u64, matched: u64) }
 fn Rules_traits(x: Rules) -> impl Debug + Send + Sync + Unpin { x }
+fn Rules_could_match(a: &Rules, b: &Message) -> bool { Rules::could_match(a, b) }
+fn Rules_decodes(a: &Rules) -> bool { Rules::decodes(a) }
+fn Rules_depends_on_twin(a: &Rules, b: &Message, c: Inputs<'_>) -> bool { Rules::depends_on_twin(a, b, c) }
 fn Rules_evaluate(a: &Rules, b: &Message, c: Option<&Value>, d: &mut Vec<Output>, e: &mut Counts) { Rules::evaluate(a, b, c, d, e) }
+fn Rules_evaluate_with(a: &Rules, b: &Message, c: Inputs<'_>, d: &mut Vec<Output>, e: &mut Counts) { Rules::evaluate_with(a, b, c, d, e) }
+fn Rules_needs_birth(a: &Rules, b: &Message) -> bool { Rules::needs_birth(a, b) }
 fn Rules_needs_twin(a: &Rules, b: &Message) -> bool { Rules::needs_twin(a, b) }
 fn Rules_new(a: &Routing, b: &str, c: &str) -> Result<Rules, InvalidRule> { Rules::new(a, b, c) }
 fn Rules_origins(a: &Rules) -> Vec<Origin> { Rules::origins(a) }
+fn Rules_selected_names(a: &Rules) -> Vec<String> { Rules::selected_names(a) }
+fn Rules_twin_paths<'ret>(a: &'ret Rules) -> &'ret [Vec<String>] { Rules::twin_paths(a) }
+fn Rules_window_ms(a: &Rules) -> Option<u64> { Rules::window_ms(a) }
 fn Scope_traits(x: Scope) -> impl Clone + Copy + Debug + Default + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Scope_variants(x: &mut Scope) { variants!(x, Scope; Element(u32), Message, Route) }
 fn Template_traits(x: Template) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn Template_parse(a: &str) -> Result<Template, InvalidRule> { Template::parse(a) }
 fn Template_render(a: &Template, b: &Output) -> Result<String, String> { Template::render(a, b) }
 fn Template_render_topic(a: &Template, b: &Output) -> Result<String, String> { Template::render_topic(a, b) }
+fn Threads_literal(x: Threads) { Threads { ..x }; }
+fn Threads_traits(x: Threads) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
+fn Threads_install(a: Threads) { Threads::install(a) }
+fn Threads_fields(x: &Threads) { fields!(x; run_blocking: fn(&mut dyn FnMut()), workers: usize) }
+fn Window_literal(x: Window) { Window { ..x }; }
+fn Window_traits(x: Window) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Window_append_outputs(a: Window, b: &Rules, c: &Message, d: Inputs<'_>, e: &[WindowResult], f: &mut Vec<Output>) { Window::append_outputs(a, b, c, d, e, f) }
+fn Window_at(a: TimestampMs, b: u64) -> Window { Window::at(a, b) }
+fn Window_fields(x: &Window) { fields!(x; end_ms: u64, start_ms: u64) }
+fn WindowCounts_literal(x: WindowCounts) { WindowCounts { ..x }; }
+fn WindowCounts_traits(x: WindowCounts) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
+fn WindowCounts_fields(x: &WindowCounts) { fields!(x; excluded: u64, matched: u64, routes: Counts, unmatched: u64) }
+fn WindowResult_traits(x: WindowResult) -> impl Debug + Send + Sync + Unpin { x }
+fn WindowResult_bytes(a: &WindowResult) -> usize { WindowResult::bytes(a) }
+fn WindowResult_fields(x: &WindowResult) { fields!(x; first: Offset) }
+const _: () = { use fleetline_routes::conditions::{Inspected, inspect, is_message_field}; };
+fn Inspected_traits<'a>(x: Inspected<'a>) -> impl Unpin { x }
+fn Inspected_field<'imp, 'ret>(a: &'ret Inspected<'imp>, b: &Path) -> Option<Cow<'ret, Value>> { <Inspected<'imp>>::field(a, b) }
+fn Inspected_test<'imp>(a: &Inspected<'imp>, b: &Expression) -> Option<bool> { <Inspected<'imp>>::test(a, b) }
+fn call_inspect<T>(a: &Message, b: Inputs<'_>, c: impl FnMut(&Inspected<'_>) -> T) -> T { fleetline_routes::conditions::inspect::<T>(a, b, c) }
+fn call_is_message_field(a: &Path) -> bool { fleetline_routes::conditions::is_message_field(a) }
 fn call_message_data(a: &Output) -> impl Serialize { fleetline_routes::grid::message_data(a) }
 const _: () = { use fleetline_routes::grid::{message_data}; };
 fn Imported_literal(x: Imported) { Imported { ..x }; }
@@ -82,9 +141,11 @@ const _: () = { use fleetline_routes::import::{Imported, from_azure}; };
 fn Imported_traits(x: Imported) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Imported_fields(x: &Imported) { fields!(x; notes: Vec<String>, setting: Value, streams: Vec<String>) }
 fn call_from_azure(a: &Value) -> Result<Imported, String> { fleetline_routes::import::from_azure(a) }
-fn constants__2() { use fleetline_routes::setting as m; constants!(m; BUILT_IN: &str, ROUTING: Setting<Routing>) }
-const _: () = { use fleetline_routes::setting::{BUILT_IN, BuiltIn, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, FallbackRoute, Files, Influxdb, InvalidField, Kafka, OnConflict, ParsedRoute, Postgres, PostgresAddress, PostgresTls, ROUTING, Route, Routing, SaslMechanism, Source, StreamTarget, TopicTarget, Webhook, WebhookFormat, parse_template, signing_key, stamp}; };
+fn constants__2() { use fleetline_routes::setting as m; constants!(m; BUILT_IN: &str, ROUTING: Setting<Routing>, VERSION_COLUMN: &str) }
+const _: () = { use fleetline_routes::setting::{BUILT_IN, BuiltIn, ColumnType, Decode, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, FallbackRoute, Files, Influxdb, InvalidField, Kafka, OnConflict, ParsedRoute, Piece, Place, Postgres, PostgresAddress, PostgresTls, ROUTING, Route, Routing, SaslMechanism, Source, StreamTarget, TopicTarget, VERSION_COLUMN, Webhook, WebhookFormat, has_relative_segment, parse_template, signing_key, stamp, stamp_created}; };
 fn BuiltIn_alias(x: &BuiltIn) { of(x).is::<fleetline_routes::setting::BuiltIn>() }
+fn ColumnType_alias(x: &ColumnType) { of(x).is::<fleetline_routes::setting::ColumnType>() }
+fn Decode_alias(x: &Decode) { of(x).is::<fleetline_routes::setting::Decode>() }
 fn Encoding_alias(x: &Encoding) { of(x).is::<fleetline_routes::setting::Encoding>() }
 fn Endpoint_alias(x: &Endpoint) { of(x).is::<fleetline_routes::setting::Endpoint>() }
 fn EndpointKind_alias(x: &EndpointKind) { of(x).is::<fleetline_routes::setting::EndpointKind>() }
@@ -97,6 +158,8 @@ fn InvalidField_alias(x: &InvalidField) { of(x).is::<fleetline_routes::setting::
 fn Kafka_alias(x: &Kafka) { of(x).is::<fleetline_routes::setting::Kafka>() }
 fn OnConflict_alias(x: &OnConflict) { of(x).is::<fleetline_routes::setting::OnConflict>() }
 fn ParsedRoute_alias(x: &ParsedRoute) { of(x).is::<fleetline_routes::setting::ParsedRoute>() }
+fn Piece_alias(x: &Piece) { of(x).is::<fleetline_routes::setting::Piece>() }
+fn Place_alias(x: &Place) { of(x).is::<fleetline_routes::setting::Place>() }
 fn Postgres_alias(x: &Postgres) { of(x).is::<fleetline_routes::setting::Postgres>() }
 fn PostgresAddress_alias(x: &PostgresAddress) { of(x).is::<fleetline_routes::setting::PostgresAddress>() }
 fn PostgresTls_alias(x: &PostgresTls) { of(x).is::<fleetline_routes::setting::PostgresTls>() }
@@ -108,13 +171,16 @@ fn StreamTarget_alias(x: &StreamTarget) { of(x).is::<fleetline_routes::setting::
 fn TopicTarget_alias(x: &TopicTarget) { of(x).is::<fleetline_routes::setting::TopicTarget>() }
 fn Webhook_alias(x: &Webhook) { of(x).is::<fleetline_routes::setting::Webhook>() }
 fn WebhookFormat_alias(x: &WebhookFormat) { of(x).is::<fleetline_routes::setting::WebhookFormat>() }
+fn call_has_relative_segment(a: &str) -> bool { fleetline_routes::setting::has_relative_segment(a) }
 fn call_parse_template(a: &str) -> Result<TextTemplate, InvalidQuery> { fleetline_routes::setting::parse_template(a) }
 fn call_signing_key(a: &str) -> Result<Vec<u8>, String> { fleetline_routes::setting::signing_key(a) }
 fn call_stamp(a: &mut Value, b: &Value, c: u64) { fleetline_routes::setting::stamp(a, b, c) }
-fn constants__3() { use fleetline_routes::stamps as m; constants!(m; TOPICS_SOURCE: &str) }
-const _: () = { use fleetline_routes::stamps::{TOPICS_SOURCE, auth_method, sender}; };
+fn call_stamp_created(a: &mut Value, b: &Value, c: u64, d: u32) { fleetline_routes::setting::stamp_created(a, b, c, d) }
+fn constants__3() { use fleetline_routes::stamps as m; constants!(m; ALARM_SOURCE: &str, TOPICS_SOURCE: &str) }
+const _: () = { use fleetline_routes::stamps::{ALARM_SOURCE, TOPICS_SOURCE, auth_method, sender}; };
 fn call_auth_method(a: &str, b: bool) -> String { fleetline_routes::stamps::auth_method(a, b) }
 fn call_sender(a: &RecordView) -> Option<Bytes> { fleetline_routes::stamps::sender(a) }
 fn call_test_all(a: &Routing, b: &[u8], c: TimestampMs) -> Result<Value, String> { fleetline_routes::testing::test_all(a, b, c) }
 const _: () = { use fleetline_routes::testing::{test_all, test_new}; };
 fn call_test_new(a: &[u8], b: TimestampMs) -> Result<Value, String> { fleetline_routes::testing::test_new(a, b) }
+fn call_twin_paths(a: &Routing) -> Vec<Vec<String>> { fleetline_routes::twin_paths(a) }

@@ -18,7 +18,6 @@ use std::ops::{ControlFlow};
 use std::slice::{Iter};
 use std::sync::{Arc};
 
-// Release 0.3.0
 const _: () = { use fleetline_runs::{Accepted, AskDue, AskEnded, AskJournal, AskKey, CHANGES_MAX, COMMIT_BYTES_MAX, Committed, CursorMove, DROPS_MAX, Due, EngineRow, LEVEL, NAME_BYTES_MAX, PAGE_MAX, Plan, Question, ROW_KIND, Refusal, RunAnswer, RunCommit, RunFilter, RunHead, RunId, RunQuery, RunReply, RunRequest, RunState, RunStatus, TriggerState, Turn, TurnReplies, TurnRow, WorkflowRow, check_change, check_rows, reset_claim}; };
 fn Accepted_traits(x: Accepted) -> impl Send + Sync + Unpin { x }
 fn Accepted_term(a: &Accepted) -> u64 { Accepted::term(a) }
@@ -118,6 +117,7 @@ fn TriggerState_fields(x: &TriggerState) { fields!(x; state: Bytes, workflow: St
 fn Turn_literal(x: Turn) { Turn { ..x }; }
 fn Turn_traits(x: Turn) -> impl Clone + Debug + Default + Eq + Message + PartialEq + Send + Sync + Unpin { x }
 fn Turn_fields(x: &Turn) { fields!(x; changes: Vec<BulkItem>, events: Bytes, head: RunHead, number: u64, restart: bool) }
+fn Turn_is_cancellation(a: &Turn) -> bool { Turn::is_cancellation(a) }
 fn TurnReplies_literal(x: TurnReplies) { TurnReplies { ..x }; }
 fn TurnReplies_traits(x: TurnReplies) -> impl Clone + Debug + Default + Message + PartialEq + Send + Sync + Unpin { x }
 fn TurnReplies_fields(x: &TurnReplies) { fields!(x; replies: Vec<DeviceReply>) }

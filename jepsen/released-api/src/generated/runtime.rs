@@ -11,38 +11,53 @@ use fleetline_devices::{Condition, DeviceReply, Op, PutDocument};
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 use fleetline_health::{Finding, State};
 use fleetline_hub::cluster::{Cluster, ServiceCallHandler, ServiceId};
+use fleetline_hub::devices::connections::{Connections};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
+use fleetline_hub::devices::trouble::{Trouble};
 use fleetline_hub::http::rest::{RestError};
 use fleetline_hub::mount::{HttpMount};
+use fleetline_hub::named_streams::{Source};
 use fleetline_hub::settings::{HubSettings};
 use fleetline_hub::stream::{Hub};
 use fleetline_native::{HubError};
-use fleetline_native::model::{StoredBatch};
-use fleetline_outbound::{AddressRule, HttpClient, HttpOptions, OutboundError, Refusal, Scope};
+use fleetline_native::model::{ReadFrom, StoredBatch};
+use fleetline_outbound::{AddressRule, HttpClient, HttpOptions, OutboundError, Pause, Refusal, Scope, TlsError};
+use fleetline_outbound::reload::{FileWatch, Reloading};
 use fleetline_runtime::{Codec, Service, Services, Table};
+use fleetline_runtime::audit::{AuditReplication};
 use fleetline_runtime::commit::{CommitHandler, Committer};
+use fleetline_runtime::consumer_groups::{ChangeError, ConsumerGroups, GroupExpiry};
 use fleetline_runtime::cursor::{Checkpoint, Cursor, CursorDocument, CursorStore, DocumentCursor, Start};
 use fleetline_runtime::documents::{Entry as runtime_documents_Entry, Put, Scan, Updated, Versioned};
 use fleetline_runtime::follower::{Follower, Handler};
+use fleetline_runtime::health::{Attempts, Description, Outages};
 use fleetline_runtime::ownership::{Claim};
+use fleetline_runtime::ownership::listings::{Listers, Paths};
 use fleetline_runtime::page::{Page, Record};
+use fleetline_runtime::read_interval::{ReadInterval};
 use fleetline_runtime::resources::{Entry as runtime_resources_Entry, Listing, Plan, ResourceError, ResourceKind, ResourceResult, Resources, Stored};
 use fleetline_runtime::retry::{ClusterError};
 use fleetline_runtime::rpc::{Method, Responses, Router};
 use fleetline_runtime::settings::{SettingWatch, WatchSetting};
+use fleetline_runtime::trouble::{Order, TroubleService, Troubles};
 use fleetline_settings::{Choice, Problem, Schema, Setting};
 use fleetline_settings::hub_file::{Change, ChangeAction, EntryName, ExportPage, Failure, FieldChange, FileProblem, Report, SourceForm};
-use fleetline_types::{Backoff, NodeId, Offset, PartitionId, Term, TimestampMs};
-use http::{Extensions, HeaderMap, Request};
+use fleetline_types::{Backoff, Gaps, NodeId, Offset, PartitionId, Term, TimestampMs};
+use http::{Extensions, HeaderMap};
+use http::request::{Request as http_request_Request};
 use parking_lot::{Mutex};
 use prost::{Message};
+use reqwest::{Client, Request as reqwest_Request, Response};
 use rustls::client::{ClientConfig};
 use serde::{Serialize};
 use serde::de::{Deserialize, DeserializeOwned};
 use serde_json::{Value};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{Debug};
+use std::fmt::{Debug, Display};
+use std::io::{Result as std_io_Result};
 use std::iter::{FromIterator, IntoIterator};
+use std::ops::{Range};
+use std::path::{PathBuf};
 use std::pin::{Pin};
 use std::string::{ToString};
 use std::sync::{Arc, Weak};
@@ -50,8 +65,7 @@ use std::time::{Duration};
 use tokio::sync::watch::{Receiver};
 use tokio::task::{JoinSet};
 
-// Release 0.3.0
-const _: () = { use fleetline_runtime::{Codec, Service, Services, Table, codec, commit, cursor, documents, follower, health, leader, outbound, ownership, page, resources, retry, rpc, scheme, service, settings}; };
+const _: () = { use fleetline_runtime::{Codec, Service, Services, Table, audit, codec, commit, consumer_groups, cursor, documents, follower, health, leader, outbound, ownership, page, read_interval, resources, retry, rpc, scheme, service, settings, trouble, visible_start}; };
 fn Codec_traits<T>(x: Codec<T>) -> impl Clone + Copy + Send + Sync + Unpin { x }
 fn Codec_constants() { constants!(<Codec<()>>; EMPTY: Codec<()>) }
 fn Codec_constants__2() { constants!(<Codec<Bytes>>; RAW: Codec<Bytes>) }
@@ -67,6 +81,7 @@ const _: () = { struct Probe<Any>(Any); impl<Any> Service for Probe<Any> where S
 fn Service_drain<'life0, 'async_trait, Any: Service>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = ()> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Service>::drain(a) }
 fn Service_health_issues<Any: Service>(a: &Any) -> Vec<Finding> { <Any as Service>::health_issues(a) }
 fn Service_http_routes<Any: Service>(a: Arc<Any>) -> Option<Arc<dyn HttpMount>> { <Any as Service>::http_routes(a) }
+fn Service_record_metrics<Any: Service>(a: &Any) { <Any as Service>::record_metrics(a) }
 fn Service_resources<Any: Service>(a: Arc<Any>) -> Vec<Arc<dyn Resources>> { <Any as Service>::resources(a) }
 fn Service_run<'async_trait, Any: Service>(a: Arc<Any>) -> Pin<Box<dyn Future<Output = ()> + Send + 'async_trait>> where Any: 'async_trait { <Any as Service>::run(a) }
 fn Service_stop<Any: Service>(a: &Any) { <Any as Service>::stop(a) }
@@ -75,6 +90,7 @@ fn Services_add(a: &mut Services, b: Arc<dyn Service>) { Services::add(a, b) }
 async fn Services_drain(a: &Services) { Services::drain(a).await }
 fn Services_health_issues(a: &Services) -> impl Fn() -> Vec<Finding> + Send + Sync + use<> { Services::health_issues(a) }
 fn Services_http_routes(a: &Services) -> Vec<Arc<dyn HttpMount>> { Services::http_routes(a) }
+fn Services_metrics_recorder(a: &Services) -> impl Fn() + Send + Sync + use<> { Services::metrics_recorder(a) }
 fn Services_resources(a: &Services) -> Vec<Arc<dyn Resources>> { Services::resources(a) }
 fn Services_start(a: &Services, b: &mut JoinSet<()>) { Services::start(a, b) }
 fn Services_stop(a: &Services) { Services::stop(a) }
@@ -88,10 +104,16 @@ fn Table_name<T>(a: &Table<T>, b: &str) -> String { <Table<T>>::name(a, b) }
 const fn Table_new<T>(a: &'static str, b: Codec<T>) -> Table<T> { <Table<T>>::new(a, b) }
 fn Table_operation<T>(a: &Table<T>, b: &str, c: Condition, d: Option<&T>) -> PutDocument { <Table<T>>::operation(a, b, c, d) }
 async fn Table_put<T>(a: &Table<T>, b: &dyn DeviceHub, c: PartitionId, d: &str, e: u64, f: Option<&T>) -> Result<Put, AskError> { <Table<T>>::put(a, b, c, d, e, f).await }
+const fn Table_raw<T>(a: &Table<T>) -> Table<Bytes> { <Table<T>>::raw(a) }
 fn Table_scan<'a, T>(a: &Table<T>, b: &'a dyn DeviceHub, c: PartitionId, d: &str) -> Scan<'a, T> { <Table<T>>::scan(a, b, c, d) }
 async fn Table_update<T, E: From<AskError>>(a: &Table<T>, b: &dyn DeviceHub, c: PartitionId, d: &str, e: impl FnMut(Option<&T>) -> Result<Option<T>, E>) -> Result<Updated<T>, E> where T: PartialEq { <Table<T>>::update::<E>(a, b, c, d, e).await }
 async fn Table_upsert<T>(a: &Table<T>, b: &dyn DeviceHub, c: PartitionId, d: &str, e: &T) -> Result<(), AskError> { <Table<T>>::upsert(a, b, c, d, e).await }
 async fn Table_write<T>(a: &Table<T>, b: &dyn DeviceHub, c: PartitionId, d: &str, e: Condition, f: Option<&T>) -> Result<Option<u64>, AskError> { <Table<T>>::write(a, b, c, d, e, f).await }
+const _: () = { use fleetline_runtime::audit::{AuditReplication, DOCUMENTS, absent_lines}; };
+fn AuditReplication_traits(x: AuditReplication) -> impl Send + Service + Sync + Unpin { x }
+fn AuditReplication_new(a: Arc<dyn Cluster>) -> Arc<AuditReplication> { AuditReplication::new(a) }
+fn constants() { use fleetline_runtime::audit as m; constants!(m; DOCUMENTS: &[DocumentKind]) }
+async fn call_absent_lines(a: &dyn Cluster, b: Vec<NodeId>, c: u64, d: usize) -> Result<Vec<(NodeId, String)>, HubError> { fleetline_runtime::audit::absent_lines(a, b, c, d).await }
 const _: () = { use fleetline_runtime::codec::{Codec}; };
 fn Codec_alias<T>(x: &Codec<T>) { of(x).is::<fleetline_runtime::codec::Codec<T>>() }
 fn CommitHandler_dyn(x: &dyn CommitHandler) {}
@@ -104,6 +126,20 @@ fn CommitHandler_on_gap<'life0, 'async_trait, Any: CommitHandler>(a: &'life0 mut
 fn CommitHandler_on_start<'life0, 'async_trait, Any: CommitHandler>(a: &'life0 mut Any) -> Pin<Box<dyn Future<Output = Result<(), HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as CommitHandler>::on_start(a) }
 fn Committer_traits<'a>(x: Committer<'a>) -> impl Send + Sync + Unpin { x }
 async fn Committer_commit<'imp>(a: &mut Committer<'imp>, b: Offset, c: Vec<Op>) -> Result<Vec<DeviceReply>, HubError> { <Committer<'imp>>::commit(a, b, c).await }
+const _: () = { use fleetline_runtime::consumer_groups::{ChangeError, ConsumerGroups, DOCUMENTS, GroupExpiry}; };
+fn ChangeError_traits(x: ChangeError) -> impl Clone + Debug + Eq + From<HubError> + PartialEq + Send + Sync + Unpin { x }
+fn ChangeError_variants(x: &mut ChangeError) { variants!(x, ChangeError; Hub(HubError), InUse(String), Incomplete(String)) }
+fn ConsumerGroups_traits(x: ConsumerGroups) -> impl Clone + Send + Sync + Unpin { x }
+async fn ConsumerGroups_check_unused(a: &ConsumerGroups, b: &str) -> Result<(), ChangeError> { ConsumerGroups::check_unused(a, b).await }
+async fn ConsumerGroups_create(a: &ConsumerGroups, b: &str, c: ReadFrom) -> Result<(), ChangeError> { ConsumerGroups::create(a, b, c).await }
+async fn ConsumerGroups_delete(a: &ConsumerGroups, b: &str) -> Result<(), ChangeError> { ConsumerGroups::delete(a, b).await }
+async fn ConsumerGroups_names(a: &ConsumerGroups) -> Result<BTreeSet<String>, HubError> { ConsumerGroups::names(a).await }
+fn ConsumerGroups_new(a: Arc<dyn Hub>, b: Arc<dyn DeviceHub>, c: Source) -> ConsumerGroups { ConsumerGroups::new(a, b, c) }
+async fn ConsumerGroups_reset(a: &ConsumerGroups, b: &str, c: &[u8]) -> Result<Value, ChangeError> { ConsumerGroups::reset(a, b, c).await }
+async fn ConsumerGroups_reset_own(a: &ConsumerGroups, b: &str, c: &[u8]) -> Result<Value, ChangeError> { ConsumerGroups::reset_own(a, b, c).await }
+fn constants__2() { use fleetline_runtime::consumer_groups as m; constants!(m; DOCUMENTS: &[DocumentKind]) }
+fn GroupExpiry_traits(x: GroupExpiry) -> impl Send + Service + Sync + Unpin { x }
+fn GroupExpiry_new(a: Arc<dyn Cluster>) -> Arc<GroupExpiry> { GroupExpiry::new(a) }
 const _: () = { use fleetline_runtime::cursor::{Checkpoint, Cursor, CursorDocument, CursorStore, DocumentCursor, Start}; };
 fn Checkpoint_traits(x: Checkpoint) -> impl CursorStore + Send + Sync + Unpin { x }
 async fn Checkpoint_forget(a: &Checkpoint, b: &dyn DeviceHub) -> Result<(), HubError> { Checkpoint::forget(a, b).await }
@@ -117,6 +153,8 @@ fn Cursor_fields<S>(x: &Cursor<S>) { fields!(x; next: Offset, store: S) }
 async fn Cursor_open<S: CursorStore>(a: &dyn Cluster, b: S, c: Start) -> Result<Cursor<S>, HubError> { <Cursor<S>>::open(a, b, c).await }
 fn Cursor_partition<S: CursorStore>(a: &Cursor<S>) -> PartitionId { <Cursor<S>>::partition(a) }
 async fn Cursor_save<S: CursorStore>(a: &mut Cursor<S>) -> Result<(), HubError> { <Cursor<S>>::save(a).await }
+fn Cursor_save_limit<S>(a: &Cursor<S>) -> Option<Offset> { <Cursor<S>>::save_limit(a) }
+fn Cursor_set_save_limit<S>(a: &mut Cursor<S>, b: Option<Offset>) { <Cursor<S>>::set_save_limit(a, b) }
 fn CursorDocument_dyn(x: &dyn CursorDocument) {}
 const _: () = { struct Probe<Any>(Any); impl<Any> CursorDocument for Probe<Any> where Self: Send + Sync + 'static {
     fn next(self: &Self) -> Offset { any() }
@@ -161,6 +199,7 @@ async fn Scan_next_page<'imp, T>(a: &mut Scan<'imp, T>) -> Result<Option<Vec<run
 fn Scan_page_size<'imp, T>(a: Scan<'imp, T>, b: u32) -> Scan<'imp, T> { <Scan<'imp, T>>::page_size(a, b) }
 fn Scan_retries<'imp, T>(a: Scan<'imp, T>, b: u32) -> Scan<'imp, T> { <Scan<'imp, T>>::retries(a, b) }
 fn Scan_starting_at<'imp, T>(a: Scan<'imp, T>, b: &str) -> Scan<'imp, T> { <Scan<'imp, T>>::starting_at(a, b) }
+fn Scan_unconfirmed<'imp, T>(a: Scan<'imp, T>) -> Scan<'imp, T> { <Scan<'imp, T>>::unconfirmed(a) }
 fn Table_alias<T>(x: &Table<T>) { of(x).is::<fleetline_runtime::documents::Table<T>>() }
 fn Updated_literal<T>(x: Updated<T>) { Updated { ..x }; }
 fn Updated_traits<T: Clone>(x: Updated<T>) -> impl Clone { x }
@@ -195,10 +234,35 @@ const _: () = { struct Probe<Any>(Any); impl<Any> Handler for Probe<Any> where S
 } };
 fn Handler_handle<'life0, 'async_trait, Any: Handler>(a: &'life0 mut Any, b: Page) -> Pin<Box<dyn Future<Output = Result<Offset, HubError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Handler>::handle(a, b) }
 fn Handler_on_gap<Any: Handler>(a: &mut Any, b: u64) { <Any as Handler>::on_gap(a, b) }
-const _: () = { use fleetline_runtime::health::{Finding, State, issue}; };
+fn Handler_save_limit<Any: Handler>(a: &Any) -> Option<Offset> { <Any as Handler>::save_limit(a) }
+const _: () = { use fleetline_runtime::health::{Attempts, Description, Finding, Outages, State, issue, logins_deferred}; };
+fn Attempts_traits<'a, S: Debug + Display>(x: Attempts<'a, S>) -> impl Debug { x }
+fn Attempts_traits__2<'a, S: Display>(x: Attempts<'a, S>) -> impl Send where S: Send { x }
+fn Attempts_traits__3<'a, S: Display>(x: Attempts<'a, S>) -> impl Sync where S: Sync { x }
+fn Attempts_traits__4<'a, S: Display>(x: Attempts<'a, S>) -> impl Unpin where S: Unpin { x }
+fn Attempts_failed<'imp, S: Display>(a: &mut Attempts<'imp, S>, b: impl Display) { <Attempts<'imp, S>>::failed(a, b) }
+fn Description_traits(x: Description) -> impl Debug + Send + Sync + Unpin { x }
+fn Description_new(a: impl Into<String>, b: impl Into<String>) -> Description { Description::new(a, b) }
 fn Finding_alias(x: &Finding) { of(x).is::<fleetline_runtime::health::Finding>() }
+fn Outages_traits(x: Outages) -> impl Debug + Send + Sync + Unpin { x }
+fn Outages_attempts<'ret, S: Display>(a: &'ret Outages, b: S) -> Attempts<'ret, S> { Outages::attempts::<S>(a, b) }
+fn Outages_expect_success(a: &Outages, b: impl Display, c: impl Display) { Outages::expect_success(a, b, c) }
+fn Outages_failed(a: &Outages, b: impl Display, c: impl Display) -> bool { Outages::failed(a, b, c) }
+fn Outages_failed_until(a: &Outages, b: impl Display, c: impl Display, d: Duration) -> bool { Outages::failed_until(a, b, c, d) }
+fn Outages_forget(a: &Outages, b: impl Fn(&str) -> bool) { Outages::forget(a, b) }
+const fn Outages_forgotten_after(a: Outages, b: Duration) -> Outages { Outages::forgotten_after(a, b) }
+fn Outages_issues(a: &Outages) -> Vec<Finding> { Outages::issues(a) }
+fn Outages_issues_of_node(a: &Outages, b: NodeId) -> Vec<Finding> { Outages::issues_of_node(a, b) }
+const fn Outages_new(a: &'static str, b: fn(&str, &str) -> Description) -> Outages { Outages::new(a, b) }
+fn Outages_part_failed(a: &Outages, b: impl Display, c: impl Display, d: impl Display) -> bool { Outages::part_failed(a, b, c, d) }
+fn Outages_part_succeeded(a: &Outages, b: impl Display, c: impl Display) { Outages::part_succeeded(a, b, c) }
+fn Outages_reported(a: &Outages) -> Vec<(String, String)> { Outages::reported(a) }
+const fn Outages_reported_at_once(a: Outages) -> Outages { Outages::reported_at_once(a) }
+fn Outages_succeeded(a: &Outages, b: impl Display) { Outages::succeeded(a, b) }
+const fn Outages_until_success(a: Outages) -> Outages { Outages::until_success(a) }
 fn State_alias(x: &State) { of(x).is::<fleetline_runtime::health::State>() }
 fn call_issue(a: &str, b: &str, c: impl Into<String>, d: impl Into<String>) -> Finding { fleetline_runtime::health::issue(a, b, c, d) }
+const fn call_logins_deferred() -> Outages { fleetline_runtime::health::logins_deferred() }
 fn call_leader_of(a: &dyn DeviceHub, b: PartitionId) -> Option<(NodeId, Term)> { fleetline_runtime::leader::leader_of(a, b) }
 const _: () = { use fleetline_runtime::leader::{leader_of, leading_term, supervise, supervise_on, wait_for, while_leading}; };
 fn call_leading_term(a: &dyn DeviceHub, b: PartitionId) -> Option<Term> { fleetline_runtime::leader::leading_term(a, b) }
@@ -206,37 +270,60 @@ async fn call_supervise<K, V, F>(a: &dyn Cluster, b: impl FnMut() -> BTreeMap<K,
 async fn call_supervise_on<T, K, V, F>(a: &dyn Cluster, b: Receiver<T>, c: impl FnMut() -> BTreeMap<K, V>, d: impl FnMut(&K, &V) -> F) where K: Ord, V: PartialEq, F: Future<Output = ()> + Send + 'static { fleetline_runtime::leader::supervise_on::<T, K, V, F>(a, b, c, d).await }
 async fn call_wait_for<T>(a: &dyn Cluster, b: impl FnMut() -> Option<T>) -> T { fleetline_runtime::leader::wait_for::<T>(a, b).await }
 async fn call_while_leading<P, F>(a: &dyn Cluster, b: impl FnMut() -> P, c: impl FnMut(PartitionId, Term) -> F) where P: IntoIterator<Item = PartitionId>, F: Future<Output = ()> + Send + 'static { fleetline_runtime::leader::while_leading::<P, F>(a, b, c).await }
-const _: () = { use fleetline_runtime::outbound::{AddressRule, HttpClient, HttpOptions, OutboundError, Refusal, Scope, Url, allowed, is_paused, tls_config}; };
+const _: () = { use fleetline_runtime::outbound::{AddressRule, DRAIN_TIME_MAX, HttpClient, HttpOptions, OutboundError, Pause, Refusal, Scope, TlsError, Url, allowed, check_authority, execute_while_progressing, is_paused, mutual_tls_config, reload, tls_config, tls_config_from_file}; };
 fn AddressRule_alias(x: &AddressRule) { of(x).is::<fleetline_runtime::outbound::AddressRule>() }
+fn constants__3() { use fleetline_runtime::outbound as m; constants!(m; DRAIN_TIME_MAX: Duration) }
 fn HttpClient_alias(x: &HttpClient) { of(x).is::<fleetline_runtime::outbound::HttpClient>() }
 fn HttpOptions_alias(x: &HttpOptions) { of(x).is::<fleetline_runtime::outbound::HttpOptions>() }
 fn OutboundError_alias(x: &OutboundError) { of(x).is::<fleetline_runtime::outbound::OutboundError>() }
+fn Pause_alias(x: &Pause) { of(x).is::<fleetline_runtime::outbound::Pause>() }
 fn Refusal_alias(x: &Refusal) { of(x).is::<fleetline_runtime::outbound::Refusal>() }
 fn Scope_alias(x: &Scope) { of(x).is::<fleetline_runtime::outbound::Scope>() }
+fn TlsError_alias(x: &TlsError) { of(x).is::<fleetline_runtime::outbound::TlsError>() }
 async fn call_allowed(a: &dyn Cluster) { fleetline_runtime::outbound::allowed(a).await }
+fn call_check_authority(a: &str) -> Result<(), TlsError> { fleetline_runtime::outbound::check_authority(a) }
+async fn call_execute_while_progressing(a: &Client, b: reqwest_Request, c: Duration, d: Duration) -> Result<Response, OutboundError> { fleetline_runtime::outbound::execute_while_progressing(a, b, c, d).await }
 fn call_is_paused(a: &dyn Cluster) -> bool { fleetline_runtime::outbound::is_paused(a) }
+fn call_mutual_tls_config(a: Option<&str>, b: &str, c: &str) -> Result<ClientConfig, TlsError> { fleetline_runtime::outbound::mutual_tls_config(a, b, c) }
+const _: () = { use fleetline_runtime::outbound::reload::{FileWatch, Reloading, unusable_files}; };
+fn FileWatch_alias(x: &FileWatch) { of(x).is::<fleetline_runtime::outbound::reload::FileWatch>() }
+fn Reloading_alias<T>(x: &Reloading<T>) { of(x).is::<fleetline_runtime::outbound::reload::Reloading<T>>() }
+fn call_unusable_files() -> Vec<(String, String)> { fleetline_runtime::outbound::reload::unusable_files() }
 fn call_tls_config(a: Option<&str>) -> Result<ClientConfig, OutboundError> { fleetline_runtime::outbound::tls_config(a) }
+fn call_tls_config_from_file(a: &str, b: PathBuf) -> std_io_Result<ClientConfig> { fleetline_runtime::outbound::tls_config_from_file(a, b) }
 fn Claim_literal(x: Claim) { Claim { ..x }; }
-const _: () = { use fleetline_runtime::ownership::{Claim, DOCUMENTS, LEASE, delete, for_each, get, put, release}; };
+const _: () = { use fleetline_runtime::ownership::{Claim, DOCUMENTS, LEASE, delete, for_each, get, listings, put, release}; };
 fn Claim_traits(x: Claim) -> impl Clone + Debug + Default + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Claim_fields(x: &Claim) { fields!(x; identity: String, owner: String) }
 fn Claim_shared(a: &Claim, b: &str, c: bool) -> Option<Claim> { Claim::shared(a, b, c) }
-fn constants() { use fleetline_runtime::ownership as m; constants!(m; DOCUMENTS: &[DocumentKind], LEASE: Table<u64>) }
+fn constants__4() { use fleetline_runtime::ownership as m; constants!(m; DOCUMENTS: &[DocumentKind], LEASE: Table<u64>) }
 async fn call_delete(a: &dyn DeviceHub, b: &str, c: &str) -> Result<(), AskError> { fleetline_runtime::ownership::delete(a, b, c).await }
 async fn call_for_each(a: &dyn DeviceHub, b: impl FnMut(&str, &str, Claim) + Send) -> Result<(), AskError> { fleetline_runtime::ownership::for_each(a, b).await }
 async fn call_get(a: &dyn DeviceHub, b: &str, c: &str) -> Result<Option<Claim>, AskError> { fleetline_runtime::ownership::get(a, b, c).await }
+const _: () = { use fleetline_runtime::ownership::listings::{Listers, Paths, all, set}; };
+fn Listers_alias(x: &Listers) { of(x).is::<BTreeMap<String, Paths>>() }
+fn Paths_alias(x: &Paths) { of(x).is::<BTreeSet<Vec<String>>>() }
+async fn call_all(a: &dyn DeviceHub) -> Result<BTreeMap<String, BTreeMap<String, Listers>>, AskError> { fleetline_runtime::ownership::listings::all(a).await }
+async fn call_set(a: &dyn DeviceHub, b: &str, c: &str, d: &str, e: Option<&Paths>) -> Result<(), AskError> { fleetline_runtime::ownership::listings::set(a, b, c, d, e).await }
 async fn call_put(a: &dyn DeviceHub, b: &str, c: &str, d: &Claim) -> Result<(), AskError> { fleetline_runtime::ownership::put(a, b, c, d).await }
 async fn call_release(a: &dyn DeviceHub, b: &str, c: &str) { fleetline_runtime::ownership::release(a, b, c).await }
 fn Page_literal(x: Page) { Page { ..x }; }
 const _: () = { use fleetline_runtime::page::{Page, Record}; };
 fn Page_traits(x: Page) -> impl Clone + Debug + Send + Sync + Unpin { x }
-fn Page_fields(x: &Page) { fields!(x; batches: Vec<StoredBatch>, first: Offset, lag: u64, next: Offset, partition: PartitionId, skipped: u64) }
+fn Page_fields(x: &Page) { fields!(x; asked: Offset, batches: Vec<StoredBatch>, end: Offset, first: Offset, gaps: Gaps, lag: u64, next: Offset, partition: PartitionId, skipped: u64) }
 fn Page_events<'ret>(a: &'ret Page) -> impl Iterator<Item = Record> + use<'ret> { Page::events(a) }
+fn Page_lag_from(a: &Page, b: Offset) -> u64 { Page::lag_from(a, b) }
+fn Page_last_of_runs<'ret>(a: &'ret Page, b: Offset) -> impl Iterator<Item = Record> + use<'ret> { Page::last_of_runs(a, b) }
 async fn Page_read(a: &dyn Hub, b: PartitionId, c: Offset, d: u64, e: Duration) -> Result<Page, HubError> { Page::read(a, b, c, d, e).await }
 fn Page_records<'ret>(a: &'ret Page) -> impl Iterator<Item = Record> + use<'ret> { Page::records(a) }
 fn Record_literal(x: Record) { Record { ..x }; }
 fn Record_traits(x: Record) -> impl Send + Sync + Unpin { x }
 fn Record_fields(x: &Record) { fields!(x; enqueued: TimestampMs, offset: Offset, view: RecordView) }
+const _: () = { use fleetline_runtime::read_interval::{ReadInterval}; };
+fn ReadInterval_traits(x: ReadInterval) -> impl Debug + Send + Sync + Unpin { x }
+fn ReadInterval_new(a: Duration, b: u32) -> ReadInterval { ReadInterval::new(a, b) }
+fn ReadInterval_next_pause(a: &mut ReadInterval) -> Duration { ReadInterval::next_pause(a) }
+fn ReadInterval_note_read(a: &mut ReadInterval, b: u64) { ReadInterval::note_read(a, b) }
 fn Entry_literal__2<'a>(x: runtime_resources_Entry<'a>) { runtime_resources_Entry { ..x }; }
 const _: () = { use fleetline_runtime::resources::{Entry, Listing, Plan, Problem, ResourceError, ResourceKind, ResourceResult, Resources, Setting, Stored, hub_file, parse, parse_position}; };
 fn Entry_traits__8<'a>(x: runtime_resources_Entry<'a>) -> impl Clone + Copy + Send + Sync + Unpin { x }
@@ -294,22 +381,22 @@ fn ExportPage_alias(x: &ExportPage) { of(x).is::<fleetline_runtime::resources::h
 fn Failure_alias(x: &Failure) { of(x).is::<fleetline_runtime::resources::hub_file::Failure>() }
 fn FieldChange_alias(x: &FieldChange) { of(x).is::<fleetline_runtime::resources::hub_file::FieldChange>() }
 fn FileProblem_alias(x: &FileProblem) { of(x).is::<fleetline_runtime::resources::hub_file::FileProblem>() }
-fn constants__2() { use fleetline_runtime::resources::hub_file as m; constants!(m; LEVEL: u32, REQUEST_BYTES_MAX: usize) }
+fn constants__5() { use fleetline_runtime::resources::hub_file as m; constants!(m; LEVEL: u32, REQUEST_BYTES_MAX: usize) }
 fn Report_alias(x: &Report) { of(x).is::<fleetline_runtime::resources::hub_file::Report>() }
 fn SourceForm_alias(x: &SourceForm) { of(x).is::<fleetline_runtime::resources::hub_file::SourceForm>() }
-fn constants__3() { use fleetline_runtime::resources::hub_file::apps as m; constants!(m; FUNCTION_APPS: Setting, WORKFLOW_APPS: Setting) }
+fn constants__6() { use fleetline_runtime::resources::hub_file::apps as m; constants!(m; FUNCTION_APPS: Setting, WORKFLOW_APPS: Setting) }
 const _: () = { use fleetline_runtime::resources::hub_file::apps::{FUNCTION_APPS, WORKFLOW_APPS}; };
 fn call_checked_entry(a: &Setting, b: &str, c: Value) -> Result<Value, Vec<Problem>> { fleetline_runtime::resources::hub_file::checked_entry(a, b, c) }
 fn call_difference(a: &Setting, b: &Value, c: &Value) -> Vec<Change> { fleetline_runtime::resources::hub_file::difference(a, b, c) }
-fn constants__4() { use fleetline_runtime::resources::hub_file::enrollments as m; constants!(m; ENROLLMENTS: Setting, ENROLLMENT_GROUPS: Setting) }
+fn constants__7() { use fleetline_runtime::resources::hub_file::enrollments as m; constants!(m; ENROLLMENTS: Setting, ENROLLMENT_GROUPS: Setting) }
 const _: () = { use fleetline_runtime::resources::hub_file::enrollments::{ENROLLMENTS, ENROLLMENT_GROUPS}; };
 fn call_exported(a: &Setting, b: &Value, c: bool) -> Value { fleetline_runtime::resources::hub_file::exported(a, b, c) }
 fn call_is_setting(a: &Setting) -> bool { fleetline_runtime::resources::hub_file::is_setting(a) }
 fn call_merge(a: &Setting, b: &Value, c: &Value, d: &BTreeSet<String>) -> Value { fleetline_runtime::resources::hub_file::merge(a, b, c, d) }
-fn constants__5() { use fleetline_runtime::resources::hub_file::messaging as m; constants!(m; CONSUMER_GROUPS: Setting, MQTT_CLIENTS: Setting, MQTT_RULES: Setting, STREAMS: Setting) }
+fn constants__8() { use fleetline_runtime::resources::hub_file::messaging as m; constants!(m; CONSUMER_GROUPS: Setting, MQTT_CLIENTS: Setting, MQTT_RULES: Setting, STREAMS: Setting) }
 const _: () = { use fleetline_runtime::resources::hub_file::messaging::{CONSUMER_GROUPS, MQTT_CLIENTS, MQTT_RULES, STREAMS}; };
 fn call_problems(a: &str, b: &Value) -> Vec<FileProblem> { fleetline_runtime::resources::hub_file::problems(a, b) }
-fn constants__6() { use fleetline_runtime::resources::hub_file::registry as m; constants!(m; CONFIGURATIONS: Setting, DEVICES: Setting, MODULES: Setting) }
+fn constants__9() { use fleetline_runtime::resources::hub_file::registry as m; constants!(m; CONFIGURATIONS: Setting, DEVICES: Setting, MODULES: Setting) }
 const _: () = { use fleetline_runtime::resources::hub_file::registry::{CONFIGURATIONS, DEVICES, MODULES}; };
 fn call_section(a: &str) -> Option<&'static Setting> { fleetline_runtime::resources::hub_file::section(a) }
 fn call_sections() -> impl Iterator<Item = &'static Setting> { fleetline_runtime::resources::hub_file::sections() }
@@ -345,11 +432,11 @@ fn Router_serve<S: Send + Sync + 'static>(a: Router<S>, b: &dyn Cluster) { <Rout
 fn ServiceId_alias(x: &ServiceId) { of(x).is::<fleetline_runtime::rpc::ServiceId>() }
 fn call_of(a: &Extensions, b: &HeaderMap) -> &'static str { fleetline_runtime::scheme::of(a, b) }
 const _: () = { use fleetline_runtime::scheme::{of, record, recorded}; };
-fn call_record<B>(a: &mut Request<B>) { fleetline_runtime::scheme::record::<B>(a) }
+fn call_record<B>(a: &mut http_request_Request<B>) { fleetline_runtime::scheme::record::<B>(a) }
 fn call_recorded(a: &HeaderMap) -> &'static str { fleetline_runtime::scheme::recorded(a) }
 const _: () = { use fleetline_runtime::service::{Service, Services}; };
 fn Services_alias(x: &Services) { of(x).is::<fleetline_runtime::service::Services>() }
-const _: () = { use fleetline_runtime::settings::{Schema, Setting, SettingWatch, WatchSetting, checks, setting_enum, setting_struct}; };
+const _: () = { use fleetline_runtime::settings::{Schema, Setting, SettingWatch, WatchSetting, are_confirmed, checks, setting_enum, setting_struct}; };
 fn Schema_alias(x: &Schema) { of(x).is::<fleetline_runtime::settings::Schema>() }
 fn Setting_alias__2<T>(x: &Setting<T>) { of(x).is::<fleetline_runtime::settings::Setting<T>>() }
 fn SettingWatch_traits<T>(x: SettingWatch<T>) -> impl Send + Sync where T: Sync + Send { x }
@@ -361,8 +448,27 @@ const _: () = { struct Probe<Any>(Any); impl<T, Any> WatchSetting<T> for Probe<A
     fn watch(self: &Self, _: Arc<dyn Cluster>) -> SettingWatch<T> { any() }
 } };
 fn WatchSetting_watch<T, Any: WatchSetting<T>>(a: &Any, b: Arc<dyn Cluster>) -> SettingWatch<T> { <Any as WatchSetting<T>>::watch(a, b) }
+async fn call_are_confirmed(a: &dyn DeviceHub) -> bool { fleetline_runtime::settings::are_confirmed(a).await }
 fn call_any(a: &str) -> Result<(), String> { fleetline_runtime::settings::checks::any(a) }
 const _: () = { use fleetline_runtime::settings::checks::{any, name, non_empty, one_of}; };
 fn call_name(a: &str) -> Result<(), String> { fleetline_runtime::settings::checks::name(a) }
 fn call_non_empty(a: &str) -> Result<(), String> { fleetline_runtime::settings::checks::non_empty(a) }
 fn call_one_of(a: &str, b: &[Choice]) -> Result<(), String> { fleetline_runtime::settings::checks::one_of(a, b) }
+fn constants__10() { use fleetline_runtime::trouble as m; constants!(m; LIST_MAX: u32) }
+const _: () = { use fleetline_runtime::trouble::{LIST_MAX, Order, Trouble, TroubleService, Troubles, list, of_device}; };
+fn Order_traits(x: Order) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Order_variants(x: &mut Order) { variants!(x, Order; MostFrequent, Newest) }
+fn Trouble_alias(x: &Trouble) { of(x).is::<fleetline_runtime::trouble::Trouble>() }
+fn TroubleService_traits(x: TroubleService) -> impl Send + Service + Sync + Unpin { x }
+fn TroubleService_new(a: Arc<dyn Cluster>, b: Arc<Connections>) -> Arc<TroubleService> { TroubleService::new(a, b) }
+fn Troubles_literal(x: Troubles) { Troubles { ..x }; }
+fn Troubles_traits(x: Troubles) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Troubles_fields(x: &Troubles) { fields!(x; disconnects: Vec<Trouble>, missing: Vec<NodeId>, refusals: Vec<Trouble>) }
+async fn call_list(a: &dyn Cluster, b: Order, c: u64, d: u32) -> Troubles { fleetline_runtime::trouble::list(a, b, c, d).await }
+async fn call_of_device(a: &dyn Cluster, b: &str, c: u64) -> Troubles { fleetline_runtime::trouble::of_device(a, b, c).await }
+fn constants__11() { use fleetline_runtime::visible_start as m; constants!(m; DOCUMENT: DocumentKind) }
+const _: () = { use fleetline_runtime::visible_start::{DOCUMENT, before_trim, empty_topic_end, has_lost, topic_start}; };
+async fn call_before_trim(a: &dyn Cluster, b: PartitionId, c: Range<Offset>) { fleetline_runtime::visible_start::before_trim(a, b, c).await }
+async fn call_empty_topic_end(a: &dyn DeviceHub, b: PartitionId, c: Option<&str>, d: Offset) -> Result<Offset, HubError> { fleetline_runtime::visible_start::empty_topic_end(a, b, c, d).await }
+async fn call_has_lost(a: &dyn Hub, b: &dyn DeviceHub, c: PartitionId, d: Option<&str>, e: Range<Offset>) -> Result<bool, HubError> { fleetline_runtime::visible_start::has_lost(a, b, c, d, e).await }
+async fn call_topic_start(a: &dyn DeviceHub, b: PartitionId, c: Option<&str>, d: Offset) -> Result<Offset, HubError> { fleetline_runtime::visible_start::topic_start(a, b, c, d).await }

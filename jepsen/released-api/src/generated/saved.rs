@@ -7,7 +7,6 @@ use std::borrow::{Cow};
 use std::io::{Result as std_io_Result};
 use std::path::{Path};
 
-// Release 0.3.0
 fn call_check_not_encrypted(a: &str) -> Result<(), String> { fleetline_saved::check_not_encrypted(a) }
 const _: () = { use fleetline_saved::{check_not_encrypted, escape, lines, read, secret, text, value, variable, variables}; };
 fn call_indented(a: &str) -> String { fleetline_saved::escape::indented(a) }

@@ -14,8 +14,7 @@ use std::io::{Result as std_io_Result};
 use std::path::{Path};
 use std::sync::{Arc};
 
-// Release 0.3.0
-const _: () = { use fleetline_seal::{SealedDisk, SealedLog, SealedState, Sealer, reseal}; };
+const _: () = { use fleetline_seal::{SealedDisk, SealedLog, SealedState, Sealer, is_wrong_secret, reseal}; };
 fn SealedDisk_traits(x: SealedDisk) -> impl Clone + Debug + Disk + Send + Sync + Unpin { x }
 fn SealedDisk_new(a: Arc<dyn Disk>, b: Arc<Sealer>) -> SealedDisk { SealedDisk::new(a, b) }
 fn SealedDisk_seal_folder(a: &SealedDisk, b: &Path) -> std_io_Result<()> { SealedDisk::seal_folder(a, b) }
@@ -28,4 +27,5 @@ fn Sealer_is_sealed(a: &[u8]) -> bool { Sealer::is_sealed(a) }
 fn Sealer_new(a: [u8; 32], b: Arc<dyn Entropy>) -> Sealer { Sealer::new(a, b) }
 fn Sealer_open(a: &Sealer, b: &[u8], c: &[u8]) -> Option<Bytes> { Sealer::open(a, b, c) }
 fn Sealer_seal(a: &Sealer, b: &[u8], c: &[&[u8]]) -> Bytes { Sealer::seal(a, b, c) }
+fn call_is_wrong_secret(a: &Sealer, b: &dyn NodeLog, c: &dyn StateStore) -> bool { fleetline_seal::is_wrong_secret(a, b, c) }
 fn call_reseal(a: &dyn StateStore, b: &SealedState, c: GroupId) -> Result<(), StateError> { fleetline_seal::reseal(a, b, c) }

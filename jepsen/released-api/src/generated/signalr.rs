@@ -29,7 +29,6 @@ use std::fmt::{Debug, Display};
 use std::hash::{Hash};
 use std::iter::{IntoIterator};
 
-// Release 0.3.0
 const _: () = { use fleetline_signalr::{Arguments, Completion, DecodeError, Decoder, Encoded, Invocation, Limits, List, Message, Outcome, Protocol, RECORD_SEPARATOR, SequenceError, StreamItem, Value, ValueError, access_key, app_server, audience, connection_id, connection_string, handshake, limits, long_polling, names, negotiate, query, rest, session, sse, token, transport, upstream}; };
 fn Arguments_traits(x: Arguments) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Arguments_array<'ret>(a: &'ret Arguments) -> &'ret signalr_Value { Arguments::array(a) }
@@ -136,7 +135,8 @@ fn Selection_literal<'a>(x: Selection<'a>) { Selection { ..x }; }
 fn Selection_traits<'a>(x: Selection<'a>) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Selection_fields<'a>(x: &Selection<'a>) { fields!(x; excluded: Vec<&'a str>, excluded_users: Vec<&'a str>, recipients: Recipients<'a>) }
 fn ServiceMessage_variants<'a>(x: &mut ServiceMessage<'a>) { variants!(x, ServiceMessage; AccessKeyRefused { kind: &'a str, error: &'a str }, Ack { ack: i64, status: AckStatus, message: &'a str }, CloseConnection { connection: &'a str, error: &'a str }, Completion { id: ResultId<'a>, protocol: &'a str, payload: &'a [u8] }, Data { connection: &'a str, payload: &'a [u8] }, Error(&'a str), Failure { id: ResultId<'a>, error: &'a str }, GroupPage { ack: i64, members: &'a [(&'a str, Option<&'a str>)], continuation: Option<&'a str> }, Handshake(&'a str), Invoke { id: ResultId<'a>, payloads: &'a [(&'a str, &'a [u8])] }, OpenConnection { connection: &'a str, claims: &'a [Claim], headers: &'a [(String, Vec<String>)], query: &'a str, protocol: &'a str }, Ping(&'a [&'a str])) }
-fn ServiceMessage_traits<'a>(x: ServiceMessage<'a>) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ServiceMessage_traits<'a>(x: ServiceMessage<'a>) -> impl Clone + Copy + Eq + PartialEq + Send + Sync + Unpin { x }
+fn ServiceMessage_traits__2<'imp>(x: ServiceMessage<'imp>) -> impl Debug { x }
 fn ServiceMessage_encode<'imp>(a: &ServiceMessage<'imp>) -> Vec<u8> { <ServiceMessage<'imp>>::encode(a) }
 fn ServiceMessage_write<'imp>(a: &ServiceMessage<'imp>, b: &mut Vec<u8>) { <ServiceMessage<'imp>>::write(a, b) }
 fn constants__2() { use fleetline_signalr::app_server as m; constants!(m; VERSION: i64) }
@@ -177,6 +177,7 @@ fn ConnectionString_origin(a: &ConnectionString) -> String { ConnectionString::o
 fn ConnectionString_parse(a: &str) -> Result<ConnectionString, ConnectionStringError> { ConnectionString::parse(a) }
 fn ConnectionStringError_variants(x: &mut ConnectionStringError) { variants!(x, ConnectionStringError; BadEndpoint { name: &'static str }, BadPart { index: usize }, BadPort, BadVersion, Duplicate { name: &'static str }, Missing { name: &'static str }, TooLong { bytes: usize, limit: usize }) }
 fn ConnectionStringError_traits(x: ConnectionStringError) -> impl Clone + Copy + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum Protocol> + for<'_derivative_strum> From<&'_derivative_strum Transport> + for<'_derivative_strum> From<&'_derivative_strum Category> + From<Protocol> + From<Transport> + From<Category> { x }
 fn constants__4() { use fleetline_signalr::handshake as m; constants!(m; HANDSHAKE_OK: &[u8]) }
 const _: () = { use fleetline_signalr::handshake::{HANDSHAKE_OK, HandshakeError, HandshakeReader, HandshakeRequest, refusal}; };
 fn HandshakeError_traits(x: HandshakeError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
@@ -203,6 +204,7 @@ fn PollOptions_literal(x: PollOptions) { PollOptions { ..x }; }
 fn PollOptions_traits(x: PollOptions) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn PollOptions_fields(x: &PollOptions) { fields!(x; grace_ms: u64, timeout_ms: u64) }
 fn PollQueue_traits(x: PollQueue) -> impl Debug + Send + Sync + Unpin { x }
+fn PollQueue_fits_next_answer(a: &PollQueue, b: usize) -> bool { PollQueue::fits_next_answer(a, b) }
 fn PollQueue_is_empty(a: &PollQueue) -> bool { PollQueue::is_empty(a) }
 fn PollQueue_new(a: usize) -> PollQueue { PollQueue::new(a) }
 fn PollQueue_push(a: &mut PollQueue, b: Bytes) -> Result<(), PollQueueFull> { PollQueue::push(a, b) }

@@ -7,17 +7,17 @@ use bytes::{Bytes};
 use fleetline_codec::{DecodeError};
 use fleetline_env::{Disk, DiskFile};
 use fleetline_log::{LogEntry, LogError, NodeLog};
-use fleetline_snapshot::{Chunk, Part, Piece, Renew, SnapshotDir, SnapshotError, SnapshotMeta, SnapshotOptions, SnapshotReader, SnapshotSource, Staging, Until};
+use fleetline_snapshot::{Chunk, Part, Piece, Renew, Reservation, Shortage, SnapshotDir, SnapshotError, SnapshotMeta, SnapshotOptions, SnapshotReader, SnapshotSource, Staging, Until};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateSnapshot, StateStore};
 use fleetline_types::{GroupId, LogId, LogIndex};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc};
+use std::time::{Instant};
 
-// Release 0.3.0
 fn constants() { use fleetline_snapshot as m; constants!(m; CHUNK_BYTES: usize, ENTRY_BYTES_MAX: usize, FRAME_BYTES_MAX: usize, ID_BYTES_MAX: usize, MEMBERSHIP_BYTES_MAX: usize, ROW_BYTES_MAX: usize) }
-const _: () = { use fleetline_snapshot::{CHUNK_BYTES, Chunk, ENTRY_BYTES_MAX, FRAME_BYTES_MAX, ID_BYTES_MAX, MEMBERSHIP_BYTES_MAX, Part, Piece, ROW_BYTES_MAX, Renew, SnapshotDir, SnapshotError, SnapshotMeta, SnapshotOptions, SnapshotReader, SnapshotSource, Staging, Until, restore}; };
+const _: () = { use fleetline_snapshot::{CHUNK_BYTES, Chunk, ENTRY_BYTES_MAX, FRAME_BYTES_MAX, ID_BYTES_MAX, MEMBERSHIP_BYTES_MAX, Part, Piece, ROW_BYTES_MAX, Renew, Reservation, Shortage, SnapshotDir, SnapshotError, SnapshotMeta, SnapshotOptions, SnapshotReader, SnapshotSource, Staging, Until, restore}; };
 fn Chunk_traits(x: Chunk) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Chunk_variants(x: &mut Chunk) { variants!(x, Chunk; End, Entries(Vec<LogEntry>), Rows(Vec<(KeyKind, Bytes, Bytes)>)) }
 fn Part_traits(x: Part) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -26,17 +26,30 @@ fn Piece_literal(x: Piece) { Piece { ..x }; }
 fn Piece_traits(x: Piece) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Piece_fields(x: &Piece) { fields!(x; bytes: Bytes, last: bool) }
 fn Renew_alias<'a>(x: &Renew<'a>) { of(x).is::<dyn FnMut(Vec<(KeyKind, Bytes, Bytes)>, &mut StateBatch) -> Result<(), StateError> + 'a>() }
+fn Reservation_traits(x: Reservation) -> impl Debug + Send + Sync + Unpin { x }
+fn Shortage_traits(x: Shortage) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Shortage_fields(x: &Shortage) { fields!(x; group: GroupId, missing_bytes: u64) }
 fn SnapshotDir_traits(x: SnapshotDir) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn SnapshotDir_begin(a: &SnapshotDir, b: &SnapshotMeta) -> Result<Staging, SnapshotError> { SnapshotDir::begin(a, b) }
 fn SnapshotDir_beside(a: &SnapshotDir, b: &str) -> Result<SnapshotDir, SnapshotError> { SnapshotDir::beside(a, b) }
+fn SnapshotDir_check_install_room(a: &SnapshotDir, b: GroupId) -> Result<(), SnapshotError> { SnapshotDir::check_install_room(a, b) }
+fn SnapshotDir_discard_kept(a: &SnapshotDir, b: GroupId) -> Result<(), SnapshotError> { SnapshotDir::discard_kept(a, b) }
 fn SnapshotDir_discard_pending(a: &SnapshotDir, b: GroupId) -> Result<(), SnapshotError> { SnapshotDir::discard_pending(a, b) }
+fn SnapshotDir_discard_staged(a: &SnapshotDir, b: GroupId) -> Result<(), SnapshotError> { SnapshotDir::discard_staged(a, b) }
+fn SnapshotDir_for_backups(a: &SnapshotDir) -> Result<SnapshotDir, SnapshotError> { SnapshotDir::for_backups(a) }
+fn SnapshotDir_free_bytes(a: &SnapshotDir) -> Result<u64, SnapshotError> { SnapshotDir::free_bytes(a) }
 fn SnapshotDir_install(a: &SnapshotDir, b: GroupId, c: &dyn NodeLog, d: &dyn StateStore) -> Result<SnapshotMeta, SnapshotError> { SnapshotDir::install(a, b, c, d) }
+fn SnapshotDir_is_partly_installed(a: &SnapshotDir, b: GroupId) -> Result<bool, SnapshotError> { SnapshotDir::is_partly_installed(a, b) }
 fn SnapshotDir_kept(a: &SnapshotDir, b: GroupId) -> Result<Option<SnapshotMeta>, SnapshotError> { SnapshotDir::kept(a, b) }
 fn SnapshotDir_open(a: Arc<dyn Disk>, b: SnapshotOptions) -> Result<SnapshotDir, SnapshotError> { SnapshotDir::open(a, b) }
 fn SnapshotDir_pending(a: &SnapshotDir, b: GroupId) -> Result<Option<SnapshotMeta>, SnapshotError> { SnapshotDir::pending(a, b) }
 fn SnapshotDir_pending_installs(a: &SnapshotDir) -> Result<Vec<GroupId>, SnapshotError> { SnapshotDir::pending_installs(a) }
 fn SnapshotDir_remove_group(a: &SnapshotDir, b: GroupId) -> Result<(), SnapshotError> { SnapshotDir::remove_group(a, b) }
+fn SnapshotDir_reserve(a: &SnapshotDir, b: GroupId, c: u64, d: Instant) -> Result<Reservation, SnapshotError> { SnapshotDir::reserve(a, b, c, d) }
+fn SnapshotDir_reserve_bytes(a: &SnapshotDir) -> u64 { SnapshotDir::reserve_bytes(a) }
+fn SnapshotDir_shortages(a: &SnapshotDir, b: Instant) -> Vec<Shortage> { SnapshotDir::shortages(a, b) }
 fn SnapshotDir_source(a: &SnapshotDir, b: GroupId, c: Arc<dyn NodeLog>) -> Result<SnapshotSource, SnapshotError> { SnapshotDir::source(a, b, c) }
+fn SnapshotDir_staged_bytes(a: &SnapshotDir, b: GroupId) -> u64 { SnapshotDir::staged_bytes(a, b) }
 fn SnapshotDir_state(a: &SnapshotDir, b: GroupId) -> Result<Option<SnapshotReader>, SnapshotError> { SnapshotDir::state(a, b) }
 fn SnapshotDir_write_state(a: &SnapshotDir, b: &SnapshotMeta, c: &mut dyn StateSnapshot) -> Result<(), SnapshotError> { SnapshotDir::write_state(a, b, c) }
 fn SnapshotError_traits(x: SnapshotError) -> impl Clone + Debug + Display + Eq + Error + From<LogError> + From<StateError> + PartialEq + Send + Sync + Unpin { x }
@@ -60,6 +73,8 @@ fn SnapshotReader_position(a: &SnapshotReader) -> u64 { SnapshotReader::position
 fn SnapshotReader_row_count(a: &SnapshotReader) -> u64 { SnapshotReader::row_count(a) }
 fn SnapshotReader_verified(a: &Path, b: &Arc<dyn DiskFile>, c: Part) -> Result<SnapshotReader, SnapshotError> { SnapshotReader::verified(a, b, c) }
 fn SnapshotSource_traits(x: SnapshotSource) -> impl Debug + Send + Sync + Unpin { x }
+fn SnapshotSource_check_retained(a: &SnapshotSource) -> Result<(), SnapshotError> { SnapshotSource::check_retained(a) }
+fn SnapshotSource_estimate_bytes(a: &SnapshotSource) -> u64 { SnapshotSource::estimate_bytes(a) }
 fn SnapshotSource_meta<'ret>(a: &'ret SnapshotSource) -> &'ret SnapshotMeta { SnapshotSource::meta(a) }
 fn SnapshotSource_pass_over(a: &mut SnapshotSource, b: LogIndex) { SnapshotSource::pass_over(a, b) }
 fn SnapshotSource_stream_chunk(a: &mut SnapshotSource, b: u64, c: usize) -> Result<Piece, SnapshotError> { SnapshotSource::stream_chunk(a, b, c) }

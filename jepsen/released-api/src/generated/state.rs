@@ -6,7 +6,7 @@ use crate::support::*;
 use bytes::{Bytes};
 use fleetline_state::{KeyKind, Row, RowKey, StateBatch, StateError, StateOp, StateSnapshot, StateStats, StateStore, Visitor};
 use fleetline_state::memory::{MemState};
-use fleetline_state::rocks::{RocksOptions, RocksState};
+use fleetline_state::rocks::{RocksOptions, RocksState, SpareCopy};
 use fleetline_types::{GroupId};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
@@ -14,10 +14,9 @@ use std::hash::{Hash};
 use std::ops::{ControlFlow};
 use std::path::{Path, PathBuf};
 
-// Release 0.3.0
 const _: () = { use fleetline_state::{KeyKind, Row, RowKey, StateBatch, StateError, StateOp, StateSnapshot, StateStats, StateStore, Visitor, memory, rocks}; };
 fn KeyKind_constants() { constants!(<KeyKind>; ALL: [KeyKind; _]) }
-fn KeyKind_variants(x: &mut KeyKind) { variants!(x, KeyKind; Applied, Checkpoint, Command, CommandQueue, ConsumerGroup, Count, Device, DeviceHead, Document, Feedback, Fence, FenceLog, Index, JobResult, JoinToken, Node, Outbox, Placement, Producer, Session, Setting, StreamHead, StreamIndex, Twin, Upload) }
+fn KeyKind_variants(x: &mut KeyKind) { variants!(x, KeyKind; Activity, Applied, Checkpoint, Command, CommandQueue, CompactedRecord, ConsumerGroup, Count, Device, DeviceHead, Document, Feedback, Fence, FenceLog, Index, JobResult, JoinToken, Node, Outbox, Placement, Producer, Session, Setting, StreamHead, StreamIndex, Twin, Upload) }
 fn KeyKind_traits(x: KeyKind) -> impl Clone + Copy + Debug + Eq + Hash + Ord + PartialEq + PartialOrd + Send + Sync + Unpin { x }
 fn KeyKind_from_byte(a: u8) -> Option<KeyKind> { KeyKind::from_byte(a) }
 fn Row_alias(x: &Row) { of(x).is::<(Bytes, Bytes)>() }
@@ -55,9 +54,11 @@ const _: () = { struct Probe<Any>(Any); impl<Any> StateStore for Probe<Any> wher
     fn write(self: &Self, _: StateBatch) -> Result<(), StateError> { any() }
 } };
 fn StateStore_damaged<Any: StateStore>(a: &Any) -> Vec<GroupId> { <Any as StateStore>::damaged(a) }
+fn StateStore_fall_back_to_spare<Any: StateStore>(a: &Any, b: GroupId) -> Result<(), StateError> { <Any as StateStore>::fall_back_to_spare(a, b) }
 fn StateStore_flush<Any: StateStore>(a: &Any) -> Result<(), StateError> { <Any as StateStore>::flush(a) }
 fn StateStore_get<Any: StateStore>(a: &Any, b: GroupId, c: KeyKind, d: &[u8]) -> Result<Option<Bytes>, StateError> { <Any as StateStore>::get(a, b, c, d) }
 fn StateStore_last_at_or_below<Any: StateStore>(a: &Any, b: GroupId, c: KeyKind, d: &[u8]) -> Result<Option<Row>, StateError> { <Any as StateStore>::last_at_or_below(a, b, c, d) }
+fn StateStore_recheck<Any: StateStore>(a: &Any, b: GroupId) -> bool { <Any as StateStore>::recheck(a, b) }
 fn StateStore_scan<Any: StateStore>(a: &Any, b: GroupId, c: KeyKind, d: &[u8], e: usize) -> Result<Vec<Row>, StateError> { <Any as StateStore>::scan(a, b, c, d, e) }
 fn StateStore_scan_to<Any: StateStore>(a: &Any, b: GroupId, c: KeyKind, d: &[u8], e: &[u8], f: usize) -> Result<Vec<Row>, StateError> { <Any as StateStore>::scan_to(a, b, c, d, e, f) }
 fn StateStore_snapshot<Any: StateStore>(a: &Any, b: GroupId) -> Result<Box<dyn StateSnapshot>, StateError> { <Any as StateStore>::snapshot(a, b) }
@@ -74,11 +75,25 @@ fn MemState_fail_from_now(a: &MemState, b: &str) { MemState::fail_from_now(a, b)
 fn MemState_new() -> MemState { MemState::new() }
 fn MemState_rows(a: &MemState) -> Vec<(RowKey, Bytes)> { MemState::rows(a) }
 fn RocksOptions_literal(x: RocksOptions) { RocksOptions { ..x }; }
-const _: () = { use fleetline_state::rocks::{RocksOptions, RocksState}; };
+const _: () = { use fleetline_state::rocks::{RocksOptions, RocksState, SpareCopy}; };
 fn RocksOptions_traits(x: RocksOptions) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn RocksOptions_fields(x: &RocksOptions) { fields!(x; block_cache_bytes: usize, dir: PathBuf, files_open_max: i32, memtable_bytes: usize) }
 fn RocksOptions_new(a: impl Into<PathBuf>) -> RocksOptions { RocksOptions::new(a) }
 fn RocksState_traits(x: RocksState) -> impl Debug + Send + StateStore + Sync + Unpin { x }
+fn RocksState_check_spare(a: &RocksState, b: usize) { RocksState::check_spare(a, b) }
 fn RocksState_compact(a: &RocksState) -> Result<(), StateError> { RocksState::compact(a) }
+fn RocksState_create_spare(a: &RocksState, b: &str) -> Result<(), StateError> { RocksState::create_spare(a, b) }
+fn RocksState_groups(a: &RocksState) -> Result<Vec<GroupId>, StateError> { RocksState::groups(a) }
 fn RocksState_known_damage(a: &Path) -> Option<String> { RocksState::known_damage(a) }
 fn RocksState_open(a: &RocksOptions) -> Result<RocksState, StateError> { RocksState::open(a) }
+fn RocksState_spare<'ret>(a: &'ret RocksState) -> Option<&'ret SpareCopy> { RocksState::spare(a) }
+fn RocksState_verify(a: &RocksState) -> Result<(), StateError> { RocksState::verify(a) }
+fn RocksState_with_spare(a: RocksState, b: SpareCopy) -> RocksState { RocksState::with_spare(a, b) }
+fn SpareCopy_traits(x: SpareCopy) -> impl Debug + Send + Sync + Unpin { x }
+fn SpareCopy_distrust(a: &SpareCopy) { SpareCopy::distrust(a) }
+fn SpareCopy_exists(a: &SpareCopy) -> bool { SpareCopy::exists(a) }
+fn SpareCopy_find(a: PathBuf, b: Option<&str>, c: impl Fn() -> u64 + Send + Sync + 'static) -> SpareCopy { SpareCopy::find(a, b, c) }
+fn SpareCopy_has_found(a: &str) -> bool { SpareCopy::has_found(a) }
+fn SpareCopy_remove(a: &SpareCopy) -> Result<(), StateError> { SpareCopy::remove(a) }
+fn SpareCopy_restore(a: &SpareCopy, b: &Path) -> Result<(), StateError> { SpareCopy::restore(a, b) }
+fn SpareCopy_with_room_for_updates(a: SpareCopy, b: u64) -> SpareCopy { SpareCopy::with_room_for_updates(a, b) }

@@ -7,16 +7,16 @@ use bytes::{Bytes};
 use fleetline_batch::{BatchHeader};
 use fleetline_codec::{DecodeError};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
-use fleetline_streams::{Assignment, BatchPlace, Claimed, ConsumerGroup, Head, Member, Run, StreamCommand, StreamError, StreamLimits, StreamQuery, StreamReply, StreamState, TrimPoint};
-use fleetline_streams::after_restore::{Shift};
-use fleetline_types::{LogId, LogIndex, MemberId, Offset, PartitionId, ProducerId, TimestampMs};
+use fleetline_streams::{Assignment, BatchPlace, Claimed, CompactStep, Compacted, CompactedQuery, CompactedRecord, ConsumerGroup, Head, KeyDigest, Member, RecordKey, RecordPlace, RowChanges, Run, StreamCommand, StreamError, StreamLimits, StreamQuery, StreamReply, StreamState, TrimPoint};
+use fleetline_streams::after_restore::{MovingRecords, Shift};
+use fleetline_types::{Gaps, LogId, LogIndex, MemberId, Offset, PartitionId, ProducerId, TimestampMs};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
+use std::ops::{Range};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn Assignment_literal(x: Assignment) { Assignment { ..x }; }
-const _: () = { use fleetline_streams::{Assignment, BatchPlace, Claimed, ConsumerGroup, Head, Member, Run, StreamCommand, StreamError, StreamLimits, StreamQuery, StreamReply, StreamState, TrimPoint, after_restore, renewal}; };
+const _: () = { use fleetline_streams::{Assignment, BatchPlace, Claimed, CompactStep, Compacted, CompactedQuery, CompactedRecord, ConsumerGroup, Head, KeyDigest, Member, RecordKey, RecordPlace, RowChanges, Run, STEP_RECORDS_MAX, StreamCommand, StreamError, StreamLimits, StreamQuery, StreamReply, StreamState, TrimPoint, after_restore, is_compacted_record, no_room_for, renewal}; };
 fn Assignment_traits(x: Assignment) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Assignment_fields(x: &Assignment) { fields!(x; generation: u64, member: MemberId, owned: Vec<(PartitionId, u64)>, revoking: Vec<PartitionId>, session_timeout_ms: u64) }
 fn BatchPlace_literal(x: BatchPlace) { BatchPlace { ..x }; }
@@ -26,6 +26,21 @@ fn BatchPlace_end(a: &BatchPlace) -> Offset { BatchPlace::end(a) }
 fn Claimed_literal(x: Claimed) { Claimed { ..x }; }
 fn Claimed_traits(x: Claimed) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Claimed_fields(x: &Claimed) { fields!(x; end: Offset, epoch: u64, member: MemberId, next: Option<Offset>) }
+fn CompactStep_literal(x: CompactStep) { CompactStep { ..x }; }
+fn CompactStep_traits(x: CompactStep) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn CompactStep_fields(x: &CompactStep) { fields!(x; clock_ms: u64, end: Offset, expected_entry: LogIndex, expected_start: Offset, first_entry: LogIndex, freed_bytes: u64, start: Offset, swept: Offset) }
+fn Compacted_literal(x: Compacted) { Compacted { ..x }; }
+fn Compacted_traits(x: Compacted) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Compacted_fields(x: &Compacted) { fields!(x; bytes: u64, clock_ms: u64, end: Offset, entry: LogIndex, swept: Offset) }
+fn CompactedQuery_traits<'a>(x: CompactedQuery<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
+fn CompactedQuery_at_or_before<'imp>(a: &CompactedQuery<'imp>, b: Offset) -> Result<Option<CompactedRecord>, StateError> { <CompactedQuery<'imp>>::at_or_before(a, b) }
+fn CompactedQuery_place_of<'imp>(a: &CompactedQuery<'imp>, b: &KeyDigest) -> Result<Option<RecordPlace>, StateError> { <CompactedQuery<'imp>>::place_of(a, b) }
+fn CompactedQuery_records<'imp>(a: &CompactedQuery<'imp>, b: Offset, c: u64) -> Result<Option<Vec<CompactedRecord>>, StateError> { <CompactedQuery<'imp>>::records(a, b, c) }
+fn CompactedQuery_tombstones<'imp>(a: &CompactedQuery<'imp>, b: usize) -> Result<Vec<(RecordPlace, u64)>, StateError> { <CompactedQuery<'imp>>::tombstones(a, b) }
+fn CompactedRecord_literal(x: CompactedRecord) { CompactedRecord { ..x }; }
+fn CompactedRecord_traits(x: CompactedRecord) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn CompactedRecord_fields(x: &CompactedRecord) { fields!(x; batch: Bytes, enqueued: TimestampMs, key: RecordKey, offset: Offset) }
+fn CompactedRecord_place(a: &CompactedRecord) -> RecordPlace { CompactedRecord::place(a) }
 fn ConsumerGroup_traits(x: ConsumerGroup) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn ConsumerGroup_assignment(a: &ConsumerGroup, b: MemberId) -> Result<Assignment, StreamError> { ConsumerGroup::assignment(a, b) }
 fn ConsumerGroup_generation(a: &ConsumerGroup) -> u64 { ConsumerGroup::generation(a) }
@@ -33,18 +48,35 @@ fn ConsumerGroup_members<'ret>(a: &'ret ConsumerGroup) -> impl Iterator<Item = (
 fn ConsumerGroup_owned_by(a: &ConsumerGroup, b: MemberId) -> impl Iterator<Item = PartitionId> { ConsumerGroup::owned_by(a, b) }
 fn Head_literal(x: Head) { Head { ..x }; }
 fn Head_traits(x: Head) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
-fn Head_fields(x: &Head) { fields!(x; bytes: u64, first_entry: LogIndex, last_enqueued: TimestampMs, next: Offset, start: Offset) }
+fn Head_fields(x: &Head) { fields!(x; bytes: u64, compacted: Compacted, first_entry: LogIndex, last_enqueued: TimestampMs, next: Offset, start: Offset) }
+fn Head_log_start(a: &Head) -> Offset { Head::log_start(a) }
+fn Head_step(a: &Head) -> CompactStep { Head::step(a) }
+fn Head_stored_bytes(a: &Head) -> u64 { Head::stored_bytes(a) }
+fn KeyDigest_alias(x: &KeyDigest) { of(x).is::<[u8; 16]>() }
 fn Member_literal(x: Member) { Member { ..x }; }
 fn Member_traits(x: Member) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Member_fields(x: &Member) { fields!(x; client_name: String, session_timeout_ms: u64) }
+fn RecordKey_traits(x: RecordKey) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn RecordKey_variants(x: &mut RecordKey) { variants!(x, RecordKey; None, Tombstone(KeyDigest), Value(KeyDigest)) }
+fn RecordKey_digest(a: RecordKey) -> Option<KeyDigest> { RecordKey::digest(a) }
+fn RecordPlace_literal(x: RecordPlace) { RecordPlace { ..x }; }
+fn RecordPlace_traits(x: RecordPlace) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn RecordPlace_fields(x: &RecordPlace) { fields!(x; bytes: u32, key: RecordKey, offset: Offset) }
+fn RowChanges_literal(x: RowChanges) { RowChanges { ..x }; }
+fn RowChanges_traits(x: RowChanges) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn RowChanges_fields(x: &RowChanges) { fields!(x; added: Vec<CompactedRecord>, removed: Vec<RecordPlace>) }
+fn RowChanges_encode(a: &RowChanges) -> Bytes { RowChanges::encode(a) }
 fn Run_literal(x: Run) { Run(x.0); }
 fn Run_fields(x: &Run) { fields!(x; 0: Vec<BatchPlace>) }
 fn Run_traits(x: Run) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
-fn StreamCommand_variants(x: &mut StreamCommand) { variants!(x, StreamCommand; Append { time: TimestampMs }, Checkpoint { group: String, epoch: u64, next: Offset }, Claim { group: String, member: MemberId, epoch: u64 }, GroupJoin { group: String, member: Option<MemberId>, client_name: String, session_timeout_ms: u64 }, GroupRelease { group: String, member: MemberId, released: Vec<PartitionId> }, GroupRemove { group: String, members: Vec<MemberId> }, Mark, RaiseLevel { to: u32 }, Trim { expected_start: Offset, first_kept: Offset, first_kept_entry: LogIndex, freed_bytes: u64 }) }
+fn constants() { use fleetline_streams as m; constants!(m; STEP_RECORDS_MAX: usize) }
+fn StreamCommand_variants(x: &mut StreamCommand) { variants!(x, StreamCommand; Append { time: TimestampMs }, Checkpoint { group: String, epoch: u64, next: Offset }, Claim { group: String, member: MemberId, epoch: u64 }, Compact(CompactStep), GroupJoin { group: String, member: Option<MemberId>, client_name: String, session_timeout_ms: u64 }, GroupRelease { group: String, member: MemberId, released: Vec<PartitionId> }, GroupRemove { group: String, members: Vec<MemberId> }, Mark, RaiseLevel { to: u32 }, StartAt { first: Offset }, Trim { expected_start: Offset, first_kept: Offset, first_kept_entry: LogIndex, freed_bytes: u64 }) }
 fn StreamCommand_traits(x: StreamCommand) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn StreamCommand_check(a: &StreamCommand) -> Result<(), StreamError> { StreamCommand::check(a) }
 fn StreamCommand_decode(a: &[u8]) -> Result<StreamCommand, DecodeError> { StreamCommand::decode(a) }
 fn StreamCommand_encode(a: &StreamCommand) -> Bytes { StreamCommand::encode(a) }
+fn StreamCommand_is_append(a: &[u8]) -> bool { StreamCommand::is_append(a) }
+fn StreamCommand_is_compact(a: &[u8]) -> bool { StreamCommand::is_compact(a) }
 fn StreamCommand_is_mark(a: &[u8]) -> bool { StreamCommand::is_mark(a) }
 fn StreamError_traits(x: StreamError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
 fn StreamError_variants(x: &mut StreamError) { variants!(x, StreamError; Fenced { what: String, current: u64, given: u64 }, Invalid(String), Limit(String), NotFound(String), OutOfSequence { expected: u64, given: u64 }) }
@@ -55,14 +87,20 @@ fn StreamLimits_fields(x: &StreamLimits) { fields!(x; groups_max: usize, members
 fn StreamQuery_traits<'a>(x: StreamQuery<'a>) -> impl Clone + Copy + Debug + Send + Sync + Unpin { x }
 fn StreamQuery_checkpoint<'a>(a: &StreamQuery<'a>, b: &str) -> Result<Claimed, StateError> { <StreamQuery<'a>>::checkpoint(a, b) }
 fn StreamQuery_checkpoint_names<'a>(a: &StreamQuery<'a>) -> Result<Vec<String>, StateError> { <StreamQuery<'a>>::checkpoint_names(a) }
+fn StreamQuery_checkpoints_beside<'a>(a: &StreamQuery<'a>, b: &str) -> Result<usize, StateError> { <StreamQuery<'a>>::checkpoints_beside(a, b) }
+fn StreamQuery_compacted<'a>(a: &StreamQuery<'a>) -> CompactedQuery<'a> { <StreamQuery<'a>>::compacted(a) }
 fn StreamQuery_consumer_group<'a>(a: &StreamQuery<'a>, b: &str) -> Result<Option<ConsumerGroup>, StateError> { <StreamQuery<'a>>::consumer_group(a, b) }
 fn StreamQuery_consumer_groups<'a>(a: &StreamQuery<'a>) -> Result<Vec<(String, ConsumerGroup)>, StateError> { <StreamQuery<'a>>::consumer_groups(a) }
+fn StreamQuery_deletion<'a>(a: &StreamQuery<'a>, b: &Head, c: Offset) -> Result<StreamCommand, StateError> { <StreamQuery<'a>>::deletion(a, b, c) }
+fn StreamQuery_enqueued_before<'a>(a: &StreamQuery<'a>, b: Offset) -> Result<Option<TimestampMs>, StateError> { <StreamQuery<'a>>::enqueued_before(a, b) }
+fn StreamQuery_gaps<'a>(a: &StreamQuery<'a>) -> Result<Gaps, StateError> { <StreamQuery<'a>>::gaps(a) }
 fn StreamQuery_head<'a>(a: &StreamQuery<'a>) -> Result<Head, StateError> { <StreamQuery<'a>>::head(a) }
 fn StreamQuery_level<'a>(a: &StreamQuery<'a>) -> Result<u32, StateError> { <StreamQuery<'a>>::level(a) }
 fn StreamQuery_locate<'a>(a: &StreamQuery<'a>, b: Offset) -> Result<Vec<BatchPlace>, StateError> { <StreamQuery<'a>>::locate(a, b) }
 fn StreamQuery_locate_time<'a>(a: &StreamQuery<'a>, b: TimestampMs) -> Result<Offset, StateError> { <StreamQuery<'a>>::locate_time(a, b) }
 fn StreamQuery_locate_up_to<'a>(a: &StreamQuery<'a>, b: Offset, c: u64) -> Result<Vec<BatchPlace>, StateError> { <StreamQuery<'a>>::locate_up_to(a, b, c) }
 fn StreamQuery_new<'a>(a: &'a dyn StateStore, b: PartitionId) -> StreamQuery<'a> { <StreamQuery<'a>>::new(a, b) }
+fn StreamQuery_step_to<'a>(a: &StreamQuery<'a>, b: &Head, c: Offset) -> Result<CompactStep, StateError> { <StreamQuery<'a>>::step_to(a, b, c) }
 fn StreamQuery_sweep<'a>(a: &StreamQuery<'a>) -> Result<Option<StateBatch>, StateError> { <StreamQuery<'a>>::sweep(a) }
 fn StreamQuery_trim_point<'a>(a: &StreamQuery<'a>, b: TimestampMs, c: u64) -> Result<Option<TrimPoint>, StateError> { <StreamQuery<'a>>::trim_point(a, b, c) }
 fn StreamQuery_trim_point_up_to<'a>(a: &StreamQuery<'a>, b: Offset, c: u64) -> Result<Option<TrimPoint>, StateError> { <StreamQuery<'a>>::trim_point_up_to(a, b, c) }
@@ -72,12 +110,15 @@ fn StreamReply_traits(x: StreamReply) -> impl Clone + Debug + Eq + PartialEq + S
 fn StreamReply_decode(a: &[u8]) -> Result<StreamReply, DecodeError> { StreamReply::decode(a) }
 fn StreamReply_encode(a: &StreamReply) -> Bytes { StreamReply::encode(a) }
 fn StreamState_traits(x: StreamState) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn StreamState_append_after_loss(a: &mut StreamState, b: LogId, c: TimestampMs, d: &BatchHeader, e: u32) -> StreamReply { StreamState::append_after_loss(a, b, c, d, e) }
 fn StreamState_append_unnumbered(a: &mut StreamState, b: LogId, c: &StreamCommand, d: &BatchHeader, e: u32) -> StreamReply { StreamState::append_unnumbered(a, b, c, d, e) }
 fn StreamState_apply(a: &mut StreamState, b: LogId, c: &StreamCommand, d: &Bytes, e: &mut StateBatch) -> Result<StreamReply, DecodeError> { StreamState::apply(a, b, c, d, e) }
 fn StreamState_check_commit(a: &StreamState, b: &str, c: u64, d: Offset, e: Offset) -> Result<(), StreamError> { StreamState::check_commit(a, b, c, d, e) }
 fn StreamState_commit_checkpoint(a: &mut StreamState, b: &str, c: u64, d: Offset, e: Offset, f: &mut StateBatch) -> StreamReply { StreamState::commit_checkpoint(a, b, c, d, e, f) }
 fn StreamState_end_of_round(a: &mut StreamState, b: &mut StateBatch) { StreamState::end_of_round(a, b) }
+fn StreamState_entries_lost(a: &mut StreamState) { StreamState::entries_lost(a) }
 fn StreamState_forget_checkpoint(a: &mut StreamState, b: &str, c: u64, d: &mut StateBatch) -> StreamReply { StreamState::forget_checkpoint(a, b, c, d) }
+fn StreamState_gaps<'ret>(a: &'ret StreamState) -> &'ret Gaps { StreamState::gaps(a) }
 fn StreamState_head(a: &StreamState) -> Head { StreamState::head(a) }
 fn StreamState_level(a: &StreamState) -> u32 { StreamState::level(a) }
 fn StreamState_load(a: &dyn StateStore, b: PartitionId, c: u32, d: StreamLimits) -> Result<StreamState, StateError> { StreamState::load(a, b, c, d) }
@@ -86,21 +127,35 @@ fn StreamState_stored_in_round<'ret>(a: &'ret StreamState) -> &'ret [BatchPlace]
 fn TrimPoint_literal(x: TrimPoint) { TrimPoint { ..x }; }
 fn TrimPoint_traits(x: TrimPoint) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn TrimPoint_fields(x: &TrimPoint) { fields!(x; expected_start: Offset, first_kept: Offset, first_kept_entry: LogIndex, freed_bytes: u64) }
-fn constants() { use fleetline_streams::after_restore as m; constants!(m; STEP: u64) }
-const _: () = { use fleetline_streams::after_restore::{STEP, Shift, move_stream, renew}; };
+fn MovingRecords_literal(x: MovingRecords) { MovingRecords { ..x }; }
+const _: () = { use fleetline_streams::after_restore::{MovingRecords, STEP, Shift, has_moved, move_stream, renew, rewind_checkpoints}; };
+fn MovingRecords_traits(x: MovingRecords) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn MovingRecords_find(a: &dyn StateStore, b: PartitionId, c: u32, d: Offset) -> Result<MovingRecords, StateError> { MovingRecords::find(a, b, c, d) }
+fn MovingRecords_fields(x: &MovingRecords) { fields!(x; leaves_gap: bool, offsets: Range<Offset>) }
+fn MovingRecords_shift(a: &MovingRecords, b: u64) -> Shift { MovingRecords::shift(a, b) }
+fn constants__2() { use fleetline_streams::after_restore as m; constants!(m; STEP: u64) }
 fn Shift_literal(x: Shift) { Shift { ..x }; }
 fn Shift_traits(x: Shift) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Shift_at(a: Offset, b: Offset, c: u64) -> Shift { Shift::at(a, b, c) }
-fn Shift_fields(x: &Shift) { fields!(x; end: Offset, start: Offset, to: Offset) }
+fn Shift_fields(x: &Shift) { fields!(x; end: Offset, leaves_gap: bool, start: Offset, to: Offset) }
 fn Shift_follows_clock(a: &Shift, b: u64) -> bool { Shift::follows_clock(a, b) }
+fn Shift_gap(a: &Shift) -> Option<Range<Offset>> { Shift::gap(a) }
+fn Shift_next(a: &Shift) -> Offset { Shift::next(a) }
 fn Shift_position(a: &Shift, b: Offset) -> Offset { Shift::position(a, b) }
 fn Shift_record(a: &Shift, b: Offset) -> Option<Offset> { Shift::record(a, b) }
 fn Shift_step(a: &Shift) -> u64 { Shift::step(a) }
 fn Shift_time_to_pass(a: &Shift, b: u64) -> Duration { Shift::time_to_pass(a, b) }
+fn call_has_moved(a: &dyn StateStore, b: PartitionId, c: Shift) -> Result<bool, StateError> { fleetline_streams::after_restore::has_moved(a, b, c) }
 fn call_move_stream(a: &dyn StateStore, b: PartitionId, c: Shift, d: impl Fn(ProducerId) -> bool) -> Result<(), StateError> { fleetline_streams::after_restore::move_stream(a, b, c, d) }
 fn call_renew(a: KeyKind, b: &Bytes, c: &Bytes, d: ProducerId) -> Result<Option<(Bytes, Bytes)>, DecodeError> { fleetline_streams::after_restore::renew(a, b, c, d) }
-fn constants__2() { use fleetline_streams::renewal as m; constants!(m; STEP: u64) }
-const _: () = { use fleetline_streams::renewal::{STEP, Shift, move_stream, renew}; };
+fn call_rewind_checkpoints(a: &dyn StateStore, b: PartitionId, c: Offset) -> Result<(), StateError> { fleetline_streams::after_restore::rewind_checkpoints(a, b, c) }
+fn call_is_compacted_record(a: KeyKind, b: &[u8]) -> bool { fleetline_streams::is_compacted_record(a, b) }
+fn call_no_room_for(a: &str, b: usize) -> StreamError { fleetline_streams::no_room_for(a, b) }
+const _: () = { use fleetline_streams::renewal::{MovingRecords, STEP, Shift, has_moved, move_stream, renew, rewind_checkpoints}; };
+fn MovingRecords_alias(x: &MovingRecords) { of(x).is::<fleetline_streams::renewal::MovingRecords>() }
+fn constants__3() { use fleetline_streams::renewal as m; constants!(m; STEP: u64) }
 fn Shift_alias(x: &Shift) { of(x).is::<fleetline_streams::renewal::Shift>() }
+fn call_has_moved__2(a: &dyn StateStore, b: PartitionId, c: Shift) -> Result<bool, StateError> { fleetline_streams::renewal::has_moved(a, b, c) }
 fn call_move_stream__2(a: &dyn StateStore, b: PartitionId, c: Shift, d: impl Fn(ProducerId) -> bool) -> Result<(), StateError> { fleetline_streams::renewal::move_stream(a, b, c, d) }
 fn call_renew__2(a: KeyKind, b: &Bytes, c: &Bytes, d: ProducerId) -> Result<Option<(Bytes, Bytes)>, DecodeError> { fleetline_streams::renewal::renew(a, b, c, d) }
+fn call_rewind_checkpoints__2(a: &dyn StateStore, b: PartitionId, c: Offset) -> Result<(), StateError> { fleetline_streams::renewal::rewind_checkpoints(a, b, c) }

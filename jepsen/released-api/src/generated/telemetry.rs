@@ -4,6 +4,7 @@
 
 use crate::support::*;
 use fleetline_telemetry::{LogFormat, Metrics};
+use fleetline_telemetry::collector::{Outcome};
 use fleetline_telemetry::definitions::{Definition, Kind};
 use fleetline_telemetry::export::{Exports};
 use metrics::{Unit};
@@ -11,14 +12,17 @@ use std::collections::{BTreeMap};
 use std::fmt::{Debug};
 use tracing::{Span};
 
-// Release 0.3.0
-const _: () = { use fleetline_telemetry::{LogFormat, Metrics, definitions, export, init, init_instance, init_logs, name_node}; };
+const _: () = { use fleetline_telemetry::{LogFormat, Metrics, collector, definitions, export, init, init_instance, init_logs, name_node}; };
 fn LogFormat_traits(x: LogFormat) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn LogFormat_variants(x: &mut LogFormat) { variants!(x, LogFormat; Json, Text) }
 fn Metrics_traits(x: Metrics) -> impl Clone + Send + Sync + Unpin { x }
 fn Metrics_gauges(a: &Metrics) -> BTreeMap<String, f64> { Metrics::gauges(a) }
 fn Metrics_install() -> Result<Metrics, String> { Metrics::install() }
 fn Metrics_render(a: &Metrics) -> String { Metrics::render(a) }
+fn Metrics_render_with(a: &Metrics, b: impl FnOnce()) -> String { Metrics::render_with(a, b) }
+const _: () = { use fleetline_telemetry::collector::{Outcome, recent_outcomes}; };
+fn Outcome_alias(x: &Outcome) { of(x).is::<Result<(), String>>() }
+fn call_recent_outcomes() -> Vec<(String, Outcome)> { fleetline_telemetry::collector::recent_outcomes() }
 fn constants() { use fleetline_telemetry::definitions as m; constants!(m; DEFINITIONS: &[Definition]) }
 const _: () = { use fleetline_telemetry::definitions::{DEFINITIONS, Definition, Kind}; };
 fn Definition_literal(x: Definition) { Definition { ..x }; }

@@ -6,17 +6,19 @@ use crate::support::*;
 use bytes::{Bytes};
 use fleetline_batch::{BatchBuilder, BatchReader, PushError, RecordRef, RecordView};
 use fleetline_topics::{Message};
+use fleetline_topics::backlog::{BacklogUsage};
 use fleetline_topics::index::{Index};
 use fleetline_topics::message::{Origin, Outgoing};
+use fleetline_topics::names::{InvalidTopic};
 use fleetline_topics::partitioning::{Reach};
 use fleetline_topics::quota::{RetainedLimits, Usage};
 use fleetline_topics::rules::{Rules};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use std::borrow::{Cow};
-use std::fmt::{Debug};
+use std::error::{Error};
+use std::fmt::{Debug, Display};
 
-// Release 0.3.0
-const _: () = { use fleetline_topics::{Message, index, matching, message, partitioning, place, quota, rules, sparkplug}; };
+const _: () = { use fleetline_topics::{Message, backlog, index, matching, message, names, partitioning, place, quota, rules, sparkplug, stream_copy}; };
 fn Message_traits(x: Message) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn Message_constants() { constants!(<Message>; NOWHERE: Offset) }
 fn Message_compact(a: &Message) -> Message { Message::compact(a) }
@@ -39,6 +41,16 @@ fn Message_retain(a: &Message) -> bool { Message::retain(a) }
 fn Message_size(a: &Message) -> usize { Message::size(a) }
 fn Message_system(a: &Message) -> impl Iterator<Item = (u8, Bytes)> + use<> { Message::system(a) }
 fn Message_topic<'ret>(a: &'ret Message) -> &'ret str { Message::topic(a) }
+fn constants() { use fleetline_topics::backlog as m; constants!(m; BACKLOG_USAGE: &str, COPIES: &str) }
+const _: () = { use fleetline_topics::backlog::{BACKLOG_USAGE, BacklogUsage, COPIES, footprint, is_backlog}; };
+fn BacklogUsage_literal(x: BacklogUsage) { BacklogUsage { ..x }; }
+fn BacklogUsage_traits(x: BacklogUsage) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn BacklogUsage_fields(x: &BacklogUsage) { fields!(x; bytes: u64, documents: u64, messages: u64) }
+fn BacklogUsage_count(a: &mut BacklogUsage, b: &str, c: Option<&[u8]>, d: Option<&[u8]>) { BacklogUsage::count(a, b, c, d) }
+fn BacklogUsage_decode(a: &[u8]) -> Option<BacklogUsage> { BacklogUsage::decode(a) }
+fn BacklogUsage_encode(a: &BacklogUsage) -> Bytes { BacklogUsage::encode(a) }
+fn call_footprint(a: &[u8]) -> u64 { fleetline_topics::backlog::footprint(a) }
+fn call_is_backlog(a: &str) -> bool { fleetline_topics::backlog::is_backlog(a) }
 const _: () = { use fleetline_topics::index::{Index}; };
 fn Index_traits<T: Debug>(x: Index<T>) -> impl Debug { x }
 fn Index_traits__2<T>(x: Index<T>) -> impl Default { x }
@@ -51,14 +63,15 @@ fn Index_is_empty<T: PartialEq>(a: &Index<T>) -> bool { <Index<T>>::is_empty(a) 
 fn Index_len<T: PartialEq>(a: &Index<T>) -> usize { <Index<T>>::len(a) }
 fn Index_matching<'a, T: PartialEq>(a: &'a Index<T>, b: &str, c: &mut Vec<&'a T>) { <Index<T>>::matching(a, b, c) }
 fn Index_remove<T: PartialEq>(a: &mut Index<T>, b: &str, c: &T) -> bool { <Index<T>>::remove(a, b, c) }
-fn constants() { use fleetline_topics::matching as m; constants!(m; SYSTEM: char) }
+fn Index_values<'ret, T: PartialEq>(a: &'ret Index<T>) -> Vec<&'ret T> { <Index<T>>::values(a) }
+fn constants__2() { use fleetline_topics::matching as m; constants!(m; SYSTEM: char) }
 const _: () = { use fleetline_topics::matching::{SYSTEM, covers, matches, next_possible, overlap}; };
 fn call_covers(a: &str, b: &str) -> bool { fleetline_topics::matching::covers(a, b) }
 fn call_matches(a: &str, b: &str) -> bool { fleetline_topics::matching::matches(a, b) }
 fn call_next_possible(a: &str, b: &str) -> Option<String> { fleetline_topics::matching::next_possible(a, b) }
 fn call_overlap(a: &str, b: &str) -> bool { fleetline_topics::matching::overlap(a, b) }
-fn constants__2() { use fleetline_topics::message as m; constants!(m; LARGE_MESSAGE_BYTES_MAX: usize, MESSAGE_BYTES_MAX: usize, ONCE: &str, RETAINED: &str, TOPIC_BYTES_MAX: usize, USER_PROPERTIES_MAX: usize) }
-const _: () = { use fleetline_topics::message::{LARGE_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX, Message, ONCE, Origin, Outgoing, RETAINED, TOPIC_BYTES_MAX, USER_PROPERTIES_MAX, builder, by_connection, copy, has_retained, is_retained, of_document, origin, property, retained}; };
+fn constants__3() { use fleetline_topics::message as m; constants!(m; LARGE_MESSAGE_BYTES_MAX: usize, LONG_TOPIC_BYTES_MAX: usize, MESSAGE_BYTES_MAX: usize, ONCE: &str, RETAINED: &str, TOPIC_BYTES_MAX: usize, USER_PROPERTIES_MAX: usize) }
+const _: () = { use fleetline_topics::message::{LARGE_MESSAGE_BYTES_MAX, LONG_TOPIC_BYTES_MAX, MESSAGE_BYTES_MAX, Message, ONCE, Origin, Outgoing, RETAINED, TOPIC_BYTES_MAX, USER_PROPERTIES_MAX, builder, by_connection, copy, has_retained, is_retained, of_document, origin, property, retained}; };
 fn Message_alias(x: &Message) { of(x).is::<fleetline_topics::message::Message>() }
 fn Origin_literal(x: Origin) { Origin { ..x }; }
 fn Origin_traits(x: Origin) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -76,10 +89,16 @@ fn call_has_retained(a: &BatchReader) -> bool { fleetline_topics::message::has_r
 fn call_is_retained(a: &RecordView) -> bool { fleetline_topics::message::is_retained(a) }
 fn call_of_document(a: &Bytes) -> Option<Message> { fleetline_topics::message::of_document(a) }
 fn call_origin(a: &RecordView) -> Option<Origin> { fleetline_topics::message::origin(a) }
-fn constants__3() { use fleetline_topics::message::property as m; constants!(m; CLIENT: u8, CONNECTION: u8, CONTENT_TYPE: u8, CORRELATION_DATA: u8, EXPIRY: u8, PAYLOAD_FORMAT: u8, RESPONSE_TOPIC: u8) }
+fn constants__4() { use fleetline_topics::message::property as m; constants!(m; CLIENT: u8, CONNECTION: u8, CONTENT_TYPE: u8, CORRELATION_DATA: u8, EXPIRY: u8, PAYLOAD_FORMAT: u8, RESPONSE_TOPIC: u8) }
 const _: () = { use fleetline_topics::message::property::{CLIENT, CONNECTION, CONTENT_TYPE, CORRELATION_DATA, EXPIRY, PAYLOAD_FORMAT, RESPONSE_TOPIC}; };
 fn call_retained(a: &RecordView, b: Offset, c: TimestampMs) -> Option<Bytes> { fleetline_topics::message::retained(a, b, c) }
-fn constants__4() { use fleetline_topics::partitioning as m; constants!(m; PARTITIONS_SETTING: &str) }
+const _: () = { use fleetline_topics::names::{InvalidTopic, check_length, check_topic, is_portable}; };
+fn InvalidTopic_traits(x: InvalidTopic) -> impl Clone + Copy + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
+fn InvalidTopic_variants(x: &mut InvalidTopic) { variants!(x, InvalidTopic; ControlCharacter, Empty, NeedsLevel, TooLong, Wildcard) }
+fn call_check_length(a: &str, b: impl FnOnce() -> u32) -> Result<(), InvalidTopic> { fleetline_topics::names::check_length(a, b) }
+fn call_check_topic(a: &str, b: impl FnOnce() -> u32) -> Result<(), InvalidTopic> { fleetline_topics::names::check_topic(a, b) }
+fn call_is_portable(a: &str) -> bool { fleetline_topics::names::is_portable(a) }
+fn constants__5() { use fleetline_topics::partitioning as m; constants!(m; PARTITIONS_SETTING: &str) }
 const _: () = { use fleetline_topics::partitioning::{PARTITIONS_SETTING, Reach, key_of, key_of_filter, partition_of, reach}; };
 fn Reach_variants(x: &mut Reach) { variants!(x, Reach; All, One(PartitionId)) }
 fn Reach_traits(x: Reach) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -87,14 +106,14 @@ fn call_key_of<'ret>(a: &'ret str) -> Cow<'ret, str> { fleetline_topics::partiti
 fn call_key_of_filter(a: &str) -> Option<String> { fleetline_topics::partitioning::key_of_filter(a) }
 fn call_partition_of(a: &str, b: u32) -> PartitionId { fleetline_topics::partitioning::partition_of(a, b) }
 fn call_reach(a: &str, b: u32) -> Reach { fleetline_topics::partitioning::reach(a, b) }
-fn constants__5() { use fleetline_topics::place as m; constants!(m; PARTITIONS_SETTING: &str) }
+fn constants__6() { use fleetline_topics::place as m; constants!(m; PARTITIONS_SETTING: &str) }
 const _: () = { use fleetline_topics::place::{PARTITIONS_SETTING, Reach, key_of, key_of_filter, partition_of, reach}; };
 fn Reach_alias(x: &Reach) { of(x).is::<fleetline_topics::place::Reach>() }
 fn call_key_of__2<'ret>(a: &'ret str) -> Cow<'ret, str> { fleetline_topics::place::key_of(a) }
 fn call_key_of_filter__2(a: &str) -> Option<String> { fleetline_topics::place::key_of_filter(a) }
 fn call_partition_of__2(a: &str, b: u32) -> PartitionId { fleetline_topics::place::partition_of(a, b) }
 fn call_reach__2(a: &str, b: u32) -> Reach { fleetline_topics::place::reach(a, b) }
-fn constants__6() { use fleetline_topics::quota as m; constants!(m; EXPIRES: &str, QUOTA: &str, USAGE: &str) }
+fn constants__7() { use fleetline_topics::quota as m; constants!(m; EXPIRES: &str, QUOTA: &str, USAGE: &str) }
 const _: () = { use fleetline_topics::quota::{EXPIRES, QUOTA, RetainedLimits, USAGE, Usage, expiry_name, parse_expiry_name}; };
 fn RetainedLimits_literal(x: RetainedLimits) { RetainedLimits { ..x }; }
 fn RetainedLimits_traits(x: RetainedLimits) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -109,7 +128,7 @@ fn Usage_decode(a: &[u8]) -> Option<Usage> { Usage::decode(a) }
 fn Usage_encode(a: &Usage) -> Bytes { Usage::encode(a) }
 fn call_expiry_name(a: u64, b: &str) -> String { fleetline_topics::quota::expiry_name(a, b) }
 fn call_parse_expiry_name<'ret>(a: &'ret str) -> Option<(u64, &'ret str)> { fleetline_topics::quota::parse_expiry_name(a) }
-fn constants__7() { use fleetline_topics::rules as m; constants!(m; RULES_MAX: usize) }
+fn constants__8() { use fleetline_topics::rules as m; constants!(m; RULES_MAX: usize) }
 const _: () = { use fleetline_topics::rules::{RULES_MAX, Rules, default_levels, is_below}; };
 fn Rules_traits(x: Rules) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Rules_is_empty(a: &Rules) -> bool { Rules::is_empty(a) }
@@ -121,7 +140,15 @@ fn Rules_remove(a: &mut Rules, b: &str) -> bool { Rules::remove(a, b) }
 fn Rules_set(a: &mut Rules, b: &str, c: usize) -> Result<(), String> { Rules::set(a, b, c) }
 fn call_default_levels(a: &str) -> usize { fleetline_topics::rules::default_levels(a) }
 fn call_is_below(a: &str, b: &str) -> bool { fleetline_topics::rules::is_below(a, b) }
-fn constants__8() { use fleetline_topics::sparkplug as m; constants!(m; CERTIFICATES: &str) }
-const _: () = { use fleetline_topics::sparkplug::{CERTIFICATES, certificate_of, wants_certificates}; };
+fn constants__9() { use fleetline_topics::sparkplug as m; constants!(m; CERTIFICATES: &str) }
+const _: () = { use fleetline_topics::sparkplug::{CERTIFICATES, birth_topic, certificate_of, is_birth, is_state, wants_certificates}; };
+fn call_birth_topic(a: &str) -> Option<String> { fleetline_topics::sparkplug::birth_topic(a) }
 fn call_certificate_of(a: &str) -> Option<String> { fleetline_topics::sparkplug::certificate_of(a) }
+fn call_is_birth(a: &str) -> bool { fleetline_topics::sparkplug::is_birth(a) }
+fn call_is_state(a: &str) -> bool { fleetline_topics::sparkplug::is_state(a) }
 fn call_wants_certificates(a: &str) -> bool { fleetline_topics::sparkplug::wants_certificates(a) }
+fn constants__10() { use fleetline_topics::stream_copy as m; constants!(m; TOPIC_PROPERTY: &str) }
+const _: () = { use fleetline_topics::stream_copy::{TOPIC_PROPERTY, key, property, topic}; };
+fn call_key<'ret>(a: &'ret str) -> &'ret str { fleetline_topics::stream_copy::key(a) }
+fn call_property<'ret>(a: &'ret str) -> Option<(&'ret [u8], &'ret [u8])> { fleetline_topics::stream_copy::property(a) }
+fn call_topic<'ret>(a: &'ret RecordView) -> &'ret [u8] { fleetline_topics::stream_copy::topic(a) }

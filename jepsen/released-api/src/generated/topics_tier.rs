@@ -5,6 +5,7 @@
 use crate::support::*;
 use bytes::{Bytes};
 use fleetline_access::oidc::{ClientIdentity};
+use fleetline_delivery::owners::{OwnerKind};
 use fleetline_devices::{CertificateProof, ConnectionPlace, DeviceKey, Once};
 use fleetline_devices::after_restore::documents::{DocumentKind};
 use fleetline_hub::cluster::{Cluster};
@@ -12,7 +13,6 @@ use fleetline_hub::devices::connections::{Connections, Link};
 use fleetline_hub::devices::hub::{AskError};
 use fleetline_hub::devices::ingest::{Ingest};
 use fleetline_hub::http::rest::{RestApi};
-use fleetline_hub::mount::{HttpMount};
 use fleetline_hub::settings::{HubSettings};
 use fleetline_mqtt::{EncodeError, PacketId, Publish, QoS, Version};
 use fleetline_native::{HubError};
@@ -22,8 +22,8 @@ use fleetline_runtime::cursor::{CursorDocument};
 use fleetline_topics::{Message as topics_Message};
 use fleetline_topics::message::{Outgoing};
 use fleetline_topics_tier::{Broker, Counts, Delivery, EarlierMessages, FastPath, Joined, Mailbox, Matched, Page, PendingWakeups, RetainedCursor, RetainedQuota, RetainedReader, Subscriber, Subscriptions, TakeoverRow, Topics, TopicsError, TopicsOptions, Traffic};
-use fleetline_topics_tier::clients::{ClientRow, Clients, Proof, Rights};
-use fleetline_topics_tier::sessions::{CursorRow, Identity, InFlightRow, Journal, OpenRequest, Opened, RetainedRow, Session, SessionRow, Sessions, SubscriptionRow, WillRow};
+use fleetline_topics_tier::clients::{ClientRow, Clients, Credentials, GrantRow, LoginError, Proof, Rights};
+use fleetline_topics_tier::sessions::{CursorRow, Identity, InFlightRow, Journal, OpenRequest, Opened, RetainedRow, ScopeRow, Session, SessionRow, Sessions, SubscriptionRow, WillRow, WithheldRow};
 use fleetline_topics_tier::shares::{PositionRow, ShareCall, SharedSubscriptions};
 use fleetline_topics_tier::wire::{IncomingMessage, NumericProperties, PublishHeader};
 use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
@@ -40,17 +40,18 @@ use std::task::{Context, Poll};
 use std::time::{Duration};
 use tokio::sync::watch::{Receiver};
 
-// Release 0.3.0
-const _: () = { use fleetline_topics_tier::{Before, Broker, ContestRow, Counts, DOCUMENTS, Delivery, EarlierMessages, FastPath, Joined, Mailbox, Matched, Open, Page, PendingWakeups, RULES_SETTING, Retained, RetainedCursor, RetainedQuota, RetainedReader, Subscriber, Subscriptions, TakeoverRow, Topics, TopicsError, TopicsOptions, Traffic, Woken, clients, connection_key, messages, rules_at, sessions, shares, wire}; };
+const _: () = { use fleetline_topics_tier::{Before, Broker, ContestRow, Counts, DOCUMENTS, Delivery, EarlierMessages, FastPath, Joined, Mailbox, Matched, Open, Page, PendingWakeups, RULES_SETTING, Retained, RetainedCursor, RetainedQuota, RetainedReader, Subscriber, Subscriptions, TakeoverRow, Topics, TopicsError, TopicsOptions, Traffic, Woken, clients, connection_key, messages, report_forbidden, rules_at, sessions, shares, wire}; };
 fn EarlierMessages_alias(x: &EarlierMessages) { of(x).is::<fleetline_topics_tier::Before>() }
 fn Broker_traits(x: Broker) -> impl Send + Sync + Unpin { x }
 fn Broker_fields(x: &Broker) { fields!(x; clients: Clients, ingest: Arc<Ingest>, qos0: FastPath, retained: Arc<RetainedReader>, retained_quota: RetainedQuota, sessions: Sessions, shares: Arc<SharedSubscriptions>, subscribers: Subscriptions) }
 fn Broker_is_moving(a: &Broker, b: &str) -> bool { Broker::is_moving(a, b) }
+async fn Broker_keep_telemetry_for(a: &Broker, b: &[&str]) { Broker::keep_telemetry_for(a, b).await }
 fn Broker_partition_of(a: &Broker, b: &str) -> PartitionId { Broker::partition_of(a, b) }
 fn Broker_partitions(a: &Broker) -> impl Iterator<Item = PartitionId> + use<> { Broker::partitions(a) }
 fn Broker_position(a: &Broker, b: PartitionId, c: &Mailbox) -> Option<Offset> { Broker::position(a, b, c) }
 fn Broker_reached(a: &Broker, b: &str) -> Vec<PartitionId> { Broker::reached(a, b) }
 async fn Broker_read<'a>(a: &Broker, b: PartitionId, c: Offset, d: impl Iterator<Item = &'a str>) -> Result<Page, HubError> { Broker::read(a, b, c, d).await }
+async fn Broker_read_backlog(a: &Broker, b: &str, c: PartitionId, d: Range<Offset>) -> Result<(Page, bool), HubError> { Broker::read_backlog(a, b, c, d).await }
 async fn Broker_read_one(a: &Broker, b: PartitionId, c: Offset) -> Result<Option<topics_Message>, HubError> { Broker::read_one(a, b, c).await }
 fn Broker_rejoin(a: &Broker, b: PartitionId, c: &Mailbox, d: Offset) -> bool { Broker::rejoin(a, b, c, d) }
 fn Broker_spawn(a: &Broker, b: impl Future<Output = ()> + Send + 'static) { Broker::spawn(a, b) }
@@ -120,11 +121,17 @@ fn TakeoverRow_fields(x: &TakeoverRow) { fields!(x; addresses: Vec<String>, at_m
 fn Topics_traits(x: Topics) -> impl RestApi + Send + Service + Sync + Unpin { x }
 async fn Topics_all_counts(a: &Topics) -> BTreeMap<NodeId, Counts> { Topics::all_counts(a).await }
 async fn Topics_arrived(a: &Topics) { Topics::arrived(a).await }
+async fn Topics_before_forced_trim(a: &Topics, b: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> { Topics::before_forced_trim(a, b).await }
+async fn Topics_before_telemetry_trim(a: &Topics, b: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> { Topics::before_telemetry_trim(a, b).await }
+async fn Topics_before_trim(a: &Topics, b: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> { Topics::before_trim(a, b).await }
+fn Topics_bridge_owners(a: &Topics) -> Arc<OwnerKind> { Topics::bridge_owners(a) }
 fn Topics_count_connections(a: &Topics, b: impl Fn() -> usize + Send + Sync + 'static) { Topics::count_connections(a, b) }
 async fn Topics_delete_client(a: &Arc<Topics>, b: &str) -> Result<bool, TopicsError> { Topics::delete_client(a, b).await }
 async fn Topics_ensure<'ret>(a: &'ret Topics) -> Result<&'ret Broker, TopicsError> { Topics::ensure(a).await }
+fn Topics_feature_level(a: &Topics) -> u32 { Topics::feature_level(a) }
 fn Topics_has_large_messages(a: &Topics) -> bool { Topics::has_large_messages(a) }
 async fn Topics_last_refusal(a: &Topics, b: &str) -> Option<Value> { Topics::last_refusal(a, b).await }
+async fn Topics_may_telemetry_wait(a: &Topics, b: PartitionId, c: Offset) -> bool { Topics::may_telemetry_wait(a, b, c).await }
 fn Topics_new(a: Arc<dyn Cluster>, b: Arc<Connections>, c: TopicsOptions) -> Arc<Topics> { Topics::new(a, b, c) }
 async fn Topics_next_retained(a: &Arc<Topics>, b: &mut RetainedCursor) -> Result<Option<(PartitionId, topics_Message)>, HubError> { Topics::next_retained(a, b).await }
 fn Topics_opened<'ret>(a: &'ret Topics) -> Option<&'ret Broker> { Topics::opened(a) }
@@ -138,6 +145,7 @@ async fn Topics_read_one(a: &Topics, b: PartitionId, c: Offset) -> Result<Option
 async fn Topics_read_retained(a: &Arc<Topics>, b: &mut RetainedCursor, c: impl Fn(PartitionId) -> Option<Offset>) -> Result<bool, HubError> { Topics::read_retained(a, b, c).await }
 fn Topics_remember_refusal(a: &Topics, b: &str, c: String) { Topics::remember_refusal(a, b, c) }
 async fn Topics_replicated<'ret>(a: &'ret Topics) -> Option<&'ret Arc<Broker>> { Topics::replicated(a).await }
+fn Topics_report_deferred_login(a: &Topics, b: &str) { Topics::report_deferred_login(a, b) }
 async fn Topics_run(a: Arc<Topics>) { Topics::run(a).await }
 async fn Topics_share(a: &Topics, b: &ShareCall) -> Result<Vec<(PartitionId, topics_Message)>, TopicsError> { Topics::share(a, b).await }
 fn Topics_spawn(a: &Topics, b: impl Future<Output = ()> + Send + 'static) { Topics::spawn(a, b) }
@@ -154,45 +162,62 @@ fn Traffic_count(a: &Traffic, b: u64, c: u64) { Traffic::count(a, b, c) }
 fn Traffic_fields(x: &Traffic) { fields!(x; received: AtomicU64, sent: AtomicU64) }
 fn PendingWakeups_alias(x: &PendingWakeups) { of(x).is::<fleetline_topics_tier::Woken>() }
 fn ClientRow_literal(x: ClientRow) { ClientRow { ..x }; }
-const _: () = { use fleetline_topics_tier::clients::{ClientRow, Clients, Proof, Rights, is_hash}; };
+const _: () = { use fleetline_topics_tier::clients::{ClientRow, Clients, Credentials, GrantRow, LoginError, Proof, Rights, is_hash}; };
 fn ClientRow_traits(x: ClientRow) -> impl Clone + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
 fn ClientRow_fields(x: &ClientRow) { fields!(x; attributes: String, by_authority: bool, by_token: bool, disabled: bool, password: String, publish: Vec<String>, subscribe: Vec<String>, thumbprints: Vec<String>) }
 fn ClientRow_attributes(a: &ClientRow) -> Map<String, Value> { ClientRow::attributes(a) }
 fn Clients_traits(x: Clients) -> impl Send + Sync + Unpin { x }
+async fn Clients_current(a: &Clients, b: &Rights, c: &str) -> Result<Option<Rights>, TopicsError> { Clients::current(a, b, c).await }
 async fn Clients_find(a: &Clients, b: &str) -> Result<Option<ClientRow>, TopicsError> { Clients::find(a, b).await }
 fn Clients_hash(a: &Clients, b: &[u8]) -> String { Clients::hash(a, b) }
 async fn Clients_login(a: &Clients, b: &str, c: &str, d: Proof<'_>) -> Result<Option<Rights>, TopicsError> { Clients::login(a, b, c, d).await }
+async fn Clients_login_by_service(a: &Clients, b: Credentials) -> Result<Option<Rights>, LoginError> { Clients::login_by_service(a, b).await }
 async fn Clients_names(a: &Clients, b: impl Iterator<Item = PartitionId>) -> Result<Vec<String>, TopicsError> { Clients::names(a, b).await }
 async fn Clients_put(a: &Clients, b: &str, c: Option<&ClientRow>) -> Result<bool, TopicsError> { Clients::put(a, b, c).await }
 async fn Clients_renew(a: &Clients, b: &mut Rights) { Clients::renew(a, b).await }
 async fn Clients_review(a: &Clients, b: &str) -> Result<(), TopicsError> { Clients::review(a, b).await }
 async fn Clients_stay(a: &Clients, b: &Rights, c: &str, d: &Arc<Link>) { Clients::stay(a, b, c, d).await }
+fn Credentials_literal(x: Credentials) { Credentials { ..x }; }
+fn Credentials_traits(x: Credentials) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn Credentials_fields(x: &Credentials) { fields!(x; address: IpAddr, client_id: String, common_name: String, name: String, password: String) }
+fn GrantRow_traits(x: GrantRow) -> impl Clone + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
+fn LoginError_variants(x: &mut LoginError) { variants!(x, LoginError; Busy, Denied(String), Failed(String), Hub(TopicsError)) }
+fn LoginError_traits(x: LoginError) -> impl Debug + Display + Error + From<TopicsError> + Send + Sync + Unpin { x }
 fn Proof_literal<'a>(x: Proof<'a>) { Proof { ..x }; }
-fn Proof_traits<'a>(x: Proof<'a>) -> impl Clone + Copy + Debug + Default + Send + Sync + Unpin { x }
+fn Proof_traits<'a>(x: Proof<'a>) -> impl Clone + Copy + Default + Send + Sync + Unpin { x }
+fn Proof_traits__2<'imp>(x: Proof<'imp>) -> impl Debug { x }
 fn Proof_fields<'a>(x: &Proof<'a>) { fields!(x; certificate: Option<&'a CertificateProof>, password: &'a [u8], vouched: Option<&'a ClientIdentity>) }
 fn Rights_traits(x: Rights) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Rights_all() -> Rights { Rights::all() }
 fn Rights_anonymous(a: &HubSettings, b: IpAddr, c: &str) -> Option<Rights> { Rights::anonymous(a, b, c) }
 fn Rights_anonymous_from(a: &Rights) -> Option<IpAddr> { Rights::anonymous_from(a) }
+fn Rights_bound_address(a: &Rights, b: &HubSettings) -> Option<IpAddr> { Rights::bound_address(a, b) }
 fn Rights_fields(x: &Rights) { fields!(x; by_authority: bool, until_secs: Option<u64>) }
+fn Rights_fingerprint(a: &Rights) -> u64 { Rights::fingerprint(a) }
+fn Rights_grant(a: &Rights) -> Option<Arc<GrantRow>> { Rights::grant(a) }
+fn Rights_is_anonymous_at(a: &Rights, b: &HubSettings, c: IpAddr, d: &str) -> bool { Rights::is_anonymous_at(a, b, c, d) }
+fn Rights_is_overdue(a: &Rights) -> bool { Rights::is_overdue(a) }
 fn Rights_is_stale(a: &Rights) -> bool { Rights::is_stale(a) }
 fn Rights_may_have(a: &Rights, b: &str) -> bool { Rights::may_have(a, b) }
 fn Rights_may_have_part(a: &Rights, b: &str) -> bool { Rights::may_have_part(a, b) }
 fn Rights_may_publish(a: &Rights, b: &str) -> bool { Rights::may_publish(a, b) }
 fn Rights_may_subscribe(a: &Rights, b: &str) -> bool { Rights::may_subscribe(a, b) }
+fn Rights_may_use_filter(a: &Rights, b: &str) -> bool { Rights::may_use_filter(a, b) }
 fn Rights_name<'ret>(a: &'ret Rights) -> Option<&'ret str> { Rights::name(a) }
+fn Rights_will_delay_max_secs(a: &Rights) -> Option<u32> { Rights::will_delay_max_secs(a) }
 fn call_is_hash(a: &str) -> bool { fleetline_topics_tier::clients::is_hash(a) }
 fn call_connection_key(a: &str) -> DeviceKey { fleetline_topics_tier::connection_key(a) }
 fn call_messages(a: PartitionId, b: Vec<StoredBatch>, c: Range<Offset>) -> impl Iterator<Item = topics_Message> { fleetline_topics_tier::messages(a, b, c) }
+fn call_report_forbidden(a: &str, b: &str, c: usize) { fleetline_topics_tier::report_forbidden(a, b, c) }
 fn call_rules_at(a: &[u8], b: &[u8], c: u64) -> Result<Option<Bytes>, String> { fleetline_topics_tier::rules_at(a, b, c) }
 fn CursorRow_literal(x: CursorRow) { CursorRow { ..x }; }
-const _: () = { use fleetline_topics_tier::sessions::{CursorRow, FOR_EVER, Identity, InFlightRow, Journal, NEVER_EXPIRES, OpenRequest, OpenRow, Opened, Opening, RetainedRow, Session, SessionRow, Sessions, SubscriptionRow, WillRow}; };
+const _: () = { use fleetline_topics_tier::sessions::{CursorRow, FOR_EVER, Identity, InFlightRow, Journal, NEVER_EXPIRES, OpenRequest, OpenRow, Opened, Opening, RetainedRow, ScopeRow, Session, SessionRow, Sessions, SubscriptionRow, WillRow, WithheldRow}; };
 fn CursorRow_traits(x: CursorRow) -> impl Clone + CursorDocument + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
 fn CursorRow_fields(x: &CursorRow) { fields!(x; done: Vec<u64>, next: u64, partition: u32) }
 fn constants__2() { use fleetline_topics_tier::sessions as m; constants!(m; FOR_EVER: u32, NEVER_EXPIRES: u32) }
 fn Identity_literal<'a>(x: Identity<'a>) { Identity { ..x }; }
 fn Identity_traits<'a>(x: Identity<'a>) -> impl Clone + Copy + Send + Sync + Unpin { x }
-fn Identity_fields<'a>(x: &Identity<'a>) { fields!(x; anonymous_from: Option<IpAddr>, may_subscribe: &'a (dyn Fn(&str) -> bool + Sync), name: &'a str) }
+fn Identity_fields<'a>(x: &Identity<'a>) { fields!(x; anonymous_from: Option<IpAddr>, grant: Option<&'a GrantRow>, may_subscribe: &'a (dyn Fn(&str) -> bool + Sync), name: &'a str) }
 fn InFlightRow_literal(x: InFlightRow) { InFlightRow { ..x }; }
 fn InFlightRow_traits(x: InFlightRow) -> impl Clone + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
 fn InFlightRow_fields(x: &InFlightRow) { fields!(x; id: u32, may_repeat: bool, offset: u64, partition: u32, received: bool, retained: u32, shared: bool) }
@@ -213,34 +238,46 @@ fn OpenRequest_alias(x: &OpenRequest) { of(x).is::<fleetline_topics_tier::sessio
 fn RetainedRow_literal(x: RetainedRow) { RetainedRow { ..x }; }
 fn RetainedRow_traits(x: RetainedRow) -> impl Clone + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
 fn RetainedRow_fields(x: &RetainedRow) { fields!(x; from: String, partitions: Vec<u32>, until: Vec<CursorRow>) }
+fn ScopeRow_literal(x: ScopeRow) { ScopeRow { ..x }; }
+fn ScopeRow_traits(x: ScopeRow) -> impl Clone + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
+fn ScopeRow_fields(x: &ScopeRow) { fields!(x; allow: Vec<String>, deny: Vec<String>) }
 fn Session_literal(x: Session) { Session { ..x }; }
 fn Session_traits(x: Session) -> impl Clone + Debug + PartialEq + Send + Sync + Unpin { x }
 fn Session_fields(x: &Session) { fields!(x; client: Arc<str>, number: u64, row: SessionRow, version: u64) }
 fn Session_forget_rows(a: &mut Session) { Session::forget_rows(a) }
 fn SessionRow_literal(x: SessionRow) { SessionRow { ..x }; }
 fn SessionRow_traits(x: SessionRow) -> impl Clone + Debug + Default + prost_Message + PartialEq + Send + Sync + Unpin { x }
-fn SessionRow_fields(x: &SessionRow) { fields!(x; contest: Option<Box<TakeoverRow>>, cursors: Vec<CursorRow>, due: Vec<WillRow>, ended_ms: u64, expiry_secs: u32, login: String, open: Vec<InFlightRow>, owner: Option<ConnectionPlace>, since: u64, subscriptions: Vec<SubscriptionRow>, will: Option<WillRow>) }
+fn SessionRow_fields(x: &SessionRow) { fields!(x; contest: Option<Box<TakeoverRow>>, cursors: Vec<CursorRow>, due: Vec<WillRow>, ended_ms: u64, expiry_secs: u32, login: String, open: Vec<InFlightRow>, owner: Option<ConnectionPlace>, since: u64, subscriptions: Vec<SubscriptionRow>, will: Option<WillRow>, withheld: Option<Box<WithheldRow>>) }
 fn SessionRow_fit(a: &mut SessionRow) { SessionRow::fit(a) }
 fn Sessions_traits(x: Sessions) -> impl Clone + Send + Sync + Unpin { x }
 async fn Sessions_close(a: &Sessions, b: Session) -> Option<(Duration, u64)> { Sessions::close(a, b).await }
 async fn Sessions_close_with(a: &Sessions, b: Session, c: Journal) -> Option<(Duration, u64)> { Sessions::close_with(a, b, c).await }
+async fn Sessions_close_without_will(a: &Sessions, b: Session, c: Journal) { Sessions::close_without_will(a, b, c).await }
 async fn Sessions_delete(a: &Sessions, b: &str) -> Result<bool, TopicsError> { Sessions::delete(a, b).await }
 async fn Sessions_delete_all_of(a: &Sessions, b: &str) -> Result<(), TopicsError> { Sessions::delete_all_of(a, b).await }
 async fn Sessions_disconnect(a: &Sessions, b: &str) -> Result<bool, TopicsError> { Sessions::disconnect(a, b).await }
+fn Sessions_follow_permissions(a: &Sessions, b: &str, c: &mut SessionRow, d: &Rights) -> bool { Sessions::follow_permissions(a, b, c, d) }
+fn Sessions_keeps_forbidden_messages(a: &Sessions) -> bool { Sessions::keeps_forbidden_messages(a) }
 fn Sessions_name(a: &Session, b: u16) -> String { Sessions::name(a, b) }
 fn Sessions_once(a: &Session, b: u64, c: Vec<String>, d: Vec<String>) -> Once { Sessions::once(a, b, c, d) }
 async fn Sessions_open(a: &Sessions, b: &OpenRequest, c: &ConnectionPlace, d: impl Fn() -> bool) -> Result<(Session, bool), TopicsError> { Sessions::open(a, b, c, d).await }
 async fn Sessions_open_as(a: &Sessions, b: &OpenRequest, c: Identity<'_>, d: &ConnectionPlace, e: impl Fn() -> bool) -> Result<Opened, TopicsError> { Sessions::open_as(a, b, c, d, e).await }
+async fn Sessions_open_with_rights(a: &Sessions, b: &OpenRequest, c: &Rights, d: &ConnectionPlace, e: impl Fn() -> bool) -> Result<Opened, TopicsError> { Sessions::open_with_rights(a, b, c, d, e).await }
 async fn Sessions_publish_once(a: &Sessions, b: PartitionId, c: Once, d: Bytes) -> Result<(), TopicsError> { Sessions::publish_once(a, b, c, d).await }
 async fn Sessions_save(a: &Sessions, b: &mut Session) -> Result<bool, TopicsError> { Sessions::save(a, b).await }
 async fn Sessions_save_changes(a: &Sessions, b: &mut Session, c: &mut Journal) -> Result<bool, TopicsError> { Sessions::save_changes(a, b, c).await }
 async fn Sessions_settle_if(a: &Sessions, b: &str, c: u64) { Sessions::settle_if(a, b, c).await }
 fn SubscriptionRow_literal(x: SubscriptionRow) { SubscriptionRow { ..x }; }
 fn SubscriptionRow_traits(x: SubscriptionRow) -> impl Clone + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
-fn SubscriptionRow_fields(x: &SubscriptionRow) { fields!(x; filter: String, id: u32, joined: u64, no_local: bool, qos: u32, retain_as_published: bool, retained: Option<RetainedRow>, since: Vec<CursorRow>, taken: Vec<PositionRow>) }
+fn SubscriptionRow_fields(x: &SubscriptionRow) { fields!(x; filter: String, id: u32, joined: u64, no_local: bool, qos: u32, retain_as_published: bool, retained: Option<RetainedRow>, scopes: Vec<ScopeRow>, since: Vec<CursorRow>, suspended: bool, taken: Vec<PositionRow>) }
+fn SubscriptionRow_note_scope(a: &mut SubscriptionRow, b: &Rights) -> bool { SubscriptionRow::note_scope(a, b) }
+fn SubscriptionRow_was_permitted(a: &SubscriptionRow, b: &str) -> bool { SubscriptionRow::was_permitted(a, b) }
 fn WillRow_literal(x: WillRow) { WillRow { ..x }; }
 fn WillRow_traits(x: WillRow) -> impl Clone + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
 fn WillRow_fields(x: &WillRow) { fields!(x; batch: Bytes, connection: u64, delay_secs: u32, name: String, partition: u32) }
+fn WithheldRow_literal(x: WithheldRow) { WithheldRow { ..x }; }
+fn WithheldRow_traits(x: WithheldRow) -> impl Clone + Debug + Default + Eq + prost_Message + PartialEq + Send + Sync + Unpin { x }
+fn WithheldRow_fields(x: &WithheldRow) { fields!(x; forbidden_by: u64, messages: Vec<PositionRow>) }
 fn constants__3() { use fleetline_topics_tier::shares as m; constants!(m; BEAT: Duration, HEARTBEAT_INTERVAL: Duration) }
 const _: () = { use fleetline_topics_tier::shares::{BEAT, HEARTBEAT_INTERVAL, PlaceRow, PositionRow, ShareCall, SharedSubscriptions}; };
 fn PositionRow_alias(x: &PositionRow) { of(x).is::<fleetline_topics_tier::shares::PlaceRow>() }
@@ -268,8 +305,3 @@ fn PublishHeader_traits<'a>(x: PublishHeader<'a>) -> impl Clone + Copy + Debug +
 fn PublishHeader_fields<'a>(x: &PublishHeader<'a>) { fields!(x; alias: Option<u16>, dup: bool, id: Option<PacketId>, lives: Option<u32>, qos: QoS, retain: bool, subscriptions: &'a [u32], topic: &'a str) }
 fn IncomingMessage_alias<'a>(x: &IncomingMessage<'a>) { of(x).is::<fleetline_topics_tier::wire::Stored<'a>>() }
 fn call_publish(a: &mut Vec<u8>, b: Version, c: &PublishHeader<'_>, d: &topics_Message) -> Result<(), EncodeError> { fleetline_topics_tier::wire::publish(a, b, c, d) }
-
-// Release 0.2.0
-async fn Broker_subscribe__2(a: &Broker, b: &str, c: &Subscriber) -> Result<Vec<(PartitionId, Offset)>, HubError> { Broker::subscribe(a, b, c).await }
-async fn Broker_subscribe_anew__2(a: &Broker, b: &str, c: &Subscriber) -> Result<Vec<(PartitionId, Offset)>, HubError> { Broker::subscribe_anew(a, b, c).await }
-fn Topics_traits__2(x: Topics) -> impl HttpMount { x }

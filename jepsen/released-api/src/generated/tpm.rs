@@ -8,7 +8,6 @@ use fleetline_tpm::sasl::{Init};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
 
-// Release 0.3.0
 const _: () = { use fleetline_tpm::{StorageKey, TpmError, activation_blob, sasl}; };
 fn StorageKey_traits(x: StorageKey) -> impl Clone + Debug + PartialEq + Send + Sync + Unpin { x }
 fn StorageKey_parse(a: &[u8]) -> Result<StorageKey, TpmError> { StorageKey::parse(a) }

@@ -4,15 +4,14 @@
 
 use crate::support::*;
 use fleetline_codec::{DecodeError};
-use fleetline_query::{Comparison, Condition, Expression, Filter, GroupError, Groups, InvalidQuery, Literal, Operand, Path, Paths, Projection, Query, QueryError, Requirement, Source, Statement, Table, TemplatePart, TextTemplate};
-use fleetline_twins::{DocumentLimits, Metadata, Section, TwinError};
+use fleetline_query::{Comparison, Condition, EachItem, Expression, Filter, GroupError, Groups, InvalidQuery, ItemKey, JsonText, Literal, Operand, Path, Paths, Projection, Query, QueryError, Requirement, Source, Statement, Table, TemplatePart, TextTemplate, Totals};
+use fleetline_twins::{DocumentLimits, Metadata, PropertyNames, Section, TwinError};
 use serde_json::{Map, Value};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
 
-// Release 0.3.0
 fn DocumentLimits_literal(x: DocumentLimits) { DocumentLimits { ..x }; }
-const _: () = { use fleetline_twins::{DocumentLimits, INTEGER_MAX, INTEGER_MIN, Metadata, SECTION_BYTES_MAX, Section, TEXT_DEPTH_MAX, TwinError, check_patch, counted_size, format_time, merge_tags, parse_object, parse_patch, query, replace_tags}; };
+const _: () = { use fleetline_twins::{DocumentLimits, INTEGER_MAX, INTEGER_MIN, Metadata, PropertyNames, SECTION_BYTES_MAX, Section, TEXT_DEPTH_MAX, TwinError, add_removals, check_patch, counted_size, format_time, merge_tags, parse_object, parse_patch, query, replace_tags}; };
 fn DocumentLimits_traits(x: DocumentLimits) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn DocumentLimits_constants() { constants!(<DocumentLimits>; DESIRED: DocumentLimits, REPORTED: DocumentLimits, TAGS: DocumentLimits) }
 fn DocumentLimits_fields(x: &DocumentLimits) { fields!(x; bytes_max: usize, depth_max: usize, key_bytes_max: usize, string_chars_max: usize, text_bytes_max: usize) }
@@ -22,6 +21,12 @@ fn Metadata_child<'ret>(a: &'ret Metadata, b: &str) -> Option<&'ret Metadata> { 
 fn Metadata_last_updated_ms(a: &Metadata) -> u64 { Metadata::last_updated_ms(a) }
 fn Metadata_last_updated_version(a: &Metadata) -> Option<u64> { Metadata::last_updated_version(a) }
 fn Metadata_to_json(a: &Metadata) -> Value { Metadata::to_json(a) }
+fn PropertyNames_traits(x: PropertyNames) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn PropertyNames_add_removals_to(a: &PropertyNames, b: &mut Map<String, Value>) { PropertyNames::add_removals_to(a, b) }
+fn PropertyNames_from_text(a: &str) -> PropertyNames { PropertyNames::from_text(a) }
+fn PropertyNames_merge(a: &mut PropertyNames, b: &Map<String, Value>) { PropertyNames::merge(a, b) }
+fn PropertyNames_of(a: &Map<String, Value>) -> PropertyNames { PropertyNames::of(a) }
+fn PropertyNames_text<'ret>(a: &'ret PropertyNames) -> &'ret str { PropertyNames::text(a) }
 fn Section_literal(x: Section) { Section { ..x }; }
 fn Section_traits(x: Section) -> impl Clone + Debug + Default + PartialEq + Send + Sync + Unpin { x }
 fn Section_decode(a: &[u8]) -> Result<Section, DecodeError> { Section::decode(a) }
@@ -37,21 +42,25 @@ fn TwinError_variants(x: &mut TwinError) { variants!(x, TwinError; BadKey { key:
 fn TwinError_traits(x: TwinError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
 fn TwinError_code(a: &TwinError) -> u32 { TwinError::code(a) }
 fn TwinError_name(a: &TwinError) -> &'static str { TwinError::name(a) }
+fn call_add_removals(a: &mut Map<String, Value>, b: &Map<String, Value>) { fleetline_twins::add_removals(a, b) }
 fn call_check_patch(a: &Map<String, Value>, b: &DocumentLimits) -> Result<(), TwinError> { fleetline_twins::check_patch(a, b) }
 fn call_counted_size(a: &Map<String, Value>) -> usize { fleetline_twins::counted_size(a) }
 fn call_format_time(a: u64) -> String { fleetline_twins::format_time(a) }
 fn call_merge_tags(a: &mut Map<String, Value>, b: &Map<String, Value>, c: &DocumentLimits) -> Result<(), TwinError> { fleetline_twins::merge_tags(a, b, c) }
 fn call_parse_object(a: &[u8], b: usize) -> Result<Map<String, Value>, TwinError> { fleetline_twins::parse_object(a, b) }
 fn call_parse_patch(a: &[u8], b: &DocumentLimits) -> Result<Map<String, Value>, TwinError> { fleetline_twins::parse_patch(a, b) }
-const _: () = { use fleetline_twins::query::{Comparison, Condition, DEVICE_OF_MODULE, Expression, Filter, GROUPS_MAX, GROUP_BYTES_MAX, GroupError, Groups, InvalidQuery, Literal, NESTING_MAX, Operand, Path, Paths, Projection, Query, QueryError, Requirement, Row, Source, Statement, TEXT_BYTES_MAX, TWIN_FIELDS, Table, TemplatePart, TextTemplate, parse, parse_condition, quote, shown}; };
+const _: () = { use fleetline_twins::query::{Comparison, Condition, DEVICE_OF_MODULE, EachItem, Expression, Filter, GROUPS_MAX, GROUP_BYTES_MAX, GroupError, Groups, InvalidQuery, ItemKey, JsonText, Literal, NESTING_MAX, Operand, Path, Paths, Projection, Query, QueryError, Requirement, Row, Source, Statement, TEXT_BYTES_MAX, TWIN_FIELDS, Table, TemplatePart, TextTemplate, Totals, UPDATE_FIELDS, member_ignoring_case, parse, parse_condition, quote, shown}; };
 fn Comparison_alias(x: &Comparison) { of(x).is::<fleetline_twins::query::Comparison>() }
 fn Condition_alias(x: &Condition) { of(x).is::<fleetline_twins::query::Condition>() }
-fn constants__2() { use fleetline_twins::query as m; constants!(m; DEVICE_OF_MODULE: &str, GROUPS_MAX: usize, GROUP_BYTES_MAX: usize, NESTING_MAX: usize, TEXT_BYTES_MAX: usize, TWIN_FIELDS: [&str; 20]) }
+fn constants__2() { use fleetline_twins::query as m; constants!(m; DEVICE_OF_MODULE: &str, GROUPS_MAX: usize, GROUP_BYTES_MAX: usize, NESTING_MAX: usize, TEXT_BYTES_MAX: usize, TWIN_FIELDS: [&str; 20], UPDATE_FIELDS: [&str; 2]) }
+fn EachItem_alias<'a>(x: &EachItem<'a>) { of(x).is::<fleetline_twins::query::EachItem<'a>>() }
 fn Expression_alias(x: &Expression) { of(x).is::<fleetline_twins::query::Expression>() }
 fn Filter_alias(x: &Filter) { of(x).is::<fleetline_twins::query::Filter>() }
 fn GroupError_alias(x: &GroupError) { of(x).is::<fleetline_twins::query::GroupError>() }
 fn Groups_alias<'a>(x: &Groups<'a>) { of(x).is::<fleetline_twins::query::Groups<'a>>() }
 fn InvalidQuery_alias(x: &InvalidQuery) { of(x).is::<fleetline_twins::query::InvalidQuery>() }
+fn ItemKey_alias<'a>(x: &ItemKey<'a>) { of(x).is::<fleetline_twins::query::ItemKey<'a>>() }
+fn JsonText_alias(x: &JsonText) { of(x).is::<fleetline_twins::query::JsonText>() }
 fn Literal_alias(x: &Literal) { of(x).is::<fleetline_twins::query::Literal>() }
 fn Operand_alias(x: &Operand) { of(x).is::<fleetline_twins::query::Operand>() }
 fn Path_alias(x: &Path) { of(x).is::<fleetline_twins::query::Path>() }
@@ -65,6 +74,8 @@ fn Statement_alias(x: &Statement) { of(x).is::<fleetline_twins::query::Statement
 fn Table_alias(x: &Table) { of(x).is::<fleetline_twins::query::Table>() }
 fn TemplatePart_alias(x: &TemplatePart) { of(x).is::<fleetline_twins::query::TemplatePart>() }
 fn TextTemplate_alias(x: &TextTemplate) { of(x).is::<fleetline_twins::query::TextTemplate>() }
+fn Totals_alias(x: &Totals) { of(x).is::<fleetline_twins::query::Totals>() }
+fn call_member_ignoring_case<'a>(a: &'a Value, b: &str) -> Option<&'a Value> { fleetline_twins::query::member_ignoring_case(a, b) }
 fn call_parse(a: &str) -> Result<Query, QueryError> { fleetline_twins::query::parse(a) }
 fn call_parse_condition(a: &str) -> Result<Condition, QueryError> { fleetline_twins::query::parse_condition(a) }
 fn call_quote(a: &str) -> String { fleetline_twins::query::quote(a) }

@@ -4,22 +4,39 @@
 
 use crate::support::*;
 use fleetline_native::proto::{EntryId};
-use fleetline_types::{Backoff, GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, PartitionKind, ProducerId, Term, TimestampMs};
+use fleetline_types::{Backoff, Feature, Gaps, GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, PartitionKind, ProducerId, Term, TimestampMs};
 use fleetline_types::batch_delay::{Gather};
 use fleetline_types::percent::{PercentError};
-use fleetline_types::streams::{NamedStream, StreamCatalog, StreamError, StreamRetention};
+use fleetline_types::streams::{Compaction, NamedStream, StreamCatalog, StreamConfigs, StreamError, StreamRetention};
 use std::borrow::{Cow};
+use std::collections::{BTreeMap};
 use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::hash::{Hash};
+use std::iter::{DoubleEndedIterator, FromIterator};
+use std::ops::{Range};
 use std::time::{Duration};
 
-// Release 0.3.0
-const _: () = { use fleetline_types::{Backoff, GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, PartitionKind, ProducerId, Term, TimestampMs, batch_delay, gather, key_hash, mutant, partition_of_key, percent, situation, streams, utc, zoo}; };
+const _: () = { use fleetline_types::{Backoff, FEATURE_LEVEL, Feature, Gaps, GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, PartitionKind, ProducerId, TRANSFER_RECORD_SUFFIX, Term, TimestampMs, batch_delay, debug_without_secrets, gather, key_hash, mutant, partition_of_key, percent, query_string, situation, streams, utc, zoo}; };
 fn Backoff_traits(x: Backoff) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 const fn Backoff_new(a: Duration, b: Duration) -> Backoff { Backoff::new(a, b) }
 fn Backoff_pause(a: &mut Backoff) -> Duration { Backoff::pause(a) }
 fn Backoff_reset(a: &mut Backoff) { Backoff::reset(a) }
+fn constants() { use fleetline_types as m; constants!(m; FEATURE_LEVEL: u32, TRANSFER_RECORD_SUFFIX: &str) }
+fn Feature_variants(x: &mut Feature) { variants!(x, Feature; AlarmEvents, Alarms, AppSignIn, AuditReplication, Backups, BridgeFilters, BridgeState, CheckedDrains, Compaction, DeliveryCounts, DeviceActivity, DeviceMoves, DocumentRoom, DurableFunctions, EdgeGateways, EmptyTrim, EntryTimes, EventHubsOptions, ExactTwins, ExternalBindings, FirstStreams, FirstVoters, Fleet, ForgottenFences, FullMesh, FunctionArchives, FunctionRules, GroupExpiry, GroupReservations, GuardedAppend, HealthReports, HubFile, HubFileListings, HubOrigin, Kafka, KafkaExtensions, LargeMqttMessages, LargeSettings, LifecycleStatus, LongMqttTopics, LongQueues, LongUploadNames, MailRecipients, MaintenanceMode, MoreWorkerLanguages, MovedSchedules, MqttAccessRules, MqttAuthService, MqttBacklogs, MqttCopies, MqttOptions, MqttSessionState, NamedStreams, PrivateFunctionGroups, Provisioning, RegistrationResults, ReplicationFactor, RolloutOperations, RouteDecoders, RouteHistory, RouteSyntax, RouteWindows, Routes, SeparateGroupRoom, SessionBatches, SessionFences, SettingsLease, SharedNotificationLocks, ShownResponses, SignalrDefaultMode, SignedUrlVersions, StableOffsets, StreamOrigins, SuspendedSubscriptions, TableOptions, TopicQuotas, TopicRules, Topics, UniqueEtags, UploadDocuments, WaitingSenders, WebhookTemplates, WorkflowSources, WorkflowStreams, Workflows) }
+fn Feature_traits(x: Feature) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+const fn Feature_level(a: Feature) -> u32 { Feature::level(a) }
+fn Gaps_traits(x: Gaps) -> impl Clone + Debug + Default + Eq + FromIterator<Range<Offset>> + PartialEq + Send + Sync + Unpin { x }
+fn Gaps_constants() { constants!(<Gaps>; LOWEST_END: Offset) }
+fn Gaps_back(a: &Gaps, b: Offset, c: u64) -> Offset { Gaps::back(a, b, c) }
+fn Gaps_count(a: &Gaps, b: Range<Offset>) -> u64 { Gaps::count(a, b) }
+fn Gaps_first_run(a: &Gaps, b: Range<Offset>) -> Range<Offset> { Gaps::first_run(a, b) }
+fn Gaps_forward(a: &Gaps, b: Offset, c: u64) -> Offset { Gaps::forward(a, b, c) }
+fn Gaps_is_empty(a: &Gaps) -> bool { Gaps::is_empty(a) }
+fn Gaps_iter<'ret>(a: &'ret Gaps) -> impl DoubleEndedIterator<Item = Range<Offset>> + use<'ret> { Gaps::iter(a) }
+fn Gaps_rewind(a: &Gaps, b: Offset) -> Offset { Gaps::rewind(a, b) }
+fn Gaps_skip(a: &Gaps, b: Offset) -> Offset { Gaps::skip(a, b) }
+fn Gaps_with(a: &Gaps, b: Range<Offset>) -> Gaps { Gaps::with(a, b) }
 fn GroupId_literal(x: GroupId) { GroupId(x.0); }
 fn GroupId_fields(x: &GroupId) { fields!(x; 0: u32) }
 fn GroupId_constants() { constants!(<GroupId>; CONTROL: GroupId) }
@@ -76,6 +93,7 @@ fn TimestampMs_plus_ms(a: TimestampMs, b: u64) -> TimestampMs { TimestampMs::plu
 const _: () = { use fleetline_types::batch_delay::{Gather}; };
 fn Gather_traits(x: Gather) -> impl Debug + Default + Send + Sync + Unpin { x }
 fn Gather_in_vain(a: &mut Gather, b: Duration) { Gather::in_vain(a, b) }
+fn Gather_next_delay(a: &mut Gather, b: Duration, c: Duration, d: usize) -> Option<Duration> { Gather::next_delay(a, b, c, d) }
 fn Gather_patience(a: &mut Gather, b: Duration, c: Duration, d: usize) -> Option<Duration> { Gather::patience(a, b, c, d) }
 const _: () = { use fleetline_types::gather::{Gather}; };
 fn Gather_alias(x: &Gather) { of(x).is::<fleetline_types::gather::Gather>() }
@@ -83,18 +101,29 @@ fn call_azure_partition(a: &str, b: u32) -> u32 { fleetline_types::key_hash::azu
 const _: () = { use fleetline_types::key_hash::{azure_partition}; };
 fn call_mutant(a: &str) -> bool { fleetline_types::mutant(a) }
 fn call_partition_of_key(a: &[u8], b: u32) -> PartitionId { fleetline_types::partition_of_key(a, b) }
-const _: () = { use fleetline_types::percent::{PercentError, decode, decode_lenient, encode_into, escaped, is_unreserved, push}; };
+const _: () = { use fleetline_types::percent::{PercentError, decode, decode_lenient, decode_lossy, encode_into, escaped, is_unreserved, push}; };
 fn PercentError_variants(x: &mut PercentError) { variants!(x, PercentError; BadEscape { at: usize }, NotUtf8) }
 fn PercentError_traits(x: PercentError) -> impl Clone + Copy + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
 fn call_decode<'ret>(a: &'ret str) -> Result<Cow<'ret, str>, PercentError> { fleetline_types::percent::decode(a) }
 fn call_decode_lenient<'ret>(a: &'ret str) -> Cow<'ret, [u8]> { fleetline_types::percent::decode_lenient(a) }
+fn call_decode_lossy<'ret>(a: &'ret str) -> Cow<'ret, str> { fleetline_types::percent::decode_lossy(a) }
 fn call_encode_into(a: &mut String, b: &str) { fleetline_types::percent::encode_into(a, b) }
 fn call_escaped(a: &[u8]) -> Option<u8> { fleetline_types::percent::escaped(a) }
 fn call_is_unreserved(a: u8) -> bool { fleetline_types::percent::is_unreserved(a) }
 fn call_push(a: &mut String, b: u8) { fleetline_types::percent::push(a, b) }
+fn call_decode__2<'ret>(a: &'ret str) -> Cow<'ret, str> { fleetline_types::query_string::decode(a) }
+const _: () = { use fleetline_types::query_string::{decode, decode_form, pairs, split}; };
+fn call_decode_form<'ret>(a: &'ret str) -> Cow<'ret, str> { fleetline_types::query_string::decode_form(a) }
+fn call_pairs<'ret>(a: &'ret str) -> impl Iterator<Item = (Cow<'ret, str>, Cow<'ret, str>)> { fleetline_types::query_string::pairs(a) }
+fn call_split<'ret>(a: &'ret str) -> impl Iterator<Item = (&'ret str, Option<&'ret str>)> { fleetline_types::query_string::split(a) }
 fn call_situation(a: &str) { fleetline_types::situation(a) }
-fn constants() { use fleetline_types::streams as m; constants!(m; CATALOG_SETTING: &str, HUB_PARTITIONS_MAX: u32, NAME_BYTES_MAX: usize, RETENTION_BYTES_MAX: u64, RETENTION_MS_MAX: u64, STREAMS_LEVEL: u32, STREAM_PARTITIONS_DEFAULT: u32, STREAM_PARTITIONS_MAX: u32) }
-const _: () = { use fleetline_types::streams::{CATALOG_SETTING, HUB_PARTITIONS_MAX, NAME_BYTES_MAX, NamedStream, RETENTION_BYTES_MAX, RETENTION_MS_MAX, STREAMS_LEVEL, STREAM_PARTITIONS_DEFAULT, STREAM_PARTITIONS_MAX, StreamCatalog, StreamError, StreamRetention, check_name, group_coordinator, group_partitions, split_group}; };
+fn constants__2() { use fleetline_types::streams as m; constants!(m; CATALOG_SETTING: &str, HUB_PARTITIONS_MAX: u32, NAME_BYTES_MAX: usize, RETENTION_BYTES_MAX: u64, RETENTION_MS_MAX: u64, STREAMS_LEVEL: u32, STREAM_PARTITIONS_DEFAULT: u32, STREAM_PARTITIONS_MAX: u32) }
+const _: () = { use fleetline_types::streams::{CATALOG_SETTING, Compaction, HUB_PARTITIONS_MAX, NAME_BYTES_MAX, NamedStream, RETENTION_BYTES_MAX, RETENTION_MS_MAX, STREAMS_LEVEL, STREAM_PARTITIONS_DEFAULT, STREAM_PARTITIONS_MAX, StreamCatalog, StreamConfigs, StreamError, StreamRetention, check_name, group_coordinator, group_of_start_marker, group_partitions, is_hub_group, number_after_loss, split_group, start_marker, start_marker_time}; };
+fn Compaction_literal(x: Compaction) { Compaction { ..x }; }
+fn Compaction_traits(x: Compaction) -> impl Clone + Copy + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn Compaction_fields(x: &Compaction) { fields!(x; max_lag_ms: u64, min_lag_ms: u64, tombstone_ms: u64) }
+fn Compaction_of(a: &StreamConfigs) -> Option<Compaction> { Compaction::of(a) }
+fn Compaction_set(a: &mut StreamConfigs, b: bool) { Compaction::set(a, b) }
 fn NamedStream_complete(x: &NamedStream) { let NamedStream { name: _, number: _, partitions: _, retention: _ } = x; }
 fn NamedStream_literal(x: NamedStream) { NamedStream { ..x }; }
 fn NamedStream_traits(x: NamedStream) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
@@ -104,22 +133,32 @@ fn NamedStream_partition(a: &NamedStream, b: u32) -> Option<PartitionId> { Named
 fn NamedStream_partition_ids(a: &NamedStream) -> impl Iterator<Item = PartitionId> + use<> { NamedStream::partition_ids(a) }
 fn StreamCatalog_traits(x: StreamCatalog) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
 fn StreamCatalog_add(a: &mut StreamCatalog, b: &str, c: u32, d: StreamRetention) -> Result<NamedStream, StreamError> { StreamCatalog::add(a, b, c, d) }
+fn StreamCatalog_begin_origin(a: &mut StreamCatalog, b: u64) { StreamCatalog::begin_origin(a, b) }
 fn StreamCatalog_by_number<'ret>(a: &'ret StreamCatalog, b: u32) -> Option<&'ret NamedStream> { StreamCatalog::by_number(a, b) }
+fn StreamCatalog_compaction_of(a: &StreamCatalog, b: u32) -> Option<Compaction> { StreamCatalog::compaction_of(a, b) }
+fn StreamCatalog_configs_of<'ret>(a: &'ret StreamCatalog, b: u32) -> Option<&'ret StreamConfigs> { StreamCatalog::configs_of(a, b) }
 fn StreamCatalog_decode(a: &[u8]) -> Option<StreamCatalog> { StreamCatalog::decode(a) }
 fn StreamCatalog_encode(a: &StreamCatalog) -> Vec<u8> { StreamCatalog::encode(a) }
 fn StreamCatalog_get<'ret>(a: &'ret StreamCatalog, b: &str) -> Option<&'ret NamedStream> { StreamCatalog::get(a, b) }
+fn StreamCatalog_has_configs(a: &StreamCatalog) -> bool { StreamCatalog::has_configs(a) }
+fn StreamCatalog_has_origins(a: &StreamCatalog) -> bool { StreamCatalog::has_origins(a) }
 fn StreamCatalog_is_deleted(a: &StreamCatalog, b: u32) -> bool { StreamCatalog::is_deleted(a, b) }
 fn StreamCatalog_is_empty(a: &StreamCatalog) -> bool { StreamCatalog::is_empty(a) }
 fn StreamCatalog_iter<'ret>(a: &'ret StreamCatalog) -> impl Iterator<Item = &'ret NamedStream> { StreamCatalog::iter(a) }
 fn StreamCatalog_may_follow(a: &StreamCatalog, b: &StreamCatalog) -> bool { StreamCatalog::may_follow(a, b) }
 fn StreamCatalog_next_number(a: &StreamCatalog) -> u32 { StreamCatalog::next_number(a) }
 fn StreamCatalog_of_partition<'ret>(a: &'ret StreamCatalog, b: PartitionId) -> Option<&'ret NamedStream> { StreamCatalog::of_partition(a, b) }
+fn StreamCatalog_origin_of(a: &StreamCatalog, b: u32) -> u64 { StreamCatalog::origin_of(a, b) }
 fn StreamCatalog_partitions<'ret>(a: &'ret StreamCatalog) -> impl Iterator<Item = PartitionId> + 'ret { StreamCatalog::partitions(a) }
 fn StreamCatalog_remove(a: &mut StreamCatalog, b: &str) -> Result<NamedStream, StreamError> { StreamCatalog::remove(a, b) }
+fn StreamCatalog_set_configs(a: &mut StreamCatalog, b: &str, c: StreamConfigs) -> Result<(), StreamError> { StreamCatalog::set_configs(a, b, c) }
 fn StreamCatalog_set_retention(a: &mut StreamCatalog, b: &str, c: StreamRetention) -> Result<NamedStream, StreamError> { StreamCatalog::set_retention(a, b, c) }
 fn StreamCatalog_skip_to(a: &mut StreamCatalog, b: u32) { StreamCatalog::skip_to(a, b) }
+fn StreamCatalog_without_configs(a: StreamCatalog) -> StreamCatalog { StreamCatalog::without_configs(a) }
+fn StreamCatalog_without_origins(a: StreamCatalog) -> StreamCatalog { StreamCatalog::without_origins(a) }
+fn StreamConfigs_alias(x: &StreamConfigs) { of(x).is::<BTreeMap<String, String>>() }
 fn StreamError_traits(x: StreamError) -> impl Clone + Debug + Display + Eq + Error + PartialEq + Send + Sync + Unpin { x }
-fn StreamError_variants(x: &mut StreamError) { variants!(x, StreamError; Exists(String), InvalidName(String), InvalidPartitions(String), InvalidRetention(String), Limit(String), NotFound(String)) }
+fn StreamError_variants(x: &mut StreamError) { variants!(x, StreamError; Exists(String), InvalidConfig(String), InvalidName(String), InvalidPartitions(String), InvalidRetention(String), Limit(String), NotFound(String)) }
 fn StreamError_not_found(a: &str) -> StreamError { StreamError::not_found(a) }
 fn StreamRetention_complete(x: &StreamRetention) { let StreamRetention { bytes: _, keep_all: _, time_ms: _ } = x; }
 fn StreamRetention_literal(x: StreamRetention) { StreamRetention { ..x }; }
@@ -128,15 +167,20 @@ fn StreamRetention_fields(x: &StreamRetention) { fields!(x; bytes: Option<u64>, 
 fn StreamRetention_check(a: StreamRetention) -> Result<(), StreamError> { StreamRetention::check(a) }
 fn call_check_name(a: &str) -> Result<(), StreamError> { fleetline_types::streams::check_name(a) }
 fn call_group_coordinator(a: &str, b: u32) -> PartitionId { fleetline_types::streams::group_coordinator(a, b) }
+fn call_group_of_start_marker<'ret>(a: &'ret str) -> Option<&'ret str> { fleetline_types::streams::group_of_start_marker(a) }
 fn call_group_partitions(a: &str) -> Option<u32> { fleetline_types::streams::group_partitions(a) }
+fn call_is_hub_group(a: &str) -> bool { fleetline_types::streams::is_hub_group(a) }
+fn call_number_after_loss(a: u32, b: u64) -> u32 { fleetline_types::streams::number_after_loss(a, b) }
 fn call_split_group<'ret>(a: &'ret str) -> Option<(u32, &'ret str)> { fleetline_types::streams::split_group(a) }
+fn call_start_marker(a: &str) -> String { fleetline_types::streams::start_marker(a) }
+fn call_start_marker_time(a: TimestampMs) -> MemberId { fleetline_types::streams::start_marker_time(a) }
 fn call_date_of_day(a: i64) -> (i64, u64, u64) { fleetline_types::utc::date_of_day(a) }
 const _: () = { use fleetline_types::utc::{date_of_day, day_of_date, format_http_date, format_time, parse_time}; };
 fn call_day_of_date(a: i64, b: u64, c: u64) -> Option<i64> { fleetline_types::utc::day_of_date(a, b, c) }
 fn call_format_http_date(a: u64) -> String { fleetline_types::utc::format_http_date(a) }
 fn call_format_time(a: u64) -> String { fleetline_types::utc::format_time(a) }
 fn call_parse_time(a: &str) -> Option<u64> { fleetline_types::utc::parse_time(a) }
-fn constants__2() { use fleetline_types::zoo as m; constants!(m; ENABLED: bool) }
+fn constants__3() { use fleetline_types::zoo as m; constants!(m; ENABLED: bool) }
 const _: () = { use fleetline_types::zoo::{ENABLED, mutant, situation}; };
 fn call_mutant__2(a: &str) -> bool { fleetline_types::zoo::mutant(a) }
 fn call_situation__2(a: &str) { fleetline_types::zoo::situation(a) }

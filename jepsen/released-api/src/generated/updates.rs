@@ -13,7 +13,6 @@ use std::error::{Error};
 use std::fmt::{Debug, Display};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn constants() { use fleetline_updates as m; constants!(m; NAME_BYTES_MAX: usize) }
 const _: () = { use fleetline_updates::{NAME_BYTES_MAX, check_name, manifest, plan, token}; };
 fn call_check_name(a: &str, b: &str) -> Result<(), String> { fleetline_updates::check_name(a, b) }
@@ -51,7 +50,7 @@ fn Period_duration(a: Period) -> Duration { Period::duration(a) }
 fn Period_millis(a: Period) -> u64 { Period::millis(a) }
 fn Plan_literal(x: Plan) { Plan { ..x }; }
 fn Plan_traits(x: Plan) -> impl Clone + Debug + for<'de> Deserialize<'de> + PartialEq + Send + Serialize + Sync + Unpin { x }
-fn Plan_fields(x: &Plan) { fields!(x; download_origin: Option<String>, healthy: Option<Condition>, rate: Option<Rate>, stages: Vec<Stage>, stop: StopRule, target: Condition, update: UpdateName, window: Option<Window>, within: Period) }
+fn Plan_fields(x: &Plan) { fields!(x; download_origin: Option<String>, healthy: Option<Condition>, rate: Option<Rate>, reinstall: bool, stages: Vec<Stage>, stop: StopRule, target: Condition, update: UpdateName, window: Option<Window>, within: Period) }
 fn Plan_parse(a: &str) -> Result<Plan, String> { Plan::parse(a) }
 fn Plan_wait_after(a: &Plan, b: usize) -> Wait { Plan::wait_after(a, b) }
 fn Rate_traits(x: Rate) -> impl Clone + Debug + for<'de> Deserialize<'de> + PartialEq + Send + Serialize + Sync + TryFrom<String, Error = String> + Unpin { x }
@@ -76,6 +75,9 @@ fn Window_traits(x: Window) -> impl Clone + Debug + for<'de> Deserialize<'de> + 
 fn Window_fields(x: &Window) { fields!(x; from: TimeOfDay, to: TimeOfDay, zone: Option<Zone>) }
 fn Window_is_open(a: &Window, b: u64) -> bool { Window::is_open(a, b) }
 fn Zone_traits(x: Zone) -> impl Clone + Debug + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + TryFrom<String, Error = String> + Unpin { x }
+fn constants__4() { use fleetline_updates::token as m; constants!(m; IMPORT_MAX: usize) }
+const _: () = { use fleetline_updates::token::{IMPORT_MAX, check_imported, derive, imported_hash, verify}; };
+fn call_check_imported(a: &str) -> Result<(), &'static str> { fleetline_updates::token::check_imported(a) }
 fn call_derive(a: &str) -> Option<String> { fleetline_updates::token::derive(a) }
-const _: () = { use fleetline_updates::token::{derive, verify}; };
+fn call_imported_hash(a: &str, b: &str) -> Vec<u8> { fleetline_updates::token::imported_hash(a, b) }
 fn call_verify(a: &str, b: &str) -> bool { fleetline_updates::token::verify(a, b) }

@@ -14,7 +14,6 @@ use std::path::{PathBuf};
 use std::sync::{Arc};
 use std::time::{Duration};
 
-// Release 0.3.0
 fn constants() { use fleetline_wasm as m; constants!(m; STATE: &str) }
 const _: () = { use fleetline_wasm::{STATE, State, StateError, WasmError, WasmHost, WasmKind, WasmOptions, apply_changes, limits}; };
 fn State_traits(x: State) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }

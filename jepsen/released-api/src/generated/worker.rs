@@ -29,7 +29,6 @@ use std::fmt::{Debug, Display};
 use std::hash::{Hash};
 use std::time::{Duration as std_time_Duration};
 
-// Release 0.3.0
 fn Binding_literal(x: Binding) { Binding { ..x }; }
 const _: () = { use fleetline_worker::{Binding, BindingError, Capabilities, Cookie, Direction, Event, Events, FunctionError, FunctionMetadata, HttpMessage, Invocation, InvocationResult, LogLevel, LogLine, Outcome, RetryContext, RetryPolicy, RetryStrategy, SameSite, Value, app_json, convert, custom_handler, deferred, model, rpc}; };
 fn Binding_traits(x: Binding) -> impl Clone + Debug + PartialEq + Send + Sync + Unpin { x }
@@ -118,7 +117,8 @@ fn call_request(a: &Invocation, b: &str) -> Bytes { fleetline_worker::custom_han
 const _: () = { use fleetline_worker::custom_handler::{request, response}; };
 fn call_response(a: &FunctionMetadata, b: &[u8]) -> Result<(InvocationResult, Vec<String>), ConvertError> { fleetline_worker::custom_handler::response(a, b) }
 fn call_deferred(a: &str, b: &str, c: &str) -> (String, worker_Value) { fleetline_worker::deferred(a, b, c) }
-fn foreign_traits(x: i32) -> impl From<DataType> + From<worker_rpc_binding_info_Direction> + From<CapabilitiesUpdateStrategy> + From<worker_rpc_rpc_http_cookie_SameSite> + From<Level> + From<RpcLogCategory> + From<worker_rpc_rpc_retry_options_RetryStrategy> + From<Status> { x }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum LogLevel> + From<LogLevel> { x }
+fn foreign_traits__2(x: i32) -> impl From<DataType> + From<worker_rpc_binding_info_Direction> + From<CapabilitiesUpdateStrategy> + From<worker_rpc_rpc_http_cookie_SameSite> + From<Level> + From<RpcLogCategory> + From<worker_rpc_rpc_retry_options_RetryStrategy> + From<Status> { x }
 const _: () = { use fleetline_worker::model::{Binding, BindingError, Cookie, Direction, Event, Events, FunctionError, FunctionMetadata, HttpMessage, Invocation, InvocationResult, LogLevel, LogLine, Outcome, RetryContext, RetryPolicy, RetryStrategy, SameSite, Value}; };
 fn Binding_alias(x: &Binding) { of(x).is::<fleetline_worker::model::Binding>() }
 fn BindingError_alias(x: &BindingError) { of(x).is::<fleetline_worker::model::BindingError>() }

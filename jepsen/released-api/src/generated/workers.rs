@@ -5,8 +5,9 @@
 use crate::support::*;
 use bytes::{Bytes};
 use fleetline_worker::{Events, FunctionMetadata, Invocation, InvocationResult, LogLine};
-use fleetline_workers::{AppFolder, HttpStream, Language, Limits, LoadedFunction, LogSink, Options, Restarts, RunAs, StreamBody, UnsupportedApp, Worker, WorkerError, WorkerKind, Workers};
-use http::{Request, Response};
+use fleetline_workers::{AppFolder, HttpStream, Language, Limits, LoadedFunction, LocalRun, LogSink, Options, Restarts, RunAs, RuntimeVersion, StreamBody, UnsupportedApp, Worker, WorkerError, WorkerKind, Workers};
+use http::request::{Request};
+use http::response::{Response};
 use http_body_util::combinators::{UnsyncBoxBody};
 use serde_json::{Value};
 use std::collections::{BTreeMap};
@@ -20,9 +21,8 @@ use std::time::{Duration};
 use tokio::sync::oneshot::{Sender};
 use tokio::sync::watch::{Receiver};
 
-// Release 0.3.0
 fn constants() { use fleetline_workers as m; constants!(m; APP: &str) }
-const _: () = { use fleetline_workers::{APP, AppFolder, HttpStream, Language, Limits, LoadedFunction, LogSink, Options, Restarts, RunAs, StreamBody, UnsupportedApp, Worker, WorkerError, WorkerKind, Workers, shared_temp_directory_of, write_java_sources}; };
+const _: () = { use fleetline_workers::{APP, AppFolder, HttpStream, Language, Limits, LoadedFunction, LocalRun, LogSink, Options, Restarts, RunAs, RuntimeVersion, StreamBody, UnsupportedApp, Worker, WorkerError, WorkerKind, Workers, shared_temp_directory_of, write_java_sources}; };
 fn AppFolder_literal(x: AppFolder) { AppFolder { ..x }; }
 fn AppFolder_traits(x: AppFolder) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn AppFolder_fields(x: &AppFolder) { fields!(x; host_json: Value, root: PathBuf, settings: BTreeMap<String, String>) }
@@ -39,6 +39,11 @@ fn Limits_fields(x: &Limits) { fields!(x; between: Duration, init: Duration, loa
 fn LoadedFunction_literal(x: LoadedFunction) { LoadedFunction { ..x }; }
 fn LoadedFunction_traits(x: LoadedFunction) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn LoadedFunction_fields(x: &LoadedFunction) { fields!(x; load_error: Option<String>, metadata: FunctionMetadata) }
+fn LocalRun_literal(x: LocalRun) { LocalRun { ..x }; }
+fn LocalRun_traits(x: LocalRun) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Sync + Unpin { x }
+fn LocalRun_debugger_setting(a: Language, b: Option<u16>) -> Option<((String, String), u16)> { LocalRun::debugger_setting(a, b) }
+fn LocalRun_fields(x: &LocalRun) { fields!(x; has_debugger: bool, python_packages: Option<PathBuf>) }
+fn LocalRun_wants_debugger(a: &BTreeMap<String, String>) -> bool { LocalRun::wants_debugger(a) }
 fn LogSink_dyn(x: &dyn LogSink) {}
 const _: () = { struct Probe<Any>(Any); impl<Any> LogSink for Probe<Any> where Self: Send + Sync {
     fn log(self: &Self, _: LogLine) { any() }
@@ -53,9 +58,12 @@ fn Restarts_traits(x: Restarts) -> impl Clone + Copy + Debug + Default + Send + 
 fn Restarts_fields(x: &Restarts) { fields!(x; failures: u32, first_wait: Duration, longest_wait: Duration, window: Duration) }
 fn RunAs_variants(x: &mut RunAs) { variants!(x, RunAs; Auto, Confined, Node, User { uid: u32, gid: u32 }) }
 fn RunAs_traits(x: RunAs) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn RuntimeVersion_literal(x: RuntimeVersion) { RuntimeVersion { ..x }; }
+fn RuntimeVersion_traits(x: RuntimeVersion) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
+fn RuntimeVersion_fields(x: &RuntimeVersion) { fields!(x; glibc: Option<String>, version: String) }
 fn StreamBody_alias(x: &StreamBody) { of(x).is::<UnsyncBoxBody<Bytes, std_io_Error>>() }
 fn UnsupportedApp_traits(x: UnsupportedApp) -> impl Clone + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
-fn UnsupportedApp_variants(x: &mut UnsupportedApp) { variants!(x, UnsupportedApp; DotnetSource, InProcess, JavaSource, Language(String), Unknown) }
+fn UnsupportedApp_variants(x: &mut UnsupportedApp) { variants!(x, UnsupportedApp; DotnetSource, InProcess, JavaSource, Language(String), Unknown, WebAssembly) }
 fn Worker_dyn(x: &dyn Worker) {}
 const _: () = { struct Probe<Any>(Any); impl<Any> Worker for Probe<Any> where Self: Send + Sync {
     fn exited(self: &Self) -> Receiver<Option<String>> { any() }
@@ -70,6 +78,7 @@ fn Worker_invoke<'life0, 'async_trait, Any: Worker>(a: &'life0 Any, b: Invocatio
 fn Worker_invoke_events<'life0, 'async_trait, Any: Worker>(a: &'life0 Any, b: Invocation, c: Arc<Events>, d: Duration) -> Pin<Box<dyn Future<Output = Result<InvocationResult, WorkerError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Worker>::invoke_events(a, b, c, d) }
 fn Worker_invoke_stream<'life0, 'async_trait, Any: Worker>(a: &'life0 Any, b: Invocation, c: HttpStream, d: Duration) -> Pin<Box<dyn Future<Output = Result<InvocationResult, WorkerError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Worker>::invoke_stream(a, b, c, d) }
 fn Worker_kind<Any: Worker>(a: &Any) -> &'static str { <Any as Worker>::kind(a) }
+fn Worker_ready<'life0, 'async_trait, Any: Worker>(a: &'life0 Any) -> Pin<Box<dyn Future<Output = ()> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Worker>::ready(a) }
 fn Worker_stop<'life0, 'async_trait, Any: Worker>(a: &'life0 Any, b: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as Worker>::stop(a, b) }
 fn Worker_streams_http<Any: Worker>(a: &Any) -> bool { <Any as Worker>::streams_http(a) }
 fn WorkerError_traits(x: WorkerError) -> impl Clone + Debug + Display + Eq + std_error_Error + PartialEq + Send + Sync + Unpin { x }
@@ -83,10 +92,14 @@ const _: () = { struct Probe<Any>(Any); impl<Any> WorkerKind for Probe<Any> wher
     fn start<'life0, 'async_trait>(self: &'life0 Self, _: AppFolder, _: Arc<dyn LogSink>) -> Pin<Box<dyn Future<Output = Result<Arc<dyn Worker>, WorkerError>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait { any() }
 } };
 fn WorkerKind_fits<Any: WorkerKind>(a: &Any, b: &AppFolder) -> bool { <Any as WorkerKind>::fits(a, b) }
+fn WorkerKind_installation<Any: WorkerKind>(a: &Any) -> Option<u64> { <Any as WorkerKind>::installation(a) }
 fn WorkerKind_name<Any: WorkerKind>(a: &Any) -> &'static str { <Any as WorkerKind>::name(a) }
 fn WorkerKind_open_port<Any: WorkerKind>(a: &Any, b: u16) { <Any as WorkerKind>::open_port(a, b) }
+fn WorkerKind_runtime_version<Any: WorkerKind>(a: &Any) -> Option<RuntimeVersion> { <Any as WorkerKind>::runtime_version(a) }
 fn WorkerKind_start<'life0, 'async_trait, Any: WorkerKind>(a: &'life0 Any, b: AppFolder, c: Arc<dyn LogSink>) -> Pin<Box<dyn Future<Output = Result<Arc<dyn Worker>, WorkerError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as WorkerKind>::start(a, b, c) }
+fn WorkerKind_start_local<'life0, 'async_trait, Any: WorkerKind>(a: &'life0 Any, b: AppFolder, c: Arc<dyn LogSink>, d: LocalRun) -> Pin<Box<dyn Future<Output = Result<Arc<dyn Worker>, WorkerError>> + Send + 'async_trait>> where Any: 'async_trait, 'life0: 'async_trait { <Any as WorkerKind>::start_local(a, b, c, d) }
 fn Workers_traits(x: Workers) -> impl Send + Sync + Unpin { x }
+fn Workers_all_kinds(a: &Workers) -> Vec<Arc<dyn WorkerKind>> { Workers::all_kinds(a) }
 fn Workers_custom(a: &Workers) -> Arc<dyn WorkerKind> { Workers::custom(a) }
 fn Workers_dotnet(a: &Workers) -> Arc<dyn WorkerKind> { Workers::dotnet(a) }
 fn Workers_java(a: &Workers) -> Arc<dyn WorkerKind> { Workers::java(a) }
@@ -97,5 +110,6 @@ fn Workers_python(a: &Workers) -> Arc<dyn WorkerKind> { Workers::python(a) }
 async fn Workers_start(a: Options) -> std_io_Result<Workers> { Workers::start(a).await }
 async fn Workers_start_for_node(a: Options, b: &Path) -> std_io_Result<Workers> { Workers::start_for_node(a, b).await }
 fn Workers_trust(a: &Workers, b: &str) -> std_io_Result<()> { Workers::trust(a, b) }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum Language> + From<Language> { x }
 fn call_shared_temp_directory_of(a: &Path) -> Option<&'static str> { fleetline_workers::shared_temp_directory_of(a) }
 fn call_write_java_sources(a: &Path) -> std_io_Result<PathBuf> { fleetline_workers::write_java_sources(a) }

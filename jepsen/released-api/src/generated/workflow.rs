@@ -22,14 +22,13 @@ use std::num::{ParseIntError};
 use std::str::{FromStr};
 use std::sync::{Arc};
 
-// Release 0.3.0
 fn Attempt_literal(x: Attempt) { Attempt { ..x }; }
-const _: () = { use fleetline_workflow::{Attempt, Bindings, Call, CallId, Checked, Concurrency, Damaged, Failure, Firing, History, Host, Input, Outcome, Plan, Purpose, Repetition, RequestTrigger, Run, Secrets, Status, StepId, StepView, Target, Trigger, TriggerKind, Turn, Workflow, catalog, check, connectors, history, limits, mock, project, recurrence}; };
+const _: () = { use fleetline_workflow::{Attempt, Bindings, Call, CallId, Checked, Concurrency, Damaged, Failure, Firing, History, Host, Input, MAIL_PROGRESS, Outcome, Plan, Purpose, Repetition, RequestTrigger, Run, Secrets, Status, StepId, StepView, Target, Trigger, TriggerKind, Turn, Workflow, catalog, check, connectors, history, limits, mock, project, recurrence}; };
 fn Attempt_traits(x: Attempt) -> impl Clone + Debug + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Attempt_fields(x: &Attempt) { fields!(x; code: String, end_time: String, error: Failure, start_time: String) }
 fn Bindings_literal<'a>(x: Bindings<'a>) { Bindings { ..x }; }
 fn Bindings_traits<'a>(x: Bindings<'a>) -> impl Default + Unpin { x }
-fn Bindings_fields<'a>(x: &Bindings<'a>) { fields!(x; allow_unbound: bool, app: &'a str, check_url: Option<&'a dyn Fn(&str) -> Result<(), String>>, connections: BTreeMap<String, ConnectionKind>, has_function: Option<&'a dyn Fn(&str, &str) -> bool>) }
+fn Bindings_fields<'a>(x: &Bindings<'a>) { fields!(x; allow_unbound: bool, app: &'a str, check_url: Option<&'a dyn Fn(&str) -> Result<(), String>>, connections: BTreeMap<String, ConnectionKind>, has_function: Option<&'a dyn Fn(&str, &str) -> bool>, shows_responses: bool) }
 fn Call_literal(x: Call) { Call { ..x }; }
 fn Call_traits(x: Call) -> impl Clone + Debug + PartialEq + Send + Sync + Unpin { x }
 fn Call_fields(x: &Call) { fields!(x; action: String, at_most_once: bool, attempt: u32, client_tracking_id: String, has_computed_host: bool, id: CallId, inputs: expression_Value, purpose: Purpose, step: StepId, suppress_headers: bool, target: Target, tracking_id: String) }
@@ -64,6 +63,7 @@ const _: () = { struct Probe<Any>(Any); impl<Any> Host for Probe<Any> {
     fn secrets(self: &Self) -> &Secrets { any() }
 } };
 fn Host_callback_url<Any: Host>(a: &Any, b: &str, c: Option<StepId>) -> String { <Any as Host>::callback_url(a, b, c) }
+fn Host_is_mail_server<Any: Host>(a: &Any, b: &str) -> bool { <Any as Host>::is_mail_server(a, b) }
 fn Host_now_ms<Any: Host>(a: &mut Any) -> i64 { <Any as Host>::now_ms(a) }
 fn Host_random<Any: Host>(a: &mut Any) -> u64 { <Any as Host>::random(a) }
 fn Host_secrets<'ret, Any: Host>(a: &'ret Any) -> &'ret Secrets { <Any as Host>::secrets(a) }
@@ -71,6 +71,7 @@ fn Host_should_yield<Any: Host>(a: &mut Any) -> bool { <Any as Host>::should_yie
 fn Host_spend<Any: Host>(a: &mut Any, b: usize) { <Any as Host>::spend(a, b) }
 fn Input_variants(x: &mut Input) { variants!(x, Input; Callback { step: StepId, outputs: expression_Value }, Cancel, Fail(Failure), Result { call: CallId, outcome: Outcome }) }
 fn Input_traits(x: Input) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn constants() { use fleetline_workflow as m; constants!(m; MAIL_PROGRESS: &str) }
 fn Outcome_literal(x: Outcome) { Outcome { ..x }; }
 fn Outcome_traits(x: Outcome) -> impl Clone + Debug + Default + for<'de> Deserialize<'de> + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Outcome_fields(x: &Outcome) { fields!(x; error: Option<Failure>, outputs: expression_Value, retry_after_ms: Option<u64>, retryable: bool) }
@@ -131,8 +132,10 @@ fn StepView_fields(x: &StepView) { fields!(x; code: Option<String>, due_time: Op
 fn Target_variants(x: &mut Target) { variants!(x, Target; BuiltIn { connection: String, operation: String }, Function { app: Option<String>, function: String }, FunctionConnection(String), Http, Hub(HubAction), Managed(String), Workflow(String)) }
 fn Target_traits(x: Target) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Trigger_traits(x: Trigger) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn Trigger_alarm_rule<'ret>(a: &'ret Trigger) -> Option<&'ret str> { Trigger::alarm_rule(a) }
 fn Trigger_fields(x: &Trigger) { fields!(x; concurrency: Option<Concurrency>, kind: TriggerKind, name: String, type_name: String) }
 fn Trigger_fire(a: &Trigger, b: &Plan, c: expression_Value, d: &mut dyn Host) -> Result<Vec<Firing>, String> { Trigger::fire(a, b, c, d) }
+fn Trigger_queue<'ret>(a: &'ret Trigger) -> Option<&'ret str> { Trigger::queue(a) }
 fn TriggerKind_traits(x: TriggerKind) -> impl Clone + Debug + Send + Sync + Unpin { x }
 fn TriggerKind_variants(x: &mut TriggerKind) { variants!(x, TriggerKind; Hub { trigger: HubTrigger, filter: Option<String>, one_run_per_device: bool }, Recurrence(Recurrence), Request(RequestTrigger), SlidingWindow { recurrence: Recurrence, delay_ms: u64 }, Stream { connection: String, shape: ReceiveShape }) }
 fn Turn_literal(x: Turn) { Turn { ..x }; }
@@ -140,6 +143,7 @@ fn Turn_traits(x: Turn) -> impl Clone + Debug + Default + PartialEq + Send + Syn
 fn Turn_fields(x: &Turn) { fields!(x; abandoned: Vec<CallId>, calls: Vec<Call>, due_ms: Option<i64>, events: Vec<u8>, is_ready: bool, response: Option<expression_Value>, status: Status) }
 fn Workflow_literal(x: Workflow) { Workflow { ..x }; }
 fn Workflow_traits(x: Workflow) -> impl Clone + Debug + Send + Sync + Unpin { x }
+fn Workflow_has_hub_action(a: &Workflow, b: HubAction) -> bool { Workflow::has_hub_action(a, b) }
 fn Workflow_fields(x: &Workflow) { fields!(x; name: String, plan: Arc<Plan>, secrets: Arc<Secrets>, triggers: Vec<Trigger>) }
 fn Workflow_trigger<'ret>(a: &'ret Workflow, b: &str) -> Option<&'ret Trigger> { Workflow::trigger(a, b) }
 fn call_catalog() -> serde_json_Value { fleetline_workflow::catalog() }
@@ -178,7 +182,7 @@ fn FunctionTarget_traits__2(x: FunctionTarget) -> impl for<'de> Deserialize<'de>
 fn FunctionTarget_fields(x: &FunctionTarget) { fields!(x; app: String, function: String) }
 fn HubAction_constants() { constants!(<HubAction>; ALL: [HubAction; _]) }
 fn HubAction_traits(x: HubAction) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
-fn HubAction_variants(x: &mut HubAction) { variants!(x, HubAction; GetTwin, InvokeMethod, PublishMqtt, QueryTwins, SendCommand, SendEvent, SendRealtime, UpdateTwin) }
+fn HubAction_variants(x: &mut HubAction) { variants!(x, HubAction; GetTwin, InvokeMethod, PublishMqtt, QueryTwins, RaiseAlarm, SendCommand, SendEvent, SendRealtime, UpdateTwin) }
 fn HubAction_description(a: HubAction) -> &'static str { HubAction::description(a) }
 fn HubAction_is_at_most_once(a: HubAction) -> bool { HubAction::is_at_most_once(a) }
 fn HubAction_name(a: HubAction) -> &'static str { HubAction::name(a) }
@@ -186,13 +190,13 @@ fn HubAction_parameters(a: HubAction) -> &'static [Field] { HubAction::parameter
 fn HubAction_parse(a: &str) -> Option<HubAction> { HubAction::parse(a) }
 fn HubAction_typed_parameters(a: HubAction, b: &expression_Value) -> Result<expression_Value, Vec<String>> { HubAction::typed_parameters(a, b) }
 fn HubTrigger_constants() { constants!(<HubTrigger>; ALL: [HubTrigger; _]) }
+fn HubTrigger_variants(x: &mut HubTrigger) { variants!(x, HubTrigger; Alarm, DeviceEvent, MqttMessage, Telemetry, TwinChanged) }
 fn HubTrigger_traits(x: HubTrigger) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
-fn HubTrigger_variants(x: &mut HubTrigger) { variants!(x, HubTrigger; DeviceEvent, MqttMessage, Telemetry, TwinChanged) }
 fn HubTrigger_description(a: HubTrigger) -> &'static str { HubTrigger::description(a) }
 fn HubTrigger_name(a: HubTrigger) -> &'static str { HubTrigger::name(a) }
 fn HubTrigger_parameters(a: HubTrigger) -> &'static [Field] { HubTrigger::parameters(a) }
 fn HubTrigger_parse(a: &str) -> Option<HubTrigger> { HubTrigger::parse(a) }
-fn constants() { use fleetline_workflow::connectors as m; constants!(m; IDENTITY_CONNECTION: &str) }
+fn constants__2() { use fleetline_workflow::connectors as m; constants!(m; IDENTITY_CONNECTION: &str) }
 fn OAuth_literal(x: OAuth) { OAuth { ..x }; }
 fn OAuth_traits(x: OAuth) -> impl Clone + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn OAuth_traits__2(x: OAuth) -> impl for<'de> Deserialize<'de> where OAuth: Default { x }
@@ -213,7 +217,7 @@ fn SmtpSecurity_variants(x: &mut SmtpSecurity) { variants!(x, SmtpSecurity; None
 fn Stream_literal(x: Stream) { Stream { ..x }; }
 fn Stream_traits(x: Stream) -> impl Clone + Debug + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn Stream_traits__2(x: Stream) -> impl for<'de> Deserialize<'de> where Stream: Default { x }
-fn Stream_fields(x: &Stream) { fields!(x; stream: String) }
+fn Stream_fields(x: &Stream) { fields!(x; receive_from: String, stream: String) }
 fn UrlTarget_literal(x: UrlTarget) { UrlTarget { ..x }; }
 fn UrlTarget_traits(x: UrlTarget) -> impl Clone + Default + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
 fn UrlTarget_traits__2(x: UrlTarget) -> impl for<'de> Deserialize<'de> where UrlTarget: Default { x }
@@ -222,8 +226,9 @@ fn Usage_variants(x: &mut Usage) { variants!(x, Usage; Action, Trigger, WebhookA
 fn Usage_traits(x: Usage) -> impl Clone + Copy + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn call_catalog__2() -> serde_json_Value { fleetline_workflow::connectors::catalog() }
 fn call_is_hub_provider(a: &str) -> bool { fleetline_workflow::connectors::is_hub_provider(a) }
+fn foreign_traits(x: &'static str) -> impl for<'_derivative_strum> From<&'_derivative_strum Status> + for<'_derivative_strum> From<&'_derivative_strum HubTrigger> + From<Status> + From<HubTrigger> { x }
 fn call_history(a: Arc<Plan>, b: impl IntoIterator<Item = impl AsRef<[u8]>>, c: bool) -> Result<History, Damaged> { fleetline_workflow::history(a, b, c) }
-fn constants__2() { use fleetline_workflow::limits as m; constants!(m; ACTIONS_MAX: usize, FOREACH_ITEMS_MAX: usize, FOREACH_WIDTH_MAX: u32, JOURNAL_BYTES_MAX: usize, MOCK_OPERATIONS_MAX: usize, NAME_BYTES_MAX: usize, NESTING_MAX: usize, RESUBMIT_BYTES_MAX: usize, SPLIT_BYTES_MAX: usize, SPLIT_MAX: usize, TRACKED_BYTES_MAX: usize, TRIGGERS_MAX: usize, TURN_BYTES_MAX: usize, TURN_STEPS_MAX: usize, UNTIL_COUNT_MAX: u32, VALUE_BYTES_MAX: usize, VARIABLES_MAX: usize, WORKFLOWS_MAX: usize) }
+fn constants__3() { use fleetline_workflow::limits as m; constants!(m; ACTIONS_MAX: usize, FOREACH_ITEMS_MAX: usize, FOREACH_WIDTH_MAX: u32, JOURNAL_BYTES_MAX: usize, MOCK_OPERATIONS_MAX: usize, NAME_BYTES_MAX: usize, NESTING_MAX: usize, RESUBMIT_BYTES_MAX: usize, SPLIT_BYTES_MAX: usize, SPLIT_MAX: usize, TRACKED_BYTES_MAX: usize, TRIGGERS_MAX: usize, TURN_BYTES_MAX: usize, TURN_STEPS_MAX: usize, UNTIL_COUNT_MAX: u32, VALUE_BYTES_MAX: usize, VARIABLES_MAX: usize, WORKFLOWS_MAX: usize) }
 const _: () = { use fleetline_workflow::limits::{ACTIONS_MAX, FOREACH_ITEMS_MAX, FOREACH_WIDTH_MAX, JOURNAL_BYTES_MAX, MOCK_OPERATIONS_MAX, NAME_BYTES_MAX, NESTING_MAX, RESUBMIT_BYTES_MAX, SPLIT_BYTES_MAX, SPLIT_MAX, TRACKED_BYTES_MAX, TRIGGERS_MAX, TURN_BYTES_MAX, TURN_STEPS_MAX, UNTIL_COUNT_MAX, VALUE_BYTES_MAX, VARIABLES_MAX, WORKFLOWS_MAX}; };
 fn MockRun_literal(x: MockRun) { MockRun { ..x }; }
 const _: () = { use fleetline_workflow::mock::{MockRun, Mocks, VirtualHost, complete, run, run_firing}; };
@@ -237,7 +242,7 @@ fn VirtualHost_fields(x: &VirtualHost) { fields!(x; now_ms: i64, operations_left
 fn call_complete(a: Run, b: &Mocks, c: &mut VirtualHost, d: impl FnMut(&mut Run, Vec<Input>, &mut VirtualHost) -> Turn) -> MockRun { fleetline_workflow::mock::complete(a, b, c, d) }
 fn call_run(a: &Workflow, b: expression_Value, c: &Mocks, d: i64) -> Result<Vec<MockRun>, String> { fleetline_workflow::mock::run(a, b, c, d) }
 fn call_run_firing(a: &Workflow, b: Firing, c: &Mocks, d: i64) -> Result<MockRun, String> { fleetline_workflow::mock::run_firing(a, b, c, d) }
-fn constants__3() { use fleetline_workflow::project as m; constants!(m; FILE_BYTES_MAX: usize, SHARED_FILES: [&str; 3], WORKFLOW_FILE: &str) }
+fn constants__4() { use fleetline_workflow::project as m; constants!(m; FILE_BYTES_MAX: usize, SHARED_FILES: [&str; 3], WORKFLOW_FILE: &str) }
 const _: () = { use fleetline_workflow::project::{FILE_BYTES_MAX, File, Inputs, Lines, Problem, Project, SHARED_FILES, WORKFLOW_FILE, WorkflowFile, ignored_access_control, parameter_values, parse_json, read}; };
 fn File_literal(x: File) { File { ..x }; }
 fn File_traits(x: File) -> impl Clone + Debug + Default + for<'de> Deserialize<'de> + Eq + PartialEq + Send + Serialize + Sync + Unpin { x }
@@ -250,6 +255,7 @@ fn Lines_alias(x: &Lines) { of(x).is::<fleetline_workflow::project::Lines>() }
 fn Problem_literal(x: Problem) { Problem { ..x }; }
 fn Problem_traits(x: Problem) -> impl Clone + Debug + Default + for<'de> Deserialize<'de> + Display + Eq + Ord + PartialEq + PartialOrd + Send + Serialize + Sync + Unpin { x }
 fn Problem_fields(x: &Problem) { fields!(x; file: String, line: u32, message: String, step: Option<String>) }
+fn Problem_is_about_access_control(a: &Problem) -> bool { Problem::is_about_access_control(a) }
 fn Project_literal(x: Project) { Project { ..x }; }
 fn Project_traits(x: Project) -> impl Clone + Debug + Default + Send + Sync + Unpin { x }
 fn Project_fields(x: &Project) { fields!(x; connections: expression_Value, ignored: Vec<String>, problems: Vec<Problem>, settings: Object, workflows: Vec<WorkflowFile>) }
@@ -263,6 +269,7 @@ fn call_read(a: &[File], b: &Inputs) -> Project { fleetline_workflow::project::r
 const _: () = { use fleetline_workflow::recurrence::{Recurrence}; };
 fn Recurrence_traits(x: Recurrence) -> impl Clone + Debug + Eq + PartialEq + Send + Sync + Unpin { x }
 fn Recurrence_first(a: &Recurrence, b: i64) -> Option<i64> { Recurrence::first(a, b) }
+fn Recurrence_first_after_change(a: &Recurrence, b: i64) -> Option<i64> { Recurrence::first_after_change(a, b) }
 fn Recurrence_last_until(a: &Recurrence, b: i64, c: i64) -> Option<i64> { Recurrence::last_until(a, b, c) }
 fn Recurrence_next_after(a: &Recurrence, b: i64, c: i64) -> Option<i64> { Recurrence::next_after(a, b, c) }
 fn Recurrence_parse(a: &expression_Value) -> Result<Recurrence, String> { Recurrence::parse(a) }

@@ -11,7 +11,6 @@ use fleetline_workflows::{Origin, Workflows, WorkflowsOptions};
 use std::sync::{Arc};
 use tokio::sync::watch::{Receiver};
 
-// Release 0.3.0
 fn constants() { use fleetline_workflows as m; constants!(m; APP_SETTING_PREFIX: &str, DOCUMENTS: &[DocumentKind]) }
 const _: () = { use fleetline_workflows::{APP_SETTING_PREFIX, DOCUMENTS, Origin, Workflows, WorkflowsOptions}; };
 fn Origin_alias(x: &Origin) { of(x).is::<Box<dyn Fn(&str) -> String + Send + Sync>>() }
