@@ -2,7 +2,7 @@
 # Tests a rolling upgrade from an earlier release, with its real binary. `make upgrade FROM=…` calls it.
 #
 #   packaging/upgrade.sh VERSION      a release that packaging/releases/README.md lists
-#   packaging/upgrade.sh all          the last two releases, from which the manual supports a rolling upgrade
+#   packaging/upgrade.sh all          each release from which the manual supports a rolling upgrade
 #
 # The release's binary is the first of these:
 #
@@ -10,6 +10,8 @@
 #   FLEETLINE_RELEASES=FOLDER         FOLDER/fleetline-COMMIT.xz, if it exists
 #   otherwise                         a build of the release's commit, which is kept outside the checkout
 set -euo pipefail
+# docs/operate/upgrade.md names this release too.
+oldest_supported=0.2.0
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/fleetline-releases
 old=${FLEETLINE_OLD_BIN:+$(realpath -e "$FLEETLINE_OLD_BIN")}
 archives=${FLEETLINE_RELEASES:+$(realpath -e "$FLEETLINE_RELEASES")}
@@ -58,13 +60,13 @@ upgrade_from() {
     if [ ! -x "$binary" ]; then build "$2" "$binary"; fi
   fi
   echo "== a rolling upgrade from $1"
-  FLEETLINE_OLD_BIN=$binary .ci/run-tests.py -p fleetline-local-cluster --ignored --verbose upgrade::
+  FLEETLINE_OLD_BIN=$binary FLEETLINE_OLD_RELEASE=$1 .ci/run-tests.py -p fleetline-local-cluster --ignored --verbose upgrade::
 }
 
 version=${1:?which release? packaging/releases/README.md lists them}
 if [ "$version" = all ]; then
   if [ -n "$old" ]; then usage "FLEETLINE_OLD_BIN is the binary of one release: name that release instead of all"; fi
-  mapfile -t chosen < <(releases | tail -n 2)
+  mapfile -t chosen < <(releases | sed -n "/^$oldest_supported /,\$p")
 else
   mapfile -t chosen < <(releases | awk -v version="$version" '$1 "" == version')
 fi

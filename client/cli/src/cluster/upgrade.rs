@@ -38,7 +38,8 @@ pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>) -> Result<(), 
 /// A node's reported release.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Node {
-    /// `None` if the node does not respond.
+    /// The version that the node reports, which can differ from its [release](Node::release). `None` if the node does
+    /// not respond.
     version: Option<String>,
     /// The highest feature level that the node supports.
     knows: u32,
@@ -103,7 +104,9 @@ impl Upgrade {
         let nodes: Vec<Value> = self
             .nodes
             .iter()
-            .map(|(id, node)| json!({ "node": id.0, "version": node.version, "level": node.knows }))
+            .map(|(id, node)| {
+                json!({ "node": id.0, "release": node.release(), "version": node.version, "level": node.knows })
+            })
             .collect();
         json!({ "level": self.level, "nodes": nodes, "next": self.next().map(|node| node.0), "obstacle": busy })
     }
@@ -112,18 +115,20 @@ impl Upgrade {
     fn text(&self, busy: Option<&str>) -> String {
         let mut lines = Vec::new();
         for (id, node) in &self.nodes {
-            let version = node.version.as_deref().unwrap_or("does not answer");
-            lines.push(format!("node {:<4} {version:<16} knows level {}", id.0, node.knows));
+            let release = node.release().unwrap_or("does not answer");
+            lines.push(format!("node {:<4} {release:<16} knows level {}", id.0, node.knows));
         }
         lines.push(format!("cluster at level {}", self.level));
         let risen = "a day after the last node supports it (option upgrade_after), or immediately with `fleetline \
             cluster upgrade finish`";
         let known = self.nodes.values().map(|node| node.knows).min().unwrap_or(self.level);
+        let level_rises = self.nodes.values().any(|node| node.knows > self.level);
         lines.push(match (self.next(), busy) {
             (Some(node), Some(busy)) => format!("next: node {}, but not yet: {busy}", node.0),
-            (Some(node), None) => {
+            (Some(node), None) if level_rises => {
                 format!("next: node {}, which may be stopped now. The level rises {risen}.", node.0)
             }
+            (Some(node), None) => format!("next: node {}, which may be stopped now.", node.0),
             (None, _) if known > self.level => format!("all nodes know level {known}: it rises {risen}."),
             (None, Some(busy)) => format!("next: nothing, but {busy}"),
             (None, None) => {
@@ -135,9 +140,19 @@ impl Upgrade {
 }
 
 impl Node {
+    /// The release that the node runs. Releases 0.3.0 and 0.4.0 report the version of their predecessor, but they know
+    /// a higher feature level.
+    fn release(&self) -> Option<&str> {
+        Some(match (self.version.as_deref()?, self.knows) {
+            ("0.2.0", 3..) => "0.3.0",
+            ("0.3.0", 4..) => "0.4.0",
+            (version, _) => version,
+        })
+    }
+
     /// Orders releases by feature level, and then by version number.
     fn rank(&self) -> Option<(u32, Vec<u64>)> {
-        let numbers = self.version.as_ref()?.split(['.', '-', '+']).map_while(|part| part.parse().ok());
+        let numbers = self.release()?.split(['.', '-', '+']).map_while(|part| part.parse().ok());
         Some((self.knows, numbers.collect()))
     }
 }
@@ -180,7 +195,38 @@ mod tests {
     fn a_script_learns_the_next_node_and_whether_it_may_stop() {
         let shown = upgrade(1, &[(Some("0.10.0"), 2), (Some("0.9.1"), 1)]).json(Some("node 1 is down"));
         assert_eq!((&shown["next"], &shown["obstacle"]), (&json!(2), &json!("node 1 is down")));
-        assert_eq!(shown["nodes"][1], json!({ "node": 2, "version": "0.9.1", "level": 1 }));
+        assert_eq!(
+            shown["nodes"][1],
+            json!({ "node": 2, "release": "0.9.1", "version": "0.9.1", "level": 1 })
+        );
+    }
+
+    #[test]
+    fn releases_that_report_an_earlier_version_are_told_apart() {
+        // The release, and the version and level that its binary reports.
+        let binaries = [
+            ("0.1.0", "0.1.0", 1),
+            ("0.2.0", "0.2.0", 2),
+            ("0.3.0", "0.2.0", 3),
+            ("0.4.0", "0.3.0", 4),
+            ("0.5.0", "0.5.0", 4),
+        ];
+        for [(old, old_version, old_level), (new, new_version, new_level)] in
+            binaries.array_windows().copied()
+        {
+            let mixed = upgrade(old_level, &[(Some(new_version), new_level), (Some(old_version), old_level)]);
+            let text = mixed.text(None);
+            let shown: Vec<_> =
+                text.lines().take(2).filter_map(|line| line.split_whitespace().nth(2)).collect();
+            assert_eq!(shown, [new, old], "{text}");
+            assert!(text.contains("next: node 2, which may be stopped now."), "{text}");
+            assert_eq!(text.contains("The level rises"), new_level > old_level, "{text}");
+            assert_eq!(
+                mixed.json(None)["nodes"][1],
+                json!({ "node": 2, "release": old, "version": old_version, "level": old_level })
+            );
+            assert!(mixed.check_complete().is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use fleetline_client::PartitionId;
 use fleetline_local_cluster::{
     ClusterOptions, Layout, LocalCluster, SharedJournal, fleetline_binary, follow, http_get,
 };
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::account::{SharedAccount, check, connect, produce};
@@ -26,6 +27,8 @@ const LEVEL: u32 = 4;
 async fn from_an_earlier_release() {
     let old =
         PathBuf::from(std::env::var_os("FLEETLINE_OLD_BIN").expect("FLEETLINE_OLD_BIN names the old binary"));
+    let old_release =
+        std::env::var("FLEETLINE_OLD_RELEASE").expect("FLEETLINE_OLD_RELEASE names the old release");
     let new = fleetline_binary().unwrap();
     let options = ClusterOptions { nodes: 3, partitions: 4 };
     let mut cluster = LocalCluster::start_at(&options, Layout::plain(old.clone())).unwrap();
@@ -72,9 +75,10 @@ async fn from_an_earlier_release() {
     restart(&mut cluster, 0, &new);
     restart(&mut cluster, 1, &new);
     restart(&mut cluster, 1, &old);
+    cluster.use_binary(&new);
+    tokio::task::block_in_place(|| assert_only_node_1_is_upgraded(&cluster, &old_release));
     restart(&mut cluster, 1, &new);
     restart(&mut cluster, 2, &new);
-    cluster.use_binary(&new);
     let shown = cluster.fleetline(&["cluster", "upgrade"]).unwrap();
     assert_eq!(shown.matches(&format!("knows level {LEVEL}")).count(), 3, "{shown}");
     assert_eq!(shown.contains(&format!("all nodes know level {LEVEL}")), level_rises, "{shown}");
@@ -131,6 +135,32 @@ fn a_node_that_is_cut_off_during_an_upgrade_refuses_policy_keys() {
     }
     let refusal = cluster.fleetline(&show).unwrap_err().to_string();
     assert!(refusal.contains("must confirm this node's credentials"), "{refusal}");
+}
+
+/// `cluster upgrade` names each node's release and the next node, and refuses to finish.
+fn assert_only_node_1_is_upgraded(cluster: &LocalCluster, old_release: &str) {
+    let expected = json!([env!("CARGO_PKG_VERSION"), old_release, old_release]);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    // The feature level that a restarted node announces reaches the other nodes a moment later.
+    loop {
+        let shown = cluster.fleetline(&["cluster", "upgrade", "--json"]).unwrap();
+        let shown: Value = serde_json::from_str(&shown).unwrap();
+        let releases: Value =
+            shown["nodes"].as_array().unwrap().iter().map(|node| node["release"].clone()).collect();
+        if releases == expected
+            && shown["next"] == 2
+            && shown["nodes"][1]["level"] == shown["nodes"][2]["level"]
+        {
+            break;
+        }
+        assert!(
+            Instant::now() < deadline,
+            "expected the releases {expected}, and node 2 as the next: {shown}"
+        );
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let refusal = cluster.fleetline(&["cluster", "upgrade", "finish"]).unwrap_err().to_string();
+    assert!(refusal.contains("Upgrade these nodes first: node 2, node 3"), "{refusal}");
 }
 
 async fn assert_refused(cluster: &mut LocalCluster, old: &Path) {
