@@ -8,8 +8,8 @@
 //! Not here: when a cluster's level rises (`level_rise` in `fleetline-cluster`), and how a partition follows it (`level` in
 //! `fleetline-partition`).
 
-/// The highest feature level that this release knows. Level 1 is that of release 0.1.0, level 2 that of 0.2.0, and
-/// level 3 that of 0.3.0.
+/// The highest feature level that this release knows. Level 1 is that of release 0.1.0, level 2 that of 0.2.0,
+/// level 3 that of 0.3.0, and level 4 that of 0.4.0. A released level gains no feature.
 pub const FEATURE_LEVEL: u32 = 4;
 
 /// A stored form, a message between nodes or a rule of apply that earlier releases don't know.
