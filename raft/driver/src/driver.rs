@@ -34,6 +34,7 @@ use fleetline_raft_transport::{Lane, PeerHandler, PeerMessage, PeerTransport};
 use fleetline_snapshot::Shortage;
 use fleetline_state::{StateError, StateStore};
 use fleetline_types::{GroupId, LogIndex, NodeId, Term, mutant, situation};
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use prost::Message;
 use thiserror::Error;
@@ -208,7 +209,7 @@ impl Driver {
             driver: Arc::downgrade(self),
         };
         let torn = Arc::new(VoteRestriction::new(self.options.log.as_ref(), group));
-        let started = Group::start_sharing(options, network, self.rounds.clone()).await?;
+        let started = self.start_raft(options, network).await?;
         let inbox = inbound::start_inbox(started.clone());
         let calls = OpenCalls::start(&started);
         let entry =
@@ -219,6 +220,17 @@ impl Driver {
         torn_write::watch(self, &entry);
         snapshot_receiver::watch_leftover(&entry).await;
         Ok(started)
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it, with that crate's optimization level. This future contains
+    /// all of openraft, so it is boxed: openraft is then compiled once, in this crate.
+    #[inline(never)]
+    fn start_raft(
+        &self,
+        options: GroupOptions,
+        network: NetworkFactory,
+    ) -> BoxFuture<'static, Result<Group, GroupError>> {
+        Box::pin(Group::start_sharing(options, network, self.rounds.clone()))
     }
 
     /// Snapshots that this node sends now.
