@@ -84,7 +84,7 @@ interop: binary ## Runs all cases of the public SDKs and clients (Python, Node, 
 bench: optimized ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|health|kafka|workflows|scale|catch-up SECONDS=5 PEERS=1; JSON lines on standard output.
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 
-package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=0 skips profile-guided optimization.
+package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.
 	@packaging/package.sh "$(BINARY)"
 
 upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.4.0

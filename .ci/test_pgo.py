@@ -9,7 +9,6 @@ import unittest
 from pathlib import Path
 
 PACKAGING = Path(__file__).resolve().parent.parent / "packaging"
-WARNING = "warning: profile-guided optimization failed"
 # FAIL names the step that fails. A binary's text says how it was built.
 STUBS = {
     ".ci/rocksdb.sh": "echo rocksdb",
@@ -41,7 +40,7 @@ FAILURES = ["RUSTFLAGS=-g", "LLVM_PROFDATA=missing", "FAIL=rustup", "FAIL=instru
 
 
 class Portable(unittest.TestCase):
-    def check(self, variables: str, binary: str | None, warns: bool = False, architecture: str = "x86_64") -> None:
+    def check(self, variables: str, binary: str | None, architecture: str = "x86_64") -> None:
         """Runs a build in a temporary copy. If `binary` is None, the build must fail and leave no binary."""
         with self.subTest(variables, architecture=architecture), tempfile.TemporaryDirectory() as folder:
             root = Path(folder)
@@ -61,35 +60,34 @@ class Portable(unittest.TestCase):
                 start_new_session=True,
                 preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
             )
-            self.assertEqual((run.returncode == 0, WARNING in run.stderr), (binary is not None, warns), run.stderr)
+            self.assertEqual(run.returncode == 0, binary is not None, run.stderr)
             if binary is None:
                 self.assertEqual((run.stdout, list(root.glob("target/*-gnu/*/fleetline"))), ("", []))
             else:
                 self.assertEqual((root / run.stdout.strip()).read_text().strip(), binary)
 
-    def test_only_a_native_release_build_defaults_to_pgo(self) -> None:
-        self.check("", "pgo")
+    def test_the_default_is_a_plain_build(self) -> None:
+        self.check("", "plain")
         self.check("PROFILE=dev", "plain")
         self.check("", "plain", architecture="aarch64")
 
     def test_variables_override_the_default(self) -> None:
         self.check("PGO=0", "plain")
-        self.check("LTO=0", "pgo")
-        self.check("LTO=1", "pgo thin")
+        self.check("LTO=0", "plain")
+        self.check("LTO=1", "plain thin")
         self.check("PGO=0 LTO=1", "plain thin")
         self.check("PGO=1", "pgo thin")
         self.check("PGO=1 LTO=0", "pgo")
         self.check("PGO=1", "plain thin", architecture="aarch64")
         self.check("PGO=1 PROFILE=dev", None)
 
-    def test_only_the_default_falls_back(self) -> None:
+    def test_a_failure_of_pgo_leaves_no_binary(self) -> None:
         for failure in FAILURES:
-            self.check(failure, "plain", warns=True)
             self.check(f"PGO=1 {failure}", None)
 
     def test_an_interrupt_stops_the_build(self) -> None:
-        self.check("FAIL=interrupt", None)
-        self.check("FAIL=terminate-instrumented", None)
+        self.check("PGO=1 FAIL=interrupt", None)
+        self.check("PGO=1 FAIL=terminate-instrumented", None)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@
 #   packaging/package.sh [BINARY]      into target/package, with SHA256SUMS
 #
 # Without a binary it builds one for x86-64 and one for ARM64, which run on any Linux of the last years (portable.sh).
-# The build for this machine tries profile-guided optimization. README.md describes the variables PGO and LTO.
+# README.md describes the variables PGO and LTO, which add optimizations.
 # Installing and running the packages needs root or sudo. Without them, those steps are reported as skipped.
 set -euo pipefail
 foreign=

@@ -5,8 +5,7 @@
 #
 # Compiler and C library are those of Zig, from PyPI, whatever this system has: the program needs glibc and nothing else.
 # PROFILE=dev builds as developers do, in a tenth of the time.
-# A release build for this machine tries profile-guided optimization (pgo.sh), unless PGO is set.
-# PGO=0 skips that. LTO=1 adds thin link-time optimization. PGO=1 requires both optimizations.
+# LTO=1 adds thin link-time optimization. PGO=1 adds both that and profile-guided optimization (pgo.sh).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 architecture=${1:?for which processors? x86_64 or aarch64}
@@ -49,16 +48,6 @@ if [ "$pgo" = 1 ] && [ "$architecture" = "$(uname -m)" ]; then
   build=(packaging/pgo.sh "$binary" "${build[@]}")
 elif [ "$pgo" = 1 ]; then
   echo "building for $architecture without PGO: this machine can't run its training" >&2
-elif [ -z "${PGO:-}" ] && [ "$profile" = release ] && [ "$architecture" = "$(uname -m)" ]; then
-  # The load generator handles Ctrl-C and exits with an ordinary error. Without a trap, bash would then continue.
-  trap 'exit 130' INT
-  status=0
-  packaging/pgo.sh "$binary" "${build[@]}" >&2 || status=$?
-  case $status in
-    0) echo "$binary"; exit ;;
-    129 | 130 | 131 | 143) exit "$status" ;; # SIGHUP, SIGINT, SIGQUIT or SIGTERM
-  esac
-  echo "warning: profile-guided optimization failed (see above). Building a plain binary instead. PGO=0 skips the attempt." >&2
 fi
 "${build[@]}" >&2
 echo "$binary"
