@@ -90,6 +90,7 @@ class Release(unittest.TestCase):
     def test_bad_arguments_are_refused_before_the_build(self):
         for command, error in [
             ("release.sh", "usage"),
+            ("release.sh --help", "usage"),
             ("release.sh 1.2.3", "form vX.Y.Z"),
             ("release.sh v1.2.3-rc1", "form vX.Y.Z"),
             ("release.sh v1.2.4", "Cargo.toml is '1.2.3'"),

@@ -10,7 +10,10 @@
 #   SOURCE_URL    The repository's address on GitHub, if it has one. The links in the notes lead there.
 set -euo pipefail
 stop() { echo "release: $1" >&2; exit 1; }
-if [ $# -lt 1 ] || [ $# -gt 2 ]; then echo "usage: packaging/release.sh vX.Y.Z|--trial [BINARY]" >&2; exit 64; fi
+if [ $# -lt 1 ] || [ $# -gt 2 ] || [[ $1 == -* && $1 != --trial ]]; then
+  echo "usage: packaging/release.sh vX.Y.Z|--trial [BINARY]" >&2
+  exit 64
+fi
 tag=$1 binary=
 if [ -n "${2:-}" ]; then binary=$(realpath --canonicalize-existing "$2"); fi
 cd "$(dirname "$0")/.."
@@ -26,7 +29,7 @@ fi
 image=${image,,}
 
 # expect SUBJECT VERSION
-expect() { [ "v$2" = "$tag" ] || stop "the tag is $tag, but $1 is '$2'"; }
+expect() { [ "v$2" = "$tag" ] || stop "the release is $tag, but $1 is '$2'"; }
 [[ $tag =~ ^v[0-9]+\.[0-9]+\.[0-9]+$ ]] || stop "the tag '$tag' doesn't have the form vX.Y.Z"
 expect "the version in Cargo.toml" "$version"
 for field in version appVersion; do
