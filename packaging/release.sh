@@ -4,7 +4,7 @@
 #   packaging/release.sh vX.Y.Z [BINARY]       into target/dist
 #   packaging/release.sh --trial [BINARY]      into target/dist-trial; the changelog may still say "Unreleased"
 #
-# The result is notes.md, and files/ with the packages of package.sh, the Helm chart and SHA256SUMS.
+# The result is the release notes, and files/ with the packages of package.sh, the Helm chart and SHA256SUMS.
 #
 #   IMAGE         The image's name in its registry, without a tag. The chart uses it. A trial defaults to `fleetline`.
 #   SOURCE_URL    The repository's address on GitHub, if it has one. The links in the notes lead there.

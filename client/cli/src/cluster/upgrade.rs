@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_that_report_an_earlier_version_are_told_apart() {
+    fn releases_that_report_an_earlier_version_are_distinguished() {
         // The release, and the version and level that its binary reports.
         let binaries = [
             ("0.1.0", "0.1.0", 1),
