@@ -13,7 +13,7 @@ FROM ?= 0.4.0
 DEBUG = "$${CARGO_TARGET_DIR:-target}/debug"
 
 .PHONY: help run test test-all test-release setup binary test-tools fmt lint loom sim mutation-tests chaos fuzz interop \
-  optimized bench deny package upgrade zoo provers
+  optimized trial bench deny package upgrade zoo provers
 
 help: ## Shows this list.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /  make \1\t/' | expand -t 24
@@ -31,11 +31,15 @@ binary: setup
 test-tools: binary
 	@.ci/cargo build -p fleetline-jepsen -p fleetline-fuzz --bins
 
-# The node and the load generator, in target/release.
-optimized:
+optimized: ## Builds the node and the load generator with the release profile, into target/release.
 	@.ci/setup.sh
 	@rocksdb=$$(.ci/rocksdb.sh --static); \
-	  ROCKSDB_LIB_DIR=$$rocksdb ROCKSDB_STATIC=1 cargo build --quiet --release -p fleetline -p fleetline-load >&2
+	  ROCKSDB_LIB_DIR=$$rocksdb ROCKSDB_STATIC=1 cargo build --quiet --release -p fleetline -p fleetline-load $(CARGO_OPTIONS) >&2
+
+# These two crates depend on every service, and take the longest. All other crates are shared with `make optimized`.
+trial: CARGO_OPTIONS = $(foreach crate,fleetline-node fleetline,$(foreach option,incremental=true codegen-units=256, \
+  --config profile.release.package.$(crate).$(option)))
+trial: optimized ## Like `make optimized`, but rebuilds faster after a change to a service. For load trials, not for benchmarks.
 
 run: setup ## Runs the demo: real flights as devices, two functions, and a live page. Ctrl-C stops it. WASM=1 adds WebAssembly.
 	@.ci/setup.sh node:nodejs npm:npm
