@@ -9,8 +9,8 @@
 //! `fleetline-partition`).
 
 /// The highest feature level that this release knows. Level 1 is that of release 0.1.0, level 2 that of 0.2.0,
-/// level 3 that of 0.3.0, and level 4 that of 0.4.0. A released level gains no feature.
-pub const FEATURE_LEVEL: u32 = 4;
+/// level 3 that of 0.3.0, level 4 that of 0.4.0, and level 5 that of 0.5.0. A released level gains no feature.
+pub const FEATURE_LEVEL: u32 = 5;
 
 /// A stored form, a message between nodes or a rule of apply that earlier releases don't know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -194,6 +194,10 @@ pub enum Feature {
     WorkflowSources,
     /// A workflow's connection names the stream that its triggers read.
     WorkflowStreams,
+
+    // Level 5
+    /// Apps, endpoints, streams and hub settings have options that keep the behavior of an earlier release.
+    CompatibilityOptions,
 }
 
 impl Feature {
@@ -285,6 +289,7 @@ impl Feature {
             | Feature::WebhookTemplates
             | Feature::WorkflowSources
             | Feature::WorkflowStreams => 4,
+            Feature::CompatibilityOptions => 5,
         }
     }
 }
