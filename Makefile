@@ -52,10 +52,10 @@ run: setup ## Runs the demo: real flights as devices, two functions, and a live 
 test: setup ## Runs the quick tests. With PART, runs the quick and slower tests of one subject: PART=core|devices|amqp|realtime|functions|sim|interop|dotnet|style
 	@.ci/test $(if $(filter all,$(PART)),test all,$(or $(PART),test))
 
-test-all: setup ## Runs the CI suite: `make test`, the slower tests, all public clients, the linters and the type checkers.
+test-all: setup ## Runs the CI suite: `make test`, the slower tests, clients in all languages, the linters and the type checkers.
 	@.ci/test test all
 
-test-release: setup ## Adds the slowest tests, all planted bugs, real upgrades, cargo deny, a chaos run and the packages.
+test-release: setup ## Adds WebAssembly, the slowest tests, all planted bugs, real upgrades, cargo deny, a chaos run and the packages.
 	@.ci/test test all release
 
 deny: ## Checks licenses, bans, sources and advisories of all dependencies.
@@ -101,5 +101,6 @@ provers: test-tools
 fmt: ## Formats the source.
 	@cargo fmt --all
 
+# With --all-targets, each target that has no tests would be checked a second time, as a benchmark.
 lint: setup ## Lints the Rust source, and checks it against the API of each release.
-	@.ci/cargo clippy --workspace --all-targets -- -D warnings
+	@.ci/cargo clippy --workspace --lib --bins --tests --examples -- -D warnings

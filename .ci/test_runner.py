@@ -5,6 +5,7 @@ Needs rustc and git.
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -175,6 +176,13 @@ class Tiers(WithPackage):
         self.assertEqual(code, 1)
         self.assertIn('the rule "package renamed" matches no test', output)
         self.assertIn("package c_ignored is ignored", output)
+
+    def test_the_longest_rule_applies(self) -> None:
+        rules = 'all = ["package [b-z]*"]\nrelease = ["package e_panics"]\ntest = ["package *"]'
+        self.write(".ci/tiers.toml", re.sub(r"(?s)all = .*hangs..", rules, self.RULES))
+        for tier in ("test", "release"):
+            code, output = self.run_tests("--tier", tier)
+            self.assertEqual((code, output.splitlines()[-1]), (0, "1 passed, 0 failed, 0 skipped"), output)
 
     def test_a_package_without_a_tier_fails(self) -> None:
         self.assertEqual(self.script(".ci/tiers.py"), (0, ""))

@@ -40,9 +40,9 @@ class Tiers:
         return {rule.split()[0] for rule, named in self._packages + self._tests if named == tier}
 
     def of(self, test: Test) -> str | None:
-        """The tier of a test that is not ignored. The first matching rule for tests overrides its package's tier."""
-        moved = (tier for pattern, tier in self._tests if fnmatchcase(str(test), pattern))
-        return next(moved, dict(self._packages).get(test.folder))
+        """The tier of a test that is not ignored. The longest matching rule for tests overrides its package's tier."""
+        moved = [(len(pattern), tier) for pattern, tier in self._tests if fnmatchcase(str(test), pattern)]
+        return max(moved)[1] if moved else dict(self._packages).get(test.folder)
 
     def check_tests(self, tests: list[Test]) -> list[str]:
         """Finds ignored tests that nothing starts, and unused rules. `tests` has all tests of some packages."""

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Installs the tools and the pinned packages of the interop cases into target/interop: setup.sh [test|all|release]
+# Installs the tools and the pinned packages of the interop cases into target/interop: setup.sh [test|all|wasm|release]
 # With a second argument `--system`, it installs only the Debian packages, which may ask for a password.
 #
 # A tier includes the tiers before it, and the default is `release`. harness/tiers.py assigns the cases to tiers. The
 # functions install_test, install_all and install_release, at the end of this file, list what each tier adds.
+# `wasm` is the tier `all` and the WebAssembly functions of the tier `release`.
 # Anything that is already installed is reused.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -18,11 +19,13 @@ export MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}"
 # websocket-client is what azure-eventhub needs for WebSocket and doesn't ask for, as ws (Node) for @azure/event-hubs.
 test_python_pins="azure-iot-device==2.14.0 paho-mqtt==1.6.1 requests==2.34.2 azure-eventhub==5.15.1 websocket-client==1.9.2"
 test_python_pins+=" azure-iot-deviceprovisioning==1.0.0b1 azure-eventgrid==4.22.1 aiosmtpd==1.4.6"
+# For upgrade.py, so that `make upgrade` needs only this tier.
+test_python_pins+=" confluent-kafka==2.16.1"
 test_node_pins="azure-iot-device@1.18.4 azure-iot-device-mqtt@1.16.4 azure-iot-device-http@1.14.4 azure-iot-device-amqp@1.14.4 azure-iothub@1.16.6 kafkajs@2.2.4"
 test_realtime_pins="@microsoft/signalr@10.0.11 @microsoft/signalr-protocol-msgpack@10.0.11"
 
 # six is imported by azure-iot-hub but not declared by it. amqtt is a broker that speaks only MQTT 3.1.1. python-qpid-proton is compiled here, with OpenSSL.
-python_pins="$test_python_pins azure-iot-hub==2.7.0 six==1.17.0 azure-eventhub-checkpointstoreblob==1.2.0 python-qpid-proton==0.40.0 confluent-kafka==2.16.1"
+python_pins="$test_python_pins azure-iot-hub==2.7.0 six==1.17.0 azure-eventhub-checkpointstoreblob==1.2.0 python-qpid-proton==0.40.0"
 python_pins+=" debugpy==1.8.23 amqtt==0.12.1 aiomqtt==2.0.1 gmqtt==0.8.0 pysparkplug==0.6.1 aioquic==1.9.3"
 python_pins+=" standardwebhooks==1.1.0 cloudevents==2.2.0 azure-mgmt-iothub==4.0.0 azure-mgmt-logic==10.0.0"
 node_pins="$test_node_pins @azure/event-hubs@6.0.4 ws@8.23.0 @azure/eventgrid@5.12.0 @azure/arm-logic@8.2.0"
@@ -218,14 +221,20 @@ go_java_and_apps() {
   jepsen/interop/functions/build_apps.sh >&2
 }
 
-# The WebAssembly app: its component, made by the tool of the samples, beside the folders of its functions.
+# One after the other, because the second script reads from the first whether .NET is missing.
+dotnet_and_benchmark_apps() {
+  jepsen/interop/dotnet/build.sh
+  benches/load/src/live/apps/build.sh check >&2
+}
+
+# The WebAssembly samples, and the app of the cases: its component, made by the same tool, beside the folders of its functions.
 wasm_app() {
   local source=jepsen/interop/functions/apps/wasm samples=broker/services/wasm/samples wit=broker/services/wasm/wit/fleetline.wit
   local component=$home/function.wasm made_of
+  "$samples/build.sh" target/wasm-samples >&2
   made_of=$(cat "$source/function.js" "$wit" "$samples"/{build.mjs,package-lock.json} | sha256sum)
   if ! installed "$component.made_of" "$made_of"; then
     echo "setup: the WebAssembly app" >&2
-    "$samples/build.sh" target/wasm-samples >&2
     node target/wasm-samples/.tool/build.mjs "$source/function.js" "$wit" "$component" >&2
     echo "$made_of" >"$component.made_of"
   fi
@@ -267,10 +276,9 @@ install_test() {
 
 install_all() {
   # The longest jobs start first.
-  job jepsen/interop/dotnet/build.sh
+  job jepsen/interop/dotnet/build.sh --basic
   job go_java_and_apps
   job python_packages venv "$python_pins"
-  job wasm_app
   job node_packages azurite "$azurite_pins"
   # Only a few of moto's services are ever imported.
   job python_packages moto "$moto_pins" --no-compile
@@ -291,11 +299,12 @@ install_all() {
 }
 
 install_release() {
+  job wasm_app
+  job dotnet_and_benchmark_apps
   job home_assistant
   job azure_cli
   job python_packages adafruit "$adafruit_pins" --no-deps
   job python_packages pyspark "$pyspark_pins" --no-compile
-  job benches/load/src/live/apps/build.sh check >&2
   job node_packages node-red "$node_red_pins"
   job jepsen/interop/unpack.sh "$home/victoria-metrics" victoria-metrics
   # Without MinIO, its case is skipped.
@@ -309,7 +318,7 @@ install_release() {
   WASM=1 examples/flights/prepare.sh >&2
 }
 
-[[ $tier =~ ^(test|all|release)$ ]] || { echo "usage: setup.sh [test|all|release] [--system]" >&2; exit 64; }
+[[ $tier =~ ^(test|all|wasm|release)$ ]] || { echo "usage: setup.sh [test|all|wasm|release] [--system]" >&2; exit 64; }
 system_packages
 if [ "${2:-}" = --system ]; then exit 0; fi
 failures=$(mktemp)
@@ -317,5 +326,6 @@ trap 'rm -f "$failures"' EXIT
 case $tier in
   test) install_test ;;
   all) install_test; install_all ;;
+  wasm) install_test; install_all; wasm_app ;;
   release) install_test; install_all; install_release ;;
 esac

@@ -15,8 +15,8 @@ class Checks(unittest.TestCase):
         self.enterContext(mock.patch.object(tiers, "TEST", {"file.py": ("mqtt.quick",)}))
         self.move("kafka.slow.*", kept="kafka.*")
 
-    def move(self, *patterns, kept):
-        self.enterContext(mock.patch.object(tiers, "RELEASE", {"Kafka": tiers.Feature(patterns, kept)}))
+    def move(self, *patterns, kept, unless=()):
+        self.enterContext(mock.patch.object(tiers, "RELEASE", {"Kafka": tiers.Feature(patterns, kept, unless)}))
 
     def assert_refused(self, names, message):
         with self.assertRaisesRegex(SystemExit, message):
@@ -39,6 +39,15 @@ class Checks(unittest.TestCase):
     def test_a_feature_must_keep_a_client(self):
         self.move("kafka.*", kept="kafka.client")
         self.assert_refused(NAMES, "Kafka: no case kafka.client remains")
+
+    def test_an_exception_keeps_its_cases(self):
+        self.move("*", kept="kafka.client", unless=("*.quick", "*.client"))
+        tiers.check(NAMES, [])
+        self.assertEqual([tiers.tier_of(name) for name in NAMES], ["test", "release", "all", "release"])
+
+    def test_an_exception_without_a_case_is_refused(self):
+        self.move("kafka.slow.*", kept="kafka.*", unless=("*.renamed",))
+        self.assert_refused(NAMES, "renamed matches no case")
 
     def test_a_pattern_may_name_cases_that_the_machine_lacks(self):
         self.move("kafka.go.slow", kept="kafka.*")

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the .NET cases, the apps in apps/ and the examples of docs/data/services.md#c-and-net into target/interop/dotnet. Does nothing if
 # they are current. `build.sh APP OUT` only publishes the project in the absolute path APP, and prints the path of `dotnet`.
+# `build.sh --basic` leaves out the examples and apps/functions, whose cases are in the tier `release`.
 #
 # The SDK is the installed .NET 10 SDK, or else comes from conda-forge. Packages come from NuGet, or only from the
 # folder that FLEETLINE_NUGET_PACKAGES names.
@@ -23,6 +24,8 @@ export DOTNET_GENERATE_ASPNET_CERTIFICATE=false DOTNET_SYSTEM_GLOBALIZATION_INVA
 # The compiler and MSBuild end before optimising their hot methods would pay.
 export DOTNET_TC_CallCounting=0 DOTNET_TieredPGO=0 DOTNET_gcServer=0
 
+is_basic=false
+if [ "${1:-}" = --basic ]; then is_basic=true; shift; fi
 only_app=${1:-}
 
 skip() {
@@ -91,6 +94,7 @@ publish_apps() {
   cp -r "$source/apps" "$built"
   for app in "$built"/apps/*/; do
     name=$(basename "$app")
+    if $is_basic && [ "$name" = functions ]; then continue; fi
     sum=$(find "$app" "$dotnet" "$built/Directory.Build.props" "$built"/apps/{.editorconfig,functions/*Binding*.cs} -maxdepth 1 -type f -exec sha256sum {} + | sort | sha256sum)
     if [ "$(cat "$built/published/$name.made_of" 2>/dev/null)" = "$sum" ]; then continue; fi
     echo "setup: the C# app $name" >&2
@@ -100,6 +104,17 @@ publish_apps() {
   done
 }
 
+compile_examples() {
+  local example
+  if $is_basic || [ -e "$built/examples/.compiled" ]; then return; fi
+  echo "setup: the C# examples of the manual" >&2
+  for example in "$built"/examples/*.cs; do
+    restore "$example"
+    compile "$example" "${example%.cs}"
+  done
+  touch "$built/examples/.compiled"
+}
+
 find_sdk
 if [ -n "$only_app" ]; then
   publish "$only_app" "$2"
@@ -107,7 +122,7 @@ if [ -n "$only_app" ]; then
   exit 0
 fi
 made_of=$({ echo "$dotnet"; cat "$source"/{build.sh,.editorconfig,Directory.Build.props} "$source"/cases/*.cs*; sed -n '/^```/,/^```/p' "$page"; } | sha256sum)
-if [ "$(cat "$built/.made_of" 2>/dev/null)" = "$made_of" ]; then publish_apps; exit 0; fi
+if [ "$(cat "$built/.made_of" 2>/dev/null)" = "$made_of" ]; then compile_examples; publish_apps; exit 0; fi
 
 echo "setup: cases in C#" >&2
 rm -rf "$built"/{.made_of,interop,bin,cases,examples} "$home/missing"
@@ -117,12 +132,9 @@ cp -r "$source"/{.editorconfig,Directory.Build.props,cases} "$built"
 extract_examples
 restore "$built/cases/Cases.csproj"
 compile "$built/cases/Cases.csproj" "$built/bin"
-for example in "$built"/examples/*.cs; do
-  restore "$example"
-  compile "$example" "${example%.cs}"
-done
 
 printf '#!/usr/bin/env bash\nDOTNET_SYSTEM_GLOBALIZATION_INVARIANT=1 exec %q %q "$@"\n' "$dotnet" "$built/bin/Cases.dll" >"$built/interop"
 chmod +x "$built/interop"
 echo "$made_of" >"$built/.made_of"
+compile_examples
 publish_apps

@@ -1,7 +1,7 @@
 """The tier of each case. This is the only place that assigns tiers.
 
-A case is in `test` if `TEST` names it, in `release` if `RELEASE` has a pattern for it, and otherwise in `all`. So a new
-case starts in `all`. `setup.sh` installs what each tier needs, and `run.py` checks these tables on every run.
+A case is in `test` if `TEST` names it, in `release` if a rule of `RELEASE` moves it, and otherwise in `all`. `setup.sh`
+installs what each tier needs, and `run.py` checks these tables on every run.
 """
 
 from fnmatch import fnmatchcase
@@ -10,7 +10,7 @@ from typing import NamedTuple
 NAMES = ("test", "all", "release")
 
 # A real client for each protocol. The cases are listed by file, because this tier loads no other files.
-# These files may import only what `setup.sh test` installs. They must work with Node 18, and without WebAssembly.
+# These files may import only what `setup.sh test` installs. They must work with Node 18.
 TEST = {
     "python/device.py": (
         "python.mqtt.send_message",
@@ -42,10 +42,74 @@ class Feature(NamedTuple):
 
     moved: tuple[str, ...]
     kept: str
+    # Exceptions from `moved`. Another rule may still move them.
+    unless: tuple[str, ...] = ()
+
+    def moves(self, name: str) -> bool:
+        """Whether this rule puts the case into `release`."""
+        return _fits(name, self.moved) and not _fits(name, self.unless)
 
 
-# Cases that are slow, or that need a large installation.
+def _each(form: str, *words: str) -> tuple[str, ...]:
+    return tuple(form.format(word) for word in words)
+
+
 RELEASE = {
+    # Only the binary of `release` runs WebAssembly. .ci/test runs these function cases in the part `functions` too.
+    "apps in WebAssembly": Feature(
+        ("functions.wasm.*", "functions.commands", "browser.console.partitions_and_functions"), kept="functions.start"
+    ),
+    # Repetitions of a call with another transport, client or hub.
+    "WebSocket below MQTT and AMQP": Feature(
+        ("*.ws.*", "*.amqpws.*"),
+        kept="python.ws.commands",
+        unless=(
+            # Each SDK still sends and receives.
+            *_each("*.{}", "send_message", "sendEvent", "telemetry", "message", "commands", "send_c2d_message"),
+            *("events.*.producer", "provisioning.*.keys", "node.*.x509"),
+            # WebSocket is the main transport of SignalR.
+            *("realtime.*", "dotnet.signalr.*"),
+        ),
+    ),
+    "devices behind a load balancer": Feature(
+        _each("cluster.balanced.{}.*", "python", "node"),
+        kept="cluster.balanced.python.mqtt.blob_upload",
+        unless=(
+            *_each("cluster.balanced.python.mqtt.{}", "send_message", "commands", "methods", "twin", "blob_upload"),
+            *_each("cluster.balanced.node.mqtt.{}", "takeover", "blob_upload"),
+            *_each("cluster.balanced.node.amqp.{}", "sendEvent", "commands", "methods", "twin"),
+            *_each("cluster.balanced.node.http.{}", "sendEvent", "message", "blob_upload"),
+        ),
+    ),
+    "devices on a node that fails": Feature(
+        ("fault.node.mqtt.*", "fault.java.planned_restart", "cluster.node.mqtt.*"),
+        kept="cluster.python.mqtt.failover",
+        unless=("fault.node.mqtt.send_while_away",),
+    ),
+    "the MQTT broker on a cluster": Feature(
+        ("cluster.topics.*", "dotnet.cluster.mqtt.*"),
+        kept="cluster.topics.paho.failover",
+        unless=_each("cluster.topics.paho.{}", "failover", "shared", "narrowed"),
+    ),
+    "Event Hubs": Feature(
+        ("events.rust.*", "cluster.events.python.failover", "cluster.events.*.leader_dies", "dotnet.cluster.events.*"),
+        kept="cluster.events.node.failover",
+    ),
+    "AMQP services on a cluster": Feature(
+        ("cluster.service.amqp.*",),
+        kept="cluster.service.amqp.node.failover",
+        unless=("cluster.service.amqp.node.failover",),
+    ),
+    "functions that fail": Feature(
+        _each("functions.*.{}", "poison.single", "worker_killed", "node_killed"),
+        kept="functions.cluster.python.node_killed",
+        unless=("functions.python.*", "functions.cluster.python.*"),
+    ),
+    "the sandbox of native workers": Feature(
+        _each("functions.dotnet.{}", "memory_limit", "ends_with_node"), kept="functions.custom.memory_limit"
+    ),
+    "large uploads": Feature(("stored.*.large_blob_upload",), kept="stored.*.blocks"),
+    # Cases that are slow, or that need a large installation.
     "MQTT applications": Feature(("*.home_assistant*", "*.node_red*"), kept="topics.paho.zigbee2mqtt"),
     "Kafka": Feature(("kafka.connect", "kafka.route_to_apache_kafka"), kept="kafka.java.*"),
     "compacted topics": Feature(("kafka.compaction.many_updates",), kept="kafka.java.*"),
@@ -58,43 +122,19 @@ RELEASE = {
         ("manual.device_health", "service.health.restore", "routing.webhook.alarms", "workflows.hub.raise_alarm"),
         kept="service.health.devices",
     ),
-    "Event Hubs": Feature(("events.rust.*", "cluster.events.python.failover"), kept="cluster.events.node.failover"),
-    "the clauses of MQTT": Feature(("cluster.topics.clauses.v*", "topics.clauses.quic"), kept="topics.clauses.v5"),
+    "the clauses of MQTT": Feature(("topics.clauses.quic",), kept="topics.clauses.v5"),
     "an authentication service": Feature(("topics.auth_service.reconnects",), kept="topics.auth_service.logins"),
-    "the MQTT broker on a cluster": Feature(
-        (
-            "cluster.topics.bridge_campaign",
-            "cluster.topics.hivemq.*",
-            "cluster.topics.mqttjs",
-            "cluster.topics.paho_java",
-            "cluster.topics.paho.zigbee2mqtt",
-        ),
-        kept="cluster.topics.paho.failover",
-    ),
-    "devices behind a load balancer": Feature(
-        tuple(
-            f"cluster.balanced.*{rest}"
-            for rest in (
-                # The same calls over WebSocket.
-                "ws.*",
-                # Cases that wait for time to pass.
-                *(".keep_alive", ".token_renewal", ".reachable", ".methods_absent"),
-                # Details that don't depend on the node.
-                *("refused", "_properties", "Batch", ".model*", ".x509"),
-                *(".too_large", ".gateway_hostname", ".async_client"),
-            )
-        ),
-        kept="cluster.balanced.python.mqtt.blob_upload",
-    ),
+    "SignalR on a cluster": Feature(("realtime.cluster.nodes_without_replica",), kept="realtime.cluster.fan_out"),
     "IoT Edge gateways": Feature(("cluster.raw.edge_hub.*",), kept="raw.edge_hub.amqp"),
     "many devices on one AMQP connection": Feature(("raw.amqp.thousand_devices",), kept="java.*.many_devices"),
-    "functions on a node that is killed": Feature(
-        tuple(f"functions.cluster.{language}.node_killed" for language in ("node_v3", "java", "dotnet", "custom")),
-        kept="functions.cluster.python.node_killed",
+    "functions with a failing destination": Feature(
+        _each("functions.outside.{}", "hanging", "unreachable"), kept="functions.outside.refusing"
     ),
-    "functions with a failing destination": Feature(("functions.outside.hanging",), kept="functions.outside.refusing"),
+    "Durable Functions": Feature(("functions.node.durable_restore",), kept="functions.node.durable"),
+    "samples in C#": Feature(
+        ("dotnet.manual.*", "dotnet.bindings.*", "functions.dotnet.parameter_types"), kept="functions.dotnet.aspnet"
+    ),
     "functions in TypeScript": Feature(("functions.typescript.telemetry.own_hub",), kept="functions.typescript.http"),
-    "functions in WebAssembly": Feature(("functions.wasm.twin_change",), kept="functions.wasm.poison"),
     "the manual's tutorials": Feature(
         ("manual.function_development", "manual.live_dashboard", "manual.local_development"),
         kept="manual.getting_started",
@@ -106,8 +146,9 @@ RELEASE = {
     "mail of workflows": Feature(("workflows.mail_burst",), kept="workflows.connectors.mail"),
     "backups through a bad link": Feature(("stored.*.bad_link",), kept="stored.*.backup"),
     "the console": Feature(
-        tuple(f"browser.console.{page}" for page in ("themes_and_phone", "cluster", "administration", "workflows")),
+        ("browser.console.*",),
         kept="browser.console.overview",
+        unless=_each("browser.console.{}", "overview", "device", "actions", "routing"),
     ),
 }
 
@@ -116,8 +157,12 @@ def _first_tier() -> list[str]:
     return [name for names in TEST.values() for name in names]
 
 
+def _fits(name: str, patterns: tuple[str, ...]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
 def _is_moved(name: str) -> bool:
-    return any(fnmatchcase(name, pattern) for feature in RELEASE.values() for pattern in feature.moved)
+    return any(feature.moves(name) for feature in RELEASE.values())
 
 
 def tier_of(name: str) -> str:
@@ -150,7 +195,8 @@ def check(names: list[str], absent: list[str]) -> None:
     earlier = [name for name in names if tier_of(name) != "release"]
     problems = []
     for title, feature in RELEASE.items():
-        problems += [f"{pattern} matches no case" for pattern in feature.moved if not matches(pattern, names)]
+        patterns = (*feature.moved, *feature.unless)
+        problems += [f"{pattern} matches no case" for pattern in patterns if not matches(pattern, names)]
         if not matches(feature.kept, earlier):
             problems.append(f"{title}: no case {feature.kept} remains in `test` or `all`")
     _fail(problems)
