@@ -240,6 +240,8 @@ fn a_restarted_node_waits_for_a_corrected_file() {
 
 /// `make upgrade` runs the modules of this name.
 mod upgrade {
+    use fleetline_types::{FEATURE_LEVEL, Feature};
+
     use super::*;
 
     #[test]
@@ -251,7 +253,8 @@ mod upgrade {
         let mut cluster = LocalCluster::start_at(&options, Layout::plain(old.into())).unwrap();
         // Release 0.1.0 lacks the command, and 0.2.0 has level 2.
         let shown = cluster.fleetline(&["cluster", "upgrade"]).unwrap_or_default();
-        let has_hub_files = (3..=4).any(|level| shown.contains(&format!("cluster at level {level}")));
+        let has_hub_files = (Feature::HubFile.level()..=FEATURE_LEVEL)
+            .any(|level| shown.contains(&format!("cluster at level {level}")));
         let file = write(cluster.root(), "hub.yaml", manual_example(cluster.root()));
         for place in 0..3 {
             let node = cluster.node(place);

@@ -7,6 +7,7 @@ use fleetline_client::PartitionId;
 use fleetline_local_cluster::{
     ClusterOptions, Layout, LocalCluster, SharedJournal, fleetline_binary, follow, http_get,
 };
+use fleetline_types::FEATURE_LEVEL;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -17,8 +18,6 @@ const DEVICES: usize = 8;
 const WINDOW: usize = 400;
 /// The duration of the measurement between two restarts.
 const TIME_BETWEEN_RESTARTS: Duration = Duration::from_secs(3);
-/// The feature level of the current code.
-const LEVEL: u32 = 4;
 
 /// One node after the other becomes new, one goes back and comes again, the feature level rises, and from then on the old
 /// release is refused. An old release with the current level is still accepted. Nothing acknowledged is lost or doubled.
@@ -36,7 +35,7 @@ async fn from_an_earlier_release() {
     let client = connect(&cluster.context()).await;
     let releases = client.admin().releases().await.unwrap();
     let old_level = releases.into_iter().map(|node| node.release.unwrap().level).max().unwrap();
-    let level_rises = old_level < LEVEL;
+    let level_rises = old_level < FEATURE_LEVEL;
     let account = SharedAccount::default();
     let journal = SharedJournal::default();
     let (stop, stopped) = watch::channel(false);
@@ -80,10 +79,13 @@ async fn from_an_earlier_release() {
     restart(&mut cluster, 1, &new);
     restart(&mut cluster, 2, &new);
     let shown = cluster.fleetline(&["cluster", "upgrade"]).unwrap();
-    assert_eq!(shown.matches(&format!("knows level {LEVEL}")).count(), 3, "{shown}");
-    assert_eq!(shown.contains(&format!("all nodes know level {LEVEL}")), level_rises, "{shown}");
+    assert_eq!(shown.matches(&format!("knows level {FEATURE_LEVEL}")).count(), 3, "{shown}");
+    assert_eq!(shown.contains(&format!("all nodes know level {FEATURE_LEVEL}")), level_rises, "{shown}");
     cluster.fleetline(&["cluster", "upgrade", "finish"]).unwrap();
-    while !cluster.fleetline(&["cluster", "upgrade"]).unwrap().contains(&format!("cluster at level {LEVEL}"))
+    while !cluster
+        .fleetline(&["cluster", "upgrade"])
+        .unwrap()
+        .contains(&format!("cluster at level {FEATURE_LEVEL}"))
     {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
