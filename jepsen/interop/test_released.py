@@ -1,0 +1,108 @@
+"""Tests of `released.py`: how it applies the list of differences, and how it shares today's installation."""
+
+import shutil
+import tempfile
+import unittest
+from pathlib import Path
+
+import released
+from harness import installation
+from released import FAILED, PASSED, SKIPPED, Difference, Outcome
+
+SCRIPT = """
+test_pins="a==1"
+all_pins="$test_pins b==1"
+all_pins+=" c==1"
+node_pins="d@1"
+job python_packages venv "$test_pins"
+job python_packages venv "$all_pins"
+job node_packages node "$node_pins" --ignore-scripts
+"""
+
+
+def statuses(*outcomes: Outcome, is_chosen: bool = True) -> list[tuple[str, str]]:
+    listed = {"go.old": Difference("a wrong result", fails_with="found 2")}
+    return [(one.status, one.name) for one in released.compare(list(outcomes), listed, lambda _: is_chosen)]
+
+
+class Differences(unittest.TestCase):
+    def test_only_the_listed_failure_is_accepted(self) -> None:
+        found = statuses(Outcome(FAILED, "go.old", "x: found 2"), Outcome(FAILED, "a", "found 2"), Outcome(PASSED, "b"))
+        self.assertEqual(found, [(SKIPPED, "go.old"), (FAILED, "a"), (PASSED, "b")])
+
+    def test_a_listed_case_must_fail_as_listed(self) -> None:
+        for outcome in (Outcome(PASSED, "go.old"), Outcome(FAILED, "go.old", "connection refused")):
+            self.assertEqual(statuses(outcome), [(FAILED, "go.old")])
+
+    def test_a_listed_case_must_exist(self) -> None:
+        self.assertEqual(statuses(Outcome(PASSED, "b")), [(PASSED, "b"), (FAILED, "go.old")])
+
+    def test_a_listed_case_may_be_left_out_or_skipped(self) -> None:
+        self.assertEqual(statuses(is_chosen=False), [])
+        for name in ("go.old", "go.*"):
+            self.assertEqual(statuses(Outcome(SKIPPED, name, "no Go")), [(SKIPPED, name)])
+
+    def test_the_tables_name_recorded_releases(self) -> None:
+        self.assertLessEqual({*released.differences(), *released.QUICK}, set(released.commits()))
+        listed = [one for cases in released.differences().values() for one in cases.values()]
+        self.assertTrue(all(one.reason and one.fails_with for one in listed))
+
+
+class Sharing(unittest.TestCase):
+    def setUp(self) -> None:
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.write("today/interop/venv/.pins", "c==1 b==1 a==1 new==1")
+        self.write("today/interop/venv/lib/a.py", "a")
+        self.write("today/interop/node/.pins", "d@2")
+        self.write("today/interop/java/.made_of", "today")
+        self.write("today/interop/java/classes/A.class", "today")
+        self.write("today/interop/logs/case.log", "today")
+        self.write("today/workers/python/version", "today")
+        self.share()
+
+    def write(self, path: str, text: str) -> None:
+        (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (self.folder / path).write_text(text, encoding="utf-8")
+
+    def read(self, path: str) -> str:
+        return (self.folder / path).read_text(encoding="utf-8")
+
+    def share(self) -> None:
+        installation.share(self.folder / "today", self.folder / "old", installation.wanted_pins(SCRIPT, False))
+
+    def test_the_pins_depend_on_the_tier(self) -> None:
+        self.assertEqual(installation.wanted_pins(SCRIPT, False), {"venv": "a==1 b==1 c==1", "node": "d@1"})
+        self.assertEqual(installation.wanted_pins(SCRIPT, True)["venv"], "a==1")
+
+    def test_the_next_release_has_readable_pins(self) -> None:
+        script = (released.HERE / "setup.sh").read_text(encoding="utf-8")
+        self.assertIn("azure-iot-device==", installation.wanted_pins(script, True)["venv"])
+
+    def test_packages_are_shared_only_with_all_pins(self) -> None:
+        self.assertEqual({path.name for path in (self.folder / "old/interop").iterdir()}, {"venv", "java"})
+        self.assertEqual(self.read("old/interop/venv/lib/a.py"), "a")
+        self.assertEqual(self.read("old/interop/venv/.pins"), "a==1 b==1 c==1\n")
+
+    def test_a_rebuild_leaves_todays_files(self) -> None:
+        (self.folder / "old/interop/java/classes").unlink()
+        self.write("old/interop/java/classes/A.class", "old")
+        self.write("old/interop/java/.made_of", "old")
+        shutil.rmtree(self.folder / "old/interop/venv")
+        installation.use_todays_workers(self.folder / "today", self.folder / "old")
+        self.share()
+        for path in ("interop/java/classes/A.class", "interop/java/.made_of", "workers/python/version"):
+            self.assertEqual(self.read(f"today/{path}"), "today")
+        self.assertEqual(self.read("today/interop/venv/.pins"), "c==1 b==1 a==1 new==1")
+
+    def test_the_next_run_renews_shared_folders_and_keeps_the_others(self) -> None:
+        self.write("old/interop/node/.pins", "d@1")
+        self.write("today/interop/java/.made_of", "tomorrow")
+        self.write("today/interop/venv/.pins", "a==2 b==1 c==1")
+        self.share()
+        self.assertEqual(self.read("old/interop/node/.pins"), "d@1")
+        self.assertEqual(self.read("old/interop/java/.made_of"), "tomorrow")
+        self.assertFalse((self.folder / "old/interop/venv").exists())
+
+
+if __name__ == "__main__":
+    unittest.main()
