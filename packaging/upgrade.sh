@@ -12,6 +12,8 @@
 set -euo pipefail
 # docs/operate/upgrade.md names this release too.
 oldest_supported=0.2.0
+# jepsen/interop/upgrade.py needs routes and Kafka.
+first_with_routes=0.3.0
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/fleetline-releases
 old=${FLEETLINE_OLD_BIN:+$(realpath -e "$FLEETLINE_OLD_BIN")}
 archives=${FLEETLINE_RELEASES:+$(realpath -e "$FLEETLINE_RELEASES")}
@@ -20,6 +22,7 @@ cd "$(dirname "$0")/.."
 usage() { echo "$1" >&2; exit 64; }
 # Prints "VERSION COMMIT" for each release, oldest first.
 releases() { sed -n 's/^| `\([0-9.]*\)` | `\([0-9a-f]*\)` |$/\1 \2/p' packaging/releases/README.md; }
+releases_since() { releases | sed -n "/^$1 /,\$p"; }
 rocksdb_version() { grep -A 1 '^name = "librocksdb-sys"$' "$1/Cargo.lock"; }
 
 # unpack ARCHIVE BINARY
@@ -61,12 +64,16 @@ upgrade_from() {
   fi
   echo "== a rolling upgrade from $1"
   FLEETLINE_OLD_BIN=$binary FLEETLINE_OLD_RELEASE=$1 .ci/run-tests.py -p fleetline-local-cluster --ignored --verbose upgrade::
+  if [[ $(releases_since "$first_with_routes") != *"$1 $2"* ]]; then return; fi
+  echo "== routes, an app, a compacted topic and an upload in an upgrade from $1"
+  jepsen/interop/setup.sh test
+  target/interop/venv/bin/python jepsen/interop/upgrade.py "$1" "$binary" "${CARGO_TARGET_DIR:-target}/debug/fleetline"
 }
 
 version=${1:?which release? packaging/releases/README.md lists them}
 if [ "$version" = all ]; then
   if [ -n "$old" ]; then usage "FLEETLINE_OLD_BIN is the binary of one release: name that release instead of all"; fi
-  mapfile -t chosen < <(releases | sed -n "/^$oldest_supported /,\$p")
+  mapfile -t chosen < <(releases_since "$oldest_supported")
 else
   mapfile -t chosen < <(releases | awk -v version="$version" '$1 "" == version')
 fi
