@@ -64,7 +64,6 @@ mod query;
 mod rest;
 mod routing;
 mod same_hub;
-mod served_certificate;
 mod signalr;
 mod signals;
 mod stream;

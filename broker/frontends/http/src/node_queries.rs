@@ -1,4 +1,4 @@
-//! REST requests that collect an answer from every node.
+//! REST requests about the whole cluster: the hub's ID, and answers that are collected from every node.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestRequest, RestResult, json_response};
+use fleetline_hub::stream::{Reply, Report, Request};
 use fleetline_runtime::audit::absent_lines;
 use fleetline_runtime::codec::Codec;
 use fleetline_runtime::rpc::{Method, Router, ServiceId};
@@ -48,6 +49,19 @@ impl NodeQueries {
             .on(READ_AUDIT_LOG, |service, _, query| service.local_audit_lines(query))
             .serve(&*service.cluster);
         service
+    }
+
+    /// The values that the native protocol reports too, so that the CLI can compare an HTTPS address with a context. `origin`
+    /// is null while the node doesn't know it.
+    async fn hub_id(self: Arc<Self>) -> RestResult {
+        let hub = self.cluster.hub();
+        let origin: Value = match hub.call(Request::Report(Report::Origin)).await {
+            Ok(Reply::Report(text)) => serde_json::from_str(&text).unwrap_or_default(),
+            _ => Value::Null,
+        };
+        let metadata = hub.metadata();
+        let id = json!({ "cluster": metadata.cluster, "era": metadata.era, "origin": origin });
+        Ok(json_response(StatusCode::OK, &id))
     }
 
     async fn local_audit_lines(self: Arc<Self>, query: AuditQuery) -> Result<Vec<String>, String> {
@@ -108,11 +122,16 @@ impl NodeQueries {
 impl RestApi for NodeQueries {
     const KIND: &'static str = "hub";
     const PREFIX: &'static str = "/hub/";
-    const ROUTES: &'static [Endpoint<Self>] = &[Endpoint(
-        Route::new("GET /hub/audit", Action::ReadAuditLog, "Read the audit log of all nodes")
-            .audited(Kind::Hub, "read audit log"),
-        |service, request| Box::pin(NodeQueries::audit_log(service, request)),
-    )];
+    const ROUTES: &'static [Endpoint<Self>] = &[
+        Endpoint(
+            Route::new("GET /hub/audit", Action::ReadAuditLog, "Read the audit log of all nodes")
+                .audited(Kind::Hub, "read audit log"),
+            |service, request| Box::pin(NodeQueries::audit_log(service, request)),
+        ),
+        Endpoint(Route::public("GET /hub/id", "Get the hub's ID, for the CLI"), |service, _| {
+            Box::pin(service.hub_id())
+        }),
+    ];
 
     fn device_hub(&self) -> Arc<dyn DeviceHub> {
         self.cluster.devices()

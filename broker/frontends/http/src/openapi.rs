@@ -73,9 +73,10 @@ fn document(routes: impl Iterator<Item = (&'static str, &'static Route)>) -> Val
     document
 }
 
-/// Routes that take a function key belong to their app, and so do its sign-in pages.
+/// Routes that take a function key belong to their app, and so do its sign-in pages. The hub's ID is the CLI's private query.
 fn is_included(kind: &str, route: &Route) -> bool {
     !EXCLUDED_KINDS.contains(&kind)
+        && route.path != "/hub/id"
         && !route.documented_path().starts_with("/apps/{app}/.auth/")
         && !matches!(route.auth, Auth::Handler(_) | Auth::Action(Action::CallUnsupported))
 }

@@ -1,16 +1,17 @@
-//! Which hub a command acts on. Most contexts have no certificates, so their commands don't connect, and each error shows the choice.
+//! Which hub a command acts on. A context without certificates can't connect, so the command's error shows the choice.
 
+use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 
 use super::containers::{self, Node};
 use super::{command, text};
 
-const OTHER_HUB: &str = "HostName=localhost:2;SharedAccessKeyName=p;SharedAccessKey=b3RoZXI=";
-const OWN_HUB: &str = "HostName=localhost;SharedAccessKeyName=p;SharedAccessKey=b3du";
+/// Nothing can listen on port 0.
+const NO_HUB: &str = "HostName=127.0.0.1:0;SharedAccessKeyName=p;SharedAccessKey=c2VjcmV0";
 
 fn write_context(directory: &Path) {
     std::fs::create_dir_all(directory).unwrap();
-    let hub = serde_json::json!({ "hostName": "localhost", "ports": { "https": 1 }, "connectionStrings": { "p": OWN_HUB } });
+    let hub = serde_json::json!({ "hostName": "localhost", "connectionStrings": { "p": NO_HUB } });
     std::fs::write(directory.join("hub.json"), hub.to_string()).unwrap();
 }
 
@@ -27,66 +28,33 @@ fn run_in_context(home: &Path, line: &str, connection_string: &str, context: &st
     (ended.status.code(), [text(&ended.stdout), text(&ended.stderr)].concat())
 }
 
+/// A command that is accepted fails at a missing file, with exit code 1.
 #[test]
-fn no_command_uses_another_hub_than_the_named_hub() {
-    let home = tempfile::tempdir().unwrap();
-    write_context(&home.path().join("fleetline-data/client"));
-    let monitor = format!("device monitor --connection-string {OTHER_HUB}");
-    for line in [
-        "stream produce --count 1",
-        "stream groups",
-        "cluster status",
-        "audit",
-        "client list",
-        "ca-certificate",
-        monitor.as_str(),
-    ] {
-        let (code, output) = run(home.path(), line, OTHER_HUB);
-        assert!(code == Some(2) && output.contains("needs a context"), "{line}: {output}");
-        assert!(!output.contains("b3RoZXI"), "{line}: {output}");
-    }
-    for (line, variable) in
-        [("audit", OWN_HUB), ("audit", ""), ("audit --context fleetline-data/client", OTHER_HUB)]
-    {
-        let (code, output) = run(home.path(), line, variable);
-        assert!(code == Some(1) && output.contains("fleetline-data/client"), "{line}: {output}");
-    }
-    let (code, output) = run(home.path(), "device list --context fleetline-data/client", OTHER_HUB);
-    assert!(code == Some(2) && output.contains("name different hubs"), "{output}");
-}
-
-/// A command that is accepted fails at its CA certificate, with exit code 1.
-#[test]
-fn rest_commands_compare_the_context_with_the_connection_string() {
+fn a_name_that_cannot_be_compared_refuses_no_command() {
     let home = tempfile::tempdir().unwrap();
     write_context(&home.path().join("fleetline-data/client"));
     write_context(&home.path().join("a"));
-    for (flags, variable, context, expected, part) in [
-        ("--policy p --connection-string OTHER", "", "", 2, "different hub"),
-        ("--policy p", OTHER_HUB, "", 1, "warning: --policy uses the context"),
-        ("--policy p", OWN_HUB, "", 1, "none.pem"),
-        ("--policy p --https :3", "", "", 1, "none.pem"),
-        ("--policy p --context a", OTHER_HUB, "", 1, "none.pem"),
-        ("--context typo", OTHER_HUB, "", 2, "typo does not exist"),
-        ("--context a --connection-string OTHER", "", "", 1, "warning: the context a"),
-        ("--connection-string OTHER", "", "a", 1, "none.pem"),
-        ("", OTHER_HUB, "a", 1, "warning: the context a"),
-        ("", OWN_HUB, "a", 1, "none.pem"),
-        ("", OTHER_HUB, "typo", 1, "warning: the context typo"),
+    for (line, variable, context, warning) in [
+        ("audit", NO_HUB, "", Some("the context is used")),
+        ("audit", "malformed", "a", Some("the context is used")),
+        ("audit", NO_HUB, "typo", None),
+        ("audit", "", "", None),
+        ("audit --context a", NO_HUB, "", None),
+        ("device monitor --context a --connection-string HUB", "", "", Some("the context is used")),
+        ("REST --policy p --connection-string HUB", "", "", Some("the context is used")),
+        ("REST --policy p", NO_HUB, "", None),
+        ("REST --context a", NO_HUB, "", Some("the connection string is used")),
+        ("REST --context typo", NO_HUB, "", Some("typo does not exist")),
+        ("REST --context a --https :0", "", "", None),
+        ("REST --context a --connection-string HUB", "", "", None),
+        ("REST", NO_HUB, "a", None),
     ] {
-        let line = format!("device delete d --ca-file none.pem {flags}").replace("OTHER", OTHER_HUB);
-        let (code, output) = run_in_context(home.path(), line.trim_end(), variable, context);
-        assert!(code == Some(expected) && output.contains(part), "{line} in {context}: {code:?} {output}");
+        let line = line.replace("REST", "device delete d --ca-file none.pem").replace("HUB", NO_HUB);
+        let (code, output) = run_in_context(home.path(), &line, variable, context);
+        let is_expected = warning.map_or(!output.contains("warning"), |warning| output.contains(warning));
+        assert!(code == Some(1) && is_expected, "{line} in {context}: {code:?} {output}");
+        assert!(!output.contains("c2VjcmV0"), "{line}: {output}");
     }
-}
-
-#[test]
-fn a_named_context_without_hub_json_can_be_combined_with_a_connection_string() {
-    let home = tempfile::tempdir().unwrap();
-    std::fs::create_dir(home.path().join("admin")).unwrap();
-    let line = format!("device monitor --connection-string {OWN_HUB} --https :0");
-    let (code, output) = run_in_context(home.path(), &line, "", "admin");
-    assert!(code == Some(1) && output.contains("admin is assumed"), "{output}");
 }
 
 #[test]
@@ -125,58 +93,94 @@ fn contexts_have_names_and_a_default() {
     expect("audit", 1, "fleetline-data/client");
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Done,
+    Warned,
+    Refused,
+}
+
+/// Runs a command with the context of the node in `home`, and with one more variable.
+#[track_caller]
+fn outcome(home: &Path, line: &str, (name, value): (&str, &str)) -> Outcome {
+    let ended = containers::command(home, line).env(name, value).output().unwrap();
+    let errors = text(&ended.stderr);
+    match ended.status.code() {
+        Some(0) if errors.contains("a hub ID is unknown") => Outcome::Warned,
+        Some(0) => Outcome::Done,
+        Some(2) if errors.contains("name different hubs") => Outcome::Refused,
+        _ => panic!("{line}: {ended:?}"),
+    }
+}
+
+fn start(home: &Path) -> Node {
+    Node::start(&mut containers::command(home, "serve"))
+}
+
 #[test]
-fn the_address_of_another_cluster_is_recognized_by_its_certificate() {
-    let homes = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let [own, other] =
-        homes.each_ref().map(|home| Node::start(&mut containers::command(home.path(), "serve")));
-    let expect = |variable: &str, value: &str, code: i32, part: &str| {
-        let mut produce = containers::command(homes[0].path(), "stream produce --count 1");
-        let ended = produce.env(variable, value).output().unwrap();
-        let errors = text(&ended.stderr);
-        assert!(ended.status.code() == Some(code) && errors.contains(part), "{value}: {ended:?}");
-        errors.to_owned()
-    };
+fn a_hub_is_recognized_by_its_id() {
+    let homes = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let [home, other_home, copy_home] = homes.each_ref().map(tempfile::TempDir::path);
+    let (own, other) = (start(home), start(other_home));
     let (own_address, other_address) = (own.address("https"), other.address("https"));
-    expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
-    assert!(!expect("FLEETLINE_HTTPS", &own_address, 0, "").contains("warning"));
-    // Like a tunnel, this listener has the hub's certificate on another port.
-    assert!(!expect("FLEETLINE_HTTPS", &own.address("mqtt"), 0, "warning").contains("key"));
-    // Operators need the context most when the address is down.
-    expect("FLEETLINE_HTTPS", "127.0.0.1:0", 0, "warning");
+    let string = |address: &str| NO_HUB.replace("127.0.0.1:0", address);
+    let with_string = |line: &str, text: &str| outcome(home, line, ("FLEETLINE_HUB_CONNECTION_STRING", text));
+    let at = |address: &str| outcome(home, "cluster retention", ("FLEETLINE_HTTPS", address));
 
-    // A frozen node accepts the connection and never answers. A node that stops closes it during the handshake.
-    let [frozen, stopping] = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let addresses = [&frozen, &stopping].map(|listener| listener.local_addr().unwrap().to_string());
-    std::thread::spawn(move || drop(stopping.accept()));
-    for address in addresses {
-        expect("FLEETLINE_HTTPS", &address, 0, "is assumed");
+    let other_string = string(&other_address);
+    for line in [
+        "stream produce --count 1".to_owned(),
+        "ca-certificate".to_owned(),
+        format!("device monitor --context data/client --connection-string {other_string}"),
+        format!("device list --policy iothubowner --connection-string {other_string}"),
+        "device list --context data/client".to_owned(),
+    ] {
+        assert_eq!(with_string(&line, &other_string), Outcome::Refused, "{line}");
+    }
+    assert_eq!(with_string("cluster retention --context data/client", &other_string), Outcome::Done);
+    // The context knows neither this key nor this address.
+    assert_eq!(with_string("backup create backups", &string(&own_address)), Outcome::Done);
+    assert_eq!([at(&own_address), at(&other_address)], [Outcome::Done, Outcome::Refused]);
+    assert_eq!(at(other_address.trim_start_matches("127.0.0.1")), Outcome::Refused);
+
+    // Operators need the context most when the address is down, frozen or no hub.
+    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    for address in
+        ["127.0.0.1:0".to_owned(), frozen.local_addr().unwrap().to_string(), own.address("httpPlain")]
+    {
+        assert_eq!(at(&address), Outcome::Warned, "{address}");
     }
 
-    // A copy from `export --secrets` has the same keys.
-    let string = own.run("connection-string", 0);
-    let copy = format!("HostName={other_address};{}", string.trim().split_once(';').unwrap().1);
-    expect("FLEETLINE_HUB_CONNECTION_STRING", &copy, 2, "needs a context");
-
-    // The hub of a copied context can have the same port as a hub on this machine.
-    let path = homes[0].path().join("data/client/hub.json");
-    let mut hub: serde_json::Value = std::fs::read_to_string(&path).unwrap().parse().unwrap();
-    hub["ports"]["https"] = other_address.split_once(':').unwrap().1.parse().unwrap();
-    std::fs::write(&path, hub.to_string()).unwrap();
-    expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
-
-    // A context from `client create` has neither hub.json nor the CA file for devices.
-    std::fs::remove_file(path.with_file_name("hub-authority.pem")).unwrap();
-    std::fs::remove_file(path).unwrap();
-    expect("FLEETLINE_HTTPS", &other_address, 2, "needs a context");
-    expect("FLEETLINE_HTTPS", &own_address, 0, "is assumed");
-    expect("FLEETLINE_HTTPS", "127.0.0.1:0", 0, "is assumed");
-
-    // A restored copy has the same certificate, so that alone doesn't justify the default context.
-    let same_ca = copy.replace(&other_address, &own_address);
-    for line in ["context create prod data/client", "context use prod"] {
-        assert_eq!(run(homes[0].path(), line, "").0, Some(0));
+    // A context from `client create` has no hub.json, and this client can't read the origin.
+    own.run("client create reader --read", 0);
+    for (address, expected) in [(&own_address, Outcome::Done), (&other_address, Outcome::Refused)] {
+        let line = format!("device monitor --max 0 --context reader --https {address}");
+        assert_eq!(with_string(&line, ""), expected, "{line}");
     }
-    let (code, output) = run(homes[0].path(), "cluster retention 1h 1GiB", &same_ca);
-    assert!(code == Some(2) && output.contains("needs a context"), "{output}");
+
+    // A restored copy has the same cluster ID, CA and keys.
+    drop(other);
+    let restore = format!("restore {}", home.join("backups").display());
+    assert!(containers::command(copy_home, &restore).output().unwrap().status.success());
+    let copy = start(copy_home);
+    assert_eq!(at(&copy.address("https")), Outcome::Refused);
+    for (address, expected) in [(copy.address("https"), Outcome::Done), (own_address, Outcome::Refused)] {
+        assert_eq!(outcome(copy_home, "cluster retention", ("FLEETLINE_HTTPS", &address)), expected);
+    }
+}
+
+#[test]
+fn hubs_that_were_founded_with_one_cluster_key_differ() {
+    let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let key = homes[0].path().join("key").display().to_string();
+    assert!(command(&["cluster", "prepare", "--out", &key]).output().unwrap().status.success());
+    let nodes = homes.each_ref().map(|home| {
+        let seed = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let line = format!("serve --listen {seed} --seeds {seed} --cluster-key {key}");
+        Node::start(&mut containers::command(home.path(), &line))
+    });
+    let at = |node: &Node| {
+        outcome(homes[0].path(), "cluster retention", ("FLEETLINE_HTTPS", &node.address("https")))
+    };
+    assert_eq!(nodes.each_ref().map(at), [Outcome::Done, Outcome::Refused]);
 }
