@@ -29,7 +29,7 @@ pub struct RecoverArgs {
     /// from its best copy.
     #[arg(long, value_name = "FILE", num_args = 1..)]
     with: Vec<PathBuf>,
-    /// Don't raise the feature level to 4, so that you can still roll back. If you then create a lost stream again, its
+    /// Don't raise the feature level, so that you can still roll back. If you then create a lost stream again, its
     /// consumers can skip records.
     #[arg(long)]
     keep_level: bool,
@@ -70,7 +70,7 @@ pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
     }
     recovery.run().await.map_err(without_node)?;
     output::print(&format!(
-        "Done. Start the node: `fleetline serve --data {data}`. To add others, run `fleetline cluster token`."
+        "Done. Start the node: `fleetline serve --data {data}`, then add others: `fleetline cluster token`."
     ));
     Ok(())
 }

@@ -8,7 +8,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::hub::HubArgs;
-use crate::output::text_or_json;
+use crate::output::{Details, text_or_json};
 use crate::rest::{Call, Rest};
 use crate::table::{cell, cell_or_dash, items, table_of};
 use crate::time::read_from;
@@ -73,8 +73,21 @@ fn on_stream(call: Call, stream: Option<&str>) -> Call {
     }
 }
 
-impl ResetArgs {
+impl GroupCommand {
     pub(crate) async fn run(self, context: &ContextArgs, stream: Option<&str>) -> Result<(), CliError> {
+        let group = match self {
+            GroupCommand::List => None,
+            GroupCommand::Show { group } => Some(group),
+            GroupCommand::Reset(args) => return args.run(context, stream).await,
+            GroupCommand::Delete(args) => return args.run(context, stream).await,
+        };
+        let client = crate::stream::connect(context, stream).await?;
+        groups(context, &client, stream, group, Details::Stdout).await
+    }
+}
+
+impl ResetArgs {
+    async fn run(self, context: &ContextArgs, stream: Option<&str>) -> Result<(), CliError> {
         let ResetArgs { group, to, partition, yes, hub } = self;
         let mut rest = Rest::new(hub.find(context)?);
         confirm(yes, &format!("The group {group} will skip or repeat records."))?;
@@ -85,7 +98,7 @@ impl ResetArgs {
 }
 
 impl DeleteArgs {
-    pub(crate) async fn run(self, context: &ContextArgs, stream: Option<&str>) -> Result<(), CliError> {
+    async fn run(self, context: &ContextArgs, stream: Option<&str>) -> Result<(), CliError> {
         let DeleteArgs { groups, yes, hub } = self;
         let mut rest = Rest::new(hub.find(context)?);
         confirm(yes, &format!("The checkpoints of these groups will be deleted: {}", groups.join(", ")))?;
@@ -129,8 +142,15 @@ pub(crate) fn confirm(yes: bool, effect: &str) -> Result<(), CliError> {
     preview::ask()
 }
 
-/// Lists all consumer groups, or describes one. `kafka` has the matching groups of Kafka clients.
-pub(crate) async fn groups(client: &Client, group: Option<String>, kafka: &[Value]) -> Result<(), CliError> {
+/// Lists all consumer groups, or describes a group. The groups of Kafka clients are `details`, unless only they match `group`.
+pub(crate) async fn groups(
+    context: &ContextArgs,
+    client: &Client,
+    stream: Option<&str>,
+    group: Option<String>,
+    details: Details,
+) -> Result<(), CliError> {
+    let kafka = kafka_groups::read(context, stream, group.as_deref()).await;
     let admin = client.admin();
     let Some(group) = group else {
         let names = admin.groups().await?;
@@ -143,14 +163,15 @@ pub(crate) async fn groups(client: &Client, group: Option<String>, kafka: &[Valu
             );
         }
         names.iter().for_each(|name| say!("{}", escape::line(name)));
-        kafka.iter().for_each(|group| say!("{}", kafka_groups::summary(group)));
+        kafka.iter().for_each(|group| details.print(&kafka_groups::summary(group)));
         return Ok(());
     };
     let is_kafka_only = !kafka.is_empty() && !admin.groups().await?.contains(&group);
     let mut shown = if is_kafka_only { json!({ "group": group }) } else { describe(client, &group).await? };
     shown["kafkaGroups"] = json!(kafka);
     if !crate::output::print_json(&shown) {
-        kafka.iter().for_each(kafka_groups::show);
+        let details = if is_kafka_only { Details::Stdout } else { details };
+        kafka.iter().for_each(|group| kafka_groups::show(group, details));
         if !is_kafka_only {
             print_group(&group, &shown);
         }

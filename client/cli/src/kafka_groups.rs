@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::ContextArgs;
 use crate::hub::HubArgs;
+use crate::output::Details;
 use crate::rest::{Call, Rest};
 use crate::table::{cell, cell_or_dash, items, table_of};
 
@@ -47,12 +48,12 @@ pub(crate) fn summary(group: &Value) -> String {
 }
 
 /// Prints a group with its members and offsets.
-pub(crate) fn show(group: &Value) {
-    say!("consumer group {}", summary(group));
+pub(crate) fn show(group: &Value, details: Details) {
+    details.print(&format!("consumer group {}", summary(group)));
     for member in items(&group["members"]) {
-        say!("  member {} at {}", cell(&member["name"]), cell(&member["host"]));
+        details.print(&format!("  member {} at {}", cell(&member["name"]), cell(&member["host"])));
     }
     let columns =
         [("TOPIC", "topic"), ("PARTITION", "partition"), ("OFFSET", "next"), ("END", "end"), ("LAG", "lag")];
-    say!("{}", table_of(&group["partitions"], columns));
+    details.print(&table_of(&group["partitions"], columns));
 }

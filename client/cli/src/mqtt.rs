@@ -23,6 +23,7 @@ pub use self::clients::{CreateMqttClientArgs, MqttClientCommand};
 use self::import::ImportArgs;
 use crate::history::{self, HistoryArgs, Subject};
 use crate::hub::HubArgs;
+use crate::output::Details;
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs};
 pub use rules::{MqttRuleCommand, RuleTarget};
@@ -145,7 +146,7 @@ pub(crate) async fn run(context: &ContextArgs, args: MqttArgs) -> Result<(), Cli
         MqttCommand::Client(command) => {
             clients::run(&mut rest, &args.hub, context, ClientCommand::Basic(Box::new(command))).await
         }
-        MqttCommand::Sessions { from } => sessions::list(&mut rest, &from).await,
+        MqttCommand::Sessions { from } => sessions::list(&mut rest, &from, Details::Stderr).await,
         MqttCommand::Slow => slow(&mut rest).await,
         MqttCommand::Retained { filter } => list_retained(&mut rest, &filter).await,
         MqttCommand::Subscribe { filter, retained, count } => {

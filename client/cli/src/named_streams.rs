@@ -132,14 +132,7 @@ impl StreamArgs {
         let name = self.stream.as_deref();
         match self.command {
             Command::Records(command) => stream::run(context, name, command).await,
-            Command::Group(GroupCommand::List) => {
-                stream::run(context, name, StreamCommand::Groups { group: None }).await
-            }
-            Command::Group(GroupCommand::Show { group }) => {
-                stream::run(context, name, StreamCommand::Groups { group: Some(group) }).await
-            }
-            Command::Group(GroupCommand::Reset(args)) => args.run(context, name).await,
-            Command::Group(GroupCommand::Delete(args)) => args.run(context, name).await,
+            Command::Group(command) => command.run(context, name).await,
             Command::Manage(_) if self.stream.is_some() => Err(CliError::Usage(
                 "this command has no --stream: give the stream's name as its argument".to_owned(),
             )),

@@ -68,6 +68,23 @@ pub fn progress(line: impl std::fmt::Display) {
     drop(writeln!(std::io::stderr(), "{line}"));
 }
 
+/// Where a command prints details beyond the lines that scripts of release 0.3.0 expect. The commands that this release had
+/// keep their standard output, and their newer spellings print everything there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Details {
+    Stdout,
+    Stderr,
+}
+
+impl Details {
+    pub(crate) fn print(self, text: &str) {
+        match self {
+            Details::Stdout => print(text),
+            Details::Stderr => progress(escape::text(text)),
+        }
+    }
+}
+
 /// The output for a child process that prints to `output`. If that is a pipe, its closing doesn't kill the child.
 pub fn for_child(output: impl AsFd + Into<Stdio>) -> Stdio {
     relay_to_pipe(output.as_fd()).unwrap_or_else(|| output.into())

@@ -16,8 +16,9 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, stdin};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::output::Details;
 use crate::time::{integer, read_from, show};
-use crate::{CliError, ContextArgs};
+use crate::{CliError, ContextArgs, consumer_groups};
 
 /// Commands on the stream.
 #[derive(Subcommand, Debug)]
@@ -94,16 +95,22 @@ pub struct TailArgs {
     show: ShowArgs,
 }
 
+/// A client for a named stream, or for the device stream.
+pub(crate) async fn connect(context: &ContextArgs, stream: Option<&str>) -> Result<Client, CliError> {
+    let client = context.connect().await?;
+    match stream {
+        Some(name) => Ok(client.stream(name).await?),
+        None => Ok(client),
+    }
+}
+
 /// Runs a command on a named stream, or on the device stream.
 pub(crate) async fn run(
     context: &ContextArgs,
     stream: Option<&str>,
     command: StreamCommand,
 ) -> Result<(), CliError> {
-    let mut client = context.connect().await?;
-    if let Some(name) = stream {
-        client = client.stream(name).await?;
-    }
+    let client = connect(context, stream).await?;
     match command {
         StreamCommand::Produce(args) => produce(&client, &args).await,
         StreamCommand::Consume(ConsumeArgs { from, group: None, show }) => consume(&client, from, show).await,
@@ -112,8 +119,7 @@ pub(crate) async fn run(
         }
         StreamCommand::Tail(TailArgs { show }) => consume(&client, ReadFrom::Latest, show).await,
         StreamCommand::Groups { group } => {
-            let kafka = crate::kafka_groups::read(context, stream, group.as_deref()).await;
-            crate::consumer_groups::groups(&client, group, &kafka).await
+            consumer_groups::groups(context, &client, stream, group, Details::Stderr).await
         }
     }
 }

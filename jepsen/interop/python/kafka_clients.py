@@ -61,6 +61,9 @@ def groups() -> None:
     sender.flush()
     later = read_until("the later records", [group_member(settings(), group, topic)], lambda found: len(found) >= 2)
     equal([message.value() for message in later], [b"after", b"after"], "records after the commits")
+    listed = runner.fleetline(arguments=["stream", "group", "list", "--stream", topic])
+    assert listed.startswith(f"{group} (Kafka, "), listed
+    equal(runner.fleetline(arguments=["stream", "groups", "--stream", topic]), "", "the groups of other clients")
 
 
 @case("kafka.python.telemetry", KIND)

@@ -14,18 +14,18 @@ use crate::rest::{Call, Rest};
 use crate::user_files::{in_file, read_file};
 use crate::{CliError, ContextArgs, json_input, preview};
 
-/// The states of devices, in the order in which a device passes through them.
+/// The states of devices, in the order in which they are printed. A new state goes last.
 const STATES: [&str; 11] = [
     "waiting",
     "offered",
     "started",
     "done",
     "succeeded",
-    "skipped",
     "failed",
     "silent",
     "unhealthy",
     "refused",
+    "skipped",
     "cancelled",
 ];
 
@@ -215,6 +215,13 @@ fn devices(rollout: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn skipped_devices_follow_the_other_counts() {
+        let rollout =
+            json!({ "devices": { "skipped": 1, "failed": 2, "succeeded": 3 }, "isCountComplete": true });
+        assert_eq!(devices(&rollout), "3 succeeded, 2 failed, 1 skipped");
+    }
 
     #[test]
     fn a_plan_that_ends_below_100_percent_gets_a_note() {

@@ -9,7 +9,9 @@ use http::Method;
 use serde_json::Value;
 
 use crate::CliError;
+use crate::output::Details;
 use crate::rest::{Call, Rest};
+use crate::table::items;
 
 /// Commands on one session.
 #[derive(Subcommand, Debug)]
@@ -37,7 +39,7 @@ pub(super) enum SessionCommand {
 
 pub(super) async fn run(rest: &mut Rest, command: SessionCommand) -> Result<(), CliError> {
     match command {
-        SessionCommand::List { from } => list(rest, &from).await?,
+        SessionCommand::List { from } => list(rest, &from, Details::Stdout).await?,
         SessionCommand::Disconnect { id } => {
             rest.call(Call::new(Method::POST, &["hub", "mqtt", "sessions", &id, "disconnect"])).await?;
             say!("{} is disconnected", escape::line(&id));
@@ -50,43 +52,59 @@ pub(super) async fn run(rest: &mut Rest, command: SessionCommand) -> Result<(), 
     Ok(())
 }
 
-pub(super) async fn list(rest: &mut Rest, from: &str) -> Result<(), CliError> {
+pub(super) async fn list(rest: &mut Rest, from: &str, details: Details) -> Result<(), CliError> {
     let call = Call::new(Method::GET, &["hub", "mqtt", "sessions"]).query("from", from);
     let rows = rest.call(call).await?.json()?;
     if crate::output::print_json(&rows) {
         return Ok(());
     }
-    for row in rows.as_array().into_iter().flatten() {
-        let place = match (row["node"].as_u64(), row["endedMs"].as_u64()) {
-            (Some(node), _) => format!("at node {node}"),
-            (None, ended) => format!("away since {}", format_time(ended.unwrap_or_default())),
-        };
-        let filters = filters(row);
-        let behind = match row["behind"].as_u64() {
-            Some(count) if row["behindIncomplete"] == true => format!("{count}+ behind"),
-            None | Some(0) => String::new(),
-            Some(count) => format!("{count} behind"),
-        };
-        let client = escape::line(row["client"].as_str().unwrap_or_default());
-        say!("{client:<24} {place:<36} {behind:<14} {filters}");
-        if let Some(count @ 1..) = row["behindShared"].as_u64() {
-            say!("  {count} of these wait for any member of its shared subscriptions");
+    for row in items(&rows) {
+        let (plain, detailed) = (lines(row, false), lines(row, true));
+        if details == Details::Stderr {
+            say!("{plain}");
         }
-        if row["lostMessages"] == true {
-            say!("  it has lost messages: see maxQueuedMessages and maxQueuedBytes in the setting `mqtt`");
-        }
-        if let Some(addresses) = row["contestedBy"].as_array() {
-            let addresses = addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" and ");
-            say!("  two clients keep taking over this id, from {addresses}: give each client its own id");
+        if details == Details::Stdout || detailed != plain {
+            details.print(&detailed);
         }
     }
     Ok(())
 }
 
-/// The filters of a row of the session list, which of them are suspended, and how many the hub has left out.
-fn filters(row: &Value) -> String {
-    let texts = |name: &str| row[name].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let suspended: BTreeSet<&str> = texts("suspended").collect();
+/// The lines of a session in the list.
+fn lines(row: &Value, is_detailed: bool) -> String {
+    let place = match (row["node"].as_u64(), row["endedMs"].as_u64()) {
+        (Some(node), _) => format!("at node {node}"),
+        (None, ended) => format!("away since {}", format_time(ended.unwrap_or_default())),
+    };
+    let behind = match row["behind"].as_u64() {
+        Some(count) if is_detailed && row["behindIncomplete"] == true => format!("{count}+ behind"),
+        None | Some(0) => String::new(),
+        Some(count) => format!("{count} behind"),
+    };
+    let client = escape::line(row["client"].as_str().unwrap_or_default());
+    let mut lines = vec![format!("{client:<24} {place:<36} {behind:<14} {}", filters(row, is_detailed))];
+    if is_detailed && let Some(count @ 1..) = row["behindShared"].as_u64() {
+        lines.push(format!("  {count} of these wait for any member of its shared subscriptions"));
+    }
+    if is_detailed && row["lostMessages"] == true {
+        lines.push(
+            "  it has lost messages: see maxQueuedMessages and maxQueuedBytes in the setting `mqtt`"
+                .to_owned(),
+        );
+    }
+    if let Some(addresses) = row["contestedBy"].as_array() {
+        let addresses = addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" and ");
+        lines.push(format!(
+            "  two clients keep taking over this id, from {addresses}: give each client its own id"
+        ));
+    }
+    lines.join("\n")
+}
+
+/// The filters of a row of the session list, and how many the hub has left out. In detail, suspended filters are marked.
+fn filters(row: &Value, is_detailed: bool) -> String {
+    let texts = |name: &str| items(&row[name]).filter_map(Value::as_str);
+    let suspended: BTreeSet<&str> = texts("suspended").filter(|_| is_detailed).collect();
     let marked = |filter: &str| {
         if suspended.contains(filter) { format!("{filter} (suspended)") } else { filter.to_owned() }
     };
@@ -105,8 +123,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suspended_filters_are_marked() {
-        let row = json!({ "subscriptions": ["a", "b/#"], "suspended": ["b/#"], "subscriptionCount": 3 });
-        assert_eq!(filters(&row), "a b/# (suspended) and 1 more");
+    fn only_the_detailed_form_has_marks_and_remarks() {
+        let row = json!({
+            "client": "pump", "node": 1, "subscriptions": ["a", "b/#"], "suspended": ["b/#"], "subscriptionCount": 3,
+            "behind": 7, "behindIncomplete": true, "behindShared": 2, "lostMessages": true,
+        });
+        let start = format!("{:<24} {:<36}", "pump", "at node 1");
+        assert_eq!(lines(&row, false), format!("{start} 7 behind       a b/# and 1 more"));
+        let detailed = lines(&row, true);
+        let first = format!("{start} 7+ behind      a b/# (suspended) and 1 more\n  2 of these wait");
+        assert!(detailed.starts_with(&first) && detailed.contains("\n  it has lost messages"), "{detailed}");
     }
 }

@@ -220,19 +220,20 @@ fn details(endpoint: &Value) -> String {
     let summary = facts([
         ("kind", of("kind")),
         ("health", state(endpoint)),
-        ("matched", of("matched")),
-        ("unmatched", of("unmatched")),
         ("delivered", of("delivered")),
         ("last delivery", of("lastSuccessTime")),
         ("backlog", backlog),
         ("retrying", of("retrying")),
         ("dead letters", of("deadLetters")),
-        ("skipped", of("skipped")),
-        ("dropped", of("dropped")),
         ("lost", of("lost")),
-        ("late", of("late")),
         ("failures", of("failures")),
         ("last error", format!("{} {}", of("lastErrorTime"), of("lastError")).trim().to_owned()),
+        // Scripts may count lines, so new facts go last.
+        ("matched", of("matched")),
+        ("unmatched", of("unmatched")),
+        ("skipped", of("skipped")),
+        ("dropped", of("dropped")),
+        ("late", of("late")),
     ]);
     let columns = [
         ("PARTITION", "partition"),
@@ -243,4 +244,19 @@ fn details(endpoint: &Value) -> String {
         ("ERROR", "error"),
     ];
     format!("{summary}\n\n{}", table_of(&endpoint["partitions"], columns))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_facts_do_not_move_the_first_lines() {
+        let endpoint = json!({
+            "kind": "webhook", "health": "healthy", "matched": 5, "delivered": 4, "skipped": 1, "lost": 0, "failures": 0,
+        });
+        let shown = details(&endpoint);
+        let names: Vec<&str> = shown.lines().map_while(|line| line.split_whitespace().next()).collect();
+        assert_eq!(names, ["kind", "health", "delivered", "lost", "failures", "matched", "skipped"]);
+    }
 }

@@ -211,11 +211,10 @@ async fn deploy(
         progress!("ignored: {}", cell(resource));
     }
     let summary = format!("deployed {} as version {}", cell(&deployed["name"]), deployed["version"]);
-    let mut text = format!("{summary}\n{}", workflow_table(&deployed["value"]));
     for (workflow, time) in deployed["nextTicks"].as_object().into_iter().flatten() {
-        text += &format!("\nthe next tick of {} is at {}", escape::line(workflow), cell(time));
+        progress!("the next tick of {} is at {}", escape::line(workflow), cell(time));
     }
-    Ok((text, deployed))
+    Ok((format!("{summary}\n{}", workflow_table(&deployed["value"])), deployed))
 }
 
 async fn status(rest: &mut Rest, target: Option<&Target>) -> Result<Output, CliError> {
@@ -232,8 +231,8 @@ async fn status(rest: &mut Rest, target: Option<&Target>) -> Result<Output, CliE
         ("ENDED", "ended"),
         ("FAILED", "failed"),
         ("LAG", "lag"),
-        ("NEXT TICK", "nextTick"),
         ("LAST TRIGGER ERROR", "lastError"),
+        ("NEXT TICK", "nextTick"),
     ];
     Ok((table_of(&status["value"], columns), status))
 }
@@ -290,4 +289,23 @@ fn connect_help() -> String {
         }
     }
     help
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake_hub::{FakeHub, fake_response};
+
+    /// Scripts read the columns by position, so a new column goes last.
+    #[tokio::test]
+    async fn the_columns_of_the_status_keep_their_order() {
+        let row = json!({
+            "workflow": "a/w", "state": "Enabled", "live": 1, "ended": 2, "failed": 3, "lag": 4,
+            "nextTick": "tick", "lastError": "error",
+        });
+        let fake = FakeHub::start(vec![fake_response(200, &json!({ "value": [row] }).to_string())]).await;
+        let (text, _) = status(&mut fake.rest(), None).await.unwrap();
+        let cells: Vec<&str> = text.lines().last().unwrap().split_whitespace().collect();
+        assert_eq!(cells, ["a/w", "Enabled", "1", "2", "3", "4", "error", "tick"]);
+    }
 }
