@@ -19,6 +19,10 @@ pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>) -> Result<(), 
         let to = upgrade.known_by_all()?;
         if to > upgrade.level {
             admin.change(ClusterChange::FinishUpgrade).await?;
+            // With nodes of two later releases, the level rises only to that of the earlier release.
+            if let Some(old) = upgrade.old_nodes() {
+                progress!("warning: the upgrade is not complete. Upgrade these nodes too: {old}");
+            }
             if !output::print_json(&Upgrade { level: to, ..upgrade }.json(None)) {
                 say!(
                     "the cluster moves to feature level {to}; no node can be downgraded to the previous release"
@@ -74,21 +78,23 @@ impl Upgrade {
         known.ok_or_else(|| CliError::Failed("no node is known yet".to_owned()))
     }
 
-    /// Fails if some nodes still have an older release than others. Nodes that don't answer count by their feature level.
-    fn check_complete(&self) -> Result<(), CliError> {
+    /// The nodes that have an older release than others. Nodes that don't answer count by their feature level.
+    fn old_nodes(&self) -> Option<String> {
         let newest = self.nodes.values().filter_map(Node::rank).max();
         let highest = self.nodes.values().map(|node| node.knows).max().unwrap_or_default();
         let is_old =
             |node: &Node| node.knows < highest || node.rank().is_some_and(|rank| Some(rank) < newest);
         let old = self.nodes.iter().filter(|(_, node)| is_old(node));
         let old: Vec<String> = old.map(|(id, _)| format!("node {}", id.0)).collect();
-        if old.is_empty() {
-            return Ok(());
-        }
+        (!old.is_empty()).then(|| old.join(", "))
+    }
+
+    /// Fails if some nodes still have an older release than others.
+    fn check_complete(&self) -> Result<(), CliError> {
+        let Some(old) = self.old_nodes() else { return Ok(()) };
         Err(CliError::Failed(format!(
-            "the upgrade can't be finished, and the cluster stays at level {}. Upgrade these nodes first: {}",
-            self.level,
-            old.join(", ")
+            "the upgrade can't be finished, and the cluster stays at level {}. Upgrade these nodes first: {old}",
+            self.level
         )))
     }
 
@@ -209,7 +215,8 @@ mod tests {
             ("0.2.0", "0.2.0", 2),
             ("0.3.0", "0.2.0", 3),
             ("0.4.0", "0.3.0", 4),
-            ("0.5.0", "0.5.0", 4),
+            ("0.5.0", "0.5.0", 5),
+            ("0.5.1", "0.5.1", 5),
         ];
         for [(old, old_version, old_level), (new, new_version, new_level)] in
             binaries.array_windows().copied()
@@ -227,6 +234,16 @@ mod tests {
             );
             assert!(mixed.check_complete().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_hub_can_skip_a_release_and_its_level() {
+        let (old, new) = ((Some("0.2.0"), 3), (Some("0.5.0"), 5));
+        let mixed = upgrade(3, &[new, old, (Some("0.3.0"), 4)]);
+        assert_eq!((mixed.next(), mixed.old_nodes().as_deref()), (Some(NodeId(2)), Some("node 2, node 3")));
+        let upgraded = upgrade(3, &[new, new]);
+        assert_eq!((upgraded.known_by_all().unwrap(), upgraded.old_nodes()), (5, None));
+        assert!(upgraded.text(None).contains("all nodes know level 5: it rises"));
     }
 
     #[test]
