@@ -126,7 +126,7 @@ impl ControlView {
         let mut next = Cow::Borrowed(next);
         let level = self.learned_level.load(Ordering::Relaxed);
         if next.settings.feature_level < level {
-            next.to_mut().settings.feature_level = level;
+            next.to_mut().assume_feature_level(level);
         }
         self.state.send_if_modified(|seen| {
             let changed = **seen != *next;

@@ -404,7 +404,8 @@ impl NodeDevices {
 
 /// Reads the hub's settings from the control state.
 fn settings_of(state: &ControlState, host_name: &str, host_names: &[String]) -> HubSettings {
-    let stored = |name: &str| state.hub.get(name).map(|setting| (setting.version, setting.value.clone()));
+    let stored =
+        |name: &str| state.hub.get(name).map(|setting| (setting.version, state.hub_value_in_effect(name)));
     HubSettings::read(host_name, host_names, stored)
 }
 

@@ -252,7 +252,7 @@ impl Recovery {
                  from both (`fleetline recover --survey`)"
             )));
         }
-        let may_raise_level = self.level_known_by_all >= Feature::StreamOrigins.level();
+        let may_raise_level = self.level_known_by_all >= Feature::CompatibilityOptions.level();
         Ok(Recovery { others_continue: true, others: BTreeMap::new(), may_raise_level, ..self })
     }
 
@@ -266,7 +266,8 @@ impl Recovery {
     /// The hub's feature level after the recovery. A survivor without the control group leaves raising it to another survivor.
     fn level_afterward(&self) -> u32 {
         let rises = self.may_raise_level && (self.needs_higher_level() || !self.others_continue);
-        if rises { self.cluster_level.max(Feature::StreamOrigins.level()) } else { self.cluster_level }
+        let is_low = self.cluster_level < Feature::StreamOrigins.level();
+        if rises && is_low { Feature::CompatibilityOptions.level() } else { self.cluster_level }
     }
 
     /// Whether streams may be lost, and the level is too low to start their successors above their offsets.
@@ -316,8 +317,8 @@ impl Recovery {
         );
         if self.needs_higher_level() && self.may_raise_level {
             text.push_str(
-                "\nThe feature level rises to 4 at the next start, so that the consumers of lost streams skip no records. \
-                 Release 0.3.0 and earlier releases can't run the hub afterward. If you must roll back, use --keep-level on \
+                "\nThe feature level rises to 5 at the next start, so that the consumers of lost streams skip no records. \
+                 Release 0.4.0 and earlier releases can't run the hub afterward. If you must roll back, use --keep-level on \
                  every survivor.\n",
             );
         } else if self.needs_higher_level() {

@@ -54,6 +54,7 @@ fn size(expr: &Expr) -> usize {
         Expr::Convert(Conversion::Base64ToHex | Conversion::ToBase64, arguments) => {
             arguments.first().map_or(0, size).saturating_mul(2).min(2 * BYTES_MAX)
         }
+        Expr::WithHyphenatedNames(inner) => size(inner),
         Expr::Convert(Conversion::FormatTime, _) => FIELD_BYTES,
         Expr::Case(case) => {
             case.branches.iter().map(|(_, result)| result).chain(&case.otherwise).map(size).max().unwrap_or(0)

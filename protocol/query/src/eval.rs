@@ -31,6 +31,11 @@ pub trait Row {
         false
     }
 
+    /// Whether `sensor-1` is a name where the subtraction has no value.
+    fn has_hyphenated_names(&self) -> bool {
+        true
+    }
+
     /// Counts bytes that a function or a comparison is about to process. After `false`, that has no value.
     fn spend(&self, _bytes: usize) -> bool {
         true
@@ -69,6 +74,7 @@ impl Expr {
             Expr::Field(path) => row.original(path),
             Expr::Element(path, steps) => follow_original(row.original(path)?, steps),
             Expr::Case(case) => case.result(row)?.original(row),
+            Expr::WithHyphenatedNames(inner) if row.has_hyphenated_names() => inner.original(row),
             Expr::Convert(Conversion::Coalesce, parts) => {
                 let with_value = |part: &Expr| match part.original(row) {
                     Some(original) => (!original.is_null()).then_some(Some(original)),
@@ -128,6 +134,9 @@ impl Expr {
                 return function.call(&arguments).map(Cow::Owned);
             }
             Expr::Coalesce(parts) => return parts.iter().find_map(|part| part.value(row)),
+            Expr::WithHyphenatedNames(inner) => {
+                return row.has_hyphenated_names().then_some(inner)?.value(row);
+            }
             Expr::Convert(conversion, arguments) => return conversion.call(arguments, row),
             Expr::Case(case) => return case.result(row)?.value(row),
             Expr::Or(any) => any.iter().any(|part| part.holds(row)),

@@ -30,6 +30,8 @@ pub(crate) enum Expr {
     Call(Function, Vec<Expr>),
     /// The first value that is defined.
     Coalesce(Vec<Expr>),
+    /// The reading of a sum in which `sensor-1` is a name. It is undefined unless the row has such names.
+    WithHyphenatedNames(Box<Expr>),
     Convert(Conversion, Vec<Expr>),
     Case(Box<Case>),
 }

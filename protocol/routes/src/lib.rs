@@ -15,7 +15,8 @@
 //! 1. The outputs depend only on the rules, the record and the [`Inputs`], so a repeated read gives the same outputs.
 //! 2. A message that matches a route without a window always has an output. If the output can't be made, it has a [`defect`](Output::defect).
 //! 3. A body is parsed only if an expression reads it, or a route with `decode` matches. The routes of an endpoint share the result.
-//! 4. A selected value of the body keeps its text. If the body can't be read, the output has a defect (P43).
+//! 4. A selected value of the body keeps its text. If the body can't be read, the output has a defect (P43). Neither holds
+//!    for an endpoint with lenient [`DataRules`](setting::DataRules).
 //! 5. Whatever takes a body apart runs within a budget of memory and work (`budget`).
 //!
 //! Not here: I/O, and the declaration and validation of the setting, which are in `protocol/settings`.

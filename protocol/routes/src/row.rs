@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::body::{BodyError, Decoded};
 use crate::budget::Budget;
 use crate::message::SystemField;
-use crate::setting::Decode;
+use crate::setting::{DataRules, Decode};
 use crate::{Birth, Inputs, Message, Output, body};
 
 /// The results of the decoders, in the order of the variants of [`Decode`].
@@ -26,6 +26,8 @@ pub(crate) struct MessageRow<'a> {
     birth: Option<&'a Birth>,
     /// The decoder of the current route.
     decode: Cell<Option<Decode>>,
+    /// The data rules of the current route.
+    data_rules: Cell<DataRules>,
     decoded: OnceCell<Box<DecodedBodies>>,
     /// What that decoder has made when the routes were evaluated.
     known_text: Option<&'a Bytes>,
@@ -51,6 +53,7 @@ impl<'a> MessageRow<'a> {
             wrapped: OnceCell::new(),
             birth: inputs.birth,
             decode: Cell::new(None),
+            data_rules: Cell::default(),
             decoded: OnceCell::new(),
             known_text: None,
             has_decoded: Cell::new(false),
@@ -68,10 +71,18 @@ impl<'a> MessageRow<'a> {
         }
     }
 
-    /// From now on, `$body` is what this decoder makes.
-    pub(crate) fn begin_route(&self, decode: Option<Decode>) {
+    /// From now on, `$body` is what this decoder makes, and it is read by these rules.
+    pub(crate) fn begin_route(&self, decode: Option<Decode>, data_rules: DataRules) {
         self.decode.set(decode);
+        self.data_rules.set(data_rules);
         self.has_decoded.set(false);
+        if !data_rules.is_strict() {
+            self.budget.lift_work_limit();
+        }
+    }
+
+    fn is_strict(&self) -> bool {
+        self.data_rules.get().is_strict()
     }
 
     /// Why the decoder has failed, if the current route has read the body.
@@ -141,6 +152,18 @@ impl<'a> MessageRow<'a> {
         text.map(|text| Cow::Owned(text.into()))
     }
 
+    fn twin_field(&self, names: &[String]) -> Option<&'a Value> {
+        // With lenient rules, only the names of the twin's parts ignore case: `tags`, or `properties` and the next name.
+        let part_names = if names.first()?.eq_ignore_ascii_case("properties") { 2 } else { 1 };
+        names.iter().enumerate().try_fold(self.twin()?, |value, (at, name)| {
+            if at < part_names || self.is_strict() {
+                member_ignoring_case(value, name)
+            } else {
+                value.get(name)
+            }
+        })
+    }
+
     fn property(&self, name: &str) -> Option<Value> {
         self.message.property(name).map(|value| Value::String(value.into_owned()))
     }
@@ -155,9 +178,7 @@ impl Row for MessageRow<'_> {
             None => self.property(&path.to_string()),
             Some(name) if name.eq_ignore_ascii_case("body") => return self.body_field(names),
             Some(name) if name.eq_ignore_ascii_case("twin") => {
-                let found =
-                    names.iter().try_fold(self.twin()?, |value, name| member_ignoring_case(value, name));
-                return found.map(Cow::Borrowed);
+                return self.twin_field(names).map(Cow::Borrowed);
             }
             // An application property never stands in for a system property, or a sender could pose as another device.
             Some(name) => match SystemField::named(name) {
@@ -182,10 +203,17 @@ impl Row for MessageRow<'_> {
     }
 
     fn ignores_case(&self, path: &Path) -> bool {
-        path.0.first().is_some_and(|root| root.eq_ignore_ascii_case("$twin"))
+        self.is_strict() && path.0.first().is_some_and(|root| root.eq_ignore_ascii_case("$twin"))
+    }
+
+    fn has_hyphenated_names(&self) -> bool {
+        self.is_strict()
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {
+        if !self.is_strict() {
+            return None;
+        }
         let (_, names) = path.0.split_first().filter(|(root, _)| root.eq_ignore_ascii_case("$body"))?;
         if let Some(decoded) = self.decoded() {
             return decoded.ok()?.original(self.budget)?.find(names);
@@ -274,6 +302,10 @@ impl Row for ItemRow<'_> {
 
     fn ignores_case(&self, path: &Path) -> bool {
         self.message.ignores_case(path)
+    }
+
+    fn has_hyphenated_names(&self) -> bool {
+        self.message.has_hyphenated_names()
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {

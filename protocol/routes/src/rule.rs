@@ -10,7 +10,7 @@ use fleetline_types::partition_of_key;
 
 use crate::body::BodyError;
 use crate::row::{ItemRow, MessageRow};
-use crate::setting::{Decode, InvalidField, ParsedRoute, Route, Source};
+use crate::setting::{DataRules, Decode, InvalidField, ParsedRoute, Route, Routing, Source};
 use crate::{Message, Origin};
 
 /// The most outputs that a route makes from one message.
@@ -30,6 +30,8 @@ pub(crate) struct Rule {
     /// In lower case.
     stream: Arc<str>,
     pub(crate) decode: Option<Decode>,
+    /// Those of the endpoint for which the route is evaluated.
+    data_rules: DataRules,
     parsed: ParsedRoute,
     pub(crate) reads_twin: bool,
     /// Whether the condition is evaluated for each element instead of once.
@@ -61,8 +63,18 @@ pub(crate) fn twin_paths_of(route: &ParsedRoute) -> Vec<Vec<String>> {
     all.flat_map(|paths| paths.below("$twin")).collect()
 }
 
+/// The data rules of a route's endpoints, each once. A message matches the route if it matches by any of them.
+pub(crate) fn data_rules_of(routing: &Routing, route: &Route) -> &'static [DataRules] {
+    let has = |rules| route.endpoint_names.iter().any(|name| routing.data_rules(name) == rules);
+    match (has(DataRules::Strict), has(DataRules::Lenient)) {
+        (_, false) => &[DataRules::Strict],
+        (false, true) => &[DataRules::Lenient],
+        (true, true) => &[DataRules::Strict, DataRules::Lenient],
+    }
+}
+
 impl Rule {
-    pub(crate) fn new(route: &Route) -> Result<Rule, InvalidField> {
+    pub(crate) fn new(route: &Route, data_rules: DataRules) -> Result<Rule, InvalidField> {
         let parsed = ParsedRoute::new(route)?;
         let expressions = [&parsed.condition, &parsed.each].into_iter().flatten().map(|found| found.paths());
         let reads_twin = expressions
@@ -79,6 +91,7 @@ impl Rule {
             filter: route.filter.clone(),
             stream: route.stream.to_ascii_lowercase().into(),
             decode: route.decode,
+            data_rules,
             parsed,
             reads_twin,
             filters_items,
@@ -114,19 +127,24 @@ impl Rule {
             }
     }
 
+    /// Makes this the current route of the row.
+    pub(crate) fn begin(&self, row: &MessageRow<'_>) {
+        row.begin_route(self.decode, self.data_rules);
+    }
+
     /// Whether the route makes any output from a message that it reads.
     pub(crate) fn matches(&self, row: &MessageRow<'_>) -> bool {
         if self.parsed.each.is_some() || self.decode.is_some() {
             return !matches!(self.apply(row), Outcome::NoMatch);
         }
-        row.begin_route(None);
+        self.begin(row);
         self.holds(row)
     }
 
     /// Evaluates the route for a message that it reads. A body that can't be decoded is a defect, unless the condition
     /// rejects the message without reading it.
     pub(crate) fn apply(&self, row: &MessageRow<'_>) -> Outcome {
-        row.begin_route(self.decode);
+        self.begin(row);
         let outcome = self.outcome(row);
         if !matches!(outcome, Outcome::NoMatch) && row.decoded_text().is_some() {
             return outcome;
@@ -138,7 +156,7 @@ impl Rule {
 
     /// Whether a message that the route reads counts in its window. A body that can't be read has no values.
     pub(crate) fn aggregates(&self, row: &MessageRow<'_>) -> bool {
-        row.begin_route(self.decode);
+        self.begin(row);
         self.holds(row)
     }
 
@@ -166,7 +184,8 @@ impl Rule {
         }
         row.set_error();
         // A condition that reads the elements hasn't been evaluated, so the message may not be meant for this route.
-        if !self.filters_items
+        if self.data_rules.is_strict()
+            && !self.filters_items
             && each.paths().has_root("$body")
             && let Err(error) = row.body()
         {
@@ -246,7 +265,10 @@ impl Rule {
         if had_error || has_error {
             message.set_error();
         }
-        if has_error && let Err(error) = message.body() {
+        if has_error
+            && self.data_rules.is_strict()
+            && let Err(error) = message.body()
+        {
             return Err(self.unreadable(error));
         }
         object.map(Bytes::from).ok_or_else(|| self.too_large())

@@ -9,10 +9,10 @@ use serde_json::Value;
 use crate::budget::within;
 use crate::message::into_text;
 use crate::row::MessageRow;
-use crate::rule::{Outcome, Rule, stable_hash, twin_paths_of};
+use crate::rule::{Outcome, Rule, data_rules_of, stable_hash, twin_paths_of};
 use crate::setting::{
-    BUILT_IN, BuiltIn, Decode, EndpointKind, Enrichment, EnrichmentValue, ParsedRoute, Piece, Route, Routing,
-    Source, parse_template,
+    BUILT_IN, BuiltIn, DataRules, Decode, EndpointKind, Enrichment, EnrichmentValue, ParsedRoute, Piece,
+    Route, Routing, Source, parse_template,
 };
 use crate::{Birth, Message, Origin, Output, Scope};
 
@@ -119,12 +119,17 @@ impl Rules {
         let enabled = routing.routes.iter().filter(|route| route.is_enabled);
         let (own, others): (Vec<&Route>, Vec<&Route>) =
             enabled.partition(|route| has_endpoint(&route.endpoint_names));
+        let data_rules = routing.data_rules(endpoint);
         let mut fallback: Option<Fallback> = None;
         if endpoint == BUILT_IN && routing.built_in == BuiltIn::Routed && routing.fallback_route.is_enabled {
             let condition = routing.fallback_route.condition.clone();
-            let rule = parse(&Route { name: FALLBACK_ROUTE.to_owned(), condition, ..Route::default() })?;
+            let rule =
+                parse(&Route { name: FALLBACK_ROUTE.to_owned(), condition, ..Route::default() }, data_rules)?;
             let others = others.into_iter().filter(|route| route.source == Source::DeviceMessages);
-            fallback = Some(Fallback { rule, others: others.map(parse).collect::<Result<_, _>>()? });
+            let others = others.flat_map(|route| {
+                data_rules_of(routing, route).iter().map(move |rules| parse(route, *rules))
+            });
+            fallback = Some(Fallback { rule, others: others.collect::<Result<_, _>>()? });
         }
         let mut enrichments = Vec::new();
         let mut twin_paths = Vec::new();
@@ -136,7 +141,8 @@ impl Rules {
             }
             enrichments.push((enrichment.clone(), value));
         }
-        let routes: Vec<Rule> = own.into_iter().map(parse).collect::<Result<_, _>>()?;
+        let routes: Vec<Rule> =
+            own.into_iter().map(|route| parse(route, data_rules)).collect::<Result<_, _>>()?;
         let of_fallback = fallback.iter().flat_map(|fallback| fallback.others.iter().chain([&fallback.rule]));
         twin_paths.extend(routes.iter().chain(of_fallback).flat_map(Rule::twin_paths));
         let template_reads = routing.endpoints.get(endpoint).map_or(0, |found| body_reads(&found.kind));
@@ -339,8 +345,8 @@ fn body_reads(kind: &EndpointKind) -> usize {
     }
 }
 
-fn parse(route: &Route) -> Result<Rule, InvalidRule> {
-    Rule::new(route).map_err(|error| InvalidRule(format!("route {}: {error}", route.name)))
+fn parse(route: &Route, data_rules: DataRules) -> Result<Rule, InvalidRule> {
+    Rule::new(route, data_rules).map_err(|error| InvalidRule(format!("route {}: {error}", route.name)))
 }
 
 /// Counts each route once for a message, even if the evaluation is repeated with a larger budget.

@@ -13,7 +13,7 @@ use crate::body::{BodyError, reserve};
 use crate::budget::{Budget, VALUE, within};
 use crate::message::into_text;
 use crate::row::MessageRow;
-use crate::setting::parse_template;
+use crate::setting::{DataRules, parse_template};
 use crate::{InvalidRule, Output};
 
 /// The longest result of a template that isn't a topic, in bytes.
@@ -24,7 +24,10 @@ const RENDERED_BYTES_MAX: usize = 4096;
 /// A plain name is a selected field, an enrichment or an application property, in that order. Names with `$` are those of
 /// conditions, and `$body` is what the route has decoded.
 #[derive(Clone, Debug)]
-pub struct Template(TextTemplate);
+pub struct Template {
+    text: TextTemplate,
+    data_rules: DataRules,
+}
 
 impl Template {
     /// Parses a template.
@@ -32,7 +35,14 @@ impl Template {
     /// # Errors
     /// For invalid syntax, with its position.
     pub fn parse(text: &str) -> Result<Template, InvalidRule> {
-        parse_template(text).map(Template).map_err(|error| InvalidRule(error.to_string()))
+        let text = parse_template(text).map_err(|error| InvalidRule(error.to_string()))?;
+        Ok(Template { text, data_rules: DataRules::Strict })
+    }
+
+    /// The same template for an endpoint with these data rules.
+    #[must_use]
+    pub fn with_data_rules(self, data_rules: DataRules) -> Template {
+        Template { data_rules, ..self }
     }
 
     /// The text for an output. The caller must escape it for its destination.
@@ -73,7 +83,9 @@ impl Template {
         check: impl Fn(&Expression, &str) -> Result<(), String>,
     ) -> Result<String, String> {
         within(output.parse_bytes_max, |budget| {
-            self.fill_row(&OutputRow::new(output, budget), bytes_max, &check)
+            let row = OutputRow::new(output, budget);
+            row.message.begin_route(output.decode, self.data_rules);
+            self.fill_row(&row, bytes_max, &check)
         })
     }
 
@@ -84,7 +96,7 @@ impl Template {
         check: &impl Fn(&Expression, &str) -> Result<(), String>,
     ) -> Result<String, String> {
         let mut rendered = String::new();
-        for part in self.0.parts() {
+        for part in self.text.parts() {
             match part {
                 TemplatePart::Text(text) => rendered.push_str(text),
                 TemplatePart::Value(expression) => {
@@ -165,6 +177,10 @@ impl Row for OutputRow<'_> {
 
     fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
         self.own_field(path).or_else(|| self.message.indexed_field(path))
+    }
+
+    fn has_hyphenated_names(&self) -> bool {
+        self.message.has_hyphenated_names()
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {

@@ -3,6 +3,7 @@
 mod alarms;
 mod azure;
 mod decoders;
+mod lenient;
 mod memory;
 mod values;
 

@@ -56,7 +56,7 @@ impl Window {
             let message = MessageRow::with(message, inputs, budget);
             let row = WindowRow { message: &message, window: self };
             let selected = results.iter().map(|result| {
-                message.begin_route(result.rule.decode);
+                result.rule.begin(&message);
                 (&*result.rule, result.rule.project_totals(&row, &result.totals))
             });
             rules.append(&message, selected, outputs);
@@ -261,6 +261,10 @@ impl Row for WindowRow<'_> {
 
     fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
         self.message.indexed_field(path)
+    }
+
+    fn has_hyphenated_names(&self) -> bool {
+        self.message.has_hyphenated_names()
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {

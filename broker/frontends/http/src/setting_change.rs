@@ -39,10 +39,13 @@ pub(crate) fn prepare(
     Ok(value)
 }
 
-/// `value` without the top-level fields that need a higher feature level and have their default. Readers fill these in again.
+/// `value` without the fields that need a higher feature level and have their default. Readers fill these in again.
 pub(crate) fn at_level(level: u32, setting: &Setting, value: &Value) -> Value {
     let is_allowed = |value: Value| setting.unmet_level(&value, level).is_none();
     let mut value = value.clone();
+    if setting.name == ROUTING.name {
+        routing::remove_implied_data_rules(&mut value, level);
+    }
     if let Some(fields) = value.as_object_mut()
         && is_allowed(json!({}))
     {

@@ -38,7 +38,7 @@ pub(super) struct Recovered {
     pub(super) survivor: u64,
     /// The lost nodes.
     pub(super) lost: Vec<u64>,
-    /// Whether it raises the hub to the level of [`Feature::StreamOrigins`]. Files of release 0.3.0 lack this field.
+    /// Whether it raises a hub below the level of [`Feature::StreamOrigins`]. Files of release 0.3.0 lack this field.
     #[serde(default)]
     pub(super) raises_level: bool,
 }
@@ -172,13 +172,14 @@ async fn retire_stream_numbers(driver: &Driver, control: &Control, data: &DataDi
     data.write_json(RETIRED_FILE, &recovery).map_err(|error| error.to_string())
 }
 
-/// Raises the hub to the level at which a new stream starts above the offsets of a lost stream with its name.
+/// Raises a hub in which a new stream wouldn't start above the offsets of a lost stream with its name. It rises to the level of
+/// [`Feature::CompatibilityOptions`], because it would lose the behavior of its release at the level in between.
 ///
 /// The level needs the support of all members, and the others may not be running. So this node announces it for them:
 /// each survivor has run `recover` with this release, and lost nodes can't return.
 async fn raise_level(control: &Control) -> Result<(), String> {
-    let (state, to) = (control.view(), Feature::StreamOrigins.level());
-    if state.settings.feature_level >= to {
+    let (state, to) = (control.view(), Feature::CompatibilityOptions.level());
+    if state.settings.feature_level >= Feature::StreamOrigins.level() {
         return Ok(());
     }
     for member in state.nodes.values().filter(|member| member.feature_level < to) {
@@ -246,7 +247,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_stream_starts_above_lost_offsets_unless_the_level_is_kept() {
-        for (raises_level, level) in [(true, 4), (false, 3)] {
+        for (raises_level, level) in [(true, 5), (false, 3)] {
             let hosting = start(&MemNetwork::new(MemOptions::default()), 1).await.0;
             let (driver, control) = (driver_of(&hosting), two_members(&hosting).await);
             let folder = tempfile::tempdir().unwrap();

@@ -86,9 +86,13 @@ impl Planner {
         let name = &*self.context.name;
         let names_endpoint = |names: &[String]| names.iter().any(|other| other == name);
         let mut relevant = routing.clone();
-        relevant.endpoints.clear();
-        // The fallback route depends on the routes of all endpoints.
-        if name != BUILT_IN {
+        // The fallback route depends on the routes and the data rules of all endpoints.
+        if name == BUILT_IN {
+            for other in relevant.endpoints.values_mut() {
+                *other = Endpoint { data_rules: other.data_rules, ..Endpoint::default() };
+            }
+        } else {
+            relevant.endpoints.clear();
             relevant.routes.retain(|route| names_endpoint(&route.endpoint_names));
         }
         relevant.enrichments.retain(|enrichment| names_endpoint(&enrichment.endpoint_names));
@@ -112,15 +116,15 @@ impl Planner {
     ) -> Result<Pipeline, String> {
         let Context { name, hub_name, .. } = &self.context;
         let rules = Rules::new(routing, name, hub_name).map_err(|error| error.to_string())?;
+        let data_rules = definition.data_rules;
         let target = match kept {
             Some(target) => target,
-            None => match (self.opener)(self.context.clone(), &definition.kind)? {
+            None => match (self.opener)(Context { data_rules, ..self.context.clone() }, &definition.kind)? {
                 Sink::Own(follower) => Target::Own(follower),
-                Sink::Batches(destination) => Target::Batches(Arc::new(Outlet::new(
-                    destination,
-                    definition.rate,
-                    self.progress.clone(),
-                ))),
+                Sink::Batches(destination) => {
+                    let outlet = Outlet::new(destination, definition.rate, self.progress.clone());
+                    Target::Batches(Arc::new(outlet.with_data_rules(data_rules)))
+                }
             },
         };
         Ok(Pipeline { origins: rules.origins(), rules: Arc::new(rules), target })
@@ -182,9 +186,11 @@ impl ActiveEndpoint {
         let settings = self.cluster.devices().settings();
         let version = settings.version(&ROUTING);
         let mut cached = self.plan.lock();
-        if version > cached.1 {
+        let routing = settings.get(&ROUTING);
+        // A rise to feature level 4 changes the data rules, but not the version.
+        let has_other_rules = || routing.data_rules(&self.name) != cached.0.definition.data_rules;
+        if version > cached.1 || (version == cached.1 && has_other_rules()) {
             cached.1 = version;
-            let routing = settings.get(&ROUTING);
             let definition = routing.endpoints.get(&*self.name);
             if let Some(definition) = definition.filter(|found| self.is_defined_by(found)) {
                 let plan = self.planner.plan(routing, definition, Some(&cached.0));

@@ -528,6 +528,7 @@ impl Courier {
     /// Holds the senders of the stuck outputs. Returns false if the destination doesn't release them.
     async fn hold_stuck(&mut self, outlet: &Outlet) -> bool {
         for (position, sender) in &self.streak.stuck {
+            let _permit = outlet.admit().await;
             if outlet.destination.release(self.partition, self.term, *position).await.is_err() {
                 return false;
             }

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
 use fleetline_outbound::{AddressRule, Pause};
+use fleetline_routes::setting::DataRules;
 use fleetline_routes::{Output, Position};
 use fleetline_runtime::cursor::Checkpoint;
 use fleetline_types::{PartitionId, Term};
@@ -53,6 +54,7 @@ pub(crate) struct Context {
     /// The first label of the hub's host name.
     pub(crate) hub_name: Arc<str>,
     pub(crate) options: Arc<DeliveryOptions>,
+    pub(crate) data_rules: DataRules,
 }
 
 impl Context {
@@ -65,7 +67,8 @@ impl Context {
         let metadata = cluster.hub().metadata();
         let hub_name = hub_name(&cluster.devices().settings().host_name).into();
         let cluster_id = metadata.cluster.into();
-        Context { cluster, name: name.into(), generation, era: metadata.era, cluster_id, hub_name, options }
+        let (era, data_rules) = (metadata.era, DataRules::default());
+        Context { cluster, name: name.into(), generation, era, cluster_id, hub_name, options, data_rules }
     }
 
     /// The rule for the endpoint's connections. Unlike the cluster's rule, its pause ends when the endpoint is resumed.
@@ -126,7 +129,8 @@ pub struct Limits {
     /// How many batches of one partition are delivered at once. A key always uses the same lane. A destination that stores
     /// positions needs one lane.
     pub lanes: usize,
-    /// The most concurrent calls of [`Destination::deliver`] on one node. Parked messages have half as many more.
+    /// The most concurrent calls of [`Destination::deliver`] on one node. Parked messages have half as many more, unless the
+    /// endpoint's data rules are lenient.
     pub in_flight: usize,
     /// The pause after a delivery that has caught up with the log, which makes the next batch larger.
     pub linger: Duration,

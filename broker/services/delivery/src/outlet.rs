@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_routes::Output;
+use fleetline_routes::setting::DataRules;
 use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -42,6 +43,8 @@ pub struct Outlet {
     in_flight: Semaphore,
     /// Parked messages have their own calls, because those may all time out.
     parked_in_flight: Semaphore,
+    /// Whether those calls also count toward [`Limits::in_flight`].
+    counts_parked_calls: bool,
     /// The shares of both kinds of calls that may take the destination's full time. Hanging calls leave the rest to other senders.
     long_calls: Semaphore,
     long_parked_calls: Semaphore,
@@ -70,6 +73,7 @@ impl Outlet {
             progress,
             in_flight: Semaphore::new(limits.in_flight.max(1)),
             parked_in_flight: Semaphore::new(half),
+            counts_parked_calls: false,
             long_calls: Semaphore::new(half),
             long_parked_calls: Semaphore::new((half * 3 / 4).max(1)),
             slowest: Mutex::new(FIRST_SLOWEST),
@@ -77,6 +81,11 @@ impl Outlet {
             rate,
             next_slot: Mutex::new(Instant::now()),
         }
+    }
+
+    /// A lenient endpoint never has more than [`Limits::in_flight`] calls, because its destination may allow no more connections.
+    pub(crate) fn with_data_rules(self, data_rules: DataRules) -> Outlet {
+        Outlet { counts_parked_calls: !data_rules.is_strict(), ..self }
     }
 
     /// Tells whether an output needs no call.
@@ -143,6 +152,7 @@ impl Outlet {
             ParkedTimeout::Usual => None,
         };
         let _permit = self.parked_in_flight.acquire().await.ok();
+        let _admitted = if self.counts_parked_calls { self.admit().await } else { None };
         let call_timeout = self.call_timeout().filter(|_| long_call.is_none());
         let batch = Batch::new(partition, outputs);
         self.deliver(Batch { is_resend: true, is_parked: true, is_held, call_timeout, ..batch }).await

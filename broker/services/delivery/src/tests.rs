@@ -2,6 +2,7 @@
 
 mod accounting;
 mod api;
+mod data_rules;
 mod failures;
 mod full_partition;
 mod isolation;

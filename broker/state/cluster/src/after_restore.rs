@@ -11,8 +11,8 @@ use fleetline_types::{NodeId, PartitionId};
 
 use crate::ControlState;
 use crate::state::{
-    FIRST_VOTERS_PREFIX, HUB_PREFIX, HubSetting, Member, Placement, decode_member, decode_placement,
-    encode_hub_setting, encode_member, encode_placement, encode_settings, key_u64,
+    FIRST_VOTERS_PREFIX, HUB_PREFIX, HubSetting, Member, Placement, ROUTING_SETTING, decode_member,
+    decode_placement, encode_hub_setting, encode_member, encode_placement, encode_settings, key_u64,
 };
 
 /// The settings that only control access.
@@ -51,8 +51,15 @@ pub fn take_rights(state: &mut ControlState, later: &ControlState) -> Vec<(Vec<u
     rows
 }
 
-/// Raises the feature level in `state`, unless it has that level. Returns the row that replaces the stored row. The restored node
-/// is the only member, so no other node must support the level.
+/// Raises the feature level in `state`, and changes the hub settings as the command for that does. Returns the rows that replace
+/// the stored rows. The restored node is the only member, so no other node must support the level.
+pub fn upgrade_to(state: &mut ControlState, to: u32) -> Vec<(Vec<u8>, Bytes)> {
+    let routing = state.routing_after_rise(to).map(|value| replace_setting(state, ROUTING_SETTING, value));
+    routing.into_iter().chain(raise_level(state, to)).collect()
+}
+
+/// Raises only the feature level in `state`, unless it has that level. Returns the row that replaces the stored row. A restore
+/// calls [`upgrade_to`].
 pub fn raise_level(state: &mut ControlState, to: u32) -> Option<(Vec<u8>, Bytes)> {
     if state.settings.feature_level >= to {
         return None;

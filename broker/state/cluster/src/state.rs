@@ -3,6 +3,7 @@
 //! The state is small by design: the nodes, one placement per partition and a few settings. Readers therefore get a
 //! complete copy in an `Arc` after each round, and share nothing with apply.
 
+mod endpoint_rules;
 mod first_voters;
 mod hub_settings;
 mod leader_settings;
@@ -21,6 +22,7 @@ use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 use crate::command::{ControlCommand, LARGE_SETTING_BYTES_MAX, NODES_MAX, node, pem, text};
 use crate::reply::{ControlError, ControlReply};
 
+pub(crate) use endpoint_rules::ROUTING_SETTING;
 pub(crate) use first_voters::FIRST_VOTERS_PREFIX;
 pub use partitions::TOPIC_PARTITIONS_MAX;
 
@@ -464,6 +466,9 @@ impl ControlState {
                 "node {} doesn't support feature level {to}: upgrade it first",
                 id.0
             )));
+        }
+        if let Some(routing) = self.routing_after_rise(to) {
+            self.put_hub_setting(ROUTING_SETTING, &routing, self.hub_version(ROUTING_SETTING), out)?;
         }
         self.settings.feature_level = to;
         self.put_settings(out);

@@ -104,7 +104,7 @@ impl<'a> Parser<'a> {
             && joining.at == self.at
         {
             self.alternative_paths.extend(joining.paths.into_iter().map(|(path, _)| path));
-            return Ok(Expr::Coalesce(vec![subtraction, with_names]));
+            return Ok(Expr::Coalesce(vec![subtraction, Expr::WithHyphenatedNames(Box::new(with_names))]));
         }
         // A text such as `sensor-01` or `sensor-1.value` can only be a name.
         self.paths.truncate(paths);

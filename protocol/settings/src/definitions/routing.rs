@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use endpoints::{
-    ColumnType, Encoding, Endpoint, EndpointKind, Files, Influxdb, Kafka, OnConflict, Postgres,
+    ColumnType, DataRules, Encoding, Endpoint, EndpointKind, Files, Influxdb, Kafka, OnConflict, Postgres,
     SaslMechanism, StreamTarget, TopicTarget, VERSION_COLUMN, Webhook, WebhookFormat, signing_key,
 };
 pub use expressions::{EnrichmentValue, InvalidField, ParsedRoute, parse_template};
@@ -33,6 +33,9 @@ use crate::{LevelRequirement, Schema, Setting, checks, one_of, setting_enum, set
 
 /// The name of the built-in endpoint, and of the named stream behind it.
 pub const BUILT_IN: &str = "events";
+
+/// The JSON name of [`Endpoint::data_rules`].
+const DATA_RULES: &str = "dataRules";
 
 /// A new endpoint starts this long before its creation, which covers differences between the clocks of nodes.
 const START_MARGIN_MS: u64 = 5_000;
@@ -112,6 +115,11 @@ pub const ROUTING: Setting<Routing> = Setting::new(
     level: Feature::KafkaExtensions.level(),
     feature: "endpoints with kafkaPartitioner",
     applies_to: |routing| has_endpoint_with(routing, "kafkaPartitioner"),
+})
+.needs_level(LevelRequirement {
+    level: Feature::CompatibilityOptions.level(),
+    feature: "changes of an endpoint's dataRules",
+    applies_to: |routing| has_endpoint_with(routing, DATA_RULES),
 });
 
 setting_struct! {
@@ -135,6 +143,11 @@ impl Routing {
     pub fn topic_filters(&self) -> impl Iterator<Item = &str> {
         let routes = self.routes.iter().filter(|route| route.is_enabled && route.source == Source::Topics);
         routes.map(|route| route.filter.as_str())
+    }
+
+    /// The data rules of the endpoint with this name.
+    pub fn data_rules(&self, endpoint: &str) -> DataRules {
+        self.endpoints.get(endpoint).map(|found| found.data_rules).unwrap_or_default()
     }
 }
 
@@ -264,7 +277,7 @@ fn update_built_in_endpoint(routing: &mut Value, _current: &Value) {
 }
 
 /// Sets `generation` and `startMs` of every endpoint in a value that is about to be stored. An endpoint that `current`
-/// has keeps both, whatever the user wrote. It also stays paused, unless the user wrote `paused`.
+/// has keeps both, whatever the user wrote. It also keeps `paused` and `dataRules`, unless the user wrote them.
 pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
     let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
     for (name, endpoint) in endpoints {
@@ -284,8 +297,22 @@ pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
         if paused.unwrap_or(current["endpoints"][name]["paused"] == true) {
             endpoint.insert("paused".to_owned(), true.into());
         }
+        if let Some(kept) = current["endpoints"][name].get(DATA_RULES) {
+            endpoint.entry(DATA_RULES).or_insert_with(|| kept.clone());
+        }
         endpoint.insert("generation".to_owned(), generation.into());
         endpoint.insert("startMs".to_owned(), start_ms.into());
+    }
+}
+
+/// Removes the `dataRules` that all endpoints have below feature level 4, from a value that is about to be stored at `level`.
+pub fn remove_implied_data_rules(routing: &mut Value, level: u32) {
+    if level >= Feature::WaitingSenders.level() {
+        return;
+    }
+    let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
+    for endpoint in endpoints.values_mut().filter_map(Value::as_object_mut) {
+        endpoint.retain(|field, value| field != DATA_RULES || *value != "lenient");
     }
 }
 

@@ -57,7 +57,7 @@ impl InfluxWriter {
             client,
             url: Url::parse(&setting.url).map_err(|error| format!("url: {error}"))?,
             authorization: authorization(setting)?,
-            format: LineFormat::new(setting)?,
+            format: LineFormat::new(setting, context.data_rules)?,
         })
     }
 

@@ -187,11 +187,10 @@ impl PostgresTable {
 
     /// Returns how many of the outputs have changed no row.
     async fn insert_from(&self, client: &Client, outputs: &[Output], first: usize) -> Result<u64, Failure> {
-        let columns = if outputs[first..].iter().any(|output| output.selected.is_some()) {
-            Columns::of(client, &self.table).await.map_err(failed)?
-        } else {
-            Columns::default()
-        };
+        let mut columns = Columns::new(self.context.data_rules);
+        if outputs[first..].iter().any(|output| output.selected.is_some()) {
+            columns.read(client, &self.table).await.map_err(failed)?;
+        }
         let groups = rows::group(&outputs[first..], &columns, self.upsert.as_ref())
             .map_err(|(index, reason)| Failure::refused_at(first + index, reason))?;
         if self.upsert.is_some() && !groups.is_empty() {

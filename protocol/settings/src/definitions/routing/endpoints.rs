@@ -29,6 +29,9 @@ pub struct Endpoint {
     /// Whether an operator has paused the endpoint. It is stored only if it is set, from feature level 4 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
+    /// How messages are read and written. Below feature level 5 the field isn't stored, and the control state supplies it.
+    #[serde(default, skip_serializing_if = "DataRules::is_strict")]
+    pub data_rules: DataRules,
     /// Changes when the endpoint is created again or replayed. Checkpoints belong to one generation.
     #[serde(default)]
     pub generation: u64,
@@ -45,6 +48,23 @@ impl Endpoint {
     pub fn replay(&mut self, from_ms: u64, now_ms: u64) {
         self.generation = now_ms.max(self.generation.saturating_add(1));
         self.start_ms = from_ms;
+    }
+}
+
+setting_enum! {
+    /// How the routes of an endpoint read messages, and how the endpoint writes them.
+    pub enum DataRules {
+        /// Values arrive unchanged, or the message becomes a dead letter.
+        Strict,
+        /// A message is delivered even if values are then rounded or missing.
+        Lenient,
+    }
+}
+
+impl DataRules {
+    /// Whether this is [`DataRules::Strict`].
+    pub fn is_strict(&self) -> bool {
+        *self == DataRules::Strict
     }
 }
 
@@ -522,6 +542,12 @@ pub(super) const ENDPOINT: Schema = object![
         "paused",
         "Whether the endpoint's messages wait in the log. If omitted, a paused endpoint stays paused.",
         Schema::BOOLEAN,
+    ),
+    Property::new(
+        "dataRules",
+        "How the endpoint's routes read messages, and how it writes them. The default is `strict`. If omitted, an existing endpoint \
+         keeps its value.",
+        DataRules::SCHEMA,
     ),
     Property::new(
         "generation",

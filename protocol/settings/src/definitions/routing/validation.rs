@@ -13,8 +13,8 @@ use url::Url;
 use super::endpoints::ENDPOINT;
 use super::host::is_host;
 use super::{
-    BUILT_IN, Decode, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, Files, OnConflict,
-    ParsedRoute, Postgres, Route, Source, VERSION_COLUMN, Webhook, WebhookFormat, parse_template,
+    BUILT_IN, DATA_RULES, Decode, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, Files,
+    OnConflict, ParsedRoute, Postgres, Route, Source, VERSION_COLUMN, Webhook, WebhookFormat, parse_template,
     signing_key, windows,
 };
 use crate::{Form, Problem, checks};
@@ -307,8 +307,9 @@ fn check_endpoint(name: &str, value: &Value, out: &mut Vec<Problem>) {
         // A secret is exempt, because tools copy a stored secret into an endpoint whose kind has changed.
         let is_plain_field =
             ENDPOINT.form.at(field).is_some_and(|(_, form)| !matches!(form, Form::Secret(_)));
-        // `paused` is serialized only if it is set.
-        if is_plain_field && field != "paused" && own.get(field).is_none() && !is_unset(given) {
+        // Every kind has these fields, but their defaults aren't serialized.
+        let is_common = ["paused", DATA_RULES].contains(&field.as_str());
+        if is_plain_field && !is_common && own.get(field).is_none() && !is_unset(given) {
             let text = format!("an endpoint of the kind {} doesn't have this field", endpoint.kind.name());
             out.push(Problem::new(&format!("{place}.{field}"), text));
         }

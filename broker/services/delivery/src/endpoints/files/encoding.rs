@@ -8,21 +8,25 @@ use std::sync::LazyLock;
 use apache_avro::types::Value;
 use apache_avro::{Codec, DeflateSettings, Schema, Writer};
 use fleetline_routes::Output;
-use fleetline_routes::setting::{ColumnType, Encoding};
+use fleetline_routes::setting::{ColumnType, DataRules, Encoding};
 use fleetline_types::utc::format_time;
 use serde::Serialize;
 
 use super::parquet_file::ParquetFile;
 use crate::endpoints::json::{Body, SystemProperties};
 
-static AVRO_SCHEMA: LazyLock<Result<Schema, String>> = LazyLock::new(|| {
+static STRICT_AVRO_SCHEMA: LazyLock<Result<Schema, String>> =
+    LazyLock::new(|| avro_schema(r#"["null", "bytes"]"#));
+static LENIENT_AVRO_SCHEMA: LazyLock<Result<Schema, String>> = LazyLock::new(|| avro_schema(r#""bytes""#));
+
+fn avro_schema(body_type: &str) -> Result<Schema, String> {
     let schema = r#"{"type": "record", "name": "Message", "namespace": "Microsoft.Azure.Devices", "fields": [
         {"name": "EnqueuedTimeUtc", "type": "string"},
         {"name": "Properties", "type": {"type": "map", "values": "string"}},
         {"name": "SystemProperties", "type": {"type": "map", "values": "string"}},
-        {"name": "Body", "type": ["null", "bytes"]}]}"#;
-    Schema::parse_str(schema).map_err(|error| error.to_string())
-});
+        {"name": "Body", "type": BODY_TYPE}]}"#;
+    Schema::parse_str(&schema.replace("BODY_TYPE", body_type)).map_err(|error| error.to_string())
+}
 
 /// Encodes one file, piece by piece. The file is the concatenation of the returned bytes.
 pub(super) trait Encoder: Send {
@@ -33,21 +37,26 @@ pub(super) trait Encoder: Send {
     fn finish(&mut self) -> io::Result<Vec<u8>>;
 }
 
-/// The encoder of a new file. `selected` has the names that the endpoint's routes select.
+/// The encoder of a new file. `selected` has the names that the endpoint's routes select. With lenient rules, only the names in
+/// `types` become Parquet columns.
 pub(super) fn encoder(
     encoding: Encoding,
+    data_rules: DataRules,
     selected: Vec<String>,
     types: &BTreeMap<String, ColumnType>,
 ) -> io::Result<Box<dyn Encoder>> {
     Ok(match encoding {
-        Encoding::Json => Box::new(JsonLines),
-        Encoding::Avro => Box::new(AvroFile::new(Codec::Null)?),
-        Encoding::AvroDeflate => Box::new(AvroFile::new(Codec::Deflate(DeflateSettings::default()))?),
-        Encoding::Parquet => Box::new(ParquetFile::new(selected, types)?),
+        Encoding::Json => Box::new(JsonLines(data_rules)),
+        Encoding::Avro => Box::new(AvroFile::new(Codec::Null, data_rules)?),
+        Encoding::AvroDeflate => {
+            Box::new(AvroFile::new(Codec::Deflate(DeflateSettings::default()), data_rules)?)
+        }
+        Encoding::Parquet if data_rules.is_strict() => Box::new(ParquetFile::new(selected, types)?),
+        Encoding::Parquet => Box::new(ParquetFile::new(Vec::new(), types)?),
     })
 }
 
-struct JsonLines;
+struct JsonLines(DataRules);
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -69,7 +78,7 @@ impl Encoder for JsonLines {
                 enqueued_time_utc: format_time(output.message.enqueued.0),
                 properties: output.text_properties(),
                 system_properties: SystemProperties(output),
-                body_encoding: body.encoding(),
+                body_encoding: body.encoding(self.0),
                 body,
             };
             let start = bytes.len();
@@ -88,12 +97,18 @@ impl Encoder for JsonLines {
     }
 }
 
-struct AvroFile(Writer<'static, Vec<u8>>);
+struct AvroFile {
+    writer: Writer<'static, Vec<u8>>,
+    is_body_nullable: bool,
+}
 
 impl AvroFile {
-    fn new(codec: Codec) -> io::Result<AvroFile> {
-        let schema = AVRO_SCHEMA.as_ref().map_err(|error| io::Error::other(error.clone()))?;
-        Ok(AvroFile(Writer::with_codec(schema, Vec::new(), codec).map_err(avro_error)?))
+    fn new(codec: Codec, data_rules: DataRules) -> io::Result<AvroFile> {
+        let is_body_nullable = data_rules.is_strict();
+        let schema = if is_body_nullable { &STRICT_AVRO_SCHEMA } else { &LENIENT_AVRO_SCHEMA };
+        let schema = schema.as_ref().map_err(|error| io::Error::other(error.clone()))?;
+        let writer = Writer::with_codec(schema, Vec::new(), codec).map_err(avro_error)?;
+        Ok(AvroFile { writer, is_body_nullable })
     }
 }
 
@@ -105,20 +120,24 @@ impl Encoder for AvroFile {
                 properties.map(|(name, value)| (name.into_owned(), Value::String(value.into_owned())));
             let system =
                 output.system().into_iter().map(|(name, value)| (name.to_owned(), Value::String(value)));
+            let body = Value::Bytes(output.body().to_vec());
             let record = Value::Record(vec![
                 ("EnqueuedTimeUtc".to_owned(), Value::String(format_time(output.message.enqueued.0))),
                 ("Properties".to_owned(), Value::Map(properties.collect())),
                 ("SystemProperties".to_owned(), Value::Map(system.collect())),
-                ("Body".to_owned(), Value::Union(1, Box::new(Value::Bytes(output.body().to_vec())))),
+                (
+                    "Body".to_owned(),
+                    if self.is_body_nullable { Value::Union(1, Box::new(body)) } else { body },
+                ),
             ]);
-            self.0.unvalidated_append_value_ref(&record).map_err(avro_error)?;
+            self.writer.unvalidated_append_value_ref(&record).map_err(avro_error)?;
         }
-        Ok(std::mem::take(self.0.get_mut()))
+        Ok(std::mem::take(self.writer.get_mut()))
     }
 
     fn finish(&mut self) -> io::Result<Vec<u8>> {
-        self.0.flush().map_err(avro_error)?;
-        Ok(std::mem::take(self.0.get_mut()))
+        self.writer.flush().map_err(avro_error)?;
+        Ok(std::mem::take(self.writer.get_mut()))
     }
 }
 

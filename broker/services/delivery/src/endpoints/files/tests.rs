@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_routes::Output;
-use fleetline_routes::setting::{Encoding, ROUTING};
+use fleetline_routes::setting::{DataRules, Encoding, ROUTING};
 use fleetline_runtime::Services;
 use fleetline_types::PartitionId;
 use parquet::file::reader::{FileReader, SerializedFileReader};
@@ -265,7 +265,7 @@ fn the_number_of_a_name_precedes_its_extension() {
 
 /// Encodes the outputs one by one.
 fn encode(encoding: Encoding, outputs: &[Output]) -> Vec<u8> {
-    let mut encoder = encoder(encoding, Vec::new(), &BTreeMap::new()).unwrap();
+    let mut encoder = encoder(encoding, DataRules::Strict, Vec::new(), &BTreeMap::new()).unwrap();
     let mut bytes: Vec<u8> = outputs.chunks(1).flat_map(|one| encoder.append(one).unwrap()).collect();
     bytes.extend(encoder.finish().unwrap());
     bytes
@@ -321,7 +321,7 @@ fn selected_values_are_parquet_columns() {
     let selected = Some(Bytes::from(r#"{"version":1.10,"Device":"a","none":null}"#));
     let outputs = [Output { selected, ..output(0, "pump", "") }, output(1, "pump", r#"{"version":2}"#)];
     let names = ["version", "Device", "none"].map(str::to_owned);
-    let mut encoder = encoder(Encoding::Parquet, names.into(), &BTreeMap::new()).unwrap();
+    let mut encoder = encoder(Encoding::Parquet, DataRules::Strict, names.into(), &BTreeMap::new()).unwrap();
     let bytes = [encoder.append(&outputs).unwrap(), encoder.finish().unwrap()].concat();
     let reader = SerializedFileReader::new(Bytes::from(bytes)).unwrap();
     let rows: Vec<_> = reader.get_row_iter(None).unwrap().map(Result::unwrap).collect();
@@ -332,13 +332,36 @@ fn selected_values_are_parquet_columns() {
 }
 
 #[test]
+fn lenient_files_have_no_encoding_mark_no_nullable_body_and_only_declared_columns() {
+    use apache_avro::types::Value::{Bytes as AvroBytes, Record};
+
+    let types = serde_json::from_value(json!({ "declared": "int64" })).unwrap();
+    let encode = |encoding| {
+        let selected = vec!["other".to_owned(), "declared".to_owned()];
+        let mut encoder = encoder(encoding, DataRules::Lenient, selected, &types).unwrap();
+        [encoder.append(&[output(0, "pump", "text")]).unwrap(), encoder.finish().unwrap()].concat()
+    };
+    let line: Value = serde_json::from_slice(&encode(Encoding::Json)).unwrap();
+    assert_eq!((&line["Body"], line.get("BodyEncoding")), (&json!("dGV4dA=="), None));
+
+    let avro = encode(Encoding::Avro);
+    let record = apache_avro::Reader::new(&avro[..]).unwrap().next().unwrap().unwrap();
+    let Record(fields) = record else { panic!("{record:?}") };
+    assert_eq!(fields[3].1, AvroBytes(b"text".to_vec()));
+
+    let reader = SerializedFileReader::new(Bytes::from(encode(Encoding::Parquet))).unwrap();
+    let row = reader.get_row_iter(None).unwrap().next().unwrap().unwrap();
+    assert!(row.get_column_iter().skip(8).map(|(name, _)| name.as_str()).eq(["declared"]));
+}
+
+#[test]
 fn declared_columns_have_their_types() {
     let types = json!({ "a": "int64", "b": "double", "c": "boolean", "d": "timestamp" });
     let types = serde_json::from_value(types).unwrap();
     let with =
         |selected: &'static str| Output { selected: Some(Bytes::from(selected)), ..output(0, "pump", "") };
     let outputs = [with(r#"{"a":9007199254740993.0,"b":"2.5","c":"ON","d":1700000000.123456}"#), with("{}")];
-    let mut encoder = encoder(Encoding::Parquet, Vec::new(), &types).unwrap();
+    let mut encoder = encoder(Encoding::Parquet, DataRules::Strict, Vec::new(), &types).unwrap();
     let bytes = [encoder.append(&outputs).unwrap(), encoder.finish().unwrap()].concat();
     let reader = SerializedFileReader::new(Bytes::from(bytes)).unwrap();
     let rows: Vec<_> = reader.get_row_iter(None).unwrap().map(Result::unwrap).collect();

@@ -6,10 +6,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::fmt::Write as _;
 
-use fleetline_routes::setting::{Decode, Influxdb};
+use fleetline_routes::setting::{DataRules, Decode, Influxdb};
 use fleetline_routes::{JsonText, Output, Template};
 use fleetline_values::Decimal;
+use serde_json::Value;
 
 use crate::endpoints::json::{is_non_finite, unix_nanos};
 use crate::failure::Unfit;
@@ -37,16 +39,19 @@ pub(super) struct LineFormat {
     tags: Vec<String>,
     integers: Vec<String>,
     time_field: Option<String>,
+    data_rules: DataRules,
 }
 
 impl LineFormat {
-    pub(super) fn new(setting: &Influxdb) -> Result<LineFormat, String> {
+    pub(super) fn new(setting: &Influxdb, data_rules: DataRules) -> Result<LineFormat, String> {
         Ok(LineFormat {
             measurement: Template::parse(&setting.measurement)
-                .map_err(|error| format!("measurement: {error}"))?,
+                .map_err(|error| format!("measurement: {error}"))?
+                .with_data_rules(data_rules),
             tags: setting.tags.clone(),
             integers: setting.integers.clone(),
             time_field: (!setting.time_field.is_empty()).then(|| setting.time_field.clone()),
+            data_rules,
         })
     }
 
@@ -77,7 +82,7 @@ impl LineFormat {
         output: &Output,
         body: Option<&'a JsonText>,
     ) -> Result<BTreeMap<String, &'a JsonText>, String> {
-        let mut values = fields_of(output, body)?;
+        let mut values = fields_of(output, body, self.data_rules)?;
         if matches!(output.decode, Some(Decode::Cbor | Decode::Sparkplug)) {
             values.retain(|name, value| {
                 self.tags.contains(name) || !value.unquoted().is_some_and(|text| is_non_finite(&text))
@@ -104,13 +109,19 @@ impl LineFormat {
         if output.selected.is_none() {
             tags.insert(SENDER_TAG, String::from_utf8_lossy(output.message.key()));
         }
+        let is_strict = self.data_rules.is_strict();
         for name in &self.tags {
-            let field = fields.remove(name).and_then(JsonText::unquoted);
-            if let Some(value) = field.or_else(|| output.enrichment(name).map(Cow::Borrowed)) {
-                tags.insert(name.as_str(), value);
-            }
+            let value = match fields.remove(name) {
+                Some(value) if !is_strict && !value.is_string() => {
+                    Some(Cow::Owned(parsed(name, value)?.to_string()))
+                }
+                Some(value) => value.unquoted(),
+                None if is_strict => output.enrichment(name).map(Cow::Borrowed),
+                None => None,
+            };
+            tags.extend(value.map(|value| (name.as_str(), value)));
         }
-        if fields.contains_key(RESERVED_FIELD) && fields.contains_key(RENAMED_FIELD) {
+        if is_strict && fields.contains_key(RESERVED_FIELD) && fields.contains_key(RENAMED_FIELD) {
             return Err(same_name(RENAMED_FIELD));
         }
         if fields.is_empty() {
@@ -129,7 +140,7 @@ impl LineFormat {
         }
         for (index, (name, value)) in fields.iter().enumerate() {
             out.push(if index == 0 { ' ' } else { ',' });
-            write_key(if name == RESERVED_FIELD { RENAMED_FIELD } else { name.as_str() }, out)?;
+            write_key(if is_strict && name == RESERVED_FIELD { RENAMED_FIELD } else { name.as_str() }, out)?;
             self.write_value(name, value, out)?;
         }
         out.push(' ');
@@ -147,6 +158,9 @@ impl LineFormat {
             out.push('i');
         } else if value.is_string() {
             write_string(&value.unquoted().unwrap_or_default(), out);
+        } else if !self.data_rules.is_strict() {
+            // Writing to a string can't fail.
+            let _ = write!(out, "{}", parsed(name, value)?);
         } else if fits_float(json) {
             // A number without a suffix is a float. Booleans are spelled as in JSON.
             out.push_str(json);
@@ -155,6 +169,11 @@ impl LineFormat {
         }
         Ok(())
     }
+}
+
+/// A number or a boolean as lenient rules write it. A number has 64 bits, and loses its spelling.
+fn parsed(name: &str, value: &JsonText) -> Result<Value, String> {
+    serde_json::from_str(value.as_str()).map_err(|_| format!("a float can't hold the field {name:?}"))
 }
 
 /// Whether a float keeps all digits before the decimal point. This is also true for a boolean.
@@ -176,6 +195,7 @@ fn same_name(name: &str) -> String {
 fn fields_of<'a>(
     output: &Output,
     body: Option<&'a JsonText>,
+    data_rules: DataRules,
 ) -> Result<BTreeMap<String, &'a JsonText>, String> {
     let members = body.and_then(JsonText::members).ok_or("the body is not a JSON object")?;
     if members.iter().any(|(_, value)| output.is_binary_body(value)) {
@@ -195,8 +215,8 @@ fn fields_of<'a>(
             return Err("the body is nested too deeply".to_owned());
         } else {
             match fields.entry(name) {
-                Entry::Occupied(entry) => return Err(same_name(entry.key())),
-                Entry::Vacant(entry) => entry.insert(value),
+                Entry::Occupied(entry) if data_rules.is_strict() => return Err(same_name(entry.key())),
+                entry => entry.and_modify(|known| *known = value).or_insert(value),
             };
             continue;
         };

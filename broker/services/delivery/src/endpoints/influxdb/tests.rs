@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fleetline_routes::Output;
-use fleetline_routes::setting::Decode;
+use fleetline_routes::setting::{DataRules, Decode};
 use fleetline_types::{PartitionId, TimestampMs};
 use serde_json::{Value, json};
 
@@ -26,9 +26,13 @@ fn selected(fields: &Value) -> Output {
     Output { selected: Some(Bytes::from(fields.to_string())), ..message(&json!({})) }
 }
 
+fn strict(fields: Value) -> LineFormat {
+    LineFormat::new(&setting(fields), DataRules::Strict).unwrap()
+}
+
 fn line_of(fields: Value, output: &Output) -> Result<String, String> {
     let mut text = String::new();
-    LineFormat::new(&setting(fields)).unwrap().write(output, &mut text).map(|()| text)
+    strict(fields).write(output, &mut text).map(|()| text)
 }
 
 fn time_of(line: &str) -> i64 {
@@ -59,6 +63,26 @@ fn values_keep_their_text_and_none_is_dropped() {
     let expected = "telemetry,sim=89490200001234567890,site=b,version=1.10 \
         n=9007199254740993i,time_=\"noon\",v=100000000000000000000 1000000007\n";
     assert_eq!(line_of(format, &output).unwrap(), expected);
+}
+
+#[tokio::test]
+async fn lenient_rules_round_and_overwrite_values_instead_of_refusing_them() {
+    let (hub, receiver) = (memory_hub(1, 1), Receiver::start(|_| Response::new(Bytes::new())).await);
+    let context = Context { data_rules: DataRules::Lenient, ..context(&hub, "db") };
+    let fields =
+        json!({ "url": receiver.url, "measurement": "m${$body.version}", "tags": ["version", "site"] });
+    let body = r#"{"version":1.10,"ts":1767225600123456789,"sim":89490200001234567890,"time":1,"time_":2,
+        "color":{"temp":3},"color_temp":4,"on":true}"#;
+    let mut output =
+        Output { enrichments: vec![("site".to_owned(), "b".to_owned())], ..output(7, "pump", body) };
+    output.message.enqueued = TimestampMs(1000);
+    let writer = InfluxWriter::new(&context, &setting(fields)).unwrap();
+    assert_eq!(writer.deliver(batch(&[output])).await, Ok(()));
+    let sim: Value = serde_json::from_str("89490200001234567890").unwrap();
+    let expected = format!(
+        "m1.1,sender=pump,version=1.1 color_temp=3,on=true,sim={sim},time=1,time_=2,ts=1767225600123456789 1000000007\n"
+    );
+    assert_eq!(receiver.take().remove(0).into_body(), expected);
 }
 
 #[test]
@@ -115,7 +139,7 @@ fn a_decoded_nan_does_not_make_its_field_a_string() {
         let mixed = Output { decode, ..selected(&fields) };
         assert_eq!(line_of(format.clone(), &mixed).unwrap(), "telemetry,t=Infinity v=1 1000000007\n");
         let alone = Output { decode, ..selected(&json!({"t": "x", "a": "NaN"})) };
-        assert_eq!(LineFormat::new(&setting(format.clone())).unwrap().inspect(&alone), Err(Unfit::Empty));
+        assert_eq!(strict(format.clone()).inspect(&alone), Err(Unfit::Empty));
     }
     assert!(line_of(format, &selected(&fields)).unwrap().contains(r#"a="NaN""#));
 }
@@ -152,7 +176,7 @@ fn what_the_protocol_cannot_express_is_refused() {
 
 #[test]
 fn a_message_without_any_field_is_empty() {
-    let format = LineFormat::new(&setting(json!({"tags": ["device"], "integers": ["kw"]}))).unwrap();
+    let format = strict(json!({"tags": ["device"], "integers": ["kw"]}));
     let inspect = |fields: Value| format.inspect(&selected(&fields));
     assert_eq!(inspect(json!({"device": "meter", "kw": 1})), Ok(()));
     assert_eq!(inspect(json!({"device": "gate", "kw": null})), Err(Unfit::Empty));
@@ -161,7 +185,7 @@ fn a_message_without_any_field_is_empty() {
 
 #[test]
 fn outputs_of_one_millisecond_get_different_times_in_it() {
-    let format = LineFormat::new(&setting(json!({}))).unwrap();
+    let format = strict(json!({}));
     let mut output = selected(&json!({"v": 1}));
     let mut times = BTreeSet::new();
     for (partitions, offsets, indexes) in [(1, 2000, 1), (1, 2, 1000), (4, 50, 10)] {

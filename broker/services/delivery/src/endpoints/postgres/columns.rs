@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use fleetline_routes::setting::DataRules;
 use fleetline_routes::{JsonText, Output};
 use fleetline_types::utc::format_time;
 use fleetline_values::Decimal;
@@ -30,19 +31,27 @@ enum Kind {
     Bytes,
 }
 
-/// The columns whose values can need rewriting, each with whether it is an array.
+/// How values are written to the columns of a table.
 #[derive(Default)]
-pub(super) struct Columns(BTreeMap<String, (Kind, bool)>);
+pub(super) struct Columns {
+    /// The columns whose values can need rewriting, each with whether it is an array.
+    kinds: BTreeMap<String, (Kind, bool)>,
+    /// Lenient rules leave bytes to the server, and also the numbers that aren't Unix times.
+    pub(super) data_rules: DataRules,
+}
 
 impl Columns {
+    pub(super) fn new(data_rules: DataRules) -> Columns {
+        Columns { kinds: BTreeMap::new(), data_rules }
+    }
+
     /// Reads the catalog. Each transaction does this, because a table can be altered at any time. `table` must be quoted.
-    pub(super) async fn of(client: &Client, table: &str) -> Result<Columns, tokio_postgres::Error> {
+    pub(super) async fn read(&mut self, client: &Client, table: &str) -> Result<(), tokio_postgres::Error> {
         let parameters: [(&(dyn ToSql + Sync), Type); 1] = [(&table, Type::TEXT)];
-        let mut columns = Columns::default();
         for row in client.query_typed(TYPES, &parameters).await? {
-            columns.add(row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
+            self.add(row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
         }
-        Ok(columns)
+        Ok(())
     }
 
     pub(super) fn add(&mut self, name: String, type_oid: u32, is_array: bool) {
@@ -51,17 +60,17 @@ impl Columns {
             Kind::Integer
         } else if is_one_of(&[Type::TIMESTAMPTZ, Type::TIMESTAMP, Type::DATE]) {
             Kind::Time
-        } else if type_oid == Type::BYTEA.oid() {
+        } else if type_oid == Type::BYTEA.oid() && self.data_rules.is_strict() {
             Kind::Bytes
         } else {
             return;
         };
-        self.0.insert(name, (kind, is_array));
+        self.kinds.insert(name, (kind, is_array));
     }
 
     /// Whether [`Columns::rewrite`] can take a selected value apart.
     pub(super) fn has_arrays(&self) -> bool {
-        self.0.values().any(|(_, is_array)| *is_array)
+        self.kinds.values().any(|(_, is_array)| *is_array)
     }
 
     /// The JSON that replaces a selected value of the output, or `None` if the value stays as it is.
@@ -74,12 +83,13 @@ impl Columns {
         value: &JsonText,
         output: &Output,
     ) -> Result<Option<String>, String> {
-        let rewritten = match self.0.get(name).copied() {
+        let rewritten = match self.kinds.get(name).copied() {
             Some((Kind::Bytes, false)) if output.is_whole_body(value) => {
                 Ok(Some(hex(&output.message.record.body)))
             }
             _ if output.is_binary_body(value) => Err("a binary body needs the type bytea"),
-            Some((kind, is_array)) => rewrite(kind, is_array, value),
+            Some((kind, is_array)) if self.data_rules.is_strict() => rewrite(kind, is_array, value),
+            Some((kind, is_array)) => Ok(rewrite(kind, is_array, value).unwrap_or_default()),
             None => Ok(None),
         };
         rewritten.map_err(|reason| format!("the column {name:?} can't hold its value: {reason}"))

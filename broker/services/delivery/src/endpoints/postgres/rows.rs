@@ -120,7 +120,7 @@ fn row_of<'a>(
     let Some(selected) = &output.selected else {
         let body = Body::of(output);
         let mut properties = output.text_properties();
-        if let Some(encoding) = body.encoding() {
+        if let Some(encoding) = body.encoding(types.data_rules) {
             properties.insert(ENCODING_PROPERTY.into(), encoding.into());
         }
         let row = MessageRow {

@@ -1,6 +1,7 @@
 //! Statements and rows. The cases `routing.postgres.*` of `jepsen/interop` use a real server.
 
 use bytes::Bytes;
+use fleetline_routes::setting::DataRules;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
@@ -107,6 +108,19 @@ fn a_whole_body_reaches_a_bytea_column_byte_for_byte() {
     assert_eq!(stored(&Type::BYTEA, false, "1", b"1\n").as_deref(), Ok(r#""\\x310a""#));
     assert!(stored(&Type::TEXT, false, binary, b"\xff\x00").unwrap_err().contains("bytea"));
     assert_eq!(stored(&Type::JSONB, false, binary, binary.as_bytes()).as_deref(), Ok(binary));
+}
+
+#[test]
+fn lenient_rules_leave_bytes_and_short_dates_to_the_server_and_mark_no_body() {
+    let mut columns = Columns::new(DataRules::Lenient);
+    for (name, column) in [("b", Type::BYTEA), ("d", Type::DATE), ("t", Type::TIMESTAMPTZ)] {
+        columns.add(name.to_owned(), column.oid(), false);
+    }
+    let outputs = [selected(0, "a", r#"{"b":"\\000","d":"260131","t":1700000000}"#), output(1, "a", "text")];
+    let groups = rows::group(&outputs, &columns, None).unwrap().into_iter();
+    let rows: Vec<Value> = groups.map(|rows| serde_json::from_str(&rows.into_json()).unwrap()).collect();
+    assert_eq!(rows[0], json!([{"b": "\\000", "d": "260131", "t": "2023-11-14T22:13:20.000000000Z"}]));
+    assert_eq!(rows[1][0]["properties"], json!({}));
 }
 
 #[test]

@@ -1,0 +1,128 @@
+//! Keeps the behavior of release 0.3.0 for the routing endpoints of a hub that comes from feature level 3.
+//!
+//! That behavior is an endpoint's option `"dataRules": "lenient"`, which can be stored only from level 5 on. Below level 4, readers
+//! get the setting with the option added. The entry that raises the level from there to 5 stores the same value, so no message meets
+//! other rules in between. A hub that reaches level 4 runs release 0.4.0, whose endpoints are all strict.
+//!
+//! Not here: the meaning of the option (`protocol/settings`).
+
+use bytes::Bytes;
+use fleetline_types::Feature;
+use serde_json::Value;
+
+use super::ControlState;
+use crate::command::LARGE_SETTING_BYTES_MAX;
+
+pub(crate) const ROUTING_SETTING: &str = "routing";
+
+impl ControlState {
+    /// The value of a hub setting with the options that the feature level implies and can't store.
+    pub fn hub_value_in_effect(&self, name: &str) -> Bytes {
+        let implied = if name == ROUTING_SETTING { self.lenient_routing() } else { None };
+        implied.unwrap_or_else(|| self.hub_value(name))
+    }
+
+    /// Gives a copy of the state a level that the cluster has reached before this node has applied that entry.
+    pub fn assume_feature_level(&mut self, level: u32) {
+        if let Some(value) = self.routing_after_rise(level)
+            && let Some(setting) = self.hub.get_mut(ROUTING_SETTING)
+        {
+            setting.value = value;
+        }
+        self.settings.feature_level = level;
+    }
+
+    /// The value that the setting `routing` must get when the level rises to `to`, if it changes.
+    pub(crate) fn routing_after_rise(&self, to: u32) -> Option<Bytes> {
+        if to >= Feature::CompatibilityOptions.level() { self.lenient_routing() } else { None }
+    }
+
+    /// `None` if nothing changes, or if the setting has no room for the option.
+    fn lenient_routing(&self) -> Option<Bytes> {
+        if self.settings.feature_level >= Feature::WaitingSenders.level() {
+            return None;
+        }
+        let mut routing: Value = serde_json::from_slice(&self.hub_value(ROUTING_SETTING)).ok()?;
+        let endpoints = routing.get_mut("endpoints")?.as_object_mut().filter(|all| !all.is_empty())?;
+        for endpoint in endpoints.values_mut().filter_map(Value::as_object_mut) {
+            // A leased setting can be newer than the level, and then have endpoints that were created after the rise.
+            if !endpoint.contains_key("createdVersion") {
+                endpoint.entry("dataRules").or_insert_with(|| "lenient".into());
+            }
+        }
+        Some(Bytes::from(routing.to_string())).filter(|value| value.len() <= LARGE_SETTING_BYTES_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_state::memory::MemState;
+    use fleetline_state::{StateBatch, StateStore};
+    use serde_json::json;
+
+    use super::*;
+    use crate::after_restore::replace_setting;
+    use crate::command::ControlCommand;
+    use crate::reply::ControlReply;
+
+    fn hub(level: u32, endpoints: Value) -> ControlState {
+        let mut state = ControlState::default();
+        state.settings.feature_level = level;
+        replace_setting(&mut state, ROUTING_SETTING, json!({ "endpoints": endpoints }).to_string().into());
+        state
+    }
+
+    fn rules(value: &Bytes, endpoint: &str) -> Value {
+        serde_json::from_slice::<Value>(value).unwrap()["endpoints"][endpoint]["dataRules"].clone()
+    }
+
+    fn raise(state: &mut ControlState, to: u32) -> ControlState {
+        let (store, mut out) = (MemState::new(), StateBatch::default());
+        assert_eq!(state.apply(&ControlCommand::RaiseFeatureLevel { to }, &mut out), ControlReply::Done);
+        store.write(out).unwrap();
+        ControlState::load(&store).unwrap()
+    }
+
+    #[test]
+    fn the_rise_from_level_3_stores_the_data_rules_that_were_in_effect() {
+        let mut state = hub(3, json!({ "db": { "kind": "influxdb" } }));
+        let before = state.hub_value_in_effect(ROUTING_SETTING);
+        assert_eq!(rules(&before, "db"), "lenient");
+        assert_eq!(rules(&state.hub_value(ROUTING_SETTING), "db"), Value::Null);
+
+        let stored = raise(&mut state, 5);
+        assert_eq!((stored.hub_value(ROUTING_SETTING), &stored.hub), (before, &state.hub));
+        // A writer that has read the setting at level 3 would store it without the option.
+        assert_eq!(stored.hub_version(ROUTING_SETTING), 2);
+    }
+
+    #[test]
+    fn a_hub_that_reaches_level_4_gets_no_data_rules() {
+        let mut state = hub(3, json!({ "db": { "kind": "influxdb" } }));
+        let before = state.hub.clone();
+        for level in [4, 5] {
+            raise(&mut state, level);
+            assert_eq!(state.hub, before);
+            assert_eq!(rules(&state.hub_value_in_effect(ROUTING_SETTING), "db"), Value::Null);
+        }
+    }
+
+    #[test]
+    fn an_assumed_level_keeps_the_data_rules_of_each_endpoint() {
+        let endpoints =
+            json!({ "old": {}, "changed": { "dataRules": "strict" }, "new": { "createdVersion": 3 } });
+        let mut state = hub(3, endpoints);
+        state.assume_feature_level(5);
+        let value = state.hub_value(ROUTING_SETTING);
+        let found = ["old", "changed", "new"].map(|name| rules(&value, name));
+        assert_eq!(found, [json!("lenient"), json!("strict"), Value::Null]);
+    }
+
+    #[test]
+    fn data_rules_never_make_the_setting_too_large_to_load() {
+        let mut state = hub(3, json!({ "db": { "url": "x".repeat(LARGE_SETTING_BYTES_MAX - 40) } }));
+        let before = state.hub.clone();
+        assert_eq!(raise(&mut state, 5).settings.feature_level, 5);
+        assert_eq!(state.hub, before);
+    }
+}
