@@ -1,4 +1,5 @@
-//! The REST API that creates, lists, shows, changes and deletes named streams.
+//! The REST API that creates, lists, shows, changes and deletes named streams. It also names the policies that a higher feature
+//! level will allow to manage their streams.
 //!
 //! Not here: the rules for streams (`fleetline_hub::named_streams`), and sending or reading their records.
 
@@ -18,10 +19,12 @@ use fleetline_hub::named_streams::{
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{from_object, json_text};
+use fleetline_runtime::health::{Finding, State};
 use fleetline_runtime::service::Service;
+use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::text_values;
-use fleetline_types::PartitionId;
 use fleetline_types::utc::format_time;
+use fleetline_types::{Feature, PartitionId};
 use futures::future::join_all;
 use http::{StatusCode, header};
 use serde::{Deserialize, Deserializer};
@@ -288,5 +291,31 @@ impl RestApi for StreamsApi {
 impl Service for StreamsApi {
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
         Some(self)
+    }
+
+    fn health_issues(&self) -> Vec<Finding> {
+        let (devices, level) = (self.cluster.devices(), Feature::KafkaExtensions.level());
+        if devices.feature_level() >= level {
+            return Vec::new();
+        }
+        let policies = devices.settings().json(&POLICIES);
+        let gains_the_action = |policy: &Value| {
+            let names_it =
+                policy["actions"].as_array().is_some_and(|all| all.contains(&json!("streams/write")));
+            names_it && policy["streams"][0].is_string()
+        };
+        let issue = |name: &String| {
+            let what = format!(
+                "from feature level {level} on, Kafka clients with the policy {name} can change and delete its streams and their records"
+            );
+            let todo =
+                "if the policy only sends, replace streams/write in its actions with events/send/action";
+            Finding {
+                subject: name.clone(),
+                ..Finding::new("policy-will-widen", State::Degraded, what, todo)
+            }
+        };
+        let policies = policies.as_object().into_iter().flatten();
+        policies.filter(|(_, policy)| gains_the_action(policy)).map(|(name, _)| issue(name)).collect()
     }
 }

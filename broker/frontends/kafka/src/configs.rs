@@ -1,6 +1,9 @@
 //! Describes and changes the configuration of topics, and describes that of brokers.
 //!
 //! Three of Kafka's topic configs map to a stream's retention. The catalog of streams stores the others as text.
+//!
+//! Invariant: a stream that keeps all records is described as `compact`, whether or not it is compacted, because programs such
+//! as Schema Registry demand that policy. Writing a configuration back doesn't start compaction.
 
 use std::collections::BTreeSet;
 
@@ -21,8 +24,8 @@ use crate::admin::{audited, authorize, reported, require_named};
 use crate::client::Client;
 use crate::errors::Refusal;
 use crate::known_configs::{
-    CLEANUP_POLICY, CONFIGS, CREATE_TIME, LOG_APPEND_TIME, MESSAGE_BYTES_DEFAULT, RETENTION_BYTES,
-    RETENTION_MS, RecordRules, TIMESTAMP_TYPE, Values, values_of,
+    CLEANUP_POLICY, COMPACTION_CONFIGS, CONFIGS, CREATE_TIME, LOG_APPEND_TIME, MESSAGE_BYTES_DEFAULT,
+    RETENTION_BYTES, RETENTION_MS, RecordRules, TIMESTAMP_TYPE, Values, values_of,
 };
 use crate::topics::{self, Content, Topic};
 
@@ -47,8 +50,6 @@ pub(crate) struct HubDefaults {
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
     pub(crate) replicas: i16,
-    /// Whether the feature level has compaction.
-    has_compaction: bool,
 }
 
 impl HubDefaults {
@@ -56,8 +57,7 @@ impl HubDefaults {
         let metadata = client.front.hub.metadata();
         let (retention_ms, retention_bytes) = metadata.retention.unzip();
         let replicas = metadata.leaders.first().map_or(1, |(_, _, replicas)| replicas.len().max(1) as i16);
-        let has_compaction = client.front.devices.feature_level() >= Feature::Compaction.level();
-        HubDefaults { retention_ms, retention_bytes, replicas, has_compaction }
+        HubDefaults { retention_ms, retention_bytes, replicas }
     }
 }
 
@@ -141,7 +141,6 @@ fn own_value(retention: StreamRetention, configs: &StreamConfigs, name: &str) ->
         CLEANUP_POLICY => match (Compaction::of(configs).is_some(), retention.keep_all) {
             (true, true) => Some("compact".to_owned()),
             (true, false) => Some("compact,delete".to_owned()),
-            // Tools write back what they have read, so `compact` would delete records of a stream that must keep all.
             (false, true) => Some(String::new()),
             (false, false) => None,
         },
@@ -239,8 +238,7 @@ pub(crate) fn of_stream(
 ) -> Vec<DescribedConfig> {
     let described = CONFIGS.iter().filter_map(|&(name, values, default)| {
         let own = match name {
-            // At these levels, `compact` means that all records are kept.
-            CLEANUP_POLICY if retention.keep_all && !defaults.has_compaction => Some("compact".to_owned()),
+            CLEANUP_POLICY if retention.keep_all => Some("compact".to_owned()),
             _ => own_value(retention, configs, name),
         };
         let default = match name {
@@ -394,11 +392,21 @@ impl Change {
         retention: &mut StreamRetention,
         configs: &mut StreamConfigs,
     ) -> Result<(), StreamError> {
+        let keeps_every_record = retention.keep_all && Compaction::of(configs).is_none();
         if self.api == ApiKey::AlterConfigs {
             *retention = StreamRetention::default();
             configs.clear();
         }
         self.configs.iter().try_for_each(|change| apply(retention, configs, change))?;
+        if keeps_every_record && retention.keep_all && !self.is_only_about_compaction() {
+            Compaction::set(configs, false);
+        }
         fit_to_level(client, configs)
+    }
+
+    /// Any other request may only repeat the policy `compact` that its tool has read.
+    fn is_only_about_compaction(&self) -> bool {
+        self.api == ApiKey::IncrementalAlterConfigs
+            && self.configs.iter().all(|change| COMPACTION_CONFIGS.contains(&change.name.as_str()))
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use fleetline_devices::EventRow;
 use fleetline_http_front::StreamsApi;
+use fleetline_runtime::Service;
 use serde_json::json;
 
 use crate::integration::world::{POLICY_KEY, World};
@@ -143,4 +144,25 @@ async fn compaction_needs_its_level_and_only_a_patch_keeps_it() {
             "{method} {body}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_restricted_policy_that_will_manage_its_streams_is_named_until_the_level_rises() {
+    let world = world();
+    let mut policies = serde_json::to_value(&world.hub.settings().policies).unwrap();
+    for (name, streams, action) in [
+        ("app", vec!["a*"], "streams/write"),
+        ("sender", vec!["a*"], "events/send/action"),
+        ("wide", vec![], "streams/write"),
+    ] {
+        policies[name] = policies["service"].clone();
+        policies[name]["streams"] = json!(streams);
+        policies[name]["actions"] = json!([action]);
+    }
+    world.hub.put("policies", policies.to_string());
+    let api = StreamsApi::new(world.hub.node(1));
+    let named: Vec<String> = api.health_issues().into_iter().map(|issue| issue.subject).collect();
+    assert_eq!(named, ["app"]);
+    world.hub.raise_level(4);
+    assert_eq!(api.health_issues(), []);
 }

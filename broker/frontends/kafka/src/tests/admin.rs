@@ -177,24 +177,55 @@ async fn configs_are_described_as_they_were_set() {
     assert_eq!(config(&mut client, 4, "1", "min.insync.replicas").await.0, "1");
 }
 
+/// The names and values of all configs of the topic `t`.
+async fn whole_configuration(client: &mut TestClient) -> Vec<ConfigEntry> {
+    let resources = vec![DescribeConfigsResource {
+        resource_type: 2,
+        resource_name: "t".into(),
+        configuration_keys: None,
+    }];
+    let mut response: DescribeConfigsResponse =
+        client.call(DescribeConfigsRequest { resources, ..DescribeConfigsRequest::default() }).await;
+    let configs = response.results.remove(0).configs.into_iter();
+    configs.map(|config| ConfigEntry { name: config.name, value: config.value }).collect()
+}
+
 #[tokio::test(start_paused = true)]
-async fn writing_back_the_described_policy_does_not_compact_a_stream_that_keeps_all_records() {
+async fn a_topic_that_keeps_all_records_stays_compact_and_is_compacted_only_on_request() {
     let world = World::new();
     let mut client = world.client("iothubowner").await;
-    create(&mut client, creation("t", 1, &[("cleanup.policy", "compact")])).await;
-    world.hub.raise_level(4);
+    let configs = [("cleanup.policy", "compact"), ("retention.ms", "60000"), ("retention.bytes", "-1")];
+    create(&mut client, creation("t", 1, &configs)).await;
+    let whole = whole_configuration(&mut client).await;
+    for level in 4..=fleetline_types::FEATURE_LEVEL {
+        world.hub.raise_level(level);
+        assert_eq!(whole_configuration(&mut client).await, whole);
+    }
     let state = || {
         let settings = world.hub.settings();
         let stream = settings.streams().get("t").cloned().unwrap();
         (stream.retention.keep_all, settings.streams().compaction_of(stream.number).is_some())
     };
-    let policy = config(&mut client, 2, "t", "cleanup.policy").await.0;
-    assert_eq!(policy, "");
-    assert_eq!(alter(&mut client, "cleanup.policy", 0, &policy).await, ErrorCode::NONE);
-    assert_eq!(state(), (true, false));
-    assert_eq!(alter(&mut client, "cleanup.policy", 0, "compact").await, ErrorCode::NONE);
-    assert_eq!(state(), (true, true));
-    assert_eq!(described(&mut client, "t").await[0], "compact");
+    for configs in [whole.clone(), entries(&configs), entries(&configs[..1])] {
+        let resources = vec![AlterConfigsResource { resource_type: 2, resource_name: "t".into(), configs }];
+        let response: AlterConfigsResponse =
+            client.call(AlterConfigsRequest { resources, validate_only: false }).await;
+        assert_eq!((response.responses[0].error_code, state()), (ErrorCode::NONE, (true, false)));
+    }
+    assert_eq!(alter(&mut client, "cleanup.policy", 0, "").await, ErrorCode::NONE);
+    assert_eq!(client.produce("t", batch("no key", None)).await.error_code, ErrorCode::NONE);
+
+    let request = entries(&[("cleanup.policy", "compact"), ("min.compaction.lag.ms", "5")]);
+    for (configs, is_compacted) in [(whole.clone(), false), (request, true), (whole, true)] {
+        let to_change = |ConfigEntry { name, value }| ConfigChange { name, config_operation: 0, value };
+        let configs = configs.into_iter().map(to_change).collect();
+        let resources =
+            vec![IncrementalAlterConfigsResource { resource_type: 2, resource_name: "t".into(), configs }];
+        let response: IncrementalAlterConfigsResponse =
+            client.call(IncrementalAlterConfigsRequest { resources, validate_only: false }).await;
+        assert_eq!((response.responses[0].error_code, state()), (ErrorCode::NONE, (true, is_compacted)));
+        assert_eq!(described(&mut client, "t").await[0], "compact");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -251,8 +282,13 @@ async fn a_restricted_policy_manages_its_own_topics_if_it_names_that_action() {
     }
     world.hub.put("policies", policies.to_string());
     let denied = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
-    assert_eq!(create(&mut world.client("plain").await, creation("app-table", 1, &[])).await, denied);
     let mut client = world.client("app").await;
+    for validate_only in [false, true] {
+        let request = CreateTopicsRequest { validate_only, ..creation("app-table", 1, &[]) };
+        assert_eq!(create(&mut client, request).await, denied);
+    }
+    world.hub.raise_level(4);
+    assert_eq!(create(&mut world.client("plain").await, creation("app-table", 1, &[])).await, denied);
     assert_eq!(create(&mut client, creation("app-table", 1, &[])).await, ErrorCode::NONE);
     assert_eq!(create(&mut client, creation("table", 1, &[])).await, denied);
     assert_eq!(delete(&mut client, "other").await, denied);
