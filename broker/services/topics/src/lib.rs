@@ -34,6 +34,7 @@ mod broker;
 mod cleanup;
 pub mod clients;
 mod compat;
+mod control_characters;
 mod declared;
 mod delivery;
 mod document_store;

@@ -20,7 +20,7 @@ use fleetline_runtime::health::{Finding, Outages, logins_deferred};
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_topics::message::{ONCE, Outgoing};
-use fleetline_topics::names::{InvalidTopic, check_topic};
+use fleetline_topics::names::InvalidTopic;
 use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -37,6 +37,7 @@ use crate::broker::Broker;
 use crate::cleanup::run_cleanup;
 use crate::clients::change::CLIENT_CHANGED;
 use crate::clients::last_refusal::LAST_REFUSAL;
+use crate::control_characters;
 use crate::delivery::slow_subscribers::{SLOW_CLIENTS, SlowClients};
 use crate::error::{TopicsError, no_partitions};
 use crate::limits::{LISTENERS_MAX, MessageSizeLimit};
@@ -357,7 +358,7 @@ impl Topics {
         let refused = |why: &dyn std::fmt::Display| {
             TopicsError::Refused(format!("{topic:?} is not a valid topic to publish to: {why}"))
         };
-        match check_topic(topic, || self.feature_level()) {
+        match self.check_topic(topic) {
             _ if topic.starts_with('$') => {
                 return Err(refused(&"topics that begin with $ are reserved for the hub"));
             }
@@ -388,6 +389,15 @@ impl Topics {
                 broker.sessions.publish_once(partition, once, batch).await
             }
         }
+    }
+
+    /// Checks the topic of a new message.
+    ///
+    /// # Errors
+    /// When the hub can't store it, or it has a control character that the setting `mqtt` doesn't allow.
+    #[inline]
+    pub fn check_topic(&self, topic: &str) -> Result<(), InvalidTopic> {
+        control_characters::check_topic(&*self.devices, topic)
     }
 
     /// The cluster's feature level, which limits the length of topics and filters.

@@ -4,8 +4,9 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_mqtt::{EncodeError, PacketId, Publish, PublishProperties, QoS, Version, encode};
 use fleetline_topics::Message;
 use fleetline_topics::message::{Outgoing, USER_PROPERTIES_MAX, property};
-use fleetline_topics::names::is_portable;
 use smallvec::{SmallVec, smallvec};
+
+use crate::control_characters::is_sendable;
 
 /// A message's MQTT properties. Each [`property`] occurs at most once.
 type System<'a> = SmallVec<[(u8, &'a [u8]); 7]>;
@@ -110,6 +111,8 @@ pub struct PublishHeader<'a> {
     pub lives: Option<u32>,
     /// The identifiers of the matching subscriptions.
     pub subscriptions: &'a [u32],
+    /// Whether the properties that contain a control character are sent.
+    pub allows_control_characters: bool,
 }
 
 #[cold]
@@ -120,22 +123,23 @@ fn log_omitted_property(message: &Message) {
         tracing::warn!(
             ?topic,
             suppressed,
-            "an MQTT message is sent without a property that contains a control character"
+            "an MQTT message is sent without a property that contains a control character; to send it, set mqtt.allowControlCharacters"
         );
     }
 }
 
-/// The value of a property, if all clients accept it.
-fn portable_text<'a>(message: &Message, value: &'a [u8]) -> Option<&'a str> {
+/// The value of a property, if it may be sent.
+fn sendable_text<'a>(head: &PublishHeader<'_>, message: &Message, value: &'a [u8]) -> Option<&'a str> {
     let text = std::str::from_utf8(value).ok()?;
-    if !is_portable(text) {
+    if !is_sendable(text, || head.allows_control_characters) {
         log_omitted_property(message);
         return None;
     }
     Some(text)
 }
 
-/// Writes a PUBLISH. It leaves out the properties that would make some clients reject the packet.
+/// Writes a PUBLISH. It leaves out the properties that would make some clients reject the packet, unless `head` allows
+/// them.
 ///
 /// # Errors
 /// When the message is too large for a packet.
@@ -157,7 +161,7 @@ pub fn publish(
     if version == Version::V311 {
         return encode::publish(out, version, &packet);
     }
-    let text = |value| portable_text(message, value);
+    let text = |value| sendable_text(head, message, value);
     let user = message.record().property_slices();
     let user: SmallVec<[(&str, &str); 4]> =
         user.filter_map(|(name, value)| text(name).zip(text(value))).collect();

@@ -31,6 +31,11 @@ pub const MQTT: Setting<MqttSettings> = Setting::new(
     level: Feature::MqttBacklogs.level(),
     feature: "the limits of waiting MQTT messages",
     applies_to: |value| !value["maxQueuedMessages"].is_null() || !value["maxQueuedBytes"].is_null(),
+})
+.needs_level(LevelRequirement {
+    level: Feature::CompatibilityOptions.level(),
+    feature: "control characters in MQTT messages",
+    applies_to: |value| value["allowControlCharacters"] == true,
 });
 
 setting_struct! {
@@ -60,6 +65,10 @@ setting_struct! {
         pub max_queued_bytes: u64 = 1 << 30 => Schema::NUMBER.unit(Unit::Bytes),
         /// How a shared subscription divides its messages among its members.
         pub shared_subscriptions: ShareMode => ShareMode::SCHEMA,
+        /// Whether topics and properties may contain control characters, such as a line break. Some clients disconnect when they
+        /// get such a message.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub allow_control_characters: bool => Schema::BOOLEAN,
     }
 }
 

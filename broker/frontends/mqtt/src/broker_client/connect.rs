@@ -197,6 +197,7 @@ fn new_connection(
     let Login { registered, rights, session, journal } = login;
     let window = connect.properties.receive_maximum.min(WINDOW_MAX);
     let mut outbound = Outbound::new(window, connect.properties.maximum_packet_size, &session.row);
+    outbound.allows_control_characters = context.gateway.hub.settings().get(&MQTT).allow_control_characters;
     if connect.version == Version::V5 {
         outbound.aliases_max = connect.properties.topic_alias_maximum.min(SERVER_ALIASES_MAX);
     }

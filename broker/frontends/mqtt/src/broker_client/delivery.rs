@@ -10,7 +10,6 @@ use fleetline_hub::stream::HubError;
 use fleetline_mqtt::PacketId;
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::Message;
-use fleetline_topics::names::is_portable;
 use fleetline_topics_service::sessions::SubscriptionRow;
 use fleetline_topics_service::{Page, RetainedCursor, report_forbidden};
 use fleetline_types::{Offset, PartitionId, mutant};
@@ -535,14 +534,14 @@ fn report_missed(client: &Client, partition: PartitionId) {
     }
 }
 
-/// A message that hasn't expired is left out only if the client doesn't accept its size ([MQTT5-3.1.2-25]), or may reject its
-/// topic.
+/// A message that hasn't expired is left out only if the client doesn't accept its size ([MQTT5-3.1.2-25]), or no packet
+/// may contain its topic.
 fn log_if_left_out(client: &Client, message: &Message, lives: Option<u32>, sent: Sending) {
     if sent == Sending::Skipped && lives != Some(0) {
-        let reason = if is_portable(message.topic()) {
-            "it exceeds the client's Maximum Packet Size"
+        let reason = if message.topic().contains('\0') {
+            "its topic contains a null character"
         } else {
-            "its topic contains a control character"
+            "it exceeds the client's Maximum Packet Size"
         };
         client.report(Event::MessageDropped, message.topic(), &reason);
     }

@@ -6,7 +6,6 @@ use std::ops::Range;
 use fleetline_mqtt::{EncodeError, PacketId, QoS, Version, encode, reason};
 use fleetline_topics::Message;
 use fleetline_topics::message::TOPIC_BYTES_MAX;
-use fleetline_topics::names::is_portable;
 use fleetline_topics_service::sessions::{InFlightRow, SessionRow, SubscriptionRow};
 use fleetline_topics_service::wire;
 use fleetline_topics_service::wire::PublishHeader;
@@ -144,6 +143,8 @@ pub(super) struct Outbound {
     /// The topic aliases that the client knows. It accepts `aliases_max` of them.
     aliases: BTreeMap<Box<str>, u16>,
     pub(super) aliases_max: u16,
+    /// Whether the client gets the properties that contain a control character.
+    pub(super) allows_control_characters: bool,
     /// A range of unused packet IDs, which are assigned next.
     free: Range<u32>,
     /// The in-flight messages in the order of sending, which is also the usual order of acknowledgements.
@@ -329,8 +330,8 @@ impl Outbound {
         output: &mut Vec<u8>,
     ) -> bool {
         let topic = message.topic();
-        // Earlier releases have stored such topics.
-        if !is_portable(topic) {
+        // Earlier releases have stored such topics, which no packet may contain.
+        if topic.contains('\0') {
             metrics::counter!("fleetline_mqtt_undeliverable_total").increment(1);
             return false;
         }
@@ -345,6 +346,7 @@ impl Outbound {
             topic: if known_as.is_some() { "" } else { topic },
             alias,
             subscriptions: &ids,
+            allows_control_characters: self.allows_control_characters,
             ..head
         };
         if !self.fit(output, |output| wire::publish(output, version, &head, message)) {

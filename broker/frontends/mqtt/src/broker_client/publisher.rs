@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use fleetline_mqtt::{Publish, QoS, Version, reason};
 use fleetline_topics::message::USER_PROPERTIES_MAX;
-use fleetline_topics::names::{check_length, check_topic};
+use fleetline_topics::names::check_length;
 use fleetline_topics::{sparkplug, stream_copy};
 use fleetline_topics_service::Broker;
 use fleetline_topics_service::sessions::Session;
@@ -190,7 +190,7 @@ impl Publisher {
     fn refuses(&mut self, client: &Client, publish: &Publish<'_>, topic: &str) -> Result<bool, Close> {
         // The copy in a stream needs a property for a long topic.
         let properties_max = USER_PROPERTIES_MAX - usize::from(stream_copy::property(topic).is_some());
-        if let Err(error) = check_topic(topic, || client.topics.feature_level()) {
+        if let Err(error) = client.topics.check_topic(topic) {
             let text = error.to_string();
             self.refuse_unstorable(
                 client,

@@ -8,7 +8,6 @@ use std::time::Duration;
 use fleetline_hub::devices::revocation::is_admitted;
 use fleetline_mqtt::{Connect, Publish};
 use fleetline_topics::message::{USER_PROPERTIES_MAX, of_document};
-use fleetline_topics::names::check_topic;
 use fleetline_topics_service::clients::Rights;
 use fleetline_topics_service::sessions::WillRow;
 use fleetline_topics_service::wire::{IncomingMessage, NumericProperties};
@@ -40,7 +39,7 @@ pub(super) fn accept(
         // Bridges of other brokers announce their state with such a will. It is accepted and ignored.
         Some(will) if will.topic.starts_with("$SYS/") => None,
         Some(will) if !rights.may_publish(will.topic) => return Err(WILL_FORBIDDEN),
-        Some(will) if check_topic(will.topic, || topics.feature_level()).is_err() => return Err(WILL_TOPIC),
+        Some(will) if topics.check_topic(will.topic).is_err() => return Err(WILL_TOPIC),
         Some(will) if will.properties.user_properties.iter().count() > USER_PROPERTIES_MAX => {
             return Err(WILL_PROPERTIES);
         }

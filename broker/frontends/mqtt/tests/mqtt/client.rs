@@ -137,11 +137,16 @@ impl Client {
 
     /// The next packet as a line; "end" when the front has closed.
     pub async fn next(&mut self) -> String {
+        self.next_as(line).await
+    }
+
+    /// Like [`Client::next`], with another description of the packet.
+    pub async fn next_as(&mut self, describe: fn(&Packet<'_>) -> String) -> String {
         let limits = Limits { packet_bytes_max: 4 << 20, user_properties_max: 256, ..Limits::from_server() };
         loop {
             if let Some(len) = frame_len(&self.read, &limits).unwrap().filter(|len| self.read.len() >= *len) {
                 let packet: Vec<u8> = self.read.drain(..len).collect();
-                return line(&decode(&packet, Some(self.version), &limits).unwrap());
+                return describe(&decode(&packet, Some(self.version), &limits).unwrap());
             }
             let read = tokio::time::timeout(NEVER, self.io.read_buf(&mut self.read)).await;
             match read.expect("nothing comes and nothing ends") {

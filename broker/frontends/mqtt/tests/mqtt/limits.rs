@@ -6,7 +6,7 @@ use std::time::Duration;
 use fleetline_hub::devices::hub::{DeviceHub, LeaseState};
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
-use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
+use fleetline_mqtt::{Connect, Packet, Publish, QoS, Version, Will, encode};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::message::Outgoing;
 use fleetline_topics_service::{Topics, TopicsOptions};
@@ -209,7 +209,7 @@ async fn long_topics_work_in_messages_filters_and_wills() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_subscriber_gets_a_control_character() {
+async fn a_topic_with_a_control_character_is_refused_but_a_stored_message_is_delivered() {
     let (world, topics) = world().await;
     let mut reader = subscriber(&world, "reader", "site/1/#").await;
     let odd = "site/1/a\r";
@@ -222,11 +222,38 @@ async fn no_subscriber_gets_a_control_character() {
     let message = Outgoing { topic: odd, qos: 1, payload: b"x", ..Outgoing::default() };
     assert!(topics.publish("", &message).await.is_err());
 
-    // An earlier release has stored it.
-    world.node.append(PartitionId::of_topics(0), message.batch(TimestampMs(1)).unwrap()).await.unwrap();
-    topics.publish("", &Outgoing { topic: "site/1/b", ..message }).await.unwrap();
+    // An earlier release has stored these.
+    for topic in ["site/1/\0", odd] {
+        let batch = Outgoing { topic, ..message }.batch(TimestampMs(1)).unwrap();
+        world.node.append(PartitionId::of_topics(0), batch).await.unwrap();
+    }
     // The skipped message has used up a packet ID.
-    assert_eq!(reader.next().await, "publish 2 site/1/b x");
+    assert_eq!(reader.next().await, "publish 2 site/1/a\r x");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_setting_allows_control_characters_in_topics_and_properties() {
+    let (world, topics) = world().await;
+    let mut earlier = subscriber(&world, "earlier", "site/1/#").await;
+    world.hub.put(MQTT.name, r#"{"allowControlCharacters": true}"#);
+    let mut reader = subscriber(&world, "reader", "site/1/#").await;
+    let odd = "site/1/a\r";
+    let will = Some(Will { topic: odd, ..Will::default() });
+    let mut writer = enter(&world, &Connect { will, ..hello(Version::V5, "writer") }).await;
+    let mut message = Publish { topic: odd, payload: b"x", qos: ONE, ..Publish::default() };
+    let properties = [("trace", "a\nb")];
+    message.properties.user_properties = properties.as_slice().into();
+    send(&mut writer, message).await;
+    let describe = |packet: &Packet<'_>| {
+        let Packet::Publish(publish) = packet else { panic!("{packet:?}") };
+        let values = publish.properties.user_properties.iter().map(|(_, value)| value);
+        format!("{} [{}]", publish.topic, values.collect::<String>())
+    };
+    assert_eq!(reader.next_as(describe).await, "site/1/a\r [a\nb]");
+    assert_eq!(earlier.next_as(describe).await, "site/1/a\r []");
+    let message = Outgoing { topic: odd, qos: 1, payload: b"x", ..Outgoing::default() };
+    topics.publish("", &message).await.unwrap();
+    assert!(topics.publish("", &Outgoing { topic: "site/1/\0", ..message }).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]

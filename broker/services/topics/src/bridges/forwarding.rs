@@ -37,6 +37,7 @@ use super::inbound::{Batches, Importer};
 use super::link::{Answer, check_portable, output_of};
 use super::loops::LoopDetector;
 use super::subscriptions::Subscriptions;
+use crate::control_characters;
 use crate::delivery::records::messages;
 use crate::wire;
 use crate::wire::PublishHeader;
@@ -224,10 +225,19 @@ impl<'a> Bridge<'a> {
             return Err("the message has expired".to_owned());
         }
         let topic = remote_topic(route, message.topic());
-        check_portable(&topic)?;
+        let devices = &*self.context.documents.devices;
+        check_portable(devices, &topic)?;
         let (qos, bytes_max) = (self.remote.terms.qos, self.remote.terms.bytes_max);
         let id = if qos == QoS::AtMostOnce { None } else { self.in_flight.free_id() };
-        let head = PublishHeader { qos, retain, topic: &topic, id, lives, ..PublishHeader::default() };
+        let head = PublishHeader {
+            qos,
+            retain,
+            topic: &topic,
+            id,
+            lives,
+            allows_control_characters: control_characters::are_allowed(devices),
+            ..PublishHeader::default()
+        };
         let start = output.len();
         wire::publish(output, self.remote.version, &head, message).map_err(|error| error.to_string())?;
         let bytes = output.len() - start;
@@ -410,6 +420,7 @@ impl<'a> Bridge<'a> {
         let mut subscribed = None;
         let received = Instant::now();
         let importer = Importer {
+            devices: &*self.context.documents.devices,
             placement: &self.context.tails.placement,
             setting: self.setting,
             client: &self.client,

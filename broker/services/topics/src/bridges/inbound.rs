@@ -7,15 +7,16 @@ use std::fmt::Display;
 
 use fleetline_batch::{BatchBuilder, PushError};
 use fleetline_delivery::owners::Outbox;
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_mqtt::Publish;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::message::{self, USER_PROPERTIES_MAX};
-use fleetline_topics::names::check_topic;
 use fleetline_types::{PartitionId, TimestampMs};
 
 use super::context::route;
 use super::salvage::Flaw;
+use crate::control_characters::check_topic;
 use crate::topic_rules::placement::{Placement, changing};
 use crate::wire::{IncomingMessage, NumericProperties};
 
@@ -28,6 +29,7 @@ pub(super) type Batches = BTreeMap<PartitionId, BatchBuilder>;
 
 /// What the imports of one read have in common.
 pub(super) struct Importer<'a> {
+    pub(super) devices: &'a dyn DeviceHub,
     pub(super) placement: &'a Placement,
     pub(super) setting: &'a MqttBridge,
     pub(super) client: &'a str,
@@ -77,7 +79,7 @@ impl Importer<'_> {
 
     /// The error says why the hub can't store the message.
     fn push(&self, topic: &str, publish: &Publish<'_>, rounds: &mut Vec<Batches>) -> Result<(), String> {
-        check_topic(topic, || self.placement.feature_level()).map_err(|error| error.to_string())?;
+        check_topic(self.devices, topic).map_err(|error| error.to_string())?;
         if topic.starts_with('$') {
             return Err("topics that begin with $ are reserved for the hub".to_owned());
         }

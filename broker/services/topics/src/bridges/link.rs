@@ -15,12 +15,12 @@ use fleetline_delivery::owners::{self, Batch, Destination, Failure, Origin, Outp
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_topics::Message;
 use fleetline_topics::message::is_retained;
-use fleetline_topics::names::is_portable;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::context::fingerprint;
+use crate::control_characters::{are_allowed, is_sendable};
 
 /// The most entries in each map of [`Notes`]. A full map is emptied.
 const NOTES_MAX: usize = 100_000;
@@ -188,7 +188,7 @@ impl Destination for Link {
         if message.lives_by(|| TimestampMs(self.devices.now_ms())) == Some(0) {
             return Err(Unfit::Empty);
         }
-        check_portable(message.topic()).map_err(Unfit::Refused)
+        check_portable(&*self.devices, message.topic()).map_err(Unfit::Refused)
     }
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
@@ -222,12 +222,14 @@ impl Destination for Link {
     }
 }
 
-/// An earlier release may have stored a topic for which other brokers end the connection.
-pub(super) fn check_portable(topic: &str) -> Result<(), String> {
-    if is_portable(topic) {
+/// Refuses a stored topic for which other brokers may end the connection, unless the setting `mqtt` allows it.
+pub(super) fn check_portable(devices: &dyn DeviceHub, topic: &str) -> Result<(), String> {
+    if is_sendable(topic, || are_allowed(devices)) {
         return Ok(());
     }
-    Err(format!("other brokers don't accept the control character in the topic {topic:?}"))
+    Err(format!(
+        "other brokers don't accept the control character in the topic {topic:?}: to send it, set mqtt.allowControlCharacters"
+    ))
 }
 
 /// The failure that the answer for the output at this index means.

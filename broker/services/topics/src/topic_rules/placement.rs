@@ -201,11 +201,6 @@ impl Placement {
         self.view.read().rules.reach(filter, self.partitions)
     }
 
-    /// The cluster's feature level, which limits the length of topics.
-    pub(crate) fn feature_level(&self) -> u32 {
-        self.cluster.devices().feature_level()
-    }
-
     pub(crate) fn moves_topic(&self, topic: &str) -> bool {
         !self.is_default() && self.view.read().moves_topic(topic)
     }
