@@ -5,6 +5,7 @@
 pub(crate) const MEANINGS: &[(&str, &str)] = &[
     ("data", "The data directory."),
     ("apply", "A hub file that the node applies at each start, before it reports ready. Nothing is pruned. Several nodes can start with the same file."),
+    ("apply_allow_short_keys", "Whether the hub file in apply may have new keys with fewer than 16 bytes. Such keys can be guessed."),
     ("listen", "Address for the CLI and native clients (QUIC over UDP)."),
     ("peer_listen", "Address for other nodes (TCP with mutual TLS)."),
     ("ops_listen", "Address for metrics, health and status (HTTP). It has no authentication, so keep it on loopback or a private network."),

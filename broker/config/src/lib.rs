@@ -44,6 +44,8 @@ pub struct NodeConfig {
     pub data: PathBuf,
     /// A hub file that the node applies before it reports ready. Empty: none.
     pub apply: PathBuf,
+    /// Whether that hub file may have new keys that are shorter than the minimum.
+    pub apply_allow_short_keys: bool,
     /// Where clients connect (QUIC, UDP).
     pub listen: SocketAddr,
     /// Where other nodes connect (TCP).
@@ -206,6 +208,7 @@ impl Default for NodeConfig {
         NodeConfig {
             data: PathBuf::from("./fleetline-data"),
             apply: PathBuf::new(),
+            apply_allow_short_keys: false,
             listen: local(4433),
             peer_listen: local(4434),
             ops_listen: local(4480),

@@ -30,6 +30,7 @@ const UNAVAILABLE_MAX: Duration = Duration::from_secs(60);
 pub struct Startup {
     path: PathBuf,
     data: PathBuf,
+    allows_short_keys: bool,
     is_first_start: bool,
     /// The file for the first attempt. Later attempts read it again, because it may have been corrected.
     file: Option<LoadedFile>,
@@ -54,6 +55,7 @@ pub async fn prepare(config: &NodeConfig) -> Result<Option<Startup>, CliError> {
     Ok(Some(Startup {
         path: config.apply.clone(),
         data: config.data.clone(),
+        allows_short_keys: config.apply_allow_short_keys,
         is_first_start,
         file: Some(file),
     }))
@@ -102,7 +104,7 @@ impl Startup {
             None => LoadedFile::read(&self.path).await?,
         };
         // In a container, the data directory may be the only writable directory.
-        let options = ApplyOptions::new(self.data.clone());
+        let options = ApplyOptions::new(self.data.clone()).allow_short_keys(self.allows_short_keys);
         file.apply(&mut rest, &options, |report, warnings| {
             for warning in warnings {
                 tracing::warn!("hub file: {warning}");

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use fleetline_hubfile::{describe_change, entry_path, summary};
-use fleetline_settings::hub_file::Report;
+use fleetline_settings::hub_file::{Report, ignored_fields};
 use serde_json::json;
 
 pub use self::apply::{ApplyError, ApplyOptions, LoadedFile};
@@ -77,6 +77,9 @@ pub struct ApplyArgs {
     /// Keep the dropped entries and values that only --prune --adopt would remove, and stop naming them.
     #[arg(long, conflicts_with = "adopt")]
     forget: bool,
+    /// Accept new keys with fewer than 16 bytes. Such keys can be guessed.
+    #[arg(long)]
+    allow_short_keys: bool,
     /// Exit with 4 if the hub still differs from the file: something dropped stays, or --dry-run finds a change.
     #[arg(long)]
     exit_code: bool,
@@ -122,6 +125,9 @@ impl ApplyArgs {
         let mut file = LoadedFile::read_all(self.files.clone()).await?;
         if self.check {
             file.check()?;
+            for warning in file.sections.iter().filter_map(|(name, value)| ignored_fields(name, value)) {
+                progress!("warning: {warning}");
+            }
             if self.json {
                 self.print(&Report::default());
             } else {
@@ -136,6 +142,7 @@ impl ApplyArgs {
             prune: self.prune,
             adopt: self.adopt,
             forget: self.forget,
+            allows_short_keys: self.allow_short_keys,
             owner: self.owner.clone(),
             ..ApplyOptions::new(std::env::temp_dir())
         };

@@ -18,6 +18,7 @@ use fleetline_hubfile::describe_change;
 use fleetline_saved::escape;
 use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
 use fleetline_settings::hub_file::difference;
+use fleetline_settings::unknown_fields::{self, Input};
 use fleetline_settings::{Form, SETTINGS, Setting, find};
 use http::Method;
 use serde_json::{Map, Value, json};
@@ -268,7 +269,10 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
     let mut value = wanted(args, &stored, version)?;
     setting.parse_texts(&mut value);
     let drawn = complete(setting, &mut value, &stored)?;
-    let problems = setting.new_problems(&value, &stored);
+    let mut problems = setting.new_problems(&value, &stored);
+    if let Some(warning) = unknown_fields::ignore(setting, Input::File, &mut problems) {
+        progress!("warning: {warning}");
+    }
     if !problems.is_empty() {
         let list: String = problems.iter().map(|problem| format!("\n  {problem}")).collect();
         return Err(CliError::Usage(format!(

@@ -33,6 +33,7 @@ mod setting;
 mod short_keys;
 pub mod text_values;
 pub mod trusted_ca;
+pub mod unknown_fields;
 pub mod url_credentials;
 mod validate;
 

@@ -235,11 +235,16 @@ impl<T> Setting<T> {
         let known = self.problems(stored);
         let is_new = |problem: &Problem| !known.iter().any(|known| known.is_like(problem));
         let mut problems: Vec<Problem> = self.problems(value).into_iter().filter(is_new).collect();
-        problems.extend(short_keys::problems(&self.rules.schema, value, stored));
+        problems.extend(self.new_short_keys(value, stored));
         let known = url_credentials::problems(&self.rules.schema, stored);
         let hidden = url_credentials::problems(&self.rules.schema, value);
         problems.extend(hidden.into_iter().filter(|problem| !known.contains(problem)));
         problems
+    }
+
+    /// The errors among [`Setting::new_problems`] that refuse a short signing key.
+    pub fn new_short_keys(&self, value: &Value, stored: &Value) -> Vec<Problem> {
+        short_keys::problems(&self.rules.schema, value, stored)
     }
 
     /// The paths of the signing keys that are shorter than the minimum for new keys.

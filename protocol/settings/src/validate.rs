@@ -6,6 +6,9 @@ use crate::form::join;
 use crate::problem::Problem;
 use crate::schema::{Kind, Property, Schema};
 
+/// Precedes the known name that an unknown name resembles.
+pub(crate) const SUGGESTION: &str = "do you mean";
+
 impl Schema {
     pub(crate) fn validate(&self, value: &Value, path: &str, out: &mut Vec<Problem>) {
         // The text is quoted in full, so that the CLI can hide a value that came from a variable.
@@ -83,7 +86,7 @@ pub(crate) fn unknown_name(noun: &str, name: &str, names: &[&str]) -> String {
     let edit_distance = |known: &str| strsim::levenshtein(&name.to_lowercase(), &known.to_lowercase());
     match names.iter().map(|known| (edit_distance(known), known)).min() {
         Some((distance, closest)) if distance <= 2 || distance * 3 <= name.len() => {
-            format!("there is no such {noun}: do you mean {closest}?")
+            format!("there is no such {noun}: {SUGGESTION} {closest}?")
         }
         _ => format!("there is no such {noun}: the {noun}s are {}", names.join(", ")),
     }

@@ -88,27 +88,29 @@ impl HubFileApi {
         options: HubFileOptions,
     ) -> Arc<HubFileApi> {
         resources.push(Arc::new(streams::Streams(cluster.clone())));
+        Arc::new(HubFileApi { cluster, resources, options, files: Arc::new(Semaphore::new(FILES_MAX)) })
+    }
+
+    async fn context(&self, request: &RestRequest, allows_short_keys: bool) -> Result<Context, RestError> {
+        self.cluster.refresh_settings().await?;
+        let mut resources = self.resources.clone();
         let configurations =
             resources.iter().find(|found| found.kind().section.name == CONFIGURATIONS.name).cloned();
         for are_modules in [false, true] {
             resources.push(Arc::new(identities::Identities {
-                hub: cluster.devices(),
+                hub: self.cluster.devices(),
                 are_modules,
+                allows_short_keys,
                 configurations: configurations.clone(),
             }));
         }
-        Arc::new(HubFileApi { cluster, resources, options, files: Arc::new(Semaphore::new(FILES_MAX)) })
-    }
-
-    async fn context(&self, request: &RestRequest) -> Result<Context, RestError> {
-        self.cluster.refresh_settings().await?;
-        Ok(Context::new(self.cluster.clone(), self.resources.clone(), self.options.clone(), request))
+        Ok(Context::new(self.cluster.clone(), resources, self.options.clone(), allows_short_keys, request))
     }
 
     async fn apply(self: Arc<Self>, mut request: RestRequest, writes: bool) -> RestResult {
         let permit = self.files.clone().acquire_owned().await.map_err(internal)?;
         let file = File::read(&mut request).await?;
-        let mut context = self.context(&request).await?;
+        let mut context = self.context(&request, file.allows_short_keys).await?;
         context.principal = context.current_caller().await?;
         if context.devices.feature_level() < Feature::HubFile.level() {
             return respond(&Report { needs_upgrade: true, ..Report::default() }, &[]);
@@ -140,7 +142,7 @@ impl HubFileApi {
     }
 
     async fn export(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let context = self.context(&request).await?;
+        let context = self.context(&request, false).await?;
         let with_secrets = request.query.flag("secrets")?.unwrap_or(false);
         let page =
             export::page(&context, request.query.get("from").unwrap_or_default(), with_secrets).await?;

@@ -124,6 +124,9 @@ pub struct PutDevice {
     /// If a device changes its own module, the version of the device's credential. 0 for a service. From feature level 4 on.
     #[prost(uint64, tag = "11")]
     pub auth_version: u64,
+    /// Whether new keys may be shorter than the minimum. It is never stored: the leader clears it before the proposal.
+    #[prost(bool, tag = "12")]
+    pub allows_short_keys: bool,
 }
 
 fleetline_types::debug_without_secrets!(PutDevice {
@@ -135,7 +138,8 @@ fleetline_types::debug_without_secrets!(PutDevice {
     keeps_status,
     keeps_auth,
     partial,
-    auth_version
+    auth_version,
+    allows_short_keys
 });
 
 impl PutDevice {

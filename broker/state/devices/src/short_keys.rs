@@ -3,7 +3,9 @@
 //! The leader calls this before it proposes a command, so the rule covers every source of identities. Apply doesn't check it,
 //! because the logs of earlier releases contain short keys.
 //!
-//! Invariant: an identity may keep or swap the short keys that it already has.
+//! Invariants:
+//! 1. An identity may keep or swap the short keys that it already has.
+//! 2. `PutDevice::allows_short_keys` never reaches the log, where a replica of an earlier release would refuse it.
 
 use fleetline_iothub::sas::{KEY_BYTES_MIN, is_short_key};
 use fleetline_state::StateError;
@@ -30,7 +32,8 @@ impl AuthRow {
             return Ok(());
         }
         Err(DeviceError::invalid(format!(
-            "a new key must have at least {KEY_BYTES_MIN} bytes: generate one with `openssl rand -base64 32`, or omit it"
+            "a new key must have at least {KEY_BYTES_MIN} bytes: generate one with `openssl rand -base64 32`, or omit it. \
+             `fleetline device import --allow-short-keys` accepts it, and so does an import or a bulk request with allowShortKeys"
         )))
     }
 }
@@ -55,7 +58,7 @@ impl ShortKeys {
                 Op::ImportDevice(import) => &import.put,
                 _ => continue,
             };
-            if put.spec.auth.short_keys().next().is_some() {
+            if !put.allows_short_keys && put.spec.auth.short_keys().next().is_some() {
                 let stored = query.device(&put.key)?.unwrap_or_default().spec.auth;
                 found.extend(put.spec.auth.check_new_keys(&stored).err().map(|error| (index, error)));
             }
@@ -68,11 +71,12 @@ impl ShortKeys {
         self.0.is_empty()
     }
 
-    /// Removes the changes from a bulk, whose other changes still take effect.
+    /// Removes the changes from a bulk, whose other changes still take effect. It also clears `allows_short_keys`.
     ///
     /// # Errors
     /// The whole command is refused, because it is no bulk or the change is its guard.
     pub fn remove_from(&self, command: &mut DeviceCommand) -> Result<(), DeviceError> {
+        command.op.iter_mut().for_each(clear_override);
         let Some((first, error)) = self.0.first() else { return Ok(()) };
         let ops = match &mut command.op {
             Some(Op::Bulk(Bulk { ops })) => ops,
@@ -93,5 +97,38 @@ impl ShortKeys {
             }
         }
         reply
+    }
+}
+
+fn clear_override(op: &mut Op) {
+    match op {
+        Op::PutDevice(put) => put.allows_short_keys = false,
+        Op::ImportDevice(import) => import.put.allows_short_keys = false,
+        Op::Bulk(Bulk { ops }) | Op::GuardedBulk(GuardedBulk { ops, .. }) => {
+            ops.iter_mut().filter_map(|item| item.op.as_mut()).for_each(clear_override);
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{ImportDevice, PutDevice};
+
+    #[test]
+    fn the_override_does_not_reach_the_log() {
+        let ops = |allows_short_keys| {
+            let put = PutDevice { allows_short_keys, ..PutDevice::default() };
+            let import =
+                Op::ImportDevice(Box::new(ImportDevice { put: put.clone(), ..ImportDevice::default() }));
+            let put = Op::PutDevice(put);
+            [Op::bulk([put.clone()]), Op::GuardedBulk(GuardedBulk::new(put.clone(), [import])), put]
+        };
+        for (given, stored) in ops(true).into_iter().zip(ops(false)) {
+            let mut command = DeviceCommand::new(given);
+            ShortKeys::default().remove_from(&mut command).unwrap();
+            assert_eq!(command.encode_entry(), DeviceCommand::new(stored).encode_entry());
+        }
     }
 }

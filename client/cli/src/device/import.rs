@@ -40,6 +40,9 @@ pub struct ImportArgs {
     /// Don't ask before importing more than 1,000 lines or deleting identities.
     #[arg(long, short)]
     yes: bool,
+    /// Accept new keys with fewer than 16 bytes. Such keys can be guessed.
+    #[arg(long)]
+    allow_short_keys: bool,
 }
 
 /// A part of the file that consists of whole lines.
@@ -89,7 +92,13 @@ pub(super) async fn run(
     import(rest, args, &file, &pieces, out).await
 }
 
-async fn send<T: DeserializeOwned>(rest: &mut Rest, call: Call, piece: Vec<u8>) -> Result<T, CliError> {
+async fn send<T: DeserializeOwned>(
+    rest: &mut Rest,
+    args: &ImportArgs,
+    call: Call,
+    piece: Vec<u8>,
+) -> Result<T, CliError> {
+    let call = if args.allow_short_keys { call.query("allowShortKeys", "true") } else { call };
     let reply = rest.call(call.bytes(Bytes::from(piece)).hub_waits(PIECE_TIMEOUT)).await?;
     serde_json::from_slice(&reply.body)
         .map_err(|error| CliError::Failed(format!("the hub's answer can't be read: {error}")))
@@ -122,7 +131,7 @@ async fn check(rest: &mut Rest, args: &ImportArgs, file: &File) -> Result<(Vec<P
         let bytes: Vec<u8> = buffer.drain(..length).collect();
         let digest = digest(&bytes);
         let call = Call::new(Method::POST, &["hub", "devices", "import", "check"]).reads();
-        let checked: Checked = send(rest, call, bytes).await?;
+        let checked: Checked = send(rest, args, call, bytes).await?;
         pieces.push(Piece { offset, length, lines_before, digest, has_modules: checked.has_modules() });
         preview.add(checked);
         offset += length as u64;
@@ -157,7 +166,7 @@ async fn import(
             return Err(interrupted(&"the file has changed since it was checked"));
         }
         let call = Call::new(Method::POST, &["hub", "devices", "import"]).query("only", only);
-        let imported: Imported = send(rest, call, bytes).await.map_err(|error| match error {
+        let imported: Imported = send(rest, args, call, bytes).await.map_err(|error| match error {
             CliError::Failed(text) | CliError::Unknown(text) | CliError::Usage(text) => interrupted(&text),
         })?;
         for (word, problems) in [("skipped", &imported.skipped), ("failed", &imported.errors)] {
@@ -194,7 +203,7 @@ mod tests {
     fn two_pieces(folder: &tempfile::TempDir) -> ImportArgs {
         let file = folder.path().join("devices.txt");
         std::fs::write(&file, "\n".repeat(IMPORT_PIECE_LINES_MAX) + "last").unwrap();
-        ImportArgs { file, dry_run: false, yes: false }
+        ImportArgs { file, dry_run: false, yes: false, allow_short_keys: false }
     }
 
     fn checked(lines: usize, identity: &str, errors: &serde_json::Value) -> FakeResponse {
@@ -219,6 +228,16 @@ mod tests {
         for _ in 0..2 {
             assert!(hub.asked().await.line.starts_with("POST /hub/devices/import/check?"));
         }
+    }
+
+    #[tokio::test]
+    async fn the_override_for_short_keys_is_sent() {
+        let folder = tempfile::tempdir().unwrap();
+        let answers = vec![checked(IMPORT_PIECE_LINES_MAX, "d", &json!([])), checked(1, "e", &json!([]))];
+        let mut hub = FakeHub::start(answers).await;
+        let args = ImportArgs { dry_run: true, allow_short_keys: true, ..two_pieces(&folder) };
+        run(&mut hub.rest(), &args, &mut drop).await.unwrap();
+        assert!(hub.asked().await.line.contains("allowShortKeys=true"));
     }
 
     #[tokio::test]

@@ -34,6 +34,7 @@ pub struct ApplyOptions {
     pub(super) prune: bool,
     pub(super) adopt: bool,
     pub(super) forget: bool,
+    pub(super) allows_short_keys: bool,
     pub(super) owner: String,
     pub(super) scratch: PathBuf,
 }
@@ -46,9 +47,16 @@ impl ApplyOptions {
             prune: false,
             adopt: false,
             forget: false,
+            allows_short_keys: false,
             owner: DEFAULT_OWNER.to_owned(),
             scratch,
         }
+    }
+
+    /// Sets whether the file may have new keys that are shorter than the minimum.
+    #[must_use]
+    pub fn allow_short_keys(self, allows_short_keys: bool) -> ApplyOptions {
+        ApplyOptions { allows_short_keys, ..self }
     }
 }
 
@@ -183,10 +191,13 @@ impl LoadedFile {
             Call::new(Method::POST, &["hub", "apply"])
         };
         let mut body = json!({ "sections": self.sections, "prune": options.prune, "owner": options.owner });
-        // A hub of release 0.3.0 refuses these fields.
-        for (name, _) in
-            [("adopt", options.adopt), ("forget", options.forget)].into_iter().filter(|(_, is_on)| *is_on)
-        {
+        // A hub of an earlier release refuses the fields that it doesn't know.
+        let flags = [
+            ("adopt", options.adopt),
+            ("forget", options.forget),
+            ("allowShortKeys", options.allows_short_keys),
+        ];
+        for (name, _) in flags.into_iter().filter(|(_, is_on)| *is_on) {
             body[name] = Value::Bool(true);
         }
         let WithWarnings::<Outcome> { body: Outcome { report, counts }, warnings } =

@@ -19,6 +19,7 @@ fn problems_have_their_entry_and_path() {
     assert_eq!(places, [("a.b", "edge"), ("a.b", "tag"), ("d e", "")]);
     assert!(problems("device", &json!({}))[0].text.contains("do you mean devices?"));
     assert_eq!(problems("policies", &json!({ "reader": { "rights": ["registryRead"] } })), []);
+    assert_eq!(problems("limits", &json!({ "description": "x" })), []);
 }
 
 #[test]

@@ -1,15 +1,25 @@
-//! The keys and thumbprints that stay valid if a file omits them.
+//! The keys and thumbprints that stay valid if a file omits them, and the error for a short key.
 //!
 //! `leftovers` names them, but never removes them. A generated replacement would lock out everybody who uses the entry.
 
+use fleetline_iothub::sas::KEY_BYTES_MIN;
 use fleetline_runtime::ownership::listings::Paths;
-use fleetline_settings::Setting;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::hub_file::enrollments::{ENROLLMENT_GROUPS, ENROLLMENTS};
 use fleetline_settings::hub_file::registry::{DEVICES, MODULES};
+use fleetline_settings::{Problem, Setting};
 use serde_json::Value;
 
 use super::identities::{KEYS, THUMBPRINTS};
+
+/// The error for a new key that is too short.
+pub(super) fn short_key_problem(place: &str) -> Problem {
+    let text = format!(
+        "a new key must have at least {KEY_BYTES_MIN} bytes: generate one with `openssl rand -base64 32`, or accept it with \
+         `fleetline apply --allow-short-keys`, the node option apply_allow_short_keys or the request's field allowShortKeys"
+    );
+    Problem::new(place, text)
+}
 
 fn is_identity(section: &Setting) -> bool {
     [DEVICES.name, MODULES.name].contains(&section.name)

@@ -29,6 +29,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::configured;
+use super::credentials::short_key_problem;
 use crate::service::SYSTEM_MODULES;
 
 /// The identities that a leader is asked for at a time.
@@ -43,6 +44,7 @@ const TWIN_PARTS: [(&str, DocumentLimits); 2] =
 pub(super) struct Identities {
     pub(super) hub: Arc<dyn DeviceHub>,
     pub(super) are_modules: bool,
+    pub(super) allows_short_keys: bool,
     /// A listing leaves out the desired properties that these have set.
     pub(super) configurations: Option<Arc<dyn Resources>>,
 }
@@ -208,8 +210,10 @@ impl Identities {
         let row = auth_row(&parse(place, &request)?, || new_key(&*self.hub))
             .map_err(|error| ResourceError::invalid(place, error))?;
         let [primary_key, secondary_key] = KEYS.map(|field| text(&entry.before()[field]).to_owned());
-        row.check_new_keys(&AuthRow { primary_key, secondary_key, ..AuthRow::default() })
-            .map_err(|error| ResourceError::invalid(place, error))?;
+        let stored = AuthRow { primary_key, secondary_key, ..AuthRow::default() };
+        if !self.allows_short_keys && row.check_new_keys(&stored).is_err() {
+            return Err(ResourceError::Invalid(vec![short_key_problem(place)]));
+        }
         for (fields, kind) in [(KEYS, AuthKind::Sas), (THUMBPRINTS, AuthKind::SelfSigned)] {
             if let Some(field) = given(fields).filter(|_| row.kind != kind as i32) {
                 return Err(ResourceError::invalid(
@@ -438,8 +442,13 @@ impl Resources for Identities {
                 || patched(entry, field, &limits).is_ok_and(|after| after == entry.before()[field]);
             if is_same { Bytes::new() } else { entry.value[field].to_string().into() }
         });
-        let put =
-            PutDevice { key: key.clone(), spec, condition: Condition::absent(), ..PutDevice::default() };
+        let put = PutDevice {
+            key: key.clone(),
+            spec,
+            condition: Condition::absent(),
+            allows_short_keys: self.allows_short_keys,
+            ..PutDevice::default()
+        };
         let Some(old) = old else {
             self.hub.change(partition, Op::PutDevice(PutDevice { tags, desired, ..put })).await?;
             return Ok(());

@@ -38,6 +38,8 @@ pub(super) struct File {
     adopt: bool,
     #[serde(default)]
     forget: bool,
+    #[serde(default, rename = "allowShortKeys")]
+    pub(super) allows_short_keys: bool,
     /// Only entries that were created under the same name are pruned.
     #[serde(default = "default_owner")]
     pub(super) owner: String,
@@ -106,6 +108,7 @@ pub(super) struct Context {
     pub(super) principal: Principal,
     pub(super) address: SocketAddr,
     pub(super) options: HubFileOptions,
+    pub(super) allows_short_keys: bool,
     /// The [`access_version`] that has authorized the caller, plus the caller's own changes since.
     confirmed_version: AtomicU64,
     caller: String,
@@ -120,6 +123,7 @@ impl Context {
         cluster: Arc<dyn Cluster>,
         resources: Vec<Arc<dyn Resources>>,
         options: HubFileOptions,
+        allows_short_keys: bool,
         request: &RestRequest,
     ) -> Context {
         Context {
@@ -132,6 +136,7 @@ impl Context {
             caller: claimed_name(token(&request.headers), request.peer().certificate.as_deref()),
             token: token(&request.headers).map(str::to_owned),
             options,
+            allows_short_keys,
             resources,
         }
     }

@@ -8,9 +8,11 @@ use fleetline_runtime::resources::Plan;
 use fleetline_settings::definitions::authorities::{AUTHORITIES, VERIFIED};
 use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
 use fleetline_settings::hub_file::messaging::STREAMS;
+use fleetline_settings::unknown_fields::{self, Input};
 use fleetline_settings::{Problem, Setting, hub_file};
 use serde_json::Value;
 
+use super::credentials::short_key_problem;
 use super::request::Context;
 use crate::setting_change;
 
@@ -36,6 +38,12 @@ pub(super) fn new_value(
     );
     setting.complete(&mut value, &current, &mut || new_key(&*context.devices));
     let mut problems = setting.new_problems(&value, &current);
+    // `planning` gives the warning.
+    unknown_fields::ignore(setting, Input::File, &mut problems);
+    for short in setting.new_short_keys(&value, &current) {
+        problems.retain(|problem| *problem != short);
+        problems.extend((!context.allows_short_keys).then(|| short_key_problem(&short.place)));
+    }
     if setting.name == ROUTING.name {
         problems.extend(missing_streams(plan, &value, &current));
     }

@@ -56,8 +56,10 @@ pub(super) async fn run(call: &mut Call) -> Answer {
         return Err(RestError::coded(ErrorCode::TooManyDevices, text));
     }
     let mentions: Vec<Mentions> = serde_json::from_slice(&body).map_err(malformed)?;
+    let allows_short_keys = call.query.flag("allowShortKeys")?.unwrap_or(false);
+    let items = given.into_iter().zip(&mentions);
     let items: Vec<Item> =
-        given.into_iter().zip(&mentions).map(|(device, mentions)| item(call, device, mentions)).collect();
+        items.map(|(device, mentions)| item(call, device, mentions, allows_short_keys)).collect();
     call.audit_trail().set_object(items.iter().map(|item| item.key.text()).collect::<Vec<_>>().join(" "));
     if items.iter().any(Item::writes_twin) && !call.principal.may(Action::ImportFiles, Resource::Hub) {
         call.audit_trail().refuse(&LoginError::Forbidden);
@@ -110,10 +112,13 @@ fn failure(item: &Item, error: RestError) -> DeviceRegistryOperationError {
     }
 }
 
-fn item(call: &Call, device: ExportImportDevice, mentions: &Mentions) -> Item {
+fn item(call: &Call, device: ExportImportDevice, mentions: &Mentions, allows_short_keys: bool) -> Item {
     let key = key_of(&device);
     let mode = device.import_mode.unwrap_or(ImportMode::CreateOrUpdate);
-    let op = partial_operation(device, mentions, || new_key(call)).map_err(RestError::from);
+    let mut op = partial_operation(device, mentions, || new_key(call)).map_err(RestError::from);
+    if let Ok(Op::PutDevice(put)) = &mut op {
+        put.allows_short_keys = allows_short_keys;
+    }
     Item { key, mode, op }
 }
 

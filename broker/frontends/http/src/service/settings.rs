@@ -10,8 +10,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
 use fleetline_runtime::ownership;
-use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
-use fleetline_settings::definitions::limits::LIMITS;
+use fleetline_settings::unknown_fields::{self, Input};
 use fleetline_settings::{SETTINGS, Setting, hub_file};
 use futures::future::join_all;
 use http::{StatusCode, header};
@@ -27,9 +26,6 @@ use crate::setting_change;
 const PROBLEMS_MAX: usize = 10;
 /// The maximum number of compare-and-sets for a request with `If-Match: *`.
 const ATTEMPTS_MAX: usize = 4;
-/// The settings that accept unknown fields, which a later release may define. In every other setting, a misspelled field could
-/// drop a restriction.
-const WITHOUT_ACCESS_RULES: [&str; 2] = [LIMITS.name, EVENT_HUBS.name];
 
 /// `GET /hub/settings-schema`: the JSON Schema of each setting, by its documented name.
 pub(crate) fn schemas() -> Answer {
@@ -70,12 +66,16 @@ async fn reload(call: &mut Call) -> Result<(), RestError> {
 /// Checks `value` against the call's version of the setting, and replaces only that version.
 async fn replace(call: &Call, setting: &Setting, value: Value) -> Answer {
     let current = call.settings.json(setting);
-    validate(setting, &value, &current)?;
+    let warning = validate(setting, &value, &current)?;
     let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer().address, setting, value)
         .map_err(RestError::invalid)?;
     let expected = expected_version(call, call.settings.version(setting))?;
     let stored = setting_change::at_level(call.hub().feature_level(), setting, &value);
-    let response = store(call, setting, &stored, expected).await?;
+    let mut response = store(call, setting, &stored, expected).await?;
+    if let Some(warning) = warning {
+        tracing::warn!("{warning}");
+        reply::put(&mut response, header::WARNING.as_str(), &format!("299 - \"{warning}\""));
+    }
     release_entries(call, setting, &current, &value).await;
     Ok(response)
 }
@@ -114,14 +114,12 @@ fn find(name: &str) -> Result<&'static Setting, RestError> {
     fleetline_settings::find(name).ok_or_else(unknown)
 }
 
-fn validate(setting: &Setting, value: &Value, current: &Value) -> Result<(), RestError> {
-    let is_lenient = WITHOUT_ACCESS_RULES.contains(&setting.name);
-    let problems = setting
-        .new_problems(value, current)
-        .into_iter()
-        .filter(|problem| !(is_lenient && problem.is_unknown_field));
-    let lines: Vec<String> = problems.take(PROBLEMS_MAX).map(|problem| problem.to_string()).collect();
-    if lines.is_empty() { Ok(()) } else { Err(RestError::invalid(lines.join("\n"))) }
+/// Returns the warning about ignored fields.
+fn validate(setting: &Setting, value: &Value, current: &Value) -> Result<Option<String>, RestError> {
+    let mut problems = setting.new_problems(value, current);
+    let warning = unknown_fields::ignore(setting, Input::Request, &mut problems);
+    let lines: Vec<String> = problems.iter().take(PROBLEMS_MAX).map(ToString::to_string).collect();
+    if lines.is_empty() { Ok(warning) } else { Err(RestError::invalid(lines.join("\n"))) }
 }
 
 /// A hub file must not prune an entry that this request has deleted or created.

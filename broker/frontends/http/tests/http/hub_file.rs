@@ -397,13 +397,35 @@ async fn taking_rights_from_the_owner_policy_gets_a_warning() {
 }
 
 #[tokio::test]
-async fn a_new_short_key_is_a_problem_of_the_file() {
+async fn a_new_short_key_is_a_problem_unless_the_request_allows_it() {
     let sections = json!({
         "policies": { "app": { "rights": ["serviceConnect"], "primaryKey": "AA==" } },
         "devices": { "d": { "primaryKey": "AA==" } },
     });
-    let report = post(&world(), "/hub/plan", json!({ "sections": sections })).await;
-    assert_eq!(format!("{:?}", report.problems).matches("at least 16 bytes").count(), 2, "{report:?}");
+    let world = world();
+    let report = post(&world, "/hub/plan", json!({ "sections": sections })).await;
+    for text in ["at least 16 bytes", "--allow-short-keys"] {
+        assert_eq!(format!("{:?}", report.problems).matches(text).count(), 2, "{report:?}");
+    }
+    let report = post(&world, "/hub/apply", json!({ "sections": sections, "allowShortKeys": true })).await;
+    assert_eq!((report.changes.len(), report.problems, report.failure), (2, Vec::new(), None));
+    assert_eq!(world.hub.view(&DeviceKey::device("d")).device.spec.auth.primary_key, "AA==");
+    assert_eq!(apply(&world, sections, false).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn an_ignored_field_of_a_setting_gets_a_warning_and_is_no_difference() {
+    let world = world();
+    let mut sections = plant();
+    apply(&world, sections.clone(), false).await;
+    sections["routing"]["routes"][0]["description"] = "for billing".into();
+    let body = json!({ "sections": sections }).to_string();
+    let report = world.owner("POST", "/hub/apply", &[], &body).await.json();
+    assert_eq!(
+        report["warnings"],
+        json!(["the setting routing ignores unknown fields: routes[0].description"])
+    );
+    assert_eq!(apply(&world, sections, false).await, [""; 0]);
 }
 
 #[tokio::test]

@@ -124,6 +124,10 @@ async fn new_short_keys_are_refused_and_stored_short_keys_stay() {
     for number in 0..10 {
         assert_eq!(world.hub.find(&DeviceKey::device(format!("d{number}"))).is_some(), number % 2 == 1);
     }
+    assert!(result["errors"][0]["errorStatus"].to_string().contains("allowShortKeys"), "{result}");
+    let body = json!([item(0)]).to_string();
+    assert_eq!(world.owner("POST", "/devices?allowShortKeys=true", &[], &body).await.status, 200);
+    assert_eq!(world.hub.view(&DeviceKey::device("d0")).device.spec.auth.primary_key, "AA==");
 }
 
 #[tokio::test]

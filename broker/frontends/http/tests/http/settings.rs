@@ -119,6 +119,29 @@ async fn a_node_that_is_behind_does_not_create_an_endpoint_again() {
     assert_eq!(stored["endpoints"]["new"]["createdVersion"], 2);
 }
 
+#[tokio::test]
+async fn data_rules_change_only_on_request_and_are_stored_only_from_level_5() {
+    let world = World::new();
+    let path = "/hub/settings/routing";
+    for (level, given, status, stored) in [
+        (3, Some("lenient"), 204, None),
+        (3, Some("strict"), 400, None),
+        (4, Some("lenient"), 400, None),
+        (5, None, 204, None),
+        (5, Some("lenient"), 204, Some("lenient")),
+        (5, None, 204, Some("lenient")),
+        (5, Some("loose"), 400, Some("lenient")),
+        (5, Some("strict"), 204, Some("strict")),
+    ] {
+        world.hub.release.lock().level = level;
+        let routing = json!({"endpoints": {"e": {"kind": "stream", "stream": "s", "dataRules": given}}});
+        let reply = world.owner("PUT", path, &["If-Match: *"], &routing.to_string()).await;
+        let found = world.owner("GET", path, &[], "").await.json();
+        let found = (reply.status, found["endpoints"]["e"]["dataRules"].as_str());
+        assert_eq!(found, (status, stored), "{given:?} at level {level}");
+    }
+}
+
 /// The examples in the table of settings are accepted and stored whole, and the hub returns no field that the table
 /// doesn't know. An error names its location, and changes nothing.
 #[tokio::test]
@@ -306,4 +329,20 @@ async fn authorities_are_proved() {
     assert_eq!(world.owner("PUT", "/hub/settings/authorities", &["If-Match: *"], &other).await.status, 204);
     assert!(!world.hub.settings().authorities["root"].verified);
     assert_eq!(world.owner("POST", "/hub/authorities/none/code", &[], "").await.status, 404);
+}
+
+#[tokio::test]
+async fn an_ignored_field_is_named_in_a_warning() {
+    let world = World::new();
+    world.hub.raise_level(3);
+    let routing = json!({
+        "routes": [{ "name": "a", "description": "for billing", "endpointNames": ["e"] }],
+        "endpoints": { "e": { "kind": "topic", "topic": "out" } },
+    });
+    let answer = world.owner("PUT", "/hub/settings/routing", &["If-Match: *"], &routing.to_string()).await;
+    let warning = "299 - \"the setting routing ignores unknown fields: routes[0].description\"";
+    assert_eq!((answer.status, answer.header("warning")), (204, Some(warning)), "{answer:?}");
+    let stored = world.owner("GET", "/hub/settings/routing", &[], "").await.json();
+    let answer = world.owner("PUT", "/hub/settings/routing", &["If-Match: *"], &stored.to_string()).await;
+    assert_eq!((answer.status, answer.header("warning")), (204, None), "{answer:?}");
 }

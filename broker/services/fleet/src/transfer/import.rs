@@ -117,9 +117,14 @@ fn count_line(result: &'static str) {
 }
 
 /// Parses a piece on a thread for blocking work, because a large piece takes tens of milliseconds.
-pub(super) async fn parse_piece(fleet: &Fleet, bytes: Bytes) -> Result<Piece, String> {
+pub(super) async fn parse_piece(
+    fleet: &Fleet,
+    bytes: Bytes,
+    allows_short_keys: bool,
+) -> Result<Piece, String> {
     let devices = fleet.devices.clone();
-    let parsed = tokio::task::spawn_blocking(move || parse::piece(&bytes, &|| new_key(&*devices)));
+    let parsed =
+        tokio::task::spawn_blocking(move || parse::piece(&bytes, allows_short_keys, &|| new_key(&*devices)));
     parsed.await.map_err(|error| error.to_string())?
 }
 

@@ -5,6 +5,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{Timestamp, from_object};
 use fleetline_runtime::codec::Codec;
 use fleetline_runtime::documents::Table;
+use fleetline_types::Feature;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -81,6 +82,9 @@ pub(crate) struct Job {
     /// The file of an export, or the error log of an import.
     pub(super) output: Location,
     pub(super) exclude_keys: bool,
+    /// From feature level 5 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) allow_short_keys: bool,
     pub(super) created_ms: u64,
     pub(super) ended_ms: Option<u64>,
     pub(super) status: Status,
@@ -91,7 +95,7 @@ pub(crate) struct Job {
     pub(super) progress: Progress,
 }
 
-/// Azure's `JobProperties`, as far as a request sets them.
+/// Azure's `JobProperties`, as far as a request sets them. `allowShortKeys` is an addition.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Request {
@@ -104,6 +108,7 @@ struct Request {
     exclude_keys_in_export: Option<bool>,
     storage_authentication_type: Option<String>,
     include_configurations: Option<bool>,
+    allow_short_keys: Option<bool>,
 }
 
 impl Job {
@@ -128,6 +133,10 @@ impl Job {
                 "includeConfigurations is not supported: use the configurations API",
             ));
         }
+        let allow_short_keys = request.allow_short_keys.unwrap_or_default();
+        if allow_short_keys {
+            fleet.require(Feature::CompatibilityOptions, "jobs with allowShortKeys")?;
+        }
         let input = || {
             location(fleet, "input", request.input_blob_container_uri, request.input_blob_name, DEVICES_BLOB)
         };
@@ -141,6 +150,7 @@ impl Job {
             input,
             output: location(fleet, "output", request.output_blob_container_uri, name, default_name)?,
             exclude_keys: request.exclude_keys_in_export.unwrap_or_default(),
+            allow_short_keys,
             created_ms: fleet.now_ms(),
             ended_ms: None,
             status: Status::Enqueued,
@@ -229,6 +239,8 @@ mod tests {
     fn the_stored_form_is_pinned() {
         let job: Job = serde_json::from_str(STORED).unwrap();
         assert_eq!(serde_json::to_string(&job).unwrap(), STORED);
+        let stored = STORED.replace(r#""createdMs""#, r#""allowShortKeys":true,"createdMs""#);
+        assert_eq!(serde_json::to_string(&Job { allow_short_keys: true, ..job }).unwrap(), stored);
     }
 
     #[test]

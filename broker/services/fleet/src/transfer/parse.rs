@@ -87,7 +87,11 @@ pub(super) struct Piece {
 ///
 /// # Errors
 /// The piece has too many lines, or is broken UTF-16.
-pub(super) fn piece(bytes: &[u8], new_key: &dyn Fn() -> String) -> Result<Piece, String> {
+pub(super) fn piece(
+    bytes: &[u8],
+    allows_short_keys: bool,
+    new_key: &dyn Fn() -> String,
+) -> Result<Piece, String> {
     let bytes = if fleetline_saved::lines::is_utf16(bytes) {
         Cow::Owned(fleetline_saved::text(bytes)?.into_bytes())
     } else {
@@ -104,7 +108,8 @@ pub(super) fn piece(bytes: &[u8], new_key: &dyn Fn() -> String) -> Result<Piece,
         if line.is_empty() {
             continue;
         }
-        let mut parser = LineParser { number: piece.line_count, notes: &mut piece.notes, new_key };
+        let mut parser =
+            LineParser { number: piece.line_count, notes: &mut piece.notes, allows_short_keys, new_key };
         match parser.parse(line) {
             Ok(line) => piece.lines.push(line),
             Err(problem) => piece.invalid.push(problem),
@@ -126,6 +131,7 @@ struct Extras {
 struct LineParser<'a> {
     number: u64,
     notes: &'a mut Notes,
+    allows_short_keys: bool,
     new_key: &'a dyn Fn() -> String,
 }
 
@@ -229,9 +235,13 @@ impl LineParser<'_> {
             self.note("a device with a CA-signed certificate needs its CA in the hub setting authorities");
         }
         if auth.short_keys().next().is_some() {
-            self.note(
-                "a symmetric key is too short: the line fails, unless the identity has that key already",
-            );
+            put.allows_short_keys = self.allows_short_keys;
+            self.note(if self.allows_short_keys {
+                "a symmetric key is too short, and can be guessed"
+            } else {
+                "a symmetric key is too short: the line fails, unless the identity has that key already or you use \
+                 --allow-short-keys (allowShortKeys)"
+            });
         }
         if let Some(partial) = &mut put.partial {
             partial.keeps_managed_by = managed_by.is_none();
@@ -307,7 +317,7 @@ mod tests {
     use super::*;
 
     fn parsed(bytes: &[u8]) -> Piece {
-        piece(bytes, &|| "a2V5".to_owned()).unwrap()
+        piece(bytes, false, &|| "a2V5".to_owned()).unwrap()
     }
 
     #[test]
@@ -372,6 +382,6 @@ mod tests {
         let notes = parsed(format!("\n{text}").as_bytes()).notes.0;
         assert_eq!(notes["the unknown field \"colour\" is ignored"], Occurrences { count: 100, line: 2 });
         assert_eq!(notes.len(), NOTES_MAX + 1);
-        assert!(piece(&vec![b'\n'; IMPORT_PIECE_LINES_MAX + 1], &String::new).is_err());
+        assert!(piece(&vec![b'\n'; IMPORT_PIECE_LINES_MAX + 1], false, &String::new).is_err());
     }
 }

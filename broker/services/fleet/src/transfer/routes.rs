@@ -152,6 +152,7 @@ impl Transfer {
     /// The permit stands for the piece's memory.
     async fn read_piece(&self, request: &mut RestRequest) -> Result<(Piece, SemaphorePermit<'_>), RestError> {
         self.fleet.require_level("imports")?;
+        let allows_short_keys = request.query.flag("allowShortKeys")?.unwrap_or(false);
         let mut permit =
             self.pieces.acquire().await.map_err(|error| RestError::unavailable(error.to_string()))?;
         let mut reading = pin!(request.read_body(IMPORT_PIECE_BYTES_MAX));
@@ -165,7 +166,7 @@ impl Transfer {
                 reading.await?
             }
         };
-        Ok((parse_piece(&self.fleet, body).await.map_err(RestError::invalid)?, permit))
+        Ok((parse_piece(&self.fleet, body, allows_short_keys).await.map_err(RestError::invalid)?, permit))
     }
 
     async fn check_piece(self: Arc<Self>, mut request: RestRequest) -> RestResult {

@@ -198,7 +198,7 @@ impl<'a> Run<'a> {
 
     async fn import_piece(&self, bytes: Bytes, progress: &mut Progress, log: &Blob<'_>) -> Result<(), Halt> {
         let length = bytes.len() as u64;
-        let piece = parse_piece(&self.transfer.fleet, bytes).await?;
+        let piece = parse_piece(&self.transfer.fleet, bytes, self.job.allow_short_keys).await?;
         let line_count = piece.line_count;
         let problems = match progress.phase {
             Phase::Check => check(piece, progress),

@@ -227,6 +227,26 @@ struct Container {
 }
 
 impl Container {
+    fn new(text: String) -> Arc<Container> {
+        let is_released = watch::Sender::new(false);
+        Arc::new(Container { text: text.into(), block_arrived: Notify::new(), is_released })
+    }
+
+    /// Serves the container to a hub, and returns the request of a job that imports its file.
+    async fn serve(self: Arc<Self>, world: &World) -> Value {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/container?sig=secret", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let container = self.clone();
+                let service = service_fn(move |request| container.clone().answer(request));
+                tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+            }
+        });
+        world.hub.put("fleet", r#"{"containerHosts":["127.0.0.1"]}"#);
+        json!({"type": "import", "inputBlobContainerUri": url, "outputBlobContainerUri": url})
+    }
+
     async fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -262,24 +282,9 @@ impl HeldImport {
     async fn start() -> HeldImport {
         let first = file(&[json!({"id": "first"}), json!({"id": "missing", "importMode": "update"})]);
         let text = first + &"\n".repeat(IMPORT_PIECE_LINES_MAX) + &file(&[json!({"id": "second"})]);
-        let container = Arc::new(Container {
-            text: text.into(),
-            block_arrived: Notify::new(),
-            is_released: watch::Sender::new(false),
-        });
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}/container?sig=secret", listener.local_addr().unwrap());
-        let served = container.clone();
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let container = served.clone();
-                let service = service_fn(move |request| container.clone().answer(request));
-                tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
-            }
-        });
+        let container = Container::new(text);
         let world = World::new(2, 3);
-        world.hub.put("fleet", r#"{"containerHosts":["127.0.0.1"]}"#);
-        let request = json!({"type": "import", "inputBlobContainerUri": url, "outputBlobContainerUri": url});
+        let request = container.clone().serve(&world).await;
         let (status, job) = world.request(2, "POST", "/jobs/create", request.clone()).await;
         assert_eq!(status, 200, "{job}");
         let path = format!("/jobs/{}", job["jobId"].as_str().unwrap());
@@ -295,6 +300,29 @@ async fn ended(world: &World, node: u64, path: &str) -> Value {
     let read = async || world.request(node, "GET", path, Value::Null).await.1;
     until(async || read().await["endTimeUtc"].is_string()).await;
     read().await
+}
+
+#[tokio::test]
+async fn a_short_key_is_imported_only_with_the_override() {
+    let world = World::new(1, 1);
+    let line =
+        |id: &str| file(&[json!({"id": id, "authentication": {"symmetricKey": {"primaryKey": "AA=="}}})]);
+    let errors = import(&world, &line("a")).await["errors"].to_string();
+    assert!(errors.contains("--allow-short-keys"), "{errors}");
+    let (_, outcome) =
+        world.request(1, "POST", "/hub/devices/import?allowShortKeys=true", line("a").into()).await;
+    assert_eq!(outcome["created"], 1, "{outcome}");
+
+    let container = Container::new(line("b"));
+    container.is_released.send_replace(true);
+    let mut request = container.serve(&world).await;
+    request["allowShortKeys"] = true.into();
+    let (_, error) = world.request(1, "POST", "/jobs/create", request.clone()).await;
+    assert!(error.to_string().contains("need feature level 5"), "{error}");
+    world.hub.raise_level(fleetline_types::Feature::CompatibilityOptions.level());
+    let (_, job) = world.request(1, "POST", "/jobs/create", request).await;
+    let job = ended(&world, 1, &format!("/jobs/{}", job["jobId"].as_str().unwrap())).await;
+    assert_eq!(job["importResult"]["created"], 1, "{job}");
 }
 
 #[tokio::test]
