@@ -205,7 +205,24 @@ pub struct Plan {
     pub offers: Mutex<BTreeMap<(&'static str, String), Vec<String>>>,
 }
 
+/// Stands for a section in [`Plan::offers`]. Its entries hold warnings.
+const WARNINGS: &str = "$warnings";
+
 impl Plan {
+    /// Sets the warnings about an entry, for the caller that applies the file.
+    pub fn warn(&self, section: &Setting, name: &str, warnings: Vec<String>) {
+        self.offers.lock().insert((WARNINGS, format!("{}.{name}", section.name)), warnings);
+    }
+
+    /// The warnings about all checked entries, each with the path of its entry.
+    pub fn warnings(&self) -> Vec<String> {
+        let offers = self.offers.lock();
+        let entries = offers.iter().filter(|((section, _), _)| *section == WARNINGS);
+        entries
+            .flat_map(|((_, path), texts)| texts.iter().map(move |text| format!("{path}: {text}")))
+            .collect()
+    }
+
     /// The names of the file's entries in a section.
     pub fn names<'a>(&'a self, section: &Setting) -> impl Iterator<Item = &'a String> + use<'a> {
         self.entries.get(section.name).into_iter().flat_map(BTreeMap::keys)

@@ -203,7 +203,8 @@ pub struct DeployArgs {
     /// An app setting. Can be repeated. Other settings stay unchanged.
     #[arg(long, value_parser = setting, value_name = "NAME=VALUE")]
     setting: Vec<(String, String)>,
-    /// Deploy even if nothing has changed or a function can't run, and resolve all event hub names again.
+    /// Deploy even if nothing has changed or a function can't run, and resolve all event hub names again. An app with
+    /// FLEETLINE_COMPATIBILITY=inherited gets Azure's rules, unless a message's body could then choose the sender in a binding.
     #[arg(long)]
     force: bool,
     /// Fetch the packages in requirements.txt or package.json for the nodes' platform, and deploy them in place of the
@@ -450,7 +451,7 @@ pub async fn deploy(
     Ok(Deployed::Version(version))
 }
 
-/// Prints the hub's warnings about a deployment or a rollback.
+/// Prints the hub's warnings about a deployment, a rollback or new settings.
 fn print_warnings(answer: &Value) {
     for warning in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         // A spinner may occupy the current line.
@@ -681,7 +682,8 @@ async fn settings(
     settings.extend(set.into_iter().map(|(name, value)| (name, value.into())));
     let body = Value::Object(settings);
     let call = Call::new(Method::PUT, &place(&[app, "settings"])).json(&body).hub_waits(DEPLOY_MAX);
-    rest.call(call).await?;
+    // A node of release 0.4.0 or earlier responds without a body.
+    print_warnings(&rest.call(call.query("warnings", "true")).await?.json().unwrap_or_default());
     Ok(body.as_object().cloned().unwrap_or_default())
 }
 

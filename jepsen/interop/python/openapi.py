@@ -426,6 +426,7 @@ def functions(api: Api) -> None:
     api.call(f"GET {app}/archive", 200, "demo")
     api.call(f"POST {app}/rollback", 200, "demo", body={"version": 1})
     api.call(f"PUT {app}/settings", 204, "demo", body={"LIMIT": "7"})
+    api.call(f"PUT {app}/settings", 200, "demo", query={"warnings": "true"}, body={"LIMIT": "7"})
     api.call(f"GET {app}/settings", 200, "demo")
     key = api.call(f"POST {app}/keys", 201, "demo", body={"name": "second"}).body["value"]
     api.call(f"GET {app}/keys", 200, "demo")

@@ -42,6 +42,7 @@ use crate::config::host_json::{HostJson, LogLevels};
 use crate::config::spec::FunctionSpec;
 use crate::config::{booleans, host_overrides};
 use crate::context::Core;
+use crate::deploy::compatibility::{AZURE, SETTING};
 use crate::durable::is_client;
 use crate::error::FunctionsError;
 use crate::options::{DEBUGGED_TIMEOUT, LocalOptions, PATH_PREFIX};
@@ -240,9 +241,8 @@ impl App {
         let functions: Vec<_> =
             FunctionSpec::all(stored.functions(), settings, disabled).into_iter().map(Arc::new).collect();
         for setting in settings.keys() {
-            if !stored.has_level_4_rules && host_overrides::path_of(setting).is_some() {
-                let text =
-                    format!("{setting} has no effect until you deploy the app again at feature level 4");
+            if !stored.has_azure_rules && host_overrides::path_of(setting).is_some() {
+                let text = format!("{setting} has no effect without the app setting {SETTING}={AZURE}");
                 core.say(name, "", LogLevel::Warning, text);
             }
         }
@@ -496,8 +496,8 @@ impl App {
                 .await
                 .map_err(|error| failed(error.to_string()))?,
         };
-        let StoredApp { is_held, has_level_4_rules, .. } = self.stored;
-        let settings = worker_settings(&self.name, is_held, has_level_4_rules, self.settings.clone());
+        let StoredApp { is_held, has_azure_rules, .. } = self.stored;
+        let settings = worker_settings(&self.name, is_held, has_azure_rules, self.settings.clone());
         let app = AppFolder { root, settings, host_json: self.stored.host.clone() };
         let kind = self.worker_kind().filter(|kind| kind.installation().is_some());
         let kind = kind.ok_or_else(|| failed(self.missing_workers("this node")))?;
@@ -556,12 +556,12 @@ pub(crate) async fn host_json(root: &std::path::Path) -> Result<Json, FunctionsE
 pub(crate) fn worker_settings(
     app: &str,
     is_held: bool,
-    has_level_4_rules: bool,
+    has_azure_rules: bool,
     mut settings: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     settings.remove(fleetline_workers::APP);
     settings.extend(is_held.then(|| (fleetline_workers::APP.to_owned(), app.to_owned())));
-    settings.extend(has_level_4_rules.then(|| (PATH_PREFIX.to_owned(), format!("/apps/{app}"))));
+    settings.extend(has_azure_rules.then(|| (PATH_PREFIX.to_owned(), format!("/apps/{app}"))));
     settings
 }
 

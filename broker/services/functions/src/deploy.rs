@@ -1,5 +1,6 @@
 //! Operations on apps: deploy, validate, roll back, configure, remove, and run from a local directory.
 
+pub(crate) mod compatibility;
 mod consumer_groups;
 pub(crate) mod declared;
 pub(crate) mod deployer;

@@ -54,7 +54,7 @@ use crate::{peer_handler, platforms};
 pub struct Functions {
     pub(crate) core: Arc<Core>,
     store: Arc<AppStore>,
-    deployer: Arc<Deployer>,
+    pub(crate) deployer: Arc<Deployer>,
     reconciler: Reconciler,
     apps: Arc<HostedApps>,
     local_names: Arc<LocalNames>,
@@ -256,7 +256,7 @@ impl Functions {
         app: &str,
         settings: BTreeMap<String, String>,
     ) -> Result<(), FunctionsError> {
-        self.deployer.set_settings(app, settings).await
+        self.deployer.set_settings(app, settings).await.map(drop)
     }
 
     /// Turns a function on or off.

@@ -26,7 +26,7 @@ fn caller<'a>(app: &'a App, spec: &'a FunctionSpec) -> Caller<'a> {
         keys: &app.keys,
         spec,
         is_dotnet,
-        has_level_4_rules: app.stored.has_level_4_rules,
+        has_azure_rules: app.stored.has_azure_rules,
         queue_encoding: app.host.queues.encoding,
         origin: None,
     }

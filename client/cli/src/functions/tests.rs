@@ -202,7 +202,7 @@ async fn settings_are_merged() {
     assert_eq!(shown, "B=3\nC=x=y");
     hub.asked().await;
     let put = hub.asked().await;
-    assert_eq!(put.line, "PUT /functions/apps/a/settings?api-version=2021-04-12");
+    assert_eq!(put.line, "PUT /functions/apps/a/settings?api-version=2021-04-12&warnings=true");
     assert_eq!(put.json(), json!({"B": "3", "C": "x=y"}));
     let error = done(&mut rest, "settings a --remove X").await.unwrap_err();
     assert!(error.to_string().contains("no setting X"), "{error}");

@@ -120,8 +120,8 @@ pub(crate) struct Scope {
     /// Tells invocations with the same ID apart. IDs recur in other hubs, and when offsets are reused after a restore.
     pub(crate) salt: u64,
     pub(crate) function: String,
-    /// See `StoredApp::has_level_4_rules`.
-    pub(crate) has_level_4_rules: bool,
+    /// See `StoredApp::has_azure_rules`.
+    pub(crate) has_azure_rules: bool,
 }
 
 impl Scope {
@@ -149,7 +149,7 @@ impl Scope {
         text: &str,
         escape: impl FnMut(&str, String) -> Result<String, ExpressionError>,
     ) -> Result<String, ExpressionError> {
-        self.replace(text, self.has_level_4_rules, escape)
+        self.replace(text, self.has_azure_rules, escape)
     }
 
     fn replace(
@@ -212,7 +212,7 @@ impl Scope {
         // A property's name may contain a colon.
         if let Some(value) = self.data(name) {
             let last = name.rsplit('.').next().unwrap_or(name);
-            let is_time = self.has_level_4_rules
+            let is_time = self.has_azure_rules
                 && TIMES.iter().any(|time| time.eq_ignore_ascii_case(last))
                 && path(self.metadata.get(), name).is_some();
             return if is_time { with_format(value, DEFAULT_TIME_FORMAT) } else { Ok(value) };
@@ -245,7 +245,7 @@ impl Scope {
     fn now(&self, format: Option<&str>) -> Result<String, ExpressionError> {
         let iso = format_time(self.now_ms);
         match format {
-            _ if self.has_level_4_rules => with_format(iso, format.unwrap_or(DEFAULT_TIME_FORMAT)),
+            _ if self.has_azure_rules => with_format(iso, format.unwrap_or(DEFAULT_TIME_FORMAT)),
             Some(format) => Ok(with_simple_format(&iso, format)),
             None => Ok(iso),
         }
@@ -288,7 +288,7 @@ fn with_format(value: String, format: &str) -> Result<String, ExpressionError> {
     reformat(&value, format).map_err(|error| ExpressionError::Format(error.to_string()))
 }
 
-/// The formats of versions before feature level 4, where all other letters stand for themselves.
+/// The formats of the classic rules, where all other letters stand for themselves.
 fn with_simple_format(iso: &str, format: &str) -> String {
     // 2026-11-24T06:15:38.1230000Z
     let rows = [
@@ -335,7 +335,7 @@ mod tests {
             seed: 7,
             salt: 0,
             function: "fn".into(),
-            has_level_4_rules: false,
+            has_azure_rules: false,
         }
     }
 
@@ -405,7 +405,7 @@ mod tests {
         }
     }
 
-    fn gateway_scope(has_level_4_rules: bool) -> Scope {
+    fn gateway_scope(has_azure_rules: bool) -> Scope {
         let object = |value: Json| Fields::from(value.as_object().cloned().unwrap());
         Scope {
             metadata: object(json!({
@@ -415,7 +415,7 @@ mod tests {
             body: object(
                 json!({ "deviceId": "s1", "datetime": "noon", "at": "2025-03-04T10:00:00Z", "n": 7 }),
             ),
-            has_level_4_rules,
+            has_azure_rules,
             ..scope()
         }
     }
@@ -428,21 +428,21 @@ mod tests {
             external(gateway_scope(true), "{SystemProperties.iothub-connection-device-id}"),
             "gateway"
         );
-        assert_eq!(external(Scope { has_level_4_rules: true, ..scope() }, "{deviceId}"), "pump-7");
+        assert_eq!(external(Scope { has_azure_rules: true, ..scope() }, "{deviceId}"), "pump-7");
         assert_eq!(external(gateway_scope(false), "{deviceId}"), "gateway");
         assert_eq!(gateway_scope(true).expand("{deviceId}").unwrap(), "gateway");
     }
 
     #[test]
     fn every_time_takes_a_format() {
-        for (has_level_4_rules, text, expected) in [
+        for (has_azure_rules, text, expected) in [
             (false, "{EnqueuedTimeUtc:yyyy-MM-dd}", "2026-01-02"),
             (false, "{EnqueuedTimeUtc}", "2026-01-02T05:12:05.3720000Z"),
             (true, "{EnqueuedTimeUtc}", "2026-01-02T05-12-05Z"),
             (true, "{at:yyyy/M/d} {at} {n:yyyy}", "2025/3/4 2025-03-04T10:00:00Z 7"),
             (true, "{sys.utcNow} {DateTime:d MMM}", "2026-11-24T06-15-38Z 24 Nov"),
         ] {
-            assert_eq!(gateway_scope(has_level_4_rules).expand(text).unwrap(), expected);
+            assert_eq!(gateway_scope(has_azure_rules).expand(text).unwrap(), expected);
         }
     }
 }

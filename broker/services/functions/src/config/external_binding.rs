@@ -69,7 +69,7 @@ fn expand(scope: &Scope, text: &str) -> Result<String, String> {
     scope.expand_external(text, |_, value| Ok(value)).map_err(|error| error.to_string())
 }
 
-/// Gives each `{DateTime}` in a blob's path the format that it has in Azure, for versions before feature level 4.
+/// Gives each `{DateTime}` in a blob's path the format that it has in Azure, for the classic rules.
 fn with_time_format(path: &str) -> String {
     const EXPRESSION: &str = "{datetime}";
     let mut changed = path.to_owned();
@@ -162,7 +162,7 @@ impl ExternalBinding {
 
     pub(crate) fn blob_path(&self, scope: &Scope) -> Result<BlobPath, String> {
         let path = required(&self.binding, BLOB_PATH)?;
-        let path = &if scope.has_level_4_rules { path.to_owned() } else { with_time_format(path) };
+        let path = &if scope.has_azure_rules { path.to_owned() } else { with_time_format(path) };
         let blob = match path.split_once('/').filter(|(container, _)| !container.ends_with(':')) {
             Some((container, name)) => BlobPath::new(&expand(scope, container)?, &expand(scope, name)?),
             // The whole path is a URL, or an expression such as `{data.url}`.

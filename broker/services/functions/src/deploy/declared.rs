@@ -17,9 +17,10 @@ use fleetline_settings::hub_file::messaging::STREAMS;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::compatibility::{self, AZURE, SETTING};
 use super::deployer::{Deployer, check_settings};
 use super::event_hubs::EventHubs;
-use super::loading::{Candidate, Change, load};
+use super::loading::{Candidate, Change, Loaded, load};
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::error::FunctionsError;
 use crate::ids::sha256_hex;
@@ -35,6 +36,8 @@ use crate::storage::unpacked;
 struct Wanted {
     source: Source,
     settings: Option<BTreeMap<String, String>>,
+    /// The app setting [`SETTING`]. It has its own field, because an export without secrets has no settings.
+    compatibility: Option<String>,
     disabled: Option<BTreeSet<String>>,
     #[serde(default)]
     keys: Keys,
@@ -71,8 +74,9 @@ impl Wanted {
 
     fn edit(&self, manifest: &mut Manifest) {
         if let Some(settings) = &self.settings {
-            manifest.settings.clone_from(settings);
+            manifest.settings = compatibility::replace(&manifest.settings, settings);
         }
+        manifest.settings.extend(self.compatibility.clone().map(|value| (SETTING.to_owned(), value)));
         if let Some(disabled) = &self.disabled {
             manifest.disabled.clone_from(disabled);
         }
@@ -103,7 +107,15 @@ fn failed(error: FunctionsError) -> ResourceError {
 }
 
 fn describe(manifest: &Manifest, sha256: &str) -> Value {
-    json!({ "source": { "sha256": sha256 }, "settings": manifest.settings, "keys": manifest.keys, "disabled": manifest.disabled })
+    let mut settings = manifest.settings.clone();
+    let compatibility = settings.remove(SETTING).filter(|value| value != AZURE);
+    let Manifest { keys, disabled, .. } = manifest;
+    let mut entry =
+        json!({ "source": { "sha256": sha256 }, "settings": settings, "keys": keys, "disabled": disabled });
+    if let Some(value) = compatibility {
+        entry["compatibility"] = value.into();
+    }
+    entry
 }
 
 fn has_function(stored: &StoredApp, name: &str) -> bool {
@@ -116,7 +128,8 @@ fn http_functions(stored: &StoredApp, manifest: &Manifest) -> Vec<String> {
 }
 
 impl Deployer {
-    /// An app with the functions of its active version. The manifest forgets disabled functions that no longer exist.
+    /// An app with the functions of its active version. The manifest has the listed settings, and forgets disabled
+    /// functions that no longer exist.
     async fn find(&self, app: &str) -> ResourceResult<Option<(Manifest, Option<StoredApp>)>> {
         let mut manifest = match self.store.manifest(app) {
             Err(FunctionsError::NotFound(_)) => return Ok(None),
@@ -125,6 +138,7 @@ impl Deployer {
         let Some(version) = manifest.active() else { return Ok(None) };
         let stored = self.store.stored(app, version).await.map_err(failed)?;
         manifest.disabled.retain(|name| stored.as_ref().is_none_or(|stored| has_function(stored, name)));
+        manifest.settings = compatibility::listed(manifest.settings, stored.as_ref());
         Ok(Some((manifest, stored)))
     }
 
@@ -137,7 +151,7 @@ impl Deployer {
         change: Change,
         previous: Option<(&StoredApp, &BTreeMap<String, String>)>,
         plan: &Plan,
-    ) -> Result<StoredApp, FunctionsError> {
+    ) -> Result<Loaded, FunctionsError> {
         let core = &self.core;
         let _deploying = self.store.deploying.lock().await;
         let folder = unpacked::fetch(core, app, archive).await?;
@@ -145,7 +159,7 @@ impl Deployer {
         hubs.streams.extend(plan.names(&STREAMS).map(|name| name.to_ascii_lowercase()));
         hubs.streams.retain(|name| !plan.prunes(&STREAMS, name));
         let Manifest { settings, disabled, .. } = manifest;
-        Ok(load(core, Candidate { app, folder, settings, disabled, change, previous }, hubs).await?.stored)
+        load(core, Candidate { app, folder, settings, disabled, change, previous }, hubs).await
     }
 
     async fn apply(&self, app: &str, wanted: &Wanted, is_deployed: bool) -> Result<(), FunctionsError> {
@@ -164,7 +178,7 @@ impl Deployer {
             }
             return Ok(());
         }
-        if let Some(settings) = &wanted.settings {
+        if wanted.settings.is_some() || wanted.compatibility.is_some() {
             // A function that the file disables needn't be able to run with the new settings.
             if let Some(disabled) = wanted.disabled.as_ref().filter(|disabled| !disabled.is_empty()) {
                 let disable = |before: Option<Manifest>| {
@@ -174,7 +188,9 @@ impl Deployer {
                 };
                 self.store.change(app, disable, &[]).await?;
             }
-            self.set_settings(app, settings.clone()).await?;
+            let mut edited = self.store.manifest(app)?;
+            wanted.edit(&mut edited);
+            self.set_settings(app, edited.settings).await?;
         }
         let change = |before: Option<Manifest>| {
             let mut manifest = before.ok_or_else(conflict)?;
@@ -226,13 +242,17 @@ impl Resources for Deployer {
             .active()
             .map(|version| version.archive.clone())
             .filter(|blob| blob.sha256 == wanted.source.sha256);
-        if deployed.is_none() || manifest.settings != before.settings {
+        let after = describe(&manifest, &wanted.source.sha256);
+        let is_changed = |field: &str| after[field] != entry.before()[field];
+        if deployed.is_none() || is_changed("settings") || is_changed("compatibility") {
             let active = stored.take();
             let previous = active.as_ref().map(|active| (active, &before.settings));
             let change = if deployed.is_some() { Change::Settings } else { Change::Deployment };
             if let Some(archive) = deployed.or_else(|| wanted.upload()) {
                 let loading = self.load(entry.name, &archive, &manifest, change, previous, plan);
-                stored = Some(loading.await.map_err(failed)?);
+                let loaded = loading.await.map_err(failed)?;
+                plan.warn(&FUNCTION_APPS, entry.name, loaded.warnings);
+                stored = Some(loaded.stored);
             }
         }
         if let Some(stored) = stored {
@@ -243,7 +263,7 @@ impl Resources for Deployer {
                 .lock()
                 .insert((FUNCTION_APPS.name, entry.name.to_owned()), http_functions(&stored, &manifest));
         }
-        Ok(describe(&manifest, &wanted.source.sha256))
+        Ok(after)
     }
 
     async fn write(&self, entry: Entry<'_>) -> ResourceResult<()> {

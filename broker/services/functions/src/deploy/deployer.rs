@@ -7,13 +7,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_bindings::blob_store::BlobRef;
+use fleetline_types::Feature;
 use fleetline_worker::LogLevel;
 use futures::StreamExt;
 
+use super::compatibility::{self, AZURE, SETTING};
 use super::consumer_groups::private_groups;
 use super::event_hubs::EventHubs;
 use super::first_streams::note_first_streams;
-use super::loading::{Candidate, Change, load};
+use super::loading::{Candidate, Change, load, load_deployment};
 use super::removal::Remover;
 use super::retention::Retention;
 use super::{former_readers, group_reservations, keys, setting_changes, warnings};
@@ -121,11 +123,15 @@ impl Deployer {
         let previous = before.as_ref().map(|before| (before, &found.settings));
         let candidate = Candidate { app, folder, settings, disabled, change, previous };
         let hubs = EventHubs::current(&self.core);
-        let mut loaded = load(&self.core, candidate, hubs).await?;
+        let (mut loaded, gets_azure_rules) = load_deployment(&self.core, candidate, hubs).await?;
+        let new_rules = gets_azure_rules.then(|| (SETTING.to_owned(), AZURE.to_owned()));
+        edited.settings.extend(new_rules.clone());
+        let settings = &edited.settings;
         if found.versions.is_empty() {
             self.remover.forget_predecessor(app).await?;
         }
-        if loaded.stored.has_level_4_rules && found.active().is_some() {
+        let had_azure_rules = before.as_ref().is_some_and(|before| before.has_azure_rules);
+        if (loaded.stored.has_azure_rules || had_azure_rules) && found.active().is_some() {
             loaded.stored.setting_changes =
                 setting_changes::of_deployment(&self.store, app, &found, settings).await?;
         }
@@ -133,8 +139,8 @@ impl Deployer {
         loaded.stored.former_readers =
             former_readers::after_change(&self.core, &self.store, app, &found, &loaded.stored, settings)
                 .await?;
-        let warnings =
-            warnings::of_change(&self.core, &self.store, app, &found, &loaded.stored, settings).await;
+        let left = warnings::of_change(&self.core, &self.store, app, &found, &loaded.stored, settings).await;
+        let warnings = [std::mem::take(&mut loaded.warnings), left].concat();
         let retention = Retention::plan(&self.core, &self.store, app, &found, &mut loaded).await?;
         let devices = self.core.devices.as_ref();
         let metadata = APP_BLOBS.put(devices, &loaded.stored.encode()?).await?;
@@ -155,7 +161,7 @@ impl Deployer {
             let mut manifest = before.unwrap_or_default();
             let version = manifest.last_version + 1;
             let is_after_rollback = manifest.active < manifest.last_version;
-            let replaced = (is_after_rollback && loaded.stored.has_level_4_rules).then_some(manifest.active);
+            let replaced = (is_after_rollback && loaded.stored.has_azure_rules).then_some(manifest.active);
             retention.apply(&mut manifest)?;
             manifest.versions.push(Version {
                 version,
@@ -168,6 +174,7 @@ impl Deployer {
             (manifest.active, manifest.last_version) = (version, version);
             keys::complete(&self.core, &mut manifest.keys, &names, loaded.is_durable);
             edit(&mut manifest);
+            manifest.settings.extend(new_rules.clone());
             check_settings(&manifest.settings)?;
             Ok(manifest)
         };
@@ -192,7 +199,10 @@ impl Deployer {
     ) -> Result<Manifest, FunctionsError> {
         let with_groups = move |base: u64, before: Option<Manifest>| async move {
             let mut after = change(before.clone())?;
-            if before.is_none() && base > 0 && stored.has_level_4_rules {
+            if before.is_none()
+                && base > 0
+                && self.core.devices.feature_level() >= Feature::FunctionRules.level()
+            {
                 after.incarnation = Some(base);
             }
             let before = (base, before.unwrap_or_default());
@@ -214,18 +224,35 @@ impl Deployer {
         self.again(app, Some(number), None).await
     }
 
-    /// Replaces an app's settings. They become the environment of its worker, and `%NAME%` in bindings.
+    /// An app's settings, with the rules of its active version.
+    pub(crate) async fn settings(&self, app: &str) -> Result<BTreeMap<String, String>, FunctionsError> {
+        let manifest = self.store.visible(app)?;
+        // The settings must stay readable while the partition with the version is unavailable.
+        let active = match manifest.active().filter(|_| self.core.local_options(app).is_none()) {
+            Some(active) => self.store.read(app, active).await.ok(),
+            None => None,
+        };
+        Ok(compatibility::listed(manifest.settings, active.as_ref()))
+    }
+
+    /// Replaces an app's settings. They become the environment of its worker, and `%NAME%` in bindings. Returns the warnings.
     pub(crate) async fn set_settings(
         &self,
         app: &str,
         settings: BTreeMap<String, String>,
-    ) -> Result<(), FunctionsError> {
+    ) -> Result<Vec<String>, FunctionsError> {
         check_settings(&settings)?;
-        // Nothing would change, and the workers would restart needlessly.
-        if self.store.manifest(app)?.settings == settings {
-            return Ok(());
+        let current = self.settings(app).await?;
+        let after = compatibility::replace(&current, &settings);
+        let mut warnings = Vec::new();
+        if after != settings {
+            warnings.push(format!("the setting {SETTING} stays; for Azure's rules, set it to {AZURE}"));
         }
-        self.again(app, None, Some(settings)).await.map(drop)
+        // Without a change, the workers would restart needlessly.
+        if after != current {
+            warnings.extend(self.again(app, None, Some(settings)).await?);
+        }
+        Ok(warnings)
     }
 
     /// Discovers a version's functions again, and activates it with these settings. An argument that is `None` keeps
@@ -259,7 +286,7 @@ impl Deployer {
         let devices = self.core.devices.as_ref();
         let folder = unpacked::fetch(&self.core, app, &version.archive).await?;
         let (change, used) = match settings {
-            Some(settings) => (Change::Settings, settings.clone()),
+            Some(settings) => (Change::Settings, compatibility::replace(&found.settings, settings)),
             None => {
                 (Change::Rollback, setting_changes::for_rollback(&self.store, app, &found, wanted).await?)
             }
@@ -275,7 +302,8 @@ impl Deployer {
         note_first_streams(&self.core, &self.store, app, &mut loaded.stored, &used).await?;
         loaded.stored.former_readers =
             former_readers::after_change(&self.core, &self.store, app, &found, &loaded.stored, &used).await?;
-        let warnings = warnings::of_change(&self.core, &self.store, app, &found, &loaded.stored, &used).await;
+        let left = warnings::of_change(&self.core, &self.store, app, &found, &loaded.stored, &used).await;
+        let warnings = [std::mem::take(&mut loaded.warnings), left].concat();
         let metadata = APP_BLOBS.put(devices, &loaded.stored.encode()?).await?;
         let names = loaded.function_names();
         let change = |before: Option<Manifest>| {

@@ -7,11 +7,14 @@
 //! 3. The binding's name: the hub itself, an event hub of `topic-streams`, a named stream, or a name that one function of the
 //!    app writes and another reads (a private step).
 //!
+//! With [`Order::NameFirst`], rule 3 comes before rule 2.
+//!
 //! An unknown event hub rejects the whole app, because its functions would process data that they weren't written for. A
 //! disabled function is only left out. A function that can't run is resolved too, so that it has its event hub after its repair.
 //!
 //! Invariant: no change of the hub, such as a new stream, moves a binding to another event hub. Only a change of the binding
-//! or a forced deployment does.
+//! or of the app's rules does, or a forced deployment. With [`Order::NameFirst`], a deployment also prefers
+//! a new stream to the `EntityPath`.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +23,7 @@ use fleetline_hub::named_streams::BUILT_IN_STREAM;
 use fleetline_hub::settings::HubSettings;
 use fleetline_settings::definitions::routing::{BuiltIn, ROUTING};
 use fleetline_values::connection_string::field;
+use fleetline_values::parse_bool;
 
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
@@ -29,6 +33,30 @@ use crate::storage::function_metadata::StoredApp;
 
 /// The event hub name that every hub accepts.
 pub(super) const TELEMETRY: &str = "messages/events";
+
+/// The app setting that chooses [`Order::NameFirst`].
+const NAME_FIRST: &str = "FLEETLINE_EVENT_HUB_NAME_FIRST";
+
+/// Whether a binding's name or the `EntityPath` of its connection string counts, if both exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    /// As in Azure.
+    ConnectionFirst,
+    /// As in release 0.3.0. Between two named streams, the connection string still decides.
+    NameFirst,
+}
+
+impl Order {
+    /// The order of an app. The classic rules put the name first, unless the setting says otherwise.
+    pub(super) fn of(settings: &Settings, has_azure_rules: bool) -> Result<Order, FunctionsError> {
+        let is_name_first = settings.get(NAME_FIRST).map_or(Ok(!has_azure_rules), |text| parse_bool(text));
+        match is_name_first {
+            Ok(true) => Ok(Order::NameFirst),
+            Ok(false) => Ok(Order::ConnectionFirst),
+            Err(error) => Err(FunctionsError::Invalid(format!("the app setting {NAME_FIRST}: {error}"))),
+        }
+    }
+}
 
 /// The event hubs that a hub has.
 #[derive(Clone)]
@@ -157,6 +185,9 @@ impl Use {
 
 struct Resolver<'a> {
     hubs: &'a EventHubs,
+    order: Order,
+    /// The names of the bindings may differ from those of the previous app.
+    may_be_renamed: bool,
     uses: Vec<Use>,
     previous: Vec<(Use, Target)>,
 }
@@ -174,7 +205,19 @@ impl Resolver<'_> {
     }
 
     fn fresh(&self, one: &Use) -> Option<Target> {
-        self.by_connection(one).or_else(|| self.by_name(one))
+        match self.order {
+            Order::ConnectionFirst => self.by_connection(one).or_else(|| self.by_name(one)),
+            Order::NameFirst => self.name_first(one),
+        }
+    }
+
+    fn name_first(&self, one: &Use) -> Option<Target> {
+        match (self.by_name(one), self.by_connection(one)) {
+            (Some(Target::Stream(_)), path @ Some(Target::Stream(_)))
+            | (Some(Target::Telemetry), path @ Some(Target::RoutedEvents)) => path,
+            (_, path @ Some(Target::Stream(_))) if one.written.trim().is_empty() => path,
+            (named, path) => named.or(path),
+        }
     }
 
     /// The previous target of a binding that hasn't changed. A function has one trigger, whatever its parameter is called.
@@ -184,10 +227,12 @@ impl Resolver<'_> {
                 && (before.binding == one.binding || !one.is_output)
                 && before.is_output == one.is_output
         })?;
-        // A name that the connection string has overridden isn't stored, and doesn't matter.
+        // A name that the connection string has overridden isn't stored. It matters only if it comes first, and may have changed.
         let was_overridden = *target == Target::RoutedEvents
             || (one.path.as_ref() == Some(&before.name) && !self.would_loop(one));
-        (before.path == one.path && (was_overridden || before.name == one.name)).then(|| target.clone())
+        let name_matters = self.order == Order::NameFirst && self.may_be_renamed;
+        let has_same_name = before.name == one.name || (was_overridden && !name_matters);
+        (before.path == one.path && has_same_name).then(|| target.clone())
     }
 
     /// An output that just shares a trigger's connection to the hub isn't meant to feed that trigger.
@@ -225,8 +270,9 @@ impl Resolver<'_> {
     /// Whether one function writes this name and another reads it, and neither binding means something else.
     fn is_step(&self, name: &str) -> bool {
         let step = Target::Marked(name.to_owned());
+        let overriding = |one: &Use| self.by_connection(one).filter(|_| self.order == Order::ConnectionFirst);
         let is_free =
-            |one: &Use| self.kept(one).or_else(|| self.by_connection(one)).is_none_or(|other| other == step);
+            |one: &Use| self.kept(one).or_else(|| overriding(one)).is_none_or(|other| other == step);
         let (writers, readers): (Vec<&Use>, Vec<&Use>) =
             self.uses.iter().filter(|one| one.name == name && is_free(one)).partition(|one| one.is_output);
         writers.iter().any(|writer| readers.iter().any(|reader| reader.function != writer.function))
@@ -243,15 +289,22 @@ impl Resolver<'_> {
             ));
         }
         let named = differing(self.by_name(one)).filter(|_| !one.written.is_empty())?;
+        let remedy = if self.order == Order::ConnectionFirst && self.name_first(one).as_ref() == Some(&named)
+        {
+            format!("set the app setting {NAME_FIRST}=true")
+        } else {
+            "remove the EntityPath".to_owned()
+        };
         Some(format!(
-            "{one} {name:?} instead of {:?}, because its connection string overrides the name",
+            "{one} {name:?} instead of {:?}, because the EntityPath of its connection string overrides the name; to use the \
+             name, {remedy}",
             named.name()
         ))
     }
 }
 
-/// Writes the event hub of each binding of `specs` into `stored`, and returns warnings for the app's log. `previous` is the
-/// app that this one replaces, with its settings.
+/// Writes the event hub of each binding of `specs` into `stored`, and returns warnings. `previous` is the app that this one
+/// replaces, with its settings. Without `has_new_code`, it is the same version.
 ///
 /// # Errors
 /// When an enabled function names an unknown event hub.
@@ -260,7 +313,9 @@ pub(super) fn resolve(
     specs: &[FunctionSpec],
     settings: &Settings,
     hubs: &EventHubs,
+    order: Order,
     previous: Option<(&StoredApp, &Settings)>,
+    has_new_code: bool,
 ) -> Result<Vec<String>, FunctionsError> {
     let previous = previous.into_iter().flat_map(|(before, settings)| {
         let uses =
@@ -270,7 +325,11 @@ pub(super) fn resolve(
             (one, target)
         })
     });
-    let resolver = Resolver { hubs, uses: Use::all(specs, settings, hubs), previous: previous.collect() };
+    let mut bindings = stored.functions().into_iter().flat_map(|(function, _)| function.bindings);
+    let may_be_renamed = has_new_code
+        || bindings.any(|binding| binding.text("eventHubName").is_some_and(|name| name.contains('%')));
+    let uses = Use::all(specs, settings, hubs);
+    let resolver = Resolver { hubs, order, may_be_renamed, uses, previous: previous.collect() };
     let own = hubs.names.first().map_or("", String::as_str);
     let (mut unknown, mut warnings) = (Vec::new(), Vec::new());
     for one in &resolver.uses {
@@ -306,7 +365,8 @@ pub(super) fn resolve(
     Err(FunctionsError::Invalid(format!(
         "{}, which isn't there: the hub's telemetry is in {TELEMETRY:?}, also called {own:?}; any other name must be a named \
          stream (`fleetline stream create NAME`), an event hub of the hub setting topic-streams, or a name that one \
-         function of the app writes and another function reads. The EntityPath of a connection string overrides the name. \
+         function of the app writes and another function reads. The EntityPath of a connection string overrides the name, \
+         unless the app has the setting {NAME_FIRST}=true. \
          To read the hub's telemetry under another name, set the app setting that the trigger's `connection` names to \
          the output of `fleetline connection-string --policy service --event-hubs`",
         unknown.join("; ")

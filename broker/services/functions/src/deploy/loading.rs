@@ -2,8 +2,7 @@
 //! `deployer`, `declared` and `local`.
 //!
 //! Invariants:
-//! 1. A version keeps the rules of its deployment when it gets new settings or is activated again
-//!    ([`StoredApp::is_validated`], [`StoredApp::has_level_4_rules`]).
+//! 1. A version that wasn't validated stays so when it gets new settings or is activated again ([`StoredApp::is_validated`]).
 //! 2. Only a forced deployment or a rollback replaces a working app with one whose functions can't run.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,10 +10,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use fleetline_types::Feature;
-use fleetline_worker::LogLevel;
 use fleetline_workers::AppFolder;
 
-use super::event_hubs::{EventHubs, resolve};
+use super::compatibility::{self, AZURE, INHERITED, SETTING, bindings_open_to_bodies};
+use super::event_hubs::{EventHubs, Order, resolve};
 use super::validate::{admit_bindings, admit_durable, admit_external, admit_service_bus, check_prefix};
 use crate::app::{host_json, index, worker_settings};
 use crate::config::host_json::HostJson;
@@ -30,13 +29,14 @@ use crate::storage::function_metadata::StoredApp;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Deployment,
-    /// Functions that can't run are accepted, and all event hubs are resolved as for a new app.
+    /// Functions that can't run are accepted, and all event hubs are resolved as for a new app. See also [`load_deployment`].
     ForcedDeployment,
     Settings,
     Rollback,
 }
 
 /// A version to load.
+#[derive(Clone)]
 pub(super) struct Candidate<'a> {
     pub(super) app: &'a str,
     pub(super) folder: PathBuf,
@@ -56,12 +56,60 @@ pub(super) struct Loaded {
     pub(super) is_durable: bool,
     /// The enabled functions that can't run, with the reasons.
     pub(super) broken: BTreeMap<String, String>,
+    /// What the operator should know about its bindings.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Loaded {
     pub(super) fn function_names(&self) -> Vec<String> {
         self.stored.functions().into_iter().map(|(metadata, _)| metadata.name).collect()
     }
+}
+
+/// Like [`load`], but a forced deployment replaces inherited rules with Azure's rules. Returns whether it has done so.
+///
+/// Some pipelines force every deployment. So the rules stay if the app can't be deployed with Azure's rules, or if one device
+/// could then write in the name of another.
+pub(super) async fn load_deployment(
+    core: &Arc<Core>,
+    candidate: Candidate<'_>,
+    hubs: EventHubs,
+) -> Result<(Loaded, bool), FunctionsError> {
+    let Candidate { settings, change, previous, .. } = candidate;
+    let level = core.devices.feature_level();
+    if change != Change::ForcedDeployment
+        || level < Feature::FunctionRules.level()
+        || compatibility::value(settings, previous.map(|(before, _)| before), level)? != INHERITED
+    {
+        return Ok((load(core, candidate, hubs).await?, false));
+    }
+    let mut with_azure = settings.clone();
+    with_azure.insert(SETTING.to_owned(), AZURE.to_owned());
+    let obstacle = match load(core, Candidate { settings: &with_azure, ..candidate.clone() }, hubs.clone())
+        .await
+    {
+        // The bindings of functions that have failed to load may be unknown.
+        Ok(loaded) if loaded.function_names().is_empty() => "it has no functions".to_owned(),
+        Ok(mut loaded) => {
+            let open = bindings_open_to_bodies(&loaded.stored, settings).pop();
+            let open = open
+                .or_else(|| previous.and_then(|(before, old)| bindings_open_to_bodies(before, old).pop()));
+            let Some(binding) = open else {
+                loaded.warnings.push(format!(
+                    "--force has given the app Azure's rules; to keep its earlier rules, set the app setting {SETTING}=classic"
+                ));
+                return Ok((loaded, true));
+            };
+            format!("a message's body could choose {binding}")
+        }
+        Err(FunctionsError::Invalid(reason)) => reason,
+        Err(error) => return Err(error),
+    };
+    let mut loaded = load(core, candidate, hubs).await?;
+    loaded.warnings.push(format!(
+        "the app keeps its classic rules until you set the app setting {SETTING}={AZURE}, because with Azure's rules {obstacle}"
+    ));
+    Ok((loaded, false))
 }
 
 /// Starts the version's worker once to find its functions, and validates them for a hub with these event hubs.
@@ -75,22 +123,25 @@ pub(super) async fn load(
     let is_new = matches!(change, Change::Deployment | Change::ForcedDeployment);
     let before = previous.map(|(before, _)| before);
     let same_version = before.filter(|_| !is_new);
-    let has_level_4_rules =
-        same_version.map_or(level >= Feature::FunctionRules.level(), |same| same.has_level_4_rules);
+    let has_azure_rules = compatibility::value(settings, before, level)? == AZURE;
+    let order = Order::of(settings, has_azure_rules)?;
     let is_held = before.is_none_or(|before| before.is_held);
 
     let mut host = host_json(&folder).await?;
-    if has_level_4_rules {
+    if has_azure_rules {
         host_overrides::apply(&mut host, settings)?;
     }
-    if is_new || has_level_4_rules {
+    if is_new || has_azure_rules {
         check_prefix(&HostJson::read(&host, &core.options))?;
     }
-    let environment = worker_settings(app, is_held, has_level_4_rules, settings.clone());
+    let environment = worker_settings(app, is_held, has_azure_rules, settings.clone());
     let (worker, mut stored) =
         index(core, app, AppFolder { root: folder, settings: environment, host_json: host }).await?;
     stored.is_held = is_held;
-    stored.has_level_4_rules = has_level_4_rules;
+    stored.has_azure_rules = has_azure_rules;
+    stored.has_later_triggers = !has_azure_rules
+        && level >= Feature::CompatibilityOptions.level()
+        && same_version.is_none_or(StoredApp::runs_later_triggers);
     stored.is_validated = same_version.is_none_or(|same| same.is_validated);
     stored.setting_changes = same_version.map(|same| same.setting_changes.clone()).unwrap_or_default();
 
@@ -99,26 +150,35 @@ pub(super) async fn load(
         let specs = FunctionSpec::all(stored.functions(), settings, disabled);
         admit_service_bus(&mut stored, &specs, &hubs.streams, &worker);
         admit_bindings(&mut stored, &specs);
-        hubs.is_routed &= has_level_4_rules;
-        let kept = previous.filter(|(before, _)| before.is_validated && change != Change::ForcedDeployment);
-        warnings = resolve(&mut stored, &specs, settings, &hubs, kept)?;
+        hubs.is_routed &= has_azure_rules;
+        let kept = previous.filter(|(before, settings)| {
+            let has_same_rules = before.has_azure_rules == has_azure_rules
+                && Order::of(settings, has_azure_rules).ok() == Some(order);
+            before.is_validated && has_same_rules && change != Change::ForcedDeployment
+        });
+        warnings = resolve(&mut stored, &specs, settings, &hubs, order, kept, is_new)?;
         admit_external(&mut stored, level);
+    }
+    if has_azure_rules && before.is_some_and(|before| !before.has_azure_rules) {
+        warnings.extend(bindings_open_to_bodies(&stored, settings).into_iter().map(|binding| {
+            format!(
+                "a message's body can choose {binding} from now on; write {{SystemProperties.iothub-connection-device-id}} \
+                 for the authenticated sender, and {{sys.utcNow}} for the time"
+            )
+        }));
     }
     keep_old_timers_inactive(&mut stored, settings);
     let is_durable = admit_durable(&mut stored, &worker, level);
     let specs = FunctionSpec::all(stored.functions(), settings, disabled);
     let enabled = specs.into_iter().filter(|spec| !spec.disabled);
     let broken = enabled.filter_map(|spec| Some((spec.name, spec.trigger.err()?))).collect();
-    let loaded = Loaded { worker, stored, is_durable, broken };
+    let loaded = Loaded { worker, stored, is_durable, broken, warnings };
     if let Some((before, settings)) = previous {
         check_replacement(
             &loaded,
             &FunctionSpec::all(before.functions(), settings, &BTreeSet::new()),
             change,
         )?;
-    }
-    for warning in warnings {
-        core.say(app, "", LogLevel::Warning, warning);
     }
     Ok(loaded)
 }

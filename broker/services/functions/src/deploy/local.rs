@@ -93,7 +93,10 @@ async fn load(
     let hubs = EventHubs::current(core);
     let loaded = loading::load(core, candidate, hubs).await?;
     let names = loaded.function_names();
-    let Loaded { worker, stored, is_durable, .. } = loaded;
+    let Loaded { worker, stored, is_durable, warnings, .. } = loaded;
+    for warning in warnings {
+        core.say(name, "", LogLevel::Warning, warning);
+    }
     let prefix = HostJson::read(&stored.host, &core.options).route_prefix;
     let specs = FunctionSpec::all(stored.functions(), &settings, &BTreeSet::new());
     let before = store.local();

@@ -8,10 +8,8 @@ use fleetline_hub::stream::HubError;
 use fleetline_types::PartitionId;
 use fleetline_worker::LogLevel;
 use futures::future::try_join_all;
-use serde_json::Value as Json;
 
 use super::event_hubs::TELEMETRY;
-use crate::config::external_binding::service_of;
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::context::Core;
 use crate::external::connection::Settings;
@@ -151,28 +149,6 @@ pub(super) async fn of_change(
         if reader.can_run && !next.is_some_and(|next| reader.is_continued_by(next, manifest)) {
             let has_successor = readers.iter().any(|other| reader.is_continued_by(other, manifest));
             warnings.extend(reader.warning(core, app, next, has_successor).await);
-        }
-    }
-    if stored.has_level_4_rules && !before.has_level_4_rules {
-        warnings.extend(of_device_ids(stored));
-    }
-    warnings
-}
-
-/// Names the bindings in which a message's body starts to hide the authenticated sender.
-fn of_device_ids(stored: &StoredApp) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for (function, _) in stored.functions() {
-        for binding in &function.bindings {
-            let mut texts = binding.raw.values().filter_map(Json::as_str);
-            let has_id = texts.any(|text| text.to_ascii_lowercase().contains("{deviceid}"));
-            if has_id && service_of(binding).is_some() && !binding.is_trigger() {
-                warnings.push(format!(
-                    "in function {} (binding {}), a message's body can choose {{deviceId}} from this version on; for the \
-                     authenticated sender, write {{SystemProperties.iothub-connection-device-id}}",
-                    function.name, binding.name
-                ));
-            }
         }
     }
     warnings

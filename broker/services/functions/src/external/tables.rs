@@ -46,12 +46,12 @@ pub(crate) struct Row {
 
 impl Row {
     /// Converts a function's object. The keys are the defaults for an object without keys. Without
-    /// `has_level_4_rules`, only the ETag `*` counts, and other spellings of `ETag` are ordinary columns.
+    /// `has_azure_rules`, only the ETag `*` counts, and other spellings of `ETag` are ordinary columns.
     pub(crate) fn new(
         object: Columns,
         mut partition_key: Option<String>,
         mut row_key: Option<String>,
-        has_level_4_rules: bool,
+        has_azure_rules: bool,
     ) -> Result<Row, String> {
         let text = |value: Json| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let mut mode = Mode::Insert;
@@ -62,12 +62,12 @@ impl Row {
             } else if name.eq_ignore_ascii_case("RowKey") {
                 row_key = Some(text(value));
             } else if matches!(name.as_str(), "ETag" | "odata.etag")
-                || (has_level_4_rules && name.eq_ignore_ascii_case("ETag"))
+                || (has_azure_rules && name.eq_ignore_ascii_case("ETag"))
             {
                 let etag = text(value);
                 if etag == "*" {
                     mode = Mode::Upsert;
-                } else if has_level_4_rules && !etag.is_empty() && mode == Mode::Insert {
+                } else if has_azure_rules && !etag.is_empty() && mode == Mode::Insert {
                     mode = Mode::Replace(etag);
                 }
             } else if name != "Timestamp" {
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn the_etag_decides_how_a_row_is_written() {
-        for (name, value, has_level_4_rules, expected) in [
+        for (name, value, has_azure_rules, expected) in [
             ("ETag", "*", false, Mode::Upsert),
             ("etag", "*", false, Mode::Insert),
             ("ETag", "W/1", false, Mode::Insert),
@@ -318,8 +318,7 @@ mod tests {
             ("ETag", "", true, Mode::Insert),
         ] {
             let object = Columns::from_iter([(name.to_owned(), Json::from(value))]);
-            let row =
-                Row::new(object, Some("p".to_owned()), Some("r".to_owned()), has_level_4_rules).unwrap();
+            let row = Row::new(object, Some("p".to_owned()), Some("r".to_owned()), has_azure_rules).unwrap();
             assert_eq!(row.mode, expected, "{name} {value}");
         }
     }

@@ -14,7 +14,7 @@ use crate::config::spec::{FunctionSpec, Trigger};
 use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::storage::app_store::{AppStore, LocalApp};
-use crate::storage::function_metadata::StoredApp;
+use crate::storage::function_metadata::{LATER_TRIGGER, StoredApp};
 use crate::storage::manifest::{self, Manifest};
 use crate::storage::unpacked;
 use crate::triggers::stream::GroupNames;
@@ -37,16 +37,15 @@ fn keep_old_triggers_inactive(stored: &mut StoredApp) {
     }
 }
 
-/// Keeps the timers that earlier releases refuse inactive in a version from before feature level 4. An upgrade must not start a function.
+/// Keeps the timers that earlier releases refuse inactive in a version from such a release. An upgrade must not start a function.
 pub(crate) fn keep_old_timers_inactive(stored: &mut StoredApp, settings: &BTreeMap<String, String>) {
-    if stored.has_level_4_rules {
+    if stored.runs_later_triggers() {
         return;
     }
     for spec in FunctionSpec::all(stored.functions(), settings, &BTreeSet::new()) {
         if matches!(&spec.trigger, Ok(Trigger::Timer(timer)) if timer.schedule.needs_level_4) {
-            let reason =
-                "a Windows time zone or a step that exceeds its field needs a deployment at feature level 4";
-            stored.leave_out(&spec.name, reason.to_owned());
+            let reason = format!("a Windows time zone or a step that exceeds its field {LATER_TRIGGER}");
+            stored.leave_out(&spec.name, reason);
         }
     }
 }

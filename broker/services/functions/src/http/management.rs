@@ -280,14 +280,19 @@ impl Management {
     }
 
     async fn settings(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let settings = self.store.visible(request.params.get("app"))?.settings;
+        let settings = self.deployer.settings(request.params.get("app")).await?;
         Ok(json_response(StatusCode::OK, &json!(settings)))
     }
 
     async fn set_settings(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         let settings: BTreeMap<String, String> = parse(&self.body(&mut request).await?)?;
-        self.deployer.set_settings(self.app_to_change(&request)?, settings).await?;
-        Ok(empty(StatusCode::NO_CONTENT))
+        let wants_warnings = request.query.flag("warnings")?.unwrap_or(false);
+        let warnings = self.deployer.set_settings(self.app_to_change(&request)?, settings).await?;
+        if wants_warnings {
+            Ok(json_response(StatusCode::OK, &json!({ "warnings": warnings })))
+        } else {
+            Ok(empty(StatusCode::NO_CONTENT))
+        }
     }
 
     async fn keys(self: Arc<Self>, request: RestRequest) -> RestResult {

@@ -13,6 +13,10 @@ use serde_json::{Map, Value as Json};
 use crate::error::FunctionsError;
 use crate::options::{FUNCTIONS_MAX, METADATA_BYTES_MAX};
 
+/// Ends the reason of a function that can't run without [`StoredApp::runs_later_triggers`].
+pub(crate) const LATER_TRIGGER: &str = "needs a deployment at feature level 5, or feature level 4 and the app \
+     setting FLEETLINE_COMPATIBILITY=azure";
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct StoredFunction {
@@ -74,10 +78,12 @@ pub(crate) struct StoredApp {
     /// level 4 on.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) first_streams: BTreeMap<String, u32>,
-    /// The version was deployed at feature level 4 or later. Older versions keep the behavior that they were written for,
-    /// wherever Azure's differs from it. `docs/reference/functions.md` lists the differences.
+    /// The version follows Azure's rules instead of the classic rules (`deploy/compatibility.rs`). Written from feature level 4 on.
+    #[serde(rename = "hasLevel4Rules", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_azure_rules: bool,
+    /// The version has the classic rules, but may run the triggers that release 0.3.0 refuses. Written from feature level 5 on.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_level_4_rules: bool,
+    pub(crate) has_later_triggers: bool,
     /// A trigger reads the stream `events` in place of the built-in endpoint. Written from feature level 4 on.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) reads_routed_events: bool,
@@ -125,6 +131,11 @@ impl StoredApp {
         };
         let functions = functions.iter().map(stored).collect();
         Ok(StoredApp { host, streams_http, functions, ..StoredApp::default() })
+    }
+
+    /// Whether Service Bus triggers, Windows time zones and long steps of schedules may run.
+    pub(crate) fn runs_later_triggers(&self) -> bool {
+        self.has_azure_rules || self.has_later_triggers
     }
 
     /// Marks a function as unable to run.
@@ -177,10 +188,9 @@ impl StoredApp {
             };
             // Nodes of earlier releases can't run this trigger, and an upgrade must not start a function.
             let is_too_old =
-                !self.has_level_4_rules && bindings.iter().any(|binding| binding.is("serviceBusTrigger"));
-            let reason =
-                "Service Bus triggers need feature level 4; deploy the app again after the cluster's upgrade";
-            let error = error.or_else(|| is_too_old.then(|| reason.to_owned()));
+                !self.runs_later_triggers() && bindings.iter().any(|binding| binding.is("serviceBusTrigger"));
+            let error =
+                error.or_else(|| is_too_old.then(|| format!("a Service Bus trigger {LATER_TRIGGER}")));
             let metadata = FunctionMetadata {
                 id: String::new(),
                 name: stored.name.clone(),
@@ -285,5 +295,11 @@ mod tests {
         let text = r#"{"host":null,"firstStreams":{"g":1},"formerReaders":{"f":2},"functions":[]}"#;
         assert_eq!(StoredApp::decode("a", text.as_bytes()).unwrap().encode().unwrap(), text);
         assert_eq!(StoredApp::default().encode().unwrap(), r#"{"host":null,"functions":[]}"#);
+    }
+
+    #[test]
+    fn stored_form_of_level_5() {
+        let text = r#"{"host":null,"hasLaterTriggers":true,"functions":[]}"#;
+        assert_eq!(StoredApp::decode("a", text.as_bytes()).unwrap().encode().unwrap(), text);
     }
 }

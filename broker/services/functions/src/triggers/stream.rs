@@ -123,7 +123,7 @@ impl StreamFunction {
         let app = &self.app;
         app.keeps_state()
             || (self.trigger.kind == StreamKind::Events
-                && app.stored.has_level_4_rules
+                && app.stored.has_azure_rules
                 && !app.host.has_old_bundle)
     }
 

@@ -180,7 +180,7 @@ impl Timer {
             return Ok(SLEEP_MAX);
         }
         let is_deployed_since = row.tick < self.app.deployed_ms && self.app.deployed_ms <= now;
-        if self.trigger.on_startup && self.app.stored.has_level_4_rules && is_deployed_since {
+        if self.trigger.on_startup && self.app.stored.has_azure_rules && is_deployed_since {
             let startup = self.taken(now, row.started_ms, now);
             return self.fire(startup, version, stop).await;
         }
@@ -263,7 +263,7 @@ impl Timer {
             started_ms: now,
             done: false,
             late: false,
-            schedule: if self.app.stored.has_level_4_rules {
+            schedule: if self.app.stored.has_azure_rules {
                 self.trigger.schedule_id.clone()
             } else {
                 String::new()

@@ -25,7 +25,7 @@ fn rig() -> Rig {
     rig_with(handler(|_, _| outputs(&[])))
 }
 
-fn settings(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+pub fn settings(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
@@ -224,16 +224,20 @@ async fn a_trigger_that_moves_or_is_renamed_reports_its_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_setting_overrides_host_json_only_in_a_version_of_level_4() {
+async fn a_setting_overrides_host_json_only_under_the_rules_of_azure() {
     let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
     let http = json!([{ "name": "f", "bindings": [{ "type": "httpTrigger", "name": "r" }] }]);
     let name = "AzureFunctionsJobHost__extensions__http__routePrefix";
     deploy(&rig, &http, &[]).await.unwrap();
+    let early = deploy(&rig, &http, &[("FLEETLINE_COMPATIBILITY", "azure")]).await;
+    assert!(early.unwrap_err().contains("needs feature level 4"));
     rig.world.hub.raise_level(4);
     // This prefix is refused wherever it takes effect.
     rig.services[0].set_settings("app", settings(&[(name, "devices")])).await.unwrap();
-    assert!(deploy(&rig, &http, &[]).await.unwrap_err().contains("routePrefix"));
-    deploy(&rig, &http, &[(name, "v2")]).await.unwrap();
+    deploy(&rig, &http, &[]).await.unwrap();
+    let azure = ("FLEETLINE_COMPATIBILITY", "azure");
+    assert!(deploy(&rig, &http, &[azure]).await.unwrap_err().contains("routePrefix"));
+    deploy(&rig, &http, &[azure, (name, "v2")]).await.unwrap();
     status_with(&rig, "url", "/apps/app/v2/f").await;
 }
 

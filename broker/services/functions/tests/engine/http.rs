@@ -649,7 +649,9 @@ async fn management() {
     assert_eq!(web.manage("POST", "/functions/apps/app/rollback", "").await.status, 404);
     assert_eq!(web.manage("POST", "/functions/apps/app/rollback", r#"{"version":2}"#).await.status, 200);
     assert_eq!(web.manage("PUT", "/functions/apps/app/settings", r#"{"A":"b"}"#).await.status, 204);
-    assert_eq!(web.manage("GET", "/functions/apps/app/settings", "").await.json(), json!({ "A": "b" }));
+    // The app was created below feature level 4.
+    let listed = json!({ "A": "b", "FLEETLINE_COMPATIBILITY": "inherited" });
+    assert_eq!(web.manage("GET", "/functions/apps/app/settings", "").await.json(), listed);
     assert_eq!(web.manage("PUT", "/functions/apps/app/settings", "[1]").await.status, 400);
     let drawn =
         web.manage("POST", "/functions/apps/app/keys", r#"{"function":"secret","name":"partner"}"#).await;

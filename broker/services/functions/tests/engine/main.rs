@@ -3,6 +3,7 @@
 
 mod apps;
 mod checkpoints;
+mod compatibility;
 mod dead_letters;
 mod deployments;
 mod external;

@@ -187,7 +187,7 @@ async fn a_service_bus_trigger_reads_the_stream_of_its_queue_and_delivers_a_mess
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_bus_trigger_needs_level_4_and_a_stream_that_a_setting_can_name() {
+async fn a_service_bus_trigger_needs_a_deployment_after_the_upgrade_and_a_stream_that_a_setting_can_name() {
     let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
     rig.world.hub.raise_level(3);
     let stream = create(&rig, "imported", 1).await;
@@ -196,7 +196,7 @@ async fn a_service_bus_trigger_needs_level_4_and_a_stream_that_a_setting_can_nam
         service_bus(json!({ "topicName": "alarms", "subscriptionName": "all", "isBatched": true }));
     rig.deploy("app", functions.clone()).await;
     status_with(&rig, "lastError", "feature level 4").await;
-    rig.world.hub.raise_level(4);
+    rig.world.hub.raise_level(5);
     rig.deploy("app", functions).await;
     status_with(&rig, "lastError", "\"alarms\", which doesn't exist").await;
     let settings = BTreeMap::from([("AzureWebJobs.f.Stream".to_owned(), "imported".to_owned())]);

@@ -328,11 +328,11 @@ async fn a_changed_schedule_is_not_past_due() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_step_that_exceeds_its_field_needs_level_4() {
+async fn a_step_that_exceeds_its_field_needs_a_deployment_after_the_upgrade() {
     let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
     rig.deploy("app", timer("0 */60 * * * *", json!({}))).await;
     status_with(&rig, "lastError", "feature level 4").await;
-    rig.world.hub.raise_level(4);
+    rig.world.hub.raise_level(5);
     rig.deploy("app", timer("0 */60 * * * *", json!({}))).await;
     status_with(&rig, "state", "enabled").await;
 }

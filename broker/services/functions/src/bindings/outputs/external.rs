@@ -64,7 +64,7 @@ fn action(output: &ExternalBinding, scope: &Scope, item: Item) -> Result<Action,
                 object,
                 output.text(scope, "partitionKey")?,
                 output.text(scope, "rowKey")?,
-                scope.has_level_4_rules,
+                scope.has_azure_rules,
             )?;
             Action::Row { table: output.table(scope)?, row }
         }

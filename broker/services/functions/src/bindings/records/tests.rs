@@ -330,7 +330,7 @@ fn a_body_can_not_replace_the_sender_of_an_event_or_of_a_service_bus_message() {
     for kind in [StreamKind::Events, StreamKind::ServiceBus] {
         let given = one(&trigger(kind, DataType::Any), &ORIGIN, &telemetry(0, body));
         let scope =
-            Scope { metadata: given.fields, body: given.body, has_level_4_rules: true, ..Scope::default() };
+            Scope { metadata: given.fields, body: given.body, has_azure_rules: true, ..Scope::default() };
         assert_eq!(
             scope.expand("{deviceId} {SystemProperties.iothub-connection-device-id}").unwrap(),
             "pump-7 pump-7"
