@@ -1,8 +1,8 @@
 """Sends workflows the batches, bodies and callbacks that are partly or wholly invalid."""
 
-from kit import case, equal, expect, main, runner, until
+from kit import case, equal, expect, main, until
 from kit_connectors import web_server
-from kit_workflows import REQUEST, Json, call, chain, deployed, ended, runs, start, trigger_url
+from kit_workflows import REQUEST, Json, call, chain, deployed, ended, runs, show, start, trigger_url
 
 EVENT_GRID = {"aeg-event-type": "Notification"}
 LARGE_IN_BASE64 = "x" * 900_000
@@ -49,17 +49,44 @@ def bodies() -> None:
 
 @case("workflows.request.ignored", "lone")
 def ignored() -> None:
-    """`accessControl` is refused, and a response can't change how browsers reach the hub."""
+    """An unenforced part of `accessControl` gets a warning, and a response can't change how browsers reach the hub."""
     headers = {"alt-svc": "clear", "strict-transport-security": "max-age=0", "x-own": "kept"}
     definition = chain(Reply={"type": "Response", "inputs": {"statusCode": 200, "headers": headers}})
-    body = {"properties": {"definition": definition, "accessControl": {"triggers": {"allowedCallerIpAddresses": []}}}}
+    rules = {"triggers": {"sasAuthenticationPolicy": {"state": "Disabled"}}}
+    body = {"properties": {"definition": definition, "accessControl": rules}}
     with deployed({"w": chain()}) as app:
         for method, path in (("POST", "w/validate"), ("PUT", "w")):
-            refusal = runner.rest(method=method, path=f"/workflows/{app}/{path}", body=body)
-            assert refusal["status"] == 400 and "accessControl" in refusal["body"], refusal
-        expect("PUT", f"/workflows/{app}/w", body={"properties": {"definition": definition}})
+            warnings = (expect(method, f"/workflows/{app}/{path}", body=body) or {})["warnings"]
+            assert any("triggers.sasAuthenticationPolicy" in warning["message"] for warning in warnings), warnings
         received = call(trigger_url(f"{app}/w"))["headers"]
         equal([name for name, value in headers.items() if received.get(name) == value], ["x-own"], "the headers")
+
+
+@case("workflows.request.addresses", "lone")
+def addresses() -> None:
+    """Each address list of `accessControl` restricts its own URLs, also those of a run that has already started."""
+    local = [{"addressRange": "127.0.0.0-127.255.255.255"}, {"addressRange": "::1"}]
+    sections = ("triggers", "actions", "contents")
+    with web_server({}) as hook:
+        subscribe = {"method": "POST", "uri": hook.url, "body": {"url": "@listCallbackUrl()"}}
+        definition = chain(Ask={"type": "HttpWebhook", "inputs": {"subscribe": subscribe}})
+        with deployed({"w": definition}) as app:
+            path = f"/workflows/{app}/w"
+            run = start(f"{app}/w", {"part": "valve"})
+            callback = until("the subscription", lambda: hook.requests)[0].json()["url"]
+            link = (expect("GET", f"{path}/runs/{run}") or {})["properties"]["trigger"]["outputsLink"]["uri"]
+            for closed in sections:
+                lists = {**dict.fromkeys(sections, local), closed: [{"addressRange": "192.0.2.0/24"}]}
+                rules = {name: {"allowedCallerIpAddresses": ranges} for name, ranges in lists.items()}
+                expect("PUT", path, body={"properties": {"definition": definition, "accessControl": rules}})
+                equal((expect("GET", path) or {})["properties"]["accessControl"], rules, "the stored rules")
+                statuses = {
+                    "triggers": call(trigger_url(f"{app}/w"), headers={"X-Forwarded-For": "192.0.2.1"})["status"],
+                    "actions": call(callback, method="OPTIONS")["status"],
+                    "contents": call(link, method="GET")["status"],
+                }
+                equal(statuses, {"triggers": 202, "actions": 200, "contents": 200, closed: 401}, closed)
+                equal("valve" in str(show(run)), closed != "contents", "the history shows the request's body")
 
 
 main()

@@ -18,7 +18,7 @@ use crate::host::Secrets;
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX, WORKFLOWS_MAX, measure};
 use crate::plan::diagnostics::{Note, Notes, Place};
 use crate::plan::{Plan, Stored};
-use crate::project::{Problem, Project, WorkflowFile};
+use crate::project::{ACCESS_CONTROL, Problem, Project, WorkflowFile, ignored_access_control};
 use crate::trigger::Trigger;
 
 type CheckUrl<'a> = &'a dyn Fn(&str) -> Result<(), String>;
@@ -159,6 +159,9 @@ impl<'a> Subject<'a> {
         let parameters = Value::from(file.parameters.clone());
         notes.accept(&root, measure("the parameters", &parameters, VALUE_BYTES_MAX));
         notes.accept(&root, measure("the definition", &file.definition, VALUE_BYTES_MAX))?;
+        if let Some(ignored) = ignored_access_control(&file.name, &file.definition) {
+            notes.warning(&root.field(ACCESS_CONTROL), ignored);
+        }
         let (secure, plain): (Object, Object) =
             file.parameters.clone().into_iter().partition(|(name, _)| file.secure.contains(name));
         let stored = Stored {

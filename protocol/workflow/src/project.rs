@@ -5,12 +5,14 @@
 //!
 //! Not here: opening files, and checking what a definition says.
 
+mod access_control;
 mod arm;
 mod parameters;
 
 use std::collections::BTreeSet;
 use std::fmt;
 
+pub use access_control::{ACCESS_CONTROL, ALLOWED_CALLERS, ignored_access_control};
 use fleetline_expression::arm::is_word;
 pub use fleetline_expression::document::Lines;
 use fleetline_expression::{Budget, Object, Value, document};
@@ -33,9 +35,6 @@ const SETTINGS_FILE: &str = "local.settings.json";
 
 /// Stands in for an ARM expression that failed. Its value is open until a run, so the checks can go on with the rest.
 const UNKNOWN: &str = "@workflow()";
-
-/// The start of the problem for `accessControl`.
-const UNENFORCED: &str = "the hub can't enforce the";
 
 /// Further problems are not reported.
 const PROBLEMS_MAX: usize = 500;
@@ -79,6 +78,7 @@ pub struct WorkflowFile {
     pub name: String,
     /// The path of its file.
     pub file: String,
+    /// The definition, with the workflow's [`ACCESS_CONTROL`] as an additional field.
     pub definition: Value,
     pub stateless: bool,
     pub enabled: bool,
@@ -101,9 +101,9 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Whether it refuses a workflow only for its `accessControl`.
+    /// Whether it is a warning about a workflow's `accessControl`.
     pub fn is_about_access_control(&self) -> bool {
-        self.message.starts_with(UNENFORCED)
+        self.message.starts_with(ACCESS_CONTROL)
     }
 }
 
@@ -206,23 +206,7 @@ fn lists_steps(key: &str) -> bool {
     key.eq_ignore_ascii_case("actions") || key.eq_ignore_ascii_case("triggers")
 }
 
-/// Names the restrictions in a workflow's properties that Azure would enforce, if it has any.
-pub fn ignored_access_control(workflow: &str, properties: &Value) -> Option<String> {
-    let rules = &properties["accessControl"];
-    (rules.as_str().is_some() || rules.entries().next().is_some()).then(|| {
-        format!("accessControl of {workflow}: its signed URLs work from any address, and without a token")
-    })
-}
-
 impl Project {
-    /// A workflow must not seem to be protected when it is not.
-    fn refuse_access_control(&mut self, workflow: &str, properties: &Node<'_>) {
-        if let Some(ignored) = ignored_access_control(workflow, &properties.value) {
-            let message = format!("{UNENFORCED} {ignored}; remove accessControl to accept that");
-            self.report(&properties.get("accessControl"), message);
-        }
-    }
-
     fn report(&mut self, node: &Node<'_>, message: impl Into<String>) {
         let step = node.step.as_ref().map(|name| name.to_text().into_owned());
         self.add(Problem {
@@ -246,6 +230,7 @@ struct Found<'a> {
     definition: Node<'a>,
     kind: Value,
     state: Value,
+    access_control: Value,
     /// Parameter values from the workflow's own file.
     given: Vec<Given<'a>>,
     /// The parameter declarations of the ARM template around it.
@@ -329,13 +314,13 @@ impl<'a> Reader<'a> {
         } else {
             return self.project.ignored.push(format!("{}, which contains no workflow", root.file));
         };
-        self.project.refuse_access_control(name, &wrapper);
         let state = wrapper.value["state"].clone();
         self.add_workflow(Found {
             name: name.to_owned(),
             definition,
             kind: root.value["kind"].clone(),
             state,
+            access_control: wrapper.value[ACCESS_CONTROL].clone(),
             given,
             template_parameters: Value::Null,
         });
@@ -355,7 +340,6 @@ impl<'a> Reader<'a> {
             let message = format!("{} already has a workflow named {}", other.file, found.name);
             self.project.report(definition, message);
         }
-        self.project.refuse_access_control(&found.name, definition);
         let state_setting = self.project.settings.get(&format!("Workflows.{}.FlowState", found.name));
         let mut workflow = WorkflowFile {
             name: found.name.clone(),
@@ -366,6 +350,7 @@ impl<'a> Reader<'a> {
             lines: definition.lines.clone(),
             ..WorkflowFile::default()
         };
+        self.project.ignored.extend(access_control::attach(&mut workflow, &found.access_control));
         self.resolve_parameters(&found, &mut workflow);
         self.project.workflows.push(workflow);
     }

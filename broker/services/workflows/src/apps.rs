@@ -6,6 +6,7 @@
 //!
 //! Not here: runs. A run keeps its own plan, and needs its app only for connections, secrets and keys.
 
+mod access_control;
 mod alarms;
 mod blocking;
 mod deployed;
@@ -16,6 +17,7 @@ mod manifest;
 mod package;
 #[cfg(test)]
 mod samples;
+mod shown_responses;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -10,7 +10,7 @@ use fleetline_expression::arm::{DEPLOYMENT, Resolved, Scope, has_copy_loop, is_s
 use fleetline_expression::{Object, Value};
 
 use super::parameters::{CONNECTIONS, Given};
-use super::{Found, Node, Reader, UNKNOWN, is_word};
+use super::{ACCESS_CONTROL, Found, Node, Reader, UNKNOWN, is_word};
 
 const WORKFLOW: &str = "Microsoft.Logic/workflows";
 
@@ -106,7 +106,7 @@ impl<'a> Deployment<'a, '_> {
             return;
         }
         let properties = resource.get("properties");
-        self.reader.project.refuse_access_control(&name, &properties);
+        let access_control = self.public_parts(&properties.value[ACCESS_CONTROL]);
         let (mut given, mut secrets) = (Vec::new(), Object::new());
         let written = properties.get("definition");
         let definition = if written.value.as_object().is_some() {
@@ -138,6 +138,7 @@ impl<'a> Deployment<'a, '_> {
                 definition: written.with(definition),
                 kind,
                 state,
+                access_control,
                 given,
                 template_parameters: self.parameters.clone(),
             });
@@ -231,6 +232,18 @@ impl<'a> Deployment<'a, '_> {
 
     fn value(&mut self, node: &Node<'a>) -> Value {
         self.resolve(node).map(|resolved| resolved.value).unwrap_or_default()
+    }
+
+    /// Evaluates as much as possible, and reports nothing. A part that fails or is secret becomes the text of an expression.
+    fn public_parts(&mut self, value: &Value) -> Value {
+        self.public_value(value).unwrap_or_else(|| match value {
+            Value::Array(_) => value.items().iter().map(|item| self.public_parts(item)).collect(),
+            Value::Object(_) if has_copy_loop(value) => "[copy]".into(),
+            Value::Object(_) => {
+                Value::object(value.entries().map(|(key, part)| (key, self.public_parts(part))))
+            }
+            other => other.clone(),
+        })
     }
 
     /// The value, if it can be evaluated and is not secret. Reports nothing.

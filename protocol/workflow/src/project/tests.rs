@@ -291,17 +291,57 @@ proptest! {
 }
 
 #[test]
-fn access_control_is_refused() {
-    let rules = "accessControl: {triggers: {allowedCallerIpAddresses: []}}";
+fn access_control_becomes_part_of_the_definition() {
+    let rules = "{triggers: {allowedCallerIpAddresses: []}}";
+    let field = format!("accessControl: {rules}");
     let resource = format!(
-        "{{type: 'Microsoft.Logic/workflows', name: 'w', properties: {{{rules}, definition: {{}}}}}}"
+        "{{type: 'Microsoft.Logic/workflows', name: 'w', properties: {{{field}, definition: {{}}}}}}"
     );
-    let (template, bare) = (format!("{{resources: [{resource}]}}"), format!("{{{rules}, triggers: {{}}}}"));
-    let inside = format!("{{definition: {bare}}}");
+    let (template, bare) = (format!("{{resources: [{resource}]}}"), format!("{{{field}, triggers: {{}}}}"));
+    let inside = format!("{{accessControl: {{}}, definition: {bare}}}");
     for text in [resource, template, bare, inside] {
-        let found = project(&[("w.json", &text)], "{}").problems;
-        assert!(found.len() == 1 && found[0].is_about_access_control(), "{found:?}");
-        assert!(found[0].message.contains("accessControl of w"), "{found:?}");
+        let read = project(&[("w.json", &text)], "{}");
+        assert_eq!(only(&read).definition[ACCESS_CONTROL], json(rules), "{text}");
+        assert_eq!(read.ignored, [""; 0]);
     }
-    only(&project(&[("w.json", "{accessControl: {}, definition: {}}")], "{}"));
+    let empty = project(&[("w.json", "{accessControl: {}, definition: {}}")], "{}");
+    assert_eq!(only(&empty).definition, json("{}"));
+}
+
+#[test]
+fn access_control_needs_no_parameter_and_gets_no_secret() {
+    let template = r#"{
+        parameters: {office: {type: 'string'}, missing: {type: 'string'}, key: {type: 'securestring'}},
+        resources: [{type: 'Microsoft.Logic/workflows', name: 'w', properties: {definition: {}, accessControl: {
+            triggers: {allowedCallerIpAddresses: ["[parameters('office')]", "[parameters('missing')]", "[parameters('key')]"]},
+            actions: {copy: [{name: 'allowedCallerIpAddresses', count: 1, input: "[parameters('missing')]"}]},
+            contents: {copy: [{name: 'allowedCallerIpAddresses', count: 1, input: "[parameters('office')]"}]}
+        }}}]}"#;
+    let expected = r#"{
+        triggers: {allowedCallerIpAddresses: ['10.0.0.0/8', "[parameters('missing')]", "[parameters('key')]"]},
+        actions: '[copy]', contents: {allowedCallerIpAddresses: ['10.0.0.0/8']}}"#;
+    let read = project(&[("t.json", template)], "{office: '10.0.0.0/8', key: '10.1.2.3'}");
+    assert_eq!(only(&read).definition[ACCESS_CONTROL], json(expected));
+}
+
+#[test]
+fn the_unenforced_parts_of_access_control_are_named() {
+    let ignored = |rules: &str| ignored_access_control("w", &json(&format!("{{accessControl: {rules}}}")));
+    let harmless = "{triggers: {allowedCallerIpAddresses: [], sasAuthenticationPolicy: {state: 'Enabled'}, \
+                    openAuthenticationPolicies: {policies: {}}}, workflowManagement: null}";
+    assert_eq!(ignored(harmless), None);
+    for (rules, part) in [
+        ("{triggers: {sasAuthenticationPolicy: {state: 'Disabled'}}}", "triggers.sasAuthenticationPolicy"),
+        (
+            "{triggers: {openAuthenticationPolicies: {policies: {p: {type: 'AAD'}}}}}",
+            "triggers.openAuthenticationPolicies",
+        ),
+        (
+            "{workflowManagement: {allowedCallerIpAddresses: []}}",
+            "workflowManagement.allowedCallerIpAddresses",
+        ),
+        ("{allowedCallerIpAddresses: []}", "allowedCallerIpAddresses"),
+    ] {
+        assert_eq!(ignored(rules), Some(format!("accessControl of w: the hub doesn't enforce {part}")));
+    }
 }

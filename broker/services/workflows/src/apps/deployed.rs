@@ -8,6 +8,7 @@ use fleetline_workflow::connectors::Connection;
 use fleetline_workflow::{Bindings, Trigger, TriggerKind, check};
 use http::StatusCode;
 
+use super::access_control::AccessControl;
 use super::manifest::{Manifest, WorkflowState, find, internal, not_found};
 use super::package::Package;
 use super::sources::Reading;
@@ -45,6 +46,7 @@ pub(crate) struct Workflow {
     /// The plan, the triggers and the secrets.
     pub(crate) compiled: fleetline_workflow::Workflow,
     pub(crate) state: WorkflowState,
+    pub(crate) access: AccessControl,
 }
 
 impl App {
@@ -68,6 +70,7 @@ impl App {
         }
         let workflow = |compiled: fleetline_workflow::Workflow| {
             let state = manifest.workflows.get(&compiled.name).cloned().unwrap_or_default();
+            let access = AccessControl::read(compiled.plan.definition(), &mut Vec::new());
             (
                 compiled.name.clone(),
                 Arc::new(Workflow {
@@ -76,6 +79,7 @@ impl App {
                     version: manifest.active,
                     compiled,
                     state,
+                    access,
                 }),
             )
         };

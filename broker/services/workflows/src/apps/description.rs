@@ -6,9 +6,10 @@ use serde_json::{Map, Value as Json, json};
 
 use super::manifest::Manifest;
 use super::package::{Package, StoredWorkflow, is_listed};
+use super::shown_responses;
 
-/// The entry with its secrets. The files contain no secure parameter and no app setting.
-pub(super) fn describe(manifest: &Manifest, package: &Package) -> Json {
+/// The entry with its secrets. The files contain no secure parameter, and no app setting that the user defines.
+pub(super) fn describe(manifest: &Manifest, package: &Package, shows_responses: bool) -> Json {
     let file = |path: String, content: &Value| File {
         path,
         text: serde_json::to_string_pretty(content).unwrap_or_default() + "\n",
@@ -28,7 +29,13 @@ pub(super) fn describe(manifest: &Manifest, package: &Package) -> Json {
         if !package.connections.is_null() {
             files.push(file("connections.json".to_owned(), &package.connections));
         }
+        if !shows_responses {
+            // An export without secrets has the files, but not the values of `settings`.
+            let content = json!({ "Values": { shown_responses::SETTING: "false" } });
+            files.push(file("local.settings.json".to_owned(), &content.into()));
+        }
         let mut settings = manifest.settings.clone();
+        settings.retain(|name, _| !name.eq_ignore_ascii_case(shown_responses::SETTING));
         // Such a setting has taken effect at deployment, and the workflow may have been enabled since.
         settings.retain(|name, _| !name.ends_with(".FlowState"));
         entry["source"] = json!({ "files": files });
@@ -41,7 +48,8 @@ fn workflow_file(stored: &StoredWorkflow) -> Value {
     let mut parameters = stored.shown_parameters();
     parameters.sort_keys();
     let kind = if stored.stateless { "Stateless" } else { "Stateful" };
-    let mut file = Value::object([("kind", kind.into()), ("definition", stored.definition.clone())]);
+    let mut file = Value::object([("kind", kind.into())]);
+    stored.add_definition(&mut file);
     if !parameters.is_empty() {
         file.insert("parameters", parameters);
     }

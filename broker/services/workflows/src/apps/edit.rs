@@ -13,12 +13,11 @@ use fleetline_hub::cluster::RawSetting;
 use fleetline_hub::http::rest::RestError;
 use fleetline_types::Feature;
 use fleetline_workflow::connectors::Connection;
-use fleetline_workflow::project::{self, File, Inputs, Problem, Project};
+use fleetline_workflow::project::{self, ACCESS_CONTROL, File, Inputs, Problem, Project};
 use fleetline_workflow::{Bindings, Checked, check};
 use http::StatusCode;
 use tokio::sync::MutexGuard;
 
-use super::alarms;
 use super::blocking::run_blocking;
 use super::deployed::{App, Workflow};
 use super::description::describe;
@@ -27,6 +26,7 @@ use super::manifest::{Manifest, Starts, Version, WorkflowState, find, internal, 
 use super::package::{BLOBS, Package, add_stored_secrets, is_listed, mark_secure};
 use super::sources::{Reading, Source, SourceStart, kind_of_records};
 use super::trigger_changes::{Triggers, hash_of_triggers};
+use super::{access_control, alarms, shown_responses};
 use crate::{connections, trigger_state};
 
 const APPS_MAX: usize = 32;
@@ -58,7 +58,7 @@ pub(crate) struct WorkflowChange {
     pub(crate) definition: Value,
     /// `{"value": …, "type": …}` by name.
     pub(crate) parameters: Value,
-    /// Any restriction in it is a problem.
+    /// An empty object removes the rules.
     pub(crate) access_control: Value,
     pub(crate) stateless: Option<bool>,
     pub(crate) enabled: Option<bool>,
@@ -109,7 +109,20 @@ impl<'a> Edit<'a> {
             Some(project) => Arc::new(Package::split(project, &mut manifest)),
             None => self.apps.package(&self.name, &manifest).await?,
         };
-        Ok(describe(&manifest, &package))
+        Ok(describe(&manifest, &package, self.shows_responses()))
+    }
+
+    /// Whether a hub file's change waits for a higher feature level, because it only adds access rules to the app `before`.
+    ///
+    /// Release 0.4.0 starts with such a file only while the stored app lacks the rules, and a rollback must stay possible.
+    pub(crate) fn postpones_access_rules(&self, before: &serde_json::Value) -> bool {
+        let is_early = self.apps.cluster.devices().feature_level() < Feature::CompatibilityOptions.level();
+        let Some(project) = self.draft.as_ref().filter(|_| is_early) else { return false };
+        let mut manifest = self.manifest.clone();
+        let mut package = Package::split(project, &mut manifest);
+        let rules =
+            package.workflows.values_mut().filter_map(|stored| stored.definition.remove(ACCESS_CONTROL));
+        rules.count() > 0 && describe(&manifest, &package, self.shows_responses()) == *before
     }
 
     /// The stored spelling of a workflow's name.
@@ -139,8 +152,10 @@ impl<'a> Edit<'a> {
         check_name("a workflow", name).map_err(RestError::invalid)?;
         let package = self.apps.package(&self.name, &self.manifest).await?;
         let previous = package.workflow(name).cloned().unwrap_or_default();
-        let content =
-            Value::object([("definition", change.definition), ("accessControl", change.access_control)]);
+        let keeps_rules = change.access_control.is_null() && change.definition.get(ACCESS_CONTROL).is_none();
+        let rules =
+            if keeps_rules { previous.definition[ACCESS_CONTROL].clone() } else { change.access_control };
+        let content = Value::object([("definition", change.definition), (ACCESS_CONTROL, rules)]);
         let text = serde_json::to_string_pretty(&content).map_err(internal)?;
         let values = change
             .parameters
@@ -280,6 +295,10 @@ impl<'a> Edit<'a> {
             };
             let mut checked = check(&project, &bindings);
             alarms::check(&project, &*devices, &mut checked);
+            checked.warnings.extend(access_control::warnings(&project, devices.feature_level()));
+            if let Err(message) = shown_responses::choice(&project) {
+                checked.problems.push(Problem { file: app.clone(), line: 1, step: None, message });
+            }
             let others = catalog
                 .apps
                 .values()
@@ -432,9 +451,12 @@ impl<'a> Edit<'a> {
         }
     }
 
-    /// The value of [`Version::shows_responses`] for a new version.
+    /// The value of [`Version::shows_responses`] after the change.
     fn shows_responses(&self) -> bool {
+        let chosen = self.draft.as_ref().and_then(|project| shown_responses::choice(project).ok()?);
+        let inherited = self.manifest.active().is_none_or(|version| version.shows_responses);
         self.apps.cluster.devices().feature_level() >= Feature::ShownResponses.level()
+            && chosen.unwrap_or(inherited)
     }
 
     async fn active_project(&self) -> Result<Project, RestError> {

@@ -11,7 +11,7 @@ use fleetline_expression::{Object, Value};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::rest::RestError;
 use fleetline_runtime::{Codec, Table};
-use fleetline_workflow::project::{Project, WorkflowFile};
+use fleetline_workflow::project::{ACCESS_CONTROL, Project, WorkflowFile};
 use serde::{Deserialize, Serialize};
 
 use super::manifest::{Manifest, Version, find, internal};
@@ -120,6 +120,16 @@ impl Package {
 }
 
 impl StoredWorkflow {
+    /// Adds the definition to a response or an exported file, and the access rules beside it, as Azure has them.
+    pub(crate) fn add_definition(&self, properties: &mut Value) {
+        let mut definition = self.definition.clone();
+        let rules = definition.remove(ACCESS_CONTROL);
+        properties.insert("definition", definition);
+        if let Some(rules) = rules {
+            properties.insert(ACCESS_CONTROL, rules);
+        }
+    }
+
     /// The plain parameters whose values don't come from the definition's defaults.
     pub(crate) fn given_parameters(&self) -> impl Iterator<Item = (&String, &Value)> {
         let declared = &self.definition["parameters"];

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use fleetline_access::LoginError;
 use fleetline_access::route::Query;
-use fleetline_expression::Object;
+use fleetline_expression::{Object, Value};
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_types::Feature;
-use fleetline_workflow::project::File;
+use fleetline_workflow::project::{File, parse_json};
 
 use super::manifest::{Keys, Manifest, WorkflowState};
 use super::urls::Urls;
@@ -182,24 +182,72 @@ async fn a_schedule_that_a_parameter_moves_leaves_the_stream_triggers_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stored_workflow_with_access_control_runs_and_is_a_health_issue() {
+async fn access_control_is_kept_until_it_is_replaced() {
     let apps = start(&upgraded_hub());
-    let text =
-        ON_REQUEST.replacen('{', r#"{"accessControl":{"triggers":{"allowedCallerIpAddresses":[]}},"#, 1);
-    let files = vec![File { path: "order/workflow.json".to_owned(), text }];
-    let mut edit = Edit::begin(&apps, "plant").await.unwrap();
-    edit.replace(files, Object::new(), Object::new(), None).await.unwrap();
-    assert!(edit.check(None, false).await.unwrap().problems[0].is_about_access_control());
-    // Release 0.3.0 stores it.
-    assert!(edit.save().await.unwrap().workflow("order").is_some());
-    let unenforced = Unenforced::default();
-    assert_eq!(unenforced.issues(&apps.catalog()).len(), 1);
+    let put = async |rules: &str| {
+        let change = WorkflowChange {
+            definition: parse_json(ON_REQUEST).unwrap(),
+            parameters: Value::Null,
+            access_control: parse_json(rules).unwrap(),
+            stateless: None,
+            enabled: None,
+        };
+        let mut edit = Edit::begin(&apps, "plant").await.unwrap();
+        edit.put_workflow("order", change).await.unwrap();
+        let checked = edit.check(None, false).await.unwrap();
+        assert_eq!(checked.problems, []);
+        let app = edit.save().await.unwrap();
+        let is_open =
+            app.workflows["order"].access.callers_of(Grant::Trigger("manual")).allows([10, 0, 0, 1].into());
+        let warnings = checked.warnings.iter().filter(|warning| warning.is_about_access_control()).count();
+        (is_open, warnings, Unenforced::default().issues(&apps.catalog()).len())
+    };
+    // The warnings are about the empty list, the policy, and nodes of earlier releases.
+    let rules = "{triggers: {allowedCallerIpAddresses: [], sasAuthenticationPolicy: {state: 'Disabled'}}}";
+    assert_eq!(put(rules).await, (false, 3, 1));
+    assert_eq!(put("null").await, (false, 3, 1));
+    let copy = copy_by_export(&apps, "plant").await;
+    assert_eq!(copy.package.workflows["order"].definition["accessControl"], parse_json(rules).unwrap());
+    assert_eq!(put("{}").await, (true, 0, 0));
+}
 
+#[tokio::test(start_paused = true)]
+async fn a_hub_file_that_only_adds_access_rules_waits_until_no_rollback_is_possible() {
+    let hub = upgraded_hub();
+    let apps = start(&hub);
     let version = deploy(&apps, "plant", &[("order", ON_REQUEST)]).await.version;
+    let is_postponed = async |fields: &str| {
+        let text = format!("{{definition: {ON_REQUEST}, {fields}}}");
+        let files = vec![File { path: "order/workflow.json".to_owned(), text }];
+        let mut edit = Edit::begin(&apps, "plant").await.unwrap();
+        let before = edit.describe().await.unwrap();
+        edit.replace(files, Object::new(), Object::new(), None).await.unwrap();
+        edit.postpones_access_rules(&before)
+    };
+    let rules = "accessControl: {triggers: {allowedCallerIpAddresses: []}}";
+    assert!(is_postponed(rules).await);
+    assert!(!is_postponed("kind: 'Stateful'").await);
+    assert!(!is_postponed(&format!("{rules}, kind: 'Stateless'")).await);
+    hub.raise_level(Feature::CompatibilityOptions.level());
+    assert!(!is_postponed(rules).await);
+
+    let unenforced = Unenforced::default();
     for (has_rules, issues) in [(true, 1), (false, 0)] {
         unenforced.note("plant", version, has_rules);
         assert_eq!(unenforced.issues(&apps.catalog()).len(), issues);
     }
+}
+
+/// Deploys the exported files of an app as the app `copy`.
+async fn copy_by_export(apps: &Apps, app: &str) -> Arc<App> {
+    let entry = Edit::begin(apps, app).await.unwrap().describe().await.unwrap();
+    let files = serde_json::from_value(entry["source"]["files"].clone()).unwrap();
+    let mut edit = Edit::begin(apps, "copy").await.unwrap();
+    edit.replace(files, Object::new(), Object::new(), None).await.unwrap();
+    assert_eq!(edit.describe().await.unwrap()["source"], entry["source"]);
+    let copy = edit.save().await.unwrap();
+    Edit::existing(apps, "copy").await.unwrap().delete().await.unwrap();
+    copy
 }
 
 #[tokio::test(start_paused = true)]
@@ -224,7 +272,7 @@ async fn no_change_of_other_triggers_makes_a_stream_trigger_start_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_version_that_is_deployed_at_level_4_shows_responses() {
+async fn an_app_from_level_3_hides_responses_until_a_setting_shows_them() {
     let hub = upgraded_hub();
     let apps = start(&hub);
     // These are stored forms.
@@ -236,7 +284,18 @@ async fn only_a_version_that_is_deployed_at_level_4_shows_responses() {
     deploy(&apps, "plant", &[("order", ON_REQUEST)]).await;
     hub.raise_level(Feature::ShownResponses.level());
     assert_eq!(shows(start(&hub).current("plant").await.unwrap().as_ref()), [false; 2]);
-    assert_eq!(shows(deploy(&apps, "plant", &[("order", ON_REQUEST)]).await.as_ref()), [true; 2]);
+    assert_eq!(shows(deploy(&apps, "plant", &[("order", ON_REQUEST)]).await.as_ref()), [false; 2]);
+    assert_eq!(shows(copy_by_export(&apps, "plant").await.as_ref()), [false; 2]);
+    assert_eq!(shows(deploy(&apps, "new", &[("order", ON_REQUEST)]).await.as_ref()), [true; 2]);
+
+    for (value, problems) in [("maybe", 1), ("true", 0)] {
+        let files = vec![File { path: "order/workflow.json".to_owned(), text: ON_REQUEST.to_owned() }];
+        let settings = Object::from_iter([(shown_responses::SETTING.to_owned(), value.into())]);
+        let mut edit = Edit::begin(&apps, "plant").await.unwrap();
+        edit.replace(files, Object::new(), settings, None).await.unwrap();
+        assert_eq!(edit.check(None, false).await.unwrap().problems.len(), problems);
+        assert_eq!(shows(edit.save().await.unwrap().as_ref()), [problems == 0; 2]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

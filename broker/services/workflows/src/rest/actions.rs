@@ -30,7 +30,7 @@ struct Linked {
 impl Linked {
     async fn read(api: &Api, request: &RestRequest) -> Result<Linked, RestError> {
         let head = api.run(request).await?;
-        let view = history::read(api, head.id, may_read_content(request)).await?;
+        let view = history::read(api, request, head.id, may_read_content(request)).await?;
         let app = api.apps.current(request.params.get("app")).await.ok();
         Ok(Linked { view, app, expires_ms: api.credential_time_ms() + LINK_TTL_MS })
     }
@@ -123,7 +123,7 @@ fn one_or_all(kind: &str, name: Option<&str>, found: Vec<Value>) -> RestResult {
 pub(super) async fn content(api: Arc<Api>, request: RestRequest) -> RestResult {
     let (run, content) = (request.params.get("run"), request.params.get("content"));
     verify(&api, &request, Grant::Content { run, content }).await?;
-    let view = history::read(&api, run_id(run)?, true).await?;
+    let view = history::read(&api, &request, run_id(run)?, true).await?;
     let (key, part) = content.rsplit_once('.').unwrap_or_default();
     let trigger = (key == "trigger").then(|| &view.properties["trigger"]);
     let step = trigger.or_else(|| view.steps.items().iter().find(|step| step_key(step) == key));

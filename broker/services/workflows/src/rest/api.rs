@@ -7,6 +7,7 @@ use fleetline_functions::Functions;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_runs::{RunHead, RunId};
+use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::apps::{App, Apps, Unenforced, Workflow, internal, not_found};
@@ -69,6 +70,17 @@ impl Api {
         let app = self.app(request).await?;
         let workflow = workflow_in(&app, request)?;
         Ok((app, workflow))
+    }
+
+    /// Whether the `accessControl` of the workflow `APP/NAME` lets the caller's address read the data of runs.
+    pub(super) async fn shows_contents_to(&self, request: &RestRequest, workflow: &str) -> bool {
+        let Some((app, name)) = workflow.split_once('/') else { return true };
+        match self.apps.current(app).await {
+            Ok(app) => app
+                .workflow(name)
+                .is_none_or(|found| found.access.contents.allows(request.peer().address.ip())),
+            Err(error) => error.status == StatusCode::NOT_FOUND,
+        }
     }
 
     /// The run of the path. If the path names a workflow, the run must belong to it.

@@ -150,19 +150,16 @@ impl Resources for Api {
 
     async fn check(&self, entry: Entry<'_>, plan: &Plan) -> ResourceResult<Value> {
         let (edit, mut problems) = edit_app(self, entry).await?;
-        let value = edit.describe().await?;
+        let is_postponed = edit.postpones_access_rules(entry.before());
+        let value = if is_postponed { entry.before().clone() } else { edit.describe().await? };
         let is_unchanged = value == *entry.before();
+        if is_unchanged {
+            self.unenforced.note(&edit.name, edit.manifest.active, is_postponed);
+        }
         // A node that is starting hasn't loaded its function apps yet.
         let is_settled = is_unchanged && !plan.pruned.contains_key(FUNCTION_APPS.name);
         let has_function = planned_functions(self, plan);
-        let mut checked =
-            edit.check_with(move |app, name| is_settled || has_function(app, name), false).await?;
-        if is_unchanged {
-            // The app runs already, and a node whose hub file is refused never becomes ready.
-            let count = checked.problems.len();
-            checked.problems.retain(|problem| !problem.is_about_access_control());
-            self.unenforced.note(&edit.name, edit.manifest.active, checked.problems.len() < count);
-        }
+        let checked = edit.check_with(move |app, name| is_settled || has_function(app, name), false).await?;
         problems.extend(checked.problems.iter().map(|problem| Problem::new("source", problem.to_string())));
         problems.extend(
             protect_live_runs(self, &edit).await.err().map(|error| Problem::new("source", error.text)),

@@ -161,7 +161,13 @@ pub(super) async fn try_draft(api: Arc<Api>, mut request: RestRequest) -> RestRe
         .ok_or_else(|| not_found("workflow", &id))?;
     let firing = match body["run"].as_str() {
         Some(_) if !may_read_content(&request) => return Err(RestError::unauthorized()),
-        Some(run) => Some(history::read(&api, run_id(run)?, true).await?.firing()?),
+        Some(run) => {
+            let view = history::read(&api, &request, run_id(run)?, true).await?;
+            if !view.has_content {
+                return Err(RestError::unauthorized());
+            }
+            Some(view.firing()?)
+        }
         None => None,
     };
     let (permit, now_ms) = (api.journal_permit().await?, api.now_ms() as i64);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fleetline_expression::Value;
-use fleetline_hub::http::rest::RestError;
+use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
 use fleetline_runs::{RunHead, RunId};
@@ -31,7 +31,7 @@ pub(super) struct RunView {
     pub(super) steps: Value,
     /// Null for an instance of Durable Functions.
     definition: Value,
-    has_content: bool,
+    pub(super) has_content: bool,
     /// The memory of a stored run's values.
     _memory: Option<Reservation>,
 }
@@ -67,9 +67,16 @@ pub(super) async fn reserve(api: &Api, bytes: usize) -> Result<Reservation, Rest
     memory.ok_or_else(|| EngineError::Busy("other runs use all memory for histories".to_owned()).into())
 }
 
-pub(super) async fn read(api: &Api, run: RunId, with_content: bool) -> Result<RunView, RestError> {
-    let bytes = loaded_bytes(&api.runs.head(run).await?);
-    let memory = reserve(api, bytes).await?;
+/// The view has content if the caller has the permission for it, and its address is allowed.
+pub(super) async fn read(
+    api: &Api,
+    request: &RestRequest,
+    run: RunId,
+    has_permission: bool,
+) -> Result<RunView, RestError> {
+    let head = api.runs.head(run).await?;
+    let with_content = has_permission && api.shows_contents_to(request, &head.workflow).await;
+    let memory = reserve(api, loaded_bytes(&head)).await?;
     let permit = api.journal_permit().await?;
     let journal = api.runs.read(run).await?;
     let plan = if journal.head.plan.is_empty() { None } else { Some(api.runs.plan(&journal.head).await?) };

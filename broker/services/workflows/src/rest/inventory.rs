@@ -128,6 +128,6 @@ fn workflow_facts(app: &App, workflow: &Workflow) -> Value {
 }
 
 fn add_content(properties: &mut Value, stored: &StoredWorkflow) {
-    properties.insert("definition", stored.definition.clone());
+    stored.add_definition(properties);
     properties.insert("parameters", stored.shown_parameters());
 }

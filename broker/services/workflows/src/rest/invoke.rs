@@ -51,7 +51,8 @@ const IGNORED_HEADERS: [&str; 9] = [
     "upgrade",
 ];
 
-/// The app of the path, if it has signed the URL. A caller without a signature can't tell whether the app exists.
+/// The app of the path, if it has signed the URL and the workflow allows the caller's address. A caller without a signature
+/// can't tell whether the app exists.
 pub(super) async fn verify(
     api: &Api,
     request: &RestRequest,
@@ -66,7 +67,19 @@ pub(super) async fn verify(
         api.apps.refresh().await;
         verified = verify_locally(api, request, grant).await?;
     }
-    verified.map_err(|error| request.refuse(&error))
+    let app = verified.map_err(|error| request.refuse(&error))?;
+    let client = request.peer().address.ip();
+    let workflow = app.workflow(request.params.get("workflow"));
+    if workflow.is_some_and(|workflow| !workflow.access.callers_of(grant).allows(client)) {
+        let text = format!(
+            "the workflow's accessControl doesn't allow the client address {}",
+            client.to_canonical()
+        );
+        let error = RestError::new(StatusCode::UNAUTHORIZED, text);
+        log_failure("accessControl", request, &error);
+        return Err(error);
+    }
+    Ok(app)
 }
 
 /// Follows the body, because the URL's key can be revoked while the body arrives.

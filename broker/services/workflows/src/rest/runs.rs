@@ -169,7 +169,8 @@ fn next_link(api: &Api, request: &RestRequest, next: RunId) -> String {
 }
 
 pub(super) async fn details(api: Arc<Api>, request: RestRequest) -> RestResult {
-    let view = history::read(&api, run_id(request.params.get("run"))?, may_read_content(&request)).await?;
+    let view =
+        history::read(&api, &request, run_id(request.params.get("run"))?, may_read_content(&request)).await?;
     let text = serde_json::to_vec(&view.details()).map_err(internal)?;
     let account = api.cluster.devices().memory_pool().account(Purpose::WorkflowHistories);
     Ok(reply::text(StatusCode::OK, JSON, account.charge_buffer(text)))
