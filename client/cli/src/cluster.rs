@@ -49,11 +49,11 @@ pub enum ClusterCommand {
         /// Print JSON instead of tables.
         #[arg(long)]
         json: bool,
-        /// Exit with 1 if there is a health issue, as `cluster health` does.
+        /// Exit with 1 if there is a health issue other than a notice, as `cluster health` does.
         #[arg(long)]
         check: bool,
     },
-    /// Lists the health issues of all nodes with their remedies, and exits with 1 if there are any.
+    /// Lists the health issues of all nodes with their remedies, and exits with 1 unless all are notices.
     ///
     /// Example: `fleetline cluster health`. The checks cover nodes, leaders, disks, limits, clocks and
     /// certificates. Elections and short bursts are not reported.
@@ -544,6 +544,7 @@ fn to_json(status: &Status, verdict: &Verdict) -> Value {
         "retention": status.metadata.retention.map(|(time_ms, bytes)| json!({ "time_ms": time_ms, "bytes": bytes })),
         "state": verdict.state(),
         "verdict": verdict.lines(&status.metadata),
+        "notices": verdict.notice_lines(&status.metadata),
         "nodes": status.metadata.nodes.iter().map(node).collect::<Vec<_>>(),
         "partitions": status.partitions.values().map(partition).collect::<Vec<_>>(),
     })
@@ -554,7 +555,7 @@ fn show(status: &Status, verdict: &Verdict, json: bool) {
         say!("{:#}", to_json(status, verdict));
         return;
     }
-    for line in verdict.lines(&status.metadata) {
+    for line in [verdict.lines(&status.metadata), verdict.notice_lines(&status.metadata)].concat() {
         say!("{line}");
     }
     let leader = status.metadata.control_leader.map_or("none".to_owned(), |node| node.0.to_string());

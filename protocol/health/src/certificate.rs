@@ -61,7 +61,7 @@ impl Certificate {
         if left >= notice_s {
             return None;
         }
-        let state = if left <= 0 { State::Unavailable } else { State::Degraded };
+        let state = State::of_expiry(left);
         let what = format!("{subject} {}", expiry_text(left));
         Some(Finding { node: (!is_of_hub).then_some(node.0), ..Finding::new(id, state, what, todo) })
     }
@@ -95,7 +95,7 @@ fn expiry_text(left_s: i64) -> String {
 mod tests {
     use super::*;
 
-    /// Devices can still log in, so the hub is only degraded.
+    /// Devices can still log in, so the hub is not unavailable.
     #[test]
     fn an_expired_device_ca_is_reported() {
         assert_eq!(device_authority("plant", "CN=line", 14 * DAY_S, 0), None);

@@ -24,7 +24,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Takes all that is found now, at a time that only grows. Gives what has lasted, the worst first.
+    /// Takes all that is found now, at a time that only grows. Gives what has lasted, classified, the worst first.
     pub fn look(&mut self, found: Vec<Finding>, now: Duration) -> Vec<Finding> {
         let key = |finding: &Finding| (finding.id.clone(), finding.subject.clone());
         let since = found.iter().map(|finding| {
@@ -35,7 +35,7 @@ impl Watch {
         self.since = since.collect();
         let lasting = found.into_iter().map(|finding| {
             let lasts_s = now.saturating_sub(self.since[&key(&finding)]).as_secs();
-            Finding { lasts_s, ..finding }
+            Finding { lasts_s, ..finding.classified() }
         });
         let report_after_s =
             |id: &str| GRACE_PERIODS_S.iter().find(|(other, _)| *other == id).map_or(0, |(_, limit)| *limit);
@@ -45,9 +45,9 @@ impl Watch {
         findings
     }
 
-    /// The worst state among some health issues.
+    /// The worst state among some health issues. Notices don't count.
     pub fn worst(findings: &[Finding]) -> Option<State> {
-        findings.iter().map(|finding| finding.state).min()
+        findings.iter().filter(|finding| !finding.is_notice()).map(|finding| finding.state).min()
     }
 }
 

@@ -8,6 +8,7 @@
 //! 1. An id never changes its meaning, because alerts and scripts depend on it. The texts are for people and may
 //!    change.
 //! 2. Each issue says what to do, as a command where possible.
+//! 3. Only `notice.rs` decides which issues are advice.
 //!
 //! Not here: collecting observations, and alerts on rates, which need a history (`packaging/monitoring`).
 #![deny(missing_docs)]
@@ -20,6 +21,7 @@ mod leadership;
 mod majority;
 mod memory;
 mod node;
+mod notice;
 mod redundancy;
 mod restored;
 mod retained;
@@ -49,6 +51,8 @@ pub enum State {
     Unavailable,
     /// The hub works, but with less redundancy or headroom than it should have.
     Degraded,
+    /// Advice. Nothing fails, and the hub counts as healthy.
+    Notice,
 }
 
 impl State {

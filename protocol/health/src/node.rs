@@ -185,7 +185,7 @@ mod tests {
             (
                 |node| node.authority_until_s = Some(1_000_000 + 700 * DAY_S),
                 "authority-ends",
-                State::Degraded,
+                State::Notice,
                 "in 700 days",
             ),
             (

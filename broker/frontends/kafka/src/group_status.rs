@@ -18,7 +18,7 @@ use fleetline_hub::http::rest::{Endpoint, RestApi, RestRequest, RestResult, json
 use fleetline_kafka::DescribedMember;
 use fleetline_runtime::Service;
 use fleetline_runtime::documents::hub_error;
-use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::health::{Finding, State};
 use fleetline_runtime::leader::leading_term;
 use fleetline_types::{Feature, PartitionId};
 use futures::future::try_join_all;
@@ -235,7 +235,7 @@ impl Service for KafkaGroupStatus {
             "a partition has {used} of at most {limit} Kafka groups; at the limit, new groups are refused"
         );
         let todo = "list the groups with `fleetline stream groups`, and delete unused groups with a Kafka admin client";
-        vec![issue("kafka-group-limit", "", what, todo)]
+        vec![Finding::new("kafka-group-limit", State::of_usage(used, limit), what, todo)]
     }
 
     fn record_metrics(&self) {

@@ -40,7 +40,7 @@ fn finding(node: NodeId, stream: Option<&str>, used: usize, limit: usize) -> Opt
          group delete{flag} GROUP`; the setting `group-expiry` deletes them automatically"
     );
     let subject = stream.unwrap_or_default().to_owned();
-    let issue = Finding::new("consumer-group-limit", State::Degraded, what, todo);
+    let issue = Finding::new("consumer-group-limit", State::of_usage(used as u64, limit as u64), what, todo);
     Some(Finding { node: Some(node.0), subject, ..issue })
 }
 
@@ -56,5 +56,7 @@ mod tests {
             issue.what.contains("800 of at most 1000") && issue.todo.contains("--stream alarms"),
             "{issue:?}"
         );
+        assert!(issue.is_notice());
+        assert_eq!(finding(NodeId(1), None, 1000, 1000).unwrap().state, State::Degraded);
     }
 }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fleetline_health::{Bound, Cluster, Finding, Node, Watch};
+use fleetline_health::{Bound, Cluster, Finding, Node, State, Watch};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{Hub, Metadata};
@@ -85,10 +85,12 @@ pub(crate) struct Past {
     samples: VecDeque<Sample>,
     /// The term of each local replica, and when its last election was first seen.
     terms: BTreeMap<u32, (u64, Duration)>,
-    /// The label values that the metric currently has: id and state.
-    shown: BTreeSet<(String, &'static str)>,
+    /// The label values that the metrics currently have.
+    shown: BTreeSet<(String, State)>,
     /// The issues about lost data that are already logged.
     lost_data: Vec<Finding>,
+    /// The notices of the latest check, with their causes.
+    notices: Vec<Finding>,
 }
 
 struct Sample {
@@ -180,12 +182,20 @@ fn without_cause(mut issue: Finding) -> Finding {
 }
 
 impl Health {
-    /// The current health issues, with the most severe first.
-    pub(crate) fn findings(&self, metadata: &Metadata) -> Vec<Finding> {
-        self.findings_with(metadata, std::convert::identity)
+    /// The current health issues without the notices, with the most severe first.
+    pub(crate) fn failures(&self, metadata: &Metadata) -> Vec<Finding> {
+        let all = self.findings_with(metadata, std::convert::identity);
+        let (notices, failures) = all.into_iter().partition(Finding::is_notice);
+        self.past.lock().notices = notices;
+        failures
     }
 
-    /// The same issues for callers without a login. The causes that services give are left out.
+    /// The notices that the latest call of [`Health::failures`] has found.
+    pub(crate) fn notices(&self) -> Vec<Finding> {
+        self.past.lock().notices.clone()
+    }
+
+    /// All health issues, for callers without a login. The causes that services give are left out.
     pub(crate) fn public_findings(&self, metadata: &Metadata) -> Vec<Finding> {
         self.findings_with(metadata, without_cause)
     }
@@ -266,21 +276,23 @@ impl Health {
         past.watch.look(found, now)
     }
 
-    /// Updates the metric and the history until the node stops.
+    /// Updates the metrics and the history until the node stops.
     pub(crate) async fn watch(self: Arc<Self>, hub: Arc<dyn Hub>) {
         let lost =
             lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.recovery_advice);
         lost_data::log_new(&lost, &mut self.past.lock().lost_data);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let findings = self.findings(&hub.metadata());
-            let found: BTreeSet<_> =
-                findings.into_iter().map(|finding| (finding.id, finding.state.name())).collect();
+            let findings = [self.failures(&hub.metadata()), self.notices()].into_iter().flatten();
+            let found: BTreeSet<_> = findings.map(|finding| (finding.id, finding.state)).collect();
             let mut past = self.past.lock();
-            for (id, state) in past.shown.union(&found) {
-                let is_found = found.contains(&(id.clone(), state));
-                metrics::gauge!("fleetline_finding", "id" => id.clone(), "state" => *state)
-                    .set(f64::from(u8::from(is_found)));
+            for labels @ (id, state) in past.shown.union(&found) {
+                // Notices have their own metric, because operators alert on `fleetline_finding == 1`.
+                let gauge = match state {
+                    State::Notice => metrics::gauge!("fleetline_notice", "id" => id.clone()),
+                    _ => metrics::gauge!("fleetline_finding", "id" => id.clone(), "state" => state.name()),
+                };
+                gauge.set(f64::from(u8::from(found.contains(labels))));
             }
             past.shown = found;
         }

@@ -127,12 +127,14 @@ impl Admin {
             Report::Readiness => {
                 let mut report = self.readiness.report();
                 report["timeMs"] = self.clock.wall().0.into();
+                // Released clients take every entry of `Report::Findings` for a failure, and `Report` can't gain a variant.
+                report["notices"] = serde_json::to_value(self.health.notices()).map_err(internal)?;
                 report
             }
             Report::ClusterKey => seeds::current_key(&state)?.into(),
             Report::Replicas { round } => self.compare.report(round),
             Report::Findings => {
-                serde_json::to_value(self.health.findings(&hub.metadata())).map_err(internal)?
+                serde_json::to_value(self.health.failures(&hub.metadata())).map_err(internal)?
             }
             Report::Audit { since, lines_max } => {
                 let cluster = self.services.get().and_then(Weak::upgrade);

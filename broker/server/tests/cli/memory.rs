@@ -67,7 +67,9 @@ fn a_node_with_a_tight_limit_warns_and_serves_more_than_its_windows_hold() {
     std::thread::spawn(move || lines.for_each(drop));
     assert!(log.iter().any(|line| line.contains("WARN") && line.contains("limit of 192 MiB")), "{log:?}");
     let health = printed(&mut fleetline(&data, "cluster health --json"));
-    assert!(health.contains("memory-tight"), "{health}");
+    let health: serde_json::Value = serde_json::from_str(&health).unwrap();
+    let mut issues = health["findings"].as_array().unwrap().iter().map(|entry| &entry["finding"]);
+    assert!(issues.any(|issue| issue["id"] == "memory-tight" && issue["state"] == "notice"), "{health}");
 
     let produced = fleetline(&data, "stream produce --count 20 --size 60000").output().unwrap();
     assert!(produced.status.success(), "{produced:?}");

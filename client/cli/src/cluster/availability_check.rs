@@ -38,7 +38,7 @@ pub(super) enum Run {
 }
 
 /// Whether the node's release knows [`Report::Readiness`]. An older node closes the connection when it is asked.
-fn reports_readiness(metadata: &Metadata, node: NodeId) -> bool {
+pub(super) fn reports_readiness(metadata: &Metadata, node: NodeId) -> bool {
     metadata.release.known.iter().any(|(id, level)| *id == node && *level >= REPORTS_READINESS)
 }
 

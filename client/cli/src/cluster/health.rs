@@ -12,18 +12,20 @@ use crate::time::show_duration;
 pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
     let status = gather(admin).await?;
     let verdict = Verdict::ask(admin, &status, true).await;
-    let Verdict { issues, answered, unchecked } = &verdict;
+    let Verdict { issues, notices, answered, unchecked } = &verdict;
+    let listed = issues.iter().chain(notices);
     if as_json {
         let findings: Vec<_> =
-            issues.iter().map(|issue| json!({ "finding": issue.finding, "by": issue.by })).collect();
+            listed.map(|issue| json!({ "finding": issue.finding, "by": issue.by })).collect();
         say!("{:#}", json!({ "state": verdict.state(), "findings": findings, "unchecked": unchecked }));
-    } else if issues.is_empty() {
+        return verdict.check();
+    }
+    if issues.is_empty() {
         let nodes =
             if *answered == 1 { "1 node reports".to_owned() } else { format!("{answered} nodes report") };
         say!("available: {nodes} no health issues{}", show_unchecked(unchecked));
-    } else {
-        issues.iter().for_each(|issue| say!("{}", show(issue, *answered, &status.metadata)));
     }
+    listed.for_each(|issue| say!("{}", show(issue, *answered, &status.metadata)));
     verdict.check()
 }
 

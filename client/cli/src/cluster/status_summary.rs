@@ -1,16 +1,19 @@
 //! The verdict on a cluster's health: the issues that the CLI sees in the status, and those that each node reports.
 //!
-//! `fleetline cluster status` and `fleetline cluster health` both show this verdict and take their exit code from it.
+//! `fleetline cluster status` and `fleetline cluster health` both show this verdict and take their exit code from it. They list
+//! notices too, but a notice changes neither the state nor the exit code.
 
 use std::collections::BTreeSet;
 
-use fleetline_client::model::{Metadata, Report};
+use fleetline_client::model::{Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, ClientError, NodeId};
 use fleetline_health::{Cluster, Finding, State};
 use fleetline_types::Feature;
 use futures::future::join_all;
+use serde::Deserialize;
 
 use super::Status;
+use super::availability_check::reports_readiness;
 use crate::CliError;
 
 /// The remedy for a missing leader while all nodes are up, such as just after nodes have joined.
@@ -53,8 +56,9 @@ pub(super) struct ReportedIssue {
 /// All health issues of a cluster.
 #[derive(Debug, Default)]
 pub(super) struct Verdict {
-    /// The worst first.
+    /// The failures, the worst first.
     pub(super) issues: Vec<ReportedIssue>,
+    pub(super) notices: Vec<ReportedIssue>,
     /// How many nodes have reported.
     pub(super) answered: usize,
     /// The nodes that are running but gave no report.
@@ -74,7 +78,7 @@ impl Verdict {
         if status.metadata.nodes.is_empty() {
             answers.push((status.metadata.node, admin.report(Report::Findings).await));
         }
-        let mut reports = Vec::new();
+        let mut reports: Vec<(NodeId, Vec<Finding>)> = Vec::new();
         let mut unchecked = Vec::new();
         let mut unanswered = Vec::new();
         for (node, answer) in answers {
@@ -90,6 +94,10 @@ impl Verdict {
                 }
             }
         }
+        join_all(
+            reports.iter_mut().map(|(node, findings)| add_notices(admin, &status.metadata, *node, findings)),
+        )
+        .await;
         let mut verdict = Verdict { unchecked, ..Verdict::of(status, reports) };
         unanswered.into_iter().for_each(|node| verdict.add_unanswered(node, &status.metadata));
         verdict
@@ -118,7 +126,8 @@ impl Verdict {
         issues.retain(|issue| !fleetline_health::is_caused_by_cut_link(&issue.finding, &all));
         explain_missing_leaders(&mut issues);
         issues.sort_by_key(|issue| issue.finding.state);
-        Verdict { issues, answered, unchecked: Vec::new() }
+        let (notices, issues) = issues.into_iter().partition(|issue| issue.finding.is_notice());
+        Verdict { issues, notices, answered, unchecked: Vec::new() }
     }
 
     /// `available`, `degraded` or `unavailable`.
@@ -126,7 +135,7 @@ impl Verdict {
         self.issues.first().map_or("available", |worst| worst.finding.state.name())
     }
 
-    /// Fails if there is any issue.
+    /// Fails if there is any failure.
     pub(super) fn check(&self) -> Result<(), CliError> {
         if self.issues.is_empty() {
             Ok(())
@@ -135,18 +144,41 @@ impl Verdict {
         }
     }
 
-    /// The first lines of the status: one line for a healthy cluster, and otherwise one line per issue.
+    /// The first lines of the status: one line for a healthy cluster, and otherwise one line per failure.
     pub(super) fn lines(&self, metadata: &Metadata) -> Vec<String> {
         if self.issues.is_empty() {
             let nodes = metadata.nodes.len();
             return vec![format!("healthy: all {nodes} nodes answer, all partitions have a leader")];
         }
-        let show = |ReportedIssue { finding, .. }: &ReportedIssue| {
-            let node =
-                finding.node.map_or(String::new(), |node| format!("node {}: ", metadata.label(NodeId(node))));
-            format!("{}: {node}{}", finding.state.name(), line(finding))
-        };
-        self.issues.iter().map(show).collect()
+        issue_lines(&self.issues, metadata)
+    }
+
+    /// One line per notice.
+    pub(super) fn notice_lines(&self, metadata: &Metadata) -> Vec<String> {
+        issue_lines(&self.notices, metadata)
+    }
+}
+
+fn issue_lines(issues: &[ReportedIssue], metadata: &Metadata) -> Vec<String> {
+    let show = |ReportedIssue { finding, .. }: &ReportedIssue| {
+        let node =
+            finding.node.map_or(String::new(), |node| format!("node {}: ", metadata.label(NodeId(node))));
+        format!("{}: {node}{}", finding.state.name(), line(finding))
+    };
+    issues.iter().map(show).collect()
+}
+
+/// Adds the notices that a node has found for its latest [`Report::Findings`]. They are part of its [`Report::Readiness`].
+async fn add_notices(admin: &Admin, metadata: &Metadata, node: NodeId, findings: &mut Vec<Finding>) {
+    #[derive(Deserialize)]
+    struct Readiness {
+        notices: Vec<Finding>,
+    }
+    let is_asked = |info: &&NodeInfo| info.node == node && reports_readiness(metadata, node);
+    let Some(info) = metadata.nodes.iter().find(is_asked) else { return };
+    let (_, report) = admin.report_of(info.clone(), Report::Readiness, "readiness").await;
+    if let Some(Readiness { notices }) = report.ok().and_then(|text| serde_json::from_str(&text).ok()) {
+        findings.extend(notices);
     }
 }
 
@@ -166,7 +198,7 @@ pub(super) fn from_here(finding: Finding) -> ReportedIssue {
 /// Adds a node's health issues. A known issue is listed once, with the longest duration that any node reports. A node's own
 /// description of an issue replaces that of its peers.
 pub(super) fn merge(issues: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<Finding>) {
-    for finding in findings {
+    for finding in findings.into_iter().map(Finding::classified) {
         let is_same = |other: &&mut ReportedIssue| {
             let other = &other.finding;
             (&other.id, &other.subject, other.node) == (&finding.id, &finding.subject, finding.node)
@@ -213,6 +245,24 @@ mod tests {
             ["unavailable: node 2 (n2): its disk is full: free space"]
         );
         assert!(verdict.check().is_err());
+    }
+
+    /// Node 2 runs release 0.4.0, which reports a notice as degraded.
+    #[test]
+    fn a_notice_is_listed_once_and_passes_the_check() {
+        let reports = (1..=4).map(|id| (NodeId(id), Some(vec![info(Some(1), 3, &[1, 2, 3])])));
+        let status = summarize(metadata(&[], &[1, 2, 3]), reports);
+        let report =
+            |(node, state)| (NodeId(node), vec![Finding::new("short-key", state, "short", "replace it")]);
+        let mut verdict = Verdict::of(&status, [(2, State::Degraded), (1, State::Notice)].map(report).into());
+        assert_eq!((verdict.state(), verdict.check().is_ok()), ("available", true));
+        assert_eq!(verdict.lines(&status.metadata), of(&status));
+        assert_eq!(verdict.notice_lines(&status.metadata), ["notice: short: replace it"]);
+
+        let mut metadata = metadata(&[], &[1, 2, 3]);
+        metadata.release.known = vec![(NodeId(3), Feature::HealthReports.level())];
+        verdict.add_unanswered(NodeId(3), &metadata);
+        assert_eq!((verdict.state(), verdict.check().is_ok()), ("degraded", false));
     }
 
     #[test]

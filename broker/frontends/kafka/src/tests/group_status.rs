@@ -71,5 +71,6 @@ async fn a_partition_with_8000_groups_is_a_health_issue() {
     let issues = status.health_issues();
     assert_eq!(issues.len(), 1);
     assert_eq!(issues[0].id, "kafka-group-limit");
+    assert!(issues[0].is_notice());
     assert!(issues[0].what.contains("8000 of at most 10000"), "{}", issues[0].what);
 }

@@ -62,7 +62,8 @@ export function troubles() {
   // Those two are said above, in fewer words.
   const said = ["partition-without-leader", "node-away"];
   for (const finding of status?.findings ?? []) {
-    if (!said.includes(finding.id)) found.push({ kind: finding.state === "unavailable" ? "bad" : "warn", text: finding.what });
+    if (finding.state === "notice" || said.includes(finding.id)) continue;
+    found.push({ kind: finding.state === "unavailable" ? "bad" : "warn", text: finding.what });
   }
   return found.sort((one, other) => (one.kind === "bad" ? 0 : 1) - (other.kind === "bad" ? 0 : 1));
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use fleetline_devices::{DeviceHead, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::stream::{self, NodeInfo, PartitionInfo, Reply, Report};
+use fleetline_runtime::health::Finding;
 use fleetline_types::{NodeId, PartitionId};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -62,11 +63,30 @@ pub(crate) async fn get(console: &Console) -> Value {
     })
 }
 
-/// The health issues that this node sees (`protocol/health`), or null if it can't report them.
+/// The health issues that this node sees (`protocol/health`), or null if it can't report them. The notices come last.
 pub(crate) async fn findings(console: &Console) -> Value {
-    match console.hub.call(stream::Request::Report(Report::Findings)).await {
+    let mut findings = report(console, Report::Findings).await;
+    if let Some(findings) = findings.as_array_mut()
+        && let Some(notices) = report(console, Report::Readiness).await["notices"].as_array()
+    {
+        findings.extend_from_slice(notices);
+    }
+    findings
+}
+
+async fn report(console: &Console, report: Report) -> Value {
+    match console.hub.call(stream::Request::Report(report)).await {
         Ok(Reply::Report(text)) => serde_json::from_str(&text).unwrap_or_default(),
         _ => Value::Null,
+    }
+}
+
+/// Marks the notices in another node's report, because an earlier release reports them as degraded.
+pub(crate) fn classify_findings(report: &mut Value) {
+    for entry in report.get_mut("findings").and_then(Value::as_array_mut).into_iter().flatten() {
+        if let Ok(finding) = serde_json::from_value::<Finding>(entry.clone()) {
+            entry["state"] = finding.classified().state.name().into();
+        }
     }
 }
 
@@ -155,4 +175,18 @@ async fn counts(console: &Console) -> Counts {
     let counts = Counts { at: Instant::now(), head, missing };
     *console.counts.lock() = Some(counts);
     counts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_notice_of_an_earlier_release_is_marked() {
+        let issue = |id, state| json!({ "id": id, "state": state, "what": "", "todo": "" });
+        let mut report =
+            json!({ "findings": [issue("node-away", "degraded"), issue("short-key", "degraded")] });
+        classify_findings(&mut report);
+        assert_eq!(report["findings"], json!([issue("node-away", "degraded"), issue("short-key", "notice")]));
+    }
 }

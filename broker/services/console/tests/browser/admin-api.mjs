@@ -144,6 +144,7 @@ export class AdminApi {
   nodeReport(node) {
     const uptimeMs = 93_000_000 + (Date.now() - this.started);
     const diskIssue = { id: "disk-filling", state: "unavailable", node, what: "the disk is full", todo: "free some space", lasts_s: 300 };
+    const notice = { id: "memory-tight", state: "notice", node, what: "the memory is tight", todo: "raise the limit", lasts_s: 0 };
     const hubIssues = this.world.status(Date.now()).findings;
     return {
       node, version: "0.2.0", uptimeMs, cpuMs: uptimeMs, cpus: 4, memoryBytes: 412e6, freeBytes: 51.2e9,
@@ -151,7 +152,7 @@ export class AdminApi {
       mqtt: { connections: 50, subscriptions: 7 },
       signalr: { hubs: node === 3 ? {} : { fleet: 11 }, sent: 1000, received: 3, slowClients: 0, upstreamFailures: 0 },
       backup: this.backup,
-      findings: this.world.nodeDown && node === 2 ? [...hubIssues, diskIssue] : hubIssues,
+      findings: this.world.nodeDown && node === 2 ? [notice, ...hubIssues, diskIssue] : hubIssues,
     };
   }
 

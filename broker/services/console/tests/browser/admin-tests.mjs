@@ -123,7 +123,7 @@ test("health: the issues of all nodes, each once, the worst first", "#/health", 
   await page.getByText("3 nodes report no problem.").waitFor();
   server.world.nodeDown = true;
   await page.locator(".finding code", { hasText: "fleetline cluster replace 3 NEW" }).waitFor();
-  assert.deepEqual(await page.locator(".finding b").allTextContents(), ["The disk is full", "Node 3 is away"]);
+  assert.deepEqual(await page.locator(".finding b").allTextContents(), ["The disk is full", "Node 3 is away", "The memory is tight"]);
   await page.getByText("No report from node 3.").waitFor();
 });
 

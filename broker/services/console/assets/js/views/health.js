@@ -6,11 +6,13 @@ import { badge, capitalized, loadInto, note, plural, withCode } from "../widgets
 import { duration, nodeReports } from "./nodes.js";
 
 const REFRESH_MS = 5000;
+/** The states of an issue, the worst first. */
+const STATES = ["unavailable", "degraded", "notice"];
 
 /**
  * @typedef {object} Issue
  * @property {string} id
- * @property {"unavailable" | "degraded"} state
+ * @property {"unavailable" | "degraded" | "notice"} state
  * @property {string} [subject]
  * @property {number} [node] Absent if the issue concerns the whole hub.
  * @property {string} what
@@ -25,13 +27,14 @@ const REFRESH_MS = 5000;
 function allIssues(reports) {
   const issues = reports.flatMap((report) => report.findings ?? []);
   const unique = new Map(issues.map((issue) => [JSON.stringify([issue.id, issue.state, issue.subject, issue.node]), issue]));
-  return [...unique.values()].sort((one, other) => Number(one.state === "degraded") - Number(other.state === "degraded"));
+  return [...unique.values()].sort((one, other) => STATES.indexOf(one.state) - STATES.indexOf(other.state));
 }
 
 /** @param {Issue} issue */
 function issueRow(issue) {
   const about = [issue.node && `node ${issue.node}`, issue.lasts_s > 0 && `for ${duration(issue.lasts_s * 1000)}`].filter(Boolean);
-  return h("li", { class: "finding" }, badge(issue.state === "unavailable" ? "bad" : "warn", issue.state),
+  const kind = issue.state === "notice" ? "" : issue.state === "unavailable" ? "bad" : "warn";
+  return h("li", { class: "finding" }, badge(kind, issue.state),
     h("div", null, h("b", null, withCode(capitalized(issue.what))), h("p", { class: "note" }, withCode(capitalized(issue.todo))),
       h("p", { class: "note faint" }, h("code", null, issue.id), about.map((text) => ` · ${text}`))));
 }
