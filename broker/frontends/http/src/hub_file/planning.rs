@@ -122,6 +122,7 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
             planned.plan_resources(&**resources).await?;
         }
     }
+    planned.warnings.extend(planned.plan.warnings());
     planned.report.changes.sort_by_cached_key(|change| {
         hub_file::sections().position(|section| section.documented_name() == change.section)
     });
@@ -163,6 +164,7 @@ impl Planned {
             let value =
                 serde_json::from_str(text).map_err(|error| RestError::invalid(format!("{name}: {error}")))?;
             keys.extend(hub_file::split(section, &value).into_keys());
+            self.warnings.extend(hub_file::ignored_fields(name, &value));
             self.settings.insert(section.documented_name(), value);
         } else if let Some(kind) = context.resources(section).map(|resources| resources.kind()) {
             context.require(section, &[kind.read, kind.write].concat())?;
