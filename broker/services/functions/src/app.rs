@@ -38,11 +38,11 @@ use tokio::sync::{Semaphore, watch};
 use tracing::Instrument;
 
 use self::worker_slot::WorkerSlot;
+use crate::app_rules::{AZURE, SETTING};
 use crate::config::host_json::{HostJson, LogLevels};
 use crate::config::spec::FunctionSpec;
 use crate::config::{booleans, host_overrides};
 use crate::context::Core;
-use crate::deploy::compatibility::{AZURE, SETTING};
 use crate::durable::is_client;
 use crate::error::FunctionsError;
 use crate::options::{DEBUGGED_TIMEOUT, LocalOptions, PATH_PREFIX};

@@ -1,6 +1,5 @@
 //! Operations on apps: deploy, validate, roll back, configure, remove, and run from a local directory.
 
-pub(crate) mod compatibility;
 mod consumer_groups;
 pub(crate) mod declared;
 pub(crate) mod deployer;

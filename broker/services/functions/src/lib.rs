@@ -19,6 +19,7 @@
 #![deny(missing_docs)]
 
 mod app;
+mod app_rules;
 mod bindings;
 mod compat;
 mod config;

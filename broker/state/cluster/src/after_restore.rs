@@ -13,6 +13,7 @@ use crate::ControlState;
 use crate::state::{
     FIRST_VOTERS_PREFIX, HUB_PREFIX, HubSetting, Member, Placement, ROUTING_SETTING, decode_member,
     decode_placement, encode_hub_setting, encode_member, encode_placement, encode_settings, key_u64,
+    routing_after_rise,
 };
 
 /// The settings that only control access.
@@ -54,7 +55,7 @@ pub fn take_rights(state: &mut ControlState, later: &ControlState) -> Vec<(Vec<u
 /// Raises the feature level in `state`, and changes the hub settings as the command for that does. Returns the rows that replace
 /// the stored rows. The restored node is the only member, so no other node must support the level.
 pub fn upgrade_to(state: &mut ControlState, to: u32) -> Vec<(Vec<u8>, Bytes)> {
-    let routing = state.routing_after_rise(to).map(|value| replace_setting(state, ROUTING_SETTING, value));
+    let routing = routing_after_rise(state, to).map(|value| replace_setting(state, ROUTING_SETTING, value));
     routing.into_iter().chain(raise_level(state, to)).collect()
 }
 

@@ -22,7 +22,7 @@ use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 use crate::command::{ControlCommand, LARGE_SETTING_BYTES_MAX, NODES_MAX, node, pem, text};
 use crate::reply::{ControlError, ControlReply};
 
-pub(crate) use endpoint_rules::ROUTING_SETTING;
+pub(crate) use endpoint_rules::{ROUTING_SETTING, routing_after_rise};
 pub(crate) use first_voters::FIRST_VOTERS_PREFIX;
 pub use partitions::TOPIC_PARTITIONS_MAX;
 
@@ -467,7 +467,7 @@ impl ControlState {
                 id.0
             )));
         }
-        if let Some(routing) = self.routing_after_rise(to) {
+        if let Some(routing) = routing_after_rise(self, to) {
             self.put_hub_setting(ROUTING_SETTING, &routing, self.hub_version(ROUTING_SETTING), out)?;
         }
         self.settings.feature_level = to;

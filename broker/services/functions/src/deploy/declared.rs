@@ -17,10 +17,10 @@ use fleetline_settings::hub_file::messaging::STREAMS;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::compatibility::{self, AZURE, SETTING};
 use super::deployer::{Deployer, check_settings};
 use super::event_hubs::EventHubs;
 use super::loading::{Candidate, Change, Loaded, load};
+use crate::app_rules::{self, AZURE, SETTING};
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::error::FunctionsError;
 use crate::ids::sha256_hex;
@@ -74,7 +74,7 @@ impl Wanted {
 
     fn edit(&self, manifest: &mut Manifest) {
         if let Some(settings) = &self.settings {
-            manifest.settings = compatibility::replace(&manifest.settings, settings);
+            manifest.settings = app_rules::replace(&manifest.settings, settings);
         }
         manifest.settings.extend(self.compatibility.clone().map(|value| (SETTING.to_owned(), value)));
         if let Some(disabled) = &self.disabled {
@@ -138,7 +138,7 @@ impl Deployer {
         let Some(version) = manifest.active() else { return Ok(None) };
         let stored = self.store.stored(app, version).await.map_err(failed)?;
         manifest.disabled.retain(|name| stored.as_ref().is_none_or(|stored| has_function(stored, name)));
-        manifest.settings = compatibility::listed(manifest.settings, stored.as_ref());
+        manifest.settings = app_rules::listed(manifest.settings, stored.as_ref());
         Ok(Some((manifest, stored)))
     }
 

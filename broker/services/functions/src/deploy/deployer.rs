@@ -11,7 +11,6 @@ use fleetline_types::Feature;
 use fleetline_worker::LogLevel;
 use futures::StreamExt;
 
-use super::compatibility::{self, AZURE, SETTING};
 use super::consumer_groups::private_groups;
 use super::event_hubs::EventHubs;
 use super::first_streams::note_first_streams;
@@ -19,6 +18,7 @@ use super::loading::{Candidate, Change, load, load_deployment};
 use super::removal::Remover;
 use super::retention::Retention;
 use super::{former_readers, group_reservations, keys, setting_changes, warnings};
+use crate::app_rules::{self, AZURE, SETTING};
 use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::hosting::HostedApps;
@@ -232,7 +232,7 @@ impl Deployer {
             Some(active) => self.store.read(app, active).await.ok(),
             None => None,
         };
-        Ok(compatibility::listed(manifest.settings, active.as_ref()))
+        Ok(app_rules::listed(manifest.settings, active.as_ref()))
     }
 
     /// Replaces an app's settings. They become the environment of its worker, and `%NAME%` in bindings. Returns the warnings.
@@ -243,7 +243,7 @@ impl Deployer {
     ) -> Result<Vec<String>, FunctionsError> {
         check_settings(&settings)?;
         let current = self.settings(app).await?;
-        let after = compatibility::replace(&current, &settings);
+        let after = app_rules::replace(&current, &settings);
         let mut warnings = Vec::new();
         if after != settings {
             warnings.push(format!("the setting {SETTING} stays; for Azure's rules, set it to {AZURE}"));
@@ -286,7 +286,7 @@ impl Deployer {
         let devices = self.core.devices.as_ref();
         let folder = unpacked::fetch(&self.core, app, &version.archive).await?;
         let (change, used) = match settings {
-            Some(settings) => (Change::Settings, compatibility::replace(&found.settings, settings)),
+            Some(settings) => (Change::Settings, app_rules::replace(&found.settings, settings)),
             None => {
                 (Change::Rollback, setting_changes::for_rollback(&self.store, app, &found, wanted).await?)
             }

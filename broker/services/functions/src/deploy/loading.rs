@@ -12,10 +12,10 @@ use std::sync::Arc;
 use fleetline_types::Feature;
 use fleetline_workers::AppFolder;
 
-use super::compatibility::{self, AZURE, INHERITED, SETTING, bindings_open_to_bodies};
 use super::event_hubs::{EventHubs, Order, resolve};
 use super::validate::{admit_bindings, admit_durable, admit_external, admit_service_bus, check_prefix};
 use crate::app::{host_json, index, worker_settings};
+use crate::app_rules::{self, AZURE, INHERITED, SETTING, bindings_open_to_bodies};
 use crate::config::host_json::HostJson;
 use crate::config::host_overrides;
 use crate::config::spec::FunctionSpec;
@@ -79,7 +79,7 @@ pub(super) async fn load_deployment(
     let level = core.devices.feature_level();
     if change != Change::ForcedDeployment
         || level < Feature::FunctionRules.level()
-        || compatibility::value(settings, previous.map(|(before, _)| before), level)? != INHERITED
+        || app_rules::value(settings, previous.map(|(before, _)| before), level)? != INHERITED
     {
         return Ok((load(core, candidate, hubs).await?, false));
     }
@@ -123,7 +123,7 @@ pub(super) async fn load(
     let is_new = matches!(change, Change::Deployment | Change::ForcedDeployment);
     let before = previous.map(|(before, _)| before);
     let same_version = before.filter(|_| !is_new);
-    let has_azure_rules = compatibility::value(settings, before, level)? == AZURE;
+    let has_azure_rules = app_rules::value(settings, before, level)? == AZURE;
     let order = Order::of(settings, has_azure_rules)?;
     let is_held = before.is_none_or(|before| before.is_held);
 

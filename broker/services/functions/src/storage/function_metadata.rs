@@ -78,7 +78,7 @@ pub(crate) struct StoredApp {
     /// level 4 on.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) first_streams: BTreeMap<String, u32>,
-    /// The version follows Azure's rules instead of the classic rules (`deploy/compatibility.rs`). Written from feature level 4 on.
+    /// The version follows Azure's rules instead of the classic rules (`app_rules.rs`). Written from feature level 4 on.
     #[serde(rename = "hasLevel4Rules", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_azure_rules: bool,
     /// The version has the classic rules, but may run the triggers that release 0.3.0 refuses. Written from feature level 5 on.

@@ -15,43 +15,25 @@ use crate::command::LARGE_SETTING_BYTES_MAX;
 
 pub(crate) const ROUTING_SETTING: &str = "routing";
 
-impl ControlState {
-    /// The value of a hub setting with the options that the feature level implies and can't store.
-    pub fn hub_value_in_effect(&self, name: &str) -> Bytes {
-        let implied = if name == ROUTING_SETTING { self.lenient_routing() } else { None };
-        implied.unwrap_or_else(|| self.hub_value(name))
-    }
+/// The value that the setting `routing` must get when the level rises to `to`, if it changes.
+pub(crate) fn routing_after_rise(state: &ControlState, to: u32) -> Option<Bytes> {
+    if to >= Feature::CompatibilityOptions.level() { lenient_routing(state) } else { None }
+}
 
-    /// Gives a copy of the state a level that the cluster has reached before this node has applied that entry.
-    pub fn assume_feature_level(&mut self, level: u32) {
-        if let Some(value) = self.routing_after_rise(level)
-            && let Some(setting) = self.hub.get_mut(ROUTING_SETTING)
-        {
-            setting.value = value;
-        }
-        self.settings.feature_level = level;
+/// The setting `routing` with the option added. `None` if nothing changes, or if the setting has no room for the option.
+pub(super) fn lenient_routing(state: &ControlState) -> Option<Bytes> {
+    if state.settings.feature_level >= Feature::WaitingSenders.level() {
+        return None;
     }
-
-    /// The value that the setting `routing` must get when the level rises to `to`, if it changes.
-    pub(crate) fn routing_after_rise(&self, to: u32) -> Option<Bytes> {
-        if to >= Feature::CompatibilityOptions.level() { self.lenient_routing() } else { None }
-    }
-
-    /// `None` if nothing changes, or if the setting has no room for the option.
-    fn lenient_routing(&self) -> Option<Bytes> {
-        if self.settings.feature_level >= Feature::WaitingSenders.level() {
-            return None;
+    let mut routing: Value = serde_json::from_slice(&state.hub_value(ROUTING_SETTING)).ok()?;
+    let endpoints = routing.get_mut("endpoints")?.as_object_mut().filter(|all| !all.is_empty())?;
+    for endpoint in endpoints.values_mut().filter_map(Value::as_object_mut) {
+        // A leased setting can be newer than the level, and then have endpoints that were created after the rise.
+        if !endpoint.contains_key("createdVersion") {
+            endpoint.entry("dataRules").or_insert_with(|| "lenient".into());
         }
-        let mut routing: Value = serde_json::from_slice(&self.hub_value(ROUTING_SETTING)).ok()?;
-        let endpoints = routing.get_mut("endpoints")?.as_object_mut().filter(|all| !all.is_empty())?;
-        for endpoint in endpoints.values_mut().filter_map(Value::as_object_mut) {
-            // A leased setting can be newer than the level, and then have endpoints that were created after the rise.
-            if !endpoint.contains_key("createdVersion") {
-                endpoint.entry("dataRules").or_insert_with(|| "lenient".into());
-            }
-        }
-        Some(Bytes::from(routing.to_string())).filter(|value| value.len() <= LARGE_SETTING_BYTES_MAX)
     }
+    Some(Bytes::from(routing.to_string())).filter(|value| value.len() <= LARGE_SETTING_BYTES_MAX)
 }
 
 #[cfg(test)]

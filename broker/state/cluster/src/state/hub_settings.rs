@@ -8,6 +8,7 @@ use fleetline_state::{KeyKind, StateBatch};
 use fleetline_types::streams::CATALOG_SETTING;
 use fleetline_types::{Feature, GroupId};
 
+use super::endpoint_rules::{ROUTING_SETTING, lenient_routing, routing_after_rise};
 use super::{Applied, ControlState, HUB_PREFIX, HubSetting, encode_hub_setting, refused};
 use crate::command::{HUB_SETTING_BYTES_MAX, LARGE_SETTING_BYTES_MAX};
 use crate::reply::{ControlError, ControlReply};
@@ -26,6 +27,22 @@ impl ControlState {
     /// The value of a hub setting. It is empty if the setting isn't stored or was removed.
     pub fn hub_value(&self, name: &str) -> Bytes {
         self.hub.get(name).map(|setting| setting.value.clone()).unwrap_or_default()
+    }
+
+    /// The value of a hub setting with the options that the feature level implies and can't store.
+    pub fn hub_value_in_effect(&self, name: &str) -> Bytes {
+        let implied = if name == ROUTING_SETTING { lenient_routing(self) } else { None };
+        implied.unwrap_or_else(|| self.hub_value(name))
+    }
+
+    /// Gives a copy of the state a level that the cluster has reached before this node has applied that entry.
+    pub fn assume_feature_level(&mut self, level: u32) {
+        if let Some(value) = routing_after_rise(self, level)
+            && let Some(setting) = self.hub.get_mut(ROUTING_SETTING)
+        {
+            setting.value = value;
+        }
+        self.settings.feature_level = level;
     }
 
     /// The value of a hub setting that holds a number as text.

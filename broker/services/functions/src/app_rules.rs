@@ -23,13 +23,13 @@ pub(crate) const AZURE: &str = "azure";
 /// The classic rules.
 const CLASSIC: &str = "classic";
 /// The classic rules, until a forced deployment replaces them.
-pub(super) const INHERITED: &str = "inherited";
+pub(crate) const INHERITED: &str = "inherited";
 
 /// The value of the setting for a version that follows `before`, in a cluster at this feature `level`.
 ///
 /// # Errors
 /// The value is unknown, or needs a higher level.
-pub(super) fn value<'a>(
+pub(crate) fn value<'a>(
     settings: &'a Settings,
     before: Option<&StoredApp>,
     level: u32,
@@ -53,7 +53,7 @@ fn of_version(stored: &StoredApp) -> &'static str {
 }
 
 /// The settings as they are listed and exported. They have the setting unless its value is the default.
-pub(super) fn listed(mut settings: Settings, active: Option<&StoredApp>) -> Settings {
+pub(crate) fn listed(mut settings: Settings, active: Option<&StoredApp>) -> Settings {
     if let Some(value) = active.map(of_version).filter(|value| *value != AZURE) {
         settings.entry(SETTING.to_owned()).or_insert_with(|| value.to_owned());
     }
@@ -61,13 +61,13 @@ pub(super) fn listed(mut settings: Settings, active: Option<&StoredApp>) -> Sett
 }
 
 /// The settings after `given` has replaced `current`. A script that doesn't know the setting must not reset it.
-pub(super) fn replace(current: &Settings, given: &Settings) -> Settings {
+pub(crate) fn replace(current: &Settings, given: &Settings) -> Settings {
     let kept = current.get_key_value(SETTING).filter(|(_, value)| *value != AZURE);
     kept.into_iter().chain(given).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// Describes the bindings in which Azure's rules let a message's body replace the sender or the time.
-pub(super) fn bindings_open_to_bodies(stored: &StoredApp, settings: &Settings) -> Vec<String> {
+pub(crate) fn bindings_open_to_bodies(stored: &StoredApp, settings: &Settings) -> Vec<String> {
     let mut found = Vec::new();
     for spec in FunctionSpec::all(stored.functions(), settings, &BTreeSet::new()) {
         let external = spec.inputs().chain(spec.outputs()).filter(|binding| service_of(binding).is_some());
