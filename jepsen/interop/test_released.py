@@ -83,6 +83,12 @@ class Sharing(unittest.TestCase):
         self.assertEqual(self.read("old/interop/venv/lib/a.py"), "a")
         self.assertEqual(self.read("old/interop/venv/.pins"), "a==1 b==1 c==1\n")
 
+    def test_a_search_finds_the_files_of_apps_and_debian_packages(self) -> None:
+        self.write("today/interop/apps/go/handler.so", "today")
+        self.write("today/interop/swupdate/usr/lib/lua.so", "today")
+        self.share()
+        self.assertEqual({path.name for path in self.folder.glob("old/**/*.so")}, {"handler.so", "lua.so"})
+
     def test_a_rebuild_leaves_todays_files(self) -> None:
         (self.folder / "old/interop/java/classes").unlink()
         self.write("old/interop/java/classes/A.class", "old")

@@ -7,6 +7,7 @@ Invariant: nothing writes through a link. `setup.sh` would extend a folder of Py
 a folder is shared only if it has all pins of the release.
 """
 
+import os
 import re
 import shutil
 from pathlib import Path
@@ -21,6 +22,8 @@ NOT_SHARED = (
     *(f"interop/{name}" for name in ("run", "logs", "lock", "*.json", "manual-*", "compiled", "rust", "dotnet")),
     "demo/average*",
 )
+# Cases search or copy the subfolders of these, and don't follow symbolic links. Their files get hard links instead.
+HARD_LINKED = ("apps", "influxdb", "swupdate", "haproxy", "victoria-metrics")
 
 
 def wanted_pins(script: str, first_tier_only: bool) -> dict[str, str]:
@@ -71,7 +74,9 @@ def _share_folder(source: Path, target: Path) -> None:
     target.mkdir()
     (target / MARKER).touch()
     for entry in filter(_is_shared, source.iterdir()):
-        if entry.is_dir():
+        if entry.is_dir() and source.name in HARD_LINKED and not entry.is_symlink():
+            shutil.copytree(entry, target / entry.name, symlinks=True, copy_function=os.link)
+        elif entry.is_dir():
             (target / entry.name).symlink_to(entry.resolve())
         else:
             shutil.copy(entry, target, follow_symlinks=False)
