@@ -42,16 +42,16 @@ const PATH_CHARS_MAX: usize = 100;
 pub enum Input {
     /// A request of a program, which may know a later release.
     Request,
-    /// A file that a person has written. A name that resembles a known field is a typing error.
+    /// A file that a person has written. Any name but a comment's is a mistake, such as `where` for a route's `condition`.
     File,
 }
 
 /// Removes the unknown fields that a setting ignores from its `problems`. Returns the warning that names them, if there are any.
 pub fn ignore<T>(setting: &Setting<T>, input: Input, problems: &mut Vec<Problem>) -> Option<String> {
-    let refuses_misspellings = input == Input::File || SOME_ACCESS_RULES.contains(&setting.name);
-    let is_refused = |problem: &Problem| {
-        ACCESS_RULES.contains(&setting.name) || (refuses_misspellings && problem.text.contains(SUGGESTION))
-    };
+    let refuses_all = input == Input::File || ACCESS_RULES.contains(&setting.name);
+    let refuses_misspellings = SOME_ACCESS_RULES.contains(&setting.name);
+    let is_refused =
+        |problem: &Problem| refuses_all || (refuses_misspellings && problem.text.contains(SUGGESTION));
     let is_ignored = |problem: &mut Problem| {
         problem.is_unknown_field && (is_comment(&problem.place) || !is_refused(problem))
     };
@@ -78,13 +78,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_possible_access_rules_and_the_typing_errors_of_files_are_refused() {
+    fn only_possible_access_rules_and_the_mistakes_of_files_are_refused() {
         let route = |field: &str| json!({ "routes": [{ field: "x" }] });
         for (name, value, expected) in [
             ("routing", route("description"), [true, true]),
-            ("routing", route("costCenter"), [true, true]),
+            ("routing", route("costCenter"), [true, false]),
+            ("routing", route("where"), [true, false]),
             ("routing", route("conditon"), [true, false]),
-            ("signalr", json!({ "ofALaterRelease": 1 }), [true, true]),
+            ("signalr", json!({ "ofALaterRelease": 1 }), [true, false]),
             ("signalr", json!({ "allowOrigins": [] }), [false, false]),
             ("fleet", json!({ "updateKey": [] }), [false, false]),
             ("policies", json!({ "app": { "Description": "x" } }), [true, true]),
