@@ -68,8 +68,8 @@ impl Loaded {
 
 /// Like [`load`], but a forced deployment replaces inherited rules with Azure's rules. Returns whether it has done so.
 ///
-/// Some pipelines force every deployment. So the rules stay if the app can't be deployed with Azure's rules, or if one device
-/// could then write in the name of another.
+/// Some pipelines force every deployment. So the rules stay if the app can't be deployed with Azure's rules, if a binding would
+/// get another event hub, or if one device could then write in the name of another.
 pub(super) async fn load_deployment(
     core: &Arc<Core>,
     candidate: Candidate<'_>,
@@ -85,31 +85,54 @@ pub(super) async fn load_deployment(
     }
     let mut with_azure = settings.clone();
     with_azure.insert(SETTING.to_owned(), AZURE.to_owned());
-    let obstacle = match load(core, Candidate { settings: &with_azure, ..candidate.clone() }, hubs.clone())
-        .await
-    {
+    let azure = load(core, Candidate { settings: &with_azure, ..candidate.clone() }, hubs.clone()).await;
+    let classic = load(core, candidate, hubs).await;
+    let obstacle = match azure {
         // The bindings of functions that have failed to load may be unknown.
         Ok(loaded) if loaded.function_names().is_empty() => "it has no functions".to_owned(),
         Ok(mut loaded) => {
             let open = bindings_open_to_bodies(&loaded.stored, settings).pop();
             let open = open
                 .or_else(|| previous.and_then(|(before, old)| bindings_open_to_bodies(before, old).pop()));
-            let Some(binding) = open else {
+            let moved =
+                classic.as_ref().ok().and_then(|classic| moved_binding(&classic.stored, &loaded.stored));
+            let Some(obstacle) =
+                open.map(|binding| format!("a message's body could choose {binding}")).or(moved)
+            else {
                 loaded.warnings.push(format!(
                     "--force has given the app Azure's rules; to keep its earlier rules, set the app setting {SETTING}=classic"
                 ));
                 return Ok((loaded, true));
             };
-            format!("a message's body could choose {binding}")
+            obstacle
         }
         Err(FunctionsError::Invalid(reason)) => reason,
         Err(error) => return Err(error),
     };
-    let mut loaded = load(core, candidate, hubs).await?;
+    let mut loaded = classic?;
     loaded.warnings.push(format!(
         "the app keeps its classic rules until you set the app setting {SETTING}={AZURE}, because with Azure's rules {obstacle}"
     ));
     Ok((loaded, false))
+}
+
+/// Describes a binding that has different event hubs in two loads of the same version.
+fn moved_binding(before: &StoredApp, after: &StoredApp) -> Option<String> {
+    let event_hubs = |stored: &StoredApp| {
+        let mut found = BTreeMap::new();
+        for (function, _) in stored.functions() {
+            for binding in &function.bindings {
+                let name = binding.text("eventHubName").unwrap_or_default().to_owned();
+                found.insert(format!("function {} (binding {})", function.name, binding.name), name);
+            }
+        }
+        found
+    };
+    let after = event_hubs(after);
+    event_hubs(before).into_iter().find_map(|(binding, old)| {
+        let new = after.get(&binding).filter(|new| **new != old)?;
+        Some(format!("{binding} would use the event hub {new:?}"))
+    })
 }
 
 /// Starts the version's worker once to find its functions, and validates them for a hub with these event hubs.

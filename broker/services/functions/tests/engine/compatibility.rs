@@ -133,8 +133,8 @@ async fn the_rules_can_be_changed_in_both_directions() {
 async fn a_forced_deployment_replaces_only_inherited_rules_and_a_rollback_restores_them() {
     let functions = keeper("orders", "all/{rand-guid}");
     let rig = upgraded(3, &functions, &[STORE, HUB]).await;
-    let warnings = deploy(&rig, &functions, &[], true).await;
-    assert!(warnings.contains("Azure's rules") && warnings.contains(r#"moves from the event hub "orders""#));
+    let warnings = deploy(&rig, &keeper("hub", "all/{rand-guid}"), &[], true).await;
+    assert!(warnings.contains("has given the app Azure's rules"), "{warnings}");
     assert_eq!((rules(&rig).await.as_str(), reads_orders(&rig).await), ("azure", false));
     rig.services[0].rollback("app", 1).await.unwrap();
     assert_eq!((rules(&rig).await.as_str(), reads_orders(&rig).await), ("inherited", true));
@@ -146,6 +146,7 @@ async fn a_forced_deployment_replaces_only_inherited_rules_and_a_rollback_restor
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forced_deployment_keeps_the_rules_that_the_app_needs() {
     let (safe, by_sender) = (keeper("", "all/{rand-guid}"), keeper("", "%PATH%"));
+    let of_orders = keeper("orders", "all/{rand-guid}");
     let step = json!([
         { "name": "f", "bindings": [
             { "type": "eventHubTrigger", "name": "e", "connection": "Hub" },
@@ -158,6 +159,7 @@ async fn a_forced_deployment_keeps_the_rules_that_the_app_needs() {
         (&by_sender, &safe, "could choose {deviceId}"),
         (&safe, &json!([]), "no functions"),
         (&step, &step, "isn't there"),
+        (&of_orders, &of_orders, r#"would use the event hub "messages/events""#),
     ] {
         let rig = upgraded(3, before, &[STORE, HUB, ("PATH", "last/{deviceId}.json")]).await;
         let warnings = deploy(&rig, after, &[], true).await;
