@@ -3,7 +3,8 @@
 //! Three of Kafka's topic configs map to a stream's retention. The catalog of streams stores the others as text.
 //!
 //! Invariant: a stream that keeps all records is described as `compact`, whether or not it is compacted, because programs such
-//! as Schema Registry demand that policy. Writing a configuration back doesn't start compaction.
+//! as Schema Registry demand that policy. Setting that policy again changes nothing, so only the stream's field `compact`
+//! starts compaction.
 
 use std::collections::BTreeSet;
 
@@ -24,8 +25,8 @@ use crate::admin::{audited, authorize, reported, require_named};
 use crate::client::Client;
 use crate::errors::Refusal;
 use crate::known_configs::{
-    CLEANUP_POLICY, COMPACTION_CONFIGS, CONFIGS, CREATE_TIME, LOG_APPEND_TIME, MESSAGE_BYTES_DEFAULT,
-    RETENTION_BYTES, RETENTION_MS, RecordRules, TIMESTAMP_TYPE, Values, values_of,
+    CLEANUP_POLICY, CONFIGS, CREATE_TIME, LOG_APPEND_TIME, MESSAGE_BYTES_DEFAULT, RETENTION_BYTES,
+    RETENTION_MS, RecordRules, TIMESTAMP_TYPE, Values, values_of,
 };
 use crate::topics::{self, Content, Topic};
 
@@ -398,15 +399,9 @@ impl Change {
             configs.clear();
         }
         self.configs.iter().try_for_each(|change| apply(retention, configs, change))?;
-        if keeps_every_record && retention.keep_all && !self.is_only_about_compaction() {
+        if keeps_every_record && retention.keep_all {
             Compaction::set(configs, false);
         }
         fit_to_level(client, configs)
-    }
-
-    /// Any other request may only repeat the policy `compact` that its tool has read.
-    fn is_only_about_compaction(&self) -> bool {
-        self.api == ApiKey::IncrementalAlterConfigs
-            && self.configs.iter().all(|change| COMPACTION_CONFIGS.contains(&change.name.as_str()))
     }
 }

@@ -15,16 +15,6 @@ const MESSAGE_BYTES: &str = "max.message.bytes";
 const TIMESTAMP_AFTER: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_BEFORE: &str = "message.timestamp.before.max.ms";
 
-/// The configs that turn compaction on or tune it.
-pub(crate) const COMPACTION_CONFIGS: [&str; 6] = [
-    CLEANUP_POLICY,
-    "delete.retention.ms",
-    "max.compaction.lag.ms",
-    "min.cleanable.dirty.ratio",
-    "min.compaction.lag.ms",
-    "segment.ms",
-];
-
 /// The default of `max.message.bytes`, which is the size limit of a stored batch.
 pub(crate) const MESSAGE_BYTES_DEFAULT: &str = "4194304";
 const UNLIMITED: &str = "9223372036854775807";
