@@ -68,11 +68,27 @@ pub(crate) fn replace(current: &Settings, given: &Settings) -> Settings {
 
 /// Describes the bindings in which Azure's rules let a message's body replace the sender or the time.
 pub(crate) fn bindings_open_to_bodies(stored: &StoredApp, settings: &Settings) -> Vec<String> {
+    external_expressions(stored, settings, built_in_value)
+}
+
+/// Describes the bindings with an expression whose value may differ under Azure's rules. Any value can be a time.
+pub(crate) fn bindings_that_depend_on_rules(stored: &StoredApp, settings: &Settings) -> Vec<String> {
+    external_expressions(stored, settings, |text| {
+        expression_names(text).find(|name| !name.eq_ignore_ascii_case("rand-guid"))
+    })
+}
+
+/// Describes each binding for an external service in whose properties `find` finds an expression.
+fn external_expressions(
+    stored: &StoredApp,
+    settings: &Settings,
+    find: fn(&str) -> Option<&str>,
+) -> Vec<String> {
     let mut found = Vec::new();
     for spec in FunctionSpec::all(stored.functions(), settings, &BTreeSet::new()) {
         let external = spec.inputs().chain(spec.outputs()).filter(|binding| service_of(binding).is_some());
         for binding in external {
-            if let Some(name) = binding.raw.values().filter_map(Json::as_str).find_map(built_in_value) {
+            if let Some(name) = binding.raw.values().filter_map(Json::as_str).find_map(find) {
                 found.push(format!("{{{name}}} in function {} (binding {})", spec.name, binding.name));
             }
         }
@@ -81,11 +97,14 @@ pub(crate) fn bindings_open_to_bodies(stored: &StoredApp, settings: &Settings) -
 }
 
 /// The first expression in a text that a property of the body hides under Azure's rules.
-fn built_in_value(text: &str) -> Option<&'static str> {
-    let mut names = text.split('{').skip(1).filter_map(|rest| rest.split(['}', ':']).next());
-    names.find_map(|name| {
-        ["deviceId", "moduleId", "DateTime"].into_iter().find(|known| known.eq_ignore_ascii_case(name.trim()))
+fn built_in_value(text: &str) -> Option<&str> {
+    expression_names(text).find_map(|name| {
+        ["deviceId", "moduleId", "DateTime"].into_iter().find(|known| known.eq_ignore_ascii_case(name))
     })
+}
+
+fn expression_names(text: &str) -> impl Iterator<Item = &str> {
+    text.split('{').skip(1).filter_map(|rest| rest.split(['}', ':']).next()).map(str::trim)
 }
 
 #[cfg(test)]

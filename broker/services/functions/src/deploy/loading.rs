@@ -69,7 +69,7 @@ impl Loaded {
 /// Like [`load`], but a forced deployment replaces inherited rules with Azure's rules. Returns whether it has done so.
 ///
 /// Some pipelines force every deployment. So the rules stay if the app can't be deployed with Azure's rules, if a binding would
-/// get another event hub, or if one device could then write in the name of another.
+/// get another event hub, or if an expression could get another value. An output could then overwrite other data.
 pub(super) async fn load_deployment(
     core: &Arc<Core>,
     candidate: Candidate<'_>,
@@ -91,14 +91,16 @@ pub(super) async fn load_deployment(
         // The bindings of functions that have failed to load may be unknown.
         Ok(loaded) if loaded.function_names().is_empty() => "it has no functions".to_owned(),
         Ok(mut loaded) => {
-            let open = bindings_open_to_bodies(&loaded.stored, settings).pop();
-            let open = open
-                .or_else(|| previous.and_then(|(before, old)| bindings_open_to_bodies(before, old).pop()));
+            let changed = previous
+                .into_iter()
+                .chain([(&loaded.stored, settings)])
+                .find_map(|(version, settings)| {
+                    app_rules::bindings_that_depend_on_rules(version, settings).pop()
+                })
+                .map(|binding| format!("{binding} could get another value"));
             let moved =
                 classic.as_ref().ok().and_then(|classic| moved_binding(&classic.stored, &loaded.stored));
-            let Some(obstacle) =
-                open.map(|binding| format!("a message's body could choose {binding}")).or(moved)
-            else {
+            let Some(obstacle) = changed.or(moved) else {
                 loaded.warnings.push(format!(
                     "--force has given the app Azure's rules; to keep its earlier rules, set the app setting {SETTING}=classic"
                 ));

@@ -147,6 +147,7 @@ async fn a_forced_deployment_replaces_only_inherited_rules_and_a_rollback_restor
 async fn a_forced_deployment_keeps_the_rules_that_the_app_needs() {
     let (safe, by_sender) = (keeper("", "all/{rand-guid}"), keeper("", "%PATH%"));
     let of_orders = keeper("orders", "all/{rand-guid}");
+    let by_time = keeper("", "{rand-guid}/{sys.utcNow}.json");
     let step = json!([
         { "name": "f", "bindings": [
             { "type": "eventHubTrigger", "name": "e", "connection": "Hub" },
@@ -155,9 +156,10 @@ async fn a_forced_deployment_keeps_the_rules_that_the_app_needs() {
         { "name": "g", "bindings": [{ "type": "eventHubTrigger", "name": "e", "eventHubName": "mid", "connection": "Hub" }] },
     ]);
     for (before, after, reason) in [
-        (&safe, &by_sender, "could choose {deviceId}"),
-        (&by_sender, &safe, "could choose {deviceId}"),
+        (&safe, &by_sender, "{deviceId} in function f"),
+        (&by_sender, &safe, "{deviceId} in function f"),
         (&safe, &json!([]), "no functions"),
+        (&by_time, &by_time, "{sys.utcNow} in function f"),
         (&step, &step, "isn't there"),
         (&of_orders, &of_orders, r#"would use the event hub "messages/events""#),
     ] {
