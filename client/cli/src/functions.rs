@@ -204,7 +204,8 @@ pub struct DeployArgs {
     #[arg(long, value_parser = setting, value_name = "NAME=VALUE")]
     setting: Vec<(String, String)>,
     /// Deploy even if nothing has changed or a function can't run, and resolve all event hub names again. An app with
-    /// FLEETLINE_COMPATIBILITY=inherited gets Azure's rules, unless a message's body could then choose the sender in a binding.
+    /// FLEETLINE_COMPATIBILITY=inherited gets Azure's rules, unless that could change an event hub or an
+    /// expression of its bindings.
     #[arg(long)]
     force: bool,
     /// Fetch the packages in requirements.txt or package.json for the nodes' platform, and deploy them in place of the
