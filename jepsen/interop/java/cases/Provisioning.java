@@ -1,6 +1,6 @@
 package cases;
 
-import static cases.Kit.WAIT_MS;
+import static cases.Kit.WAIT_S;
 import static cases.Kit.check;
 import static cases.Kit.equal;
 import static cases.Kit.expect;
@@ -45,6 +45,7 @@ import java.util.Collection;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
+import java.util.concurrent.Callable;
 import java.util.function.Function;
 
 /** Device provisioning with {@code provisioning-device-client} and {@code provisioning-service-client}. */
@@ -122,8 +123,12 @@ final class Provisioning {
         ProvisioningDeviceClient client =
                 ProvisioningDeviceClient.create(Kit.hostName(), text(device, "scope"), protocol, security);
         try {
-            // Over MQTT, the client waits for a minute if the response arrives before it has begun to wait.
-            ProvisioningDeviceClientRegistrationResult result = client.registerDeviceSync(2 * WAIT_MS);
+            // Over MQTT and AMQP, the client waits for a minute if the response arrives before it has begun to wait.
+            Callable<ProvisioningDeviceClientRegistrationResult> register = () -> client.registerDeviceSync(2 * WAIT_S);
+            ProvisioningDeviceClientRegistrationResult result = switch (protocol) {
+                case AMQPS, AMQPS_WS -> ProvisioningReactor.run(client, register);
+                default -> register.call();
+            };
             equal(
                     result.getProvisioningDeviceClientStatus(),
                     ProvisioningDeviceClientStatus.PROVISIONING_DEVICE_STATUS_ASSIGNED,
