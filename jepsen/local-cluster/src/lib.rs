@@ -191,6 +191,7 @@ impl LocalCluster {
         let mut node = self.new_node(self.started)?;
         node.start(&["--join", &token])?;
         node.wait_ready()?;
+        node.token = Some(token);
         self.nodes.push(node);
         Ok(self.nodes.len() - 1)
     }
@@ -266,6 +267,15 @@ impl LocalCluster {
     pub fn write_endpoints(&self) -> io::Result<()> {
         let lines: Vec<String> = self.nodes.iter().map(|node| node.addresses().client.to_string()).collect();
         std::fs::write(self.context().join("endpoints"), lines.join("\n") + "\n")
+    }
+
+    /// Gives the clients the certificates that the node at `place` has now, as a CA rotation requires.
+    ///
+    /// # Errors
+    /// When the files can't be copied.
+    pub fn renew_context(&self, place: usize) -> io::Result<()> {
+        copy_files(&self.nodes[place].folder().join("client"), &self.context())?;
+        self.write_endpoints()
     }
 
     /// The folder that holds everything.

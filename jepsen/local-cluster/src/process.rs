@@ -61,6 +61,7 @@ pub struct NodeProcess {
     place: Place,
     addresses: NodeAddresses,
     child: Option<Child>,
+    pub(crate) token: Option<String>,
 }
 
 /// How often a port is drawn before the machine is held to have none.
@@ -127,7 +128,15 @@ impl NodeProcess {
     /// A node that isn't started yet.
     pub(crate) fn new(number: usize, host: usize, binary: &Path, place: Place) -> io::Result<NodeProcess> {
         let addresses = place.addresses.map_or_else(NodeAddresses::free, Ok)?;
-        Ok(NodeProcess { number, host, binary: binary.to_owned(), place, addresses, child: None })
+        Ok(NodeProcess {
+            number,
+            host,
+            binary: binary.to_owned(),
+            place,
+            addresses,
+            child: None,
+            token: None,
+        })
     }
 
     /// The how-manieth node of its cluster it is, from 1.
@@ -143,6 +152,16 @@ impl NodeProcess {
     /// Where it listens.
     pub fn addresses(&self) -> NodeAddresses {
         self.addresses
+    }
+
+    /// Makes it listen on these addresses from its next start on.
+    pub fn set_addresses(&mut self, addresses: NodeAddresses) {
+        self.addresses = addresses;
+    }
+
+    /// The token that it has joined with, if any.
+    pub fn token(&self) -> Option<&str> {
+        self.token.as_deref()
     }
 
     /// Its data directory.

@@ -19,9 +19,10 @@ use crate::episodes::{Episode, Episodes, Played};
 use crate::groups::GroupWorkload;
 use crate::leaders::watch_world;
 use crate::load::{Group, JOURNALLED, Progress, Shared, follow_bulk, send, send_journalled};
-use crate::mixed::Mixed;
+use crate::mixed::{Mixed, is_before_release_0_4};
 use crate::nemesis::Nemesis;
 use crate::observer::{Demands, Observer};
+use crate::pause::Pause;
 use crate::read_back::{PROGRESS_TIMEOUT, connect, ends, read_replicas, verify, wait_read};
 use crate::report::About;
 use crate::schedule::Schedule;
@@ -100,6 +101,13 @@ pub struct Shown {
     pub played: Played,
 }
 
+impl Shown {
+    /// The longest pause of the rounds and the episodes.
+    pub fn longest_pause(&self) -> Option<&Pause> {
+        self.summary.longest_pause.iter().chain(&self.played.longest_pause).max_by_key(|pause| pause.ms)
+    }
+}
+
 impl Campaign {
     /// The campaign's description for a report.
     pub fn about(&self) -> About {
@@ -158,7 +166,7 @@ impl Campaign {
         Ok(Demands {
             binary: self.binary.clone().map_or_else(fleetline_binary, Ok)?,
             replicas: self.replicas.min(self.nodes),
-            is_mixed: self.old_binary.is_some(),
+            has_release_0_3: self.old_binary.as_deref().map_or(Ok(false), is_before_release_0_4)?,
             has_time_limits: self.has_time_limits,
         })
     }
@@ -210,7 +218,7 @@ impl Campaign {
         stop: Arc<AtomicBool>,
     ) -> io::Result<Shown> {
         let demands = self.demands()?;
-        let mut mixed = demands.is_mixed.then(|| Mixed::new(&demands.binary));
+        let mut mixed = self.old_binary.is_some().then(|| Mixed::new(&demands.binary));
         if let Some(mixed) = &mut mixed {
             tokio::task::block_in_place(|| mixed.upgrade_majority(&mut cluster))?;
         }
@@ -364,9 +372,10 @@ impl Load {
         others.push(tokio::spawn(follow(client.clone(), JOURNALLED, journal(), reading.clone())));
         let pause = Duration::from_millis(500);
         others.push(tokio::spawn(look_on(client.clone(), journal(), pause, reading)));
-        let groups = match campaign.old_binary {
-            None => Some(GroupWorkload::start(&shared, doors).await?),
-            Some(_) => None,
+        let groups = if campaign.demands()?.has_release_0_3 {
+            None
+        } else {
+            Some(GroupWorkload::start(&shared, doors).await?)
         };
         Ok(Load {
             shared,

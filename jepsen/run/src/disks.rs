@@ -181,8 +181,11 @@ impl Disk {
         }
     }
 
-    /// Removed files leave the image too.
-    fn mount(&self) -> io::Result<()> {
+    /// Mounts the disk. Removed files leave the image too.
+    ///
+    /// # Errors
+    /// What `mount` says.
+    pub fn mount(&self) -> io::Result<()> {
         run(&[
             "mount",
             "-o",
@@ -193,8 +196,25 @@ impl Disk {
         .map(drop)
     }
 
-    fn unmount(&self) -> io::Result<()> {
+    /// Unmounts a disk that nobody uses.
+    ///
+    /// # Errors
+    /// What `umount` says.
+    pub fn unmount(&self) -> io::Result<()> {
         run(&["umount", &self.at.to_string_lossy()]).map(drop)
+    }
+
+    /// Mounts each of two disks that nobody uses in the place of the other.
+    ///
+    /// # Errors
+    /// What `umount` or `mount` say.
+    pub fn swap(&mut self, other: &mut Disk) -> io::Result<()> {
+        self.unmount()?;
+        other.unmount()?;
+        std::mem::swap(&mut self.image, &mut other.image);
+        std::mem::swap(&mut self.pool, &mut other.pool);
+        self.mount()?;
+        other.mount()
     }
 
     /// Power is back: nobody may use the disk at this moment.

@@ -1,8 +1,10 @@
-//! Episodes: sequences of disk and clock faults on real ext4, nodes that half work, and changes of the cluster's shape.
+//! Episodes: sequences of disk and clock faults on real ext4, nodes that half work, changes of the cluster's shape, and
+//! mistakes of an operator.
 //!
 //! ```text
 //!   episodes ─┬─ scripts: disk and clock faults, a second fault during the repair ── segments, intercept
 //!             ├─ operations: nodes that half work, membership and zones
+//!             ├─ mistakes: wrong options, tokens, directories, commands and addresses ── does the hub heal?
 //!             ├─ outdated: settings change while the control log doesn't reach a leader
 //!             ├─ connections: bursts, freezes and cut links ── long-lived devices: are they reachable and up to date?
 //!             └─ testbed: nodes, disks, operator ─┬─ clients ── ledger: is anything lost?
@@ -16,6 +18,7 @@ mod clients;
 mod connections;
 mod intercept;
 mod ledger;
+mod mistakes;
 mod operations;
 mod outdated;
 mod scripts;
@@ -41,12 +44,15 @@ use crate::clocks;
 use crate::disks::Disk;
 use crate::network::Network;
 use crate::observer::{Demands, Observer};
+use crate::pause::Pause;
 use crate::random::Random;
 
 /// A cluster is replaced after so many episodes, which keeps the read after each of them short.
 const EPISODES_OF_A_CLUSTER: u32 = 6;
 /// So many episodes of operations alternate with as many others, so that a short campaign has both.
 const EPISODES_OF_A_KIND: usize = 3;
+/// Episodes that have this much time begin with all mistakes. A default campaign of 15 minutes gives them so much.
+const TIME_FOR_ALL_MISTAKES: Duration = Duration::from_secs(10 * 60);
 
 /// A sequence of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -107,6 +113,16 @@ pub enum Episode {
     FrozenConnections,
     /// The same, and then links between nodes are cut for one second to two minutes.
     CutConnections,
+    /// A node starts with a wrong or missing address, a wrong port, other `--partitions` or `--replicas`, or an unknown option.
+    WrongOption,
+    /// A member restarts with a join token that is used, expired, or from before a CA rotation.
+    OldToken,
+    /// A node starts without its disk, or two nodes start with each other's disks. Then the disks are put back.
+    WrongDirectory,
+    /// `serve`, maintenance, a drain, a decommission, a backup, a CA rotation and a rolling restart run twice or are interrupted.
+    RepeatedCommand,
+    /// One node gets a new IP address. Then all nodes get new addresses at once, and updated seeds.
+    NewAddress,
 }
 
 impl Episode {
@@ -115,9 +131,14 @@ impl Episode {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// Whether its script is in `operations.rs` or `connections.rs`. Those run on all of the campaign's nodes, and the others on at most three.
+    /// Whether its script is in `operations.rs`, `connections.rs` or `mistakes.rs`. Those run on all of the campaign's nodes, and
+    /// the others on at most three.
     fn is_about_operations(self) -> bool {
         self >= Episode::StalledDisk
+    }
+
+    fn is_mistake(self) -> bool {
+        self >= Episode::WrongOption
     }
 
     fn needs_peers(self) -> bool {
@@ -138,10 +159,11 @@ impl Episode {
             && !matches!(self, OutdatedLeader | TwinBursts | FrozenConnections | CutConnections)
     }
 
-    /// Whether it changes the hub's retention, members or time for good.
+    /// Whether it changes the hub's retention, members, addresses or time for good.
     fn uses_up_cluster(self) -> bool {
         use Episode::*;
         matches!(self, SlowSnapshot | Survivor | OutdatedLeader | ClockStep | RemovedNode | NewZone)
+            || matches!(self, RepeatedCommand | NewAddress)
     }
 
     /// How often it runs in one pass through all episodes. Damage is cheap and has many variants.
@@ -159,7 +181,7 @@ impl Episode {
 pub struct Episodes {
     /// Which may run.
     pub wanted: Vec<Episode>,
-    /// No episode begins after this time.
+    /// No episode begins after this time, except the mistakes of a long campaign.
     pub lasts: Duration,
     /// Repeats their order and choices.
     pub seed: u64,
@@ -186,6 +208,8 @@ pub struct Played {
     pub acked: u64,
     /// Missing records whose only copy a fault had destroyed.
     pub destroyed: u64,
+    /// The longest pause of any partition.
+    pub longest_pause: Option<Pause>,
     /// The violations of the ledgers, in numbers.
     pub findings: Findings,
     /// The violations, in words.
@@ -224,14 +248,16 @@ impl Episodes {
             possible.iter().map(|episode| (*episode, random.below(4))).collect();
         let pass: Vec<Episode> =
             possible.iter().flat_map(|episode| vec![*episode; episode.weight()]).collect();
-        let mut queue = Vec::new();
+        let mut queue = order(&pass, &mut random);
+        let mut owed = if self.lasts >= TIME_FOR_ALL_MISTAKES { put_mistakes_first(&mut queue) } else { 0 };
         let mut kept: Option<(Testbed<'_>, u32)> = None;
         let begun = Instant::now();
         for number in 1.. {
             if queue.is_empty() {
                 queue = order(&pass, &mut random);
             }
-            let is_over = begun.elapsed() >= self.lasts || stop.load(Ordering::Relaxed);
+            let is_over = (begun.elapsed() >= self.lasts && owed == 0) || stop.load(Ordering::Relaxed);
+            owed = owed.saturating_sub(1);
             let Some(episode) = queue.pop().filter(|_| !is_over) else { break };
             let turn = turns.entry(episode).or_default();
             *turn += 1;
@@ -251,6 +277,7 @@ impl Episodes {
             bed.random = Random::new(random.below(u64::MAX));
             let observations = self.report.join(format!("episode-{number}.json"));
             let mut violations = played.play(&mut bed, episode, *turn, &observations);
+            played.note_pause(&bed, &title);
             // A script that fails leaves its fault in place.
             violations.extend(machine.network.borrow_mut().heal().err().map(|error| error.to_string()));
             if !violations.is_empty() {
@@ -284,7 +311,7 @@ impl Episodes {
             let obstacle = match episode {
                 _ if self.nodes == 1 && episode.needs_peers() => Some("it needs several nodes"),
                 _ if self.old_binary.is_some() && !episode.is_survived_by_old_release() => {
-                    Some("release 0.3.0 doesn't survive it")
+                    Some("it doesn't run beside an earlier release")
                 }
                 Episode::ClockStep => no_clocks.as_deref(),
                 Episode::CutLink | Episode::CutConnections | Episode::OutdatedLeader => {
@@ -320,6 +347,13 @@ fn order(pass: &[Episode], random: &mut Random) -> Vec<Episode> {
     numbered.into_iter().rev().map(|(_, episode)| episode).collect()
 }
 
+/// Moves the mistakes to the end of the queue, where they run first. Those that can share a cluster run
+/// in a row. Returns their number.
+fn put_mistakes_first(queue: &mut [Episode]) -> usize {
+    queue.sort_by_key(|episode| (episode.is_mistake(), episode.is_mistake() && !episode.uses_up_cluster()));
+    queue.iter().filter(|episode| episode.is_mistake()).count()
+}
+
 /// Causes an episode's faults while an observer watches, and waits until the hub has recovered.
 fn play_observed(bed: &mut Testbed<'_>, episode: Episode, turn: u64) -> io::Result<()> {
     let probed = (0..PARTITIONS).map(PartitionId).collect();
@@ -339,6 +373,13 @@ fn play_observed(bed: &mut Testbed<'_>, episode: Episode, turn: u64) -> io::Resu
 }
 
 impl Played {
+    /// Keeps the longest pause of the episode that has just ended, if no earlier pause was longer.
+    fn note_pause(&mut self, bed: &Testbed<'_>, title: &str) {
+        let silence = std::mem::take(&mut *bed.clients.pauses.lock()).longest(Instant::now());
+        let pauses = silence.map(|silence| silence.during(title.to_owned())).into_iter();
+        self.longest_pause = pauses.chain(self.longest_pause.take()).max_by_key(|pause| pause.ms);
+    }
+
     /// Runs one episode, adds its results, and writes what was observed to a file. Returns its violations.
     fn play(
         &mut self,
@@ -393,5 +434,13 @@ mod tests {
         assert_eq!(first, [true, true, true, false, false, false, true]);
         queue.sort();
         assert_eq!(queue, Episode::value_variants());
+    }
+
+    #[test]
+    fn a_long_campaign_begins_with_all_mistakes() {
+        let mut queue = order(Episode::value_variants(), &mut Random::new(1));
+        let others: Vec<Episode> = queue.iter().copied().filter(|episode| !episode.is_mistake()).collect();
+        assert_eq!(put_mistakes_first(&mut queue), 5);
+        assert_eq!(queue[..queue.len() - 5], others);
     }
 }

@@ -9,7 +9,7 @@
 //!         ├─ schedule ── nemesis: what, whom ── world: how   → timeline
 //!         ├─ observer: devices, health, revocations, copies  → verdict
 //!         ├─ read_back: every replica, checked               → verdict, report
-//!         └─ episodes: longer sequences of faults            → verdict, report
+//!         └─ episodes: longer faults, operator mistakes      → verdict, report
 //! ```
 //! Standard output has one line of JSON, progress goes to standard error. Exit code 0 means *valid*; 1
 //! anything else. `succession` is a measurement of its own, and `endurance`, `once`, `fleet`, `routes` and `workflows` are campaigns.
@@ -33,6 +33,7 @@ mod nemesis;
 mod network;
 mod observer;
 mod once;
+mod pause;
 mod random;
 mod read_back;
 mod report;
@@ -142,7 +143,8 @@ struct RunArgs {
     #[arg(long, value_delimiter = ',', value_enum)]
     nemesis: Vec<Nemesis>,
     /// The sequences of faults that follow the rounds, by comma. They have their own light load. Those up to `clock-step`
-    /// run on at most three nodes.
+    /// run on at most three nodes. Those from `wrong-option` on are mistakes of an operator. They all run, and run first, if the
+    /// episodes have ten minutes or more.
     #[arg(long, value_delimiter = ',', value_enum)]
     episode: Vec<Episode>,
     /// Nodes of the cluster: 1, or 3 and more.
@@ -169,7 +171,7 @@ struct RunArgs {
     /// The binary under test; the `fleetline` beside this program when missing.
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
-    /// The binary of release 0.3.0. A minority of the nodes runs it, and only the faults that it survives are injected.
+    /// The binary of an earlier release. A minority of the nodes runs it, and only a few of the episodes run.
     #[arg(long, value_name = "PATH")]
     old_binary: Option<PathBuf>,
     /// Skips the checks of availability, health and steady leaders, whose time limits an overloaded machine can't meet.
@@ -386,6 +388,8 @@ fn conclude(campaign: &Campaign, shown: &Shown) -> ExitCode {
         leader_changes: shown.summary.leader_changes(),
         gap_ms_p50: tenth(shown.summary.gap(0.5)),
         gap_ms_p99: tenth(shown.summary.gap(0.99)),
+        longest_pause_ms: shown.longest_pause().map_or(0, |pause| pause.ms),
+        longest_pause_during: shown.longest_pause().map(|pause| pause.during.clone()),
         not_run: shown.not_run.clone(),
         report: campaign.report.join("report.html").display().to_string(),
     };

@@ -11,8 +11,8 @@
 //!
 //! Only for use inside [`crate::sandbox`], where names of links are nobody else's.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
@@ -37,6 +37,8 @@ pub struct Network {
     hosts: Vec<Child>,
     /// Where links lead through one.
     switches: BTreeMap<usize, Switch>,
+    /// The nodes that don't have their usual address.
+    renumbered: BTreeSet<usize>,
     /// Why packets can't be dropped, if so.
     pub no_filter: Option<String>,
     /// Why links can't lead through a switch, if so.
@@ -46,6 +48,26 @@ pub struct Network {
 /// The address of a node.
 pub fn address(place: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, place as u8 + 1)
+}
+
+/// A further address for one of at most 60 nodes, in the `block` 1, 2 or 3. No node has it before [`Network::renumber`].
+pub fn spare_address(place: usize, block: usize) -> Ipv4Addr {
+    address(60 * block + place)
+}
+
+/// Where a node with this address listens.
+fn listeners(address: Ipv4Addr) -> NodeAddresses {
+    let at = |port| SocketAddr::from((address, port));
+    let [ops, mqtt] = PLAIN_PORTS.map(at);
+    NodeAddresses {
+        client: at(4433),
+        peer: at(4434),
+        ops,
+        https: at(443),
+        mqtt,
+        mqtts: at(8883),
+        amqps: at(5671),
+    }
 }
 
 impl Network {
@@ -61,7 +83,8 @@ impl Network {
         sh("ip link set fleet up")?;
         let hosts = Vec::new();
         let switches = BTreeMap::new();
-        let mut network = Network { hosts, switches, no_filter: None, no_switch: None };
+        let mut network =
+            Network { hosts, switches, renumbered: BTreeSet::new(), no_filter: None, no_switch: None };
         for place in 0..count {
             network.add_host(place)?;
         }
@@ -90,7 +113,7 @@ impl Network {
         self.hosts.push(holder);
         sh(&format!("ip link add n{place} type veth peer name eth0 netns {pid}"))?;
         sh(&format!("ip link set n{place} master fleet up"))?;
-        self.inside(place, &format!("ip addr add {}/24 dev eth0", address(place)))?;
+        self.assign(place, address(place))?;
         self.inside(place, "ip link set eth0 up")?;
         self.inside(place, "ip link set lo up")?;
         Ok(())
@@ -103,17 +126,18 @@ impl Network {
 
     /// Where a node listens.
     pub fn addresses(&self, place: usize) -> NodeAddresses {
-        let at = |port| SocketAddr::from((address(place), port));
-        let [ops, mqtt] = PLAIN_PORTS.map(at);
-        NodeAddresses {
-            client: at(4433),
-            peer: at(4434),
-            ops,
-            https: at(443),
-            mqtt,
-            mqtts: at(8883),
-            amqps: at(5671),
-        }
+        listeners(address(place))
+    }
+
+    /// Replaces a node's address until [`Network::heal`]. Returns where the node must listen.
+    pub fn renumber(&mut self, place: usize, address: Ipv4Addr) -> io::Result<NodeAddresses> {
+        self.renumbered.insert(place);
+        self.assign(place, address).map(|()| listeners(address))
+    }
+
+    fn assign(&self, place: usize, address: Ipv4Addr) -> io::Result<()> {
+        self.inside(place, "ip -4 addr flush dev eth0")?;
+        self.inside(place, &format!("ip addr add {address}/24 dev eth0")).map(drop)
     }
 
     fn inside(&self, place: usize, line: &str) -> io::Result<String> {
@@ -183,9 +207,12 @@ impl Network {
         self.nft(place, "flush set inet faults cut").map(drop)
     }
 
-    /// Everybody hears everybody, at full speed.
+    /// Everybody hears everybody, at full speed and at the usual address.
     pub fn heal(&mut self) -> io::Result<()> {
         self.unswitch()?;
+        while let Some(place) = self.renumbered.pop_first() {
+            self.assign(place, address(place))?;
+        }
         for place in 0..self.hosts.len() {
             if self.no_filter.is_none() {
                 self.nft(place, "flush set inet faults cut; flush chain inet faults loss")?;

@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use self::credentials::Kind;
+pub use self::probes::health_issues;
 use crate::verdict::Reasons;
 
 /// A campaign's demands on the hub.
@@ -42,7 +43,7 @@ pub struct Demands {
     /// The replicas of each partition.
     pub replicas: usize,
     /// Whether some nodes run release 0.3.0, which promises less.
-    pub is_mixed: bool,
+    pub has_release_0_3: bool,
     /// Whether the checks that depend on the machine's speed apply.
     pub has_time_limits: bool,
 }
@@ -118,7 +119,7 @@ impl Observer {
         (0..cluster.len()).for_each(|place| observer.watch(cluster.node(place)));
         observer.tasks.spawn(probes::read_health(shared.clone()));
         observer.tasks.spawn(probes::count_replicas(shared.clone()));
-        for kind in Kind::promised(demands.is_mixed) {
+        for kind in Kind::promised(demands.has_release_0_3) {
             observer.tasks.spawn(credentials::rotate(shared.clone(), *kind));
         }
         Ok(observer)
@@ -126,10 +127,15 @@ impl Observer {
 
     /// Observes a node that has joined.
     pub fn watch(&mut self, node: &NodeProcess) {
-        self.shared.nodes.lock().insert(node.number(), node.addresses());
+        self.follow(node);
         for partition in &self.shared.partitions.0 {
             self.tasks.spawn(probes::send_telemetry(self.shared.clone(), node.number(), *partition));
         }
+    }
+
+    /// Follows a node to its new addresses.
+    pub fn follow(&self, node: &NodeProcess) {
+        self.shared.nodes.lock().insert(node.number(), node.addresses());
     }
 
     /// Stops observing a node that is about to be removed.
@@ -185,9 +191,11 @@ impl Observer {
     }
 
     fn results(&self) -> Vec<(&'static str, Result<(), Failure>)> {
-        let Demands { replicas, is_mixed, has_time_limits, .. } = self.shared.demands;
-        let kinds: Vec<&str> =
-            Kind::promised(is_mixed).iter().flat_map(|kind| kind.checked_names(is_mixed)).collect();
+        let Demands { replicas, has_release_0_3, has_time_limits, .. } = self.shared.demands;
+        let kinds: Vec<&str> = Kind::promised(has_release_0_3)
+            .iter()
+            .flat_map(|kind| kind.checked_names(has_release_0_3))
+            .collect();
         let observed = self.shared.observed.lock();
         let mut results =
             vec![("revocation", check_revocation(&observed, &kinds)), ("copies", check_copies(&observed))];

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::campaign::Shown;
 use crate::chart::{colour, escape, timeline};
+use crate::pause::Pause;
 use crate::verdict::Result as Outcome;
 
 /// The information on a page besides the results.
@@ -81,6 +82,7 @@ fn tiles(outcome: &Outcome, shown: &Shown) -> String {
         (outcome.faults.values().chain(outcome.episodes.values()).sum::<u64>().to_string(), "faults"),
         (outcome.leader_changes.to_string(), "changes of a leader"),
         (gap, "publish gap p50 / p99"),
+        (format!("{} ms", grouped(outcome.longest_pause_ms)), "longest pause"),
         (
             format!("{:.0} / {:.0} ms", summary.latency_p50_ms, summary.latency_p99_ms),
             "to acknowledgement p50 / p99",
@@ -123,7 +125,15 @@ fn faults(shown: &Shown) -> String {
 }
 
 fn lists(outcome: &Outcome, shown: &Shown) -> String {
-    let mut text = String::from("<h2>By nemesis</h2>");
+    let mut text = String::new();
+    if let Some(Pause { partition, ms, during }) = shown.longest_pause() {
+        let _ = write!(
+            text,
+            "<h2>Longest pause</h2><p>Partition {partition} acknowledged no record for {ms} ms ({}).</p>",
+            escape(during)
+        );
+    }
+    text.push_str("<h2>By nemesis</h2>");
     text.push_str(&table(&outcome.faults));
     let mut by_partition: BTreeMap<u32, Vec<f64>> = BTreeMap::new();
     for gap in &shown.summary.gaps {

@@ -11,6 +11,8 @@ use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use crate::pause::{Pause, Pauses};
+
 /// Counts and latencies of one second.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Second {
@@ -86,6 +88,7 @@ struct State {
     /// Kills of leaders: partition and moment.
     kills: Vec<(u32, Duration)>,
     errors: BTreeMap<String, u64>,
+    pauses: Pauses,
 }
 
 /// See the head of the file.
@@ -113,6 +116,7 @@ impl Timeline {
             faults: Vec::new(),
             kills: Vec::new(),
             errors: BTreeMap::new(),
+            pauses: Pauses::default(),
         };
         Timeline { begun: Instant::now(), state: Mutex::new(state) }
     }
@@ -135,6 +139,7 @@ impl Timeline {
         state.all.saturating_record(micros);
         if let Some(acks) = state.acks.get_mut(&partition) {
             acks.push((now.as_micros() / 100) as u32);
+            state.pauses.acked(partition, self.begun + now);
         }
     }
 
@@ -196,8 +201,13 @@ impl Timeline {
             let ms = gap(state.acks.get(partition)?, *at)?;
             Some(Gap { partition: *partition, at_s: at.as_secs_f64(), ms })
         });
+        let longest_pause = state.pauses.longest(Instant::now()).map(|silence| {
+            let seconds = |moment: Instant| (moment - self.begun).as_secs_f64();
+            silence.during(faults_between(&state.faults, seconds(silence.from), seconds(silence.to)))
+        });
         Summary {
             gaps: gaps.collect(),
+            longest_pause,
             latency_p50_ms: quantile(0.5),
             latency_p99_ms: quantile(0.99),
             seconds: state.seconds.clone(),
@@ -231,6 +241,14 @@ fn gap(acks: &[u32], kill: Duration) -> Option<f64> {
     pairs.map(|pair| f64::from(pair[1] - pair[0]) / 10.0).reduce(f64::max)
 }
 
+/// Names the faults that overlap a period, which is given in seconds.
+fn faults_between(faults: &[Fault], from_s: f64, to_s: f64) -> String {
+    let overlapping = faults.iter().filter(|fault| fault.from_s <= to_s && from_s <= fault.to_s);
+    let names: Vec<&str> = overlapping.map(|fault| fault.nemesis).collect();
+    let names = if names.is_empty() { "no fault".to_owned() } else { names.join(", ") };
+    format!("{names}, at {from_s:.1} s")
+}
+
 /// The observations of a campaign.
 #[derive(Clone, Debug, Serialize)]
 pub struct Summary {
@@ -246,6 +264,8 @@ pub struct Summary {
     pub faults: Vec<Fault>,
     /// One for each partition whose leader was killed.
     pub gaps: Vec<Gap>,
+    /// The longest pause of any partition, whatever its cause.
+    pub longest_pause: Option<Pause>,
     /// The errors that clients received, and their counts.
     pub errors: BTreeMap<String, u64>,
 }
@@ -280,6 +300,20 @@ mod tests {
         assert_eq!(at(200), Some(295.0));
         assert_eq!(at(0), None, "nothing was acknowledged before");
         assert_eq!(at(900), None, "nothing was acknowledged behind");
+    }
+
+    #[test]
+    fn a_pause_names_the_faults_that_overlap_it() {
+        let fault = |nemesis, from_s, to_s| Fault {
+            nemesis,
+            detail: String::new(),
+            from_s,
+            to_s,
+            recovered_ms: None,
+        };
+        let faults = [fault("kill", 1.0, 3.0), fault("pause", 10.0, 15.0), fault("loss", 12.0, 15.0)];
+        assert_eq!(faults_between(&faults, 9.9, 20.4), "pause, loss, at 9.9 s");
+        assert_eq!(faults_between(&faults, 4.0, 6.0), "no fault, at 4.0 s");
     }
 
     /// Quantiles are values that occurred.

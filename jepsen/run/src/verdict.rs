@@ -50,6 +50,10 @@ pub struct Result {
     pub gap_ms_p50: f64,
     /// The same, 99th percentile.
     pub gap_ms_p99: f64,
+    /// The longest time in which a partition acknowledged no record, in the rounds or the episodes.
+    pub longest_pause_ms: u64,
+    /// The faults or the episode of that time.
+    pub longest_pause_during: Option<String>,
     /// The parts that can't run here, and why.
     pub not_run: Vec<String>,
     /// Where the page is.

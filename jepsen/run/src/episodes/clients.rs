@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 use super::ledger::{Ledger, PARTITIONS, body, marker};
 use crate::devices::{Doors, Registry};
 use crate::load::{device_of, producer};
+use crate::pause::Pauses;
 use crate::read_back::{PROGRESS_TIMEOUT, connect, make_leader};
 
 /// The usual length of a record.
@@ -39,25 +40,44 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub struct Clients {
     /// The records that they have written and read.
     pub ledger: Arc<Mutex<Ledger>>,
+    /// The times in which the senders got no acknowledgement.
+    pub pauses: Arc<Mutex<Pauses>>,
     record_bytes: Arc<AtomicUsize>,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Clients {
     /// # Errors
     /// When the cluster can't be reached.
     pub async fn start(doors: &Doors) -> io::Result<Clients> {
-        let client = connect(&doors.context).await?;
-        let ledger = Arc::new(Mutex::new(Ledger::default()));
         let record_bytes = Arc::new(AtomicUsize::new(SMALL));
-        let mut tasks = JoinSet::new();
+        let mut clients =
+            Clients { ledger: Arc::default(), pauses: Arc::default(), record_bytes, tasks: JoinSet::new() };
+        clients.restart(doors).await?;
+        Ok(clients)
+    }
+
+    /// Restarts the clients with the current addresses and certificates. The ledger continues.
+    ///
+    /// # Errors
+    /// When the cluster can't be reached.
+    pub async fn restart(&mut self, doors: &Doors) -> io::Result<()> {
+        let Clients { ledger, pauses, record_bytes, tasks } = self;
+        tasks.shutdown().await;
+        let client = connect(&doors.context).await?;
         for partition in (0..PARTITIONS).map(PartitionId) {
-            tasks.spawn(send(client.clone(), partition, ledger.clone(), record_bytes.clone()));
+            tasks.spawn(send(
+                client.clone(),
+                partition,
+                ledger.clone(),
+                pauses.clone(),
+                record_bytes.clone(),
+            ));
             tasks.spawn(follow(client.clone(), partition, ledger.clone()));
         }
         let registry = Registry::new(doors).map_err(io::Error::other)?;
         tasks.spawn(register(registry, ledger.clone(), record_bytes.clone()));
-        Ok(Clients { ledger, record_bytes, _tasks: tasks })
+        Ok(())
     }
 
     /// Sets the length of the following records.
@@ -66,13 +86,20 @@ impl Clients {
     }
 }
 
-async fn send(client: Client, partition: PartitionId, ledger: Arc<Mutex<Ledger>>, bytes: Arc<AtomicUsize>) {
+async fn send(
+    client: Client,
+    partition: PartitionId,
+    ledger: Arc<Mutex<Ledger>>,
+    pauses: Arc<Mutex<Pauses>>,
+    bytes: Arc<AtomicUsize>,
+) {
     let device = device_of(partition, PARTITIONS, "sender");
     let Ok(producer) = producer(&client) else { return };
     loop {
         sleep(SEND_INTERVAL).await;
         let bytes = bytes.load(Ordering::Relaxed);
         if bytes == PAUSED {
+            pauses.lock().idle(partition.0);
             continue;
         }
         let number = ledger.lock().add(|_| partition.0, Some(bytes));
@@ -82,7 +109,10 @@ async fn send(client: Client, partition: PartitionId, ledger: Arc<Mutex<Ledger>>
             Err(refused) => Err(refused),
         };
         match outcome {
-            Ok(at) => ledger.lock().acknowledge(number, at.offset.0),
+            Ok(at) => {
+                ledger.lock().acknowledge(number, at.offset.0);
+                pauses.lock().acked(partition.0, Instant::now());
+            }
             Err(SendError::Failed(_)) => ledger.lock().refuse(number),
             Err(SendError::Unknown(_)) => {}
         }

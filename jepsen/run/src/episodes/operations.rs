@@ -32,13 +32,13 @@ fn reported(name: String, issues: &[&str]) -> Fault {
 }
 
 /// A change that health needs not report.
-fn harmless(name: impl Into<String>, impaired: usize) -> Fault {
+pub(super) fn harmless(name: impl Into<String>, impaired: usize) -> Fault {
     Fault { name: name.into(), impaired, ..Fault::default() }
 }
 
 impl Testbed<'_> {
     /// Tells the observer and the report of a fault. The previous fault ends.
-    fn announce(&mut self, effect: &str, fault: Fault) {
+    pub(super) fn announce(&mut self, effect: &str, fault: Fault) {
         self.took_effect(effect);
         if let Some(observer) = &self.observer {
             observer.end_faults();
@@ -56,7 +56,7 @@ impl Testbed<'_> {
         Ok(())
     }
 
-    fn name(&mut self, place: usize) -> String {
+    pub(super) fn name(&mut self, place: usize) -> String {
         format!("node {}", self.cluster.node(place).number())
     }
 

@@ -13,12 +13,12 @@ use fleetline_local_cluster::Device;
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 
-use super::Episode;
 use super::clients::{LARGE, PAUSED, SMALL};
 use super::intercept::Strike;
 use super::ledger::PARTITIONS;
 use super::segments::{Damage, inflict};
 use super::testbed::{Testbed, WAIT_LIMIT, failure};
+use super::{Episode, mistakes};
 use crate::clocks::{self, DAY};
 use crate::devices::{Doors, Registry};
 use crate::load::device_of;
@@ -76,6 +76,11 @@ impl Testbed<'_> {
             Episode::TwinBursts => self.send_bursts(),
             Episode::FrozenConnections => self.freeze_connected_nodes(turn),
             Episode::CutConnections => self.cut_connected_nodes(turn),
+            Episode::WrongOption => mistakes::play(self, mistakes::OPTIONS),
+            Episode::OldToken => mistakes::play(self, mistakes::TOKENS),
+            Episode::WrongDirectory => mistakes::play(self, mistakes::DIRECTORIES),
+            Episode::RepeatedCommand => mistakes::play(self, mistakes::COMMANDS),
+            Episode::NewAddress => mistakes::play(self, mistakes::ADDRESSES),
         }
     }
 

@@ -173,6 +173,22 @@ impl<'a> Testbed<'a> {
         &self.disks[self.cluster.node(place).host()]
     }
 
+    /// Gives each of two stopped nodes the disk of the other.
+    pub fn swap_disks(&mut self, places: [usize; 2]) -> io::Result<()> {
+        let hosts = places.map(|place| self.cluster.node(place).host());
+        let [one, other] = self.disks.get_disjoint_mut(hosts).map_err(io::Error::other)?;
+        one.swap(other)
+    }
+
+    /// The command line that runs `fleetline` with a node's data directory, on that node's host.
+    pub fn command_on(&mut self, place: usize, arguments: &[&str]) -> Vec<String> {
+        let mut words = self.prefixes[self.cluster.node(place).host()].clone();
+        words.push(self.demands.binary.display().to_string());
+        words.extend(arguments.iter().map(|word| (*word).to_owned()));
+        words.extend(["--data".to_owned(), self.data(place).display().to_string()]);
+        words
+    }
+
     /// The control of a node's syncs and reads.
     pub fn intercept(&mut self, place: usize) -> Intercept {
         Intercept(self.data(place))
@@ -187,10 +203,15 @@ impl<'a> Testbed<'a> {
 
     /// Starts a node unless it runs, and keeps it running.
     pub fn start(&mut self, place: usize) -> io::Result<()> {
+        self.start_with(place, &[])
+    }
+
+    /// Like [`Testbed::start`], with more arguments for this start of `serve`.
+    pub fn start_with(&mut self, place: usize, arguments: &[&str]) -> io::Result<()> {
         let node = self.cluster.node(place);
         if node.pid().is_none() {
             self.running.insert(node.host(), node.log().len());
-            node.start(&[])?;
+            node.start(arguments)?;
         }
         self.running.entry(node.host()).or_default();
         Ok(())
@@ -201,6 +222,11 @@ impl<'a> Testbed<'a> {
         let place = self.cluster.add_node()?;
         self.observer.iter_mut().for_each(|observer| observer.watch(self.cluster.node(place)));
         self.start(place)
+    }
+
+    /// Restarts the clients with the current addresses and certificates.
+    pub fn restart_clients(&mut self) -> io::Result<()> {
+        Handle::current().block_on(self.clients.restart(&Doors::of(&mut self.cluster)))
     }
 
     /// The ID that the cluster has given to a running node.
@@ -347,10 +373,7 @@ impl<'a> Testbed<'a> {
 
     /// Runs `fleetline recover` on a stopped node. Two times out of three it is interrupted, and repeated as the manual says.
     pub fn recover(&mut self, place: usize) -> io::Result<()> {
-        let mut words = self.prefixes[self.cluster.node(place).host()].clone();
-        let text = |path: &Path| path.display().to_string();
-        words.extend([text(&self.demands.binary), "recover".into(), "--yes".into(), "--data".into()]);
-        words.push(text(&self.data(place)));
+        let words = self.command_on(place, &["recover", "--yes"]);
         let intercept = self.intercept(place);
         intercept.disarm();
         let second_fault = self.random.below(3);

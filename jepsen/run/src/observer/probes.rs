@@ -48,40 +48,52 @@ pub(super) async fn read_health(shared: Arc<Shared>) {
     loop {
         let from = shared.now();
         let output = shared.fleetline(&["cluster", "health", "--json"]).await;
-        let issues = output.ok().and_then(|output| health_issues(&output.stdout, shared.demands.is_mixed));
+        let issues =
+            output.ok().and_then(|output| health_issues(&output.stdout, shared.demands.has_release_0_3));
         shared.observed.lock().health.push(HealthReport { from, to: shared.now(), issues });
         sleep(HEALTH_INTERVAL).await;
     }
 }
 
 /// The issues in the output of `cluster health --json`, except those that no repair can end.
-fn health_issues(output: &[u8], is_mixed: bool) -> Option<Vec<(String, String)>> {
+pub fn health_issues(output: &[u8], has_release_0_3: bool) -> Option<Vec<(String, String)>> {
     let report: Value = serde_json::from_slice(output).ok()?;
     let issues = report["findings"].as_array()?.iter().map(|entry| {
         let text = |field: &str| entry["finding"][field].as_str().unwrap_or_default().to_owned();
         (text("id"), text("what"))
     });
     // The first describes the machine. Release 0.3.0 reports the second for ten minutes after the last election.
-    let is_permanent = |id: &str| id == "memory-tight" || (is_mixed && id == "leaders-lost");
+    let is_permanent = |id: &str| id == "memory-tight" || (has_release_0_3 && id == "leaders-lost");
     Some(issues.filter(|(id, _)| !is_permanent(id)).collect())
 }
 
 /// Asks all nodes for their replicas, again and again.
 pub(super) async fn count_replicas(shared: Arc<Shared>) {
+    let mut cluster = None;
     loop {
         let at = shared.now();
-        let nodes = join_all(shared.members().into_values().map(replicas_of)).await.into_iter().flatten();
-        let census =
-            Census { at, wanted: shared.wanted_copies.load(Ordering::Relaxed), nodes: nodes.collect() };
+        let statuses = join_all(shared.members().into_values().map(ready_status)).await;
+        let mut nodes = BTreeMap::new();
+        for status in statuses.iter().flatten() {
+            // A node without its disk can found another cluster, whose node IDs mean nothing here.
+            if *cluster.get_or_insert_with(|| status["cluster"].clone()) == status["cluster"] {
+                nodes.extend(replicas_of(status));
+            }
+        }
+        let census = Census { at, wanted: shared.wanted_copies.load(Ordering::Relaxed), nodes };
         shared.observed.lock().censuses.push(census);
         sleep(CENSUS_INTERVAL).await;
     }
 }
 
-/// A ready node's ID and its replicas.
-async fn replicas_of(node: NodeAddresses) -> Option<(u64, BTreeMap<u32, Replica>)> {
+/// A node's status, if the node is ready.
+async fn ready_status(node: NodeAddresses) -> Option<Value> {
     page(node, "/readyz").await?;
-    let status: Value = serde_json::from_str(&page(node, "/status").await?).ok()?;
+    serde_json::from_str(&page(node, "/status").await?).ok()
+}
+
+/// A node's ID and its replicas.
+fn replicas_of(status: &Value) -> Option<(u64, BTreeMap<u32, Replica>)> {
     let replica = |info: &Value| {
         let lists = ["voters", "learners"].into_iter().filter_map(|field| info[field].as_array());
         let members = lists.flatten().filter_map(Value::as_u64).collect();
