@@ -7,6 +7,7 @@
 //! - `hub`, `devices`: answer and forward the requests of front ends
 //! - `services`: starts functions, realtime and the other services
 //! - `membership`: joining and leaving the cluster
+//! - `two_hubs`: keeps a new or restored hub from serving beside the nodes of the original hub
 //! - `placement`: moves replicas and leaders
 //! - `pki`: certificates and authentication
 //! - `storage`: the data directory
@@ -50,17 +51,18 @@ mod replicas;
 mod services;
 mod settings_lease;
 mod storage;
+mod two_hubs;
 mod wiring;
 
 const _: () =
     assert!(cfg!(debug_assertions) || !fleetline_types::zoo::ENABLED, "release builds have no planted bugs");
 
-pub use backup::restore::{restore, restore_hub};
+pub use backup::restore::{RestoreReport, restore, restore_hub, restore_with_report};
 pub use compat::open_backups;
 pub use error::NodeError;
 pub use fleetline_backup::RestoreOptions;
 pub use local_api::LocalApi;
-pub use membership::join::{JoinPlan, fetch_authority, prepare_join};
+pub use membership::join::{JoinPlan, check_unused_token, fetch_authority, prepare_join};
 pub use membership::removed_node::RemovedNode;
 pub use membership::seeds::{ClusterKey, Next, gather, gather_with_key_file};
 pub use memory::{cgroup_memory_limit, check_memory, fit_to_memory, threads_for_memory};

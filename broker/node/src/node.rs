@@ -27,6 +27,7 @@ pub struct Node {
     pub(crate) segments: Arc<fleetline_log::SegLog>,
     pub(crate) spare_keeper: crate::storage::spare_keeper::SpareKeeper,
     pub(crate) control: Control,
+    pub(crate) history: Arc<crate::storage::incarnation::HistoryFiles>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) tasks: tokio::task::JoinSet<()>,
     pub(crate) frontends: Frontends,
@@ -65,18 +66,34 @@ impl Node {
         }
     }
 
+    /// Waits until the node answers its administrator, but refuses clients because the nodes of another hub still run.
+    pub fn held_back(&self) -> impl Future<Output = ()> + use<> {
+        let readiness = self.readiness.clone();
+        async move {
+            while !(readiness.is_registered() && readiness.two_hubs.gate.is_closed()) {
+                tokio::time::sleep(READY_POLL_INTERVAL).await;
+            }
+        }
+    }
+
     /// The older members that have this node's address. They ran on this machine and have lost their disks. Waits until this
     /// node is registered and has written the `client` directory.
     pub fn predecessors(&self) -> impl Future<Output = Vec<NodeId>> + use<> {
         let readiness = self.readiness.clone();
         let control = self.control.clone();
-        let node = self.id();
+        let (node, has_met) = (self.id(), self.met_peers());
         async move {
             while !readiness.is_registered() {
                 tokio::time::sleep(READY_POLL_INTERVAL).await;
             }
-            catch_up::predecessors(&control.view(), node)
+            catch_up::predecessors(&control.view(), node, has_met)
         }
+    }
+
+    /// Returns a function that tells whether this node's data directory has ever been connected to a node.
+    pub fn met_peers(&self) -> impl Fn(NodeId) -> bool + Send + Sync + use<> {
+        let history = self.history.clone();
+        move |node| history.has_met(node)
     }
 
     /// Waits until the node has caught up. Then logs a warning if the operator gave the options `partitions` or `replicas` a

@@ -11,6 +11,7 @@ pub(crate) mod files;
 pub(crate) mod incarnation;
 pub(crate) mod only_copies;
 pub(crate) mod ownership;
+pub(crate) mod probation;
 pub(crate) mod restore_dir;
 pub(crate) mod spare_keeper;
 pub(crate) mod spare_state;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use fleetline_cli::{CliError, output};
-use fleetline_node::{RestoreOptions, restore_hub};
+use fleetline_node::{RestoreOptions, restore_with_report};
 use fleetline_values::parse_time;
 
 use crate::backup::{BackupKey, Place, without_node};
@@ -40,7 +40,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Restore the hub as it was at that time, instead of the newest backup. The entries between two backups come from the
-    /// later backup.
+    /// later backup, so back up a running hub once more first.
     #[arg(long, value_name = "2027-03-01T11:58:00Z", value_parser = parse_time)]
     at: Option<u64>,
     /// The hub's id as `backup list` shows it. Needed only if the location has backups of several hubs.
@@ -70,16 +70,18 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
         key: args.key.sealer()?,
     };
     let store = args.place.open_existing().await?;
-    for line in restore_hub(&config, &store, &options, args.hub.as_deref()).await.map_err(without_node)? {
-        output::print(&line);
-    }
+    let report =
+        restore_with_report(&config, &store, &options, args.hub.as_deref()).await.map_err(without_node)?;
+    report.notes.iter().for_each(|note| output::print(note));
     output::print(&format!(
         "Done. Start the node: `fleetline serve --data {}`, then add others: `fleetline cluster token`.",
         config.data.display()
     ));
+    output::print("If this hub replaces the original hub, first stop all nodes of the original hub.");
     output::print(
         "A backup holds no node options, so add those that the node needs. Without the privilege to open port 443, add \
          `--https-listen ADDR:PORT`, such as `--https-listen 127.0.0.1:8443`.",
     );
+    report.unreached_time.iter().for_each(output::progress);
     Ok(())
 }

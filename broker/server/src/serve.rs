@@ -10,7 +10,7 @@ use fleetline_cli::{CliError, Starting, output};
 use fleetline_client::ClientOptions;
 use fleetline_config::{FrontListen, Given, NodeConfig};
 use fleetline_hub::traces;
-use fleetline_node::{development, fetch_authority, prepare_join};
+use fleetline_node::{check_unused_token, development, fetch_authority, prepare_join};
 use fleetline_telemetry::{LogFormat, Metrics, export};
 
 use crate::seeds;
@@ -95,7 +95,7 @@ pub struct ServeArgs {
     /// The initial nodes of the cluster, for example node-1,node-2,node-3. Use the same list on all nodes.
     #[arg(long, value_name = "HOST:PORT,…")]
     pub seeds: Option<String>,
-    /// Required with --seeds: the file from `fleetline cluster prepare`.
+    /// Required with --seeds on a new node: the file from `fleetline cluster prepare`.
     #[arg(long, value_name = "FILE")]
     pub cluster_key: Option<PathBuf>,
     /// Failure zone of this node. Replicas are spread across zones.
@@ -223,7 +223,7 @@ pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), Cli
     let (partitions, replicas) = args.given_shape();
     tokio::spawn(node.warn_of_ignored_options(partitions, replicas));
     let applying = apply::run(hub_file, &node);
-    tokio::spawn(end_start(starting, node.ready(), config.clone()));
+    tokio::spawn(end_start(starting, node.ready(), node.held_back(), config.clone()));
     if std::io::stderr().is_terminal() && !config.development {
         say_next(&context);
     }
@@ -249,11 +249,19 @@ pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), Cli
     tokio::task::spawn_blocking(move || exports.end()).await.map_err(failed)
 }
 
-/// Releases the commands that wait for this node, once it is ready or they have waited long enough. Then announces
-/// that it is ready.
-async fn end_start(starting: Option<Starting>, ready: impl Future<Output = ()>, config: NodeConfig) {
+/// Releases the commands that wait for this node, once it is ready or held back, or they have waited long enough. Then
+/// announces that it is ready.
+async fn end_start(
+    starting: Option<Starting>,
+    ready: impl Future<Output = ()>,
+    held_back: impl Future<Output = ()>,
+    config: NodeConfig,
+) {
     let mut ready = std::pin::pin!(ready);
-    let is_late = tokio::time::timeout(STARTING_MAX, &mut ready).await.is_err();
+    let is_late = tokio::select! {
+        () = &mut ready => false,
+        _ = tokio::time::timeout(STARTING_MAX, held_back) => true,
+    };
     drop(starting);
     if is_late {
         ready.await;
@@ -281,6 +289,7 @@ fn say_next(context: &Path) {
 /// Joins the cluster of `token`, unless the directory belongs to one already.
 pub(crate) async fn join(config: &NodeConfig, token: &str) -> Result<(), CliError> {
     let Some((token, plan)) = prepare_join(config, token).map_err(failed)? else {
+        check_unused_token(config, token).await.map_err(failed)?;
         tracing::info!("the data directory already belongs to a cluster, so the token is ignored");
         return Ok(());
     };

@@ -5,10 +5,12 @@ mod ca_and_tokens;
 mod compare;
 mod decommission;
 mod health;
+mod lock_holder;
 mod maintenance_mode;
 mod moves;
 mod node_names;
 mod replicas;
+mod resume;
 mod rolling_restart;
 mod shrink;
 mod status_summary;
@@ -30,7 +32,7 @@ pub use replicas::ReplicasArgs;
 pub use shrink::ShrinkArgs;
 
 use self::maintenance_mode::LeaderChoices;
-use self::status_summary::Verdict;
+use self::status_summary::{Verdict, after_elections, observe};
 use crate::time::{show_bytes, show_duration};
 use crate::{CliError, ContextArgs};
 
@@ -183,6 +185,7 @@ pub enum ClusterCommand {
     /// Shows or sets the retention time and size of each partition's log.
     ///
     /// Example: `fleetline cluster retention 7d 50GiB`. Records beyond either limit are deleted within a minute.
+    /// The command warns before it lowers a limit, and asks at a terminal.
     Retention {
         /// How long records are kept.
         #[arg(value_parser = parse_duration, value_name = "TIME", requires = "bytes")]
@@ -245,7 +248,8 @@ fn print_retention(time_ms: u64, bytes: u64) {
     }
 }
 
-pub(crate) async fn run(context: &ContextArgs, command: ClusterCommand) -> Result<(), CliError> {
+/// Runs a command. With `yes`, it asks for no confirmation.
+pub(crate) async fn run(context: &ContextArgs, command: ClusterCommand, yes: bool) -> Result<(), CliError> {
     match command {
         ClusterCommand::Init => {
             say!(
@@ -269,7 +273,12 @@ pub(crate) async fn run(context: &ContextArgs, command: ClusterCommand) -> Resul
     if let ClusterCommand::Expel { node } = &command {
         ca_and_tokens::check_own(context, &admin, *node).await?;
     }
-    explain(&admin, execute(&admin, command).await).await
+    let is_removal = matches!(
+        command,
+        ClusterCommand::Remove { .. } | ClusterCommand::Replace { .. } | ClusterCommand::Expel { .. }
+    );
+    let diagnose = if is_removal { status_summary::no_removal } else { status_summary::no_changes };
+    explain_by(&admin, execute(&admin, command, yes).await, diagnose).await
 }
 
 /// Runs `fleetline cluster resume`.
@@ -278,19 +287,33 @@ pub(crate) async fn run(context: &ContextArgs, command: ClusterCommand) -> Resul
 /// The cause of the failure, with a hint.
 pub async fn resume(context: &ContextArgs) -> Result<(), CliError> {
     let admin = context.connect().await?.admin();
-    if let Err(error) = admin.change(ClusterChange::Resume).await {
-        return explain(&admin, Err(error.into())).await;
-    }
-    say!("outbound activity is allowed: MQTT bridges, functions, workflows and SignalR upstreams run");
-    Ok(())
+    explain(&admin, resume::run(&admin, false).await).await
+}
+
+/// Runs `fleetline cluster resume --force`.
+///
+/// # Errors
+/// The cause of the failure, with a hint.
+pub async fn resume_anyway(context: &ContextArgs) -> Result<(), CliError> {
+    let admin = context.connect().await?.admin();
+    explain(&admin, resume::run(&admin, true).await).await
 }
 
 /// Adds a remedy to the error when the control group has no majority. A command then has an unknown outcome, or finds
 /// no leader.
 async fn explain(admin: &Admin, result: Result<(), CliError>) -> Result<(), CliError> {
+    explain_by(admin, result, status_summary::no_changes).await
+}
+
+/// Adds the reason that `diagnose` finds to the error.
+async fn explain_by(
+    admin: &Admin,
+    result: Result<(), CliError>,
+    diagnose: fn(&Status) -> Option<String>,
+) -> Result<(), CliError> {
     let Err(error) = result else { return Ok(()) };
-    let looked = tokio::time::timeout(DIAGNOSIS_TIMEOUT, gather(admin)).await;
-    let Some(reason) = looked.ok().and_then(Result::ok).as_ref().and_then(status_summary::no_changes) else {
+    let looked = tokio::time::timeout(DIAGNOSIS_TIMEOUT, observe(admin)).await;
+    let Some(reason) = looked.ok().and_then(Result::ok).as_ref().and_then(diagnose) else {
         return Err(error);
     };
     Err(match error {
@@ -300,12 +323,12 @@ async fn explain(admin: &Admin, result: Result<(), CliError>) -> Result<(), CliE
     })
 }
 
-async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError> {
+async fn execute(admin: &Admin, command: ClusterCommand, yes: bool) -> Result<(), CliError> {
     let node = NodeId;
     match command {
         ClusterCommand::Status { json, check } => {
-            let mut status = gather(admin).await?;
-            status.choices = LeaderChoices::fetch(admin, &status.metadata).await;
+            let status =
+                if check { after_elections(|| observe(admin)).await? } else { observe(admin).await? };
             let verdict = Verdict::ask(admin, &status, check).await;
             show(&status, &verdict, json);
             return if check { verdict.check() } else { Ok(()) };
@@ -324,6 +347,8 @@ async fn execute(admin: &Admin, command: ClusterCommand) -> Result<(), CliError>
         }
         ClusterCommand::Retention { time: Some(time), bytes: Some(bytes) } => {
             let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+            let current = admin.metadata().await?.retention;
+            crate::retention::confirm_for_hub(current, (time_ms, bytes), yes)?;
             admin.change(ClusterChange::Retention { time_ms, bytes }).await?;
             print_retention(time_ms, bytes);
         }
@@ -470,6 +495,16 @@ async fn gather(admin: &Admin) -> Result<Status, CliError> {
     Ok(summarize(metadata, reports.into_iter()))
 }
 
+/// Whether a report comes from a restored copy at the address of `node`. The copy has the hub's certificates. But the hub doesn't
+/// hear it, and it leads alone a partition that the hub has placed otherwise.
+fn is_from_restored_copy(metadata: &Metadata, node: NodeId, infos: &[PartitionInfo]) -> bool {
+    let leads_alone = |info: &PartitionInfo| {
+        let placed = metadata.leaders.iter().find(|(partition, ..)| *partition == info.partition);
+        info.voters.len() == 1 && placed.is_some_and(|(.., replicas)| *replicas != info.voters)
+    };
+    metadata.nodes.iter().any(|info| info.node == node && !info.alive) && infos.iter().any(leads_alone)
+}
+
 /// Combines the nodes' reports. A node may still list replicas that were moved away from it, so replicas are counted
 /// from the leaders' reports.
 fn summarize(
@@ -479,7 +514,7 @@ fn summarize(
     let mut partitions: BTreeMap<u32, (bool, PartitionInfo)> = BTreeMap::new();
     let mut silent = Vec::new();
     for (node, infos) in reports {
-        let Some(infos) = infos else {
+        let Some(infos) = infos.filter(|infos| !is_from_restored_copy(&metadata, node, infos)) else {
             silent.push(node);
             continue;
         };
@@ -540,6 +575,7 @@ fn to_json(status: &Status, verdict: &Verdict) -> Value {
     json!({
         "cluster": status.metadata.cluster,
         "control_leader": status.metadata.control_leader.map(|node| node.0),
+        "control_voters": status.choices.control_voters,
         "durability": "quorum-fsync",
         "retention": status.metadata.retention.map(|(time_ms, bytes)| json!({ "time_ms": time_ms, "bytes": bytes })),
         "state": verdict.state(),
@@ -561,8 +597,11 @@ fn show(status: &Status, verdict: &Verdict, json: bool) {
     let leader = status.metadata.control_leader.map_or("none".to_owned(), |node| node.0.to_string());
     let retention = status.metadata.retention;
     let retention = retention.map_or(String::new(), |(time, bytes)| format!("   kept {}", kept(time, bytes)));
+    let voters = status.choices.control_voters.as_ref().map_or(String::new(), |voters| {
+        format!("control voters {}\n", Vec::from_iter(voters.iter().map(u64::to_string)).join(", "))
+    });
     say!(
-        "cluster {}   control leader {leader}   durability quorum-fsync{retention}\n",
+        "cluster {}   control leader {leader}   durability quorum-fsync{retention}\n{voters}",
         status.metadata.cluster
     );
     let address = status.metadata.nodes.iter().map(|info| info.client_address.len()).fold(22, usize::max);

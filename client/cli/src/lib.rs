@@ -62,6 +62,7 @@ mod parsed_args;
 mod preview;
 mod query;
 mod rest;
+mod retention;
 mod routing;
 mod same_hub;
 mod signalr;
@@ -82,6 +83,7 @@ pub use ca_certificate::print_ca_certificate;
 pub use client_certificates::{ClientCommand, CreateClientArgs};
 pub use cluster::{
     ClusterCommand, LeaderCommand, NamedClusterCommand, ReplicasArgs, ShrinkArgs, resume as resume_cluster,
+    resume_anyway as resume_cluster_anyway,
 };
 pub use compat::{bytes, duration};
 pub use configurations::ConfigArgs;
@@ -145,7 +147,7 @@ pub enum HubCommand {
 /// # Errors
 /// The cause of the failure, with a hint.
 pub async fn cluster(context: &ContextArgs, command: ClusterCommand) -> Result<(), CliError> {
-    cluster::run(context, command).await
+    cluster::run(context, command, true).await
 }
 
 /// Runs a `stream` command on the device stream.

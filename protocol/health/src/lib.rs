@@ -15,30 +15,42 @@
 
 mod backup;
 mod certificate;
+mod client_certificate;
 mod cluster;
 mod issue_timer;
 mod leadership;
+mod lost_majority;
 mod majority;
 mod memory;
 mod node;
 mod notice;
+mod rebuild;
 mod redundancy;
 mod restored;
 mod retained;
+mod two_hubs;
 
 use serde::{Deserialize, Serialize};
 
 pub use backup::backup;
 pub use certificate::{Certificate, device_authority};
-pub use cluster::{Cluster, cluster, no_changes};
+pub use client_certificate::ClientCertificate;
+pub use cluster::{Cluster, cluster, cluster_with_voters, no_changes};
 pub use issue_timer::Watch;
 pub use leadership::{blame_cut_links, cut_link, in_maintenance, is_caused_by_cut_link};
+pub use lost_majority::Voters;
 pub use majority::leader_without_majority;
 pub use memory::{memory_pressure, memory_tight};
 pub use node::{Bound, Node, node};
+pub use rebuild::{
+    CopyReason, WAITING_FOR_SPACE, correct_rebuild_promises, no_room_for_rebuild, waiting_for_space,
+};
 pub use redundancy::{too_few_replicas, waiting_for_seeds, zone_majority};
 pub use restored::outbound_paused;
 pub use retained::retained_limit;
+pub use two_hubs::{
+    called_by_other_cluster, founded_beside_old_nodes, other_hub_at_address, restored_beside_old_nodes,
+};
 
 /// How bad it is.
 #[derive(

@@ -8,10 +8,12 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 13] = [
+const NOTICES: [&str; 15] = [
     // Advice about the configuration.
+    "called-by-other-cluster",
     "device-authority-ends",
     "memory-tight",
+    "no-room-for-rebuild",
     "no-spare-copy",
     "policy-will-widen",
     "releases-differ",

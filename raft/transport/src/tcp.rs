@@ -2,13 +2,13 @@
 //!
 //! `broker/node` starts one; `raft/driver` sends through it. The requester makes the connection;
 //! requests and answers share it, matched by request id. Frames are drawn in `frame`, the handshake
-//! in `tcp/handshake`, queues in `tcp/connection`, reconnecting in `tcp/link`, choosing an address in
-//! `tcp/dial`.
+//! in `tcp/handshake`, queues in `tcp/connection`, reconnecting in `tcp/link`, the peers' addresses in
+//! `tcp/addresses`, and choosing among them in `tcp/dial`.
 //!
 //! The crate's invariants apply. TCP provides ordering and detects a dead process. This module adds peer
 //! authentication (certificate and hello) and byte limits.
 //!
-//! Not here: certificates (`fleetline-auth` makes the rustls configurations), discovery.
+//! Not here: certificates (`fleetline-auth` makes the rustls configurations), and seeds.
 
 mod accept;
 mod addresses;
@@ -16,8 +16,10 @@ mod connection;
 mod dial;
 mod handshake;
 mod incarnation;
+mod inspect;
 mod link;
 mod presence;
+mod refusals;
 mod start_exchange;
 
 use std::collections::BTreeMap;
@@ -35,13 +37,17 @@ use rustls::pki_types::CertificateDer;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
 
 use self::addresses::AddressBook;
 use self::connection::{Connection, KEEP_ALIVE, Limits, SILENCE_MAX};
 pub use self::incarnation::Incarnation;
+pub use self::inspect::{certificate_at, is_certified_at};
 use self::link::Peer;
 use self::presence::Presence;
 pub use self::presence::{Remember, Silence};
+use self::refusals::RefusalLog;
+pub use self::refusals::{Encounter, OnEncounter};
 pub use self::start_exchange::HistoryStore;
 use self::start_exchange::Starts;
 use crate::metric_definitions::TransportMetrics;
@@ -120,6 +126,8 @@ pub struct TcpOptions {
     pub remember: Remember,
     /// Receives the reason when a peer refuses this node. Default: does nothing.
     pub on_refused: Refused,
+    /// Receives the failed handshakes that point to another hub. Default: does nothing.
+    pub on_encounter: OnEncounter,
 }
 
 impl TcpOptions {
@@ -154,6 +162,7 @@ impl TcpOptions {
             newest: BTreeMap::new(),
             remember: Arc::new(|_, _| {}),
             on_refused: Arc::new(|_, _, _| {}),
+            on_encounter: Arc::new(|_| {}),
         }
     }
 }
@@ -185,6 +194,7 @@ pub(crate) struct Shared {
     addresses: AddressBook,
     /// Connections that peers made, by peer and lane.
     inbound: Mutex<BTreeMap<(NodeId, usize), Arc<Connection>>>,
+    refusal_log: Mutex<RefusalLog>,
     jitter: Mutex<Rng>,
     stopped: watch::Sender<bool>,
     /// Every task holds a clone of this; gone after shutdown began.
@@ -242,6 +252,7 @@ impl TcpTransport {
             peers: RwLock::new(BTreeMap::new()),
             addresses: AddressBook::default(),
             inbound: Mutex::new(BTreeMap::new()),
+            refusal_log: Mutex::default(),
             // Seeded from the standard library's random keys. Jitter only needs to differ between nodes.
             jitter: Mutex::new(Rng::new(RandomState::new().build_hasher().finish())),
             stopped: watch::Sender::new(false),
@@ -267,6 +278,12 @@ impl TcpTransport {
     /// [`TcpOptions::lane_queue_bytes_max`]. Answers can't wait for room, so the limit must hold those that finish together.
     pub fn raise_answer_limit(&self, bytes: usize) {
         self.shared.limits.answer_bytes_max.fetch_max(bytes, Ordering::Relaxed);
+    }
+
+    /// Sets the `host:port` that this node announces in its handshakes. Only the first call counts, and only a transport
+    /// with a history announces anything.
+    pub fn advertise(&self, address: String) {
+        self.shared.addresses.set_own(address, self.local_addr);
     }
 
     /// The address that the listener is bound to.
@@ -346,6 +363,17 @@ impl PeerTransport for TcpTransport {
         inbound.iter().any(|((peer, _), connection)| *peer == node && !connection.is_closed())
     }
 
+    fn has_connection_to(&self, node: NodeId) -> bool {
+        let peer = self.shared.peers.read().get(&node).cloned();
+        peer.is_some_and(|peer| peer.is_connected()) && self.is_up(node)
+    }
+
+    async fn reaches_advertised_address(&self, node: NodeId) -> bool {
+        let Some(address) = self.shared.addresses.advertised(node) else { return true };
+        let check = dial::leads_to(&self.shared, &address, node);
+        self.has_connection_to(node) && timeout(self.shared.connect_timeout, check).await.unwrap_or(false)
+    }
+
     fn suggest_address(&self, node: NodeId, address: SocketAddr) {
         if self.shared.addresses.suggest(node, address) {
             self.shared.end_back_off(node);
@@ -382,6 +410,17 @@ impl Shared {
     /// The guard that a new task holds until it ends.
     pub(crate) fn alive(&self) -> Option<mpsc::Sender<()>> {
         self.alive.lock().clone()
+    }
+
+    /// A handshake has told where `node` is. It may have joined while this node was away, and is a peer from now on.
+    pub(crate) fn on_moved(&self, node: NodeId) {
+        if let Some(address) = self.addresses.advertised(node) {
+            let mut peers = self.peers.write();
+            if !self.is_stopped() {
+                peers.entry(node).or_insert_with(|| Arc::new(Peer::new(node, address)));
+            }
+        }
+        self.end_back_off(node);
     }
 
     /// The peer may be reachable again, so the next send need not wait for the back-off.

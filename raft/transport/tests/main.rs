@@ -9,3 +9,4 @@ mod hostile;
 mod lanes;
 mod memory;
 mod moved_peers;
+mod other_hubs;

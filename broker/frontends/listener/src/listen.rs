@@ -172,6 +172,9 @@ where
         if !is_for_clients(&socket) {
             return refused(name, "descriptors");
         }
+        if shared.limits.refuses_all(name) {
+            return refused(name, "held_back");
+        }
         // If this fails, small packets are only delayed.
         drop(socket.set_nodelay(true));
         let permit = if shared.limits.proxies.contains(address.ip()) {

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_backup::{Backup, Catalog, Piece, RestoreOptions, RestoreSource, Store};
+use fleetline_backup::{Backup, Catalog, Piece, RestoreOptions, RestoreSource, Store, group_name};
 use fleetline_cluster::{ControlState, Member};
 use fleetline_config::NodeConfig;
 use fleetline_env::real::{RealClock, RealDisk};
@@ -28,8 +28,10 @@ use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_topics_service::{RULES_SETTING, rules_at};
+use fleetline_types::streams::StreamCatalog;
 use fleetline_types::utc::format_time;
 use fleetline_types::{FEATURE_LEVEL, GroupId, NodeId, PartitionId, TimestampMs};
+use parking_lot::Mutex;
 
 use crate::addresses::peer_address;
 use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, now_ms, renew_streams};
@@ -39,6 +41,7 @@ use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
 use crate::storage::ownership::FolderOwner;
+use crate::storage::probation::{FormerNodes, Probation};
 use crate::storage::restore_dir::{PIECES, RestoreDir};
 use crate::storage::stores::{Storage, open_storage};
 
@@ -82,6 +85,30 @@ pub async fn restore_hub(
     options: &RestoreOptions,
     hub: Option<&str>,
 ) -> Result<Vec<String>, NodeError> {
+    let RestoreReport { notes, unreached_time } = restore_with_report(config, store, options, hub).await?;
+    Ok(notes.into_iter().chain(unreached_time).collect())
+}
+
+/// The messages of a restore for the operator.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct RestoreReport {
+    /// What was restored and changed.
+    pub notes: Vec<String>,
+    /// The warning for a requested time that the backups don't reach.
+    pub unreached_time: Option<String>,
+}
+
+/// [`restore_hub`], with the warning about the requested time apart from the notes.
+///
+/// # Errors
+/// Those of [`restore`].
+pub async fn restore_with_report(
+    config: &NodeConfig,
+    store: &Store,
+    options: &RestoreOptions,
+    hub: Option<&str>,
+) -> Result<RestoreReport, NodeError> {
     RestoreDir::check(&config.data)?;
     let catalog = Catalog::read(store).await?;
     let source =
@@ -110,9 +137,13 @@ pub async fn restore_hub(
         at_ms,
         is_second_round,
         restored,
+        incomplete: Mutex::default(),
     };
     match work.run().await {
-        Ok(report) => folder.finish().map(|()| [report, source.warnings()].concat()),
+        Ok(report) => folder.finish().map(|()| RestoreReport {
+            notes: [report, source.warnings()].concat(),
+            unreached_time: source.unreached_time_warning(&work.incomplete.lock()),
+        }),
         Err(error) => {
             folder.abandon();
             Err(error)
@@ -131,6 +162,8 @@ struct RestoreJob<'a> {
     /// Whether `later` is the second round.
     is_second_round: bool,
     restored: Restored,
+    /// The names of the data that doesn't reach `at_ms`.
+    incomplete: Mutex<Vec<String>>,
 }
 
 /// The control group at the restored time.
@@ -191,7 +224,9 @@ impl RestoreJob<'_> {
         }
         if is_older {
             rows.extend(self.topic_rules(&mut state, later.as_ref())?);
-            notes.extend(older_settings::note(&state, later.as_ref(), newer.is_some(), self.backup.made_ms));
+            let note = older_settings::note(&state, later.as_ref(), newer.is_some(), self.backup.made_ms);
+            self.incomplete.lock().extend(note.is_some().then(|| "the settings".to_owned()));
+            notes.extend(note);
         }
         let (settings, about_settings) = self.restored.settings(&mut state, newer.as_ref());
         let mut created = self.fetch_created(&state).await?;
@@ -199,6 +234,9 @@ impl RestoreJob<'_> {
             self.backup.groups.contains_key(&GroupId::of_partition(partition).0)
                 || created.contains_key(&partition)
         };
+        let catalog = state.streams();
+        let left_out = catalog.iter().filter(|stream| !stream.partition_ids().all(is_in_backup));
+        self.incomplete.lock().extend(left_out.map(|stream| format!("the stream {}", stream.name)));
         let (streams, about_streams) =
             renew_streams(&mut state, newer.as_ref().or(later.as_ref()), is_in_backup, now_ms());
         rows.extend(settings.into_iter().chain(streams));
@@ -222,12 +260,15 @@ impl RestoreJob<'_> {
         put_back_control(&storage, &files, until, node, rows, &partitions)?;
         let level = state.settings.feature_level;
         for partition in partitions {
-            report.extend(self.partition(&storage, partition, created.remove(&partition), level).await?);
+            let created = created.remove(&partition);
+            report.extend(self.partition(&storage, partition, &catalog, created, level).await?);
         }
         report.extend(self.restored.finish(&storage, node).await?);
         self.certify(&data, &state, node)?;
         let era = self.restored.era().max(self.source.unused_era());
         History { era, ..History::default() }.write(&data)?;
+        let former = FormerNodes::of(newer.as_ref().unwrap_or(&state), era);
+        Probation::store(&data, Some(&Probation::Restored(former)))?;
         data.write_identity(&Identity {
             format: 1,
             cluster: state.settings.cluster.clone(),
@@ -260,6 +301,31 @@ impl RestoreJob<'_> {
         self.has_changed(group) && self.continuation(group).is_none()
     }
 
+    /// Notes that the data with this name doesn't reach the requested time, and returns the name.
+    fn note_incomplete(&self, name: String) -> String {
+        self.incomplete.lock().push(name.clone());
+        name
+    }
+
+    /// The note for a partition that has no entries from `later`. A deleted stream gets one note for all its partitions.
+    fn older_partition_note(&self, partition: PartitionId, streams: &StreamCatalog) -> Option<String> {
+        let group = GroupId::of_partition(partition);
+        let made = format_time(self.backup.made_ms);
+        let is_deleted = self.later.is_some_and(|later| !later.groups.contains_key(&group.0));
+        let Some(stream) = streams.of_partition(partition).filter(|_| is_deleted) else {
+            let name = self.note_incomplete(group_name(group, streams.iter()));
+            return Some(format!("{name}: as of {made}, because no backup has the entries that follow"));
+        };
+        (partition.index() == 0).then(|| {
+            self.note_incomplete(format!("the stream {}", stream.name));
+            format!(
+                "stream {}: as of {made}, because it was deleted before the next backup. Its later records and checkpoints \
+                 are missing",
+                stream.name
+            )
+        })
+    }
+
     /// Fetches the piece that continues a group. `None` if there is none, or it is damaged.
     async fn fetch_continuation(&self, group: GroupId) -> Result<Option<PathBuf>, NodeError> {
         let Some((piece, _)) = self.continuation(group) else { return Ok(None) };
@@ -278,10 +344,9 @@ impl RestoreJob<'_> {
                 Some(file) => drop(created.insert(partition, file)),
                 // `renew_streams` names the streams that are left out.
                 None if self.later.is_some() && partition.stream_number().is_none() => {
-                    self.source.warn(format!(
-                        "partition {}: it starts empty, because no backup has its first entries",
-                        partition.0
-                    ))
+                    let name = self.note_incomplete(group_name(group, []));
+                    self.source
+                        .warn(format!("{name}: it starts empty, because no backup has its first entries"));
                 }
                 None => {}
             }
@@ -348,6 +413,7 @@ impl RestoreJob<'_> {
     fn until(
         &self,
         partition: PartitionId,
+        streams: &StreamCatalog,
         files: &mut Vec<PathBuf>,
         next: Option<PathBuf>,
     ) -> Result<Option<Until>, NodeError> {
@@ -362,20 +428,21 @@ impl RestoreJob<'_> {
         let cut = tokio::task::block_in_place(|| UntimedCut::find(piece, at))?;
         let (until, is_broken) =
             tokio::task::block_in_place(|| rewind(which, earlier, later, at, cut.undecided, &rows))?;
+        let name = || self.note_incomplete(group_name(GroupId::of_partition(partition), streams.iter()));
         if is_broken {
             self.source.warn(SKIPPED_OUTPUTS.to_owned());
             self.source.warn(format!(
-                "partition {}: it may end before the requested moment, at a damaged entry or a recovery; the next backup has \
-                 the later records",
-                partition.0
+                "{}: it may end before the requested moment, at a damaged entry or a recovery; the next backup has the later \
+                 records",
+                name()
             ));
         } else if let Some((piece, false)) = self.continuation(GroupId::of_partition(partition))
             && (until.last.index.0 == piece.last || (cut.undecided.is_some() && !cut.is_reached))
         {
             self.source.warn(SKIPPED_OUTPUTS.to_owned());
             self.source.warn(format!(
-                "partition {}: it may end before the requested moment, because a backup in between is missing",
-                partition.0
+                "{}: it may end before the requested moment, because a backup in between is missing",
+                name()
             ));
         }
         Ok(Some(until))
@@ -386,6 +453,7 @@ impl RestoreJob<'_> {
         &self,
         storage: &Storage,
         partition: PartitionId,
+        streams: &StreamCatalog,
         created: Option<PathBuf>,
         cluster_level: u32,
     ) -> Result<Vec<String>, NodeError> {
@@ -395,7 +463,7 @@ impl RestoreJob<'_> {
             None => (self.source.fetch(group).await?, self.fetch_continuation(group).await?),
         };
         let replayed = next.as_ref().map(|next| next.with_file_name(REPLAYED_ROWS));
-        let until = self.until(partition, &mut files, next)?;
+        let until = self.until(partition, streams, &mut files, next)?;
         let newer = match self.source.fetch_newest_rows(group).await? {
             None => None,
             Some(files) => {
@@ -422,11 +490,7 @@ impl RestoreJob<'_> {
         let mut report = Vec::new();
         if is_as_of_backup {
             self.source.warn(SKIPPED_OUTPUTS.to_owned());
-            report.push(format!(
-                "partition {}: as of {}, because no backup has the entries that follow",
-                partition.0,
-                format_time(self.backup.made_ms)
-            ));
+            report.extend(self.older_partition_note(partition, streams));
         }
         report.extend(self.restored.partition(
             storage.store.as_ref(),

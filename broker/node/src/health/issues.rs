@@ -27,6 +27,7 @@ use crate::health::lost_data;
 use crate::health::readiness::Readiness;
 use crate::maintenance::retained_messages;
 use crate::memory::sizes::Sizes;
+use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
@@ -60,6 +61,7 @@ pub(crate) struct Health {
     pub(crate) hosting: Arc<LocalReplicas>,
     pub(crate) clock: Arc<HubTime>,
     pub(crate) certificates: Arc<Certificates>,
+    pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) gauges: Gauges,
@@ -70,6 +72,7 @@ pub(crate) struct Health {
     pub(crate) sizes: Sizes,
     pub(crate) pool: MemoryPool,
     pub(crate) reserve_bytes: u64,
+    pub(crate) dead_after: Duration,
     /// The remedy for a group that has lost writes and has no other replica.
     pub(crate) recovery_advice: String,
     pub(crate) short_keys: Arc<crate::health::short_keys::ShortKeys>,
@@ -208,7 +211,8 @@ impl Health {
         let mut found =
             lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.recovery_advice);
         lost_data::log_new(&found, &mut self.past.lock().lost_data);
-        found.extend(fleetline_health::cluster(&seen));
+        let voters = crate::health::quorum::voters(&self.driver, &self.control.view(), metadata);
+        found.extend(fleetline_health::cluster_with_voters(&seen, &voters));
         found.extend(crate::health::redundancy::findings(&self.control.view(), metadata, &partitions));
         found.extend(self.lease.finding());
         found.extend(self.spare_keeper.finding(self.driver.node()));
@@ -226,6 +230,7 @@ impl Health {
         let free_bytes = self.driver.log().stats().free_bytes;
         let now_s = i64::try_from(self.clock.credential_time().0 / 1000).unwrap_or(i64::MAX);
         found.extend(self.certificates.findings(now_s));
+        found.extend(self.authenticator.findings(now_s));
         let state = self.control.view();
         let at_preferred = partitions.values().filter_map(|info| {
             let preferred = state.placements.get(&info.partition)?.replicas.first()?;
@@ -234,6 +239,7 @@ impl Health {
         let mut past = self.past.lock();
         let mut unsettled = past.unsettled(now, &terms, &at_preferred.collect());
         unsettled.retain(|partition, _| led.contains(partition));
+        let differing = self.hosting.differing().into_iter().map(|partition| partition.0);
         let node = Node {
             node: this,
             log_stopped: gauge("fleetline_log_poisoned") > 0.0,
@@ -248,7 +254,7 @@ impl Health {
             authority_until_s: None,
             levels: metadata.release.known.iter().copied().collect(),
             leaders: past.leaders(now, &unsettled),
-            differing: self.hosting.differing().into_iter().map(|partition| partition.0).collect(),
+            differing: differing.filter(|partition| partitions.contains_key(partition)).collect(),
         };
         past.keep(Sample { at: now, free_bytes, terms });
         found.extend(fleetline_health::node(&node));
@@ -261,6 +267,10 @@ impl Health {
         found.extend(crate::health::consumer_groups::findings(&self.hosting, &self.control.streams(), this));
         found.extend(self.short_keys.findings(&self.control, this));
         found.extend(self.readiness.finding());
+        found.extend(self.readiness.advertised.finding(this));
+        found.extend(self.readiness.two_hubs.findings());
+        let displaced: Vec<_> = found.iter().filter_map(Finding::displaced_node).collect();
+        found.retain(|finding| !finding.calls_down(&displaced));
         found.extend(last_backup::finding(&self.control, self.clock.as_ref()));
         let nodes = &self.readiness.conditions;
         let groups = self.driver.groups().into_iter().filter(|group| group.is_leader());
@@ -273,6 +283,9 @@ impl Health {
             &voters,
         );
         crate::health::leadership::add_slow_disk(&mut found, this, nodes.disk.persistent_delay());
+        let observed = nodes.observations(&state, self.dead_after);
+        found.extend(crate::health::rebuild_space::findings(&state, &observed));
+        fleetline_health::correct_rebuild_promises(&mut found);
         past.watch.look(found, now)
     }
 

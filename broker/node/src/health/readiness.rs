@@ -6,7 +6,8 @@
 //!  start ──► catching up (`catch_up`) ──► ready ──► no group has a reachable leader ──► catching up
 //! ```
 //!
-//! A node is also not ready while its disk is stalled or full and other nodes can take over (`leadership`).
+//! A node is also not ready while its disk is stalled or full and other nodes can take over (`leadership`), and while
+//! it refuses clients because of another hub (`two_hubs`).
 //!
 //! Invariant: a ready node with a working disk stays ready while any of its groups works. A partition without a leader is a
 //! problem on all of its nodes at once, and taking them out of the load balancer would cut off the other partitions too.
@@ -25,8 +26,10 @@ use tokio::time::{Instant, sleep};
 use crate::control_group::Control;
 use crate::health::catch_up::{CatchUp, is_reachable, reaches_majority};
 use crate::health::leadership;
+use crate::membership::advertised_address::AdvertisedAddress;
 use crate::membership::membership_check::MembershipCheck;
 use crate::placement::conditions::NodeConditions;
+use crate::two_hubs::TwoHubs;
 
 /// The shortest and the longest pause between two attempts to catch up.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -46,6 +49,8 @@ pub(crate) struct Readiness {
     connections: Arc<Connections>,
     pub(crate) membership: Arc<MembershipCheck>,
     pub(crate) conditions: Arc<NodeConditions>,
+    pub(crate) two_hubs: Arc<TwoHubs>,
+    pub(crate) advertised: Arc<AdvertisedAddress>,
     /// The cluster knows this node's addresses, and the files for local clients are written.
     registered: AtomicBool,
     /// The condition that the node waits for; `None` when it has caught up.
@@ -61,6 +66,7 @@ impl Readiness {
         connections: Arc<Connections>,
         membership: Arc<MembershipCheck>,
         conditions: Arc<NodeConditions>,
+        two_hubs: Arc<TwoHubs>,
     ) -> Readiness {
         let waiting_for = Mutex::new(Some("the node is contacting its peers".to_owned()));
         Readiness {
@@ -69,6 +75,8 @@ impl Readiness {
             connections,
             membership,
             conditions,
+            two_hubs,
+            advertised: Arc::default(),
             registered: AtomicBool::new(false),
             waiting_for,
             held: Mutex::new(None),
@@ -88,7 +96,7 @@ impl Readiness {
     /// # Errors
     /// The reason why the node isn't ready.
     pub(crate) fn check_ready(&self) -> Result<(), String> {
-        self.check_working()?;
+        self.check_working().map_err(|reason| self.advertised.explain(reason))?;
         let nodes = &self.conditions;
         leadership::not_ready(&nodes.current(), nodes.node(), &nodes.members()).map_or(Ok(()), Err)?;
         self.held.lock().clone().map_or(Ok(()), Err)
@@ -96,6 +104,18 @@ impl Readiness {
 
     /// Like [`Readiness::check_ready`], but ignores the hub file and the disk.
     pub(crate) fn check_working(&self) -> Result<(), String> {
+        let issues = self.two_hubs.findings();
+        let describe = |issue: &Finding| format!("{}: {}", issue.what, issue.todo);
+        if let Some(issue) = issues.iter().find(|issue| issue.is_beside_old_nodes()) {
+            return Err(describe(issue));
+        }
+        let displaced = issues.iter().filter(|issue| issue.displaced_node().is_some());
+        self.check_caught_up()
+            .map_err(|reason| displaced.fold(reason, |all, issue| all + "; " + &describe(issue)))
+    }
+
+    /// Like [`Readiness::check_working`], but ignores other hubs.
+    pub(crate) fn check_caught_up(&self) -> Result<(), String> {
         if self.connections.closing().is_shut() {
             return Err("the node is stopping".to_owned());
         }
@@ -115,9 +135,10 @@ impl Readiness {
         Ok(())
     }
 
-    /// The health issue of a node that isn't ready. A stalled or full disk has an issue of its own.
+    /// The health issue of a node that isn't ready. A stalled or full disk and another hub have their own issues.
     pub(crate) fn finding(&self) -> Option<Finding> {
-        let reason = self.check_working().err().or_else(|| self.held.lock().clone())?;
+        let waits_for_file = || self.held.lock().clone().filter(|_| !self.two_hubs.gate.is_closed());
+        let reason = self.check_caught_up().err().or_else(waits_for_file)?;
         let what = format!("it is not ready, so load balancers send it no clients: {reason}");
         let todo = "wait if the node has just started; otherwise resolve the other health issues, and read the node's log";
         let node = Some(self.conditions.node().0);

@@ -12,6 +12,7 @@ use fleetline_env::Clock;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{ClusterChange, Hub, HubError};
 use fleetline_native::model::{CertifyReply, CertifyRequest, Report};
+use fleetline_types::GroupId;
 use serde_json::Value;
 
 use crate::backup::{last_backup, resume};
@@ -61,7 +62,7 @@ impl Admin {
                 self.decommissioner.depart(Departure::Remove { node, force }).await
             }
             ClusterChange::Replace { old, new } => {
-                self.decommissioner.depart(Departure::Replace { old, new }).await
+                self.decommissioner.replace(old, new, &self.readiness.conditions).await
             }
             ClusterChange::TransferLeader { partition, to } => {
                 leader_commands::transfer(&self.control, partition, to).await
@@ -77,7 +78,10 @@ impl Admin {
                 let to = self.control.view().level_known_by_all();
                 self.apply(ControlCommand::RaiseFeatureLevel { to }).await
             }
-            ClusterChange::Resume => resume::resume_outbound(&self.control).await,
+            ClusterChange::Resume => {
+                resume::resume_outbound(&self.control).await?;
+                self.readiness.two_hubs.end_probation().await.map_err(internal)
+            }
             ClusterChange::Expel(node) => {
                 self.decommissioner.expel(node, self.clock.as_ref()).await?;
                 self.lease.complete_revocation().await
@@ -126,6 +130,9 @@ impl Admin {
             Report::Moves => self.moves.report(),
             Report::Readiness => {
                 let mut report = self.readiness.report();
+                let control = self.health.driver.group(GroupId::CONTROL);
+                let voters = control.into_iter().flat_map(|group| group.status().voters);
+                report["controlVoters"] = voters.map(|node| node.0).collect();
                 report["timeMs"] = self.clock.wall().0.into();
                 // Released clients take every entry of `Report::Findings` for a failure, and `Report` can't gain a variant.
                 report["notices"] = serde_json::to_value(self.health.notices()).map_err(internal)?;

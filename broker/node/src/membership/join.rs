@@ -13,7 +13,9 @@ use base64::engine::general_purpose::STANDARD;
 use fleetline_config::NodeConfig;
 use fleetline_native::connection::ALPN;
 use fleetline_native::model::{JoinReply, JoinRequest};
-use fleetline_pki::{CertificateRequest, DataCerts, Fingerprint, JoinToken, TlsBundle, join_client};
+use fleetline_pki::{
+    CertificateRequest, DataCerts, Fingerprint, JoinToken, TlsBundle, identity_of, join_client,
+};
 use fleetline_types::FEATURE_LEVEL;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -43,17 +45,16 @@ pub struct JoinPlan {
     data: DataDir,
 }
 
-/// Prepares to join with the token `text`. Returns `None` if the data directory already belongs to that cluster.
+/// Prepares to join with the token `text`. Returns `None` if the data directory already belongs to a cluster; see
+/// [`check_unused_token`].
 ///
 /// # Errors
-/// If the directory can't be used, belongs to another cluster or was removed from its cluster, or if no key can be
-/// generated.
+/// If the directory can't be used or was removed from its cluster, or if no key can be generated.
 pub fn prepare_join(config: &NodeConfig, text: &str) -> Result<Option<(JoinToken, JoinPlan)>, NodeError> {
     let token = JoinToken::parse(text).map_err(join_error)?;
     let data = DataDir::open_with(config)?;
     if let Some(identity) = data.identity()? {
         History::read(&data)?.check_start(&identity)?;
-        check_cluster(config, &data, &identity, &token)?;
         return Ok(None);
     }
     // With the operator's own PKI, the node already has its certificate, or gets it once its id is known.
@@ -72,25 +73,33 @@ pub fn prepare_join(config: &NodeConfig, text: &str) -> Result<Option<(JoinToken
     Ok(Some((token, JoinPlan { request, key_pem, data })))
 }
 
-/// Rejects a token of a different cluster. Clusters that share an external PKI can't be told apart.
-fn check_cluster(
-    config: &NodeConfig,
-    data: &DataDir,
-    identity: &Identity,
-    token: &JoinToken,
-) -> Result<(), NodeError> {
+/// Checks the token of a node that already belongs to a cluster.
+///
+/// A token names only a CA, which the node's own cluster may have replaced since. So the token counts as foreign only if one
+/// of its nodes has that CA and belongs to another cluster. Clusters that share an external PKI can't be told apart.
+///
+/// # Errors
+/// If the token belongs to another cluster, or the directory can't be used.
+pub async fn check_unused_token(config: &NodeConfig, text: &str) -> Result<(), NodeError> {
+    let mut token = JoinToken::parse(text).map_err(join_error)?;
+    let data = DataDir::open_with(config)?;
+    let Some(identity) = data.identity()? else { return Ok(()) };
     let path =
         if config.has_own_pki() { config.tls_authority.clone() } else { data.path("certs/authority.pem") };
     let pem = std::fs::read(&path).map_err(|error| NodeError::data(&path, error))?;
     let mut trusted = CertificateDer::pem_slice_iter(&pem).flatten();
     if trusted.any(|certificate| Fingerprint::of_der(&certificate) == token.authority_fingerprint) {
-        Ok(())
-    } else {
-        Err(join_error(format!(
-            "the data directory belongs to cluster {}, and the token to another cluster. Use an empty directory to join \
-             that cluster, or omit the token to restart node {}",
+        return Ok(());
+    }
+    token.addresses.retain(|address| *address != client_address(config));
+    match ask_members(&token).await {
+        Ok(Presented { cluster: Some(other), .. }) if other != identity.cluster => Err(join_error(format!(
+            "the data directory belongs to cluster {}, and the token to another cluster ({other}). To restart node {} with \
+             its data, remove --join or FLEETLINE_JOIN. To join the other cluster instead, move the directory aside and \
+             start with an empty directory",
             identity.cluster, identity.node
-        )))
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -123,6 +132,17 @@ impl JoinPlan {
 /// # Errors
 /// If no member can be reached, or the reachable members have a different CA.
 pub async fn fetch_authority(token: &JoinToken) -> Result<String, NodeError> {
+    Ok(ask_members(token).await?.authority_pem)
+}
+
+/// What a member's certificates say.
+struct Presented {
+    /// The CA that the token names.
+    authority_pem: String,
+    cluster: Option<String>,
+}
+
+async fn ask_members(token: &JoinToken) -> Result<Presented, NodeError> {
     let tls = join_client(token.authority_fingerprint, &[ALPN]).map_err(join_error)?;
     let asked = first_answer(&token.addresses, |address| {
         let tls = tls.clone();
@@ -135,9 +155,9 @@ pub async fn fetch_authority(token: &JoinToken) -> Result<String, NodeError> {
 }
 
 /// Tries the addresses with staggered starts. Returns the first success, or the last error.
-async fn first_answer<F>(addresses: &[String], ask: impl Fn(String) -> F) -> Result<String, String>
+async fn first_answer<T, F>(addresses: &[String], ask: impl Fn(String) -> F) -> Result<T, String>
 where
-    F: Future<Output = Result<String, String>>,
+    F: Future<Output = Result<T, String>>,
 {
     let mut attempts = Vec::new();
     for address in addresses {
@@ -158,7 +178,7 @@ async fn fetch_from(
     targets: Vec<SocketAddr>,
     tls: Arc<rustls::ClientConfig>,
     fingerprint: Fingerprint,
-) -> Result<String, String> {
+) -> Result<Presented, String> {
     at_any_address(targets, |target| fetch_at(address, target, tls.clone(), fingerprint)).await
 }
 
@@ -167,7 +187,7 @@ async fn fetch_at(
     target: SocketAddr,
     tls: Arc<rustls::ClientConfig>,
     fingerprint: Fingerprint,
-) -> Result<String, String> {
+) -> Result<Presented, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls).map_err(|e| text(&e))?;
     let local = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
@@ -182,9 +202,9 @@ async fn fetch_at(
     connection.close(0u32.into(), b"");
     let chain = chain.ok_or("the member presented no certificate")?;
     let authority = chain.iter().find(|certificate| Fingerprint::of_der(certificate) == fingerprint);
-    authority
-        .map(|certificate| to_pem(certificate))
-        .ok_or("the member's chain lacks the CA in the token".to_owned())
+    let authority_pem = to_pem(authority.ok_or("the member's chain lacks the CA in the token")?);
+    let cluster = chain.first().and_then(|own| identity_of(own).ok()).map(|identity| identity.cluster);
+    Ok(Presented { authority_pem, cluster })
 }
 
 /// Encodes a certificate as PEM.
@@ -221,7 +241,8 @@ mod tests {
 
         let tls = join_client(fingerprint, &[ALPN]).unwrap();
         let fetched = fetch_from(&address, targets, tls, fingerprint).await.unwrap();
-        assert!(fingerprint_of(&fetched).unwrap() == fingerprint);
+        assert!(fingerprint_of(&fetched.authority_pem).unwrap() == fingerprint);
+        assert_eq!(fetched.cluster.as_deref(), Some(authority.cluster()));
     }
 
     /// A member that is down costs half a second instead of a connection timeout. A refused connection costs nothing.

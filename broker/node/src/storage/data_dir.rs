@@ -5,7 +5,8 @@
 //!   node.json        the node's identity and the addresses of its peers
 //!   life.json        the number of starts and other facts about this directory (`incarnation.rs`)
 //!   lives.json       the newest known start of each peer
-//!   addresses.json   the IP address at which each peer was last reached (`membership/peer_contact.rs`)
+//!   addresses.json   the IP address at which each peer was last reached (`membership/peer_addresses.rs`)
+//!   probation.json   exists until a new hub is used, or a restored hub is resumed (`probation.rs`)
 //!   disk-id          a random id of this directory, created at the first start
 //!   reset-secret     the secret for QUIC stateless reset tokens
 //!   data-key*        with a data key: the directory's secret, encrypted with that key (`data_key.rs`)

@@ -29,11 +29,12 @@ pub(super) const FOLDERS: [(&str, u32); 10] = [
 ];
 /// Whether a node, a restore or a recovery writes a file or subdirectory of this name into the data directory.
 pub(crate) fn is_node_file(name: &str) -> bool {
-    const FILES: [&str; 11] = [
+    const FILES: [&str; 12] = [
         "addresses",
         "node",
         "life",
         "lives",
+        "probation",
         "recovered",
         "recovering",
         "recovering-committed",

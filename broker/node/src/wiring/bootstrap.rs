@@ -16,6 +16,7 @@ use crate::control_group::Control;
 use crate::development;
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
+use crate::storage::probation::Probation;
 use crate::wiring::listeners::ports_are_free;
 
 /// Makes an empty data directory the first node of a new cluster. `authority` is the cluster's CA, if it already exists.
@@ -43,6 +44,8 @@ pub(super) fn create_identity(
             .map_err(NodeError::certificates)?;
         DataCerts::store(data.certs(), &bundle, Some(authority)).map_err(NodeError::certificates)?;
     }
+    // A development hub is used from the start, and has no peers.
+    Probation::store(data, (!config.development).then_some(&Probation::Founded))?;
     data.write_identity(&identity)?;
     Ok(identity)
 }

@@ -27,6 +27,7 @@ use tokio::task::JoinSet;
 use crate::error::NodeError;
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates::Certificates;
+use crate::two_hubs::gate::Gate;
 use crate::wiring::listeners::{AMQP_PORT, Listeners};
 
 /// The Event Hubs-compatible name of the hub's stream. The first label of the host name works too.
@@ -62,6 +63,7 @@ pub(crate) struct FrontendParts<'a> {
     pub(crate) registrar: Arc<dyn Registrar>,
     pub(crate) kafka: Arc<KafkaFront>,
     pub(crate) sizes: Sizes,
+    pub(crate) gate: Arc<Gate>,
 }
 
 /// An open port of a front end.
@@ -92,6 +94,7 @@ impl Port {
 pub(crate) struct Frontends {
     connections: Arc<Connections>,
     places: Arc<ConnectionLimits>,
+    gate: Arc<Gate>,
     wait_for_rsa: Option<listen::WaitForRsa>,
     mqtt: Arc<MqttContext>,
     amqp: Arc<AmqpContext>,
@@ -127,6 +130,7 @@ impl Frontends {
         let mut frontends = Frontends {
             connections,
             places: doors.places,
+            gate: parts.gate,
             wait_for_rsa: certs.wait_for_rsa(),
             mqtt: MqttContext::new(gateway.clone(), sizes.mqtt()),
             amqp: AmqpContext::new(gateway.clone(), parts.stream, identity, sizes.amqp()),
@@ -141,6 +145,7 @@ impl Frontends {
         frontends.mqtt.open_topics_to(doors.mqtt_open_networks);
         frontends.amqp.serve_provisioning(registrar.clone());
         frontends.mqtt.serve_provisioning(registrar);
+        frontends.others.spawn(frontends.gate.clone().control_listeners(frontends.places.clone()));
         frontends.others.spawn(sweep(objects.clone(), parts.cluster));
         frontends.others.spawn(revocation::follow(hub.clone(), frontends.connections.clone()));
         frontends.others.spawn(fleetline_hub::edge_gateways::follow(hub.clone()));
@@ -151,16 +156,17 @@ impl Frontends {
         frontends.listen(&hub, ports, &amqp, amqp::serve, amqp::serve);
         frontends.start_kafka(doors.kafka, doors.kafka_plain, certs, &hub, parts.kafka)?;
         let mqtt = frontends.mqtt.clone();
+        let (mqtt_gate, amqp_gate) = (frontends.gate.clone(), frontends.gate.clone());
         let context = HttpContext {
             gateway,
             objects,
             websocket: Arc::new(move |stream| {
                 let peer = stream.peer().clone();
-                Box::pin(mqtt::serve(mqtt.clone(), stream, peer))
+                Box::pin(mqtt_gate.guard(mqtt::serve(mqtt.clone(), stream, peer)))
             }),
             amqp_websocket: Some(Arc::new(move |stream| {
                 let peer = stream.peer().clone();
-                Box::pin(amqp::serve(amqp.clone(), stream, peer))
+                Box::pin(amqp_gate.guard(amqp::serve(amqp.clone(), stream, peer)))
             })),
             mounts: parts.mounts,
             limits: HttpLimits {
@@ -194,14 +200,17 @@ impl Frontends {
     {
         for Port { listener, name, tls } in ports.into_iter().flatten() {
             let (for_plain, for_tls) = (context.clone(), context.clone());
+            // HTTP asks the gate for each request instead.
+            let gate = if name.starts_with("http") { Gate::always_open() } else { self.gate.clone() };
+            let tls_gate = gate.clone();
             let accepting = listen::accept_with_rsa(
                 self.places.clone(),
                 self.wait_for_rsa.clone(),
                 Listening { hub: hub.clone(), tls, name, handshakes_max: HANDSHAKES_MAX },
                 listener,
                 self.connections.closing().shutting(),
-                move |socket: TcpStream, peer: PeerInfo| serve(for_plain.clone(), socket, peer),
-                move |socket: Tls, peer: PeerInfo| serve_tls(for_tls.clone(), socket, peer),
+                move |socket: TcpStream, peer: PeerInfo| gate.guard(serve(for_plain.clone(), socket, peer)),
+                move |socket: Tls, peer: PeerInfo| tls_gate.guard(serve_tls(for_tls.clone(), socket, peer)),
             );
             let port = self.ports.0.clone();
             self.listeners.spawn(async move {
@@ -254,8 +263,10 @@ impl Frontends {
                 tracing::info!(%address, "listening for MQTT over QUIC (UDP)");
                 self.quic = Some(endpoint.clone());
                 let context = self.mqtt.clone();
-                let serve =
-                    move |stream, peer, moves| mqtt::serve_movable(context.clone(), stream, peer, moves);
+                let gate = self.gate.clone();
+                let serve = move |stream, peer, moves| {
+                    gate.guard(mqtt::serve_movable(context.clone(), stream, peer, moves))
+                };
                 self.others.spawn(listen::accept_movable_quic(
                     self.places.clone(),
                     hub.clone(),

@@ -9,7 +9,7 @@ use fleetline_outbound::AddressRule;
 use fleetline_telemetry::Metrics;
 use tokio::time::Instant;
 
-use crate::addresses::certificate_hosts;
+use crate::addresses::{certificate_hosts, client_address, peer_address};
 use crate::backup::export::Exports;
 use crate::devices::{DevicesParts, NodeDevices};
 use crate::error::NodeError;
@@ -67,6 +67,7 @@ impl Replication {
             connections.clone(),
             membership,
             conditions,
+            self.two_hubs.clone(),
         ));
         if !config.apply.as_os_str().is_empty() {
             *readiness.held.lock() = Some("the hub file is not applied yet; see the node's log".to_owned());
@@ -94,6 +95,7 @@ impl Replication {
             cluster: identity.cluster.clone(),
             partitions: identity.partitions,
             era: self.memory.era(),
+            addresses: (client_address(config), peer_address(config)),
             archives: Exports::default(),
             admin,
         }))
@@ -120,6 +122,7 @@ impl Replication {
             hosting: self.hosting.clone(),
             clock: self.clock.clone(),
             certificates: self.certs.clone(),
+            authenticator: self.rights.clone(),
             connections,
             readiness,
             gauges: Arc::new(move || metrics.gauges()),
@@ -128,6 +131,7 @@ impl Replication {
             sizes: Sizes::of(&self.config),
             pool: self.pool.clone(),
             reserve_bytes: self.config.disk_reserve.0,
+            dead_after: self.config.dead_after.duration(),
             recovery_advice: crate::health::lost_data::recovery_advice(&self.config),
             short_keys: Arc::default(),
             state_size: Arc::default(),

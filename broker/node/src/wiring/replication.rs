@@ -14,17 +14,17 @@ use fleetline_partition::HubTime;
 use fleetline_pki::Authority;
 use fleetline_raft_driver::{Driver, DriverOptions};
 use fleetline_raft_group::{GroupConfig, align_ticks};
+use fleetline_raft_transport::PeerTransport;
 use fleetline_raft_transport::tcp::{Listen, Silence, TcpOptions, TcpTransport};
-use fleetline_raft_transport::{PeerAddress, PeerTransport};
 use fleetline_types::NodeId;
 use tokio::sync::watch;
 
-use crate::addresses::certificate_hosts;
+use crate::addresses::{certificate_hosts, host_of, local_client_address, peer_address};
 use crate::control_group::Control;
 use crate::error::NodeError;
 use crate::health::lost_data;
 use crate::membership::cloned_data_dir::{self, RejectingPeers};
-use crate::membership::peer_contact;
+use crate::membership::peer_addresses;
 use crate::memory::sizes::Sizes;
 use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
@@ -37,6 +37,8 @@ use crate::storage::only_copies;
 use crate::storage::spare_keeper::SpareKeeper;
 use crate::storage::stores::{Storage, open_storage};
 use crate::storage::uploads;
+use crate::two_hubs::evidence::Evidence;
+use crate::two_hubs::{TwoHubs, TwoHubsParts};
 use crate::wiring::bootstrap;
 
 /// A node with fewer worker threads gains nothing from a second connection for its appends to a peer.
@@ -56,6 +58,7 @@ pub(super) struct Replication {
     pub(super) certs: Arc<Certificates>,
     pub(super) rights: Arc<Authenticator>,
     pub(super) refused_by: Arc<RejectingPeers>,
+    pub(super) two_hubs: Arc<TwoHubs>,
     pub(super) segments: Arc<SegLog>,
     pub(super) spare_keeper: SpareKeeper,
     pub(super) driver: Arc<Driver>,
@@ -88,12 +91,16 @@ impl Replication {
             None => bootstrap::create_identity(&config, &data, storage.log.as_ref(), authority)?,
         };
         let node = identity.node_id();
-        let certs = Certificates::open(&config, data.certs(), &identity, &certificate_hosts(&config))?;
+        let mut hosts = certificate_hosts(&config);
+        hosts.push(host_of(&local_client_address(&config)));
+        let certs = Certificates::open(&config, data.certs(), &identity, &hosts)?;
         let memory = HistoryFiles::begin(&data, life, &RealEntropy)?;
         let failed = watch::Sender::new(None);
         let rights = Authenticator::new(&identity.cluster);
         let refused_by = Arc::<RejectingPeers>::default();
+        let evidence = Arc::<Evidence>::default();
         let meeting = PeerHandshake {
+            evidence: evidence.clone(),
             memory: memory.clone(),
             failed: failed.clone(),
             rights: rights.clone(),
@@ -102,11 +109,7 @@ impl Replication {
         let driver = start_driver(&config, &identity, &certs, &storage, meeting).await?;
         periodic::align(driver.timer_origin());
         driver.let_groups_rest(QUIESCE_AFTER);
-        for (peer, address) in identity.peers.iter().filter(|(peer, _)| **peer != node.0) {
-            crate::addresses::name_in_logs(NodeId(*peer), address);
-            driver.transport().set_peer(NodeId(*peer), PeerAddress { address: address.clone() });
-        }
-        peer_contact::load_addresses(&driver, &data);
+        peer_addresses::load(&driver, &data, &identity);
         let clock = Arc::new(HubTime::of_node(clock, driver.store().as_ref(), identity.partitions));
         let hosting = LocalReplicas::new(
             driver.clone(),
@@ -133,6 +136,16 @@ impl Replication {
             group.initialize(&BTreeSet::from([node])).await?;
             bootstrap::create_cluster(&config, &identity, &control, authority).await?;
         }
+        let parts = TwoHubsParts {
+            driver: driver.clone(),
+            control: control.clone(),
+            data: data.clone(),
+            cluster: identity.cluster.clone(),
+            era: memory.era(),
+            tls: certs.live().peer_client().map_err(NodeError::certificates)?,
+            evidence,
+        };
+        let two_hubs = TwoHubs::start(parts, &config).await?;
         let spare_keeper = SpareKeeper::new(storage.tables, &data, &identity);
         Ok(Replication {
             pool: Sizes::of(&config).pool(),
@@ -144,6 +157,7 @@ impl Replication {
             certs,
             rights,
             refused_by,
+            two_hubs,
             segments: storage.segments,
             spare_keeper,
             driver,
@@ -158,6 +172,7 @@ impl Replication {
 
 /// The peer transport's inputs besides certificates: this node's incarnation, and the handler for rejections.
 struct PeerHandshake {
+    evidence: Arc<Evidence>,
     memory: Arc<HistoryFiles>,
     failed: watch::Sender<Option<String>>,
     rights: Arc<Authenticator>,
@@ -169,7 +184,7 @@ async fn start_driver(
     identity: &Identity,
     certs: &Certificates,
     storage: &Storage,
-    PeerHandshake { memory, failed, rights, refused_by }: PeerHandshake,
+    PeerHandshake { evidence, memory, failed, rights, refused_by }: PeerHandshake,
 ) -> Result<Arc<Driver>, NodeError> {
     let beat = config.heartbeat.duration();
     align_ticks(beat);
@@ -198,11 +213,13 @@ async fn start_driver(
     tcp.silence = Silence { pulse: beat, limit: election_min + election_max };
     tcp.era = memory.era();
     tcp.on_refused = cloned_data_dir::listen(memory.clone(), refused_by, failed, tcp.silence.limit);
-    let listen = config.peer_listen;
+    evidence.collect(&mut tcp);
+    let (listen, advertised) = (config.peer_listen, peer_address(config));
     let answer_bytes = Sizes::of(config).peer_answers();
     Driver::start(options, async move |handler| {
         let transport = TcpTransport::start_with_history(tcp, handler, memory);
         let transport = transport.map_err(|error| NodeError::listen(format!("{listen} (peers)"), error))?;
+        transport.advertise(advertised);
         transport.raise_answer_limit(answer_bytes);
         if tokio::runtime::Handle::current().metrics().num_workers() < THREADS_FOR_TWO_LANES {
             transport.use_one_append_lane();

@@ -34,6 +34,7 @@ use crate::node::Node;
 use crate::services::{Kinds, NodeServices, ServiceParts};
 use crate::storage::ca_export;
 use crate::storage::data_dir::FrontPorts;
+use crate::two_hubs::gate::GatedHub;
 use crate::wiring::development_http::DevelopmentHttp;
 use crate::wiring::development_setup;
 use crate::wiring::frontends::{FrontendParts, Frontends};
@@ -110,7 +111,9 @@ impl Node {
         });
         hub.admin.health.services.get_or_init(|| services.health_issues());
         hub.admin.health.service_metrics.get_or_init(|| services.metrics_recorder());
+        let gate = node.two_hubs.gate.clone();
         let mut mounts = services.http_routes();
+        mounts.insert(0, gate.clone());
         if config.development {
             let ca_file = data.path("client/hub-authority.pem");
             mounts.insert(0, Arc::new(DevelopmentHttp { hub: devices.clone(), ca_file }));
@@ -129,10 +132,11 @@ impl Node {
             mounts,
             topics: services.topics(),
             registrar: services.registrar(),
+            gate: gate.clone(),
         };
         let (frontends, http) = Frontends::start(doors, parts)?;
         let readers = Arc::new(CountingHub { hub: hub.clone(), given });
-        let front = start_native_frontend(&node, readers)?;
+        let front = start_native_frontend(&node, Arc::new(GatedHub { inner: readers, gate }))?;
         let ops = start_ops(config, hub.clone(), metrics).await?;
         let mut tasks =
             tasks::start(&node, &hub, forwarding_hub.clone(), services.topics(), ports, ops.local_addr());
@@ -146,12 +150,13 @@ impl Node {
         let stop_spread = config.stop_spread.duration();
         let failed = node.failed.subscribe();
         let readiness = hub.admin.readiness.clone();
-        let Replication { driver, control, segments, spare_keeper, .. } = node;
+        let Replication { driver, control, segments, spare_keeper, memory, .. } = node;
         Ok(Node {
             driver,
             segments,
             spare_keeper,
             control,
+            history: memory,
             readiness,
             tasks,
             frontends,
@@ -188,7 +193,7 @@ fn kafka_front(
     KafkaFront::new(KafkaParts { cluster, hub, connections, advertised, single_address })
 }
 
-fn start_native_frontend(node: &Replication, hub: Arc<CountingHub>) -> Result<QuicFront, NodeError> {
+fn start_native_frontend(node: &Replication, hub: Arc<GatedHub>) -> Result<QuicFront, NodeError> {
     let Replication { config, data, certs, rights, driver, control, .. } = node;
     let forwarding = Forwarding {
         tls: certs.live().peer_client().map_err(NodeError::certificates)?,

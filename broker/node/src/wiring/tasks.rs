@@ -7,16 +7,19 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_topics_service::Topics;
 use tokio::task::JoinSet;
 
+use crate::addresses::peer_address;
 use crate::health::catch_up::CatchUp;
 use crate::health::readiness::{self, Readiness};
 use crate::hub::NodeHub;
 use crate::maintenance::supervisor::Supervisor;
 use crate::maintenance::{compaction, log_cache, log_checkpoints, retained_messages, retention};
-use crate::membership::{peer_contact, removed_node};
+use crate::membership::peer_addresses::{self, SeedSearch};
+use crate::membership::removed_node;
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates;
 use crate::placement::planner::Planner;
 use crate::placement::reconcile::Reconciler;
+use crate::placement::space::SpaceMeter;
 use crate::placement::step_down;
 use crate::recovery;
 use crate::repair::scrub::Scrubber;
@@ -65,7 +68,13 @@ pub(super) fn start(
 
     let conditions = &admin.readiness.conditions;
     let test_file = data.path("disk-test");
-    tasks.spawn(conditions.disk.clone().run(node.segments.clone(), reserve, test_file));
+    let meter = SpaceMeter {
+        log: node.segments.clone(),
+        hosting: hosting.clone(),
+        state_size: admin.health.state_size.clone(),
+        reserve_bytes: reserve,
+    };
+    tasks.spawn(conditions.disk.clone().run(node.segments.clone(), meter, test_file));
     tasks.spawn(conditions.clone().run());
     tasks.spawn(step_down::run(driver.clone(), control.clone(), conditions.clone()));
     let reconciler = Arc::new(Reconciler::new(
@@ -79,6 +88,7 @@ pub(super) fn start(
         driver: driver.clone(),
         control: control.clone(),
         reconciler: reconciler.clone(),
+        conditions: conditions.clone(),
         dead_after: config.dead_after.duration(),
         upgrade_after: config.upgrade_after.duration(),
     };
@@ -105,11 +115,26 @@ pub(super) fn start(
     ));
     let former = removed_node::former_data(data, &identity.cluster, node.memory.era());
     tasks.spawn(removed_node::delete_when_replicated(former, driver.clone(), control.clone()));
-    tasks.spawn(peer_contact::save_addresses(driver.clone(), data.clone()));
+    tasks.spawn(peer_addresses::save(driver.clone(), data.clone()));
+    let seeds = SeedSearch {
+        driver: driver.clone(),
+        config: config.clone(),
+        identity: identity.clone(),
+        era: node.memory.era(),
+        certificates: node.certs.clone(),
+    };
+    tasks.spawn(seeds.run());
+    let address = peer_address(config);
+    let is_new = node.memory.starts() == 1 || identity.peers.get(&identity.node) != Some(&address);
+    tasks.spawn(admin.readiness.advertised.clone().check(driver.clone(), address, is_new));
     tasks.spawn(register(node, admin.readiness.clone(), cluster, ports, operations));
 
-    let catch_up = CatchUp::new(driver.clone(), control.clone(), hosting.clone(), config);
+    let history = node.memory.clone();
+    let has_met = Box::new(move |peer| history.has_met(peer));
+    let catch_up = CatchUp::new(driver.clone(), control.clone(), hosting.clone(), config, has_met);
     tasks.spawn(readiness::track(admin.readiness.clone(), driver.clone(), catch_up));
+    let progress = admin.readiness.clone();
+    tasks.spawn(node.two_hubs.clone().run(move || progress.check_caught_up().is_ok()));
     tasks.spawn(admin.health.short_keys.clone().watch(hosting.clone()));
     let store = driver.store().clone();
     tasks.spawn(admin.health.state_size.clone().watch(move || store.stats()));

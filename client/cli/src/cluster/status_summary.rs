@@ -4,21 +4,49 @@
 //! notices too, but a notice changes neither the state nor the exit code.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use fleetline_client::model::{Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, ClientError, NodeId};
-use fleetline_health::{Cluster, Finding, State};
-use fleetline_types::Feature;
+use fleetline_health::{Cluster, Finding, State, Voters};
+use fleetline_types::{Feature, GroupId};
 use futures::future::join_all;
 use serde::Deserialize;
 
-use super::Status;
 use super::availability_check::reports_readiness;
+use super::maintenance_mode::LeaderChoices;
+use super::{Status, gather};
 use crate::CliError;
 
 /// The remedy for a missing leader while all nodes are up, such as just after nodes have joined.
 const WAIT_FOR_ELECTION: &str = "all nodes are up, so wait a few seconds for the election. If this lasts, check \
                                             `fleetline cluster health`, the nodes' logs and the network between them";
+
+/// How often, and after which pause, a cluster is asked again while it only elects a leader.
+const ELECTION_RETRIES: (usize, Duration) = (6, Duration::from_millis(500));
+
+/// The status with the voters of the control group, which the health issues depend on.
+pub(super) async fn observe(admin: &Admin) -> Result<Status, CliError> {
+    let mut status = gather(admin).await?;
+    status.choices = LeaderChoices::fetch(admin, &status.metadata).await;
+    Ok(status)
+}
+
+/// Repeats `observe` while all nodes are up and a leader is missing. Each handover leaves a group without a leader for a moment,
+/// as when a restarted node gets its leaderships back.
+pub(super) async fn after_elections<F>(mut observe: impl FnMut() -> F) -> Result<Status, CliError>
+where
+    F: Future<Output = Result<Status, CliError>>,
+{
+    for _ in 0..ELECTION_RETRIES.0 {
+        let status = observe().await?;
+        if findings(&status).iter().all(|finding| finding.todo != WAIT_FOR_ELECTION) {
+            return Ok(status);
+        }
+        tokio::time::sleep(ELECTION_RETRIES.1).await;
+    }
+    observe().await
+}
 
 fn seen(status: &Status) -> Cluster<'_> {
     let Status { metadata, partitions, silent, .. } = status;
@@ -27,7 +55,9 @@ fn seen(status: &Status) -> Cluster<'_> {
 
 /// The cluster-wide health issues, the worst first.
 fn findings(status: &Status) -> Vec<Finding> {
-    let findings = fleetline_health::cluster(&seen(status));
+    let control = status.choices.control_voters.iter().flatten().copied().map(NodeId);
+    let voters = Voters::from([(GroupId::CONTROL, control.collect())]);
+    let findings = fleetline_health::cluster_with_voters(&seen(status), &voters);
     findings.into_iter().map(|finding| with_fitting_remedy(status, finding)).collect()
 }
 
@@ -42,7 +72,23 @@ fn with_fitting_remedy(status: &Status, mut finding: Finding) -> Finding {
 
 /// Explains why the cluster cannot accept changes now, with the remedy. `None` if it can.
 pub(super) fn no_changes(status: &Status) -> Option<String> {
-    fleetline_health::no_changes(&seen(status)).map(|finding| line(&with_fitting_remedy(status, finding)))
+    findings(status).iter().find(|finding| finding.id == "control-without-leader").map(line)
+}
+
+/// Explains why a node that is down can't be removed, with the remedy: the control group or a partition has no leader.
+pub(super) fn no_removal(status: &Status) -> Option<String> {
+    let is_cause = |finding: &&Finding| finding.id == "partition-without-leader" && !status.all_up();
+    no_changes(status).or_else(|| findings(status).iter().find(is_cause).map(line))
+}
+
+/// Why replicas don't move, with the remedy, if they wait for disk space.
+pub(super) async fn waiting_for_space(admin: &Admin) -> Option<String> {
+    let known = admin.metadata().await.ok()?.release.known;
+    if known.is_empty() || known.iter().any(|(_, level)| *level < Feature::HealthReports.level()) {
+        return None;
+    }
+    let findings: Vec<Finding> = serde_json::from_str(&admin.report(Report::Findings).await.ok()?).ok()?;
+    findings.iter().find(|finding| finding.id == fleetline_health::WAITING_FOR_SPACE).map(line)
 }
 
 /// A health issue, and the nodes that report it.
@@ -118,13 +164,19 @@ impl Verdict {
         }
     }
 
-    fn of(status: &Status, reports: Vec<(NodeId, Vec<Finding>)>) -> Verdict {
+    fn of(status: &Status, mut reports: Vec<(NodeId, Vec<Finding>)>) -> Verdict {
+        // The answer from the address of a displaced node describes another hub.
+        let reported = reports.iter().flat_map(|(_, findings)| findings);
+        let displaced: Vec<NodeId> = reported.filter_map(Finding::displaced_node).collect();
+        reports.retain(|(node, _)| !displaced.contains(node));
         let answered = reports.len();
         let mut issues: Vec<ReportedIssue> = findings(status).into_iter().map(from_here).collect();
         reports.into_iter().for_each(|(node, findings)| merge(&mut issues, node, findings));
         let all: Vec<Finding> = issues.iter().map(|issue| issue.finding.clone()).collect();
         issues.retain(|issue| !fleetline_health::is_caused_by_cut_link(&issue.finding, &all));
+        issues.retain(|issue| !issue.finding.calls_down(&displaced));
         explain_missing_leaders(&mut issues);
+        fleetline_health::correct_rebuild_promises(issues.iter_mut().map(|issue| &mut issue.finding));
         issues.sort_by_key(|issue| issue.finding.state);
         let (notices, issues) = issues.into_iter().partition(|issue| issue.finding.is_notice());
         Verdict { issues, notices, answered, unchecked: Vec::new() }
@@ -206,7 +258,8 @@ pub(super) fn merge(issues: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec
         match issues.iter_mut().find(is_same) {
             Some(same) => {
                 let lasts_s = same.finding.lasts_s.max(finding.lasts_s);
-                if finding.node == Some(node.0) {
+                // Only some nodes may see why a notice has become a failure.
+                if finding.node == Some(node.0) || (same.finding.is_notice() && !finding.is_notice()) {
                     same.finding = finding;
                 }
                 same.finding.lasts_s = lasts_s;
@@ -245,6 +298,24 @@ mod tests {
             ["unavailable: node 2 (n2): its disk is full: free space"]
         );
         assert!(verdict.check().is_err());
+    }
+
+    #[test]
+    fn a_restored_copy_at_the_address_of_a_member_does_not_speak_for_the_hub() {
+        let mut metadata = metadata(&[], &[1, 2, 3]);
+        metadata.nodes[0].alive = false;
+        metadata.control_leader = Some(NodeId(2));
+        let partition = |node| if node == 1 { info(Some(1), 9, &[1]) } else { info(Some(2), 3, &[1, 2, 3]) };
+        let status = summarize(metadata, (1..=4).map(|node| (NodeId(node), Some(vec![partition(node)]))));
+        let reports = vec![
+            (NodeId(1), vec![fleetline_health::outbound_paused("noon")]),
+            (NodeId(2), vec![fleetline_health::other_hub_at_address(NodeId(1), "n1:4434", None)]),
+        ];
+        let issues = Verdict::of(&status, reports).issues;
+        assert_eq!(
+            issues.iter().map(|issue| issue.finding.id.as_str()).collect::<Vec<_>>(),
+            ["other-hub-at-address"]
+        );
     }
 
     /// Node 2 runs release 0.4.0, which reports a notice as degraded.
@@ -303,6 +374,37 @@ mod tests {
         assert!(no_changes(&electing).unwrap().ends_with(WAIT_FOR_ELECTION));
         let lines = of(&leaderless(Some(2)));
         assert!(lines[..2].iter().all(|line| line.ends_with("start the nodes that are down")), "{lines:?}");
+    }
+
+    #[tokio::test]
+    async fn only_a_lasting_election_is_reported() {
+        for (leaderless_answers, is_healthy) in [(0, true), (1, true), (usize::MAX, false)] {
+            let mut answers = 0;
+            let status = after_elections(|| {
+                answers += 1;
+                let leader = (answers > leaderless_answers).then_some(1);
+                let reports = (1..=4).map(|id| (NodeId(id), Some(vec![info(leader, 3, &[1, 2, 3])])));
+                std::future::ready(Ok(summarize(metadata(&[], &[1, 2, 3]), reports)))
+            });
+            assert_eq!(findings(&status.await.unwrap()).is_empty(), is_healthy);
+        }
+    }
+
+    #[test]
+    fn the_voters_decide_why_a_node_cannot_be_removed() {
+        let reason = |control: &[u64], voters: &[u64]| {
+            let reports = (1..=4).map(|id| (NodeId(id), (id < 3).then(|| vec![info(Some(1), 3, voters)])));
+            let mut status = summarize(metadata(&[], voters), reports);
+            status.choices.control_voters = Some(control.to_vec());
+            no_removal(&status).unwrap_or_default()
+        };
+        assert_eq!(reason(&[1, 2, 3], &[1, 2, 4]), "");
+        assert!(reason(&[1, 3, 4], &[1, 2, 4]).starts_with("the control group has no leader"));
+        let partition = reason(&[1, 2, 3], &[1, 3, 4]);
+        assert!(
+            partition.starts_with("partition 0") && partition.contains("--with 1.json 2.json"),
+            "{partition}"
+        );
     }
 
     /// All is well in one line; what isn't is named with what to do, the worst first.

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod account;
+mod addresses;
 mod after_restore;
 mod audit;
 mod backup;
@@ -16,6 +17,7 @@ mod full_disk;
 mod group_members;
 mod health;
 mod hub_file;
+mod issue;
 mod kill;
 mod leaders;
 mod leaving;
@@ -26,7 +28,9 @@ mod operations;
 mod outside;
 mod partition_end;
 mod point_in_time;
+mod rebuild;
 mod recovery;
+mod remedies;
 mod replication_factor;
 mod restart;
 mod revocation;
@@ -40,4 +44,5 @@ mod succession;
 mod together;
 mod topic_partitions;
 mod trust;
+mod two_hubs;
 mod upgrade;

@@ -10,6 +10,7 @@
 //!    none of its requests can still reach the handler. Requests of a broken connection therefore never arrive after
 //!    those of its successor.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,8 +35,8 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
             accepted = listener.accept() => accepted,
             () = shared.stopped() => return,
         };
-        let tcp = match accepted {
-            Ok((tcp, _)) => tcp,
+        let (tcp, from) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 // Out of descriptors or the like: the listener stays good, so wait a little.
                 warn!(%error, "peer connection could not be accepted");
@@ -59,16 +60,16 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
             drop(stranger);
             match met {
                 Ok(Ok(arrived)) => arrived.run(&shared).await,
-                Ok(Err(refusal)) => on_refused(&shared, &refusal),
-                Err(_) => on_refused(&shared, &refusal(RefusedReason::Slow, "no hello in time".into())),
+                Ok(Err(refusal)) => on_refused(&shared, from, &refusal),
+                Err(_) => on_refused(&shared, from, &refusal(RefusedReason::Slow, "no hello in time".into())),
             }
         });
     }
 }
 
-fn on_refused(shared: &Shared, refusal: &Refusal) {
+fn on_refused(shared: &Shared, from: SocketAddr, refusal: &Refusal) {
     if !shared.is_stopped() {
-        warn!(reason = refusal.reason.label(), text = %refusal.text, "peer connection refused");
+        shared.refusal_log.lock().log(from, refusal.reason, &refusal.text);
         shared.metrics.count_refused(refusal.reason);
     }
 }
@@ -83,11 +84,7 @@ struct Arrived {
 
 async fn introduce(shared: &Arc<Shared>, tcp: TcpStream) -> Result<Arrived, Refusal> {
     tune(&tcp).map_err(|error| refusal(RefusedReason::Tls, format!("socket options: {error}")))?;
-    let source = tcp.peer_addr();
     let mut met = meet(shared, tcp).await?;
-    if let Ok(source) = source {
-        shared.addresses.note_source(met.peer, source.ip());
-    }
     let metrics = shared.metrics.lane(met.lane).clone();
     let (connection, queue) =
         Connection::new(met.peer, met.lane, Side::Answerer, shared.limits.clone(), metrics);

@@ -7,7 +7,7 @@
 //!     │ ◄── hello (version chosen) or refused ── │
 //! ```
 //!
-//! Nodes that keep a history of starts continue with `start_exchange`.
+//! Nodes that keep a history of starts continue with `start_exchange`, which also carries their addresses.
 //!
 //! Used by `link` and `accept`, which limit its duration. Invariant: the sender's identity in a hello is used only
 //! after it has been checked against the certificate.
@@ -20,10 +20,13 @@ use fleetline_types::NodeId;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 
 use super::Shared;
+use super::addresses::{Announcement, Meeting};
+use super::incarnation::Incarnation;
 use super::presence::Joined;
+use super::refusals::{Encounter, foreign_call, is_wrong_certificate};
 use super::start_exchange::{Starts, receive, send};
 use crate::Lane;
 use crate::frame::{
@@ -70,7 +73,11 @@ pub(crate) async fn ask(shared: &Shared, tcp: TcpStream, peer: NodeId, lane: Lan
     let name = ServerName::try_from(name.clone())
         .map_err(|_| refusal(RefusedReason::Certificate, format!("{name} is not a valid host name")))?;
     let connector = TlsConnector::from(shared.client_tls.clone());
-    let mut tls = connector.connect(name, buffered(tcp)).await.map_err(tls_failed)?;
+    let tls = connector.connect(name, buffered(tcp)).await;
+    if tls.as_ref().is_err_and(is_wrong_certificate) {
+        (shared.on_encounter)(Encounter::WrongCertificate(peer));
+    }
+    let mut tls = tls.map_err(tls_failed)?;
     tls.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
     let mut stream = TlsStream::Client(tls);
     check_certificate(shared, &stream, peer)?;
@@ -112,17 +119,28 @@ async fn ask_over_tls(
     if hello.lane != lane {
         return Err(refusal(RefusedReason::Malformed, "peer answers for another lane".into()));
     }
-    let Some(starts) = exchange else { return join_by_number(shared, &hello).await };
-    let own = starts.claim(shared, peer, receive(stream, rest).await?).await?;
-    send(stream, &(starts.sightings_of(shared, peer).await?, own)).await?;
-    let claim = receive(stream, rest).await?;
-    join_by_claim(shared, starts, &hello, claim).await
+    let Some(starts) = exchange else {
+        let joined = join_by_number(shared, &hello).await?;
+        learn_addresses(shared, stream, &hello, None);
+        return Ok(joined);
+    };
+    let own = starts.claim(shared, peer, receive(stream, rest).await?.0).await?;
+    send(stream, &(starts.sightings_of(shared, peer).await?, own), shared.addresses.announcement()).await?;
+    let (claim, announcement) = receive(stream, rest).await?;
+    let joined = join_by_claim(shared, starts, &hello, claim).await?;
+    learn_addresses(shared, stream, &hello, announcement);
+    Ok(joined)
 }
 
 /// The answerer's side, up to the requester's hello. [`welcome`] completes it.
 pub(crate) async fn meet(shared: &Shared, tcp: TcpStream) -> Result<Met, Refusal> {
-    let acceptor = TlsAcceptor::from(shared.server_tls.clone());
-    let mut tls = acceptor.accept(buffered(tcp)).await.map_err(tls_failed)?;
+    let from = tcp.peer_addr().map_err(tls_failed)?.ip();
+    let acceptor = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), buffered(tcp));
+    let begun = acceptor.await.map_err(tls_failed)?;
+    if let Some(encounter) = foreign_call(&begun.client_hello(), from, &shared.cluster) {
+        (shared.on_encounter)(encounter);
+    }
+    let mut tls = begun.into_stream(shared.server_tls.clone()).await.map_err(tls_failed)?;
     tls.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
     let mut stream = TlsStream::Server(tls);
     let mut rest = BytesMut::with_capacity(HELLO_BYTES_MAX);
@@ -168,20 +186,41 @@ async fn meet_over_tls(
             starts.announce(shared, peer).await?;
         }
         let joined = join_by_number(shared, &hello).await?;
+        learn_addresses(shared, stream, &hello, None);
         return Ok((hello, joined, None));
     };
     answer_hello(shared, stream, hello.lane).await?;
-    send(stream, &starts.sightings_of(shared, peer).await?).await?;
-    let (sightings, claim): (Vec<Sighting>, Claim) = receive(stream, rest).await?;
+    send(stream, &starts.sightings_of(shared, peer).await?, None).await?;
+    let ((sightings, claim), announcement) = receive::<(Vec<Sighting>, Claim)>(stream, rest).await?;
     let own = starts.claim(shared, peer, sightings).await?;
     let joined = join_by_claim(shared, starts, &hello, claim).await?;
+    learn_addresses(shared, stream, &hello, announcement);
     Ok((hello, joined, Some(own)))
+}
+
+/// Records where an admitted peer is, and what it reports of other nodes.
+fn learn_addresses(shared: &Shared, stream: &Stream, hello: &Hello, announcement: Option<Announcement>) {
+    let Ok(mut seen_at) = stream.get_ref().0.get_ref().peer_addr() else { return };
+    let (peer, is_inbound) = (hello.node, matches!(stream, TlsStream::Server(_)));
+    seen_at.set_ip(seen_at.ip().to_canonical());
+    if is_inbound && announcement.is_none() {
+        let Some(port) = shared.peers.read().get(&peer).and_then(|peer| peer.port()) else { return };
+        seen_at.set_port(port);
+    }
+    let start = Incarnation::parse(&hello.disk_incarnation).start.map_or(0, |(number, _)| number);
+    let accepts_report =
+        |node| node != shared.node && !shared.presence.is_up(node) && !(shared.is_removed)(node);
+    for node in
+        shared.addresses.learn(Meeting { peer, start, seen_at, is_inbound }, announcement, accepts_report)
+    {
+        shared.on_moved(node);
+    }
 }
 
 /// Tells the requester that it may ask.
 pub(crate) async fn welcome(shared: &Shared, met: &mut Met) -> Result<(), Refusal> {
     match met.claim.take() {
-        Some(claim) => send(&mut met.stream, &claim).await,
+        Some(claim) => send(&mut met.stream, &claim, shared.addresses.announcement()).await,
         None => answer_hello(shared, &mut met.stream, met.lane).await,
     }
 }
@@ -277,6 +316,7 @@ fn check_cluster(shared: &Shared, claimed: &str, peer: NodeId) -> Result<(), Ref
     match era {
         Some(era) if era == shared.era => Ok(()),
         Some(era) if era < shared.era && !(shared.is_era_final)() => {
+            (shared.on_encounter)(Encounter::EarlierEra(peer));
             let text = format!(
                 "node {} is starting, or belongs to a restored copy of cluster {cluster}",
                 shared.node

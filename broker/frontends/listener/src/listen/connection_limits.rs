@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use fleetline_access::networks::{Networks, network_of};
 use metrics::Gauge;
@@ -20,6 +21,7 @@ pub struct ConnectionLimits {
     max: usize,
     per_address_max: usize,
     pub(super) proxies: Networks,
+    admits_only_http: AtomicBool,
     taken: Mutex<Taken>,
     count: Gauge,
     most: Gauge,
@@ -51,7 +53,18 @@ impl ConnectionLimits {
         }
         let count = metrics::gauge!("fleetline_front_connections");
         let most = metrics::gauge!("fleetline_front_address_connections");
-        Arc::new(ConnectionLimits { max, per_address_max, proxies, taken: Mutex::default(), count, most })
+        let (admits_only_http, taken) = Default::default();
+        Arc::new(ConnectionLimits { max, per_address_max, proxies, admits_only_http, taken, count, most })
+    }
+
+    /// Sets whether new connections are refused on all listeners except HTTP, over which the hub is administered.
+    pub fn admit_only_http(&self, is_on: bool) {
+        self.admits_only_http.store(is_on, Ordering::Relaxed);
+    }
+
+    /// Whether the listener with this name refuses all connections now.
+    pub(super) fn refuses_all(&self, listener: &str) -> bool {
+        self.admits_only_http.load(Ordering::Relaxed) && !listener.starts_with("http")
     }
 
     /// No limit except for file descriptors.

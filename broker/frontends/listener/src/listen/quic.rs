@@ -46,6 +46,11 @@ pub async fn accept_movable_quic<T, TF>(
             incoming.refuse();
             continue;
         }
+        if limits.refuses_all("mqtt-quic") {
+            refused("mqtt-quic", "held_back");
+            incoming.refuse();
+            continue;
+        }
         // Under load the client must first prove its address, so that a spoofed address costs no state and no permit.
         let is_proved = incoming.remote_address_validated();
         if !is_proved && (endpoint.open_connections() > HANDSHAKES_MAX || limits.is_crowded()) {
