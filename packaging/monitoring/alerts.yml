@@ -25,7 +25,11 @@ groups:
           summary: "the hub is degraded: {{ $labels.id }}"
           description: "`fleetline cluster health` says what to do."
       - alert: FleetlinePartitionWithoutLeader
-        expr: sum by (job, partition) (fleetline_partition_leads) == 0
+        # A leader may run on a node that isn't scraped yet, so a node with a replica must also report the outage.
+        expr: >-
+          sum by (job, partition) (fleetline_partition_leads) == 0
+          and on (job, partition)
+          (fleetline_partition_leads and on (job, instance) fleetline_finding{id="partition-without-leader"} == 1)
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -72,10 +76,10 @@ groups:
           summary: "{{ $labels.instance }} will soon refuse clients"
           description: "Give the service a higher LimitNOFILE, or add nodes."
       - alert: FleetlineLeadersLost
-        expr: increase(fleetline_partition_term[10m]) > 5
+        expr: sum by (job, partition) (increase(fleetline_partition_elections_total[10m])) > 5
         labels: {severity: warning}
         annotations:
-          summary: "partition {{ $labels.partition }} changes its leader frequently"
+          summary: "partition {{ $labels.partition }} loses its leader frequently"
           description: "The machines lack CPU, or the network is unreliable. Add CPU, or raise election_min."
       - alert: FleetlineReplicaBehind
         expr: fleetline_partition_replication_lag_entries > 10000 and deriv(fleetline_partition_replication_lag_entries[5m]) > 0

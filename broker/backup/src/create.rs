@@ -15,6 +15,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use fleetline_native::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo};
+use fleetline_types::streams::NamedStream;
 use fleetline_types::{GroupId, LogId, NodeId, PartitionId};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
@@ -27,7 +28,7 @@ use crate::names::{self, Name, RUNNING};
 use crate::running::Announcement;
 use crate::store::failure::is_link_failure;
 use crate::writer::{PART_BYTES_MIN, Writer, part_bytes};
-use crate::{ArchiveError, Nodes, Refusal, Sealer, Store};
+use crate::{ArchiveError, Nodes, Refusal, Sealer, Store, group_name};
 
 /// The number of groups that are transferred concurrently.
 const CONCURRENT_GROUPS: usize = 4;
@@ -75,6 +76,14 @@ struct Target<'a> {
     check: Check,
     holds: &'a Holds,
     is_second_round: bool,
+    /// The named streams at the start of the backup.
+    streams: &'a [NamedStream],
+}
+
+impl Target<'_> {
+    fn name(&self, group: GroupId) -> String {
+        group_name(group, self.streams)
+    }
 }
 
 /// [`create_with`] with the default options.
@@ -108,6 +117,7 @@ pub async fn create_with(
     let metadata = with_retries(|| nodes.metadata()).await?;
     let origin = with_retries(|| nodes.origin()).await?;
     let stream_bytes = with_retries(|| nodes.stream_retention_bytes()).await?;
+    let streams = with_retries(|| nodes.named_streams()).await?;
     let catalog = Catalog::read(store).await?;
     for unreadable in &catalog.unreadable {
         report(format!("warning: {unreadable}"));
@@ -142,6 +152,7 @@ pub async fn create_with(
         check: options.check,
         holds: &holds,
         is_second_round: false,
+        streams: &streams,
     };
     let made = tokio::select! {
         made = make(nodes, target, metadata, backup, &report) => made,
@@ -259,7 +270,7 @@ async fn make(
     if let Some((time_ms, changed)) = second_round {
         let mut groups = BTreeMap::new();
         for taken in changed {
-            refuse_gap(backup.groups.get(&taken.group.0), &taken)?;
+            refuse_gap(target, backup.groups.get(&taken.group.0), &taken)?;
             new_bytes += taken.new_bytes;
             backup.etags.extend(confirm(target, &taken).await?);
             groups.insert(taken.group.0, taken.copy);
@@ -305,12 +316,12 @@ async fn take_changes(
         return Ok(None);
     };
     copy.pieces = Vec::from_iter(copy.pieces.pop());
-    report(format!("{:<14} changed during the backup, {new_bytes} bytes new", name(group)));
+    report(format!("{:<14} changed during the backup, {new_bytes} bytes new", target.name(group)));
     Ok(Some(Taken { group, copy, new_bytes, checked: None }))
 }
 
 /// Fails unless a group's second copy continues its `first` copy. A group without a first copy needs its whole log.
-fn refuse_gap(first: Option<&Copy>, second: &Taken) -> Result<(), ArchiveError> {
+fn refuse_gap(target: Target<'_>, first: Option<&Copy>, second: &Taken) -> Result<(), ArchiveError> {
     let next = first.map_or(0, |first| first.last + 1);
     if second.copy.pieces.iter().any(|piece| piece.first == next) {
         return Ok(());
@@ -319,7 +330,7 @@ fn refuse_gap(first: Option<&Copy>, second: &Taken) -> Result<(), ArchiveError> 
         "{} has deleted entries that were written during the backup, so a restore couldn't bring it to the same time as \
          the others. Its node has a nearly full disk, was unavailable or runs an earlier release, or its stream is new: \
          make the backup again",
-        name(second.group)
+        target.name(second.group)
     )))
 }
 
@@ -365,10 +376,6 @@ fn holders(metadata: &Metadata, group: GroupId) -> Vec<&NodeInfo> {
     nodes
 }
 
-fn name(group: GroupId) -> String {
-    group.partition().map_or("control group".to_owned(), |id| format!("partition {}", id.0))
-}
-
 /// The previous backup's copy of a group, if the new backup can build on it.
 async fn reusable<'a>(
     target: Target<'a>,
@@ -385,7 +392,7 @@ async fn reusable<'a>(
             report(format!(
                 "warning: {damage}, so {} can't be restored; {} is copied in full",
                 base.title(),
-                name(group)
+                target.name(group)
             ));
             Ok(None)
         }
@@ -418,7 +425,7 @@ async fn take(
     let last = copy.last;
     report(format!(
         "{:<14} entries {first} to {last}, {new_bytes} bytes new, from node {}",
-        name(group),
+        target.name(group),
         node.0
     ));
     Ok(Some(Taken { group, copy, new_bytes, checked }))
@@ -455,7 +462,7 @@ async fn transfer(
         }
         // The metadata can be outdated, so a group is given up only after all nodes were asked for it.
         if failed.is_none() && is_deleted(newer.as_ref(), group) {
-            report(format!("{:<14} left out, because its stream was deleted", name(group)));
+            report(format!("{:<14} left out, because its stream was deleted", target.name(group)));
             return Ok(None);
         }
         if failed.is_some() && !may_pass {
@@ -463,7 +470,7 @@ async fn transfer(
             may_pass = is_deleted(nodes.metadata().await.ok().as_ref(), group);
         }
         if given_up.is_none() && (may_pass || failed.is_none()) {
-            report(format!("{:<14} no node can supply it yet; retrying", name(group)));
+            report(format!("{:<14} no node can supply it yet; retrying", target.name(group)));
         }
         // The retry period starts at the first failure, because a transfer may break after an hour.
         let is_late = Instant::now() >= *given_up.get_or_insert_with(|| Instant::now() + RETRY_PERIOD);
@@ -472,7 +479,7 @@ async fn transfer(
             None if is_late => {
                 return Err(ArchiveError::Unusable(format!(
                     "{}: no node with a replica answers",
-                    name(group)
+                    target.name(group)
                 )));
             }
             _ => sleep(RETRY_INTERVAL).await,
@@ -495,7 +502,7 @@ async fn take_in_fitting_parts(
         Err(ArchiveError::Store(error)) if target.part_bytes > PART_BYTES_MIN && is_link_failure(&error) => {
             report(format!(
                 "warning: {} starts over with parts of 8 MiB, which hold 78 GiB at most: {error}",
-                name(group)
+                target.name(group)
             ));
         }
         taken => return taken,
@@ -526,7 +533,7 @@ async fn take_from(
     let last = part.last;
     let kept_from = part.kept_from;
     let mut writer = Writer::begin(target.store, &object, target.key, target.part_bytes).await?;
-    if let Err(error) = copy(nodes, node, request, part, &mut writer).await {
+    if let Err(error) = copy(nodes, target, node, request, part, &mut writer).await {
         writer.give_up().await;
         return Err(error);
     }
@@ -544,6 +551,7 @@ async fn take_from(
 /// Writes a part and all that follow it.
 async fn copy(
     nodes: &impl Nodes,
+    target: Target<'_>,
     node: &NodeInfo,
     request: ArchiveRequest,
     mut part: ArchivePiece,
@@ -561,7 +569,7 @@ async fn copy(
         offset += part.bytes.len() as u64;
         let request = ArchiveRequest { id: id.clone(), offset, ..request.clone() };
         // Waiting is worth as much time as starting over would cost.
-        part = next(nodes, node, request, begun.elapsed().min(RESUME_PERIOD_MAX)).await?;
+        part = next(nodes, target, node, request, begun.elapsed().min(RESUME_PERIOD_MAX)).await?;
     }
 }
 
@@ -585,6 +593,7 @@ async fn keeping_export_open<F: Future<Output = Result<ArchivePiece, Refusal>>>(
 /// and then for `retry_period`.
 async fn next(
     nodes: &impl Nodes,
+    target: Target<'_>,
     node: &NodeInfo,
     request: ArchiveRequest,
     retry_period: Duration,
@@ -600,7 +609,7 @@ async fn next(
                 return Err(Refusal::Silent(format!(
                     "{}: node {} ended the transfer after {} bytes, because it restarted, gave up the replica, or \
                      deleted the entries by retention",
-                    name(request.group),
+                    target.name(request.group),
                     node.node.0,
                     request.offset
                 )));
@@ -828,6 +837,7 @@ mod tests {
             check: Check::Content,
             holds: &holds,
             is_second_round: false,
+            streams: &[],
         };
         let (_, bytes) = take_from(&nodes, target, &metadata.nodes[0], GroupId::CONTROL, None).await.unwrap();
         assert_eq!(bytes, 8);

@@ -32,6 +32,7 @@ mod compat;
 mod create;
 mod encryption;
 mod fetch;
+mod group_name;
 mod holds;
 mod manifest;
 #[cfg(test)]
@@ -49,6 +50,7 @@ pub use catalog::{Catalog, Choice, Unreadable, list};
 pub use check::Check;
 pub use create::{CreateOptions, Made, create, create_with};
 pub use fetch::{fetch, verify};
+pub use group_name::group_name;
 pub use holds::HOLD_ID_PREFIX;
 pub use manifest::{Backup, Copy, Piece};
 pub use prune::{Pruned, prune, prune_with};
@@ -61,6 +63,7 @@ use std::sync::Arc;
 
 use fleetline_native::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo};
 pub use fleetline_seal::Sealer;
+use fleetline_types::streams::NamedStream;
 use object_store::ObjectStore;
 use thiserror::Error;
 
@@ -82,9 +85,17 @@ pub trait Nodes: Sync {
         async { Ok(None) }
     }
 
+    /// The hub's named streams.
+    fn named_streams(&self) -> impl Future<Output = Result<Vec<NamedStream>, Refusal>> + Send {
+        async { Ok(Vec::new()) }
+    }
+
     /// The largest retention size that a named stream sets for its partitions, or 0.
     fn stream_retention_bytes(&self) -> impl Future<Output = Result<u64, Refusal>> + Send {
-        async { Ok(0) }
+        async {
+            let streams = self.named_streams().await?;
+            Ok(streams.iter().filter_map(|stream| stream.retention.bytes).max().unwrap_or(0))
+        }
     }
 
     /// The time with which the hub stamps its entries, in milliseconds since 1970. `None` if the nodes don't report it. The

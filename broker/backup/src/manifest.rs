@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, LogId};
+use fleetline_types::{Feature, GroupId, LogId};
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt};
 use ring::digest::{SHA256, digest};
@@ -192,7 +192,9 @@ impl Backup {
         // Without an origin, a hub that was founded again shows only by a log that has become shorter within an era.
         let has_shrunk = || {
             let is_shorter = |(group, copy): (&u32, &Copy)| {
-                self.groups.get(group).is_none_or(|later| later.last < copy.last)
+                let is_of_stream = GroupId(*group).partition().is_some_and(|id| id.stream_number().is_some());
+                // A named stream may have been deleted.
+                self.groups.get(group).map_or(!is_of_stream, |later| later.last < copy.last)
             };
             self.known_origin() == Some("")
                 && self.era == earlier.era
@@ -303,6 +305,14 @@ mod tests {
         let piece = Piece { object, first: 1, last, bytes: 9, sha256: "00".to_owned(), sealed: false };
         let groups = BTreeMap::from([(1, Copy { term: 1, last, pieces: vec![piece] })]);
         Backup { cluster: "c".to_owned(), level: 2, partitions: 1, groups, ..Backup::new(made_ms) }
+    }
+
+    #[test]
+    fn a_deleted_stream_does_not_make_a_hub_without_an_origin_another_hub() {
+        let mut earlier = sample(5, 40);
+        let of_stream = GroupId::of_partition(fleetline_types::PartitionId::of_stream(0, 0));
+        earlier.groups.insert(of_stream.0, Copy::default());
+        assert!(sample(6, 41).follows(&earlier) && !sample(6, 39).follows(&earlier));
     }
 
     #[test]

@@ -15,7 +15,10 @@ use parking_lot::Mutex;
 use crate::catalog::Catalog;
 use crate::fetch::fetch;
 use crate::manifest::{Backup, Copy, Piece};
-use crate::{ArchiveError, Sealer, Store};
+use crate::{ArchiveError, Sealer, Store, group_name};
+
+/// The most kinds of incomplete data that a warning names.
+const INCOMPLETE_NAMED_MAX: usize = 5;
 
 /// The options of a restore.
 #[derive(Clone, Debug, Default)]
@@ -43,6 +46,10 @@ pub struct RestoreSource<'a> {
     pub backup: &'a Backup,
     /// The next backup of the same era, if a moment between the two was requested.
     pub later: Option<&'a Backup>,
+    /// The next backup of the hub, even if it can't continue the restored backup.
+    next: Option<&'a Backup>,
+    /// The requested time.
+    at_ms: Option<u64>,
     /// The later backups that may know who has lost access, oldest first.
     newer: Vec<&'a Backup>,
     warnings: Mutex<BTreeSet<String>>,
@@ -81,6 +88,7 @@ impl<'a> RestoreSource<'a> {
         let is_between = options.at_ms.is_some_and(|at| at > backup.made_ms);
         let is_next = |later: &&Backup| is_between && later.era == backup.era && later.opens_with(key);
         let later = choice.later.iter().copied().find(is_next).filter(|later| later.level <= level_max);
+        let (next, at_ms) = (choice.later.first().copied(), options.at_ms);
         let newer = if options.forgive { Vec::new() } else { choice.later };
         if newer.last().is_some_and(|newest| !newest.opens_with(key)) {
             return Err(refused(
@@ -99,7 +107,19 @@ impl<'a> RestoreSource<'a> {
             warnings.insert(format!("{newest}. {}", revocations_unknown(known_ms)));
         }
         let warnings = Mutex::new(warnings);
-        Ok(RestoreSource { store, catalog, key, folder, level_max, backup, later, newer, warnings })
+        Ok(RestoreSource {
+            store,
+            catalog,
+            key,
+            folder,
+            level_max,
+            backup,
+            later,
+            next,
+            at_ms,
+            newer,
+            warnings,
+        })
     }
 
     /// The lowest era that no backup of this cluster has. Backups of one era share pieces, so a restored hub needs a new era
@@ -112,6 +132,38 @@ impl<'a> RestoreSource<'a> {
     /// Warnings for the operator about backups that could not be used.
     pub fn warnings(&self) -> Vec<String> {
         self.warnings.lock().iter().map(|warning| format!("warning: {warning}")).collect()
+    }
+
+    /// The warning for a restore that doesn't reach the requested time. `incomplete` names the data that the entries of
+    /// [`RestoreSource::later`] haven't brought up to that time.
+    pub fn unreached_time_warning(&self, incomplete: &[String]) -> Option<String> {
+        let reached_ms = self.backup.cut.as_ref().map_or(self.backup.made_ms, |cut| cut.time_ms);
+        // The cut has the hub's time, which can be behind the clock of the machine that made the backup.
+        let at = format_time(self.at_ms.filter(|at| *at > reached_ms.max(self.backup.made_ms))?);
+        let effect = match self.later {
+            None => format!("The hub is restored as of {}", format_time(reached_ms)),
+            Some(_) if incomplete.is_empty() => return None,
+            Some(_) => {
+                let more = incomplete.len().saturating_sub(INCOMPLETE_NAMED_MAX);
+                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+                let names = incomplete[..incomplete.len().min(INCOMPLETE_NAMED_MAX)].join(", ");
+                format!(
+                    "The backups are complete only up to {} for {names}{more}",
+                    format_time(self.backup.made_ms)
+                )
+            }
+        };
+        let advice = match self.next {
+            None => "If the original hub still runs or can be started, first make one more backup of it with `fleetline backup \
+                     create`, and then restore again into an empty directory"
+                .to_owned(),
+            Some(next) => format!(
+                "A new backup can't fill this gap, and the next complete state is --at {}. If the original hub still runs, make \
+                 one more backup of it with `fleetline backup create` before you replace it",
+                format_time(next.made_ms)
+            ),
+        };
+        Some(format!("warning: no backup reaches {at}. {effect}, and later changes are missing. {advice}"))
     }
 
     /// Adds a warning for the operator.
@@ -142,7 +194,7 @@ impl<'a> RestoreSource<'a> {
     pub async fn fetch(&self, group: GroupId) -> Result<Vec<PathBuf>, ArchiveError> {
         let fetched = match self.backup.groups.get(&group.0) {
             Some(copy) => self.fetch_into(&format!("chosen-{}", group.0), &copy.pieces).await?,
-            None => Err(format!("group {} is missing", group.0)),
+            None => Err(format!("its copy of {} is missing", group_name(group, []))),
         };
         fetched.map_err(|damage| refused(self.catalog.explain_damage(self.backup, &damage)))
     }
@@ -193,4 +245,56 @@ fn revocations_unknown(since_ms: u64) -> String {
         "Devices, services and clients that lost their access after {} may get in again: revoke their access once more",
         format_time(since_ms)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::memory::InMemory;
+
+    use super::*;
+    use crate::manifest::Cut;
+
+    /// Backups begin at the seconds 10, 20 and 30, and are cut two seconds later. The hub was recovered before the last backup.
+    fn warning(at_ms: Option<u64>, incomplete: &[String]) -> Option<String> {
+        let backup = |(made_ms, era): (u64, u32)| {
+            let cut = Some(Cut { time_ms: made_ms + 2000, groups: Default::default() });
+            Backup { era, cut, ..Backup::new(made_ms) }
+        };
+        let backups = [(10_000, 0), (20_000, 0), (30_000, 1)].map(backup).into();
+        let catalog = Catalog { backups, unreadable: Vec::new() };
+        let store: Store = Arc::new(InMemory::new());
+        let options = RestoreOptions { at_ms, ..RestoreOptions::default() };
+        let source = RestoreSource::choose(&store, &catalog, None, &options, PathBuf::new(), u32::MAX);
+        source.unwrap().unreached_time_warning(incomplete)
+    }
+
+    #[test]
+    fn a_time_that_the_backups_reach_causes_no_warning() {
+        for at_ms in [None, Some(15_000), Some(20_000), Some(30_000), Some(32_000)] {
+            assert_eq!(warning(at_ms, &[]), None, "{at_ms:?}");
+        }
+    }
+
+    #[test]
+    fn a_time_after_the_newest_backup_or_in_a_gap_causes_a_warning() {
+        let stream = ["the stream orders".to_owned()];
+        for (at_ms, incomplete, effect, advice) in [
+            (32_001, &[][..], format!("as of {}", format_time(32_000)), "restore again".to_owned()),
+            (
+                25_000,
+                &[][..],
+                format!("as of {}", format_time(22_000)),
+                format!("--at {}", format_time(30_000)),
+            ),
+            (
+                15_000,
+                &stream[..],
+                format!("up to {} for the stream orders", format_time(10_000)),
+                format!("--at {}", format_time(20_000)),
+            ),
+        ] {
+            let warning = warning(Some(at_ms), incomplete).unwrap();
+            assert!(warning.contains(&effect) && warning.contains(&advice), "{warning}");
+        }
+    }
 }

@@ -43,6 +43,8 @@ pub(crate) struct NodeHub {
     pub(crate) partitions: u32,
     /// Changes with each restore and each recovery of the cluster.
     pub(crate) era: u32,
+    /// This node's client address and peer address. After a move, the control state has them only once there is a leader.
+    pub(crate) addresses: (String, String),
     pub(crate) archives: Exports,
     pub(crate) admin: Admin,
     pub(crate) pool: MemoryPool,
@@ -181,11 +183,15 @@ impl Hub for NodeHub {
             let known = self.hosting.partition(partition).and_then(|p| p.group().leader().0);
             (partition, known.or(placed.first().copied()), placed)
         });
+        let mut nodes = self.control.node_infos();
+        if let Some(own) = nodes.iter_mut().find(|info| info.node == self.driver.node()) {
+            (own.client_address, own.peer_address) = self.addresses.clone();
+        }
         Metadata {
             cluster: self.cluster.clone(),
             node: self.driver.node(),
             partitions: self.partitions,
-            nodes: self.control.node_infos(),
+            nodes,
             leaders: leaders.collect(),
             control_leader: self.control.leader(),
             release: Release {
@@ -278,7 +284,9 @@ impl Hub for NodeHub {
             Request::Join(request) => Reply::Joined(self.admin.join_tokens.admit(request).await?),
             Request::Report(report) => Reply::Report(self.admin.report(report, self).await?),
             Request::Certify(request) => Reply::Certified(self.admin.certify(request).await?),
-            Request::Archive(request) => Reply::Archived(self.archives.piece(&self.driver, request).await?),
+            Request::Archive(request) => {
+                Reply::Archived(self.archives.piece(&self.driver, &self.control.streams(), request).await?)
+            }
         })
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod authentication;
 pub(crate) mod ca_rotation;
+mod certificate_use;
 pub(crate) mod certificates;
 pub(crate) mod client_certificates;
 pub(crate) mod credentials;

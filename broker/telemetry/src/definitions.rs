@@ -169,6 +169,7 @@ pub const DEFINITIONS: &[Definition] = &[
     gauge("fleetline_partition_apply_lag_entries", Unit::Count, "Entries in this replica's log that have not been applied yet"),
     gauge("fleetline_partition_bytes", Unit::Bytes, "Size of the record batches that retention keeps"),
     gauge("fleetline_partition_damaged_entries", Unit::Count, "Entries of this replica that are known to be corrupt"),
+    counter("fleetline_partition_elections_total", Unit::Count, "Elections that this replica has started because the partition lost its leader; planned handovers don't count"),
     gauge("fleetline_partition_end_offset", Unit::Count, "Offset after the last committed record that this replica knows"),
     gauge("fleetline_partition_leads", Unit::Count, "1 if this node leads the partition"),
     gauge("fleetline_partition_replication_lag_entries", Unit::Count, "Entries by which the slowest voter lags; reported by the leader"),

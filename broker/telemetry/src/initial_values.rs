@@ -63,6 +63,7 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_limited_total", &[("limit", "device hub")]),
     ("fleetline_mqtt_bridge_messages_total", &[]),
     ("fleetline_mqtt_refused_total", &[("reason", MQTT_REASONS)]),
+    ("fleetline_partition_elections_total", &[]),
     ("fleetline_peer_answers_overflow_total", &[]),
     ("fleetline_peer_connect_failures_total", &[]),
     ("fleetline_peer_connects_total", &[]),
@@ -182,9 +183,12 @@ mod tests {
     fn counters_of_alerts_and_dashboard_exist_from_the_start() {
         let served = served_at_start();
         let queries = read("packaging/monitoring/alerts.yml") + &read("packaging/monitoring/dashboard.json");
-        // Their owners register these: when an app is loaded, and when the transport starts.
-        let has_owner =
-            |name: &str| name.starts_with("fleetline_function_") || name.starts_with("fleetline_peer_");
+        // Their owners register these: when an app is loaded, when a replica starts, and when the transport starts.
+        let has_owner = |name: &str| {
+            ["fleetline_function_", "fleetline_partition_", "fleetline_peer_"]
+                .iter()
+                .any(|owner| name.starts_with(owner))
+        };
         for metric in DEFINITIONS.iter().filter(|metric| metric.kind == Kind::Counter) {
             let is_needed = queries.contains(metric.name) && !has_owner(metric.name);
             assert!(

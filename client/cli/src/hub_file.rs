@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use fleetline_hubfile::{describe_change, entry_path, summary};
 use fleetline_settings::hub_file::{Report, ignored_fields};
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub use self::apply::{ApplyError, ApplyOptions, LoadedFile};
 use self::export::ExportHubArgs;
@@ -89,6 +89,9 @@ pub struct ApplyArgs {
     /// Only check the file, as far as that is possible without a hub.
     #[arg(long, conflicts_with_all = ["dry_run", "prune", "adopt", "forget", "exit_code"])]
     check: bool,
+    /// Don't ask before the retention of a stream is lowered.
+    #[arg(long)]
+    yes: bool,
     /// Print the changes as JSON.
     #[arg(long)]
     json: bool,
@@ -137,6 +140,11 @@ impl ApplyArgs {
         }
         let hub = self.hub.find(context).map_err(|error| file.check().err().unwrap_or(error))?;
         let mut rest = Rest::new(hub);
+        if let Some(streams) = file.sections.get("streams").and_then(Value::as_object)
+            && file.check().is_ok()
+        {
+            crate::retention::confirm_for_streams(&mut rest, streams, self.yes || self.dry_run).await?;
+        }
         let options = ApplyOptions {
             dry_run: self.dry_run,
             prune: self.prune,

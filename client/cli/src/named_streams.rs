@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use fleetline_values::{parse_duration, parse_size};
 use http::Method;
 use http::header::IF_NONE_MATCH;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::consumer_groups::GroupCommand;
 use crate::hub::HubArgs;
@@ -85,6 +85,9 @@ enum Manage {
         name: String,
         #[command(flatten)]
         retention: Retention,
+        /// Don't ask before a limit is lowered.
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         hub: HubArgs,
     },
@@ -183,11 +186,13 @@ impl Manage {
                 let stream = rest.call(call(Method::GET, &name)).await?.json()?;
                 Ok(if json { format!("{stream:#}") } else { details(&stream) })
             }
-            Manage::Update { name, retention, .. } => {
+            Manage::Update { name, retention, yes, .. } => {
                 let body = retention.to_json();
                 if body == json!({}) {
                     return Err(CliError::Usage("give --retention or --retention-bytes".to_owned()));
                 }
+                let changes = Map::from_iter([(name.clone(), body.clone())]);
+                crate::retention::confirm_for_streams(rest, &changes, yes).await?;
                 let stream = rest.call(call(Method::PATCH, &name).json(&body)).await?.json()?;
                 Ok(format!("{name} now has the retention {}", describe_retention(&stream)))
             }
@@ -255,7 +260,9 @@ mod tests {
     #[tokio::test]
     async fn creating_and_updating_send_only_the_given_limits() {
         let stream = r#"{"name":"alarms","keepAll":false,"effectiveRetentionMs":172800000,"effectiveRetentionBytes":1048576}"#;
-        let mut hub = FakeHub::start(vec![fake_response(201, stream), fake_response(200, stream)]).await;
+        let responses =
+            vec![fake_response(201, stream), fake_response(200, "[]"), fake_response(200, stream)];
+        let mut hub = FakeHub::start(responses).await;
         let created = run(&hub, "create alarms --retention 2d").await.unwrap();
         assert_eq!(created, "created the stream alarms, with the retention 2d or 1MiB per partition");
         let request = hub.asked().await;
@@ -266,6 +273,7 @@ mod tests {
 
         assert_eq!(run(&hub, "update alarms").await.unwrap_err().exit_code(), 2);
         run(&hub, "update alarms --retention-bytes 1MiB").await.unwrap();
+        assert_eq!(hub.asked().await.line, "GET /hub/streams?api-version=2021-04-12");
         let request = hub.asked().await;
         assert_eq!(request.line, "PATCH /hub/streams/alarms?api-version=2021-04-12");
         assert_eq!(request.json(), json!({ "retentionBytes": 1 << 20 }));

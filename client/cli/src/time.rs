@@ -39,11 +39,25 @@ pub(crate) fn integer<T: TryFrom<u64> + 'static>(
     }
 }
 
-/// A duration as [`parse_duration`] reads it, in the largest unit that fits evenly.
+/// A duration in the largest unit that fits evenly: the count, and the unit's symbol and name.
+fn in_largest_unit(ms: u64) -> (u64, &'static str, &'static str) {
+    let units =
+        [(86_400_000, "d", "day"), (3_600_000, "h", "hour"), (60_000, "m", "minute"), (1000, "s", "second")];
+    let fits = units.into_iter().find(|(unit, ..)| ms > 0 && ms.is_multiple_of(*unit));
+    let (unit, symbol, name) = fits.unwrap_or((1, "ms", "millisecond"));
+    (ms / unit, symbol, name)
+}
+
+/// A duration as [`parse_duration`] reads it, such as `6m`.
 pub(crate) fn show_duration(ms: u64) -> String {
-    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)];
-    let fits = units.into_iter().find(|(_, unit)| ms > 0 && ms.is_multiple_of(*unit));
-    fits.map_or_else(|| format!("{ms}ms"), |(name, unit)| format!("{}{name}", ms / unit))
+    let (count, symbol, _) = in_largest_unit(ms);
+    format!("{count}{symbol}")
+}
+
+/// A duration in words, such as `6 minutes`.
+pub(crate) fn spell_duration(ms: u64) -> String {
+    let (count, _, name) = in_largest_unit(ms);
+    format!("{count} {name}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Bytes as `parse_size` reads them, in the largest unit that fits evenly.

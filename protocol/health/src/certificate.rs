@@ -4,9 +4,9 @@ use fleetline_types::NodeId;
 
 use crate::{Finding, State};
 
-const DAY_S: i64 = 24 * 60 * 60;
+pub(crate) const DAY_S: i64 = 24 * 60 * 60;
 /// How long before its expiry a certificate is reported.
-const NOTICE_S: i64 = 14 * DAY_S;
+pub(crate) const NOTICE_S: i64 = 14 * DAY_S;
 /// The notice period for the CA. It is rotated in steps, and every device must learn the new CA.
 const AUTHORITY_NOTICE_S: i64 = 2 * 365 * DAY_S;
 
@@ -83,7 +83,7 @@ pub fn device_authority(name: &str, subject: &str, until_s: i64, now_s: i64) -> 
     })
 }
 
-fn expiry_text(left_s: i64) -> String {
+pub(crate) fn expiry_text(left_s: i64) -> String {
     match left_s {
         ..=0 => "has ended".to_owned(),
         1..DAY_S => "expires within a day".to_owned(),

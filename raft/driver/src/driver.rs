@@ -2,6 +2,7 @@
 //!
 //! The submodules are the parts of [`Driver`] that work on its groups and its transport.
 
+mod elections;
 mod fast_failover;
 mod fetch_entries;
 mod inbound;
@@ -74,6 +75,7 @@ pub(crate) struct GroupEntry {
     pub(crate) calls: OpenCalls,
     pub(crate) receiving: Receiving,
     pub(crate) torn: Arc<VoteRestriction>,
+    pub(crate) elections: elections::Elections,
 }
 
 /// Why a forwarded command has no reply.
@@ -212,8 +214,14 @@ impl Driver {
         let started = self.start_raft(options, network).await?;
         let inbox = inbound::start_inbox(started.clone());
         let calls = OpenCalls::start(&started);
-        let entry =
-            GroupEntry { group: started.clone(), inbox, calls, receiving: Receiving::default(), torn };
+        let entry = GroupEntry {
+            group: started.clone(),
+            inbox,
+            calls,
+            receiving: Receiving::default(),
+            torn,
+            elections: Default::default(),
+        };
         let entry = Arc::new(entry);
         self.groups.write().insert(group, entry.clone());
         lost_log::watch(self, started.clone());
@@ -311,6 +319,11 @@ impl Driver {
     /// A group of this node.
     pub fn group(&self, group: GroupId) -> Option<Group> {
         self.entry(group).map(|entry| entry.group.clone())
+    }
+
+    /// How many elections the local replica of a group has started since its start, without planned handovers.
+    pub fn unplanned_elections(&self, group: GroupId) -> u64 {
+        self.entry(group).map_or(0, |entry| entry.elections.count())
     }
 
     /// All groups of this node.

@@ -7,6 +7,7 @@
 //! Invariant: a connection closes as soon as its caller's permissions change, so a revocation takes effect immediately.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use fleetline_access::{Action, Principal, Resource};
@@ -111,6 +112,11 @@ pub trait Authorizer: Send + Sync + 'static {
 
     /// When a client's certificate expires. Its connections are closed then.
     fn expiry(&self, _certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+        None
+    }
+
+    /// Called when a connection with an accepted certificate begins. The connection holds the result until it ends.
+    fn track_connection(&self, _certificate: &CertificateDer<'_>) -> Option<Arc<()>> {
         None
     }
 

@@ -13,7 +13,7 @@ use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, VarIn
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::context::{Safeguards, StreamContext, expiry, identify};
+use super::context::{Safeguards, StreamContext, expiry, identify, track};
 use super::stream::{FrameReader, StreamEnd, error_frame, finish_with};
 use super::{FEATURES, Handshaking, Shared, append, call, read};
 use crate::access::{Access, Caller, check_produce, check_read};
@@ -80,6 +80,7 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
     };
     drop(handshaking);
     let _forwarded = upstream.as_ref().map(|_| Held::one(&shared.meters.forwarded));
+    let _tracked = (caller.access > Access::Anonymous).then(|| track(&connection, &shared));
     if caller.access > Access::Anonymous {
         connection.set_receive_window(VarInt::from_u32(shared.limits.connection_window));
     }

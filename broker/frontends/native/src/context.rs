@@ -66,6 +66,11 @@ pub(super) fn expiry(connection: &Connection, shared: &Shared) -> Option<SystemT
     shared.authorizer.expiry(identity.downcast_ref::<Vec<CertificateDer<'static>>>()?.first()?)
 }
 
+/// Tells the authorizer that a connection's certificate is in use, until the result is dropped.
+pub(super) fn track(connection: &Connection, shared: &Shared) -> Option<Arc<()>> {
+    shared.authorizer.track_connection(certificates(connection)?.first()?)
+}
+
 impl StreamContext {
     /// Makes sure that no completed revocation concerns the caller. It waits only if the node has no lease on its settings.
     pub(super) async fn confirm(&self) -> Result<(), HubError> {

@@ -9,12 +9,13 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fleetline_backup::HOLD_ID_PREFIX;
+use fleetline_backup::{HOLD_ID_PREFIX, group_name};
 use fleetline_hub::stream::HubError;
 use fleetline_native::model::{ArchivePiece, ArchiveRequest};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::{Group, LogHold};
 use fleetline_snapshot::{SnapshotError, SnapshotSource};
+use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, LogIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -61,11 +62,12 @@ async fn close_when_idle(open: Weak<Mutex<Vec<Export>>>, source: Weak<Mutex<Snap
     }
 }
 
-fn failed(error: SnapshotError) -> HubError {
+/// `name` is the name of the exported group.
+fn failed(error: SnapshotError, name: &str) -> HubError {
     match error {
-        SnapshotError::Gone { .. } => HubError::Unavailable(format!(
-            "{error}. Retention overtakes a backup only if the node's disk is nearly full: free some space there, or make \
-             the backup faster"
+        SnapshotError::Gone { index, .. } => HubError::Unavailable(format!(
+            "entry {index} of {name}, which was deleted meanwhile. Retention overtakes a backup only if the node's disk is \
+             nearly full: free some space there, or make the backup faster"
         )),
         error if error.is_retryable() => HubError::Unavailable(error.to_string()),
         error => HubError::Internal(error.to_string()),
@@ -73,13 +75,10 @@ fn failed(error: SnapshotError) -> HubError {
 }
 
 /// Repairs a damaged entry from other replicas. Returns `false` if no log has it any more.
-async fn repaired(group: &Group, index: LogIndex) -> Result<bool, HubError> {
+async fn repaired(group: &Group, name: &str, index: LogIndex) -> Result<bool, HubError> {
     let repaired = tokio::time::timeout(REPAIR_TIMEOUT, group.is_whole(index)).await;
     let unavailable = |reason: String| {
-        HubError::Unavailable(format!(
-            "entry {index} of group {}, which is damaged here: {reason}",
-            group.id()
-        ))
+        HubError::Unavailable(format!("entry {index} of {name}, which is damaged here: {reason}"))
     };
     match repaired {
         Ok(whole) => whole.map_err(|error| unavailable(error.to_string())),
@@ -96,19 +95,21 @@ impl Exports {
     pub(crate) async fn piece(
         &self,
         driver: &Driver,
+        streams: &StreamCatalog,
         request: ArchiveRequest,
     ) -> Result<ArchivePiece, HubError> {
         if request.id.starts_with(HOLD_ID_PREFIX) {
             self.change_holds(driver, &request);
             return Ok(ArchivePiece::default());
         }
-        let missing = || HubError::NotFound(format!("a replica of group {}", request.group));
+        let name = &group_name(request.group, streams.iter());
+        let missing = || HubError::NotFound(format!("a replica of {name}"));
         let group = driver.group(request.group).ok_or_else(missing)?;
         // Before the rows are taken. A nearly full disk can free entries meanwhile that hold records of those rows, and the
         // backup must keep its earlier pieces with these entries.
         let kept_from = driver.log().state(request.group).first_retained;
         let source = if request.id.is_empty() {
-            self.begin(&group, &request).await?
+            self.begin(&group, name, &request).await?
         } else {
             self.find(&request).ok_or_else(|| HubError::NotFound(format!("backup {}", request.id)))?
         };
@@ -124,13 +125,13 @@ impl Exports {
             let read = tokio::task::spawn_blocking(read).await;
             match read.map_err(|error| HubError::Internal(error.to_string()))? {
                 Err(SnapshotError::Unavailable { index, .. }) => {
-                    if !repaired(&group, index).await? {
+                    if !repaired(&group, name, index).await? {
                         let group = request.group;
                         tracing::error!(%group, %index, "no replica has this log entry any more, so the backup omits it");
                         again.lock().pass_over(index);
                     }
                 }
-                read => break read.map_err(failed)?,
+                read => break read.map_err(|error| failed(error, name))?,
             }
         };
         if piece.last {
@@ -156,16 +157,17 @@ impl Exports {
     async fn begin(
         &self,
         group: &Group,
+        name: &str,
         request: &ArchiveRequest,
     ) -> Result<Arc<Mutex<SnapshotSource>>, HubError> {
         let barrier = tokio::time::timeout(BARRIER_TIMEOUT, group.read_barrier()).await;
         let reached = barrier.map_err(|_| "its leader doesn't answer".to_owned());
         reached
             .and_then(|reached| reached.map_err(|error| error.to_string()))
-            .map_err(|reason| HubError::Unavailable(format!("group {}: {reason}", request.group)))?;
+            .map_err(|reason| HubError::Unavailable(format!("{name}: {reason}")))?;
         let holds = group.snapshots().holds();
         let _all_held = holds.hold(LogIndex(0));
-        let source = group.snapshots().archive(request.after).await.map_err(failed)?;
+        let source = group.snapshots().archive(request.after).await.map_err(|error| failed(error, name))?;
         let held = holds.hold(source.meta().first_retained);
         let id = source.meta().id.clone();
         let source = Arc::new(Mutex::new(source));

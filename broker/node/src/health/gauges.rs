@@ -35,6 +35,9 @@ impl Health {
             set("fleetline_partition_replication_lag_entries", info.replication_lag as f64);
             set("fleetline_partition_apply_lag_entries", info.apply_lag as f64);
             set("fleetline_partition_damaged_entries", info.damaged as f64);
+            let elections = self.driver.unplanned_elections(partition.group().id());
+            metrics::counter!("fleetline_partition_elections_total", "partition" => label)
+                .absolute(elections);
         }
     }
 

@@ -18,6 +18,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use fleetline_cluster::ControlState;
+use fleetline_health::Finding;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_hub::settings::HubSettings;
@@ -34,6 +35,7 @@ use tokio::sync::watch;
 
 use crate::control_group::Control;
 use crate::pki::ca_rotation::{self, Authorities};
+use crate::pki::certificate_use::CertificateUse;
 use crate::pki::credentials::{self, Credentials};
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
@@ -50,6 +52,7 @@ pub(crate) struct Authenticator {
     lease: OnceLock<Weak<SettingsLease>>,
     read: Mutex<Read>,
     changes: watch::Sender<u64>,
+    used: CertificateUse,
 }
 
 /// The decoded settings, with their versions.
@@ -66,9 +69,9 @@ fn was_removed(state: &ControlState, node: NodeId) -> bool {
 
 impl Authenticator {
     pub(crate) fn new(cluster: &str) -> Arc<Authenticator> {
-        let (state, lease, read) = Default::default();
+        let (state, lease, read, used) = Default::default();
         let changes = watch::channel(0).0;
-        Arc::new(Authenticator { cluster: cluster.to_owned(), state, lease, read, changes })
+        Arc::new(Authenticator { cluster: cluster.to_owned(), state, lease, read, changes, used })
     }
 
     /// From now on, uses this control state and the memberships of the local groups.
@@ -101,6 +104,12 @@ impl Authenticator {
             read.credentials = (now, list.ok().map(Arc::new));
         }
         read.credentials.1.clone()
+    }
+
+    /// The health issues of clients' certificates at `now_s`, in seconds since 1970.
+    pub(crate) fn findings(&self, now_s: i64) -> Vec<Finding> {
+        let list = self.state().and_then(|state| self.credentials(&state));
+        list.map_or_else(Vec::new, |list| self.used.findings(&list, now_s))
     }
 
     /// Whether the network rules allow a service's address.
@@ -237,6 +246,10 @@ impl Authorizer for Authenticator {
         expiry_of(certificate)
     }
 
+    fn track_connection(&self, certificate: &CertificateDer<'_>) -> Option<Arc<()>> {
+        Some(self.used.connect(serial_of(certificate).ok()?))
+    }
+
     fn changes(&self) -> Option<watch::Receiver<u64>> {
         Some(self.changes.subscribe())
     }
@@ -254,7 +267,8 @@ impl Authorizer for Authenticator {
 
     fn is_local_operator(&self, certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
         let is_local = address.is_loopback() || self.lease().is_some_and(|lease| lease.is_peer_at(address));
-        is_local && self.belongs_to_node(certificate)
+        // A node that has moved asks its seeds from an unknown address. Its certificate would also open the peer port.
+        self.node_of(certificate).is_some() || (is_local && self.belongs_to_node(certificate))
     }
 }
 

@@ -4,6 +4,7 @@ use fleetline_backup::{Nodes, Refusal, Throttle};
 use fleetline_client::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, ClientError, HubError};
 use fleetline_types::Feature;
+use fleetline_types::streams::NamedStream;
 
 /// Nodes that are asked over the network.
 pub(super) struct Cluster<'a> {
@@ -55,9 +56,8 @@ impl Nodes for Cluster<'_> {
         Ok(report["timeMs"].as_u64())
     }
 
-    async fn stream_retention_bytes(&self) -> Result<u64, Refusal> {
-        let streams = self.admin.streams().await.map_err(refusal)?;
-        Ok(streams.iter().filter_map(|stream| stream.retention.bytes).max().unwrap_or(0))
+    async fn named_streams(&self) -> Result<Vec<NamedStream>, Refusal> {
+        self.admin.streams().await.map_err(refusal)
     }
 
     async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {

@@ -11,6 +11,7 @@ mod health;
 mod hub_file;
 mod images;
 mod memory;
+mod mistakes;
 mod output;
 mod target;
 

@@ -4,13 +4,12 @@ use fleetline_client::model::Metadata;
 use fleetline_client::{Admin, NodeId};
 use serde_json::json;
 
-use super::gather;
-use super::status_summary::{ReportedIssue, Verdict};
+use super::status_summary::{ReportedIssue, Verdict, after_elections, observe};
 use crate::CliError;
 use crate::time::show_duration;
 
 pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
-    let status = gather(admin).await?;
+    let status = after_elections(|| observe(admin)).await?;
     let verdict = Verdict::ask(admin, &status, true).await;
     let Verdict { issues, notices, answered, unchecked } = &verdict;
     let listed = issues.iter().chain(notices);
@@ -71,6 +70,17 @@ mod tests {
     fn nodes_without_a_report_are_named() {
         assert_eq!(show_unchecked(&[]), "");
         assert!(show_unchecked(&[3]).starts_with("; node 3 was not checked"));
+    }
+
+    #[test]
+    fn a_notice_of_one_node_does_not_hide_the_failure_that_another_node_sees() {
+        let failure = finding("a", None, 0);
+        let notice = Finding { state: fleetline_health::State::Notice, ..failure.clone() };
+        let mut issues = Vec::new();
+        for (node, found) in (1..).zip([&notice, &failure, &notice]) {
+            merge(&mut issues, NodeId(node), vec![found.clone()]);
+        }
+        assert_eq!((issues.len(), &issues[0].finding), (1, &failure));
     }
 
     /// An issue that several nodes see is shown once; an issue of the hub that only one node sees is attributed to that

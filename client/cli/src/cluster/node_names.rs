@@ -1,12 +1,12 @@
 //! Lets the `cluster` commands accept a node's name wherever they take its id.
 //!
 //! The fields of the released [`ClusterCommand`] are numbers. So a name is parsed as a placeholder, which is replaced once
-//! the cluster has said which node has that name.
+//! the cluster has said which node has that name. The enum can't gain a field either, so `retention --yes` is added here too.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use clap::{Arg, ArgMatches, Command, FromArgMatches, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Subcommand};
 use fleetline_client::model::{Metadata, NodeInfo};
 
 use super::ClusterCommand;
@@ -14,6 +14,7 @@ use crate::{CliError, ContextArgs};
 
 /// The ids of the arguments that name a node.
 const NODE_ARGUMENTS: [&str; 4] = ["node", "old", "new", "to"];
+const YES: &str = "yes";
 
 /// A [`ClusterCommand`] whose nodes may be given by name.
 #[derive(Debug)]
@@ -21,6 +22,7 @@ pub struct NamedClusterCommand {
     command: ClusterCommand,
     /// The names that were given, by argument.
     names: BTreeMap<&'static str, String>,
+    yes: bool,
 }
 
 impl NamedClusterCommand {
@@ -32,7 +34,7 @@ impl NamedClusterCommand {
         if !self.names.is_empty() {
             self.resolve(&context.admin().await?.metadata().await?)?;
         }
-        super::run(context, self.command).await
+        super::run(context, self.command, self.yes).await
     }
 
     fn resolve(&mut self, metadata: &Metadata) -> Result<(), CliError> {
@@ -94,6 +96,12 @@ fn accept_names(command: Command) -> Command {
     })
 }
 
+fn accept_yes(command: Command) -> Command {
+    let yes = Arg::new(YES).long(YES).action(ArgAction::SetTrue).help("Don't ask before a limit is lowered");
+    command
+        .mut_subcommands(|below| if below.get_name() == "retention" { below.arg(yes.clone()) } else { below })
+}
+
 impl FromArgMatches for NamedClusterCommand {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut command = ClusterCommand::from_arg_matches(matches)?;
@@ -103,7 +111,8 @@ impl FromArgMatches for NamedClusterCommand {
         };
         let names =
             node_fields(&mut command).into_iter().filter_map(|(argument, _)| name_in(argument)).collect();
-        Ok(NamedClusterCommand { command, names })
+        let yes = matches.subcommand_matches("retention").is_some_and(|below| below.get_flag(YES));
+        Ok(NamedClusterCommand { command, names, yes })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -114,11 +123,11 @@ impl FromArgMatches for NamedClusterCommand {
 
 impl Subcommand for NamedClusterCommand {
     fn augment_subcommands(command: Command) -> Command {
-        accept_names(ClusterCommand::augment_subcommands(command))
+        accept_yes(accept_names(ClusterCommand::augment_subcommands(command)))
     }
 
     fn augment_subcommands_for_update(command: Command) -> Command {
-        accept_names(ClusterCommand::augment_subcommands_for_update(command))
+        accept_yes(accept_names(ClusterCommand::augment_subcommands_for_update(command)))
     }
 
     fn has_subcommand(name: &str) -> bool {

@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 
 use fleetline_client::model::ClusterChange;
 use fleetline_client::{Admin, ClientError, HubError, NodeId};
+use fleetline_saved::escape;
 
 use super::availability_check::{Run, Survey};
+use super::lock_holder::LockHolder;
 use crate::CliError;
 use crate::output::for_child;
 use crate::time::show_duration;
@@ -35,20 +37,37 @@ const STOP_RESERVED: Duration = Duration::from_secs(10 * 60);
 /// The restart lock, held while this value exists.
 struct Turn<'a> {
     admin: &'a Admin,
-    holder: String,
+    holder: LockHolder,
     renewed: Option<Instant>,
+    /// The hub's latest refusal, which names the other holder.
+    refusal: Option<String>,
 }
 
 impl Turn<'_> {
+    /// Takes the lock for `holder`. A time of zero releases the lock, unless another holder has it by now.
+    async fn request(&self, holder: String, valid_for: Duration) -> Result<(), ClientError> {
+        self.admin.change(ClusterChange::Turn { holder, valid_for }).await
+    }
+
+    /// Takes or renews the lock, also if an interrupted command on this machine has left it behind.
+    async fn take(&self) -> Result<(), ClientError> {
+        let taken = self.request(self.holder.name(), LOCK_VALIDITY).await;
+        let Err(ClientError::Hub(HubError::Forbidden(refusal))) = &taken else { return taken };
+        let Some(predecessor) = self.holder.ended_predecessor(refusal) else { return taken };
+        self.request(predecessor, Duration::ZERO).await?;
+        self.request(self.holder.name(), LOCK_VALIDITY).await
+    }
+
     /// Takes or renews the lock. Returns `false` if another holder has it, or if the cluster cannot answer now.
     async fn hold(&mut self) -> Result<bool, CliError> {
         if self.renewed.is_some_and(|at| at.elapsed() < LOCK_RENEW_INTERVAL) {
             return Ok(true);
         }
-        let change = ClusterChange::Turn { holder: self.holder.clone(), valid_for: LOCK_VALIDITY };
-        match self.admin.change(change).await {
-            Ok(()) => self.renewed = Some(Instant::now()),
-            Err(ClientError::Hub(HubError::Forbidden(_))) => self.renewed = None,
+        match self.take().await {
+            Ok(()) => (self.renewed, self.refusal) = (Some(Instant::now()), None),
+            Err(ClientError::Hub(HubError::Forbidden(text))) => {
+                (self.renewed, self.refusal) = (None, Some(text))
+            }
             Err(error) if self.renewed.is_none() && error.is_definite() => return Err(error.into()),
             // A leader may have just failed. A held lock outlasts the election.
             Err(_) => {}
@@ -58,12 +77,11 @@ impl Turn<'_> {
 
     /// Keeps the lock for `time`, after which it expires.
     async fn reserve(self, time: Duration) -> Result<(), CliError> {
-        Ok(self.admin.change(ClusterChange::Turn { holder: self.holder, valid_for: time }).await?)
+        Ok(self.request(self.holder.name(), time).await?)
     }
 
     async fn give_back(self) {
-        let change = ClusterChange::Turn { holder: self.holder, valid_for: Duration::ZERO };
-        if let Err(error) = self.admin.change(change).await {
+        if let Err(error) = self.request(self.holder.name(), Duration::ZERO).await {
             progress!("could not release the restart lock ({error}); it expires within two minutes");
         }
     }
@@ -104,7 +122,8 @@ async fn wait_until_well(
                 Err(error) => error.to_string(),
             }
         } else {
-            "another node holds the restart lock".to_owned()
+            let holder = turn.refusal.as_ref().map(|text| format!(": {}", escape::line(text)));
+            format!("another node holds the restart lock{}", holder.unwrap_or_default())
         };
         if begun.elapsed() >= limit {
             return Err(CliError::Failed(format!("the cluster isn't healthy: {reason}")));
@@ -192,7 +211,7 @@ pub(super) async fn run(
         )));
     }
     let id = NodeId(node);
-    let mut turn = Turn { admin, holder: format!("node {node}"), renewed: None };
+    let mut turn = Turn { admin, holder: LockHolder::new(node), renewed: None, refusal: None };
     let before = match wait_until_well(&mut turn, Some(id), limit).await {
         Ok(survey) => survey.run_of(id),
         Err(error) => {

@@ -349,8 +349,14 @@ fn on_transfer(driver: &Arc<Driver>, message: &PeerMessage, replier: Replier) ->
     let group = message.group;
     let head: pb::TransferRequest = messages::decode(message)?;
     let from = messages::vote_from_pb(head.from)?;
+    let term = vote_parts(&from).0;
     let request = TransferLeaderRequest::new(from, head.to, head.last.map(messages::id_from_pb));
     let entry = driver.voting_entry(group);
+    if let Ok(entry) = &entry
+        && head.to == driver.node().0
+    {
+        entry.elections.expect_handover(term);
+    }
     tokio::spawn(async move {
         let refused = match entry {
             Err(reason) => reason,

@@ -387,6 +387,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: messages::VoteRequest,
         _option: RPCOption,
     ) -> RpcResult<messages::VoteResponse> {
+        if let Some(entry) = self.factory.entry() {
+            entry.elections.note_campaign(vote_parts(&request.vote).0);
+        }
         self.ask_vote(MessageKind::Vote, request).await
     }
 

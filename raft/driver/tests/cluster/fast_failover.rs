@@ -51,6 +51,29 @@ fn a_dead_leader_is_succeeded_at_once() {
     });
 }
 
+#[test]
+fn a_failover_counts_as_one_unplanned_election_and_a_handover_as_none() {
+    on_virtual_time(async {
+        let mut cluster = TestCluster::start(3).await;
+        cluster.put("a", "1").await;
+        let old = cluster.leader().await;
+        let new = *cluster.nodes.keys().find(|node| **node != old).unwrap();
+        let count = |cluster: &TestCluster, except: Option<NodeId>| -> u64 {
+            let nodes = cluster.nodes.iter().filter(|(id, _)| Some(**id) != except);
+            nodes.map(|(_, node)| node.driver.unplanned_elections(GROUP)).sum()
+        };
+        cluster.wait_value(new, "a", "1").await;
+        let before = count(&cluster, None);
+        cluster.nodes[&old].group().transfer_leader(new).await.unwrap();
+        cluster.put("b", "1").await;
+        assert_eq!((cluster.leader().await, count(&cluster, None)), (new, before));
+
+        let before = count(&cluster, Some(new));
+        gap_without(&mut cluster, new).await;
+        assert_eq!(count(&cluster, None), before + 1);
+    });
+}
+
 /// That holds whichever of its successors has the shorter log: it doesn't take a term from the other one.
 #[test]
 fn the_longest_log_succeeds() {
