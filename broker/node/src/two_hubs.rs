@@ -108,7 +108,7 @@ impl TwoHubs {
 
     /// Keeps the verdict up to date until the node stops.
     pub(crate) async fn run(self: Arc<Self>, has_caught_up: impl Fn() -> bool) {
-        let judge = async {
+        let decide = async {
             let mut logged = (Vec::new(), Instant::now());
             loop {
                 self.log(&mut logged);
@@ -125,7 +125,7 @@ impl TwoHubs {
                 self.inspect_members().await;
             }
         };
-        tokio::join!(judge, inspect);
+        tokio::join!(decide, inspect);
     }
 
     /// Looks for the original hub at its addresses. Its nodes can't authenticate their calls if they expect another node here.
@@ -157,11 +157,11 @@ impl TwoHubs {
 
     async fn update(self: &Arc<Self>, has_caught_up: bool) {
         let this = self.clone();
-        Blocking::Pool.run(move || this.judge(has_caught_up)).await;
+        Blocking::Pool.run(move || this.decide(has_caught_up)).await;
     }
 
     /// Reaches a verdict, and puts it into effect. Blocks.
-    fn judge(&self, has_caught_up: bool) {
+    fn decide(&self, has_caught_up: bool) {
         let TwoHubsParts { driver, control, evidence, .. } = &self.parts;
         let mut probation = self.probation.lock();
         let state = control.view();

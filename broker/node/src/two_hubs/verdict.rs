@@ -124,7 +124,7 @@ mod tests {
     }
 
     /// The next probation of node 1, and whether it refuses clients.
-    fn judge(
+    fn decide(
         probation: Option<Probation>,
         state: &ControlState,
         sightings: &[Sighting],
@@ -143,14 +143,14 @@ mod tests {
         use Probation::{Called, Founded};
         let (alone, calls) = (state(&[1], 2), [stranger()]);
         let (unused, used, replaying) = ((false, true), (true, true), (false, false));
-        assert_eq!(judge(Some(Founded), &alone, &[], unused), (Some(Founded), false));
-        assert_eq!(judge(Some(Founded), &alone, &calls, unused), (Some(Called), true));
-        assert_eq!(judge(Some(Founded), &alone, &calls, replaying), (Some(Founded), true));
-        assert_eq!(judge(Some(Founded), &alone, &calls, used), (None, false));
-        assert_eq!(judge(Some(Called), &alone, &calls, used), (Some(Called), true), "a hub file came later");
-        assert_eq!(judge(Some(Called), &alone, &[], used), (None, false));
-        assert_eq!(judge(Some(Called), &state(&[1, 2], 3), &calls, unused), (None, false));
-        assert_eq!(judge(None, &alone, &calls, unused), (None, false));
+        assert_eq!(decide(Some(Founded), &alone, &[], unused), (Some(Founded), false));
+        assert_eq!(decide(Some(Founded), &alone, &calls, unused), (Some(Called), true));
+        assert_eq!(decide(Some(Founded), &alone, &calls, replaying), (Some(Founded), true));
+        assert_eq!(decide(Some(Founded), &alone, &calls, used), (None, false));
+        assert_eq!(decide(Some(Called), &alone, &calls, used), (Some(Called), true), "a hub file came later");
+        assert_eq!(decide(Some(Called), &alone, &[], used), (None, false));
+        assert_eq!(decide(Some(Called), &state(&[1, 2], 3), &calls, unused), (None, false));
+        assert_eq!(decide(None, &alone, &calls, unused), (None, false));
     }
 
     /// Node 2 was removed before the backup, and nodes from 4 on may have joined after it.
@@ -165,10 +165,10 @@ mod tests {
             [calls(3), calls(4), answers(1), answers(3), answers(5)].map(|sighting| (sighting, true));
         let harmless = [calls(2), answers(2), answers(4), stranger()].map(|sighting| (sighting, false));
         for (sighting, refuses) in holding.into_iter().chain(harmless) {
-            let verdict = judge(Some(restored.clone()), &now, std::slice::from_ref(&sighting), (true, true));
+            let verdict = decide(Some(restored.clone()), &now, std::slice::from_ref(&sighting), (true, true));
             assert_eq!(verdict, (Some(restored.clone()), refuses), "{sighting:?}");
         }
         replace_setting(&mut now, PAUSED_SETTING, "".into());
-        assert_eq!(judge(Some(restored), &now, &[calls(3)], (true, true)), (None, false));
+        assert_eq!(decide(Some(restored), &now, &[calls(3)], (true, true)), (None, false));
     }
 }
