@@ -185,7 +185,7 @@ pub enum ClusterCommand {
     /// Shows or sets the retention time and size of each partition's log.
     ///
     /// Example: `fleetline cluster retention 7d 50GiB`. Records beyond either limit are deleted within a minute.
-    /// The command warns before it lowers a limit, and asks at a terminal.
+    /// The command warns before it lowers a limit. At a terminal, it asks before it lowers the time to less than an hour.
     Retention {
         /// How long records are kept.
         #[arg(value_parser = parse_duration, value_name = "TIME", requires = "bytes")]

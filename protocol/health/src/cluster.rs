@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use fleetline_native::model::{Metadata, PartitionInfo};
 use fleetline_types::NodeId;
 
+use crate::lost_majority::{LostMajorities, Voters, list, remedy};
 use crate::{Finding, State};
 
-/// Up to so many nodes, all of them vote in the control group.
-const ALL_VOTE: usize = 3;
+/// Ends the remedy of `node-away` if enough nodes are left. `rebuild` replaces it if the rebuild is held back.
+pub(crate) const REBUILD_PROMISE: &str =
+    "; after `dead_after` (5 minutes by default) its replicas are rebuilt on other nodes";
 
 /// The observed state of a cluster.
 #[derive(Clone, Copy, Debug)]
@@ -24,98 +26,129 @@ pub struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    fn away(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn away(&self) -> BTreeSet<NodeId> {
         let nodes = self.metadata.nodes.iter();
         let away = nodes.filter(|info| !info.alive || self.silent.contains(&info.node));
         away.map(|info| info.node).collect()
     }
-}
 
-/// Whether too few of these voters respond to form a majority. A node that believes it leads may itself be cut off.
-fn is_lost(voters: &BTreeSet<NodeId>, away: &BTreeSet<NodeId>) -> bool {
-    !voters.is_empty() && voters.difference(away).count() * 2 <= voters.len()
+    pub(crate) fn has_control_leader(&self) -> bool {
+        self.metadata.control_leader.is_some_and(|leader| !self.away().contains(&leader))
+    }
 }
 
 /// Why nothing can be changed now, and what to do; `None` when that isn't so.
 pub fn no_changes(seen: &Cluster<'_>) -> Option<Finding> {
-    let metadata = seen.metadata;
-    let away = seen.away();
-    let all: BTreeSet<NodeId> = metadata.nodes.iter().map(|info| info.node).collect();
-    let lost = is_lost(&all, &away) && all.len() <= ALL_VOTE;
-    let has_leader = metadata.control_leader.is_some_and(|leader| !away.contains(&leader));
-    let todo = if is_lost(&all, &away) {
-        format!(
-            "{} of {} nodes are down. Restart them; each needs only its data directory and its \
-             address, on any machine. If they are permanently lost, stop a surviving node and run \
-             `fleetline recover --data DIR` to continue with its data",
-            away.len(),
-            all.len()
-        )
-    } else {
-        "wait a few seconds, or start the nodes that are down".to_owned()
+    control_without_leader(seen, &LostMajorities::find(seen, &Voters::new()))
+}
+
+fn control_without_leader(seen: &Cluster<'_>, lost: &LostMajorities) -> Option<Finding> {
+    let todo = match &lost.control {
+        Some(missed) => remedy(seen, missed),
+        None if seen.has_control_leader() => return None,
+        None => "wait a few seconds, or start the nodes that are down".to_owned(),
     };
     let what = "the control group has no leader, so nothing can be changed";
-    (lost || !has_leader).then(|| Finding::new("control-without-leader", State::Unavailable, what, todo))
+    Some(Finding::new("control-without-leader", State::Unavailable, what, todo))
+}
+
+fn partitions_without_leader(seen: &Cluster<'_>, lost: &LostMajorities) -> Option<Finding> {
+    let away = seen.away();
+    let is_led = |id: &u32| {
+        let leader = seen.partitions.get(id).map(|info| info.leader);
+        !lost.partitions.contains_key(id)
+            && leader.map_or(!seen.is_whole, |leader| leader.is_some_and(|leader| !away.contains(&leader)))
+    };
+    // The partitions of MQTT topics and of named streams count from the moment when they are placed.
+    let placed = seen.metadata.leaders.iter().filter(|(_, _, replicas)| !replicas.is_empty());
+    let all: BTreeSet<u32> = (0..seen.metadata.partitions).chain(placed.map(|(id, _, _)| id.0)).collect();
+    let orphans: Vec<u32> = all.into_iter().filter(|id| !is_led(id)).collect();
+    if orphans.is_empty() {
+        return None;
+    }
+    let what = format!(
+        "{} no leader, so {} no writes",
+        count(&orphans, "partition", "has", "have"),
+        if orphans.len() == 1 { "it takes" } else { "they take" }
+    );
+    let missed: BTreeSet<NodeId> = lost.partitions.values().flatten().copied().collect();
+    let mut todo =
+        if missed.is_empty() { "start the nodes that are down".to_owned() } else { remedy(seen, &missed) };
+    if !lost.without_copy.is_empty() {
+        todo += &format!(
+            ". {} no copy on a running node, and would start empty; to keep the data of a backup, use `fleetline restore` \
+             instead",
+            count(&lost.without_copy, "Partition", "has", "have")
+        );
+    }
+    Some(Finding::new("partition-without-leader", State::Unavailable, what, todo))
+}
+
+fn node_away(seen: &Cluster<'_>, lost: &LostMajorities, node: NodeId) -> Finding {
+    let metadata = seen.metadata;
+    let away = seen.away();
+    let id = node.0;
+    let held = metadata.leaders.iter().filter(|(_, _, replicas)| replicas.contains(&node));
+    let most = held.map(|(_, _, replicas)| replicas.len()).max();
+    let takers = metadata.nodes.iter().filter(|info| !info.draining && !away.contains(&info.node)).count();
+    let todo = if lost.needs(node) {
+        "start it, because a group has no majority without it. If it is permanently lost, only `fleetline recover` helps; \
+         the issue about the missing leader has the steps"
+            .to_owned()
+    } else if lost.control.is_some() {
+        "start it. Its replicas stay where they are while the control group has no majority".to_owned()
+    } else if let Some(most) = most {
+        let next = if takers >= most { REBUILD_PROMISE } else { "" };
+        format!(
+            "restart it or, if it is permanently lost, add a node (`fleetline cluster token`) and run `fleetline cluster \
+             replace {id} NEW`{next}"
+        )
+    } else {
+        format!("restart it or, if it is permanently lost, run `fleetline cluster decommission --force {id}`")
+    };
+    let what = format!("node {} is down", metadata.label(node));
+    Finding { subject: format!("node {id}"), ..Finding::new("node-away", State::Degraded, what, todo) }
+}
+
+/// A partition without a majority creates no replicas, and has an issue of its own.
+fn replicas_missing(seen: &Cluster<'_>, lost: &LostMajorities) -> Option<Finding> {
+    let away = seen.away();
+    let (mut short, mut awaited) = (BTreeSet::new(), BTreeSet::new());
+    for (id, _, placed) in
+        seen.metadata.leaders.iter().filter(|(id, ..)| !lost.partitions.contains_key(&id.0))
+    {
+        let voters = seen.partitions.get(&id.0).map(|info| info.voters.as_slice());
+        let voters = voters.or(seen.is_whole.then_some(&[]));
+        if let Some(voters) = voters.filter(|voters| voters.len() < placed.len()) {
+            short.insert(id.0);
+            awaited
+                .extend(placed.iter().copied().filter(|node| away.contains(node) && !voters.contains(node)));
+        }
+    }
+    if short.is_empty() {
+        return None;
+    }
+    let what = format!("{} missing replicas", count(&Vec::from_iter(short), "partition", "has", "have"));
+    let todo = if awaited.is_empty() {
+        "wait: the replicas are being created, and `fleetline cluster moves` shows the progress".to_owned()
+    } else {
+        format!("start {}, where the replicas are to be created", list(&awaited))
+    };
+    Some(Finding::new("replicas-missing", State::Degraded, what, todo))
 }
 
 /// The health issues of nodes, leaders and replicas, the worst first.
 pub fn cluster(seen: &Cluster<'_>) -> Vec<Finding> {
-    let metadata = seen.metadata;
-    let away = seen.away();
-    let mut findings: Vec<Finding> = no_changes(seen).into_iter().collect();
-    let is_led = |id: u32| {
-        let Some(info) = seen.partitions.get(&id) else { return !seen.is_whole };
-        let has_majority = !is_lost(&info.voters.iter().copied().collect(), &away);
-        has_majority && info.leader.is_some_and(|leader| !away.contains(&leader))
-    };
-    // The partitions of MQTT topics count from the moment when they are placed.
-    let placed = metadata.leaders.iter().filter(|(_, _, replicas)| !replicas.is_empty());
-    let all: BTreeSet<u32> = (0..metadata.partitions).chain(placed.map(|(id, _, _)| id.0)).collect();
-    let orphans: Vec<u32> = all.iter().copied().filter(|id| !is_led(*id)).collect();
-    if !orphans.is_empty() {
-        let what = format!(
-            "{} no leader, so {} no writes",
-            count(&orphans, "partition", "has", "have"),
-            if orphans.len() == 1 { "it takes" } else { "they take" }
-        );
-        let todo = "start the nodes that are down";
-        findings.push(Finding::new("partition-without-leader", State::Unavailable, what, todo));
-    }
-    let most = metadata.leaders.iter().map(|(_, _, replicas)| replicas.len()).max().unwrap_or_default();
-    let next = if metadata.nodes.len() - away.len() >= most {
-        "; after `dead_after` (5 minutes) its replicas are rebuilt on other nodes"
-    } else {
-        ""
-    };
-    for node in &away {
-        let todo = format!(
-            "restart it or, if it is permanently lost, replace it with a new node (`fleetline cluster replace {} NEW`){next}",
-            node.0
-        );
-        let found = Finding::new(
-            "node-away",
-            State::Degraded,
-            format!("node {} is down", metadata.label(*node)),
-            todo,
-        );
-        findings.push(Finding { subject: format!("node {}", node.0), ..found });
-    }
-    let few = |id: &u32| {
-        let placed = metadata.leaders.iter().find(|(partition, _, _)| partition.0 == *id);
-        let voters = seen.partitions.get(id).map(|info| info.voters.len());
-        let voters = voters.or(seen.is_whole.then_some(0));
-        placed.zip(voters).is_some_and(|((_, _, replicas), voters)| voters < replicas.len())
-    };
-    let moving: Vec<u32> = all.into_iter().filter(few).collect();
-    if !moving.is_empty() {
-        let what = format!("{} missing replicas", count(&moving, "partition", "has", "have"));
-        findings.push(Finding::new(
-            "replicas-missing",
-            State::Degraded,
-            what,
-            "wait: the replicas are being created",
-        ));
-    }
+    cluster_with_voters(seen, &Voters::new())
+}
+
+/// Like [`cluster`], for a caller that knows the voters of more groups. The voters of the other groups are estimated.
+pub fn cluster_with_voters(seen: &Cluster<'_>, voters: &Voters) -> Vec<Finding> {
+    let lost = LostMajorities::find(seen, voters);
+    let mut findings = Vec::from_iter(control_without_leader(seen, &lost));
+    findings.extend(partitions_without_leader(seen, &lost));
+    findings.extend(seen.away().into_iter().map(|node| node_away(seen, &lost, node)));
+    findings.extend(replicas_missing(seen, &lost));
     let damaged: u64 = seen.partitions.values().map(|info| info.damaged).sum();
     if damaged > 0 {
         let what = format!("{damaged} entries are damaged on a disk");
@@ -140,7 +173,7 @@ pub(crate) fn count(ids: &[u32], one: &str, has: &str, have: &str) -> String {
 #[cfg(test)]
 mod tests {
     use fleetline_native::model::{NodeInfo, Release};
-    use fleetline_types::{Offset, PartitionId, Term, TimestampMs};
+    use fleetline_types::{GroupId, Offset, PartitionId, Term, TimestampMs};
 
     use super::*;
 
@@ -246,6 +279,78 @@ mod tests {
         assert_eq!(found.what, "partition 4096 has fewer than 3 replicas");
         assert!(found.todo.contains("undrain 1"), "{}", found.todo);
         assert_eq!(crate::too_few_replicas(&metadata, 1), None);
+    }
+
+    /// The remedies by issue and subject. The only partition has `voters`, which are empty on a node without its data.
+    fn remedies(
+        nodes: u64,
+        down: &[u64],
+        control: &[u64],
+        (placed, voters): (&[u64], &[u64]),
+    ) -> BTreeMap<String, String> {
+        let ids = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
+        let mut metadata = metadata(nodes, Some(1));
+        (metadata.partitions, metadata.leaders) = (1, vec![(PartitionId(0), None, ids(placed))]);
+        let partitions = BTreeMap::from([info(0, voters.first().copied(), voters, 0)]);
+        let seen =
+            Cluster { metadata: &metadata, partitions: &partitions, silent: &ids(down), is_whole: true };
+        let known = Voters::from([(GroupId::CONTROL, ids(control).into_iter().collect())]);
+        let key = |found: &Finding| if found.subject.is_empty() { &found.id } else { &found.subject }.clone();
+        cluster_with_voters(&seen, &known).into_iter().map(|found| (key(&found), found.todo)).collect()
+    }
+
+    /// Node 1 still believes that it leads. After `dead_after`, the placement names nodes that never get the data.
+    #[test]
+    fn a_group_without_a_majority_gets_only_the_remedies_that_work() {
+        const PARTITION: &str = "partition-without-leader";
+        const CONTROL: &str = "control-without-leader";
+        let (three, five) = (&[1, 2, 3][..], &[1, 2, 3, 4, 5][..]);
+        type Ids<'a> = &'a [u64];
+        type Row<'a> = (u64, Ids<'a>, Ids<'a>, (Ids<'a>, Ids<'a>), &'a [&'a str], &'a str);
+        let table: [Row<'_>; 9] = [
+            (5, &[2, 3], five, (three, three), &[PARTITION], "--with 1.json 4.json 5.json`"),
+            (5, &[2, 3], five, (&[1, 4, 5], three), &[PARTITION], "Start nodes 2 and 3;"),
+            (4, &[2, 3], &[1, 2, 4], (three, three), &[PARTITION], "stop nodes 1 and 4,"),
+            (4, &[2, 3], three, (three, three), &[CONTROL, PARTITION], "--with 1.json 4.json`"),
+            (2, &[2], &[1], (&[2], &[]), &[PARTITION], "stop node 1, run `fleetline recover --data DIR`"),
+            (3, &[2], three, (&[2], &[]), &[PARTITION], "Partition 0 has no copy on a running node"),
+            (3, &[2], three, (&[3], &[]), &[PARTITION], "Start node 2;"),
+            (5, &[2, 3], three, (&[1, 4, 5], &[1, 4, 5]), &[CONTROL], "Start nodes 2 and 3;"),
+            (5, &[3, 4, 5], five, (three, three), &[CONTROL], "--with 1.json 2.json`"),
+        ];
+        for (nodes, down, control, partition, issues, part) in table {
+            let found = remedies(nodes, down, control, partition);
+            assert_eq!(found.len(), issues.len() + down.len(), "{found:#?}");
+            assert!(issues.iter().all(|id| found[*id].contains(part)), "{part}: {found:#?}");
+            for todo in found.values() {
+                assert!(todo.contains("`fleetline recover"), "{found:#?}");
+                assert!(!["replace", "rebuil", "wait"].iter().any(|word| todo.contains(word)), "{found:#?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_whose_groups_have_a_majority_can_be_replaced() {
+        let (three, five) = (&[1, 2, 3][..], &[1, 2, 3, 4, 5][..]);
+        let no_spare = remedies(3, &[2], three, (three, three));
+        assert!(no_spare.len() == 1 && no_spare["node 2"].ends_with("replace 2 NEW`"), "{no_spare:?}");
+        let spare = remedies(5, &[3, 4], five, (three, three));
+        assert!(spare.len() == 2 && spare["node 3"].ends_with("rebuilt on other nodes"), "{spare:?}");
+        assert!(spare["node 4"].ends_with("decommission --force 4`"), "{spare:?}");
+        assert_eq!(Vec::from_iter(remedies(2, &[2], &[1], (&[1], &[1])).into_keys()), ["node 2"]);
+
+        let beside_lost = remedies(7, &[2, 3, 7], &[1, 4, 5], (three, three));
+        assert!(beside_lost["node 7"].contains("decommission"), "{beside_lost:?}");
+        let without_control = remedies(7, &[3, 4, 5], &[1, 4, 5], (three, three));
+        assert!(without_control["node 3"].contains("stay where they are"), "{without_control:?}");
+    }
+
+    #[test]
+    fn a_replica_is_not_created_on_a_node_that_is_down() {
+        let missing =
+            |down: &[u64]| remedies(3, down, &[1, 2, 3], (&[1, 2, 3], &[1])).remove("replicas-missing");
+        assert!(missing(&[]).unwrap().starts_with("wait"));
+        assert!(missing(&[3]).unwrap().starts_with("start node 3,"));
     }
 
     /// More nodes than vote in the control group: it is lost when its leader is, not by their number.

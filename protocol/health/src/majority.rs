@@ -31,7 +31,7 @@ pub fn leader_without_majority(node: NodeId, groups: &[GroupId]) -> Option<Findi
     }
     let what = format!("it leads {}, but no majority of the replicas answers in time", led.join(" and "));
     let todo = "check that the other nodes run (`fleetline cluster status`), and check the network and the CPU load; \
-                if a round trip between nodes takes more than a second, raise `election_min` on all nodes";
+                if a round trip between nodes takes more than a second, raise `election_min` and `election_max` on all nodes";
     Some(Finding {
         node: Some(node.0),
         ..Finding::new("leader-without-majority", State::Unavailable, what, todo)

@@ -80,7 +80,7 @@ pub fn node(seen: &Node) -> Vec<Finding> {
     let usable = seen.free_bytes.saturating_sub(seen.reserve_bytes);
     if usable == 0 && seen.reserve_bytes > 0 {
         let what = format!("its disk is full except for the reserve ({} MiB free)", seen.free_bytes >> 20);
-        let todo = "lower the retention with `fleetline cluster retention` to free space within a minute, or \
+        let todo = "lower the retention with `fleetline cluster retention TIME SIZE` to free space within a minute, or \
             enlarge the disk";
         found("disk-full", State::Unavailable, "", what, todo.to_owned());
     } else if seen.bytes_a_day > usable {
@@ -89,7 +89,7 @@ pub fn node(seen: &Node) -> Vec<Finding> {
             seen.free_bytes >> 30,
             seen.bytes_a_day >> 30
         );
-        let todo = "lower the retention (`fleetline cluster retention`), or enlarge the disk";
+        let todo = "lower the retention (`fleetline cluster retention TIME SIZE`), or enlarge the disk";
         found("disk-full-soon", State::Degraded, "", what, todo.to_owned());
     }
     for bound in
@@ -128,12 +128,14 @@ pub fn node(seen: &Node) -> Vec<Finding> {
     for partition in &seen.differing {
         let what =
             format!("replicas of partition {partition} have different rows, and no majority of them agrees");
-        let todo = "make a backup, add a node for a third replica, and report this bug: a release has applied an entry incorrectly";
+        let todo = "make a backup (`fleetline backup create LOCATION`), and report this bug. Start the nodes that are down, or \
+            add a node for a third replica (`fleetline cluster token`). Then `fleetline cluster compare` rebuilds the replica \
+            that differs from the majority. If all replicas differ, restore the backup";
         found("replicas-differ", State::Degraded, &partition.to_string(), what, todo.to_owned());
     }
     for (partition, leaders) in seen.leaders.iter().filter(|(_, leaders)| **leaders > 5) {
         let what = format!("partition {partition} had {leaders} leaders in ten minutes");
-        let todo = "check the CPU load and the network; add CPU, or raise `election_min`".to_owned();
+        let todo = "check the CPU load and the network; add CPU, or raise `election_min` and `election_max` on all nodes".to_owned();
         found("leaders-lost", State::Degraded, &format!("partition {partition}"), what, todo);
     }
     for (certificate, until_s) in

@@ -20,9 +20,12 @@ pub fn too_few_replicas(metadata: &Metadata, wanted: usize) -> Option<Finding> {
             info.node.0
         ),
         None if metadata.nodes.len() < wanted => {
-            "add nodes (`fleetline cluster token`) or start the missing seeds; to \
-             accept a lower factor, run `fleetline cluster replicas N --fewer-replicas`"
-                .to_owned()
+            // The factor is odd.
+            let factor = metadata.nodes.len().saturating_sub(1) | 1;
+            format!(
+                "add nodes (`fleetline cluster token`) or start the missing seeds; to accept a lower factor, run \
+                 `fleetline cluster replicas {factor} --fewer-replicas`"
+            )
         }
         None => "replicas are added once enough nodes answer; `fleetline cluster moves` shows the progress"
             .to_owned(),
@@ -40,6 +43,7 @@ pub fn waiting_for_seeds(majority: usize) -> Finding {
 /// These partitions would lose their majority with `zone`, although the hub has enough other zones.
 pub fn zone_majority(zone: &str, partitions: &[u32]) -> Finding {
     let what = format!("{} no majority without zone {zone:?}", count(partitions, "partition", "has", "have"));
-    let todo = "replicas move to the other zones while the nodes there answer; `fleetline cluster moves` shows the progress";
+    let todo = "start the nodes that are down in the other zones; replicas then move there, and `fleetline cluster moves` shows \
+                the progress";
     Finding { subject: format!("zone {zone}"), ..Finding::new("zone-majority", State::Degraded, what, todo) }
 }

@@ -84,7 +84,7 @@ pub(crate) fn add_findings(
         found.retain(|finding| finding.id != "disk-full");
         let what =
             "its disk is full except for the reserve, so other nodes take over its leaderships".to_owned();
-        let todo = "free space on this disk or enlarge it; otherwise lower the retention (`fleetline cluster retention`)";
+        let todo = "free space on this disk or enlarge it; otherwise lower the retention (`fleetline cluster retention TIME SIZE`)";
         found.push(Finding { node: Some(this.0), ..Finding::new("disk-full", State::Degraded, what, todo) });
     }
     found.extend(conditions.maintenance.iter().copied().map(fleetline_health::in_maintenance));

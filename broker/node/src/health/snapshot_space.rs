@@ -23,7 +23,7 @@ fn describe(node: NodeId, missing: &[(GroupId, u64)]) -> Option<Finding> {
     if missing.len() > 1 {
         what += &format!("; {} replicas don't fit in all", missing.len());
     }
-    let todo = "enlarge the disk or free space on it, or lower the retention (`fleetline cluster retention`); \
+    let todo = "enlarge the disk or free space on it, or lower the retention (`fleetline cluster retention TIME SIZE`); \
                 the replica then catches up by itself";
     Some(Finding { node: Some(node.0), ..Finding::new("replica-does-not-fit", State::Degraded, what, todo) })
 }

@@ -203,6 +203,8 @@ impl ReplicaComparison {
     pub(crate) async fn on_digest(&self, partition: PartitionId, body: Bytes) -> Result<Bytes, String> {
         let mark = read_mark(&body).ok_or("the request has no valid mark")?;
         let hosted = self.hosting.partition(partition).ok_or("it has no replica here")?;
+        // Another node leads now. Its comparison replaces the result that this node had as the leader.
+        self.hosting.note_differing(partition, false);
         let mut applied = hosted.group().applied();
         let reached = applied.wait_for(|applied| applied.is_some_and(|id| id.index >= mark.index));
         drop(timeout(CATCH_UP_TIMEOUT, reached).await);
@@ -309,7 +311,9 @@ mod tests {
         group.change_voters(&[1, 2, 3].map(NodeId).into()).await.unwrap();
         leader.follow_level(2).await.unwrap();
 
+        nodes[1].note_differing(partition, true);
         let equal = compares[0].compare(&leader, 1).await;
+        assert!(nodes[1].differing().is_empty(), "a former leader forgets its result");
         assert_eq!((equal.answered, equal.verdict), (3, Verdict::Equal));
         assert!(nodes.iter().all(|node| node.partition(partition).is_some()));
 
