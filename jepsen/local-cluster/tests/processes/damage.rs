@@ -7,6 +7,7 @@ use fleetline_local_cluster::{ClusterOptions, Layout, LocalCluster, Place};
 use serde_json::Value;
 
 use crate::after_restore::{assert_offsets_continue_above, offsets};
+use crate::issue::Issue;
 
 /// A hub whose partitions have one replica, and whose state is flushed only when a node starts or stops.
 fn start(nodes: usize, root: &Path) -> LocalCluster {
@@ -116,11 +117,14 @@ fn recover(cluster: &mut LocalCluster, place: usize) -> String {
 fn follow_advice(cluster: &mut LocalCluster, place: usize) -> String {
     cluster.node(place).start(&[]).unwrap();
     let command = format!("fleetline recover --data {}", cluster.node(place).folder().display());
-    let health = wait_for_issue(cluster, place, "needs-recovery");
-    assert!(health.contains(&command), "{health}");
+    let issue = Issue::in_cli(cluster, "needs-recovery");
+    issue.advises(&command);
     assert!(cluster.node(place).log().contains(&command));
     cluster.node(place).stop().unwrap();
-    recover(cluster, place)
+    let report = issue.run(cluster, "recover", &[]);
+    restart(cluster, place);
+    issue.wait_end(cluster);
+    report
 }
 
 #[test]

@@ -6,6 +6,8 @@ use std::time::Duration;
 use fleetline_local_cluster::{ClusterOptions, LocalCluster, http_get};
 use serde_json::json;
 
+use crate::issue::Issue;
+
 const ISSUES: [&str; 2] = ["bridge-down", "oidc-unreachable"];
 
 fn wait_for_health(cluster: &LocalCluster, is_expected: impl Fn(&str) -> bool) {
@@ -50,8 +52,11 @@ fn a_node_is_reported_while_it_is_not_ready() {
         std::thread::sleep(Duration::from_millis(200));
     }
     assert!(page("/health").1.contains("node-not-ready"));
+    let issue = Issue::on_node(&mut cluster, 0, "node-not-ready");
+    issue.advises("resolve the other health issues");
 
     (1..3).for_each(|place| cluster.node(place).start(&[]).unwrap());
     cluster.node(0).wait_ready().unwrap();
     assert!(!page("/health").1.contains("node-not-ready"));
+    issue.wait_end(&mut cluster);
 }

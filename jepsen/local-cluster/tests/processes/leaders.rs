@@ -5,6 +5,8 @@ use std::time::Duration;
 use fleetline_local_cluster::{ClusterOptions, Device, LocalCluster, http_get};
 use serde_json::Value;
 
+use crate::issue::Issue;
+
 const THREE: ClusterOptions = ClusterOptions { nodes: 3, partitions: 3 };
 
 fn leads(status: &Value, node: u64) -> usize {
@@ -38,7 +40,9 @@ fn maintenance_lasts_across_a_restart_until_it_is_ended() {
         .wait_status(|status| status["nodes"][0]["maintenance"] == true && others_lead_all(status, 1))
         .unwrap();
 
-    cluster.fleetline(&["cluster", "maintenance", "1", "--end"]).unwrap();
+    let issue = Issue::on_node(&mut cluster, 0, "node-in-maintenance");
+    issue.run(&mut cluster, "--end", &[]);
+    issue.wait_end(&mut cluster);
     cluster.wait_status(|status| status["nodes"][0]["maintenance"] == false && is_balanced(status)).unwrap();
 }
 
@@ -80,7 +84,10 @@ fn a_node_with_a_full_disk_leads_nothing_and_is_not_ready() {
         link.publish("x").unwrap();
     }
 
+    let issue = Issue::on_node(&mut cluster, 1, "disk-full");
+    issue.advises("enlarge");
     cluster.node(1).stop().unwrap();
     cluster.node(1).start(&[]).unwrap();
     cluster.wait_status(is_balanced).unwrap();
+    issue.wait_end(&mut cluster);
 }

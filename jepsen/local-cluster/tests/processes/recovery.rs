@@ -3,6 +3,7 @@
 use fleetline_local_cluster::{ClusterOptions, LocalCluster};
 
 use crate::after_restore::{assert_offsets_continue_above, next_desired_version, offsets};
+use crate::issue::Issue;
 
 /// The remaining node doesn't act as a cluster, and says what to do. Recovered, it has all records and takes new ones;
 /// a new node fills up from it; the lost ones come back and are kept out, also by two of them together.
@@ -47,12 +48,15 @@ fn a_lost_majority() {
     let drained = cluster.fleetline(&["cluster", "retention", "7d", "1GiB"]).unwrap_err().to_string();
     assert!(drained.contains("`fleetline recover"), "{drained}");
 
+    let issue = Issue::in_cli(&mut cluster, "control-without-leader");
+    issue.advises("stop node 3,");
     cluster.node(survivor).stop().unwrap();
-    let report = cluster.fleetline(&recover).unwrap();
+    let report = issue.run(&mut cluster, "recover", &[("DIR", &data)]);
     assert!(report.contains("node 3 continues alone") && report.contains("node 1, node 2"), "{report}");
     cluster.node(survivor).start(&[]).unwrap();
     cluster.node(survivor).wait_ready().unwrap();
     cluster.wait_status(|status| status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 1)).unwrap();
+    issue.wait_end(&mut cluster);
     assert_offsets_continue_above(&cluster, &before);
     assert!(
         next_desired_version(&mut cluster, survivor) > version + 1,

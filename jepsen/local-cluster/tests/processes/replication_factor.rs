@@ -10,11 +10,17 @@ use tokio::sync::watch;
 use tokio::task::block_in_place;
 
 use crate::account::{SharedAccount, check, connect, produce};
+use crate::issue::Issue;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+pub fn set_factor(cluster: &mut LocalCluster, replicas: usize) {
+    request_factor(cluster, replicas);
+    cluster.wait_replicated(replicas).unwrap();
+}
+
 /// Repeats the command while the previous change is still being completed.
-fn set_factor(cluster: &mut LocalCluster, replicas: usize) {
+pub fn request_factor(cluster: &LocalCluster, replicas: usize) {
     let text = replicas.to_string();
     while let Err(error) = cluster.fleetline(&["cluster", "replicas", &text, "--fewer-replicas"]) {
         let error = error.to_string();
@@ -24,7 +30,6 @@ fn set_factor(cluster: &mut LocalCluster, replicas: usize) {
         );
         std::thread::sleep(POLL_INTERVAL);
     }
-    cluster.wait_replicated(replicas).unwrap();
 }
 
 fn health(cluster: &LocalCluster) -> String {
@@ -90,8 +95,11 @@ fn a_forced_removal_keeps_two_copies_until_the_factor_is_lowered() {
     cluster.wait_replicated(2).unwrap();
     assert!(health(&cluster).contains("too-few-replicas"), "{}", health(&cluster));
 
-    set_factor(&mut cluster, 1);
+    let issue = Issue::in_cli(&mut cluster, "too-few-replicas");
+    issue.run(&mut cluster, "--fewer-replicas", &[]);
+    cluster.wait_replicated(1).unwrap();
     assert!(!health(&cluster).contains("too-few-replicas"), "{}", health(&cluster));
+    issue.wait_end(&mut cluster);
 }
 
 /// Each node initializes a third of the new partitions, one after another. Node 3 dies when it has just begun.

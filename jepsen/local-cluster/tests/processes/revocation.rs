@@ -1,9 +1,8 @@
 //! A node accepts the keys of policies and client certificates only while a majority confirms its settings.
 
-use std::thread;
-use std::time::Duration;
+use fleetline_local_cluster::{ClusterOptions, LocalCluster};
 
-use fleetline_local_cluster::{ClusterOptions, LocalCluster, http_get};
+use crate::issue::Issue;
 
 /// Node 3 misses a revocation, and no peer runs when it wakes up.
 #[test]
@@ -48,12 +47,8 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
     let refusal = run(&cluster, 2, &owner, &list).unwrap_err();
     assert!(refusal.contains("must confirm this node's credentials"), "{refusal}");
 
-    let wait_for_issue = |is_reported: bool| {
-        while http_get(nodes[2].ops, "/health").unwrap().1.contains("settings-unconfirmed") != is_reported {
-            thread::sleep(Duration::from_millis(100));
-        }
-    };
-    wait_for_issue(true);
+    let issue = Issue::on_node(&mut cluster, 2, "settings-unconfirmed");
+    issue.advises("start the nodes that are down");
     // The node can't know whether this certificate was revoked.
     let refusal = status(&cluster, &laptop).unwrap_err().to_string();
     assert!(refusal.contains("only on the hub's own machines"), "{refusal}");
@@ -62,7 +57,7 @@ fn a_node_that_missed_a_revocation_refuses_the_credential() {
     assert!(shown.contains("no majority of the control group confirms its settings"), "{shown}");
     // One peer is enough to get the new settings.
     cluster.node(1).resume().unwrap();
-    wait_for_issue(false);
+    issue.wait_end(&mut cluster);
     run(&cluster, 2, &owner, &["hub", "settings", "show", "limits"]).unwrap();
     let refusal = run(&cluster, 2, &revoked, &list).unwrap_err();
     assert!(is_unknown_key(&refusal), "{refusal}");

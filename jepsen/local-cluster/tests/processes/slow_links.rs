@@ -11,6 +11,8 @@ use fleetline_local_cluster::{
     ClusterOptions, Device, Layout, LocalCluster, NodeAddresses, Place, fleetline_binary, http_get,
 };
 
+use crate::issue::Issue;
+
 /// Where the peer ports of the nodes are. The nodes advertise 127.0.0.1, where the relays listen.
 const BEHIND_RELAYS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const ONE_WAY_MS: u64 = 150;
@@ -115,6 +117,9 @@ fn a_leader_without_a_majority_is_reported() {
         }
     };
     wait_until(true);
+    let issue = Issue::on_node(&mut cluster, leader, "leader-without-majority");
+    issue.advises("check that the other nodes run");
     (1..3).for_each(|step| cluster.node((leader + step) % 3).resume().unwrap());
     wait_until(false);
+    issue.wait_end(&mut cluster);
 }
