@@ -17,7 +17,10 @@ impl NodeConfig {
     pub(crate) fn seed_errors(&self) -> Vec<String> {
         let seeds = self.seeds();
         let mut errors = Vec::new();
-        if seeds.is_empty() != self.cluster_key.as_os_str().is_empty() {
+        let has_key = !self.cluster_key.as_os_str().is_empty();
+        // A member uses its seeds only to find its peers, which needs no key.
+        let only_finds_peers = !has_key && !seeds.is_empty() && self.data.join("node.json").exists();
+        if seeds.is_empty() == has_key && !only_finds_peers {
             let (missing, set) =
                 if seeds.is_empty() { ("seeds", "cluster_key") } else { ("cluster_key", "seeds") };
             errors.push(format!("{missing} is empty: {set} needs it (`fleetline cluster prepare` says how)"));
@@ -25,7 +28,7 @@ impl NodeConfig {
         if seeds.len() > SEEDS_MAX {
             errors.push(format!("seeds: {} are too many, the maximum is {SEEDS_MAX}", seeds.len()));
         }
-        if !seeds.is_empty() && self.has_own_pki() {
+        if !seeds.is_empty() && self.has_own_pki() && !only_finds_peers {
             errors.push(
                 "seeds: can't be combined with tls_authority, where nodes join with a token (`fleetline cluster token`)"
                     .to_owned(),
@@ -73,5 +76,8 @@ mod tests {
         };
         assert!(errors(own)[0].contains("join with a token"));
         assert!(errors(key(&"a ".repeat(17)))[0].contains("too many"));
+        let member = tempfile::tempdir().unwrap();
+        std::fs::write(member.path().join("node.json"), "{}").unwrap();
+        assert_eq!(errors(NodeConfig { data: member.path().into(), ..read("a") }), Vec::<String>::new());
     }
 }

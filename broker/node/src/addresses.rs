@@ -37,6 +37,12 @@ pub(crate) fn client_address(config: &NodeConfig) -> String {
     address(&config.host(), config.listen.port())
 }
 
+/// The address at which native clients on this machine reach this node, whatever it advertises.
+pub(crate) fn local_client_address(config: &NodeConfig) -> String {
+    let listen = config.listen;
+    if listen.ip().is_unspecified() { address("localhost", listen.port()) } else { listen.to_string() }
+}
+
 /// The address at which other nodes reach this node.
 pub(crate) fn peer_address(config: &NodeConfig) -> String {
     address(&config.host(), config.peer_listen.port())

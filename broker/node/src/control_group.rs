@@ -359,8 +359,8 @@ impl Control {
     pub(crate) async fn propose(&self, command: &ControlCommand) -> Result<ControlReply, HubError> {
         let group = self.driver.group(GroupId::CONTROL);
         let voters = group.map(|group| group.status().voters).unwrap_or_default();
-        let nodes: BTreeSet<NodeId> =
-            if voters.is_empty() { self.view().nodes.keys().copied().collect() } else { voters };
+        let members = || self.view().nodes.keys().copied().chain(self.driver.transport().peers()).collect();
+        let nodes: BTreeSet<NodeId> = if voters.is_empty() { members() } else { voters };
         // The feature level only rises. With a stale level a command may be rejected, but is never sent too early.
         let level = self.view().settings.feature_level;
         let (head, body) =

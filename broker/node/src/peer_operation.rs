@@ -22,7 +22,7 @@ pub(crate) const MEMBER: u32 = 8;
 pub(crate) const DIGEST: u32 = 9;
 /// Tells a replica that it differs from the majority and must be rebuilt.
 pub(crate) const DIFFERS: u32 = 10;
-/// A node that has started exchanges addresses with a peer.
+/// A node that has started asks a peer to connect to it, and which other nodes work.
 pub(crate) const GREET: u32 = 11;
 /// A question about workflow runs. From feature level 3 on.
 pub(crate) const RUNS: u32 = 12;
@@ -32,6 +32,8 @@ pub(crate) const LEADERS: u32 = 13;
 pub(crate) const ASK_BATCH: u32 = 14;
 /// Asks for the condition of a node's disk and links. Nodes that support feature level 4 answer it.
 pub(crate) const CONDITION: u32 = 15;
+/// Asks whether the sender's advertised address leads to it. Releases up to 0.4.0 refuse it.
+pub(crate) const CHECK_ADDRESS: u32 = 19;
 /// Asks for a lease on the credential settings. Sent once all nodes know feature level 4.
 pub(crate) const RENEW_LEASE: u32 = 20;
 /// Announces a revocation. Sent once all nodes know feature level 4.

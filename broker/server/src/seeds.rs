@@ -30,9 +30,14 @@ const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The lifetime of the join token that a node requests for itself.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 
+/// A member may have seeds without a key. It only finds its peers through them.
+fn can_join(config: &NodeConfig) -> bool {
+    !config.seeds().is_empty() && !config.cluster_key.as_os_str().is_empty()
+}
+
 /// Starts the node. With seeds and an empty directory, it first begins or joins their cluster.
 pub async fn start(config: NodeConfig, metrics: Metrics) -> Result<Node, CliError> {
-    if config.seeds().is_empty() {
+    if !can_join(&config) {
         return Node::start(config, metrics).await.map_err(failed);
     }
     // A member doesn't need the key. A file that can't be read is reported now, not after the next lost disk.
@@ -54,16 +59,16 @@ pub async fn start(config: NodeConfig, metrics: Metrics) -> Result<Node, CliErro
     };
     let node = node.map_err(failed)?;
     let own = node.id();
-    let predecessors = node.predecessors();
+    let (predecessors, has_met) = (node.predecessors(), node.met_peers());
     tokio::spawn(async move {
-        join_all(predecessors.await.into_iter().map(|old| replace(&context, old, own))).await;
+        join_all(predecessors.await.into_iter().map(|old| replace(&context, old, own, &has_met))).await;
     });
     Ok(node)
 }
 
 /// Whether the node has stopped because it was removed, and its process must continue with [`after_removal`].
 pub fn outlives_removal(config: &NodeConfig, node: &Node) -> bool {
-    node.was_removed() && !config.seeds().is_empty() && !config.instance_id.is_empty()
+    node.was_removed() && can_join(config) && !config.instance_id.is_empty()
 }
 
 /// Shuts a removed node down gracefully. Then stays idle, or starts over if it was an earlier instance that was removed.
@@ -117,12 +122,13 @@ async fn connect(endpoints: Vec<String>, key: &ClusterKey) -> Result<Client, Cli
 
 /// Asks the cluster to give the replicas of `old` to `new`, until `old` is no longer a member. The cluster refuses while
 /// `old` answers. The request uses the certificate in the node's own `client` directory, which follows the cluster's
-/// authority; `cluster_key` may be outdated.
-async fn replace(context: &Path, old: NodeId, new: NodeId) {
+/// authority; `cluster_key` may be outdated. If `old` connects to this node, it has its disk, and one of the two has a wrong
+/// address.
+async fn replace(context: &Path, old: NodeId, new: NodeId, has_met: &impl Fn(NodeId) -> bool) {
     tracing::info!(%old, %new, "this node replaces the node that had its address");
     let mut last_error = String::new();
     let mut pause = RETRY_INTERVAL;
-    loop {
+    while !has_met(old) {
         let attempt = async {
             let admin = Client::connect(ClientOptions::from_context(context).map_err(failed)?).await?.admin();
             match admin.change(ClusterChange::Replace { old, new }).await {
@@ -141,4 +147,5 @@ async fn replace(context: &Path, old: NodeId, new: NodeId) {
         sleep(pause).await;
         pause = (pause + RETRY_INTERVAL).min(RETRY_INTERVAL_MAX);
     }
+    tracing::warn!(%old, "the node with this node's address is running, so it is not replaced; check the option advertise");
 }

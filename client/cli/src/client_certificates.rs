@@ -122,8 +122,10 @@ async fn create(context: &ContextArgs, admin: &Admin, args: CreateClientArgs) ->
     // Outside the nodes' network, only the addresses that this command has used may work.
     let own = fleetline_client::ClientOptions::from_context(&context.context);
     let mut endpoints = own.map_err(|error| failed("context", &error))?.endpoints;
+    // A node's own context starts with its advertised address, and also has an address for its own machine.
+    let is_inside = endpoints.first().is_some_and(|first| nodes.contains(first));
     endpoints.retain(|endpoint| !nodes.contains(endpoint));
-    endpoints.extend(nodes);
+    let endpoints = if is_inside { [nodes, endpoints] } else { [endpoints, nodes] }.concat();
     let given = admin.certify(request).await?;
     let written = std::fs::create_dir_all(&folder).and_then(|()| {
         write(&folder.join("client.key"), &key.serialize_pem(), 0o600)?;

@@ -14,7 +14,7 @@ use futures::future::join_all;
 
 use crate::cluster::{Cluster, Repeat, Target, expect_reply, wrong_reply};
 use crate::error::ClientError;
-use crate::node_connection::CallError;
+use crate::node_connection::{CallError, Unreachable};
 use crate::options::ClientOptions;
 use crate::scope::Scope;
 
@@ -151,6 +151,10 @@ impl Admin {
     ) -> Result<Reply, ClientError> {
         let result = async {
             let connection = self.cluster.link_to(node).connection().await?;
+            if connection.node() != node.node {
+                let reason = format!("node {} answers in place of node {}", connection.node().0, node.node.0);
+                return Err(Unreachable { address: node.client_address.clone(), reason }.into());
+            }
             connection.call(request, limit).await
         };
         result.await.map_err(|error| match error {

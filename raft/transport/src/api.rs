@@ -155,7 +155,8 @@ pub trait PeerHandler: Send + Sync + 'static {
 /// Sends requests to peers.
 #[async_trait]
 pub trait PeerTransport: Send + Sync + Debug + 'static {
-    /// Tells where a peer listens; connections are made when first needed, and kept.
+    /// Tells where a peer listens; connections are made when first needed, and kept. An address that the peer announces
+    /// is tried before this address.
     fn set_peer(&self, node: NodeId, address: PeerAddress);
 
     /// Forgets a peer and closes its connections.
@@ -177,7 +178,18 @@ pub trait PeerTransport: Send + Sync + Debug + 'static {
         self.is_up(node)
     }
 
-    /// Adds an address to try when the name of `node` doesn't lead to it. A wrong address is harmless.
+    /// Whether this node has a live connection to `node` on the control lane.
+    fn has_connection_to(&self, node: NodeId) -> bool {
+        self.is_up(node)
+    }
+
+    /// Whether this node is connected to `node`, and the address that `node` advertises leads to it. True if it advertises
+    /// none.
+    async fn reaches_advertised_address(&self, _node: NodeId) -> bool {
+        true
+    }
+
+    /// Sets another address to try for a peer that has announced none. A wrong address is harmless.
     fn suggest_address(&self, _node: NodeId, _address: SocketAddr) {}
 
     /// The address at which each peer was last reached. Empty for a transport without IP addresses.

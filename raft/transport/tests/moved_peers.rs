@@ -1,17 +1,45 @@
-//! Peers are found although their name leads somewhere else. `localhost` stands in for a stale name.
+//! Peers are found although their configured address leads somewhere else. `localhost` stands in for a stale name.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_raft_transport::tcp::{Listen, TcpTransport};
+use fleetline_raft_transport::starts::StartHistory;
+use fleetline_raft_transport::tcp::{HistoryStore, Listen, TcpTransport};
 use fleetline_raft_transport::{Lane, PeerAddress, PeerTransport};
 use fleetline_types::NodeId;
+use parking_lot::Mutex;
 
-use crate::integration::common::{Authority, ECHO, message};
+use crate::integration::common::{Authority, ECHO, Recorder, message};
 
 fn start(authority: &Authority, node: u64) -> Arc<TcpTransport> {
     authority.start(node, |_| {}).0
+}
+
+struct History(Mutex<StartHistory>);
+
+impl HistoryStore for History {
+    fn update(&self, change: &mut dyn FnMut(&mut StartHistory)) -> std::io::Result<()> {
+        change(&mut self.0.lock());
+        Ok(())
+    }
+}
+
+/// Starts a node that announces `advertised`, or else the address of its listener.
+fn announcing(authority: &Authority, node: u64, advertised: Option<SocketAddr>) -> Arc<TcpTransport> {
+    let mut history = StartHistory::default();
+    history.begin(&format!("disk-{node}"), node);
+    let mut options = authority.options(node);
+    options.disk_incarnation = history.incarnation().to_string();
+    let history = Arc::new(History(Mutex::new(history)));
+    let transport =
+        TcpTransport::start_with_history(options, Arc::new(Recorder::default()), history).unwrap();
+    transport.advertise(advertised.unwrap_or(transport.local_addr()).to_string());
+    transport
+}
+
+fn address_of(node: &TcpTransport) -> PeerAddress {
+    PeerAddress { address: node.local_addr().to_string() }
 }
 
 fn name_of(address: SocketAddr) -> PeerAddress {
@@ -73,4 +101,31 @@ async fn an_address_that_accepts_and_stays_silent_does_not_hide_the_peer() {
     while !reaches(&one, 2, Lane::Control).await {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+#[tokio::test]
+async fn two_nodes_that_know_only_a_third_find_each_other() {
+    let authority = Authority::new();
+    let [one, two, three] = [1, 2, 3].map(|node| announcing(&authority, node, None));
+    for node in [&two, &three] {
+        node.set_peer(NodeId(1), address_of(&one));
+        assert!(reaches(node, 1, Lane::Control).await);
+    }
+    // An outdated IP address doesn't hide the announced address.
+    three.set_peer(NodeId(2), address_of(&one));
+    assert!(reaches(&three, 2, Lane::Control).await);
+    assert!(two.has_connection_from(NodeId(3)) && !two.has_connection_to(NodeId(3)));
+    assert!(reaches(&two, 3, Lane::Control).await && reaches(&one, 2, Lane::Control).await);
+    assert!(two.reaches_advertised_address(NodeId(3)).await);
+}
+
+#[tokio::test]
+async fn a_node_that_advertises_the_address_of_another_node_is_found_and_noticed() {
+    let authority = Authority::new();
+    let [one, three] = [1, 3].map(|node| announcing(&authority, node, None));
+    let two = announcing(&authority, 2, Some(three.local_addr()));
+    two.set_peer(NodeId(1), address_of(&one));
+    assert!(reaches(&two, 1, Lane::Control).await);
+    assert!(reaches(&one, 2, Lane::Control).await);
+    assert!(!one.reaches_advertised_address(NodeId(2)).await);
 }

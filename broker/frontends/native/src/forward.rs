@@ -74,8 +74,9 @@ impl Forwarder {
             let connecting = connecting.map_err(|error| error.to_string())?;
             let connection = connecting.await.map_err(|error| error.to_string())?;
             let upstream = Upstream { connection, node, members: self.members.clone() };
-            let frame =
-                upstream.exchange(hello_frame(hello, None)).await.map_err(|error| error.to_string())?;
+            let frame = exchange(&upstream.connection, hello_frame(hello, None))
+                .await
+                .map_err(|error| error.to_string())?;
             let answer: proto::HelloAnswer = frame.decode_head().map_err(|error| error.to_string())?;
             if answer.node != node.0 {
                 return Err(format!("node {} answers at its address", answer.node));
@@ -114,7 +115,7 @@ impl Upstream {
 
     /// Makes an authorized call on the other node.
     pub(crate) async fn call(&self, request: Request) -> Result<Reply, HubError> {
-        let answer = self.exchange(frame_bytes(FrameKind::Call, &request.into_wire(), 0)).await;
+        let answer = exchange(&self.connection, frame_bytes(FrameKind::Call, &request.into_wire(), 0)).await;
         answer.and_then(|frame| Ok(read_answer(&frame)?)).unwrap_or_else(|end| {
             Err(HubError::Unknown(format!("node {} did not answer a forwarded call: {end}", self.node.0)))
         })
@@ -132,7 +133,7 @@ impl Upstream {
             FrameKind::AppendOpen => frame_bytes(first.kind, &first.decode_head::<proto::AppendOpen>()?, 0),
             _ => frame_bytes(FrameKind::ReadOpen, &first.decode_head::<proto::ReadOpen>()?, 0),
         };
-        let (mut to_node, from_node) = self.open(opening).await?;
+        let (mut to_node, from_node) = open(&self.connection, opening).await?;
         let (pending, from_client) = reader.into_rest();
         let abandoned = to_client.stopped();
         let requests = async {
@@ -160,21 +161,21 @@ impl Upstream {
         }
         Ok(())
     }
-
-    async fn open(&self, first: Bytes) -> Result<(SendStream, RecvStream), StreamEnd> {
-        let (mut send, recv) = self.connection.open_bi().await.map_err(ReadError::ConnectionLost)?;
-        send.write_chunk(first).await?;
-        Ok((send, recv))
-    }
-
-    async fn exchange(&self, request: Bytes) -> Result<Frame, StreamEnd> {
-        let (mut send, recv) = self.open(request).await?;
-        let _ = send.finish();
-        FrameReader::new(recv, FRAME_BYTES_MAX).expect("an answer").await
-    }
 }
 
-fn read_answer(frame: &Frame) -> Result<Result<Reply, HubError>, ProtocolError> {
+async fn open(connection: &Connection, first: Bytes) -> Result<(SendStream, RecvStream), StreamEnd> {
+    let (mut send, recv) = connection.open_bi().await.map_err(ReadError::ConnectionLost)?;
+    send.write_chunk(first).await?;
+    Ok((send, recv))
+}
+
+pub(crate) async fn exchange(connection: &Connection, request: Bytes) -> Result<Frame, StreamEnd> {
+    let (mut send, recv) = open(connection, request).await?;
+    let _ = send.finish();
+    FrameReader::new(recv, FRAME_BYTES_MAX).expect("an answer").await
+}
+
+pub(crate) fn read_answer(frame: &Frame) -> Result<Result<Reply, HubError>, ProtocolError> {
     match frame.kind {
         FrameKind::Answer => Ok(Ok(Reply::from_wire(frame.decode_head()?)?)),
         FrameKind::Error => Ok(Err(error_map::from_wire(frame.decode_head()?))),

@@ -30,6 +30,7 @@ mod group_start;
 pub mod limits;
 mod meters;
 mod read;
+pub mod remote_metadata;
 mod stream;
 mod unread;
 

@@ -2,14 +2,14 @@
 //!
 //! `readiness` repeats [`CatchUp::attempt`] until it succeeds:
 //!
-//! 1. The node exchanges data with every live peer (`peer_contact`).
+//! 1. The node exchanges data with its peers (`peer_contact`).
 //! 2. It has taken the place of a node that lost its disk here, if it was started with seeds.
 //! 3. In the control group and in each of its partitions, it has applied what the leader had when it was asked, and it
 //!    votes if it is meant to.
 //!
 //! Invariants:
 //! 1. Only a leader that a majority has confirmed says how far a replica has to get.
-//! 2. A dead peer or a partition without a leader delays readiness for a limited time only.
+//! 2. A dead peer, a cut link or a partition without a leader delays readiness for a limited time only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use crate::control_group::{Control, covers};
-use crate::membership::peer_contact::greet_all;
+use crate::membership::peer_contact::{Links, greet_all};
 use crate::replicas::LocalReplicas;
 
 #[cfg(test)]
@@ -35,6 +35,11 @@ mod tests;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a leader of a partition although most of its voters are reachable.
 const ELECTION_WAIT: Duration = Duration::from_secs(30);
+/// How long to wait for a link to a peer that works with other nodes, although this node works with most nodes.
+const LINK_WAIT: Duration = Duration::from_secs(30);
+
+/// Whether this data directory has ever been connected to a node.
+pub(crate) type HasMet = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
 
 /// Why a replica isn't ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +66,11 @@ pub(crate) struct CatchUp {
     driver: Arc<Driver>,
     control: Control,
     hosting: Arc<LocalReplicas>,
+    has_met: HasMet,
     peer_listen: SocketAddr,
+    links: Links,
+    /// When a link was first found missing.
+    unlinked_since: Option<Instant>,
     begun: Instant,
     /// For how long after the start a predecessor is waited for.
     replacement_wait: Duration,
@@ -71,11 +80,16 @@ pub(crate) struct CatchUp {
     leaderless_since: BTreeMap<PartitionId, Instant>,
 }
 
-/// The older members that have the address of `node`. They ran on its machine before, and have lost their disks.
-pub(crate) fn predecessors(state: &ControlState, node: NodeId) -> Vec<NodeId> {
+/// The older members that have the address of `node`. They ran on its machine before, and have lost their disks. A member that
+/// `node` has met is no predecessor: the two have swapped their addresses, or one address is wrong.
+pub(crate) fn predecessors(
+    state: &ControlState,
+    node: NodeId,
+    has_met: impl Fn(NodeId) -> bool,
+) -> Vec<NodeId> {
     let Some(own) = state.nodes.get(&node) else { return Vec::new() };
-    let older = state.nodes.range(..node);
-    older.filter(|(_, member)| member.client_address == own.client_address).map(|(id, _)| *id).collect()
+    let older = state.nodes.range(..node).filter(|(_, member)| member.client_address == own.client_address);
+    older.map(|(id, _)| *id).filter(|id| !has_met(*id)).collect()
 }
 
 pub(crate) fn is_reachable(driver: &Driver, node: NodeId) -> bool {
@@ -92,10 +106,11 @@ impl CatchUp {
         control: Control,
         hosting: Arc<LocalReplicas>,
         config: &NodeConfig,
+        has_met: HasMet,
     ) -> CatchUp {
-        // Without seeds an operator replaces a lost node. If the cluster refuses the replacement, it moves the lost node's
+        // Without a cluster key an operator replaces a lost node. If the cluster refuses the replacement, it moves the lost node's
         // replicas after `dead_after`.
-        let replacement_wait = if config.seeds().is_empty() {
+        let replacement_wait = if config.cluster_key.as_os_str().is_empty() {
             Duration::ZERO
         } else {
             config.dead_after.duration().saturating_mul(2)
@@ -104,7 +119,10 @@ impl CatchUp {
             driver,
             control,
             hosting,
+            has_met,
             peer_listen: config.peer_listen,
+            links: Links::default(),
+            unlinked_since: None,
             begun: Instant::now(),
             replacement_wait,
             has_control_state: false,
@@ -116,6 +134,7 @@ impl CatchUp {
     /// Forgets all progress, after the node was cut off.
     pub(crate) fn start_over(&mut self) {
         self.has_control_state = false;
+        self.unlinked_since = None;
         self.done.clear();
         self.leaderless_since.clear();
     }
@@ -129,14 +148,17 @@ impl CatchUp {
         if !self.has_control_state {
             // The leader may need the greeting to find this node. The result isn't used yet, because the member list may be
             // stale.
-            let greeted = greet_all(&self.driver, &self.control.view(), self.peer_listen).await;
+            let greeted = greet_all(&self.driver, &self.control.view(), self.peer_listen).await.check(true);
             let applied = self.apply_all(GroupId::CONTROL).await;
             applied.map_err(|lack| greeted.err().unwrap_or_else(|| in_control_group(lack)))?;
             self.has_control_state = true;
         }
         let this = self.driver.node();
         let state = self.control.view();
-        greet_all(&self.driver, &state, self.peer_listen).await?;
+        self.links = greet_all(&self.driver, &state, self.peer_listen).await;
+        if self.links.check(true).is_err() {
+            self.links.check(self.unlinked_since.get_or_insert_with(Instant::now).elapsed() < LINK_WAIT)?;
+        }
         if state.is_forming() {
             return Err("the new cluster waits for a majority of its seeds".to_owned());
         }
@@ -145,7 +167,7 @@ impl CatchUp {
         if !is_placed || !state.nodes.contains_key(&this) {
             return Err("the cluster is still being set up".to_owned());
         }
-        if let Some(old) = predecessors(&state, this).first()
+        if let Some(old) = predecessors(&state, this, &self.has_met).first()
             && self.begun.elapsed() < self.replacement_wait
         {
             return Err(format!("this node has not replaced node {} yet, which lost its disk here", old.0));
@@ -227,7 +249,7 @@ impl CatchUp {
             // A replica whose disk has lost entries refuses to vote until it is refilled.
             return if self.driver.log().state(group).amnesia { Err(NotReady::Vote) } else { Ok(()) };
         }
-        let is_up = |node: &NodeId| is_reachable(&self.driver, *node);
+        let is_up = |node: &NodeId| is_reachable(&self.driver, *node) && !self.links.lacks(*node);
         // New voters are promoted together, so a dead one keeps this node from being promoted.
         let is_blocked = !intended.difference(&voters).all(is_up);
         // A new cluster has no records to protect, and its promotions follow within a second.

@@ -15,10 +15,11 @@ use bytes::Bytes;
 use fleetline_cluster::ControlState;
 use fleetline_env::Clock;
 use fleetline_raft_driver::Driver;
-use fleetline_raft_transport::{Lane, PeerAddress};
+use fleetline_raft_transport::Lane;
 use fleetline_types::{GroupId, NodeId};
 use futures::FutureExt;
 use futures::future::select_ok;
+use serde::de::IgnoredAny;
 use tokio::sync::watch;
 
 use crate::control_group::Control;
@@ -147,11 +148,7 @@ impl MembershipCheck {
                     REQUEST_TIMEOUT,
                 );
                 let answer = asked.await.map_err(|error| error.to_string())?;
-                let (known, others) = read_answer(&answer)?;
-                for (node, address) in others {
-                    self.driver.transport().set_peer(NodeId(node), PeerAddress { address });
-                }
-                Ok(known)
+                read_answer(&answer)
             }
             .boxed()
         });
@@ -181,8 +178,8 @@ async fn note_instance(memory: Arc<HistoryFiles>, instance: String) {
     }
 }
 
-/// The reply to a membership check. For a removed node it includes the members' addresses, because nodes that joined while
-/// it was away may lead groups that it must ask.
+/// The reply to a membership check. A removed node of release 0.4.0 or earlier needs the members' addresses, because nodes that
+/// joined while it was away may lead groups that it must ask.
 fn answer(known: bool, state: &ControlState) -> Bytes {
     let members = state.nodes.iter().filter(|_| !known);
     let addresses: BTreeMap<u64, &str> =
@@ -190,6 +187,7 @@ fn answer(known: bool, state: &ControlState) -> Bytes {
     serde_json::json!([known, addresses]).to_string().into()
 }
 
-fn read_answer(answer: &[u8]) -> Result<(bool, BTreeMap<u64, String>), String> {
-    serde_json::from_slice(answer).map_err(|error| error.to_string())
+fn read_answer(answer: &[u8]) -> Result<bool, String> {
+    let (known, IgnoredAny) = serde_json::from_slice(answer).map_err(|error| error.to_string())?;
+    Ok(known)
 }

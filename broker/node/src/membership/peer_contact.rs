@@ -1,29 +1,28 @@
-//! A node that has started makes contact with every peer, and nodes exchange their IP addresses.
+//! A node that has started checks that it works with its peers.
 //!
 //! ```text
-//!  n3 ── greeting: I listen at 10.0.7.3:4434 ──────────────► n1
-//!  n3 ◄─ n1 opens its own connection to n3 ───────────────── n1
-//!  n3 ◄─ reply: n2 is up, and I reached it at 10.0.7.2:4434 ─ n1
+//!  n3 ── greeting ───────────────────────────────► n1
+//!  n3 ◄─ n1 opens its own connection to n3 ─────── n1
+//!  n3 ◄─ reply: I am linked with n2 ────────────── n1
 //! ```
 //!
-//! `catch_up` calls [`greet_all`] until no live peer is missing. Requests travel only on connections that their sender
-//! has opened, so both directions are checked. Addresses go to the transport, which tries them when DNS is stale.
-//! They are kept in `addresses.json` for the next start.
+//! `catch_up` calls [`greet_all`] until [`Links::check`] succeeds. Requests travel only on connections that their sender has
+//! opened, so two nodes are *linked* when each has a connection to the other.
 //!
-//! Invariant: a peer counts as live only if this node or another node hears it, so a dead peer holds nobody up.
+//! Invariant: a node that is linked with most running nodes doesn't wait for a peer that nobody is linked with. So a dead or
+//! unreachable peer holds nobody up.
 //!
+//! The addresses in greetings and replies are for releases 0.3.0 and 0.4.0, whose handshakes carry none.
 //! Release 0.2.0 refuses the greeting, but connects to every member by itself within ten seconds. Release 0.1.0 connects
 //! only when it needs to, so only this node's connection to it is checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_cluster::ControlState;
 use fleetline_raft_driver::{CallError, Driver};
-use fleetline_raft_group::Blocking;
 use fleetline_raft_transport::Lane;
 use fleetline_types::{Feature, GroupId, NodeId};
 use futures::StreamExt;
@@ -31,10 +30,7 @@ use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 
 use crate::peer_operation;
-use crate::storage::data_dir::DataDir;
 
-/// The file with the address at which each peer was last reached.
-const FILE: &str = "addresses.json";
 /// How long a peer tries to connect back before it replies.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a reply may take.
@@ -50,7 +46,7 @@ struct Greeting {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Reply {
-    /// The peers that the replying node hears, and where it last reached them.
+    /// The peers that the replying node is linked with, and where it last reached them. Earlier releases list all that they hear.
     up: BTreeMap<u64, Option<SocketAddr>>,
 }
 
@@ -60,6 +56,38 @@ enum Outcome {
     /// The peer answers other requests. It has an older release, or is still starting.
     Refused,
     Unreachable,
+}
+
+/// A running member that this node is not linked with.
+struct MissingLink {
+    reason: String,
+    works_with_others: bool,
+}
+
+/// The result of greeting all peers.
+#[derive(Default)]
+pub(crate) struct Links {
+    linked: usize,
+    missing: BTreeMap<NodeId, MissingLink>,
+}
+
+impl Links {
+    /// Whether `node` runs, but is not linked with this node.
+    pub(crate) fn lacks(&self, node: NodeId) -> bool {
+        self.missing.contains_key(&node)
+    }
+
+    /// Checks that this node and its linked peers are most of the running members. With `needs_all`, it must also be linked
+    /// with each member that works with other nodes.
+    ///
+    /// # Errors
+    /// Names a member that this node can't reach, or that hasn't connected to this node.
+    pub(crate) fn check(&self, needs_all: bool) -> Result<(), String> {
+        let is_outnumbered = self.missing.len() > self.linked;
+        let needed =
+            self.missing.values().find(|link| is_outnumbered || (needs_all && link.works_with_others));
+        needed.map_or(Ok(()), |link| Err(link.reason.clone()))
+    }
 }
 
 /// Answers the greeting of `from`.
@@ -75,7 +103,9 @@ pub(crate) async fn answer(driver: &Driver, from: NodeId, body: &[u8]) -> Result
     // The sender sees for itself whether the connection arrives.
     driver.probe(from, CONNECT_BACK_TIMEOUT).await;
     let reached = transport.reached_addresses().borrow().clone();
-    let up = transport.peers().into_iter().filter(|peer| transport.is_up(*peer));
+    let is_linked =
+        |peer: &NodeId| transport.has_connection_to(*peer) && transport.has_connection_from(*peer);
+    let up = transport.peers().into_iter().filter(is_linked);
     let reply = Reply { up: up.map(|peer| (peer.0, reached.get(&peer).copied())).collect() };
     serde_json::to_vec(&reply).map(Bytes::from).map_err(|error| error.to_string())
 }
@@ -94,14 +124,7 @@ async fn greet(driver: &Driver, peer: NodeId, listen: SocketAddr) -> Outcome {
 }
 
 /// Greets all peers once. `listen` is where this node listens for peers.
-///
-/// # Errors
-/// Names a live member that this node can't reach, or that hasn't connected to this node.
-pub(crate) async fn greet_all(
-    driver: &Driver,
-    state: &ControlState,
-    listen: SocketAddr,
-) -> Result<(), String> {
+pub(crate) async fn greet_all(driver: &Driver, state: &ControlState, listen: SocketAddr) -> Links {
     let this = driver.node();
     let transport = driver.transport();
     let members = || state.nodes.iter().filter(|(node, _)| **node != this);
@@ -131,55 +154,40 @@ pub(crate) async fn greet_all(
             break;
         }
     }
+    let mut links = Links::default();
     for (node, member) in members() {
-        if !heard_by_others.contains(node) && !transport.is_up(*node) {
+        let works_with_others = heard_by_others.contains(node);
+        let reason = if !works_with_others && !transport.is_up(*node) {
             continue;
-        }
-        if !reached.contains(node) {
-            return Err(format!(
-                "node {} is running, but can't be reached at {}",
-                node.0, member.peer_address
-            ));
-        }
-        if member.feature_level >= Feature::FullMesh.level() && !transport.has_connection_from(*node) {
-            return Err(format!("node {} is running, but has not connected to this node yet", node.0));
-        }
+        } else if !reached.contains(node) {
+            format!("node {} is running, but can't be reached at {}", node.0, member.peer_address)
+        } else if member.feature_level >= Feature::FullMesh.level() && !transport.has_connection_from(*node) {
+            format!("node {} is running, but has not connected to this node yet", node.0)
+        } else {
+            links.linked += 1;
+            continue;
+        };
+        links.missing.insert(*node, MissingLink { reason, works_with_others });
     }
-    Ok(())
+    links
 }
 
-fn read_addresses(data: &DataDir) -> BTreeMap<u64, SocketAddr> {
-    let read =
-        data.read_json(FILE).inspect_err(|error| tracing::warn!(%error, "saved peer addresses are ignored"));
-    read.ok().flatten().unwrap_or_default()
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Gives the transport the addresses that worked before this start.
-pub(crate) fn load_addresses(driver: &Driver, data: &DataDir) {
-    for (node, address) in read_addresses(data) {
-        driver.transport().suggest_address(NodeId(node), address);
-    }
-}
-
-/// Saves the address of each peer whenever it changes, for as long as the node runs.
-pub(crate) async fn save_addresses(driver: Arc<Driver>, data: DataDir) {
-    let mut reached = driver.transport().reached_addresses();
-    let mut saved = read_addresses(&data);
-    loop {
-        let mut addresses = saved.clone();
-        addresses.extend(reached.borrow_and_update().iter().map(|(node, address)| (node.0, *address)));
-        let peers = driver.transport().peers();
-        addresses.retain(|node, _| peers.contains(&NodeId(*node)));
-        if addresses != saved {
-            let data = data.clone();
-            let content = addresses.clone();
-            match Blocking::Pool.run(move || data.write_json(FILE, &content)).await {
-                Ok(()) => saved = addresses,
-                Err(error) => tracing::warn!(%error, "the addresses of peers were not saved"),
-            }
-        }
-        if reached.changed().await.is_err() {
-            return;
-        }
+    #[test]
+    fn only_the_unreachable_node_is_held_up() {
+        let passes = |linked, missing: &[bool], needs_all| {
+            let link = |works: &bool| MissingLink { reason: String::new(), works_with_others: *works };
+            let missing = (2..).map(NodeId).zip(missing.iter().map(link)).collect();
+            Links { linked, missing }.check(needs_all).is_ok()
+        };
+        assert!(passes(0, &[], true), "all peers are dead");
+        assert!(passes(1, &[false], true), "nobody can call one peer");
+        assert!(!passes(0, &[true, true], false), "nobody can call this node");
+        assert!(!passes(0, &[false], false), "two nodes need each other");
+        assert!(!passes(1, &[true], true) && passes(1, &[true], false), "one link is cut");
+        assert!(!passes(1, &[true, true, true], false), "this node reaches one of four");
     }
 }

@@ -1,6 +1,6 @@
 //! Tries alternatives in order without waiting for a silent one: the members in a join token, and the addresses of a host name.
 //!
-//! Called by `join` and `seeds`, which set the time limits.
+//! Called by `join`, `seeds` and `peer_addresses`, which set the time limits.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -214,6 +214,11 @@ impl HistoryFiles {
         self.life.lock().starts
     }
 
+    /// Whether this directory has ever admitted a start of `node`.
+    pub(crate) fn has_met(&self, node: fleetline_types::NodeId) -> bool {
+        self.life.lock().lineage().seen().contains_key(&node.0)
+    }
+
     /// The identifier of this start that peers receive.
     pub(crate) fn incarnation(&self) -> String {
         self.life.lock().lineage().incarnation().to_string()

@@ -18,7 +18,7 @@ use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_types::NodeId;
 use tokio::sync::watch;
 
-use crate::addresses::client_address;
+use crate::addresses::{client_address, local_client_address};
 use crate::control_group::Control;
 use crate::error::NodeError;
 use crate::hub_name;
@@ -53,6 +53,7 @@ impl ClientContext {
         let state = self.control.view();
         self.write_hub_context(&state).await.map_err(|error| error.to_string())?;
         self.write_client_context(&state).await?;
+        self.write_addresses(client_addresses(&state)).await.map_err(|error| error.to_string())?;
         self.write_members(members(&state)).await.map_err(|error| error.to_string())?;
         Ok(written_version(&state))
     }
@@ -63,7 +64,8 @@ impl ClientContext {
         let policies =
             follow_changes(self.control.watch(), written_version, written, failure, |state| async move {
                 self.write_hub_context(&state).await?;
-                self.write_client_context(&state).await.map_err(NodeError::Stopped)
+                self.write_client_context(&state).await.map_err(NodeError::Stopped)?;
+                self.write_addresses(client_addresses(&self.control.view())).await
             });
         let failure = "the addresses of the nodes could not be saved";
         let members = follow_changes(self.control.watch(), members, BTreeMap::new(), failure, |state| {
@@ -99,10 +101,15 @@ impl ClientContext {
 
     /// Clients on this machine ask this node first, and the others when it is down.
     async fn write_addresses(&self, others: BTreeMap<u64, String>) -> Result<(), NodeError> {
-        let own = client_address(&self.config);
-        let others = others.into_values().filter(|address| *address != own);
+        let mut all = vec![client_address(&self.config)];
+        let others = others.into_iter().filter(|(node, _)| *node != self.identity.node);
+        for address in [local_client_address(&self.config)].into_iter().chain(others.map(|(_, other)| other))
+        {
+            if !all.contains(&address) {
+                all.push(address);
+            }
+        }
         let data = self.data.clone();
-        let all = std::iter::once(own.clone()).chain(others).collect::<Vec<_>>();
         Blocking::Pool.run(move || data.write_addresses(&all)).await
     }
 

@@ -1,7 +1,8 @@
 //! Registers a node that has started: tells the cluster its addresses, zone and feature level. For a new hub it also
 //! sets the hub's name, the first placements and the default policies.
 //!
-//! A node is not ready until it is registered.
+//! A node registers at every start, because its own copy of the control state may lack its last registration. It is not ready
+//! until it is registered.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,7 +16,7 @@ use fleetline_env::{Clock, Entropy};
 use fleetline_hub::cluster::Cluster;
 use fleetline_raft_group::Blocking;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_types::{FEATURE_LEVEL, NodeId, PartitionId};
+use fleetline_types::{FEATURE_LEVEL, Feature, NodeId, PartitionId};
 
 use crate::addresses::{client_address, peer_address};
 use crate::control_group::Control;
@@ -29,8 +30,8 @@ use crate::storage::incarnation::HistoryFiles;
 use crate::wiring::client_context::ClientContext;
 use crate::wiring::development_setup;
 
-/// The interval between registration attempts.
-const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// The shortest and the longest pause between registration attempts.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(300));
 
 /// Registers this node with the cluster.
 pub(super) struct Registration {
@@ -49,12 +50,18 @@ pub(super) struct Registration {
 impl Registration {
     /// Retries until the node is registered, and then keeps the files for local clients up to date.
     pub(super) async fn run(self, files: ClientContext) {
+        let (mut pause, mut is_registered, mut has_files) = (RETRY_BACKOFF.0, false, false);
         let written = loop {
-            match self.announce(&files).await {
+            match self.announce(&files, &mut is_registered).await {
                 Ok(written) => break written,
                 Err(error) => tracing::debug!(error, "the node is not registered yet"),
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            // Operators need the CLI on this machine most when the node finds no leader.
+            if !has_files && self.memory.starts() > 1 && self.control.view().hub.contains_key(POLICIES.name) {
+                has_files = files.write_all().await.is_ok();
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_BACKOFF.1);
         };
         self.readiness.set_registered();
         files.follow(written).await;
@@ -102,14 +109,22 @@ impl Registration {
     }
 
     /// Returns the version of the settings in the written client files.
-    async fn announce(&self, files: &ClientContext) -> Result<u64, String> {
+    async fn announce(&self, files: &ClientContext, is_registered: &mut bool) -> Result<u64, String> {
         let state = self.control.view();
-        if state.settings.cluster.is_empty() {
+        let has_state = !state.settings.cluster.is_empty();
+        if has_state {
+            self.note_begun().await?;
+            self.certify(&state).await;
+        }
+        // A leader of an earlier release sends the state only to the registered address, which may be wrong.
+        if !*is_registered {
+            self.register(&state).await?;
+            *is_registered = true;
+        }
+        if !has_state {
             return Err("the control state has not arrived yet".to_owned());
         }
-        self.note_begun().await?;
-        self.certify(&state).await;
-        self.register(&state).await?;
+        self.control.refresh().await?;
         self.settle_join().await?;
         self.name_hub(&self.control.view()).await?;
         self.place_partitions().await;
@@ -122,32 +137,24 @@ impl Registration {
         files.write_all().await
     }
 
-    /// Tells the cluster this node's addresses, unless they are up to date.
+    /// Tells the control group's leader this node's addresses.
     async fn register(&self, state: &ControlState) -> Result<(), String> {
         let this = self.identity.node_id();
-        let client = client_address(&self.config);
-        let peer = peer_address(&self.config);
-        let same = state.nodes.get(&this).is_some_and(|member| {
-            member.client_address == client
-                && member.peer_address == peer
-                && member.zone == self.config.zone
-                && member.feature_level == FEATURE_LEVEL
-        });
-        if same {
-            return Ok(());
-        }
-        // Only the node that creates the cluster may add itself. For any other unknown node, such as a removed one, the
-        // command would create a new member.
-        if !state.nodes.is_empty() && !state.nodes.contains_key(&this) {
-            return Err("the control state here doesn't have this node".to_owned());
-        }
-        if self.membership.is_member().await == Some(false) {
-            return Err("the cluster has removed this node".to_owned());
+        // For a removed node, the command would create a new member. So the leader must confirm the membership, unless this
+        // node creates the cluster, or the leader may run release 0.1.0 and can't answer.
+        let is_founder = this == NodeId(1) && !state.settings.cluster.is_empty() && state.nodes.is_empty();
+        let mut others = state.nodes.iter().filter(|(node, _)| **node != this);
+        let has_first_release = others.any(|(_, member)| member.feature_level < Feature::FullMesh.level());
+        match self.membership.is_member().await {
+            Some(true) => {}
+            Some(false) => return Err("the cluster has removed this node".to_owned()),
+            None if is_founder || (has_first_release && state.nodes.contains_key(&this)) => {}
+            None => return Err("the control group has no leader".to_owned()),
         }
         let command = ControlCommand::AddNode {
             disk_id: self.data.disk_id().to_owned(),
-            client_address: client,
-            peer_address: peer,
+            client_address: client_address(&self.config),
+            peer_address: peer_address(&self.config),
             zone: self.config.zone.clone(),
             feature_level: FEATURE_LEVEL,
         };

@@ -16,7 +16,7 @@ use crate::devices::{NodeDevices, StatusRequest};
 use crate::hub::admin::Admin;
 use crate::hub::forwarding::ForwardingHub;
 use crate::membership::membership_check::MembershipCheck;
-use crate::membership::peer_contact;
+use crate::membership::{advertised_address, peer_contact};
 use crate::peer_operation;
 use crate::placement::conditions::NodeConditions;
 use crate::repair::replica_comparison::ReplicaComparison;
@@ -62,6 +62,7 @@ impl PeerCalls {
     ) -> Result<Bytes, String> {
         let partition = || partition_of(group);
         let forwarding_hub = || self.forwarding_hub.upgrade().ok_or("the node is stopping");
+        let driver = || self.driver.upgrade().ok_or("the node is stopping");
         match operation {
             peer_operation::ASK => self.devices.on_ask(partition()?, body).await,
             peer_operation::ASK_BATCH => self.devices.on_ask_batch(partition()?, body).await,
@@ -84,10 +85,8 @@ impl PeerCalls {
             peer_operation::REVOKE => self.devices.lease.on_revoke(from, body).await,
             peer_operation::RETENTION => Ok(self.devices.lease.on_retention_poll()),
             peer_operation::MEMBER => self.membership.on_call(from).await,
-            peer_operation::GREET => {
-                let driver = self.driver.upgrade().ok_or("the node is stopping")?;
-                peer_contact::answer(&driver, from, &body).await
-            }
+            peer_operation::GREET => peer_contact::answer(&*driver()?, from, &body).await,
+            peer_operation::CHECK_ADDRESS => Ok(advertised_address::answer(&*driver()?, from).await),
             peer_operation::DIGEST => self.compare.on_digest(partition()?, body).await,
             peer_operation::DIFFERS => self.compare.on_differs(from, partition()?).await,
             other => Err(format!("operation {other} is from a later release")),

@@ -51,6 +51,18 @@ async fn an_admin_looks_and_changes() {
     assert_eq!(admin.create_join_token(Duration::from_secs(60)).await.unwrap(), "token");
 }
 
+#[tokio::test]
+async fn another_node_does_not_answer_for_a_node() {
+    let nodes = Nodes::start(2, 1);
+    let admin = Client::connect(nodes.options(Some(&nodes.authority.admin))).await.unwrap().admin();
+    let first = admin.metadata().await.unwrap().nodes[0].client_address.parse().unwrap();
+    nodes.store.set_node(NodeId(2), first);
+    let reports = admin.partitions().await.unwrap();
+    assert!(reports[0].partitions.is_ok());
+    let error = reports[1].partitions.as_ref().unwrap_err().to_string();
+    assert!(error.contains("node 1 answers in place of node 2"), "{error}");
+}
+
 /// A node of an earlier release would close the connection on the newer request.
 #[tokio::test]
 async fn a_drain_below_level_4_is_the_released_request() {

@@ -1,90 +1,172 @@
-//! The known IP addresses of peers, apart from the results of DNS.
+//! Where the peers are. Each handshake carries the sender's addresses, and those that it has learned of other nodes.
 //!
-//! A node that restarts in a container often gets a new IP address, and DNS caches keep the old one for a while.
-//! `accept` records where a peer connects from, `broker/node` passes on what peers report, and `dial` records
-//! which address worked. `dial` tries these addresses when a peer's name doesn't lead to the peer.
+//! `handshake` sends and records these announcements once both starts are admitted. `dial` tries a peer's announced
+//! address, its fallback, and the address from [`set_peer`](crate::PeerTransport::set_peer). Names and IP addresses are
+//! treated alike.
 //!
 //! Invariants:
-//! 1. An address here is only a guess. The handshake checks the certificate of the node that answers there.
-//! 2. A peer that is configured with an IP address is dialed at that address only.
+//! 1. An address is only a guess. The handshake checks the certificate of the node that answers there.
+//! 2. A peer's own announcement always counts, because its start has just been admitted. A third node's report counts only
+//!    if it has a higher start number, and the peer is not connected.
+//! 3. Start numbers are not stored, so the numbers from before a restore or a recovery are never compared.
+//! 4. Once a peer was reached, its fallback is that address until it announces a change. A relay at the advertised address is
+//!    therefore not bypassed when it stalls.
+//!
+//! Releases up to 0.4.0 announce nothing. Their fallback is the source of their connection, or a suggested address.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::OnceLock;
 
 use fleetline_types::NodeId;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// How many reported addresses are kept for each peer.
-const SUGGESTED_MAX: usize = 3;
+/// The most third nodes in one announcement.
+const OTHERS_MAX: usize = 128;
 
-/// Where one peer may be listening.
-#[derive(Debug, Default)]
-pub(crate) struct Hints {
-    /// Reported by the peer or by other nodes, newest first.
-    suggested: VecDeque<SocketAddr>,
-    /// The source of the peer's latest connection to this node.
-    source: Option<IpAddr>,
+/// The addresses of one start of a peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Contact {
+    /// The number of the start. 0 if it is unknown.
+    start: u64,
+    /// `host:port`. `None` if the peer has announced nothing.
+    advertised: Option<String>,
+    /// Where the peer listens.
+    listen: SocketAddr,
+    /// Where a handshake has succeeded since the other addresses last changed.
+    reached: Option<SocketAddr>,
+}
+
+/// The addresses in a handshake.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    advertised: String,
+    /// The IP address is unspecified if the sender listens on all interfaces.
+    listen: SocketAddr,
+    others: BTreeMap<u64, Contact>,
+}
+
+/// An admitted peer at the other end of a connection.
+pub(crate) struct Meeting {
+    pub peer: NodeId,
+    pub start: u64,
+    /// The peer's IP address on this connection, with its known peer port.
+    pub seen_at: SocketAddr,
+    pub is_inbound: bool,
 }
 
 /// The addresses of all peers.
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
-    hints: watch::Sender<BTreeMap<NodeId, Hints>>,
+    /// This node's advertised address, and where it listens.
+    own: OnceLock<(String, SocketAddr)>,
+    contacts: watch::Sender<BTreeMap<NodeId, Contact>>,
     reached: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
 }
 
 impl AddressBook {
-    /// Records a reported address. Returns whether it is new.
-    pub(crate) fn suggest(&self, peer: NodeId, address: SocketAddr) -> bool {
-        self.hints.send_if_modified(|hints| {
-            let suggested = &mut hints.entry(peer).or_default().suggested;
-            let is_new = !suggested.contains(&address);
-            if is_new {
-                suggested.push_front(address);
-                suggested.truncate(SUGGESTED_MAX);
+    pub(crate) fn set_own(&self, advertised: String, listen: SocketAddr) {
+        self.own.get_or_init(|| (advertised, listen));
+    }
+
+    /// `None` if this node advertises no address.
+    pub(crate) fn announcement(&self) -> Option<Announcement> {
+        let (advertised, listen) = self.own.get()?.clone();
+        let contacts = self.contacts.borrow();
+        let announced = contacts.iter().filter(|(_, contact)| contact.advertised.is_some());
+        let others = announced.map(|(node, contact)| (node.0, contact.clone())).take(OTHERS_MAX).collect();
+        Some(Announcement { advertised, listen, others })
+    }
+
+    /// Records a handshake. Reports count for the nodes that `accepts_report`. Returns the nodes whose contact has changed.
+    pub(crate) fn learn(
+        &self,
+        Meeting { peer, start, seen_at, is_inbound }: Meeting,
+        announcement: Option<Announcement>,
+        accepts_report: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        let mut own = Contact { start, advertised: None, listen: seen_at, reached: None };
+        let mut reports = BTreeMap::new();
+        if let Some(Announcement { advertised, listen, others }) = announcement {
+            own.advertised = Some(advertised);
+            if listen.ip().is_unspecified() {
+                own.listen.set_port(listen.port());
+            } else {
+                own.listen = listen;
             }
-            is_new
+            reports = others;
+        }
+        // A running peer can get a new IP address. Only the source of its connections shows that.
+        let is_news = |known: &Contact, new: &Contact| {
+            let is_same_start = start != 0 && known.start == start && known.advertised == new.advertised;
+            !is_same_start || (is_inbound && new.advertised.is_some())
+        };
+        let mut changed = Vec::from_iter(self.update(peer, own, is_news).then_some(peer));
+        for (node, report) in reports.into_iter().take(OTHERS_MAX) {
+            let node = NodeId(node);
+            if accepts_report(node) && self.update(node, report, |known, new| new.start > known.start) {
+                changed.push(node);
+            }
+        }
+        changed
+    }
+
+    fn update(&self, node: NodeId, mut new: Contact, replaces: impl Fn(&Contact, &Contact) -> bool) -> bool {
+        self.contacts.send_if_modified(|contacts| {
+            if let Some(known) = contacts.get(&node) {
+                if (&known.advertised, known.listen) == (&new.advertised, new.listen) {
+                    new.reached = known.reached.or(new.reached);
+                }
+                if *known == new || !replaces(known, &new) {
+                    return false;
+                }
+            }
+            contacts.insert(node, new);
+            true
         })
     }
 
-    /// Records the source address of an authenticated connection from `peer`.
-    pub(crate) fn note_source(&self, peer: NodeId, source: IpAddr) {
-        let source = source.to_canonical();
-        self.hints
-            .send_if_modified(|hints| hints.entry(peer).or_default().source.replace(source) != Some(source));
+    /// Records a guess for a peer that has announced nothing. Returns whether the guess is new.
+    pub(crate) fn suggest(&self, peer: NodeId, listen: SocketAddr) -> bool {
+        self.contacts.send_if_modified(|contacts| match contacts.get_mut(&peer) {
+            Some(known) if known.advertised.is_some() => false,
+            Some(known) => std::mem::replace(&mut known.listen, listen) != listen,
+            None => {
+                contacts.insert(peer, Contact { start: 0, advertised: None, listen, reached: None }).is_none()
+            }
+        })
     }
 
     /// Records that a handshake with `peer` succeeded at `address`.
     pub(crate) fn note_reached(&self, peer: NodeId, address: SocketAddr) {
+        self.contacts.send_if_modified(|contacts| {
+            contacts.get_mut(&peer).is_some_and(|known| known.reached.replace(address) != Some(address))
+        });
         self.reached.send_if_modified(|reached| reached.insert(peer, address) != Some(address));
     }
 
     pub(crate) fn forget(&self, peer: NodeId) {
-        self.hints.send_if_modified(|hints| hints.remove(&peer).is_some());
+        self.contacts.send_if_modified(|contacts| contacts.remove(&peer).is_some());
         self.reached.send_if_modified(|reached| reached.remove(&peer).is_some());
     }
 
-    /// The addresses to try besides those that `configured` resolves to, most promising first.
-    pub(crate) fn fallbacks(&self, peer: NodeId, configured: &str) -> Vec<SocketAddr> {
-        if configured.parse::<SocketAddr>().is_ok() {
-            return Vec::new();
-        }
-        let port = configured.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        let mut addresses = Vec::new();
-        if let Some(hints) = self.hints.borrow().get(&peer) {
-            addresses.extend(hints.source.zip(port).map(SocketAddr::from));
-            addresses.extend(&hints.suggested);
-        }
-        addresses.extend(self.reached.borrow().get(&peer));
-        addresses
+    /// The address that the newest known start of `peer` advertises.
+    pub(crate) fn advertised(&self, peer: NodeId) -> Option<String> {
+        self.contacts.borrow().get(&peer)?.advertised.clone()
     }
 
-    /// Changes whenever there is a new address to try.
-    pub(crate) fn watch_hints(&self) -> watch::Receiver<BTreeMap<NodeId, Hints>> {
-        self.hints.subscribe()
+    /// The address to try if the advertised address doesn't lead to `peer`.
+    pub(crate) fn fallback(&self, peer: NodeId) -> Option<SocketAddr> {
+        self.contacts.borrow().get(&peer).map(|contact| contact.reached.unwrap_or(contact.listen))
     }
 
-    /// Where each peer was last reached.
+    /// Changes whenever there may be a new address to try.
+    pub(crate) fn watch_contacts(&self) -> watch::Receiver<BTreeMap<NodeId, Contact>> {
+        self.contacts.subscribe()
+    }
+
+    /// Where this node last reached each peer.
     pub(crate) fn watch_reached(&self) -> watch::Receiver<BTreeMap<NodeId, SocketAddr>> {
         self.reached.subscribe()
     }
@@ -94,20 +176,70 @@ impl AddressBook {
 mod tests {
     use super::*;
 
+    const PEER: NodeId = NodeId(2);
+
+    fn at(host: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, host], 4434))
+    }
+
+    /// Node 2 connects from `10.0.0.host`, and listens on all interfaces.
+    fn meet(book: &AddressBook, start: u64, name: &str, host: u8) {
+        let listen = SocketAddr::from(([0, 0, 0, 0], 4434));
+        let announcement = Announcement { advertised: name.to_owned(), listen, others: BTreeMap::new() };
+        let meeting = Meeting { peer: PEER, start, seen_at: at(host), is_inbound: true };
+        book.learn(meeting, Some(announcement), |_| true);
+    }
+
+    /// Node 3 has met node 2, and then connects.
+    fn report(book: &AddressBook, start: u64, name: &str, is_accepted: bool) {
+        let third = AddressBook::default();
+        third.set_own("n3:4434".to_owned(), at(3));
+        meet(&third, start, name, 9);
+        let meeting = Meeting { peer: NodeId(3), start: 1, seen_at: at(3), is_inbound: true };
+        book.learn(meeting, third.announcement(), |_| is_accepted);
+    }
+
     #[test]
-    fn fallbacks_are_bounded_and_apply_only_to_names() {
+    fn a_report_needs_a_newer_start_and_the_peer_itself_does_not() {
         let book = AddressBook::default();
-        let peer = NodeId(2);
-        let at = |host: u8| SocketAddr::from(([10, 0, 0, host], 4434));
-        book.note_reached(peer, at(1));
-        assert_eq!(book.fallbacks(peer, "n2:4434"), [at(1)], "the last good address is kept");
-        assert!((2..=5).all(|host| book.suggest(peer, at(host))));
-        assert!(!book.suggest(peer, at(4)));
-        book.note_source(peer, "::ffff:10.0.0.9".parse().unwrap());
-        assert_eq!(book.fallbacks(peer, "n2:4434"), [9, 5, 4, 3, 1].map(at));
-        assert_eq!(book.fallbacks(peer, "10.0.0.7:4434"), []);
-        assert_eq!(book.fallbacks(NodeId(3), "n3:4434"), []);
-        book.forget(peer);
-        assert_eq!(book.fallbacks(peer, "n2:4434"), []);
+        let advertised = || book.advertised(PEER).unwrap();
+        meet(&book, 5, "a:1", 1);
+        report(&book, 4, "older:1", true);
+        report(&book, 5, "clone:1", true);
+        report(&book, 6, "refused:1", false);
+        assert_eq!(advertised(), "a:1");
+        report(&book, 6, "b:1", true);
+        assert_eq!((advertised().as_str(), book.fallback(PEER)), ("b:1", Some(at(9))));
+        meet(&book, 2, "recovered:1", 1);
+        assert_eq!(advertised(), "recovered:1");
+    }
+
+    #[test]
+    fn the_address_that_worked_is_the_fallback_until_the_peer_moves() {
+        let book = AddressBook::default();
+        meet(&book, 1, "a:1", 1);
+        assert_eq!(book.fallback(PEER), Some(at(1)));
+        book.note_reached(PEER, at(7));
+        meet(&book, 2, "a:1", 1);
+        assert!(!book.suggest(PEER, at(8)));
+        assert_eq!(book.fallback(PEER), Some(at(7)), "a restart in place keeps the relay");
+        meet(&book, 3, "a:1", 2);
+        assert_eq!(book.fallback(PEER), Some(at(2)));
+        book.forget(PEER);
+        assert_eq!(book.fallback(PEER), None);
+    }
+
+    #[test]
+    fn a_rollback_ends_the_announcement() {
+        let book = AddressBook::default();
+        let connects = || {
+            book.learn(Meeting { peer: PEER, start: 2, seen_at: at(2), is_inbound: true }, None, |_| true);
+        };
+        meet(&book, 1, "a:1", 1);
+        connects();
+        assert_eq!((book.advertised(PEER), book.fallback(PEER)), (None, Some(at(2))));
+        assert!(book.suggest(PEER, at(4)));
+        connects();
+        assert_eq!(book.fallback(PEER), Some(at(4)));
     }
 }

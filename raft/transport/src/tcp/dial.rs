@@ -1,14 +1,13 @@
 //! Finds the address at which a peer answers, and connects to it.
 //!
-//! Called by `link`, which limits the time. The addresses of the peer's name come first, then the fallbacks of
-//! `addresses`. Each address gets a short head start before the next one is tried beside it, because a stale address
-//! often drops packets instead of refusing them. The lookup gets the same head start.
+//! Called by `link`, which limits the time. The peer's advertised address comes first, then its fallback from `addresses`,
+//! and then the configured address. Each address gets a short head start before the next one is tried beside it, because a
+//! stale address often drops packets instead of refusing them. The lookup gets the same head start.
 //!
 //! Invariant: only one handshake runs at a time. A peer closes the older of two connections on the same lane.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::time::Duration;
 
 use fleetline_types::NodeId;
@@ -19,7 +18,8 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep_until};
 
 use super::Shared;
-use super::handshake::{Met, ask};
+use super::handshake::{Met, ask, peer_name};
+use super::inspect::is_certified_at;
 use super::link::tune;
 use crate::Lane;
 
@@ -68,27 +68,44 @@ impl Dialer {
     /// # Errors
     /// Why each address failed.
     pub(crate) async fn connect(&self, shared: &Shared, configured: &str) -> Result<Met, String> {
-        let mut hints = shared.addresses.watch_hints();
+        let mut contacts = shared.addresses.watch_contacts();
         let mut candidates = Candidates { stalled: self.handshaking.lock().take(), ..Candidates::default() };
-        candidates.waiting.extend(shared.addresses.fallbacks(self.peer, configured));
-        let mut lookup = pin!(lookup_host(configured));
-        let mut is_resolving = true;
+        let mut has_news = true;
+        let mut names = Vec::new();
+        let mut lookups = FuturesUnordered::new();
         let mut connecting = FuturesUnordered::new();
         let mut next_at = Instant::now() + HEAD_START;
         let mut errors = Vec::new();
         loop {
-            let is_idle = !is_resolving && connecting.is_empty();
+            if std::mem::take(&mut has_news) {
+                let advertised = shared.addresses.advertised(self.peer);
+                let preferred = advertised.as_deref().unwrap_or(configured);
+                for (name, is_preferred) in [(preferred, true), (configured, false)] {
+                    if !names.iter().any(|known| known == name) {
+                        let name = name.to_owned();
+                        names.push(name.clone());
+                        lookups.push(async move { (resolve(&name).await, is_preferred) });
+                    }
+                }
+                candidates.waiting.extend(shared.addresses.fallback(self.peer));
+            }
+            let is_idle = lookups.is_empty() && connecting.is_empty();
             let next = candidates.next(is_idle);
             if is_idle && next.is_none() {
                 break;
             }
             tokio::select! {
                 biased;
-                found = &mut lookup, if is_resolving => {
-                    (is_resolving, next_at) = (false, Instant::now());
+                Some((found, is_preferred)) = lookups.next() => {
                     match found {
-                        Ok(found) => candidates.waiting = found.chain(candidates.waiting).collect(),
-                        Err(error) => errors.push(format!("address {configured:?} can't be resolved: {error}")),
+                        Ok(found) if is_preferred => {
+                            candidates.waiting = found.into_iter().chain(candidates.waiting).collect();
+                        }
+                        Ok(found) => candidates.waiting.extend(found),
+                        Err(error) => errors.push(error),
+                    }
+                    if is_preferred {
+                        next_at = Instant::now();
                     }
                 }
                 Some((address, tcp)) = connecting.next() => {
@@ -104,9 +121,7 @@ impl Dialer {
                     }
                     next_at = Instant::now() + HEAD_START;
                 }
-                Ok(()) = hints.changed() => {
-                    candidates.waiting.extend(shared.addresses.fallbacks(self.peer, configured));
-                }
+                Ok(()) = contacts.changed() => has_news = true,
             }
         }
         if errors.is_empty() {
@@ -130,4 +145,20 @@ impl Dialer {
         shared.addresses.note_reached(self.peer, address);
         Ok(met)
     }
+}
+
+async fn resolve(address: &str) -> Result<Vec<SocketAddr>, String> {
+    let found = lookup_host(address).await;
+    found.map(Iterator::collect).map_err(|error| format!("address {address:?} can't be resolved: {error}"))
+}
+
+/// Whether `address` leads to `peer`, which this node is connected to. The caller limits the time.
+pub(crate) async fn leads_to(shared: &Shared, address: &str, peer: NodeId) -> bool {
+    let found = resolve(address).await.unwrap_or_default();
+    let reached = shared.addresses.watch_reached().borrow().get(&peer).copied();
+    if reached.is_some_and(|reached| found.contains(&reached)) {
+        return true;
+    }
+    // The peer may have several addresses.
+    is_certified_at(&shared.client_tls, address, peer_name(peer, &shared.cluster)).await
 }

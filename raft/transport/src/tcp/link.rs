@@ -56,6 +56,17 @@ impl Peer {
         self.links.iter().for_each(|link| link.set_address(address));
     }
 
+    /// The port of the configured address.
+    pub(crate) fn port(&self) -> Option<u16> {
+        self.link(Lane::Control).state.lock().address.rsplit_once(':')?.1.parse().ok()
+    }
+
+    /// Whether this node's connection on the control lane is open.
+    pub(crate) fn is_connected(&self) -> bool {
+        let state = self.link(Lane::Control).state.lock();
+        matches!(&state.current, Current::Up(connection) if !connection.is_closed())
+    }
+
     pub(crate) fn forget_back_off(&self) {
         self.links.iter().for_each(|link| link.state.lock().not_before = None);
     }
@@ -162,6 +173,7 @@ impl Link {
         let _alive = shared.alive();
         let made = timeout(shared.connect_timeout, self.dialer.connect(&shared, &address)).await;
         let made = made.unwrap_or_else(|_| {
+            let address = shared.addresses.advertised(self.peer).unwrap_or(address);
             Err(format!("no answer from {address} in {} ms", shared.connect_timeout.as_millis()))
         });
         let outcome = match made {

@@ -10,22 +10,25 @@
 //!
 //! Called by `handshake` if both sides offer the protocol `fleetline-peer/2`. Each message is a request frame whose head
 //! is JSON, and a refusal may replace it. With a peer of an earlier release, only the hellos are exchanged.
+//!
+//! The body of a frame with a claim holds the sender's [`Announcement`], also as JSON. Release 0.4.0 ignores the body.
 
 use std::io;
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use fleetline_types::{GroupId, NodeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Shared;
+use super::addresses::Announcement;
 use super::handshake::{Refusal, Stream, read_frame, refusal, write};
 use crate::frame::{Frame, put_message};
 use crate::starts::{Claim, Outdated, Sighting, StartHistory};
 use crate::{PeerMessage, RefusedReason};
 
-/// The limit of one message. A claim has at most 256 sightings.
+/// The limit of one message. A claim has at most 256 sightings, and its announcement at most 128 nodes.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
 /// Keeps the history of starts in a node's data directory.
@@ -129,19 +132,30 @@ fn own_copy(shared: &Shared, peer: NodeId) -> Refusal {
     refusal(RefusedReason::DiskIncarnation, text)
 }
 
-pub(crate) async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<(), Refusal> {
+pub(crate) async fn send(
+    stream: &mut Stream,
+    message: &impl Serialize,
+    announcement: Option<Announcement>,
+) -> Result<(), Refusal> {
     let head = serde_json::to_vec(message).map_err(malformed)?.into();
+    let body = announcement.as_ref().map(serde_json::to_vec).transpose().map_err(malformed)?;
+    let message =
+        PeerMessage { group: GroupId(0), kind: 0, head, body: Vec::from_iter(body.map(Bytes::from)) };
     let mut frame = BytesMut::new();
-    put_message(&mut frame, 0, false, &PeerMessage { group: GroupId(0), kind: 0, head, body: Vec::new() });
+    put_message(&mut frame, 0, false, &message);
+    message.body.iter().for_each(|part| frame.extend_from_slice(part));
     write(stream, &frame).await
 }
 
 pub(crate) async fn receive<T: DeserializeOwned>(
     stream: &mut Stream,
     buf: &mut BytesMut,
-) -> Result<T, Refusal> {
+) -> Result<(T, Option<Announcement>), Refusal> {
     match read_frame(stream, buf, MESSAGE_BYTES_MAX).await? {
-        Frame::Request { message, .. } => serde_json::from_slice(&message.head).map_err(malformed),
+        Frame::Request { message, .. } => {
+            let announcement = message.body.first().and_then(|body| serde_json::from_slice(body).ok());
+            Ok((serde_json::from_slice(&message.head).map_err(malformed)?, announcement))
+        }
         _ => Err(refusal(RefusedReason::Malformed, "peer doesn't send its history of starts".into())),
     }
 }

@@ -119,7 +119,13 @@ impl TestCluster {
 
     fn catch_up(&self, config: &NodeConfig) -> CatchUp {
         let node = &self.nodes[2];
-        CatchUp::new(node.driver.clone(), node.control.clone(), node.hosting.clone(), config)
+        CatchUp::new(
+            node.driver.clone(),
+            node.control.clone(),
+            node.hosting.clone(),
+            config,
+            Box::new(|_| false),
+        )
     }
 
     async fn until_ready(&self) {
@@ -193,6 +199,16 @@ async fn a_live_peer_must_be_reached_and_a_dead_peer_is_not_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cut_link_delays_readiness_for_a_limited_time() {
+    let cluster = TestCluster::start().await;
+    cluster.network.cut_both(NodeId(2), NodeId(3));
+    let mut catch_up = cluster.catch_up(&NodeConfig::default());
+    assert!(catch_up.attempt().await.unwrap_err().contains("node 2 is running"));
+    sleep(LINK_WAIT).await;
+    assert_eq!(catch_up.attempt().await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_partition_without_a_leader_leaves_the_node_ready() {
     let cluster = TestCluster::start().await;
     promote(&cluster.place(1, &[2, 3]).await, &[3], &[2, 3]).await;
@@ -213,10 +229,17 @@ async fn a_node_with_seeds_waits_to_replace_its_predecessor() {
     let cluster = TestCluster::start().await;
     cluster.register(3, "n2").await;
     let state = cluster.nodes[0].control.view();
-    assert_eq!([1, 2, 3].map(|id| predecessors(&state, NodeId(id))), [vec![], vec![], vec![NodeId(2)]]);
+    let found = [1, 2, 3].map(|id| predecessors(&state, NodeId(id), |_| false));
+    assert_eq!(found, [vec![], vec![], vec![NodeId(2)]]);
+    assert_eq!(
+        predecessors(&state, NodeId(3), |node| node == NodeId(2)),
+        [],
+        "the two have swapped addresses"
+    );
     assert_eq!(cluster.attempt().await, Ok(()), "without seeds an operator replaces it");
 
-    let mut catch_up = cluster.catch_up(&NodeConfig { seeds: "n1".to_owned(), ..NodeConfig::default() });
+    let config = NodeConfig { seeds: "n1".to_owned(), cluster_key: "key".into(), ..NodeConfig::default() };
+    let mut catch_up = cluster.catch_up(&config);
     assert!(catch_up.attempt().await.unwrap_err().contains("has not replaced node 2"));
     catch_up.replacement_wait = STEP;
     sleep(STEP).await;

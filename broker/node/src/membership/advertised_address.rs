@@ -1,0 +1,104 @@
+//! Finds out whether this node's advertised address leads to it.
+//!
+//! Peers also find a node at its listen address, so a wrong `advertise` may go unnoticed among nodes. Clients still need that
+//! address. Only the peers can judge it, because a node behind NAT may not reach itself.
+//!
+//! A new address is reported within seconds. An address that the node had before gets time for DNS to follow the node, if peers
+//! connect to the node meanwhile.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fleetline_health::{Finding, State};
+use fleetline_raft_driver::Driver;
+use fleetline_raft_transport::Lane;
+use fleetline_types::{GroupId, NodeId};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::peer_operation;
+
+/// How long a peer tries to connect to the asking node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an answer may take.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The shortest and the longest pause between two checks.
+const CHECK_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+/// How long an unchanged address may fail without a report.
+const DNS_WAIT: Duration = Duration::from_secs(60);
+const REMEDY: &str = "correct the options advertise and peer_listen, and restart the node; if they are right, check DNS and \
+                      the firewall";
+
+/// The result of the check.
+#[derive(Default)]
+pub(crate) struct AdvertisedAddress {
+    /// Set while most peers don't reach this node at its advertised address.
+    problem: Mutex<Option<String>>,
+}
+
+impl AdvertisedAddress {
+    /// Asks the peers repeatedly, until all that answer reach this node at `address`.
+    pub(crate) async fn check(self: Arc<Self>, driver: Arc<Driver>, address: String, is_new: bool) {
+        let begun = Instant::now();
+        let (mut pause, mut has_failed) = (CHECK_BACKOFF.0, false);
+        loop {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(CHECK_BACKOFF.1);
+            let transport = driver.transport();
+            let peers: Vec<NodeId> =
+                transport.peers().into_iter().filter(|peer| transport.is_up(*peer)).collect();
+            let asked: Vec<_> = peers.iter().map(|peer| ask(&driver, *peer)).collect();
+            let answers = join_all(asked).await;
+            let count = |wanted| answers.iter().filter(|answer| **answer == Some(wanted)).count();
+            let peers_connect = peers.iter().any(|peer| transport.has_connection_from(*peer));
+            let (successes, failures) = (count(true), count(false));
+            // A peer may fail once because it is busy, or because both nodes have just started.
+            let is_wrong = std::mem::replace(&mut has_failed, failures > successes) && has_failed;
+            let is_wrong = is_wrong && (is_new || begun.elapsed() >= DNS_WAIT || !peers_connect);
+            let problem =
+                is_wrong.then(|| format!("other nodes can't reach it at its advertised address {address}"));
+            let before = std::mem::replace(&mut *self.problem.lock(), problem);
+            if is_wrong && before.is_none() {
+                tracing::warn!(
+                    address,
+                    "other nodes can't reach this node at its advertised address: {REMEDY}"
+                );
+            }
+            if successes > 0 && failures == 0 {
+                return;
+            }
+        }
+    }
+
+    /// Adds the problem to the reason why the node is not ready.
+    pub(crate) fn explain(&self, reason: String) -> String {
+        match &*self.problem.lock() {
+            Some(problem) => format!("{reason}; {problem}: {REMEDY}"),
+            None => reason,
+        }
+    }
+
+    /// The health issue, if there is a problem.
+    pub(crate) fn finding(&self, node: NodeId) -> Option<Finding> {
+        let what = self.problem.lock().clone()?;
+        Some(Finding {
+            node: Some(node.0),
+            ..Finding::new("address-unreachable", State::Degraded, what, REMEDY)
+        })
+    }
+}
+
+/// `None` if the peer doesn't answer, or has a release that doesn't know the request.
+async fn ask(driver: &Driver, peer: NodeId) -> Option<bool> {
+    let operation = peer_operation::CHECK_ADDRESS;
+    let answer = driver.call(peer, Lane::Control, GroupId::CONTROL, operation, Bytes::new(), ANSWER_TIMEOUT);
+    Some(*answer.await.ok()?.first()? == 1)
+}
+
+/// Tells `from` whether this node reaches it at its advertised address.
+pub(crate) async fn answer(driver: &Driver, from: NodeId) -> Bytes {
+    driver.probe(from, CONNECT_TIMEOUT).await;
+    vec![u8::from(driver.transport().reaches_advertised_address(from).await)].into()
+}
