@@ -8,6 +8,7 @@ pub(crate) mod leadership;
 pub(crate) mod lost_data;
 pub(crate) mod quorum;
 pub(crate) mod readiness;
+pub(crate) mod rebuild_space;
 pub(crate) mod redundancy;
 pub(crate) mod short_keys;
 pub(crate) mod snapshot_space;

@@ -9,4 +9,5 @@ pub(crate) mod moves;
 pub(crate) mod pace;
 pub(crate) mod planner;
 pub(crate) mod reconcile;
+pub(crate) mod space;
 pub(crate) mod step_down;

@@ -5,14 +5,19 @@ use fleetline_types::NodeId;
 use crate::{Finding, State};
 
 const CUT_LINK: &str = "link-cut";
+pub(crate) const IN_MAINTENANCE: &str = "node-in-maintenance";
 
 /// The issue of a node that an operator has put into maintenance.
 pub fn in_maintenance(node: NodeId) -> Finding {
     let what = format!("node {} is in maintenance, and leads only if no other node can", node.0);
-    let todo = format!("when the work is done, run `fleetline cluster maintenance {} --end`", node.0);
+    let todo = format!(
+        "when the work is done, run `fleetline cluster maintenance {} --end`; the node keeps its replicas while it is down, \
+         but counts as lost after 24 hours down",
+        node.0
+    );
     Finding {
         subject: format!("node {}", node.0),
-        ..Finding::new("node-in-maintenance", State::Degraded, what, todo)
+        ..Finding::new(IN_MAINTENANCE, State::Degraded, what, todo)
     }
 }
 

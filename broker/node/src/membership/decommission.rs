@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_cluster::placement::has_room_to_replace;
 use fleetline_cluster::removal_check::{self, Departure, Seen};
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_hub::stream::HubError;
@@ -18,6 +19,7 @@ use fleetline_types::{GroupId, NodeId, PartitionId};
 use tokio::time::{sleep, timeout};
 
 use crate::control_group::Control;
+use crate::placement::conditions::NodeConditions;
 
 /// How long a node may take to answer a probe. A node that is wrongly considered dead loses its replicas.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -70,6 +72,31 @@ impl Decommissioner {
             Departure::Replace { old, new } => ControlCommand::ReplaceNode { old, new },
         };
         self.check_and_propose(departure, silent, command).await
+    }
+
+    /// Replaces a lost node. If its replicas don't all fit on `new`, the lost node is only removed, and the planner then
+    /// places the replicas where they fit.
+    ///
+    /// # Errors
+    /// See [`Decommissioner::depart`].
+    pub(crate) async fn replace(
+        &self,
+        old: NodeId,
+        new: NodeId,
+        conditions: &NodeConditions,
+    ) -> Result<(), HubError> {
+        let departure = Departure::Replace { old, new };
+        let state = self.control.view();
+        let seen = conditions.space_of(&state, &[new].into()).await;
+        // Only the command that replaces a node refuses a draining successor.
+        let is_draining = state.nodes.get(&new).is_some_and(|member| member.draining);
+        if is_draining || has_room_to_replace(&state, &seen, old, new) {
+            return self.depart(departure).await;
+        }
+        self.check_and_propose(departure, None, ControlCommand::RemoveNode { node: old, force: true })
+            .await?;
+        tracing::warn!(%old, %new, "the replacement has too little disk space, and gets only the replicas that fit");
+        Ok(())
     }
 
     /// Proposes a drain that apply refuses if it would cost copies, unless `fewer_replicas` is set.

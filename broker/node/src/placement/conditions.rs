@@ -1,4 +1,4 @@
-//! Collects the condition of all nodes, from which `broker/state/cluster` decides who may lead.
+//! Collects the condition of all nodes, from which `broker/state/cluster` decides who may lead and where copies fit.
 //!
 //! Every second, each node asks its peers for the condition of their disks and for the nodes that they can't reach. Nothing is
 //! stored or replicated, because a node with a stalled disk can do neither.
@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_cluster::Member;
 use fleetline_cluster::leadership::{Comparison, Conditions, DiskCondition};
+use fleetline_cluster::placement::Observations;
+use fleetline_cluster::{ControlState, Member};
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
 use fleetline_types::{Feature, GroupId, NodeId};
@@ -24,6 +25,7 @@ use crate::control_group::Control;
 use crate::peer_operation;
 use crate::placement::disk_monitor::DiskMonitor;
 use crate::placement::pace::spaced_ticks;
+use crate::placement::space::{SpaceReport, SpaceReports};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,6 +49,9 @@ struct Report {
     /// The members that it doesn't reach. A member that it doesn't know yet is in neither list.
     #[prost(uint64, repeated, tag = "5")]
     unreached: Vec<u64>,
+    /// Release 0.4.0 neither sends nor reads this.
+    #[prost(message, optional, tag = "6")]
+    space: Option<SpaceReport>,
 }
 
 impl Report {
@@ -109,12 +114,13 @@ pub(crate) struct NodeConditions {
     polled: Mutex<Conditions>,
     /// The peers to which the last poll couldn't be sent.
     not_sent: Mutex<BTreeSet<NodeId>>,
+    spaces: SpaceReports,
 }
 
 impl NodeConditions {
     pub(crate) fn new(driver: Arc<Driver>, control: Control) -> Arc<NodeConditions> {
         let (disk, polled, not_sent) = Default::default();
-        Arc::new(NodeConditions { driver, control, disk, polled, not_sent })
+        Arc::new(NodeConditions { driver, control, disk, polled, not_sent, spaces: SpaceReports::new() })
     }
 
     pub(crate) fn node(&self) -> NodeId {
@@ -128,6 +134,25 @@ impl NodeConditions {
     pub(crate) fn current(&self) -> Conditions {
         let maintenance = self.control.view().nodes_in_maintenance();
         Conditions { maintenance, ..self.polled.lock().clone() }
+    }
+
+    /// The nodes as the polls show them. The planner decides by its own probes which nodes are really lost.
+    pub(crate) fn observations(&self, state: &ControlState, dead_after: Duration) -> Observations {
+        self.spaces.observations(state, Some(dead_after))
+    }
+
+    /// The space of all nodes. Those of `running` that have no recent report, such as a node that has just joined, are asked
+    /// first. A node that still has no report counts as down.
+    pub(crate) async fn space_of(&self, state: &ControlState, running: &BTreeSet<NodeId>) -> Observations {
+        let seen = self.spaces.observations(state, None);
+        if seen.down.is_disjoint(running) {
+            return seen;
+        }
+        let unknown =
+            state.nodes.iter().filter(|(node, _)| seen.down.contains(node) && running.contains(node));
+        let asked: Vec<_> = unknown.map(|(node, member)| self.ask(*node, member)).collect();
+        join_all(asked).await;
+        self.spaces.observations(state, None)
     }
 
     #[cfg(test)]
@@ -153,6 +178,7 @@ impl NodeConditions {
             is_full: disk.is_full,
             reached,
             unreached,
+            space: Some(self.disk.space()),
         })
     }
 
@@ -171,6 +197,9 @@ impl NodeConditions {
         // This node is measured first. If all disks stall together, it then doesn't seem to be the slowest.
         let mut reports: BTreeMap<NodeId, Report> =
             self.own_report().map(|own| (this, own)).into_iter().collect();
+        if let Some(own) = reports.get(&this) {
+            self.spaces.record(this, own.space.as_ref());
+        }
         let state = self.control.view();
         let peers: Vec<_> = state.nodes.iter().filter(|(node, _)| **node != this).collect();
         let asked: Vec<_> = peers.iter().map(|(peer, member)| self.ask(**peer, member)).collect();
@@ -198,17 +227,31 @@ impl NodeConditions {
         }
     }
 
-    async fn ask(&self, peer: NodeId, member: &Member) -> (NodeId, Answer) {
+    /// Gets a node's answer, and records its space.
+    async fn ask(&self, node: NodeId, member: &Member) -> (NodeId, Answer) {
+        let answer = self.answer_of(node, member).await;
+        match &answer {
+            Answer::Report(report) => self.spaces.record(node, report.space.as_ref()),
+            Answer::OldRelease => self.spaces.record(node, None),
+            Answer::NotSent | Answer::Silence => {}
+        }
+        (node, answer)
+    }
+
+    async fn answer_of(&self, peer: NodeId, member: &Member) -> Answer {
+        if peer == self.node() {
+            return self.own_report().map_or(Answer::Silence, Answer::Report);
+        }
         if !self.driver.transport().is_up(peer) {
-            return (peer, Answer::Silence);
+            return Answer::Silence;
         }
         if member.feature_level < Feature::MaintenanceMode.level() {
-            return (peer, Answer::OldRelease);
+            return Answer::OldRelease;
         }
         let operation = peer_operation::CONDITION;
         let call =
             self.driver.call(peer, Lane::Control, GroupId::CONTROL, operation, Bytes::new(), POLL_TIMEOUT);
-        (peer, read_answer(call.await))
+        read_answer(call.await)
     }
 }
 
@@ -266,7 +309,12 @@ mod tests {
             is_full: true,
             reached: vec![4],
             unreached: vec![5],
+            space: None,
         };
         assert_eq!(report.encode_to_vec(), [8, 1, 16, 2, 24, 1, 34, 1, 4, 42, 1, 5]);
+        let space =
+            SpaceReport { free_bytes: 1, reserve_bytes: 2, state_bytes: 3, log_bytes: [(4, 5)].into() };
+        let report = Report { space: Some(space), ..Report::default() };
+        assert_eq!(report.encode_to_vec(), [50, 12, 8, 1, 16, 2, 24, 3, 34, 4, 8, 4, 16, 5]);
     }
 }

@@ -1,4 +1,4 @@
-//! Measures the condition of this node's disk: how long syncs take, and whether it is full. `conditions` shares the result.
+//! Measures the condition of this node's disk: how long syncs take, and how much space it has. `conditions` shares the result.
 //!
 //! Invariants:
 //! 1. The measurement of syncs takes no lock that a writer holds, and needs no answer from the disk.
@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use fleetline_cluster::leadership::{DiskCondition, SYNC_OVERDUE};
 use fleetline_hub::periodic;
-use fleetline_log::{LogError, NodeLog, SegLog};
+use fleetline_log::SegLog;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+
+use crate::placement::space::{SpaceMeter, SpaceReport};
 
 const TICK: Duration = Duration::from_millis(250);
 /// A sync counts as current for this many ticks, so that a poll doesn't miss it.
@@ -72,6 +74,7 @@ pub(crate) struct DiskMonitor {
     syncs: Mutex<SyncAges>,
     /// `None` before the first measurement.
     is_full: Mutex<Option<bool>>,
+    space: Mutex<SpaceReport>,
 }
 
 impl DiskMonitor {
@@ -83,6 +86,11 @@ impl DiskMonitor {
         Some(DiskCondition { current_sync, slowest_sync, is_full })
     }
 
+    /// Valid once there is a [condition](Self::condition).
+    pub(super) fn space(&self) -> SpaceReport {
+        self.space.lock().clone()
+    }
+
     /// The longest recent sync, if several recent syncs have taken about a second or more.
     pub(crate) fn persistent_delay(&self) -> Option<Duration> {
         let syncs = self.syncs.lock();
@@ -90,11 +98,11 @@ impl DiskMonitor {
     }
 
     /// Measures until the node stops. `test_file` is on the log's disk, and exists only during a test write.
-    pub(crate) async fn run(self: Arc<Self>, log: Arc<SegLog>, reserve_bytes: u64, test_file: PathBuf) {
+    pub(crate) async fn run(self: Arc<Self>, log: Arc<SegLog>, meter: SpaceMeter, test_file: PathBuf) {
         let is_testing = AtomicBool::new(false);
         tokio::join!(
             self.watch_syncs(&log, &is_testing),
-            self.watch_space(&log, reserve_bytes),
+            self.watch_space(Arc::new(meter)),
             self.test_while_slow(&test_file, &is_testing),
         );
     }
@@ -119,22 +127,19 @@ impl DiskMonitor {
         }
     }
 
-    async fn watch_space(&self, log: &Arc<SegLog>, reserve_bytes: u64) {
+    async fn watch_space(&self, meter: Arc<SpaceMeter>) {
         loop {
-            let log = log.clone();
-            // Asking for room makes the log measure the free space, unless its queue is full.
-            let measure = move || {
-                matches!(log.admit(0), Ok(()) | Err(LogError::DiskFull { .. }))
-                    .then(|| log.stats().free_bytes)
-            };
-            if let Ok(Some(free_bytes)) = spawn_blocking(measure).await {
-                self.record_space(free_bytes, reserve_bytes);
+            let (meter, previous) = (meter.clone(), self.space());
+            if let Ok(Some(space)) = spawn_blocking(move || meter.measure(&previous)).await {
+                self.record_space(space);
             }
             periodic::tick(SPACE_INTERVAL).await;
         }
     }
 
-    fn record_space(&self, free_bytes: u64, reserve_bytes: u64) {
+    fn record_space(&self, space: SpaceReport) {
+        let SpaceReport { free_bytes, reserve_bytes, .. } = space;
+        *self.space.lock() = space;
         let was_full = self.is_full.lock().unwrap_or_default();
         let is_full = is_full(was_full, free_bytes, reserve_bytes);
         *self.is_full.lock() = Some(is_full);

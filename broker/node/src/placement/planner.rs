@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_cluster::placement::{PlacementChange, plan_avoiding};
+use fleetline_cluster::placement::{Observations, PlacementChange, plan_observed};
 use fleetline_cluster::{ControlCommand, ControlState, Rising};
 use fleetline_raft_driver::Driver;
 use fleetline_types::{GroupId, NodeId};
 use tokio::time::Instant;
 
 use crate::control_group::Control;
+use crate::placement::conditions::NodeConditions;
 use crate::placement::pace::{Pace, ticks};
 use crate::placement::reconcile::{Reconciler, alive};
 
@@ -38,6 +39,7 @@ pub(crate) struct Planner {
     pub(crate) driver: Arc<Driver>,
     pub(crate) control: Control,
     pub(crate) reconciler: Arc<Reconciler>,
+    pub(crate) conditions: Arc<NodeConditions>,
     pub(crate) dead_after: Duration,
     pub(crate) upgrade_after: Duration,
 }
@@ -67,8 +69,11 @@ impl Planner {
             }
             self.record_expected_replicas(&state).await;
             let (down, lost) = self.down_and_lost_nodes(&state, &mut seen).await;
-            self.propose_placement(&state, &lost, &down).await;
-            self.reconciler.reconcile_control(&state, &lost).await;
+            let running = state.nodes.keys().copied().filter(|node| !down.contains(node)).collect();
+            let mut observed = Observations { lost, ..self.conditions.space_of(&state, &running).await };
+            observed.down.extend(&down);
+            self.propose_placement(&state, &observed).await;
+            self.reconciler.reconcile_control(&state, &observed.lost, &down).await;
             if let Some(to) = rising.due(&state, begun.elapsed(), self.upgrade_after) {
                 self.raise_level(to).await;
             }
@@ -84,10 +89,10 @@ impl Planner {
             return;
         }
         let absent = state.nodes.keys().copied().filter(|node| !present.contains(node)).collect();
-        self.reconciler.reconcile_control(state, &absent).await;
+        self.reconciler.reconcile_control(state, &absent, &absent).await;
         let status = self.driver.group(GroupId::CONTROL).map(|group| group.status());
         if status.is_some_and(|status| !status.joint && state.is_expected_majority(status.voters.len())) {
-            self.propose_placement(state, &absent, &absent).await;
+            self.propose_placement(state, &Observations { lost: absent, ..Observations::default() }).await;
         }
     }
 
@@ -109,7 +114,8 @@ impl Planner {
         }
     }
 
-    /// The nodes that are unreachable, and those of them that have been so for too long.
+    /// The nodes that are unreachable, and those of them that have been so for too long. A new leader starts these
+    /// timers again, also for a node in maintenance.
     async fn down_and_lost_nodes(
         &self,
         state: &ControlState,
@@ -126,20 +132,17 @@ impl Planner {
                 *last = now;
             }
         }
-        let away = |node: &&NodeId| seen.get(*node).is_some_and(|last| now - *last > self.dead_after);
+        let away = |node: &&NodeId| {
+            seen.get(*node).is_some_and(|last| now - *last > state.lost_after(**node, self.dead_after))
+        };
         let down = others.iter().copied().filter(|node| !alive.contains(node)).collect();
         (down, others.iter().filter(away).copied().collect())
     }
 
-    async fn propose_placement(
-        &self,
-        state: &ControlState,
-        lost: &BTreeSet<NodeId>,
-        down: &BTreeSet<NodeId>,
-    ) {
+    async fn propose_placement(&self, state: &ControlState, observed: &Observations) {
         let most = moves_max(self.driver.log().stats().bytes, self.driver.groups().len());
         let (first, moves): (Vec<_>, Vec<_>) =
-            plan_avoiding(state, lost, down, most).into_iter().partition(|change| change.expected_epoch == 0);
+            plan_observed(state, observed, most).into_iter().partition(|change| change.expected_epoch == 0);
         // First placements move no data. Proposed together, they share one disk write.
         futures::future::join_all(first.into_iter().map(|change| self.propose_change(change))).await;
         for change in moves {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_cluster::leadership::Comparison;
-use fleetline_cluster::placement::control_voters;
+use fleetline_cluster::placement::control_voters_avoiding;
 use fleetline_cluster::reconcile::{Observed, ReconcileStep, next_step};
 use fleetline_cluster::{ControlCommand, ControlState, Placement};
 use fleetline_raft_driver::{Driver, Phase};
@@ -67,7 +67,12 @@ impl Reconciler {
         Reconciler { driver, control, hosting, lasts: Mutex::default(), newcomers, transfers, conditions }
     }
 
-    pub(super) async fn reconcile_control(&self, state: &ControlState, lost: &BTreeSet<NodeId>) {
+    pub(super) async fn reconcile_control(
+        &self,
+        state: &ControlState,
+        lost: &BTreeSet<NodeId>,
+        down: &BTreeSet<NodeId>,
+    ) {
         let Some(group) = self.driver.group(GroupId::CONTROL) else {
             return;
         };
@@ -76,7 +81,7 @@ impl Reconciler {
         if state.nodes.is_empty() || !status.is_leader || self.driver.holds_proposals(GroupId::CONTROL) {
             return;
         }
-        let voters = control_voters(state, &status.voters, lost);
+        let voters = control_voters_avoiding(state, &status.voters, lost, down);
         let learners: BTreeSet<NodeId> = state
             .nodes
             .keys()

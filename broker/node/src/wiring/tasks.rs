@@ -68,10 +68,11 @@ pub(super) fn start(
 
     let conditions = &admin.readiness.conditions;
     let test_file = data.path("disk-test");
+    let state_size = admin.health.state_size.clone();
     let meter = SpaceMeter {
         log: node.segments.clone(),
         hosting: hosting.clone(),
-        state_size: admin.health.state_size.clone(),
+        state_bytes: Box::new(move || state_size.last().bytes),
         reserve_bytes: reserve,
     };
     tasks.spawn(conditions.disk.clone().run(node.segments.clone(), meter, test_file));

@@ -1,11 +1,11 @@
-//! Replica placement: computes which nodes should hold each partition, as a pure function of the nodes and the
-//! current placement.
+//! Replica placement: computes which nodes should hold each partition, as a pure function of the nodes, their free
+//! space and the current placement.
 //!
 //! The control group's leader runs it and proposes the result as `SetPlacement` commands.
 //!
-//! The rules, in order of priority: a partition's replicas are on different nodes, and in different zones where
-//! possible. Draining and lost nodes hold no replicas. Replica counts per node differ by at most one, and so do
-//! preferred leader counts. As few replicas as possible move.
+//! The rules, in order of priority: a replica is copied only to a running node that has room for it. A partition's replicas
+//! are on different nodes, and in different zones where possible. Draining and lost nodes hold no replicas. Replica counts
+//! per node differ by at most one, and so do preferred leader counts. As few replicas as possible move.
 //!
 //! A partition has the largest odd number of replicas that the target and the non-draining nodes allow. Two replicas
 //! would both be needed for every write, so they are no more available than a single replica. They are more durable,
@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //! 1. Losing a node never lowers the replication factor. A replica of a lost or draining node is assigned to another
-//!    node, or stays assigned where it is if there is no other node. With one of three nodes lost, a partition keeps
+//!    node, or stays assigned where it is if no other node can take it. With one of three nodes lost, a partition keeps
 //!    two copies and a slot for the third. Removing the lost node removes only that slot.
 //! 2. At most `limit` partitions are moving (placed, but not yet reported as complete), not counting repairs of lost
 //!    replicas. Partitions that are stuck without a majority count too, so a degraded cluster is repaired but not
@@ -21,16 +21,39 @@
 //! 3. Plans don't undo each other. A zone repair lowers the number of replica pairs that share a zone, and balancing never
 //!    raises it. Balancing waits until no repair is left.
 
+mod space;
+mod voters;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fleetline_types::{NodeId, PartitionId};
 
+use self::space::Room;
 use crate::command::ControlCommand;
 use crate::state::ControlState;
 
+pub use space::{NodeSpace, SpaceShortage, has_room_to_replace, space_shortage};
+pub use voters::{control_voters, control_voters_avoiding};
 pub use zones::avoidable_zone_majority;
+
+/// What is known about the nodes beyond the control state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Observations {
+    /// The nodes that have been down so long that their replicas should be rebuilt. See [`ControlState::lost_after`].
+    pub lost: BTreeSet<NodeId>,
+    /// The nodes that don't answer, but may not be lost yet. No replica is copied to them. They get replicas of a new partition
+    /// only if there are too few other nodes.
+    pub down: BTreeSet<NodeId>,
+    /// The disk space of the nodes that report it.
+    pub spaces: BTreeMap<NodeId, NodeSpace>,
+}
+
+impl Observations {
+    fn is_up(&self, node: NodeId) -> bool {
+        !self.down.contains(&node) && !self.lost.contains(&node)
+    }
+}
 
 /// A placement that should be proposed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,20 +89,29 @@ pub fn plan(state: &ControlState, lost: &BTreeSet<NodeId>, limit: usize) -> Vec<
     plan_avoiding(state, lost, &BTreeSet::new(), limit)
 }
 
-/// Like [`plan`]. The nodes in `down` don't answer, but may not be lost yet. They get replicas of a new partition only if there
-/// are too few other nodes, and no replicas move to them to balance nodes or zones.
+/// Like [`plan`], with the nodes that are [down](Observations::down).
 pub fn plan_avoiding(
     state: &ControlState,
     lost: &BTreeSet<NodeId>,
     down: &BTreeSet<NodeId>,
     limit: usize,
 ) -> Vec<PlacementChange> {
+    plan_observed(
+        state,
+        &Observations { lost: lost.clone(), down: down.clone(), spaces: BTreeMap::new() },
+        limit,
+    )
+}
+
+/// Like [`plan`], with all observations.
+pub fn plan_observed(state: &ControlState, seen: &Observations, limit: usize) -> Vec<PlacementChange> {
+    let lost = &seen.lost;
     let usable = usable(state, lost);
     let lacks_seeds = state.is_forming() && !state.is_expected_majority(usable.len());
     if state.settings.replicas == 0 || usable.is_empty() || lacks_seeds {
         return Vec::new();
     }
-    let mut layout = Layout::new(state, lost, down, usable);
+    let mut layout = Layout::new(state, seen, usable);
     layout.fill();
     if !layout.spread_over_zones() {
         layout.balance_replicas();
@@ -133,51 +165,6 @@ pub(crate) fn staying(state: &ControlState) -> usize {
     state.nodes.values().filter(|member| !member.draining).count()
 }
 
-/// The nodes that should vote in the control group: up to three, or five with a replication factor of five or in a
-/// cluster of seven or more, in different zones where possible. Current voters stay. A lost voter stays until another
-/// node can replace it, so a loss never shrinks the group.
-pub fn control_voters(
-    state: &ControlState,
-    current: &BTreeSet<NodeId>,
-    lost: &BTreeSet<NodeId>,
-) -> BTreeSet<NodeId> {
-    let usable = usable(state, lost);
-    let staying = staying(state);
-    let target = if staying >= 7 || state.settings.replicas == 5 { 5 } else { 3 };
-    let present = if state.is_forming() {
-        state.expected_replicas().min(staying)
-    } else {
-        current.iter().filter(|id| state.nodes.contains_key(id)).count()
-    };
-    // A hub that keeps one copy of its partitions doesn't trade availability for a second copy of its settings.
-    let count = kept_count(target, staying, if state.settings.replicas == 1 { 0 } else { present });
-    let mut chosen: BTreeSet<NodeId> = BTreeSet::new();
-    let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
-    while chosen.len() < count {
-        let next = usable.iter().filter(|id| !chosen.contains(id)).min_by_key(|id| {
-            let zone = zone_of(state, **id);
-            (zones.get(zone).copied().unwrap_or(0), !current.contains(id), **id)
-        });
-        let Some(next) = next else {
-            break;
-        };
-        *zones.entry(zone_of(state, *next)).or_default() += 1;
-        chosen.insert(*next);
-    }
-    let away = current.iter().filter(|id| !usable.contains(id) && state.nodes.contains_key(id));
-    chosen.extend(away.take(count - chosen.len()).copied().collect::<Vec<_>>());
-    if chosen.len().is_multiple_of(2) && chosen.len() > present {
-        // An even number of voters adds no fault tolerance, so the newest candidate waits for another node.
-        if let Some(newest) = chosen.iter().rev().find(|id| !current.contains(id)).copied() {
-            chosen.remove(&newest);
-        }
-    }
-    // The current voters stay unless others are spread better over the zones.
-    let keeps: BTreeSet<NodeId> = current.intersection(&usable).copied().collect();
-    let is_spread = zones::shared_pairs(state, &keeps) <= zones::shared_pairs(state, &chosen);
-    if keeps.len() == count && is_spread { keeps } else { chosen }
-}
-
 /// The zone of a node; a node without one is a zone of its own only together with all such.
 fn zone_of(state: &ControlState, node: NodeId) -> &str {
     state.nodes.get(&node).map_or("", |member| member.zone.as_str())
@@ -185,25 +172,20 @@ fn zone_of(state: &ControlState, node: NodeId) -> &str {
 
 struct Layout<'a> {
     state: &'a ControlState,
-    lost: &'a BTreeSet<NodeId>,
-    down: &'a BTreeSet<NodeId>,
+    seen: &'a Observations,
+    room: Room<'a>,
     usable: BTreeSet<NodeId>,
     partitions: BTreeMap<PartitionId, Vec<NodeId>>,
 }
 
 impl<'a> Layout<'a> {
-    fn new(
-        state: &'a ControlState,
-        lost: &'a BTreeSet<NodeId>,
-        down: &'a BTreeSet<NodeId>,
-        usable: BTreeSet<NodeId>,
-    ) -> Layout<'a> {
+    fn new(state: &'a ControlState, seen: &'a Observations, usable: BTreeSet<NodeId>) -> Layout<'a> {
         let replicas = |partition| state.placements.get(&partition).map(|p| p.replicas.clone());
         let partitions = state
             .partitions()
             .map(|partition| (partition, replicas(partition).unwrap_or_default()))
             .collect();
-        Layout { state, lost, down, usable, partitions }
+        Layout { state, seen, room: Room::new(state, &seen.spaces), usable, partitions }
     }
 
     /// Replicas of each usable node.
@@ -221,8 +203,10 @@ impl<'a> Layout<'a> {
         replicas.iter().filter(|other| **other != node && zone_of(self.state, **other) == zone).count()
     }
 
-    /// Gives each partition its number of replicas, on usable nodes as far as there are.
-    fn fill(&mut self) {
+    /// Gives each partition its number of replicas, on usable nodes as far as there are. Returns the partitions that still
+    /// need a copy for which a node lacks only the room.
+    fn fill(&mut self) -> Vec<PartitionId> {
+        let mut without_room = Vec::new();
         let mut loads = self.loads();
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
         let staying = staying(self.state);
@@ -233,10 +217,16 @@ impl<'a> Layout<'a> {
             let present = if is_new { for_new } else { replicas.len() };
             let count = kept_count(self.state.settings.replicas, staying, present);
             self.shrink(&mut replicas, count, &mut loads);
-            self.substitute(&mut replicas, &mut loads);
-            self.grow(&mut replicas, count, &mut loads);
+            self.substitute(id, &mut replicas, &mut loads);
+            self.grow(id, &mut replicas, count, &mut loads);
+            let needs_copy =
+                replicas.len() < count || replicas.iter().any(|node| !self.usable.contains(node));
             if is_new {
                 self.complete(&mut replicas, count, &mut loads);
+            } else if needs_copy
+                && self.running().any(|node| !replicas.contains(node) && !self.room.fits(id, *node))
+            {
+                without_room.push(id);
             }
             if is_new && !id.is_of_devices() {
                 // Otherwise one node would lead all new partitions, and balancing would move the leaders of other partitions.
@@ -245,6 +235,7 @@ impl<'a> Layout<'a> {
             }
             self.partitions.insert(id, replicas);
         }
+        without_room
     }
 
     /// Drops what is too much: lost ones first, then draining ones, then those that share a zone.
@@ -255,7 +246,7 @@ impl<'a> Layout<'a> {
             let goes = surplus.map(|(_, node)| *node).max_by_key(|node| {
                 let unusable = !self.usable.contains(node);
                 (
-                    self.lost.contains(node),
+                    self.seen.lost.contains(node),
                     unusable,
                     self.zone_mates(replicas, *node),
                     loads.get(node).copied(),
@@ -270,15 +261,16 @@ impl<'a> Layout<'a> {
     }
 
     /// Hands replicas of lost and draining nodes to usable ones, lost ones first.
-    fn substitute(&self, replicas: &mut [NodeId], loads: &mut BTreeMap<NodeId, usize>) {
+    fn substitute(&mut self, id: PartitionId, replicas: &mut [NodeId], loads: &mut BTreeMap<NodeId, usize>) {
         for lost in [true, false] {
             for at in 0..replicas.len() {
-                if self.usable.contains(&replicas[at]) || self.lost.contains(&replicas[at]) != lost {
+                if self.usable.contains(&replicas[at]) || self.seen.lost.contains(&replicas[at]) != lost {
                     continue;
                 }
                 let others: Vec<NodeId> =
                     replicas.iter().copied().filter(|node| *node != replicas[at]).collect();
-                if let Some(comes) = self.emptiest(&others, loads) {
+                if let Some(comes) = self.destination(id, &others, loads) {
+                    self.room.take(id, comes);
                     replicas[at] = comes;
                     loads.entry(comes).and_modify(|load| *load += 1);
                 }
@@ -286,14 +278,24 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// Adds replicas up to the number, in pairs so that it stays odd. A new partition gets the nodes that are up first.
-    fn grow(&self, replicas: &mut Vec<NodeId>, count: usize, loads: &mut BTreeMap<NodeId, usize>) {
+    /// Adds replicas up to the number, in pairs so that it stays odd. A new partition has nothing to copy, so it takes
+    /// nodes that are down or have no room if it must.
+    fn grow(
+        &mut self,
+        id: PartitionId,
+        replicas: &mut Vec<NodeId>,
+        count: usize,
+        loads: &mut BTreeMap<NodeId, usize>,
+    ) {
         let before = replicas.len();
         while replicas.len() < count {
-            let up = self.usable.difference(self.down).filter(|_| before == 0);
-            let Some(comes) =
-                self.emptiest_of(up, replicas, loads).or_else(|| self.emptiest(replicas, loads))
-            else {
+            let for_new = || {
+                let running = self.emptiest_of(self.running(), replicas, loads);
+                running
+                    .or_else(|| self.emptiest_of(self.usable.iter(), replicas, loads))
+                    .filter(|_| before == 0)
+            };
+            let Some(comes) = self.destination(id, replicas, loads).or_else(for_new) else {
                 break;
             };
             replicas.push(comes);
@@ -305,6 +307,7 @@ impl<'a> Layout<'a> {
         {
             loads.entry(odd).and_modify(|load| *load -= 1);
         }
+        replicas[before..].iter().for_each(|node| self.room.take(id, *node));
     }
 
     /// Gives a new partition its full number of replicas, with lost nodes if there are too few usable nodes.
@@ -313,16 +316,26 @@ impl<'a> Layout<'a> {
     fn complete(&self, replicas: &mut Vec<NodeId>, count: usize, loads: &mut BTreeMap<NodeId, usize>) {
         let staying = self.state.nodes.iter().filter(|(_, member)| !member.draining);
         let mut spare: Vec<NodeId> = staying.map(|(id, _)| *id).filter(|id| !replicas.contains(id)).collect();
-        spare.sort_by_key(|node| (self.lost.contains(node), self.zone_mates(replicas, *node)));
+        spare.sort_by_key(|node| (self.seen.lost.contains(node), self.zone_mates(replicas, *node)));
         for node in spare.into_iter().take(count.saturating_sub(replicas.len())) {
             replicas.push(node);
             loads.entry(node).and_modify(|load| *load += 1);
         }
     }
 
-    /// The best usable node for one more replica beside `replicas`.
-    fn emptiest(&self, replicas: &[NodeId], loads: &BTreeMap<NodeId, usize>) -> Option<NodeId> {
-        self.emptiest_of(self.usable.iter(), replicas, loads)
+    /// The usable nodes that answer.
+    fn running(&self) -> impl Iterator<Item = &NodeId> {
+        self.usable.difference(&self.seen.down)
+    }
+
+    /// The best node for a copy of a partition beside `replicas`.
+    fn destination(
+        &self,
+        id: PartitionId,
+        replicas: &[NodeId],
+        loads: &BTreeMap<NodeId, usize>,
+    ) -> Option<NodeId> {
+        self.emptiest_of(self.running().filter(|node| self.room.fits(id, **node)), replicas, loads)
     }
 
     fn emptiest_of<'n>(
@@ -335,10 +348,11 @@ impl<'a> Layout<'a> {
         free.min_by_key(|node| (self.zone_mates(replicas, **node), loads.get(node).copied(), **node)).copied()
     }
 
-    /// Moves replicas from the fullest to the emptiest node while they differ by more than one and
-    /// zones don't get worse.
+    /// Moves replicas from the fullest to the emptiest node while they differ by more than one, the
+    /// replicas fit, and zones don't get worse.
     fn balance_replicas(&mut self) {
         while let Some((partition, from, to)) = self.next_move() {
+            self.room.take(partition, to);
             if let Some(replicas) = self.partitions.get_mut(&partition)
                 && let Some(place) = replicas.iter_mut().find(|node| **node == from)
             {
@@ -351,14 +365,15 @@ impl<'a> Layout<'a> {
         let loads = self.loads();
         let mut by_load: Vec<(usize, NodeId)> = loads.into_iter().map(|(node, load)| (load, node)).collect();
         by_load.sort_unstable();
-        for (least, to) in by_load.iter().filter(|(_, node)| !self.down.contains(node)) {
+        for (least, to) in by_load.iter().filter(|(_, node)| self.seen.is_up(*node)) {
             for (most, from) in by_load.iter().rev() {
                 if *most <= least + 1 {
                     break;
                 }
-                let movable = self.partitions.iter().find(|(_, replicas)| {
+                let movable = self.partitions.iter().find(|(partition, replicas)| {
                     replicas.contains(from)
                         && !replicas.contains(to)
+                        && self.room.fits(**partition, *to)
                         && self.zone_mates(&moved(replicas, *from, *to), *to)
                             <= self.zone_mates(replicas, *from)
                 });

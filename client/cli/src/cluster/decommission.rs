@@ -10,6 +10,7 @@ use fleetline_client::model::{ClusterChange, Metadata};
 use fleetline_client::{Admin, ClientError, HubError, NodeId};
 use fleetline_types::Feature;
 
+use super::status_summary::waiting_for_space;
 use crate::CliError;
 
 /// The delay between attempts.
@@ -120,6 +121,7 @@ pub(super) async fn ask(
     let waits = matches!(change, ClusterChange::Remove { force: false, .. });
     let mut asked = false;
     let mut is_announced = false;
+    let mut obstacle = None;
     loop {
         let error = match admin.change(change.clone()).await {
             Ok(()) => return Ok(()),
@@ -140,6 +142,9 @@ pub(super) async fn ask(
         if !is_announced && member == Member::Leaving {
             progress!("node {} is not empty yet, waiting (draining continues if you press Ctrl-C)", node.0);
             is_announced = true;
+        }
+        if obstacle.is_none() && member == Member::Leaving {
+            obstacle = waiting_for_space(admin).await.inspect(|reason| progress!("{reason}"));
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -24,7 +24,7 @@ pub enum LeaderCommand {
     ///
     /// Example: `fleetline cluster maintenance 2`, and after the work `fleetline cluster maintenance 2 --end`. The
     /// node keeps its replicas and its clients, and stays in maintenance when it restarts. It still leads if no
-    /// other node can.
+    /// other node can. After 24 hours down, it counts as lost, and its replicas are rebuilt on other nodes.
     Maintenance {
         /// The node's name or ID.
         node: String,
@@ -62,13 +62,15 @@ impl LeaderCommand {
     }
 }
 
-/// The operator's choices of leaders. They are part of a node's answer to [`Report::Readiness`].
+/// The operator's choices of leaders, and the control group's voters. They are part of a node's answer to [`Report::Readiness`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct LeaderChoices {
     pub(super) maintenance: Vec<u64>,
     /// The pinned leader of each partition that has one.
     pub(super) pinned_leaders: BTreeMap<u32, u64>,
+    /// The voters of the control group. Release 0.4.0 doesn't report them.
+    pub(super) control_voters: Option<Vec<u64>>,
 }
 
 impl LeaderChoices {
@@ -109,6 +111,7 @@ async fn run(admin: &Admin, node: NodeId, end: bool, wait: Duration) -> Result<(
         say!("node {label} is not in maintenance, and gets its leaderships back");
         return Ok(());
     }
+    progress!("node {label} keeps its replicas while it is down, but counts as lost after 24 hours down");
     let begun = Instant::now();
     loop {
         let status = gather(admin).await?;

@@ -15,6 +15,7 @@ pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
         say!("{:#}", Value::Array(moves));
     } else if moves.is_empty() {
         say!("no replica is being moved or rebuilt");
+        super::status_summary::waiting_for_space(admin).await.inspect(|reason| progress!("{reason}"));
     } else {
         moves.iter().for_each(|one| say!("{}", show(one)));
     }

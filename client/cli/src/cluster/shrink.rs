@@ -14,6 +14,7 @@ use fleetline_client::{Admin, ClientError, HubError, NodeId, PlacementAdmin};
 use fleetline_values::parse_timeout;
 use tokio::time::{sleep, timeout};
 
+use super::status_summary::waiting_for_space;
 use super::{Status, explain, gather, node_names};
 use crate::{CliError, ContextArgs};
 
@@ -177,7 +178,10 @@ impl ShrinkArgs {
         loop {
             let progress = match gather(admin).await.map(|status| replicas_on(&status, leaving)) {
                 Ok(0) => return Ok(()),
-                Ok(count) => format!("replicas left to move: {count}"),
+                Ok(count) => match waiting_for_space(admin).await {
+                    Some(reason) => format!("replicas left to move: {count}; {reason}"),
+                    None => format!("replicas left to move: {count}"),
+                },
                 Err(error) => error.to_string(),
             };
             if begun.elapsed() >= self.wait {

@@ -1,6 +1,8 @@
 //! Plans for clusters that grow, drain and lose nodes.
 
 mod copies;
+mod five_voters;
+mod free_space;
 mod zone_repair;
 
 use fleetline_state::StateBatch;

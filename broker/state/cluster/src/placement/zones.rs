@@ -29,9 +29,14 @@ pub fn avoidable_zone_majority<'a>(state: &'a ControlState, voters: &[NodeId]) -
     let (zone, _) = per_zone(state, voters.iter().copied())
         .into_iter()
         .find(|(zone, count)| !zone.is_empty() && *count > dispensable)?;
+    can_survive_any_zone(state, voters.len()).then_some(zone)
+}
+
+/// Whether a group with this many voters can be placed so that it keeps its majority without any one zone.
+pub(super) fn can_survive_any_zone(state: &ControlState, voters: usize) -> bool {
+    let dispensable = voters.saturating_sub(1) / 2;
     let staying = state.nodes.iter().filter(|(_, member)| !member.draining).map(|(id, _)| *id);
-    let room: usize = per_zone(state, staying).into_values().map(|count| count.min(dispensable)).sum();
-    (room >= voters.len()).then_some(zone)
+    per_zone(state, staying).into_values().map(|count| count.min(dispensable)).sum::<usize>() >= voters
 }
 
 impl Layout<'_> {
@@ -42,7 +47,8 @@ impl Layout<'_> {
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();
         for id in ids {
             let mut replicas = self.partitions.remove(&id).unwrap_or_default();
-            while let Some((at, to)) = self.zone_repair(&replicas, &loads) {
+            while let Some((at, to)) = self.zone_repair(id, &replicas, &loads) {
+                self.room.take(id, to);
                 loads.entry(replicas[at]).and_modify(|load| *load -= 1);
                 loads.entry(to).and_modify(|load| *load += 1);
                 replicas[at] = to;
@@ -54,11 +60,16 @@ impl Layout<'_> {
     }
 
     /// The position of the replica on the fullest node of the most crowded zone, and a node that is a better place for it.
-    fn zone_repair(&self, replicas: &[NodeId], loads: &BTreeMap<NodeId, usize>) -> Option<(usize, NodeId)> {
+    fn zone_repair(
+        &self,
+        id: PartitionId,
+        replicas: &[NodeId],
+        loads: &BTreeMap<NodeId, usize>,
+    ) -> Option<(usize, NodeId)> {
         let zoned = replicas.iter().enumerate().filter(|(_, node)| !zone_of(self.state, **node).is_empty());
         let ranked = zoned.map(|(at, node)| (self.zone_mates(replicas, *node), loads.get(node).copied(), at));
         let (mates, _, at) = ranked.max().filter(|(mates, _, _)| *mates > 0)?;
-        let to = self.emptiest_of(self.usable.difference(self.down), replicas, loads)?;
+        let to = self.destination(id, replicas, loads)?;
         (self.zone_mates(replicas, to) < mates).then_some((at, to))
     }
 }

@@ -3,11 +3,15 @@
 //! Both are hub settings whose values are words separated by spaces. A word that can't be read is ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_types::{Feature, NodeId, PartitionId};
 
 use super::ControlState;
+
+/// How long a node in maintenance can be down before it counts as lost. The CLI, health and the manual state this time.
+const MAINTENANCE_DOWNTIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl ControlState {
     /// The hub setting that lists the nodes in maintenance, as in `2 5`. Written from feature level 4 on.
@@ -19,6 +23,15 @@ impl ControlState {
     pub fn nodes_in_maintenance(&self) -> BTreeSet<NodeId> {
         let listed = self.words(Self::MAINTENANCE_SETTING).filter_map(|word| word.parse().ok()).map(NodeId);
         listed.filter(|node| self.nodes.contains_key(node)).collect()
+    }
+
+    /// How long `node` can be down before its replicas and its vote move to other nodes. `dead_after` is the node option.
+    pub fn lost_after(&self, node: NodeId, dead_after: Duration) -> Duration {
+        if self.nodes_in_maintenance().contains(&node) {
+            dead_after.max(MAINTENANCE_DOWNTIME_MAX)
+        } else {
+            dead_after
+        }
     }
 
     /// The value of the maintenance setting after `node` has begun or ended its maintenance.
