@@ -89,9 +89,6 @@ pub struct ApplyArgs {
     /// Only check the file, as far as that is possible without a hub.
     #[arg(long, conflicts_with_all = ["dry_run", "prune", "adopt", "forget", "exit_code"])]
     check: bool,
-    /// Don't ask before the retention of a stream is lowered.
-    #[arg(long)]
-    yes: bool,
     /// Print the changes as JSON.
     #[arg(long)]
     json: bool,
@@ -143,7 +140,8 @@ impl ApplyArgs {
         if let Some(streams) = file.sections.get("streams").and_then(Value::as_object)
             && file.check().is_ok()
         {
-            crate::retention::confirm_for_streams(&mut rest, streams, self.yes || self.dry_run).await?;
+            // Scripts apply hub files, so this only warns.
+            crate::retention::confirm_for_streams(&mut rest, streams, true).await?;
         }
         let options = ApplyOptions {
             dry_run: self.dry_run,

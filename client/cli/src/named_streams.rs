@@ -85,7 +85,7 @@ enum Manage {
         name: String,
         #[command(flatten)]
         retention: Retention,
-        /// Don't ask before a limit is lowered.
+        /// Don't ask before the time is lowered to less than an hour.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]

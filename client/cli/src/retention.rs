@@ -1,7 +1,7 @@
-//! Warns before a command shortens a retention, and asks at a terminal. `6m` is easily typed for six months.
+//! Warns before a command lowers a retention.
 //!
-//! Invariant: a script is never asked. A script that runs at a terminal counts as a person, unless it redirects the command's
-//! input or output, or passes `--yes`.
+//! `6m` is easily typed for six months, so a new time of less than an hour also needs a confirmation at a terminal. No other
+//! change is confirmed, because scripts run at terminals too.
 
 use std::io::{IsTerminal, stderr, stdin, stdout};
 
@@ -14,6 +14,16 @@ use crate::rest::{Call, Rest};
 use crate::table::items;
 use crate::time::{show_bytes, spell_duration};
 use crate::{CliError, preview};
+
+/// A new retention time below this number of milliseconds is probably a mistake.
+const DOUBTFUL_BELOW_MS: u64 = 60 * 60 * 1000;
+
+/// A change that lowers a limit.
+#[derive(Debug)]
+struct Warning {
+    text: String,
+    is_doubtful: bool,
+}
 
 /// The limits of a retention. `None` is no limit in a current retention, and no change in a requested retention.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -73,7 +83,7 @@ fn keeps_all(fields: &Value) -> Option<bool> {
     field.as_bool().or_else(|| fleetline_values::parse_bool(field.as_str()?).ok())
 }
 
-fn stream_warning(name: &str, stream: &Value, fields: &Value) -> Option<String> {
+fn stream_warning(name: &str, stream: &Value, fields: &Value) -> Option<Warning> {
     let kept_all = keeps_all(stream) == Some(true);
     if keeps_all(fields).unwrap_or(kept_all) {
         return None;
@@ -89,24 +99,27 @@ fn stream_warning(name: &str, stream: &Value, fields: &Value) -> Option<String> 
 }
 
 /// The warning for a change that lowers a limit.
-fn warning(subject: &str, current: Limits, wanted: Limits) -> Option<String> {
+fn warning(subject: &str, current: Limits, wanted: Limits) -> Option<Warning> {
     let lowered = |current: Option<u64>, wanted: Option<u64>, show: fn(u64) -> String| {
         let wanted = wanted.filter(|wanted| current.is_none_or(|current| *wanted < current))?;
         let from = current.map(|current| format!("from {} ", show(current)));
         Some(format!("{}to {}", from.unwrap_or_default(), show(wanted)))
     };
     let time = lowered(current.time_ms, wanted.time_ms, spell_duration);
+    let is_doubtful = time.is_some() && wanted.time_ms < Some(DOUBTFUL_BELOW_MS);
     let size = lowered(current.bytes, wanted.bytes, show_bytes).map(|size| size + " per partition");
     let changes = [time, size].into_iter().flatten().reduce(|time, size| format!("{time}, and {size}"))?;
-    Some(format!(
+    let text = format!(
         "warning: this lowers the retention of {subject} {changes}. Records beyond that are permanently deleted within a minute"
-    ))
+    );
+    Some(Warning { text, is_doubtful })
 }
 
-fn confirm(warnings: &[String], yes: bool) -> Result<(), CliError> {
-    warnings.iter().for_each(|warning| progress!("{warning}"));
+fn confirm(warnings: &[Warning], yes: bool) -> Result<(), CliError> {
+    warnings.iter().for_each(|warning| progress!("{}", warning.text));
     let is_interactive = stdin().is_terminal() && stdout().is_terminal() && stderr().is_terminal();
-    if warnings.is_empty() || yes || !is_interactive { Ok(()) } else { preview::ask() }
+    let is_doubtful = warnings.iter().any(|warning| warning.is_doubtful);
+    if is_doubtful && is_interactive && !yes { preview::ask() } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -143,7 +156,8 @@ mod tests {
             let warning = stream_warning("alarms", stream, &fields);
             assert_eq!(warning.is_some(), expected.is_some(), "{fields}: {warning:?}");
             if let Some((warning, expected)) = warning.zip(expected) {
-                assert!(warning.contains(&format!("the stream alarms {expected}")), "{warning}");
+                assert!(warning.text.contains(&format!("the stream alarms {expected}")), "{warning:?}");
+                assert_eq!(warning.is_doubtful, expected.contains("6 minutes"), "{warning:?}");
             }
         }
     }

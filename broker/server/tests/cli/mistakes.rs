@@ -69,7 +69,6 @@ fn a_lower_retention_warns_a_script_and_asks_a_person() {
     for (line, change) in [
         ("cluster retention 6m 50GiB".to_owned(), "the hub from 1 day to 6 minutes"),
         (https("stream update orders --retention 6m"), "the stream orders from 1 day to 6 minutes"),
-        (https("apply hub.yaml"), "the stream orders from 6 minutes to 5 minutes"),
     ] {
         let (succeeds, text) = at_terminal(directory.path(), &line, "n\n");
         assert!(!succeeds, "{text}");
@@ -77,7 +76,15 @@ fn a_lower_retention_warns_a_script_and_asks_a_person() {
         assert_has(&run(&line).1, &[change]);
         assert_eq!(run(&line).1, "", "{line} lowers nothing the second time");
     }
-    for (line, answer) in [("cluster retention 5m 50GiB", "y\n"), ("cluster retention 4m 50GiB --yes", "")] {
+    let (succeeds, text) = at_terminal(directory.path(), &https("apply hub.yaml"), "");
+    assert!(succeeds, "{text}");
+    assert_has(&text, &["the stream orders from 6 minutes to 5 minutes"]);
+    for (line, answer) in [
+        ("cluster retention 5m 50GiB", "y\n"),
+        ("cluster retention 4m 50GiB --yes", ""),
+        ("cluster retention 7d 50GiB", ""),
+        ("cluster retention 1h 1GiB", ""),
+    ] {
         let (succeeds, text) = at_terminal(directory.path(), line, answer);
         assert!(succeeds && text.contains("streams are kept for"), "{text}");
     }
