@@ -198,6 +198,8 @@ pub enum Feature {
     // Level 5
     /// Apps, endpoints, streams and hub settings have options that keep the behavior of an earlier release.
     CompatibilityOptions,
+    /// A cluster of five or more nodes has five control voters.
+    FiveControlVoters,
 }
 
 impl Feature {
@@ -289,7 +291,7 @@ impl Feature {
             | Feature::WebhookTemplates
             | Feature::WorkflowSources
             | Feature::WorkflowStreams => 4,
-            Feature::CompatibilityOptions => 5,
+            Feature::CompatibilityOptions | Feature::FiveControlVoters => 5,
         }
     }
 }
