@@ -23,7 +23,10 @@ impl NodeConfig {
         if seeds.is_empty() == has_key && !only_finds_peers {
             let (missing, set) =
                 if seeds.is_empty() { ("seeds", "cluster_key") } else { ("cluster_key", "seeds") };
-            errors.push(format!("{missing} is empty: {set} needs it (`fleetline cluster prepare` says how)"));
+            errors.push(format!(
+                "{missing} is empty: {set} needs it (`fleetline cluster prepare` says how). Remove {set} if the nodes join \
+                 with tokens"
+            ));
         }
         if seeds.len() > SEEDS_MAX {
             errors.push(format!("seeds: {} are too many, the maximum is {SEEDS_MAX}", seeds.len()));

@@ -57,10 +57,10 @@ pub enum ClusterCommands {
     /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
     /// would then take messages from the live hub's bridges and repeat its calls.
     Resume {
-        /// Continue although nodes of another hub still run. A restored hub then stops the old nodes that call it for good. A new
-        /// hub starts to serve at the address of another cluster's member.
+        /// Don't ask at a terminal if nodes of another hub still run. A restored hub stops the old nodes that call it for good. A
+        /// new hub starts to serve at the address of another cluster's member.
         #[arg(long)]
-        force: bool,
+        yes: bool,
     },
 }
 
@@ -76,8 +76,8 @@ pub async fn run(context: &ContextArgs, command: ClusterCommands) -> Result<(), 
             let report = context.admin().await?.report(Report::ClusterKey).await?;
             key_files::output(out.as_deref(), &serde_json::from_str::<String>(&report).map_err(failed)?)
         }
-        ClusterCommands::Resume { force: false } => fleetline_cli::resume_cluster(context).await,
-        ClusterCommands::Resume { force: true } => fleetline_cli::resume_cluster_anyway(context).await,
+        ClusterCommands::Resume { yes: false } => fleetline_cli::resume_cluster(context).await,
+        ClusterCommands::Resume { yes: true } => fleetline_cli::resume_cluster_anyway(context).await,
         ClusterCommands::Running(command) => command.run(context).await,
     }
 }

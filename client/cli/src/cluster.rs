@@ -290,7 +290,7 @@ pub async fn resume(context: &ContextArgs) -> Result<(), CliError> {
     explain(&admin, resume::run(&admin, false).await).await
 }
 
-/// Runs `fleetline cluster resume --force`.
+/// Runs `fleetline cluster resume --yes`.
 ///
 /// # Errors
 /// The cause of the failure, with a hint.
@@ -598,10 +598,10 @@ fn show(status: &Status, verdict: &Verdict, json: bool) {
     let retention = status.metadata.retention;
     let retention = retention.map_or(String::new(), |(time, bytes)| format!("   kept {}", kept(time, bytes)));
     let voters = status.choices.control_voters.as_ref().map_or(String::new(), |voters| {
-        format!("control voters {}\n", Vec::from_iter(voters.iter().map(u64::to_string)).join(", "))
+        format!("   control voters {}", Vec::from_iter(voters.iter().map(u64::to_string)).join(", "))
     });
     say!(
-        "cluster {}   control leader {leader}   durability quorum-fsync{retention}\n{voters}",
+        "cluster {}   control leader {leader}   durability quorum-fsync{retention}{voters}\n",
         status.metadata.cluster
     );
     let address = status.metadata.nodes.iter().map(|info| info.client_address.len()).fold(22, usize::max);

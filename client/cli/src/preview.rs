@@ -50,6 +50,13 @@ pub(crate) fn ask() -> Result<(), CliError> {
     }
 }
 
+/// Asks only if all standard streams are terminals, so that a command that scripts use needs no new option.
+pub(crate) fn ask_at_terminal() -> Result<(), CliError> {
+    let is_interactive =
+        std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
+    if is_interactive { ask() } else { Ok(()) }
+}
+
 /// The number of matching identities, and a sentence about them.
 async fn describe(rest: &mut Rest, source: &str, condition: &str) -> Result<(u64, String), CliError> {
     // The hub would report the position of an error in the whole query, instead of in the user's text.

@@ -3,8 +3,6 @@
 //! `6m` is easily typed for six months, so a new time of less than an hour also needs a confirmation at a terminal. No other
 //! change is confirmed, because scripts run at terminals too.
 
-use std::io::{IsTerminal, stderr, stdin, stdout};
-
 use fleetline_saved::escape;
 use fleetline_values::Unit;
 use http::Method;
@@ -117,9 +115,8 @@ fn warning(subject: &str, current: Limits, wanted: Limits) -> Option<Warning> {
 
 fn confirm(warnings: &[Warning], yes: bool) -> Result<(), CliError> {
     warnings.iter().for_each(|warning| progress!("{}", warning.text));
-    let is_interactive = stdin().is_terminal() && stdout().is_terminal() && stderr().is_terminal();
     let is_doubtful = warnings.iter().any(|warning| warning.is_doubtful);
-    if is_doubtful && is_interactive && !yes { preview::ask() } else { Ok(()) }
+    if is_doubtful && !yes { preview::ask_at_terminal() } else { Ok(()) }
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub fn founded_beside_old_nodes(node: NodeId, callers: &[String]) -> Finding {
     );
     let todo = "stop this node, and start it with its original data directory; check the mount and the option `data`. If \
                 that data is lost, empty the directory, start the node with `--join` and a token of the other cluster, and \
-                run `fleetline cluster replace OLD NEW`. To keep the new hub instead, run `fleetline cluster resume --force`";
+                run `fleetline cluster replace OLD NEW`. To keep the new hub instead, run `fleetline cluster resume`";
     Finding { node: Some(node.0), ..Finding::new(FOUNDED, State::Unavailable, what, todo) }
 }
 

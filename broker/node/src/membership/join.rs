@@ -151,7 +151,12 @@ async fn ask_members(token: &JoinToken) -> Result<Presented, NodeError> {
             fetch_from(&address, targets, tls, token.authority_fingerprint).await
         }
     });
-    asked.await.map_err(|reason| join_error(format!("no member could be reached ({reason}); is it running?")))
+    asked.await.map_err(|reason| {
+        join_error(format!(
+            "no member could be reached ({reason}); is it running? If the cluster's CA was rotated since this token was \
+             created, get a new token (`fleetline cluster token`)"
+        ))
+    })
 }
 
 /// Tries the addresses with staggered starts. Returns the first success, or the last error.

@@ -1,10 +1,11 @@
-//! Refuses devices and data clients while the node is held back. Administration continues, so that an operator can see why.
+//! Refuses devices and data clients while the node is held back. An operator can still see why, and manage the cluster.
+//! Backups and revocations are refused too, because the operator may mean the other hub.
 //!
 //! | Protocol | While the gate is closed |
 //! |---|---|
 //! | MQTT, AMQP, Kafka | New connections are closed at once, and open connections end. |
-//! | HTTP | Requests get status 503, except for those that manage the hub. |
-//! | Native | Appends, reads and consumer groups get a retryable error. |
+//! | HTTP | Requests get status 503, except for the console, and for reads of the registry and the settings. |
+//! | Native | Appends, reads and consumer groups get a retryable error. Backups and revocations fail. |
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +17,7 @@ use fleetline_access::audit::Audit;
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
 use fleetline_hub::http::reply;
 use fleetline_hub::memory_pool::MemoryPool;
-use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request};
+use fleetline_hub::stream::{Appended, ClusterChange, Hub, HubError, Metadata, ReadReply, Reply, Request};
 use fleetline_listener::listen::ConnectionLimits;
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{Offset, PartitionId};
@@ -104,6 +105,11 @@ fn is_administration(path: &str) -> bool {
     }
 }
 
+/// Whether a request may change the registry or the settings. The console needs its own routes to sign in.
+fn is_change(method: &Method, path: &str) -> bool {
+    !method.is_safe() && !path.starts_with("/console/") && path != "/devices/query"
+}
+
 /// It must precede the mounts of the services.
 impl HttpMount for Gate {
     fn kind(&self) -> &'static str {
@@ -115,7 +121,7 @@ impl HttpMount for Gate {
     }
 
     fn claims(&self, method: &Method, path: &str) -> bool {
-        self.is_closed() && path.starts_with("/twins/") && method != Method::GET
+        self.is_closed() && is_change(method, path)
     }
 
     fn answer(
@@ -136,9 +142,20 @@ pub(crate) struct GatedHub {
 
 #[async_trait]
 impl Hub for GatedHub {
-    async fn append(&self, partition: PartitionId, batch: Bytes) -> Result<Appended, HubError> {
-        self.gate.check()?;
-        self.inner.append(partition, batch).await
+    // An `async fn` would allocate a second future for each batch.
+    fn append<'hub, 'call>(
+        &'hub self,
+        partition: PartitionId,
+        batch: Bytes,
+    ) -> BoxFuture<'call, Result<Appended, HubError>>
+    where
+        'hub: 'call,
+        Self: 'call,
+    {
+        match self.gate.check() {
+            Ok(()) => self.inner.append(partition, batch),
+            Err(refusal) => Box::pin(std::future::ready(Err(refusal))),
+        }
     }
 
     async fn read(
@@ -153,8 +170,15 @@ impl Hub for GatedHub {
     }
 
     async fn call(&self, request: Request) -> Result<Reply, HubError> {
-        if matches!(request, Request::GroupJoin { .. } | Request::Claim { .. } | Request::Checkpoint { .. }) {
-            self.gate.check()?;
+        match request {
+            Request::GroupJoin { .. } | Request::Claim { .. } | Request::Checkpoint { .. } => {
+                self.gate.check()?
+            }
+            Request::Archive(_)
+            | Request::Change(
+                ClusterChange::Expel(_) | ClusterChange::RevokeCertificate(_) | ClusterChange::RevokeToken(_),
+            ) if self.gate.is_closed() => return Err(HubError::Invalid(REFUSAL.to_owned())),
+            _ => {}
         }
         self.inner.call(request).await
     }
@@ -187,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_gate_ends_connections_and_refuses_only_data_requests() {
+    fn a_closed_gate_ends_connections_and_refuses_data_requests_and_changes() {
         let gate = Gate::new(true);
         let refuses = |method: Method, path| gate.owns("hub", path) || gate.claims(&method, path);
         let mut connection = gate.guard(std::future::pending());
@@ -204,6 +228,8 @@ mod tests {
         }
         for path in ["/devices", "/devices/d", "/twins/d", "/hub/settings/access", "/console/"] {
             assert!(!refuses(Method::GET, path), "{path}");
+            assert_eq!(refuses(Method::PUT, path), path != "/console/", "{path}");
         }
+        assert!(refuses(Method::DELETE, "/devices/d") && !refuses(Method::POST, "/devices/query"));
     }
 }

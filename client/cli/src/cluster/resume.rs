@@ -1,32 +1,25 @@
 //! `fleetline cluster resume`: lets a restored hub replace the original hub.
 
-use std::time::Duration;
-
 use fleetline_client::Admin;
 use fleetline_client::model::{ClusterChange, Report};
 use fleetline_health::Finding;
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
 
-use crate::CliError;
+use crate::{CliError, preview};
 
-/// A node reports old nodes for up to this long after they have stopped.
-const REPORT_LAG: Duration = Duration::from_secs(10);
-
-/// Without `force`, it refuses while the nodes of another hub run, because they would stop for good.
-pub(super) async fn run(admin: &Admin, force: bool) -> Result<(), CliError> {
-    let deadline = Instant::now() + REPORT_LAG;
-    while !force && let Some(issue) = conflict(admin).await? {
-        if Instant::now() >= deadline {
-            return Err(CliError::Failed(format!(
-                "nothing was changed. Node {}: {}\nhint: {}\nhint: with --force, this hub serves anyway. A restored hub then \
-                 stops the old nodes that call it for good, and lacks their newer data",
-                issue.node.unwrap_or_default(),
-                issue.what,
-                issue.todo
-            )));
+/// Warns while the nodes of another hub run, because they may stop for good. Without `yes`, it then asks at a terminal.
+pub(super) async fn run(admin: &Admin, yes: bool) -> Result<(), CliError> {
+    if let Some(issue) = conflict(admin).await? {
+        progress!(
+            "warning: node {}: {}\nwarning: after this command, this hub serves anyway. A restored hub stops the old nodes \
+             that call it for good, and lacks their newer data\nhint: {}",
+            issue.node.unwrap_or_default(),
+            issue.what,
+            issue.todo
+        );
+        if !yes {
+            preview::ask_at_terminal()?;
         }
-        sleep(Duration::from_secs(1)).await;
     }
     admin.change(ClusterChange::Resume).await?;
     say!("outbound activity is allowed: MQTT bridges, functions, workflows and SignalR upstreams run");

@@ -1,9 +1,10 @@
 //! An operator's mistake starts a second hub at the address of a member, and old join tokens stay in a node's options.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
-use fleetline_local_cluster::{ClusterOptions, Device, LocalCluster, http_get};
+use fleetline_local_cluster::{ClusterOptions, Device, LocalCluster, fleetline_binary, http_get};
 
 use crate::issue::{Issue, report};
 
@@ -59,6 +60,9 @@ fn assert_held_back(cluster: &mut LocalCluster, place: usize, device: &Device) {
     let (status, reason) = http_get(cluster.node(place).addresses().ops, "/readyz").unwrap();
     assert!(status == 503 && reason.contains("refuses clients"), "{status} {reason}");
     assert!(!acknowledges(cluster, place, device));
+    let backups = cluster.root().join("backups-of-the-wrong-hub");
+    let refusal = run_at(cluster, place, &["backup", "create", backups.to_str().unwrap()]).unwrap_err();
+    assert!(refusal.contains("refuses clients"), "{refusal}");
 }
 
 /// The original hub names the address, and reports nothing false about itself.
@@ -77,8 +81,6 @@ fn a_restored_node_waits_until_the_old_nodes_are_stopped() {
     restore_in_place(&mut cluster, 0);
     let restored = Issue::on_node(&mut cluster, 0, "restored-beside-old-nodes");
     assert_held_back(&mut cluster, 0, &device);
-    let refusal = run_at(&mut cluster, 0, &["cluster", "resume"]).unwrap_err();
-    assert!(refusal.contains("--force"), "{refusal}");
     let original = displaced(&mut cluster, 0);
     assert!(acknowledges(&mut cluster, 2, &device));
     restored.advises("start it with its previous data directory");
@@ -98,6 +100,25 @@ fn a_restored_node_waits_until_the_old_nodes_are_stopped() {
     run_at(&mut cluster, 1, &["cluster", "resume"]).unwrap();
 }
 
+/// Scripts of earlier releases resume a restored hub in order to stop the old nodes.
+#[test]
+fn resuming_beside_old_nodes_warns_a_script_and_stops_them() {
+    let (mut cluster, device) = start();
+    restore_in_place(&mut cluster, 0);
+    let restored = Issue::on_node(&mut cluster, 0, "restored-beside-old-nodes");
+    let mut resume = Command::new(fleetline_binary().unwrap());
+    resume.args(["cluster", "resume"]).env("FLEETLINE_CONTEXT", cluster.node(0).folder().join("client"));
+    let output = resume.output().unwrap();
+    let warning = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && warning.contains("stops the old nodes"), "{output:?}");
+    restored.wait_end(&mut cluster);
+    while (1..3).any(|place| cluster.node(place).check_alive().is_ok()) {
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    cluster.node(0).wait_ready().unwrap();
+    assert!(acknowledges(&mut cluster, 0, &device));
+}
+
 #[test]
 fn an_empty_directory_does_not_become_a_second_hub() {
     let (mut cluster, device) = start();
@@ -107,8 +128,8 @@ fn an_empty_directory_does_not_become_a_second_hub() {
     assert_held_back(&mut cluster, 0, &device);
     let original = displaced(&mut cluster, 0);
 
-    founded.advises("To keep the new hub instead, run `fleetline cluster resume --force`");
-    run_at(&mut cluster, 0, &["cluster", "resume", "--force"]).unwrap();
+    founded.advises("To keep the new hub instead, run `fleetline cluster resume`");
+    run_at(&mut cluster, 0, &["cluster", "resume"]).unwrap();
     founded.wait_end(&mut cluster);
     let called = Issue::on_node(&mut cluster, 0, "called-by-other-cluster");
     cluster.node(0).wait_ready().unwrap();
