@@ -4,6 +4,10 @@
 # `helm upgrade` first moves the data off the nodes that it removes.
 nodes: 3
 
+# Set this for production. Each node then needs its own machine, and a pod stays Pending without such a machine. Otherwise all
+# copies of the data can be on one machine.
+requireSpread: false
+
 scaleDown:
   # When the job that removes nodes runs: auto (when Helm sees that `nodes` was lowered), always (for Argo CD) or never.
   hook: auto
@@ -13,7 +17,8 @@ scaleDown:
   fewerReplicas: false
 
 # The secret that contains `cluster.key`. If empty, the chart uses the secret `fleetline-key` if it exists, and otherwise generates
-# a key. `helm template` and Argo CD can't keep a generated key, so create the secret yourself for them:
+# a key. `helm template` and Argo CD generate no key, and don't find a key that Helm has generated. With these tools, name the secret
+# of an existing release here, such as hub-fleetline-cluster-key. Only for a new hub, create a key:
 #   fleetline cluster prepare > cluster.key
 #   kubectl create secret generic fleetline-key --from-file=cluster.key
 keySecret: ""
@@ -89,12 +94,12 @@ recover:
 service:
   type: LoadBalancer
   annotations: {}
-  # With kafka: null, the service has no Kafka port, and Kafka clients inside Kubernetes connect to the pods.
+  # null keeps a port off the service. With kafka: null, Kafka clients inside Kubernetes connect to the pods.
   # If your load balancer can mix TCP and UDP, you can add mqttQuic: 8883, and clients: 4433 for the CLI and the Rust client.
   ports: { mqtt: 8883, https: 443, amqp: 5671, kafka: 9093 }
 
 storage:
-  size: 20Gi
+  size: 20Gi # To raise it later, follow docs/deploy/kubernetes.md#enlarge-the-volumes.
   className: "" # If empty, the default class. Local disks are fastest, because each write waits for a sync.
 
 resources:
@@ -109,8 +114,13 @@ minReadySeconds: 10
 # How long a pod keeps serving after it has left the service, so that load balancers can follow. Needs Kubernetes 1.30.
 preStopSeconds: 5
 
-# Kubernetes spreads the pods over the values of this node label, where it can.
+# Kubernetes spreads the pods over the values of this node label. Without requireSpread, that is only a preference.
 spreadOver: kubernetes.io/hostname
+
+# Maps that are merged into the `spec` of the pods and of the clients' service, for example { priorityClassName: high } and
+# { loadBalancerSourceRanges: [192.0.2.0/24] }. If the defaults were {}, Helm would drop the nulls that remove a field.
+podSpec: null
+serviceSpec: null
 
 # These apply to the nodes and to all jobs.
 nodeSelector: {}

@@ -33,6 +33,7 @@ OLD_VALUES = Path(__file__).with_name("chart-values-0.2.0.yaml")
 KEY = existing("Secret", "hub-fleetline-cluster-key")
 BACKUP = {"backup": {"schedule": "@daily", "claim": "backups", "keySecret": "backup-key"}}
 RESTORE = {**BACKUP, "restore": {"enabled": True}}
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 MOUNTS = {
     "tls": {"secret": "public", "trustedConfigMap": "company"},
     "dataKey": {"secret": "new", "previousSecret": "old"},
@@ -48,6 +49,17 @@ def cluster(replicas: int, claims: tuple[int, ...] = ()) -> list[Object]:
 
 def key_secret(objects: list[Object]) -> str:
     return volume_at(pod(objects), variables(pod(objects))["FLEETLINE_CLUSTER_KEY"])["secret"]["secretName"]
+
+
+def service(values: Object) -> Object:
+    """The spec of the clients' service."""
+    return of_kind(render(values), "Service")[0]["spec"]
+
+
+def job_pods(values: Object) -> list[Object]:
+    """The specs of the pods that back up, restore and scale down."""
+    restoring, shrinking = render({**RESTORE, **values}), render(values, cluster(5))
+    return [pod(restoring, "CronJob")["spec"], pod(restoring, "Job")["spec"], pod(shrinking, "Job")["spec"]]
 
 
 def hook_events(objects: list[Object]) -> str:
@@ -75,6 +87,7 @@ class Values(unittest.TestCase):
             ({"backup": {"schedule": "@daily"}}, "backup.url or backup.claim"),
             ({"hub": {"file": "{}", "configMap": "hub"}}, "not both"),
             ({"hub": {"files": {"a": ""}}}, "need a hub file"),
+            ({"serviceSpec": {"ports": [{"nodePort": 30443}]}}, "`ports` in podSpec or serviceSpec needs a name"),
             ({"extraEnv": [{"name": "FLEETLINE_HUB_NAME", "value": "a"}]}, "FLEETLINE_HUB_NAME, which is already set"),
         ]:
             self.assertRaisesRegex(Refused, message, render, values)
@@ -88,6 +101,26 @@ class Values(unittest.TestCase):
     def test_unknown_values_get_a_warning(self) -> None:
         text = notes({"node": 5, "global": {}, "service": {"ports": {"mqttPlain": 1883}}})
         self.assertIn("unknown values: node, service.ports.mqttPlain\n", text)
+
+    def test_unknown_nested_values_get_a_warning(self) -> None:
+        sections = "image", "jobResources", "resources", "service", "storage"
+        text = notes({section: {"wrong": False} for section in sections})
+        self.assertIn(f"unknown values: {', '.join(f'{section}.wrong' for section in sections)}\n", text)
+
+    def test_no_section_of_the_schema_ignores_a_key_silently(self) -> None:
+        schema = json.loads((CHART / "values.schema.json").read_text())["properties"]
+        lenient = [name for name, rule in schema.items() if "properties" in rule and "additionalProperties" not in rule]
+        text = notes({name: {"wrong": 1} for name in lenient})
+        self.assertEqual([name for name in lenient if f"{name}.wrong" not in text], [])
+
+    def test_known_values_get_no_warning(self) -> None:
+        values = {
+            "podSpec": {"priorityClassName": "high"},
+            "serviceSpec": {"sessionAffinity": "ClientIP"},
+            "resources": {"limits": {"memory": "1Gi"}},
+            "service": {"ports": {"amqp": None, "mqttQuic": 8883, "clients": 4433}},
+        }
+        self.assertNotIn("WARNING", notes(values))
 
     def test_all_objects_name_their_namespace(self) -> None:
         objects = render(RESTORE) + render({"hub": {"file": "{}"}}, [])
@@ -125,6 +158,15 @@ class Values(unittest.TestCase):
         without = json.dumps(render({"service": {"ports": {"kafka": None}}}))
         self.assertNotRegex(without, 'FLEETLINE_KAFKA|"targetPort": "kafka"')
 
+    def test_null_keeps_any_port_off_the_service(self) -> None:
+        ports = service({"service": {"ports": {"https": None, "amqp": None, "kafka": "9093"}}})["ports"]
+        self.assertEqual([(port["name"], port["port"]) for port in ports], [("mqtt", 8883), ("kafka", 9093)])
+
+    def test_notes_name_the_file_of_a_private_ca(self) -> None:
+        values = {"tls": {"secret": "public"}}
+        path = notes(values).partition("--ca-file ")[2].split()[0]
+        self.assertEqual(volume_at(pod(render(values)), path)["secret"]["secretName"], "public")
+
     def test_certificates_and_keys_reach_nodes_and_the_restore(self) -> None:
         objects = render({**RESTORE, **MOUNTS})
         for template in pod(objects), pod(objects, "Job"):
@@ -148,6 +190,92 @@ class Values(unittest.TestCase):
         self.assertEqual(volume_at(pod(objects), f"{path.parent}/keys/owner")["secret"]["secretName"], "k")
         changed = render({"hub": {**hub, "files": {"apps/a/host.json": "{ }"}}})
         self.assertNotEqual(pod(changed), pod(objects), "a changed app must restart the pods")
+
+
+class Spreading(unittest.TestCase):
+    def test_the_defaults_fit_on_one_machine(self) -> None:
+        spec = pod(render({}))["spec"]
+        self.assertNotIn("affinity", spec)
+        self.assertEqual([rule["whenUnsatisfiable"] for rule in spec["topologySpreadConstraints"]], ["ScheduleAnyway"])
+
+    def test_nodes_need_their_own_machines_beside_the_users_rules(self) -> None:
+        own = {"topologyKey": "rack", "labelSelector": {"matchLabels": {"app": "database"}}}
+        affinity = {"podAntiAffinity": {REQUIRED: [own]}}
+        for given, rules in (None, []), (affinity, [own]):
+            objects = render({"requireSpread": True, "spreadOver": "zone", "podSpec": {"affinity": given}})
+            selector = one(objects, "StatefulSet")["spec"]["selector"]
+            apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}
+            spec = pod(objects)["spec"]
+            self.assertEqual(spec["affinity"], {"podAntiAffinity": {REQUIRED: [*rules, apart]}})
+            (spread,) = spec["topologySpreadConstraints"]
+            self.assertEqual((spread["topologyKey"], spread["whenUnsatisfiable"]), ("zone", "DoNotSchedule"))
+
+    def test_jobs_need_no_machine_of_their_own(self) -> None:
+        self.assertEqual(job_pods({"requireSpread": True}), job_pods({}))
+
+    def test_notes_say_what_a_lost_machine_can_cost(self) -> None:
+        for values in {}, {"requireSpread": True, "nodes": 2}:
+            self.assertRegex(notes(values), r"(?s)lost machine.*acknowledged messages.*requireSpread=true")
+        self.assertNotIn("lost machine", notes({"requireSpread": True}))
+
+
+class Maps(unittest.TestCase):
+    def test_false_zero_lists_and_null_change_only_their_fields(self) -> None:
+        expected = pod(render({}))["spec"] | {"automountServiceAccountToken": False, "enableServiceLinks": True}
+        expected["securityContext"] |= {"runAsNonRoot": False, "fsGroup": 0, "sysctls": []}
+        del expected["securityContext"]["runAsUser"], expected["topologySpreadConstraints"]
+        patch = {
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": True,
+            "securityContext": {"runAsNonRoot": False, "fsGroup": 0, "sysctls": [], "runAsUser": None},
+            "topologySpreadConstraints": None,
+        }
+        self.assertEqual(pod(render({"podSpec": patch}))["spec"], expected)
+
+    def test_containers_and_volumes_are_merged_by_name(self) -> None:
+        sidecar, volume = {"name": "proxy", "image": "proxy"}, {"name": "share", "emptyDir": {}}
+        variable, mount = {"name": "TZ", "value": "UTC"}, {"name": "tmp", "mountPath": "/var/tmp"}
+        node = {"name": "fleetline", "readinessProbe": {"periodSeconds": 9}, "env": [variable], "volumeMounts": [mount]}
+        expected = pod(render({}))
+        main_container(expected)["readinessProbe"]["periodSeconds"] = 9
+        main_container(expected)["env"].append(variable)
+        main_container(expected)["volumeMounts"].append(mount)
+        expected["spec"]["containers"].append(sidecar)
+        expected["spec"]["volumes"].append(volume)
+        self.assertEqual(pod(render({"podSpec": {"containers": [sidecar, node], "volumes": [volume]}})), expected)
+
+    def test_jobs_get_all_but_containers_and_spreading(self) -> None:
+        sidecars, volume = [{"name": "proxy", "image": "proxy"}], {"name": "share", "emptyDir": {}}
+        shared = {"priorityClassName": "high", "affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": []}}}}
+        patch = shared | {
+            "affinity": shared["affinity"] | {"podAntiAffinity": {REQUIRED: [{"topologyKey": "rack"}]}},
+            "topologySpreadConstraints": [{"topologyKey": "rack"}],
+            "containers": sidecars,
+            "initContainers": sidecars,
+            "restartPolicy": "Always",
+            "volumes": [volume],
+        }
+        expected = [spec | shared | {"volumes": [*spec["volumes"], volume]} for spec in job_pods({})]
+        self.assertEqual(job_pods({"podSpec": patch}), expected)
+
+    def test_single_values_apply_unless_the_map_overrides_them(self) -> None:
+        values = {"nodeSelector": {"disk": "ssd"}, "tolerations": [{"key": "a"}], "serviceAccountName": "hub"}
+        patch = {"nodeSelector": {"pool": "iot"}, "tolerations": [{"key": "b"}]}
+        spec = pod(render({**values, "podSpec": patch}))["spec"]
+        self.assertEqual([spec[name] for name in values], [{"disk": "ssd", "pool": "iot"}, [{"key": "b"}], "hub"])
+
+    def test_only_the_clients_service_gets_its_map(self) -> None:
+        fields = {"loadBalancerSourceRanges": ["192.0.2.0/24"], "allocateLoadBalancerNodePorts": False}
+        patch = {**fields, "externalTrafficPolicy": None, "ports": [{"name": "https", "nodePort": 30443}]}
+        expected = of_kind(render({}), "Service")
+        spec = expected[0]["spec"]
+        spec |= fields
+        spec["ports"][1]["nodePort"] = 30443
+        del spec["externalTrafficPolicy"]
+        self.assertEqual(of_kind(render({"serviceSpec": patch}), "Service"), expected)
+
+    def test_the_traffic_policy_follows_the_type_in_the_map(self) -> None:
+        self.assertEqual(service({"serviceSpec": {"type": "ClusterIP"}}), service({"service": {"type": "ClusterIP"}}))
 
 
 class Upgrades(unittest.TestCase):

@@ -27,6 +27,19 @@ securityContext: {{ mergeOverwrite (include "fleetline.podSecurity" . | fromYaml
 {{- end }}
 {{- end }}
 
+{{- /*
+(list ROOT VOLUMES): the spec of a job's pod, except for its containers. Jobs don't get the parts of podSpec that are meant for
+nodes: a sidecar would keep a job from ending, and the rules that keep nodes apart could leave no machine for a job.
+*/}}
+{{- define "fleetline.jobPod" -}}
+{{- $root := first . -}}
+{{- $spec := print (include "fleetline.pod" $root) "\nrestartPolicy: Never\nvolumes:" (last . | nindent 2) | fromYaml -}}
+{{- $patch := omit ($root.Values.podSpec | default dict) "containers" "initContainers" "restartPolicy" "topologySpreadConstraints" -}}
+{{- with $patch.affinity }}{{ $_ := set $patch "affinity" (omit . "podAntiAffinity") }}{{ end -}}
+{{- include "fleetline.merge" (list $spec $patch) -}}
+{{- toYaml $spec }}
+{{- end }}
+
 {{- define "fleetline.jobPodMetadata" -}}
 labels: {{- merge (include "fleetline.jobLabels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 2 }}
 {{- with .Values.podAnnotations }}

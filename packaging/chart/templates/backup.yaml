@@ -16,8 +16,7 @@ spec:
       template:
         metadata: {{- include "fleetline.jobPodMetadata" . | nindent 10 }}
         spec:
-          {{- include "fleetline.pod" . | nindent 10 }}
-          restartPolicy: Never
+          {{- include "fleetline.jobPod" (list . (print (include "fleetline.volumes" .) (include "fleetline.backupVolumes" .))) | nindent 10 }}
           # Old backups are pruned only after the new backup has succeeded.
           initContainers:
             {{- include "fleetline.contextContainer" . | nindent 12 }}
@@ -28,5 +27,4 @@ spec:
             - name: prune
               args: [backup, prune, {{ include "fleetline.backupPlace" . | quote }}, "--keep={{ $backup.keep | default "30d" }}"]
               {{- include "fleetline.backupContainer" . | nindent 14 }}
-          volumes: {{- print (include "fleetline.volumes" .) (include "fleetline.backupVolumes" .) | nindent 12 }}
 {{- end }}

@@ -23,7 +23,7 @@
 {{- end -}}
 {{- $args := concat (list "recover" "--yes") ((.Values.recover).extraArgs | default list) -}}
 {{- $mounts := include "fleetline.nodeMounts" . -}}
-{{- $volumes := include "fleetline.nodeVolumes" . -}}
+{{- $volumes := printf "- { name: data, persistentVolumeClaim: { claimName: %s } }\n%s" $claim (include "fleetline.nodeVolumes" .) -}}
 {{- if $restores -}}
 {{- $args = concat (list "restore") (include "fleetline.backupArgs" . | fromJsonArray) (.Values.restore.extraArgs | default list) -}}
 {{- $mounts = print $mounts (include "fleetline.backupMounts" .) -}}
@@ -43,8 +43,7 @@ spec:
   template:
     metadata: {{- include "fleetline.jobPodMetadata" . | fromYaml | merge (dict "labels" (dict "app.kubernetes.io/component" $task)) | toYaml | nindent 6 }}
     spec:
-      {{- include "fleetline.pod" . | nindent 6 }}
-      restartPolicy: Never
+      {{- include "fleetline.jobPod" (list . $volumes) | nindent 6 }}
       containers:
         - name: {{ $task }}
           {{- include "fleetline.container" (list . .Values.environmentFrom (.Values.backup).environmentFrom) | nindent 10 }}
@@ -54,9 +53,6 @@ spec:
             {{- include "fleetline.nodeEnv" . | nindent 12 }}
           resources: {{ include "fleetline.resources" .Values.resources }}
           volumeMounts: {{- $mounts | nindent 12 }}
-      volumes:
-        - { name: data, persistentVolumeClaim: { claimName: {{ $claim }} } }
-        {{- $volumes | nindent 8 }}
 {{- if and $restores (not $claims) }}
 ---
 # The StatefulSet uses this claim later, so it must stay when the restore is disabled.

@@ -29,8 +29,7 @@ spec:
   template:
     metadata: {{- include "fleetline.jobPodMetadata" . | nindent 6 }}
     spec:
-      {{- include "fleetline.pod" . | nindent 6 }}
-      restartPolicy: Never
+      {{- include "fleetline.jobPod" (list . (include "fleetline.volumes" .)) | nindent 6 }}
       initContainers: {{- include "fleetline.contextContainer" . | nindent 8 }}
       containers:
         - name: scale-down
@@ -43,6 +42,5 @@ spec:
             {{- if $scaleDown.fewerReplicas }}
             - --fewer-replicas
             {{- end }}
-      volumes: {{- include "fleetline.volumes" . | nindent 8 }}
 {{- end }}
 {{- end }}

@@ -9,26 +9,9 @@ metadata:
   {{- with .Values.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
-spec:
-  type: {{ .Values.service.type }}
-  {{- if ne .Values.service.type "ClusterIP" }}
-  # Preserves client addresses for IP rules and connection limits.
-  externalTrafficPolicy: Local
-  {{- end }}
-  selector: {{- include "fleetline.chosen" . | nindent 4 }}
-  ports:
-    - { name: mqtt, port: {{ .Values.service.ports.mqtt }}, targetPort: mqtt }
-    - { name: https, port: {{ .Values.service.ports.https }}, targetPort: https }
-    - { name: amqp, port: {{ .Values.service.ports.amqp }}, targetPort: amqp }
-    {{- with .Values.service.ports.kafka }}
-    - { name: kafka, port: {{ . }}, targetPort: kafka }
-    {{- end }}
-    {{- with .Values.service.ports.mqttQuic }}
-    - { name: mqtt-quic, port: {{ . }}, targetPort: {{ include "fleetline.port" (list $ "mqtt_listen" 8883) }}, protocol: UDP }
-    {{- end }}
-    {{- with .Values.service.ports.clients }}
-    - { name: clients, port: {{ . }}, targetPort: clients, protocol: UDP }
-    {{- end }}
+{{- $spec := include "fleetline.serviceDefaults" . | fromYaml }}
+{{- include "fleetline.merge" (list $spec (.Values.serviceSpec | default dict)) }}
+spec: {{- toYaml $spec | nindent 2 }}
 ---
 # Nodes among themselves: they find each other before any of them is ready.
 apiVersion: v1
