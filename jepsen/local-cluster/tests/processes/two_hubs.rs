@@ -111,10 +111,8 @@ fn resuming_beside_old_nodes_warns_a_script_and_stops_them() {
     let output = resume.output().unwrap();
     let warning = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && warning.contains("stops the old nodes"), "{output:?}");
+    (1..3).for_each(|place| drop(cluster.node(place).wait_end().unwrap()));
     restored.wait_end(&mut cluster);
-    while (1..3).any(|place| cluster.node(place).check_alive().is_ok()) {
-        std::thread::sleep(Duration::from_millis(100));
-    }
     cluster.node(0).wait_ready().unwrap();
     assert!(acknowledges(&mut cluster, 0, &device));
 }
