@@ -597,11 +597,8 @@ fn show(status: &Status, verdict: &Verdict, json: bool) {
     let leader = status.metadata.control_leader.map_or("none".to_owned(), |node| node.0.to_string());
     let retention = status.metadata.retention;
     let retention = retention.map_or(String::new(), |(time, bytes)| format!("   kept {}", kept(time, bytes)));
-    let voters = status.choices.control_voters.as_ref().map_or(String::new(), |voters| {
-        format!("   control voters {}", Vec::from_iter(voters.iter().map(u64::to_string)).join(", "))
-    });
     say!(
-        "cluster {}   control leader {leader}   durability quorum-fsync{retention}{voters}\n",
+        "cluster {}   control leader {leader}   durability quorum-fsync{retention}\n",
         status.metadata.cluster
     );
     let address = status.metadata.nodes.iter().map(|info| info.client_address.len()).fold(22, usize::max);
@@ -633,6 +630,10 @@ fn show(status: &Status, verdict: &Verdict, json: bool) {
     }
     if !status.all_up() {
         say!("(away: the node is down or can't be reached)");
+    }
+    // In a cluster of three, every node votes.
+    if let Some(voters) = status.choices.control_voters.as_ref().filter(|_| status.metadata.nodes.len() > 3) {
+        say!("(control voters: {})", Vec::from_iter(voters.iter().map(u64::to_string)).join(", "));
     }
     for (partition, node) in &status.choices.pinned_leaders {
         say!("(the leadership of partition {partition} is pinned to node {node})");

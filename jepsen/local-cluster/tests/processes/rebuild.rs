@@ -100,7 +100,9 @@ fn a_node_in_maintenance_keeps_its_replicas_while_another_node_is_rebuilt() {
             && status["control_voters"].as_array().is_some_and(|voters| voters.len() == 5)
     };
     cluster.wait_status(is_balanced).unwrap();
-    assert!(cluster.fleetline(&["cluster", "status"]).unwrap().contains("   control voters 1, 2, 3, 4, 5\n"));
+    assert!(
+        cluster.fleetline(&["cluster", "status"]).unwrap().contains("\n(control voters: 1, 2, 3, 4, 5)\n")
+    );
     let settled = status(&cluster);
     let (before, kept) = (voters(&settled), settled["control_leader"].as_u64().unwrap());
     let only_on =
