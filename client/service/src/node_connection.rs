@@ -215,6 +215,11 @@ impl Link {
         let is_known = state.detour.as_ref().is_some_and(|detour| detour.node == info.node);
         if info.alive != is_known {
             state.detour = info.alive.then(|| Detour { node: info.node, entry: entry.clone() });
+            // This address was tried as an endpoint, without forwarding, and another endpoint has answered first.
+            if info.alive && state.current.is_none() {
+                state.attempt.take_if(|attempt| attempt.strong_count() == Some(1));
+                state.refused = None;
+            }
         }
     }
 
@@ -690,6 +695,47 @@ mod tests {
             ended = link.connector.connect_to_any(addresses, "localhost", None) => panic!("{:?}", ended.err()),
             received = tokio::time::timeout(Duration::from_secs(120), other.recv_from(&mut packet)) => {
                 received.expect("only the first address was tried").unwrap();
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_silent_endpoint_is_forwarded_to_once_its_node_is_known() {
+        let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let other = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let endpoints = [&silent, &other].map(|socket| socket.local_addr().unwrap().to_string()).to_vec();
+        let address = endpoints[0].clone();
+        let authority = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap().cert.pem();
+        let mut options = ClientOptions::new(endpoints.clone(), authority);
+        (options.connect_timeout, options.idle_timeout) =
+            (Duration::from_secs(3600), Duration::from_secs(3600));
+        let credentials = Arc::new(Credentials::new(&options, None).unwrap());
+        let link = Link::new(
+            address.clone(),
+            credentials,
+            Arc::new(options),
+            Arc::default(),
+            ConnectionEvents::new(),
+        );
+        let mut packet = [0; 2048];
+        tokio::select! {
+            ended = link.connection() => panic!("{:?}", ended.err()),
+            received = silent.recv_from(&mut packet) => drop(received.unwrap()),
+        }
+
+        let info = NodeInfo {
+            node: NodeId(1),
+            client_address: address,
+            peer_address: String::new(),
+            zone: String::new(),
+            alive: true,
+            draining: false,
+        };
+        link.set_node(&info, &Arc::new(Entry { endpoints, head_start: HEAD_START_OUTSIDE }));
+        tokio::select! {
+            ended = link.connection() => panic!("{:?}", ended.err()),
+            received = tokio::time::timeout(Duration::from_secs(120), other.recv_from(&mut packet)) => {
+                received.expect("the attempt without forwarding was continued").unwrap();
             }
         }
     }
