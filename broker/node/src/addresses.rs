@@ -1,6 +1,8 @@
 //! Host names and `host:port` addresses of nodes.
 
-use fleetline_config::NodeConfig;
+use std::net::SocketAddr;
+
+use fleetline_config::{FrontListen, NodeConfig};
 use fleetline_native::node_name;
 use fleetline_types::NodeId;
 
@@ -41,6 +43,12 @@ pub(crate) fn client_address(config: &NodeConfig) -> String {
 pub(crate) fn local_client_address(config: &NodeConfig) -> String {
     let listen = config.listen;
     if listen.ip().is_unspecified() { address("localhost", listen.port()) } else { listen.to_string() }
+}
+
+/// The address of the HTTPS listener, if it has another IP address than [`local_client_address`].
+pub(crate) fn separate_https_address(config: &NodeConfig) -> Option<SocketAddr> {
+    let FrontListen::At(https) = config.https_listen else { return None };
+    (!https.ip().is_unspecified() && https.ip() != config.listen.ip()).then_some(https)
 }
 
 /// The address at which other nodes reach this node.

@@ -81,6 +81,8 @@ struct HubFile {
     connection_strings: BTreeMap<String, String>,
     /// Where the node serves HTTPS.
     https_port: Option<u16>,
+    /// The IP address of that port, if it has its own.
+    https_host: Option<String>,
     /// The HTTPS port for links. This and the following ports are as clients outside the node's container see them.
     public_https_port: Option<u16>,
     /// Where it serves HTTP without TLS.
@@ -116,10 +118,9 @@ impl HubArgs {
             }
         }
         let credential = credential(&text, &parsed)?;
-        let others = if self.https.is_none() && self.file_of_node(&context.context).is_some() {
-            other_hosts(&context.context, &host)
-        } else {
-            Vec::new()
+        let others = match self.file_of_node(&context.context).filter(|_| self.https.is_none()) {
+            Some(file) => other_hosts(file.https_host, &context.context, &host),
+            None => Vec::new(),
         };
         let context = self.file_of_node(&context.context).map(|_| context.context.clone());
         Ok(Hub { name, host, port, tls, credential, others, context })
@@ -252,6 +253,7 @@ impl HubFile {
             authority: json["authority"].as_str().map(|path| folder.join(path)),
             connection_strings: strings.iter().filter_map(string).collect(),
             https_port: port_in("ports", "https"),
+            https_host: json["httpsAddress"].as_str().and_then(|address| Some(split_port(address).ok()?.0)),
             public_https_port: port("https"),
             plain_port: port("httpPlain"),
             amqp_port: port("amqp"),
@@ -260,12 +262,12 @@ impl HubFile {
     }
 }
 
-/// The machines of the nodes that a context directory names, beside this one.
-fn other_hosts(folder: &Path, host: &str) -> Vec<String> {
+/// The hosts to try after `host`: the node's own HTTPS address, and the hosts in the context's `endpoints`.
+fn other_hosts(own: Option<String>, folder: &Path, host: &str) -> Vec<String> {
     let text = fleetline_saved::read(folder.join("endpoints")).unwrap_or_default();
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     let mut hosts: Vec<String> = Vec::new();
-    for (found, _) in lines.filter_map(|line| line.rsplit_once(':')) {
+    for found in own.as_deref().into_iter().chain(lines.filter_map(|line| Some(line.rsplit_once(':')?.0))) {
         if found != host && !hosts.iter().any(|known| known == found) {
             hosts.push(found.to_owned());
         }

@@ -22,6 +22,8 @@ pub(crate) struct HubContext {
     pub(crate) ports: FrontPorts,
     /// The same ports as clients outside a container see them.
     pub(crate) public_ports: FrontPorts,
+    /// The address of the HTTPS port, if no host in `endpoints` leads there without DNS.
+    pub(crate) https_address: Option<SocketAddr>,
     /// The address of the operations port.
     pub(crate) operations: SocketAddr,
     /// The value of the setting `policies`. Empty if there are none.
@@ -110,6 +112,9 @@ impl DataDir {
             serde_json::json!({ "hostName": host, "ports": hub.ports, "connectionStrings": strings });
         context["publicPorts"] = serde_json::json!(hub.public_ports);
         context["operations"] = hub.operations.to_string().into();
+        if let Some(address) = hub.https_address {
+            context["httpsAddress"] = address.to_string().into();
+        }
         if let Some(realtime) = &hub.realtime {
             context["realtime"] = realtime.as_str().into();
         }
@@ -147,6 +152,7 @@ mod tests {
             host: "hub.example".into(),
             ports: FrontPorts { mqtt: Some(8883), https: Some(8443), ..FrontPorts::default() },
             public_ports: FrontPorts::default(),
+            https_address: None,
             operations: ([127, 0, 0, 1], 4480).into(),
             policies: policies("a2V5"),
             realtime: None,

@@ -18,7 +18,7 @@ use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_types::NodeId;
 use tokio::sync::watch;
 
-use crate::addresses::{client_address, local_client_address};
+use crate::addresses::{client_address, local_client_address, separate_https_address};
 use crate::control_group::Control;
 use crate::error::NodeError;
 use crate::hub_name;
@@ -138,6 +138,7 @@ impl ClientContext {
             host: hub_name::name(state, &self.config),
             ports: self.ports,
             public_ports,
+            https_address: separate_https_address(&self.config),
             operations: self.operations,
             policies: state.hub_value(POLICIES.name),
             realtime: realtime_connection_string(&self.config, public_ports, state),

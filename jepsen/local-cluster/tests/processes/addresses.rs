@@ -27,6 +27,25 @@ fn a_wrong_advertised_address_is_reported_and_can_be_corrected() {
     cluster.wait_status(|status| lists(status, 2, addresses) && status["state"] == "available").unwrap();
 }
 
+#[test]
+fn local_commands_reach_a_node_whose_name_does_not_resolve() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
+    let node = cluster.node(0);
+    node.stop().unwrap();
+    let mut addresses = node.addresses();
+    addresses.client.set_ip([127, 0, 0, 2].into());
+    addresses.https.set_ip([127, 0, 0, 3].into());
+    node.set_addresses(addresses);
+    node.start(&["--advertise", "hub.invalid", "--hub-name", "hub.invalid"]).unwrap();
+    node.wait_ready().unwrap();
+    let context = node.folder().join("client").display().to_string();
+    let backups = cluster.root().join("backups").display().to_string();
+    for words in [&["cluster", "health"][..], &["device", "create", "pump"], &["backup", "create", &backups]]
+    {
+        cluster.fleetline(&[&["--context", &context], words].concat()).unwrap();
+    }
+}
+
 /// The cluster was formed with tokens. Its only seed is node 1, and node 3 takes the addresses of node 2.
 #[test]
 fn a_cluster_moves_with_one_seed() {
