@@ -1,6 +1,7 @@
 //! Health issues, readiness, status and metrics of this node.
 
 pub(crate) mod catch_up;
+pub(crate) mod cluster_key;
 pub(crate) mod consumer_groups;
 pub(crate) mod gauges;
 pub(crate) mod issues;

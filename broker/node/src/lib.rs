@@ -63,6 +63,7 @@ pub use error::NodeError;
 pub use fleetline_backup::RestoreOptions;
 pub use local_api::LocalApi;
 pub use membership::join::{JoinPlan, check_unused_token, fetch_authority, prepare_join};
+pub use membership::reachability::check_reachable;
 pub use membership::removed_node::RemovedNode;
 pub use membership::seeds::{ClusterKey, Next, gather, gather_with_key_file};
 pub use memory::{cgroup_memory_limit, check_memory, fit_to_memory, threads_for_memory};

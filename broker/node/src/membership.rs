@@ -10,6 +10,7 @@ pub(crate) mod live_members;
 pub(crate) mod membership_check;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_contact;
+pub(crate) mod reachability;
 pub(crate) mod removed_node;
 pub(crate) mod restart_lock;
 pub(crate) mod seeds;

@@ -10,7 +10,7 @@ use fleetline_cli::{CliError, Starting, output};
 use fleetline_client::ClientOptions;
 use fleetline_config::{FrontListen, Given, NodeConfig};
 use fleetline_hub::traces;
-use fleetline_node::{check_unused_token, development, fetch_authority, prepare_join};
+use fleetline_node::{check_reachable, check_unused_token, development, fetch_authority, prepare_join};
 use fleetline_telemetry::{LogFormat, Metrics, export};
 
 use crate::seeds;
@@ -293,6 +293,7 @@ pub(crate) async fn join(config: &NodeConfig, token: &str) -> Result<(), CliErro
         tracing::info!("the data directory already belongs to a cluster, so the token is ignored");
         return Ok(());
     };
+    check_reachable(config, &token.addresses).await.map_err(failed)?;
     let authority = fetch_authority(&token).await.map_err(failed)?;
     let options = ClientOptions::new(token.addresses.clone(), authority);
     let reply = fleetline_client::join(options, plan.request.clone()).await?;

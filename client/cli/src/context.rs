@@ -43,9 +43,15 @@ impl ContextArgs {
         })?;
         let endpoints = context.options.endpoints.join(", ");
         context.connect().await.map_err(|error| {
-            CliError::Failed(format!(
-                "{error}\nhint: is a node running at {endpoints}? see `fleetline serve --help`"
-            ))
+            let hint = if ["UnknownIssuer", "BadSignature"].iter().any(|cause| error.to_string().contains(cause)) {
+                format!(
+                    "the hub at {endpoints} has another CA than this context; get the context from a node again, or create \
+                     it with the key that `fleetline cluster key` prints there"
+                )
+            } else {
+                format!("is a node running at {endpoints}? see `fleetline serve --help`")
+            };
+            CliError::Failed(format!("{error}\nhint: {hint}"))
         })
     }
 }

@@ -8,9 +8,10 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 15] = [
+const NOTICES: [&str; 16] = [
     // Advice about the configuration.
     "called-by-other-cluster",
+    "cluster-key-differs",
     "device-authority-ends",
     "memory-tight",
     "no-room-for-rebuild",

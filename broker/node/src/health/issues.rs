@@ -75,6 +75,7 @@ pub(crate) struct Health {
     pub(crate) dead_after: Duration,
     /// The remedy for a group that has lost writes and has no other replica.
     pub(crate) recovery_advice: String,
+    pub(crate) cluster_key: Arc<crate::health::cluster_key::ClusterKeyCheck>,
     pub(crate) short_keys: Arc<crate::health::short_keys::ShortKeys>,
     pub(crate) state_size: Arc<crate::health::state_size::StateSize>,
     pub(crate) spare_keeper: crate::storage::spare_keeper::SpareKeeper,
@@ -266,6 +267,7 @@ impl Health {
         found.extend(retained_messages::findings(&self.hosting, this));
         found.extend(crate::health::consumer_groups::findings(&self.hosting, &self.control.streams(), this));
         found.extend(self.short_keys.findings(&self.control, this));
+        found.extend(self.cluster_key.finding());
         found.extend(self.readiness.finding());
         found.extend(self.readiness.advertised.finding(this));
         found.extend(self.readiness.two_hubs.findings());

@@ -21,6 +21,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::time::timeout;
 
+use super::reachability::is_only_local;
 use super::staggered::{at_any_address, first_success, resolve};
 use crate::addresses::{client_address, peer_address};
 use crate::error::NodeError;
@@ -151,10 +152,16 @@ async fn ask_members(token: &JoinToken) -> Result<Presented, NodeError> {
             fetch_from(&address, targets, tls, token.authority_fingerprint).await
         }
     });
+    let on_loopback = if token.addresses.iter().all(|address| is_only_local(address)) {
+        ". The token has only loopback addresses. If the cluster is on another machine, set the option advertise there, \
+         restart that node, and get a new token"
+    } else {
+        ""
+    };
     asked.await.map_err(|reason| {
         join_error(format!(
             "no member could be reached ({reason}); is it running? If the cluster's CA was rotated since this token was \
-             created, get a new token (`fleetline cluster token`)"
+             created, get a new token (`fleetline cluster token`){on_loopback}"
         ))
     })
 }

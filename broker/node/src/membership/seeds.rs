@@ -35,6 +35,7 @@ use futures::future::join_all;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use tokio::time::{sleep, timeout};
 
+use super::reachability::check_reachable;
 use super::staggered::{at_any_address, resolve};
 use crate::addresses::certificate_hosts;
 use crate::error::NodeError;
@@ -129,6 +130,13 @@ impl ClusterKey {
     pub fn administrator(&self) -> Result<TlsBundle, NodeError> {
         self.authority.issue_client(&Role::Admin).map_err(unusable)
     }
+
+    /// Whether the cluster signs its certificates with another CA. `false` while that CA is unknown.
+    pub(crate) fn differs_from(&self, state: &ControlState) -> bool {
+        let signing =
+            Authorities::of(state).ok().and_then(|all| fingerprint_of(&all.signing.certificate).ok());
+        signing.is_some_and(|fingerprint| fingerprint != self.fingerprint)
+    }
 }
 
 /// The content of a `cluster_key` file for the current CA.
@@ -160,9 +168,10 @@ pub async fn gather(config: &NodeConfig, key: &ClusterKey) -> Result<Next, NodeE
 /// Also returns the key that the seeds accepted.
 ///
 /// # Errors
-/// Those of [`gather`] and [`ClusterKey::read`].
+/// Those of [`gather`], [`check_reachable`] and [`ClusterKey::read`].
 pub async fn gather_with_key_file(config: &NodeConfig) -> Result<(Next, ClusterKey), NodeError> {
     let mut key = ClusterKey::read(&config.cluster_key)?;
+    check_reachable(config, &config.seeds()).await?;
     let own = DataDir::open_with(config)?.disk_id().to_owned();
     loop {
         let waiting = Waiting::start(config, &key, own.clone())?;

@@ -133,6 +133,7 @@ impl Replication {
             reserve_bytes: self.config.disk_reserve.0,
             dead_after: self.config.dead_after.duration(),
             recovery_advice: crate::health::lost_data::recovery_advice(&self.config),
+            cluster_key: Arc::default(),
             short_keys: Arc::default(),
             state_size: Arc::default(),
             spare_keeper: self.spare_keeper.clone(),

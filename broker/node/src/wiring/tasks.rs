@@ -136,6 +136,8 @@ pub(super) fn start(
     tasks.spawn(readiness::track(admin.readiness.clone(), driver.clone(), catch_up));
     let progress = admin.readiness.clone();
     tasks.spawn(node.two_hubs.clone().run(move || progress.check_caught_up().is_ok()));
+    let cluster_key = admin.health.cluster_key.clone();
+    tasks.spawn(cluster_key.watch(config.cluster_key.clone(), control.clone(), identity.node));
     tasks.spawn(admin.health.short_keys.clone().watch(hosting.clone()));
     let store = driver.store().clone();
     tasks.spawn(admin.health.state_size.clone().watch(move || store.stats()));
