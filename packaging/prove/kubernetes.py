@@ -2,14 +2,17 @@
 """Operates the Helm chart on a real Kubernetes while devices publish, and reports losses and waits for each step.
 
 It needs helm, kubectl, the Python package paho-mqtt, and a route to the service's cluster IP or load balancer. It works
-only in namespaces that it creates. It exits with 1 if a message is lost, or if a device waits longer than 5 s in a step
-that doesn't stop the hub.
+only in namespaces that it creates. It exits with 1 if a message is lost, if a device waits longer than 5 s in a
+step that doesn't stop the hub, or if the first `cluster health` after a rollout fails.
 
 Steps run in the given order. `install` and `upgrade` each begin with a new hub, so the first step is one of them.
 
   install    installs with a generated key, a data key and a hub file; no pod may log a warning
   upgrade    installs --old-chart with --old-image, and upgrades with --reuse-values
   restart    restarts all pods, one at a time
+  spread     sets requireSpread, and unsets it; a pod that finds no machine of its own must stay Pending
+  maps       changes the pods and the service with podSpec and serviceSpec; it uses the node port 30083
+  enlarge    enlarges the volumes as the manual says, and replaces one volume; the storage class must allow expansion
   scale      scales from 3 nodes to 5, 3 and 5
   rollback   directly after `scale`: rolls back to the revision with 3 nodes
   stop       with 3 nodes: stops them, starts 5 nodes, rolls back to the stopped revision, and starts it
@@ -30,9 +33,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from kubernetes_devices import Device
-from kubernetes_release import CHART, NAME, Failed, Object, Release, run, wait_until
+from kubernetes_release import CHART, NAME, Failed, Object, Release, manual_commands, run, wait_until
 
-STEPS = ["install", "upgrade", "restart", "scale", "rollback", "stop", "backup", "restore", "recover", "reinstall"]
+STEPS = [
+    "install", "upgrade", "restart", "spread", "maps", "enlarge", "scale", "rollback", "stop", "backup", "restore",
+    "recover", "reinstall",
+]
+NODE_PORT = 30083
 WAIT_MAX_S = 5
 HUB_NAME = "hub.example"
 HUB_FILE = """
@@ -68,6 +75,7 @@ class Scenario:
         self.release = Release(args.context)
         self.devices: list[Device] = []
         self.failures: list[str] = []
+        self.step = ""
         self.backup_began: float | None = None
         # Messages that a restore can't bring back, because they are newer than its backup.
         self.after_backup: set[str] = set()
@@ -83,13 +91,24 @@ class Scenario:
     def messages(self, start: float, end: float) -> set[str]:
         return {body for device in self.devices for body in device.messages(start, end)}
 
+    def wait_for_nodes(self) -> None:
+        """Checks the health once, as a pipeline does after `kubectl rollout status`. Then waits for the replicas."""
+        count = self.release.wait_for_rollout()
+        if count:
+            try:
+                self.release.fleetline("cluster", "health")
+            except Failed as error:
+                self.failures.append(f"{self.step}: the hub is not healthy after the rollout: {error}")
+        self.release.wait_for_members(count)
+
     @contextmanager
     def measure(self, step: str, stops_hub: bool = False) -> Iterator[None]:
         """Runs a step, and then looks for every message that the hub has acknowledged since its installation."""
+        self.step = step
         start = time.monotonic()
         try:
             yield
-            self.release.wait_for_nodes()
+            self.wait_for_nodes()
             settled = time.monotonic()
             wait_until("devices publish", lambda: all(len(d.messages(settled, float("inf"))) > 3 for d in self.devices))
         except Failed as error:
@@ -120,7 +139,6 @@ class Scenario:
         }
         files = [f"--values={file}" for file in self.args.values]
         self.release.deploy({**small, **image_values(image), **values}, *files, chart=chart)
-        self.release.wait_for_nodes()
 
     def address(self) -> str:
         service = self.release.get("service", NAME)
@@ -139,7 +157,7 @@ class Scenario:
 
     def stop_and_delete_volumes(self, survivor: str = "") -> None:
         self.release.deploy({"stopped": True})
-        self.release.wait_for_nodes()
+        self.wait_for_nodes()
         others = [f"--field-selector=metadata.name!={survivor}"] if survivor else []
         self.release.kubectl("delete", "pvc", "--selector=app.kubernetes.io/name=fleetline", *others)
 
@@ -156,6 +174,7 @@ class Scenario:
         with self.measure("install"):
             values = {"hub": hub, "environmentFrom": ["hub-secrets"], "dataKey": {"secret": "data-key"}}
             self.create_hub(CHART, self.args.image, values)
+            self.wait_for_nodes()
             self.start_devices(self.release.fleetline("ca-certificate"))
         if self.release.fleetline("device", "export", "-").count(key) != 2:
             self.failures.append("install: the devices of the hub file lack their keys")
@@ -168,15 +187,69 @@ class Scenario:
         key = run(self.args.old_binary, "cluster", "prepare")
         self.release.create("Secret", "fleetline-key", stringData={"cluster.key": key})
         self.create_hub(self.args.old_chart, self.args.old_image, {})
+        self.release.wait_for_members(self.release.wait_for_rollout())
         self.start_devices(key.partition("-----BEGIN PRIVATE KEY")[0])
         with self.measure("upgrade"):
             self.release.deploy(image_values(self.args.image))
-            self.release.wait_for_nodes()
+            self.wait_for_nodes()
             self.release.fleetline("cluster", "upgrade", "finish")
 
     def restart(self) -> None:
         with self.measure("restart"):
             self.release.kubectl("rollout", "restart", f"statefulset/{NAME}")
+
+    def spread(self) -> None:
+        def is_refused(pod: Object) -> bool:
+            return any("anti-affinity" in state.get("message", "") for state in pod["status"].get("conditions", []))
+
+        def is_decided() -> bool:
+            pods = self.release.pods()
+            placed = [pod for pod in pods if "affinity" in pod["spec"] and "nodeName" in pod["spec"]]
+            return len(placed) == count or any(map(is_refused, pods))
+
+        count = len(self.release.pods())
+        with self.measure("spread"):
+            self.release.deploy({"requireSpread": True})
+            wait_until("each pod has a machine, or a pod is refused", is_decided)
+            pods = self.release.pods()
+            machines = [pod["spec"].get("nodeName") for pod in pods]
+            print(f"  machines: {', '.join(machine or 'Pending' for machine in machines)}", flush=True)
+            for pod, machine in zip(pods, machines, strict=True):
+                if machine and "affinity" in pod["spec"] and machines.count(machine) > 1:
+                    raise Failed(f"{pod['metadata']['name']} shares the machine {machine}")
+            self.release.deploy({"requireSpread": False})
+
+    def maps(self) -> None:
+        variable = {"name": "FLEETLINE_ZONE", "value": "from-pod-spec"}
+        pod = {"automountServiceAccountToken": False, "containers": [{"name": "fleetline", "env": [variable]}]}
+        service = {
+            "type": "LoadBalancer" if self.args.load_balancer else "NodePort",
+            "ports": [{"name": "mqtt", "nodePort": NODE_PORT}],
+        }
+        with self.measure("maps"):
+            self.release.deploy({"podSpec": pod, "serviceSpec": service, "service": {"ports": {"amqp": None}}})
+        if variable["value"] not in self.release.fleetline("serve", "--print-config"):
+            self.failures.append("maps: the node lacks the variable of podSpec")
+        if any(pod["spec"].get("automountServiceAccountToken", True) for pod in self.release.pods()):
+            self.failures.append("maps: a pod lacks the field of podSpec")
+        ports = {port["name"]: port["nodePort"] for port in self.release.get("service", NAME)["spec"]["ports"]}
+        if list(ports) != ["mqtt", "https", "kafka"] or ports["mqtt"] != NODE_PORT:
+            self.failures.append(f"maps: the service has the node ports {ports}")
+
+    def enlarge(self) -> None:
+        def sizes() -> set[str]:
+            claims = self.release.get("pvc", "--selector=app.kubernetes.io/name=fleetline")["items"]
+            return {claim["spec"]["resources"]["requests"]["storage"] for claim in claims}
+
+        size = f"{int(sizes().pop().removesuffix('Gi')) + 1}Gi"
+        with self.measure("enlarge"):
+            self.release.shell(manual_commands("Enlarge the volumes").replace("400Gi", size))
+        if sizes() != {size}:
+            self.failures.append(f"enlarge: the claims ask for {sizes()}")
+        with self.measure("new volume"):
+            self.release.shell(manual_commands("Replace a volume"))
+        if sizes() != {size}:
+            self.failures.append(f"new volume: the claims ask for {sizes()}")
 
     def scale(self) -> None:
         for nodes in 5, 3, 5:
@@ -191,9 +264,9 @@ class Scenario:
         with self.measure("stop", stops_hub=True):
             for values in {"stopped": True}, {"stopped": False, "nodes": 5}:
                 self.release.deploy(values)
-                self.release.wait_for_nodes()
+                self.wait_for_nodes()
             self.release.helm("rollback", "hub")
-            self.release.wait_for_nodes()
+            self.wait_for_nodes()
             self.release.deploy({"stopped": False})
 
     def backup(self) -> None:
@@ -215,8 +288,9 @@ class Scenario:
             self.after_backup |= self.messages(self.backup_began, time.monotonic())
             self.release.deploy({"restore": {"enabled": True}}, "--wait", "--wait-for-jobs")
             self.release.deploy({"restore": {"enabled": False}, "stopped": False})
+            self.release.wait_for_rollout()
+            self.release.fleetline("cluster", "resume")
         print(f"  not counted: {len(self.after_backup)} messages sent after the backup was scheduled", flush=True)
-        self.release.fleetline("cluster", "resume")
 
     def recover(self) -> None:
         with self.measure("recover", stops_hub=True):

@@ -3,6 +3,7 @@
 import json
 import queue
 import secrets
+import shlex
 import subprocess
 import threading
 import time
@@ -11,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 Object = dict[str, Any]
-CHART = Path(__file__).resolve().parents[1] / "chart"
+ROOT = Path(__file__).resolve().parents[2]
+CHART = ROOT / "packaging/chart"
+MANUAL = ROOT / "docs/deploy/kubernetes.md"
 NAME = "hub-fleetline"
 TIMEOUT_S = 600
 # The stream counts as fully read after this time without one of the expected messages.
@@ -37,17 +40,29 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
         time.sleep(3)
 
 
+def manual_commands(heading: str) -> str:
+    """The first block of shell commands below a heading of the manual."""
+    section = MANUAL.read_text().split(f"# {heading}\n")[1]
+    return section.split("```sh\n")[1].split("```")[0]
+
+
 class Release:
     def __init__(self, context: str) -> None:
-        self.context = context
         self.namespace = f"fleetline-test-{secrets.token_hex(3)}"
         self.kubectl_command = ["kubectl", f"--context={context}", f"--namespace={self.namespace}"]
+        self.helm_command = ["helm", f"--kube-context={context}", f"--namespace={self.namespace}"]
 
     def kubectl(self, *arguments: str, text: str = "") -> str:
         return run(*self.kubectl_command, *arguments, text=text)
 
     def helm(self, *arguments: str, text: str = "") -> str:
-        return run("helm", f"--kube-context={self.context}", f"--namespace={self.namespace}", *arguments, text=text)
+        return run(*self.helm_command, *arguments, text=text)
+
+    def shell(self, script: str) -> str:
+        """Runs commands of the manual in the checkout."""
+        commands = self.kubectl_command, self.helm_command
+        functions = "".join(f'{words[0]}() {{ command {shlex.join(words)} "$@"; }}\n' for words in commands)
+        return run("bash", "-ec", f"cd {shlex.quote(str(ROOT))}\n{functions}{script}")
 
     def fleetline(self, *arguments: str) -> str:
         return self.kubectl("exec", f"{NAME}-0", "--", "fleetline", *arguments)
@@ -67,10 +82,13 @@ class Release:
     def pods(self) -> list[Object]:
         return self.get("pods", "--selector=app.kubernetes.io/name=fleetline")["items"]
 
-    def wait_for_nodes(self) -> None:
-        """Waits until each pod is a member that holds replicas, and the cluster has no other member."""
-        count = self.get("statefulset", NAME)["spec"]["replicas"]
+    def wait_for_rollout(self) -> int:
+        """Returns the number of pods that the StatefulSet asks for."""
         self.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={TIMEOUT_S}s")
+        return self.get("statefulset", NAME)["spec"]["replicas"]
+
+    def wait_for_members(self, count: int) -> None:
+        """Waits until each pod is a member that holds replicas, and the cluster has no other member."""
         wait_until(f"there are {count} pods", lambda: len(self.pods()) == count)
 
         def is_settled() -> bool:
