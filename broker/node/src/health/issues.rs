@@ -41,7 +41,7 @@ const DISK_TREND_WINDOW: (Duration, Duration) =
     (Duration::from_secs(6 * 60 * 60), Duration::from_secs(60 * 60));
 /// The window in which elections are counted.
 const ELECTION_WINDOW: Duration = Duration::from_secs(10 * 60);
-/// A term that is this old shows that the elections have ended.
+/// The elections have ended if the last election is this old.
 const SETTLED_AFTER: Duration = Duration::from_secs(40);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -87,8 +87,8 @@ pub(crate) struct Health {
 pub(crate) struct Past {
     watch: Watch,
     samples: VecDeque<Sample>,
-    /// The term of each local replica, and when its last election was first seen.
-    terms: BTreeMap<u32, (u64, Duration)>,
+    /// The number of unplanned elections that each local replica has started, and when that number was first seen.
+    elections: BTreeMap<u32, (u64, Duration)>,
     /// The label values that the metrics currently have.
     shown: BTreeSet<(String, State)>,
     /// The issues about lost data that are already logged.
@@ -128,24 +128,15 @@ impl Past {
         (taken as f64 * DAY.as_secs_f64() / passed.as_secs_f64()) as u64
     }
 
-    /// Notes the current terms. Returns those whose last election is recent, so that the elections may still go on.
-    ///
-    /// `at_preferred` has the partitions that their preferred leader leads. A single term that leads there is the handover
-    /// after a repair, and no election.
-    fn unsettled(
-        &mut self,
-        now: Duration,
-        terms: &BTreeMap<u32, u64>,
-        at_preferred: &BTreeSet<u32>,
-    ) -> BTreeMap<u32, u64> {
-        let since = |(partition, term): (&u32, &u64)| {
-            let is_handover = |known: u64| known + 1 == *term && at_preferred.contains(partition);
-            let known = self.terms.get(partition).filter(|(known, _)| known == term || is_handover(*known));
-            (*partition, (*term, known.map_or(now, |(_, since)| *since)))
+    /// Notes how many unplanned elections each local replica has started. Returns the partitions with a recent election.
+    fn unsettled(&mut self, now: Duration, elections: impl Iterator<Item = (u32, u64)>) -> BTreeSet<u32> {
+        let since = |(partition, count): (u32, u64)| {
+            let known = self.elections.get(&partition).filter(|(known, _)| *known == count);
+            (partition, (count, known.map_or(now, |(_, since)| *since)))
         };
-        self.terms = terms.iter().map(since).collect();
-        let new = self.terms.iter().filter(|(_, (_, since))| now.saturating_sub(*since) < SETTLED_AFTER);
-        new.map(|(partition, (term, _))| (*partition, *term)).collect()
+        self.elections = elections.filter(|(_, count)| *count > 0).map(since).collect();
+        let new = self.elections.iter().filter(|(_, (_, since))| now.saturating_sub(*since) < SETTLED_AFTER);
+        new.map(|(partition, _)| *partition).collect()
     }
 
     /// How much the term of each group has grown recently.
@@ -224,22 +215,22 @@ impl Health {
         let gauges = (self.gauges)();
         let gauge = |name: &str| gauges.get(name).copied().unwrap_or_default();
         let this = self.driver.node();
-        let led = partitions.values().filter(|info| info.leader == Some(this));
         let terms: BTreeMap<u32, u64> =
             partitions.values().map(|info| (info.partition.0, info.term.0)).collect();
-        let led: BTreeSet<u32> = led.map(|info| info.partition.0).collect();
         let free_bytes = self.driver.log().stats().free_bytes;
         let now_s = i64::try_from(self.clock.credential_time().0 / 1000).unwrap_or(i64::MAX);
         found.extend(self.certificates.findings(now_s));
         found.extend(self.authenticator.findings(now_s));
         let state = self.control.view();
-        let at_preferred = partitions.values().filter_map(|info| {
-            let preferred = state.placements.get(&info.partition)?.replicas.first()?;
-            (info.leader == Some(*preferred)).then_some(info.partition.0)
-        });
+        let elections = self
+            .hosting
+            .all()
+            .into_iter()
+            .map(|partition| (partition.id().0, self.driver.unplanned_elections(partition.group().id())));
         let mut past = self.past.lock();
-        let mut unsettled = past.unsettled(now, &terms, &at_preferred.collect());
-        unsettled.retain(|partition, _| led.contains(partition));
+        let elected = past.unsettled(now, elections);
+        let mut unsettled = terms.clone();
+        unsettled.retain(|partition, _| elected.contains(partition));
         let differing = self.hosting.differing().into_iter().map(|partition| partition.0);
         let node = Node {
             node: this,
@@ -344,28 +335,17 @@ mod tests {
         assert_eq!(past.bytes_a_day(minutes(90), 9_100), 0);
     }
 
+    /// Partition 2 has only planned handovers.
     #[test]
     fn elections_count_only_while_they_go_on() {
         let mut past = Past::default();
-        let mut unsettled = |seconds, terms: [u64; 2]| -> Vec<u32> {
-            let terms = (0..).zip(terms).collect();
-            past.unsettled(Duration::from_secs(seconds), &terms, &BTreeSet::new()).into_keys().collect()
+        let mut unsettled = |seconds, counts: [u64; 3]| -> Vec<u32> {
+            past.unsettled(Duration::from_secs(seconds), (0..).zip(counts)).into_iter().collect()
         };
-        assert_eq!(unsettled(0, [9, 9]), [0, 1]);
-        assert_eq!(unsettled(30, [9, 10]), [0, 1]);
-        assert_eq!(unsettled(40, [9, 10]), [1]);
-        assert!(unsettled(70, [9, 10]).is_empty());
-    }
-
-    #[test]
-    fn the_return_to_the_preferred_leader_is_no_election() {
-        let mut past = Past::default();
-        let mut is_unsettled = |seconds, term: u64| {
-            !past.unsettled(Duration::from_secs(seconds), &[(0, term)].into(), &[0].into()).is_empty()
-        };
-        assert!(is_unsettled(0, 9) && is_unsettled(25, 10));
-        assert!(!is_unsettled(40, 10));
-        assert!(is_unsettled(50, 12), "the leadership was lost and handed back");
+        assert_eq!(unsettled(0, [9, 9, 0]), [0, 1]);
+        assert_eq!(unsettled(30, [9, 10, 0]), [0, 1]);
+        assert_eq!(unsettled(40, [9, 10, 0]), [1]);
+        assert!(unsettled(70, [9, 10, 0]).is_empty());
     }
 
     /// Each gauge is compared with its limit, and the description of the limit says what happens there.

@@ -47,6 +47,24 @@ fn maintenance_lasts_across_a_restart_until_it_is_ended() {
 }
 
 #[test]
+fn planned_handovers_are_no_lost_leaders() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 1 }).unwrap();
+    let ports = [0, 1, 2].map(|place| cluster.node(place).addresses().ops);
+    let pages = |path| ports.map(|port| http_get(port, path).unwrap().1).concat();
+    // The first request records the terms.
+    pages("/health");
+    for node in [2, 3, 2, 3, 2, 3, 2] {
+        cluster.fleetline(&["cluster", "transfer-leader", "0", &node.to_string()]).unwrap();
+        cluster.wait_status(|status| status["partitions"][0]["leader"] == node).unwrap();
+    }
+    let health = pages("/health");
+    // A busy machine can cause a real election.
+    let is_election =
+        |line: &str| line.starts_with("fleetline_partition_elections_total") && !line.ends_with(" 0");
+    assert!(!health.contains("leaders-lost") || pages("/metrics").lines().any(is_election), "{health}");
+}
+
+#[test]
 fn balancing_works_around_a_transferred_leader() {
     let mut cluster = LocalCluster::start(&THREE).unwrap();
     cluster.wait_status(is_balanced).unwrap();
