@@ -75,6 +75,6 @@ Description: self-hosted IoT hub
 TEXT
 
 package=$out/fleetline_${version}_$architecture.deb
-# Readable by dpkg of Debian 12, Ubuntu 22.04 and later, which the binary needs anyway.
-dpkg-deb --root-owner-group -Zzstd --build "$root" "$package" >/dev/null
+# Before Debian 12, dpkg can't unpack zstd. xz would take minutes.
+dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$package" >/dev/null
 echo "$package"

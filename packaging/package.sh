@@ -50,12 +50,12 @@ if [ "$(id -u)" != 0 ]; then
 fi
 
 step "the tools of the tests, the public SDK and the Python worker"
-"$setup" jq:jq ip:iproute2 setpriv:util-linux /lib/systemd/systemd:systemd adduser:adduser man:man-db curl:curl
+"$setup" jq:jq ip:iproute2 setpriv:util-linux pgrep:procps /lib/systemd/systemd:systemd adduser:adduser man:man-db curl:curl
 sdk=$(realpath --canonicalize-missing target/interop/venv)/bin/python # `make interop` has it.
-if ! "$sdk" -c 'import azure.iot.device' 2>/dev/null; then
+if ! "$sdk" -c 'import azure.iot.device, websocket' 2>/dev/null; then
   if [ ! -x target/sdk/bin/pip ]; then python3 -m venv target/sdk; fi
   sdk=$PWD/target/sdk/bin/python
-  "$sdk" -m pip install --quiet --disable-pip-version-check "$(grep -o 'azure-iot-device==[0-9.]*' README.md)"
+  "$sdk" -m pip install --quiet --disable-pip-version-check "$(grep -o 'azure-iot-device==[0-9.]*' README.md)" websocket-client==1.9.2
 fi
 WORKER_LANGUAGES=python "$binary" functions workers install target/workers
 newer=$(mktemp -d)
@@ -64,6 +64,8 @@ newest=$(VERSION=$("$binary" --version | cut -d' ' -f2)+upgrade packaging/deb.sh
 
 step "the Debian package, installed"
 "${as_root[@]}" packaging/prove/deb.sh "$package" "$newest" "$sdk" target/workers
+step "the Debian package, on three machines"
+"${as_root[@]}" packaging/prove/deb-cluster.sh "$package"
 step "the image, run"
 "${as_root[@]}" packaging/prove/oci.sh "$image" "$sdk"
 # With qemu-user-static and libc6-arm64-cross.
