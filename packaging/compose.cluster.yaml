@@ -1,4 +1,4 @@
-# A hub of three nodes on one machine. See docs/deploy/docker.md.
+# A hub of three nodes on one machine. Its settings are in the file .env in this directory. See docs/deploy/docker.md.
 #
 #   docker compose --file packaging/compose.cluster.yaml up --wait
 #   docker compose --file packaging/compose.cluster.yaml exec node-1 fleetline cluster status

@@ -1,4 +1,4 @@
-# A hub of one node. See docs/deploy/docker.md.
+# A hub of one node. Its settings are in the file .env in this directory. See docs/deploy/docker.md.
 #
 #   docker compose --file packaging/compose.yaml up --wait
 #   docker compose --file packaging/compose.yaml exec hub fleetline device create thermostat-7

@@ -12,8 +12,9 @@ import subprocess
 import time
 from contextlib import closing
 
+from app_clients import CA_FILE, dashboard_reading, http, send_with_sdk
 from azure.eventhub import EventData, EventHubProducerClient
-from compose_clients import CA_FILE, Fleet, dashboard_reading, expect_quic, http, send_with_sdk, stored_messages
+from compose_clients import Fleet, expect_quic, https_status, stored_messages
 from compose_shell import ROOT, Shell, open_shell, wait_until
 from paho.mqtt import publish
 
@@ -37,7 +38,7 @@ def images(shell: Shell) -> None:
         assert shell.run(status) == "healthy"
 
     shell.paste("Start a hub")
-    send_with_sdk(shell, "first")
+    send_with_sdk(shell.directory, "first")
     shell.paste("Start a hub", 1)
 
     volume = "--volume hub:/var/lib/fleetline"
@@ -49,10 +50,10 @@ def images(shell: Shell) -> None:
     refused = shell.attempt(f"docker run --rm --name hub {volume} $FLEETLINE_FULL_IMAGE")
     assert refused.returncode != 0 and "10001" in refused.stderr and "chown" in refused.stderr, refused
     shell.paste("Volumes and user ids")
-    start(f"{volume} $FLEETLINE_IMAGE")
+    start(f"{volume} $SMALL_IMAGE")
     assert "thermostat-7" in shell.run(f"{PLAIN} device list")
 
-    for image in ["$FLEETLINE_IMAGE", "$FLEETLINE_FULL_IMAGE"]:
+    for image in ["$SMALL_IMAGE", "$FLEETLINE_FULL_IMAGE"]:
         shell.run("docker rm --force --volumes hub")
         anonymous = "--env FLEETLINE_MQTT_OPEN_NETWORKS=0.0.0.0/0 --publish 127.0.0.1:1883:1883"
         start(f"--user 1000650000:0 --volume /backups {anonymous} {image} serve --partitions 2")
@@ -61,9 +62,10 @@ def images(shell: Shell) -> None:
 
 
 def single(shell: Shell) -> None:
-    """compose.yaml: restarts, a backup and a restore."""
+    """compose.yaml: restarts, a backup, and restores from the volume and from a copy of the backup."""
+    shell.paste("Set up Compose")
     shell.paste("One node with Compose")
-    send_with_sdk(shell, "first")
+    send_with_sdk(shell.directory, "first")
     for port in [8883, 4433]:
         expect_quic(port)
     with closing(Fleet(shell, HUB, [8883])) as fleet:
@@ -74,6 +76,60 @@ def single(shell: Shell) -> None:
         with fleet.through("kill"):
             shell.run("docker compose kill; docker compose up --wait")
         back_up_and_restore(shell, fleet, "one node", lost_volumes="")
+    shell.run("docker compose down --volumes")
+    shell.paste("Keep backups on the host")
+    shell.paste("Restore one node")
+    assert "first" in stored_messages(shell, HUB)
+
+
+def named(shell: Shell) -> None:
+    """A container's own commands work if its advertised name leads to the host, or doesn't resolve."""
+
+    def expect_commands_work(cli: str) -> None:
+        assert "HostName=hub.example;" in shell.run(f"{cli} connection-string --device thermostat-7")
+        shell.run(f"{cli} backup create /backups && {cli} cluster health")
+
+    options = "--env FLEETLINE_ADVERTISE=hub.example --add-host hub.example:host-gateway"
+    shell.run(shell.block("Start a hub").replace("docker run", f"docker run {options}"))
+    expect_commands_work(PLAIN)
+    shell.paste("Start a hub", 1)
+
+    shell.paste("Set up Compose")
+    shell.run("echo FLEETLINE_ADVERTISE=hub.example >> .env")
+    shell.paste("One node with Compose")
+    expect_commands_work(HUB)
+
+
+def functions(shell: Shell) -> None:
+    """compose.yaml: a Python app is deployed from outside, and still runs after an upgrade in a new shell."""
+    page = "/apps/dashboard/api/index.html"
+    new_image = shell.run("docker image inspect --format {{.Id}} $FLEETLINE_FULL_IMAGE")
+    shell.run("docker tag $PREVIOUS_FULL_IMAGE $FLEETLINE_FULL_IMAGE")
+    shell.paste("Set up Compose")
+    shell.paste("Set up Compose", 1)
+    shell.paste("One node with Compose")
+    send_with_sdk(shell.directory, "first")
+    shell.run("mkdir ../target && docker compose cp hub:/usr/bin/fleetline ../target")
+    shell.env["PATH"] = f"{shell.checkout}/target:{shell.env['PATH']}"
+    shell.paste("Deploy a function app")
+    assert https_status(shell, page) == 200
+
+    shell.reopen()
+    shell.run(f"docker tag {new_image} $FLEETLINE_FULL_IMAGE")  # As if the user had built the image again.
+    shell.paste("Upgrade one node")
+    assert shell.run("docker inspect --format {{.Image}} $(docker compose ps --quiet)") == new_image
+    wait_until("the app runs again", lambda: https_status(shell, page) == 200)
+    assert "first" in stored_messages(shell, HUB)
+
+
+def settings(shell: Shell) -> None:
+    """The commands of earlier manuals still work from the checkout's root, and also read `.env`."""
+    for file in ["packaging/compose.yaml", "packaging/compose.cluster.yaml", "packaging/compose.dev.yaml"]:
+        for compose in [f"COMPOSE_FILE={file} docker compose", f"docker compose --file {file}"]:
+            shell.run("echo FLEETLINE_IMAGE=chosen > packaging/.env")
+            assert set(shell.run(f"{compose} config --images").split()) == {"chosen"}, compose
+            shell.run(": > packaging/.env")
+            assert set(shell.run(f"FLEETLINE_VERSION=7 {compose} config --images").split()) == {"fleetline:7"}, compose
 
 
 def cluster(shell: Shell) -> None:
@@ -84,8 +140,9 @@ def cluster(shell: Shell) -> None:
         alive = [node["alive"] for node in status["nodes"]]
         return alive == [True] * 3 and all(len(partition["voters"]) == 3 for partition in status["partitions"])
 
+    shell.paste("Set up Compose")
     shell.paste("Three nodes with Compose")
-    send_with_sdk(shell, "first")
+    send_with_sdk(shell.directory, "first")
     for port in [8883, 8884, 8885, 4433, 4434, 4435]:
         expect_quic(port)
     assert "localhost:8444/" in shell.run("docker compose exec -T node-2 fleetline console")
@@ -93,6 +150,8 @@ def cluster(shell: Shell) -> None:
     wait_until("all partitions have three voters", is_replicated)
     with closing(Fleet(shell, NODE_1, [8883, 8884, 8885])) as fleet:
         with fleet.through("rolling restart"):
+            shell.reopen()
+            shell.paste("Set up Compose")
             before = set(shell.run("docker compose ps --quiet").split())
             shell.paste("Restart or upgrade three nodes")
             assert len(set(shell.run("docker compose ps --quiet").split()) - before) == 3
@@ -134,13 +193,17 @@ def upgrade(shell: Shell) -> None:
         "ports": ["8883:8883"],
         "volumes": ["data:/var/lib/fleetline"],
     }
-    (shell.directory / "packaging/old.yaml").write_text(json.dumps({"services": {"hub": hub}, "volumes": {"data": {}}}))
-    shell.env["COMPOSE_FILE"] = "packaging/old.yaml"
+    shell.paste("Set up Compose")
+    old_file = shell.directory / "old.yaml"
+    old_file.write_text(json.dumps({"services": {"hub": hub}, "volumes": {"data": {}}}))
+    shell.env["COMPOSE_FILE"] = old_file.name
     shell.run("docker compose up --detach")
     wait_until("the old release answers", lambda: shell.attempt(f"{HUB} device list").returncode == 0)
     shell.run(f"docker compose cp hub:/var/lib/fleetline/client/{CA_FILE} .")
     with closing(Fleet(shell, HUB, [8883])) as fleet:
         with fleet.through("upgrade"):
+            old_file.unlink()
+            del shell.env["COMPOSE_FILE"]
             shell.paste("One node with Compose")
             shell.run(f"{HUB} cluster upgrade finish")
             shell.paste("Back up one node")
@@ -149,10 +212,12 @@ def upgrade(shell: Shell) -> None:
 
 def dev(shell: Shell) -> None:
     """compose.dev.yaml: fixed keys, the emulator's connection string, anonymous MQTT and the shared CA."""
+    shell.paste("Set up Compose")
     shell.paste("A development hub")
+    shell.env["COMPOSE_FILE"] = "compose.dev.yaml"
     shell.run("docker compose cp hub:/certs/ca.pem .")
     assert shell.run("cat ca.pem") == shell.run(f"cat {CA_FILE}") == http("/ca.pem").strip()
-    send_with_sdk(shell, "first", DEV_DEVICE)
+    send_with_sdk(shell.directory, "first", DEV_DEVICE)
     publish.single("test", "anonymous", qos=1, hostname="127.0.0.1")
     with EventHubProducerClient.from_connection_string(EMULATOR, eventhub_name="eh1") as producer:
         producer.send_batch([EventData("emulated")])
@@ -181,17 +246,21 @@ def example(shell: Shell) -> None:
 
 def demo(shell: Shell) -> None:
     """compose.demo.yaml: aircraft send their positions, and both function apps are deployed."""
+    shell.paste("Set up Compose")
     assert ":8088/console/#token=" in shell.paste("The flight demo")
+    shell.env["COMPOSE_FILE"] = "compose.demo.yaml"
     assert "signalr.min.js" in http("/console/")
     assert "altitude" in shell.run(f"{HUB} device monitor --max 1")
     wait_until("the apps are deployed", lambda: "deployed alarm" in shell.run("docker compose logs"))
 
 
-def build(target: str, options: argparse.Namespace) -> str:
-    """Builds a stage of the Containerfile with the small image's binary, and returns its tag."""
-    tag = f"fleetline:prove-{target}"
+def build(target: str, options: argparse.Namespace, previous: bool = False) -> str:
+    """Builds a stage of the Containerfile with the binary of the small image or its predecessor. Returns the tag."""
+    tag = f"fleetline:prove-{target}{'-previous' if previous else ''}"
     command = ["docker", "build", "--quiet", "--file", "packaging/Containerfile", "--target", target, "--tag", tag, "."]
-    command += ["--build-arg", f"BINARY_IMAGE={options.image}"]
+    binary_image = options.previous_image if previous and options.previous_image else options.image
+    # The revision makes the images differ even if they have the same binary.
+    command += ["--build-arg", f"BINARY_IMAGE={binary_image}", "--build-arg", f"REVISION={tag}"]
     if options.base_image:
         command += ["--build-arg", f"BASE_IMAGE={options.base_image}"]
     subprocess.run(command, cwd=ROOT, env=os.environ | {"DOCKER_BUILDKIT": "1"}, stdout=subprocess.DEVNULL, check=True)
@@ -199,26 +268,30 @@ def build(target: str, options: argparse.Namespace) -> str:
 
 
 def main() -> None:
-    scenarios = {one.__name__: one for one in [images, single, cluster, upgrade, dev, example, demo]}
+    in_order = [images, single, named, functions, settings, cluster, upgrade, dev, example, demo]
+    scenarios = {scenario.__name__: scenario for scenario in in_order}
     parser = argparse.ArgumentParser(
         description=__doc__,
-        epilog="\n".join(f"{name:8} {scenario.__doc__}" for name, scenario in scenarios.items()),
+        epilog="\n".join(f"{name:9} {scenario.__doc__}" for name, scenario in scenarios.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--image", required=True, help="the small image, already loaded")
     parser.add_argument("--old-image", default="", help="the small image of release 0.2.0")
+    parser.add_argument("--previous-image", help="`functions` upgrades from this image; default: --image")
     parser.add_argument("--base-image", help="replaces Debian as the base of the full image")
     parser.add_argument("--partitions", default="", help="partitions of the cluster; use fewer on a small machine")
     parser.add_argument("--only", nargs="+", choices=scenarios, default=list(scenarios), metavar="SCENARIO")
     options = parser.parse_args()
 
     variables = {
-        "FLEETLINE_IMAGE": options.image,
+        "SMALL_IMAGE": options.image,
         "FLEETLINE_PARTITIONS": options.partitions,
         "OLD_IMAGE": options.old_image,
     }
-    if {"images", "example"} & set(options.only):
+    if {"images", "functions", "example"} & set(options.only):
         variables["FLEETLINE_FULL_IMAGE"] = build("hub", options)
+    if "functions" in options.only:
+        variables["PREVIOUS_FULL_IMAGE"] = build("hub", options, previous=True)
     if "demo" in options.only:
         variables["FLEETLINE_DEMO_IMAGE"] = build("demo", options)
     for name in options.only:

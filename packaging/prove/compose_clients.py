@@ -1,39 +1,23 @@
 """The clients of compose.py. They run outside the containers, and use only published ports."""
 
-import json
 import math
 import socket
+import ssl
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Any
-from urllib.request import ProxyHandler, build_opener
+from http.client import HTTPSConnection
 
 import kubernetes_devices
-import websocket
-from azure.iot.device import IoTHubDeviceClient
+from app_clients import CA_FILE
 from compose_shell import TIMEOUT_S, Shell, wait_until
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 from kubernetes_devices import Device
 
-CA_FILE = "hub-authority.pem"
 DEVICES = 6
 # Docker closes the connections of a stopped container, so devices need no short timeout to notice. On a slow machine,
 # a short timeout makes them repeat messages faster than the hub can store them.
 kubernetes_devices.TIMEOUT_S = 60
-
-
-def send_with_sdk(shell: Shell, body: str, connection_string: str = "") -> None:
-    """Sends a message with Azure's device SDK. By default it uses the files that the manual's commands have written."""
-    client = IoTHubDeviceClient.create_from_connection_string(
-        connection_string or (shell.directory / "thermostat-7.txt").read_text().strip(),
-        server_verification_cert=(shell.directory / CA_FILE).read_text(),
-        connection_retry=False,
-    )
-    try:
-        client.send_message(body)
-    finally:
-        client.shutdown()
 
 
 def stored_messages(shell: Shell, cli: str) -> set[str]:
@@ -74,25 +58,11 @@ def expect_quic(port: int) -> None:
         assert probe.recv(1500)[1:5] == bytes(4), f"UDP port {port} doesn't speak QUIC"
 
 
-def http(path: str, body: bytes | None = None) -> str:
-    with build_opener(ProxyHandler({})).open(f"http://localhost:8088{path}", body, TIMEOUT_S) as response:
-        return response.read().decode()
-
-
-def dashboard_reading() -> dict[str, Any]:
-    """Connects to SignalR as the example's page does, and returns the next reading."""
-    info = json.loads(http("/apps/dashboard/api/negotiate", b""))
-    assert info["url"].startswith("http://localhost:8088/"), info["url"]
-    url = f"ws{info['url'].removeprefix('http')}&access_token={info['accessToken']}"
-    deadline = time.monotonic() + TIMEOUT_S
-    with closing(websocket.create_connection(url, TIMEOUT_S, http_no_proxy=["localhost"])) as connection:
-        connection.send('{"protocol":"json","version":1}\x1e')
-        while time.monotonic() < deadline:
-            for message in map(json.loads, connection.recv().split("\x1e")[:-1]):
-                if message.get("target") == "reading":
-                    return message["arguments"][0]
-            connection.send('{"type":6}\x1e')  # A ping keeps the connection open.
-    raise AssertionError("the dashboard gets no reading")
+def https_status(shell: Shell, path: str) -> int:
+    context = ssl.create_default_context(cafile=shell.directory / CA_FILE)
+    with closing(HTTPSConnection("localhost", timeout=TIMEOUT_S, context=context)) as connection:
+        connection.request("GET", path)
+        return connection.getresponse().status
 
 
 class Fleet:

@@ -24,9 +24,16 @@ LISTINGS = {"container": "--all --format {{.Names}}", "network": "--format {{.Na
 
 class Shell:
     def __init__(self, directory: Path, variables: dict[str, str]) -> None:
+        self.checkout = directory
         self.directory = directory
         inherited = {name: text for name, text in os.environ.items() if not name.startswith(("FLEETLINE_", "COMPOSE_"))}
-        self.env = inherited | variables
+        self._initial_env = inherited | variables
+        self.env = dict(self._initial_env)
+
+    def reopen(self) -> None:
+        """Continues in a new shell, which has neither the directory nor the variables of this shell."""
+        self.directory = self.checkout
+        self.env = dict(self._initial_env)
 
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -49,14 +56,18 @@ class Shell:
         """A shell block below a heading of the manual, with the images under test."""
         section = (ROOT / page).read_text().split(f"# {heading}\n")[1].split("\n#")[0]
         script = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[number]
-        script = re.sub(r"fleetline:\d[\d.]+", "$FLEETLINE_IMAGE", script)
+        script = re.sub(r"fleetline:\d[\d.]+", "$SMALL_IMAGE", script)
+        if os.geteuid() == 0:
+            script = script.replace("sudo ", "")
         return script.replace("fleetline:full", "$FLEETLINE_FULL_IMAGE")
 
     def paste(self, heading: str, number: int = 0, page: str = MANUAL) -> str:
-        """Runs a block of the manual, and keeps the variables that it exports."""
+        """Runs a block of the manual, and stays in the directory that it changes to."""
         script = self.block(heading, number, page)
-        self.env.update(re.findall(r"^export (\w+)=(\S+)$", script, re.MULTILINE))
-        return self.run(script)
+        output = self.run(script)
+        for directory in re.findall(r"^cd (\S+)$", script, re.MULTILINE):
+            self.directory /= directory
+        return output
 
     def existing(self, kind: str) -> list[str]:
         return [name for name in self.run(f"docker {kind} ls {LISTINGS[kind]}").split() if NAMES.fullmatch(name)]
@@ -65,7 +76,8 @@ class Shell:
 @contextmanager
 def open_shell(variables: dict[str, str]) -> Iterator[Shell]:
     """Yields a shell. Afterwards prints the containers' logs if there was an error, and removes what was created."""
-    with tempfile.TemporaryDirectory() as temporary:
+    # The manual gives a directory to the containers' user, so only root can remove it.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
         shell = Shell(Path(temporary), variables)
         if taken := [f"{kind} {name}" for kind in LISTINGS for name in shell.existing(kind)]:
             raise SystemExit(f"this test would delete your {', '.join(taken)}: use another Docker daemon")
@@ -73,8 +85,12 @@ def open_shell(variables: dict[str, str]) -> Iterator[Shell]:
         (shell.directory / "packaging").mkdir()
         for file in ROOT.glob("packaging/compose*.yaml"):
             shutil.copy(file, shell.directory / "packaging")
+        copied = set(shell.checkout.rglob("*"))
+        # The image under test replaces the default of the Compose files.
+        shell.run("echo FLEETLINE_IMAGE=$SMALL_IMAGE > packaging/.env")
         try:
             yield shell
+            expect_ignored(shell, set(shell.checkout.rglob("*")) - copied)
         except Exception:
             for name in shell.existing("container"):
                 print(f"-- log of {name}\n{shell.attempt(f'docker logs --tail 20 {name} 2>&1').stdout}")
@@ -84,6 +100,13 @@ def open_shell(variables: dict[str, str]) -> Iterator[Shell]:
                 flags = "--force --volumes" if kind == "container" else ""
                 if names := shell.existing(kind):
                     shell.run(f"docker {kind} rm {flags} {' '.join(names)}")
+
+
+def expect_ignored(shell: Shell, written: set[Path]) -> None:
+    """The manual writes keys and backups into the checkout, so git must ignore them."""
+    paths = {str(path.relative_to(shell.checkout)) for path in written}
+    ignored = subprocess.run(["git", "check-ignore", *paths], cwd=ROOT, stdout=subprocess.PIPE, text=True).stdout
+    assert not (visible := paths - set(ignored.splitlines())), f"git doesn't ignore {sorted(visible)}"
 
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:
