@@ -336,6 +336,7 @@ async fn execute(admin: &Admin, command: ClusterCommand, yes: bool) -> Result<()
         ClusterCommand::Token { valid_for, uses } => {
             say!("{}", crate::output::single("token", &admin.create_join_token_for(valid_for, uses).await?));
             progress!("use it with: fleetline serve --data DIR --join TOKEN");
+            progress!("on another machine, add --advertise with that machine's host name");
         }
         ClusterCommand::Drain { node: id, fewer_replicas } => {
             if !fewer_replicas {
