@@ -129,7 +129,7 @@ fn client_ports_are_published() {
         for (name, start) in [
             ("compose.yaml", "- \""),
             ("chart/values.yaml", "ports:"),
-            ("chart/templates/nodes.yaml", "- { name:"),
+            ("chart/templates/_node_pod.tpl", "- { name:"),
         ] {
             let mentions =
                 |line: &str| line.split(|c: char| !c.is_ascii_digit()).any(|number| number == port);
