@@ -11,11 +11,11 @@ pub(crate) struct Stored {
 }
 
 /// The name prefix of the devices of the device workload.
-pub(crate) const THING: &str = "thing-";
+pub(crate) const DEVICE_PREFIX: &str = "thing-";
 
 /// Whether a device is of the device workload.
-pub(crate) fn is_thing(device: &str) -> bool {
-    device.starts_with(THING)
+pub(crate) fn is_workload_device(device: &str) -> bool {
+    device.starts_with(DEVICE_PREFIX)
 }
 
 /// Keeps account of every record, by its body.
@@ -53,11 +53,11 @@ impl Account {
     pub(crate) fn check(&self, records: &[Stored]) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         let mut last: BTreeMap<String, String> = BTreeMap::new();
-        for (place, Stored { offset, device, body }) in records.iter().enumerate() {
-            if *offset != place as u64 {
-                return Err(format!("P3: offset {offset} stands at place {place}"));
+        for (position, Stored { offset, device, body }) in records.iter().enumerate() {
+            if *offset != position as u64 {
+                return Err(format!("P3: offset {offset} stands at place {position}"));
             }
-            if is_thing(device) {
+            if is_workload_device(device) {
                 continue;
             }
             if !self.sent.contains(body) {
@@ -105,7 +105,7 @@ mod tests {
 
     /// A valid history passes, and each planted violation is found under its name.
     #[test]
-    fn violations_are_named() {
+    fn each_violation_reports_its_guarantee() {
         let account = account();
         account.check(&records(&["a/1", "a/2", "b/1"])).unwrap();
         account.check(&records(&["a/1", "a/2", "b/1", "a/3"])).unwrap();

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn run(options: &Options, watch: &Arc<Watch>, scenario: CatchUp) -> Result<Report, String> {
     let (cluster, clients) = ledger::start_hub(options, watch).await?;
     let mut rng = cluster.rng(97);
-    let run = Run { cluster: &cluster, clients: &clients, place: 1 + rng.below(2) };
+    let run = Run { cluster: &cluster, clients: &clients, node_index: 1 + rng.below(2) };
     sleep(Duration::from_millis(3000 + rng.below(3000))).await;
     match scenario {
         CatchUp::SlowTransfer => run.slow_transfer(&mut rng).await?,
@@ -64,7 +64,7 @@ fn damage_received(node: &SimNode, rng: &mut Rng) -> bool {
     let Some(path) = files.iter().find(|path| path.extension().is_some_and(|kind| kind == "install")) else {
         return false;
     };
-    node.rotten.set(true);
+    node.disk_damaged.set(true);
     let at = rng.below(disk.contents(path).map_or(0, |bytes| bytes.len() as u64));
     disk.make_unreadable(path, at..at + 1).is_ok()
 }
@@ -73,18 +73,18 @@ struct Run<'a> {
     cluster: &'a Cluster,
     clients: &'a [LedgerClients],
     /// The node that falls behind.
-    place: u64,
+    node_index: u64,
 }
 
 impl Run<'_> {
     fn node(&self) -> &SimNode {
-        self.cluster.node(self.place)
+        self.cluster.node(self.node_index)
     }
 
-    /// The last applied entry of each partition on the node at `place`.
-    fn applied(&self, place: impl Fn(&LedgerClients) -> Option<u64>) -> Vec<Option<LogIndex>> {
+    /// The last applied entry of each partition on the node at `node_index`.
+    fn applied(&self, node_index: impl Fn(&LedgerClients) -> Option<u64>) -> Vec<Option<LogIndex>> {
         let applied = |clients: &LedgerClients| {
-            let replica = self.cluster.replica(place(clients)?, clients.partition)?;
+            let replica = self.cluster.replica(node_index(clients)?, clients.partition)?;
             replica.group().applied().borrow().map(|id| id.index)
         };
         self.clients.iter().map(applied).collect()
@@ -92,11 +92,11 @@ impl Run<'_> {
 
     /// Stops the node until no other log continues its log. Returns what it had applied.
     async fn fall_behind(&self, rng: &mut Rng) -> Result<Vec<Option<LogIndex>>, String> {
-        let applied = self.applied(|_| Some(self.place));
+        let applied = self.applied(|_| Some(self.node_index));
         let log = self.node().running().ok_or("a node doesn't run")?.log.clone();
         let groups = self.cluster.partitions().map(GroupId::of_partition);
         let ends: Vec<_> = groups.map(|group| (group, log.state(group).last.map(|id| id.index))).collect();
-        self.cluster.die(self.place, rng.below(2) == 0, rng.next());
+        self.cluster.die(self.node_index, rng.below(2) == 0, rng.next());
         wait_until("retention doesn't pass a stopped node", || {
             self.cluster.nodes.iter().filter_map(SimNode::running).all(|other| {
                 ends.iter().all(|(group, end)| other.log.state(*group).purged.map(|id| id.index) > *end)
@@ -112,7 +112,7 @@ impl Run<'_> {
         wait_until("a replica that fits on its disk doesn't catch up", || {
             let earlier =
                 std::mem::replace(&mut wanted, self.applied(|clients| Some(clients.leader().ok()?.0)));
-            let pairs = self.applied(|_| Some(self.place)).into_iter().zip(earlier);
+            let pairs = self.applied(|_| Some(self.node_index)).into_iter().zip(earlier);
             pairs.filter(|(has, wanted)| wanted.is_some() && has >= wanted).count() >= replicas
         })
         .await
@@ -120,7 +120,7 @@ impl Run<'_> {
 
     async fn slow_transfer(&self, rng: &mut Rng) -> Result<(), String> {
         self.fall_behind(rng).await?;
-        self.cluster.start(self.place).await?;
+        self.cluster.start(self.node_index).await?;
         self.catches_up(self.clients.len()).await
     }
 
@@ -134,8 +134,8 @@ impl Run<'_> {
             .nodes
             .iter()
             .try_for_each(|node| node.leave_free(2 * RESERVE_BYTES + rng.below(30_000)))?;
-        let replicas =
-            (0..self.cluster.count()).filter_map(|place| self.cluster.replica(place, clients.partition));
+        let replicas = (0..self.cluster.count())
+            .filter_map(|node_index| self.cluster.replica(node_index, clients.partition));
         let _holds: Vec<_> =
             replicas.map(|replica| replica.group().snapshots().holds().hold(LogIndex(0))).collect();
         for _ in 0..6 {
@@ -161,7 +161,7 @@ impl Run<'_> {
         // A small snapshot needs twice its size while it is installed.
         let largest = sizes.iter().copied().max().unwrap_or_default();
         self.node().leave_free(RESERVE_BYTES + largest * 9 / 4)?;
-        self.cluster.start(self.place).await?;
+        self.cluster.start(self.node_index).await?;
         self.catches_up(1).await?;
         self.node().leave_free(RESERVE_BYTES + sizes.iter().sum::<u64>() * 3 / 2)?;
         self.catches_up(self.clients.len()).await?;
@@ -175,7 +175,7 @@ impl Run<'_> {
     /// Lets the node fall behind, and stops its machine in some phase of the transfer. Returns what it had applied.
     async fn crash_in_transfer(&self, rng: &mut Rng) -> Result<Vec<Option<LogIndex>>, String> {
         let before = self.fall_behind(rng).await?;
-        self.cluster.start(self.place).await?;
+        self.cluster.start(self.node_index).await?;
         let scenario = self.cluster.options.catch_up;
         let sync_fails = scenario == Some(CatchUp::FailedSync);
         if sync_fails || scenario == Some(CatchUp::FullDisk) {
@@ -186,8 +186,8 @@ impl Run<'_> {
         if !disk_faults::loses_power(self.node(), STEP_TIMEOUT).await {
             return Err("liveness: a replica that retention has passed gets no snapshot".to_owned());
         }
-        let applied = self.applied(|_| Some(self.place));
-        self.cluster.die(self.place, sync_fails || rng.below(3) > 0, rng.next());
+        let applied = self.applied(|_| Some(self.node_index));
+        self.cluster.die(self.node_index, sync_fails || rng.below(3) > 0, rng.next());
         Ok(before.into_iter().zip(applied).map(|(before, now)| before.max(now)).collect())
     }
 
@@ -200,9 +200,9 @@ impl Run<'_> {
             self.node().leave_free(free_bytes)?;
         }
         if rng.below(3) == 0 {
-            disk_faults::failed_starts(self.cluster, rng, self.place).await?;
+            disk_faults::failed_starts(self.cluster, rng, self.node_index).await?;
         } else {
-            self.cluster.start(self.place).await?;
+            self.cluster.start(self.node_index).await?;
         }
         sleep(Duration::from_secs(2)).await;
         self.node().disk.borrow().set_capacity(None);
@@ -248,7 +248,7 @@ impl Run<'_> {
         let applied = self.crash_in_transfer(rng).await?;
         let survivor = self.node();
         for other in self.cluster.nodes.iter().filter(|node| node.id != survivor.id) {
-            self.cluster.scrapped.borrow_mut().insert(other.id);
+            self.cluster.decommissioned.borrow_mut().insert(other.id);
             self.cluster.die(other.id.0 - 1, true, rng.next());
         }
         self.cluster
@@ -263,7 +263,7 @@ impl Run<'_> {
             // Too little for a second copy of the snapshot.
             survivor.leave_free(RESERVE_BYTES + 20_000)?;
         }
-        let kept = recovery::run(self.cluster, rng, self.place).await?;
+        let kept = recovery::run(self.cluster, rng, self.node_index).await?;
         survivor.disk.borrow().set_capacity(None);
         for (clients, applied) in self.clients.iter().zip(applied) {
             let received = snapshots.pending(GroupId::of_partition(clients.partition)).map_err(text)?;
@@ -276,7 +276,7 @@ impl Run<'_> {
             clients.may_lose.set(true);
             clients.retains.set(false);
         }
-        self.cluster.start(self.place).await?;
+        self.cluster.start(self.node_index).await?;
         sleep(REQUEST_TIMEOUT).await;
         Ok(())
     }

@@ -28,7 +28,7 @@ use crate::watch::Watch;
 const CUT_LINK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How far clocks that jump may move the hub's time in a run.
-const MOVED_MAX_MS: u64 = 60 * 60 * 1000;
+const TIME_SHIFT_MAX_MS: u64 = 60 * 60 * 1000;
 
 pub(crate) struct Cluster {
     pub(crate) options: Options,
@@ -40,11 +40,11 @@ pub(crate) struct Cluster {
     /// The control group's state, where operators act (`operator.rs`). It has one copy that never fails.
     pub(crate) control: RefCell<ControlState>,
     /// Nodes whose machines were given away: they never come back.
-    pub(crate) scrapped: RefCell<BTreeSet<NodeId>>,
+    pub(crate) decommissioned: RefCell<BTreeSet<NodeId>>,
     /// Clients end when this is set.
     pub(crate) stop: Cell<bool>,
     /// Retention keeps as little as it can.
-    pub(crate) squeezed: Cell<bool>,
+    pub(crate) minimal_retention: Cell<bool>,
     pub(crate) begun: Instant,
     /// Everything that happened, with its virtual time.
     trace: RefCell<DefaultHasher>,
@@ -65,9 +65,9 @@ impl Cluster {
                 partitions(&options).map(|partition| (partition, first.clone())).collect(),
             ),
             control: RefCell::default(),
-            scrapped: RefCell::default(),
+            decommissioned: RefCell::default(),
             stop: Cell::new(false),
-            squeezed: Cell::new(false),
+            minimal_retention: Cell::new(false),
             begun: Instant::now(),
             trace: RefCell::new(DefaultHasher::new()),
             options,
@@ -75,17 +75,17 @@ impl Cluster {
     }
 
     /// Starts the nodes of a new hub, and the checks that run all the time.
-    pub(crate) async fn found(options: Options, watch: Arc<Watch>) -> Result<Rc<Cluster>, String> {
+    pub(crate) async fn bootstrap(options: Options, watch: Arc<Watch>) -> Result<Rc<Cluster>, String> {
         let cluster = Cluster::new(options, watch);
-        for place in 0..cluster.count() {
-            cluster.start(place).await?;
+        for node_index in 0..cluster.count() {
+            cluster.start(node_index).await?;
         }
         let voters: BTreeSet<NodeId> = (1..=cluster.options.voters).map(NodeId).collect();
         for partition in cluster.partitions() {
             let first = cluster.replica(0, partition).ok_or("first node doesn't run")?;
             first.group().initialize(&voters).await.map_err(text)?;
         }
-        tokio::task::spawn_local(replica_checks::look(cluster.clone()));
+        tokio::task::spawn_local(replica_checks::check_running(cluster.clone()));
         if cluster.options.check_flushes {
             tokio::task::spawn_local(replica_checks::check_flushes(cluster.clone()));
         }
@@ -109,24 +109,27 @@ impl Cluster {
         self.options.nodes
     }
 
-    /// The node at `place`, modulo their number.
-    pub(crate) fn node(&self, place: u64) -> &SimNode {
-        &self.nodes[(place % self.count()) as usize]
+    /// The node at `node_index`, modulo their number.
+    pub(crate) fn node(&self, node_index: u64) -> &SimNode {
+        &self.nodes[(node_index % self.count()) as usize]
     }
 
-    /// The replica of a partition on the node at `place`, if it has one and answers.
-    pub(crate) fn replica(&self, place: u64, partition: PartitionId) -> Option<Arc<Partition>> {
+    /// The replica of a partition on the node at `node_index`, if it has one and answers.
+    pub(crate) fn replica(&self, node_index: u64, partition: PartitionId) -> Option<Arc<Partition>> {
         let answers = |node: &&SimNode| !node.frozen.load(Ordering::Relaxed);
-        Some(self.node(place)).filter(answers)?.running()?.partition(partition)
+        Some(self.node(node_index)).filter(answers)?.running()?.partition(partition)
     }
 
     /// Where the leader of a partition is, as the newest of those believes who believe to be it.
     pub(crate) fn leader(&self, partition: PartitionId) -> Option<u64> {
-        let term = |place: &u64| {
-            let group = self.replica(*place, partition)?.group().clone();
+        let term = |node_index: &u64| {
+            let group = self.replica(*node_index, partition)?.group().clone();
             group.is_leader().then(|| group.leader().1)
         };
-        (0..self.count()).filter_map(|place| Some((term(&place)?, place))).max().map(|(_, place)| place)
+        (0..self.count())
+            .filter_map(|node_index| Some((term(&node_index)?, node_index)))
+            .max()
+            .map(|(_, node_index)| node_index)
     }
 
     /// Draws of their own for a part of the run.
@@ -146,12 +149,12 @@ impl Cluster {
     }
 
     /// Whether the others have a majority of each partition, of replicas that may vote.
-    pub(crate) fn can_spare(&self, place: u64) -> bool {
+    pub(crate) fn can_spare(&self, node_index: u64) -> bool {
         self.partitions().all(|partition| {
-            let leader = self.leader(partition).and_then(|place| self.replica(place, partition));
+            let leader = self.leader(partition).and_then(|node_index| self.replica(node_index, partition));
             let Some(status) = leader.map(|leader| leader.group().status()) else { return false };
             let votes = |node: &&NodeId| {
-                let running = self.node(node.0 - 1).running().filter(|_| node.0 - 1 != place);
+                let running = self.node(node.0 - 1).running().filter(|_| node.0 - 1 != node_index);
                 running.is_some_and(|running| !running.log.state(GroupId::of_partition(partition)).amnesia)
             };
             !status.joint && status.voters.iter().filter(votes).count() * 2 > status.voters.len()
@@ -160,23 +163,23 @@ impl Cluster {
 
     /// The process of a node stands still. Its connections stand, and what is sent to it waits. (Its own timers go on,
     /// but nobody hears of that, and nothing comes to its disk.)
-    pub(crate) fn freeze(&self, place: u64) {
-        self.node(place).frozen.store(true, Ordering::Relaxed);
+    pub(crate) fn freeze(&self, node_index: u64) {
+        self.node(node_index).frozen.store(true, Ordering::Relaxed);
         self.network.set_cut_mode(CutMode::Hang);
-        self.network.isolate(self.node(place).id);
+        self.network.isolate(self.node(node_index).id);
         self.network.set_cut_mode(cut_mode(&self.options));
     }
 
     /// It goes on as if nothing had been.
-    pub(crate) fn thaw(&self, place: u64) {
-        self.node(place).frozen.store(false, Ordering::Relaxed);
+    pub(crate) fn thaw(&self, node_index: u64) {
+        self.node(node_index).frozen.store(false, Ordering::Relaxed);
         self.network.heal_all();
     }
 
     /// How far the clock of a machine is off when its node starts: nobody has set it yet. Not by a week, after which
     /// producers may be forgotten, and only where nothing ends by the time.
-    fn off_ms(&self, place: u64) -> i64 {
-        let mut rng = self.rng(9000 + 100 * self.node(place).starts.get() + place);
+    fn initial_offset_ms(&self, node_index: u64) -> i64 {
+        let mut rng = self.rng(9000 + 100 * self.node(node_index).starts.get() + node_index);
         let days = 1 + rng.below(6) as i64;
         match rng.below(6) {
             0 if self.options.jumps && self.options.devices == 0 => days * DAY_MS,
@@ -190,55 +193,55 @@ impl Cluster {
     pub(crate) fn latest_stamp(&self) -> TimestampMs {
         let real = START_MS + self.begun.elapsed().as_millis() as u64;
         let is_off = self.options.jumps && self.options.devices == 0;
-        TimestampMs(if is_off { u64::MAX } else { real + MOVED_MAX_MS })
+        TimestampMs(if is_off { u64::MAX } else { real + TIME_SHIFT_MAX_MS })
     }
 
-    /// The clock of a process that starts now on the machine at `place`.
-    pub(crate) fn clock(&self, place: u64) -> SimClock {
-        let wrong_ms = Rng::new(self.options.seed, 200 + place).below(self.options.clocks_ms) as i64;
+    /// The clock of a process that starts now on the machine at `node_index`.
+    pub(crate) fn clock(&self, node_index: u64) -> SimClock {
+        let skew_ms = Rng::new(self.options.seed, 200 + node_index).below(self.options.clocks_ms) as i64;
         SimClock {
             begun: self.begun,
             started: Instant::now(),
-            wrong_ms: wrong_ms + self.off_ms(place),
-            jumps: self.options.jumps.then(|| Rng::new(self.options.seed, 300 + place).next()),
-            step_ms: self.node(place).clock_step_ms.clone(),
+            skew_ms: skew_ms + self.initial_offset_ms(node_index),
+            jumps: self.options.jumps.then(|| Rng::new(self.options.seed, 300 + node_index).next()),
+            step_ms: self.node(node_index).clock_step_ms.clone(),
         }
     }
 
-    /// Starts the node at `place`, unless it is gone for good.
-    pub(crate) async fn start(&self, place: u64) -> Result<(), String> {
-        if self.scrapped.borrow().contains(&self.node(place).id) {
+    /// Starts the node at `node_index`, unless it is gone for good.
+    pub(crate) async fn start(&self, node_index: u64) -> Result<(), String> {
+        if self.decommissioned.borrow().contains(&self.node(node_index).id) {
             return Ok(());
         }
-        self.note(("start", place));
-        let started = self.node(place).start(self).await;
-        started.map_err(|error| format!("P17: node {} can't start: {error}", place + 1))?;
-        if self.scrapped.borrow().contains(&self.node(place).id) {
+        self.note(("start", node_index));
+        let started = self.node(node_index).start(self).await;
+        started.map_err(|error| format!("P17: node {} can't start: {error}", node_index + 1))?;
+        if self.decommissioned.borrow().contains(&self.node(node_index).id) {
             // Meanwhile somebody has given it away.
-            self.die(place, true, 0);
+            self.die(node_index, true, 0);
         }
         Ok(())
     }
 
-    pub(crate) fn die(&self, place: u64, power: bool, seed: u64) {
-        self.note(("die", place, power));
-        crate::situations::dies(self, self.node(place));
-        self.node(place).die(&self.network, power, seed);
+    pub(crate) fn die(&self, node_index: u64, power: bool, seed: u64) {
+        self.note(("die", node_index, power));
+        crate::situations::dies(self, self.node(node_index));
+        self.node(node_index).die(&self.network, power, seed);
     }
 
     /// Stops a node in order: it flushes its state, and writes a checkpoint.
-    pub(crate) fn shut_down(&self, place: u64) {
-        if let Some(running) = self.node(place).running() {
+    pub(crate) fn shut_down(&self, node_index: u64) {
+        if let Some(running) = self.node(node_index).running() {
             let _done_or_not = running.store.flush();
             running.log.write_last_checkpoint();
         }
-        self.die(place, false, 0);
+        self.die(node_index, false, 0);
     }
 
     /// Stops a node in order, and reboots its machine. The kernel writes all pages that it knows to be dirty.
-    pub(crate) fn reboot(&self, place: u64) {
-        self.shut_down(place);
-        self.node(place).disk.replace_with(|disk| disk.crash_all_kept());
+    pub(crate) fn reboot(&self, node_index: u64) {
+        self.shut_down(node_index);
+        self.node(node_index).disk.replace_with(|disk| disk.crash_all_kept());
     }
 }
 

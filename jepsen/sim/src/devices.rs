@@ -36,21 +36,21 @@ use tokio::time::{sleep, timeout};
 use check::Replica;
 pub(crate) use history::History;
 
-use crate::account::{Stored, THING, is_thing};
+use crate::account::{DEVICE_PREFIX, Stored, is_workload_device};
 use crate::cluster::Cluster;
 use crate::functions;
 use crate::node::clocks::START_MS;
 use crate::options::Options;
 use crate::rng::Rng;
 use crate::state::SimState;
-use crate::stream::word;
+use crate::stream::error_kind;
 
 /// How long a client waits for an answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Gateways; two, so that devices move between them.
 const GATEWAYS: u64 = 2;
 /// Devices made in one entry.
-const MADE_AT_ONCE: usize = 50;
+const DEVICES_PER_ENTRY: usize = 50;
 
 /// The state that the clients of a partition's devices share.
 #[derive(Clone)]
@@ -78,7 +78,7 @@ impl Clients {
     }
 
     fn key(number: u64) -> DeviceKey {
-        DeviceKey::device(format!("{THING}{number}"))
+        DeviceKey::device(format!("{DEVICE_PREFIX}{number}"))
     }
 
     fn any_key(&self, rng: &mut Rng) -> DeviceKey {
@@ -98,8 +98,8 @@ impl Clients {
         self.cluster.stop.get()
     }
 
-    fn replica(&self, place: u64) -> Option<Arc<Partition>> {
-        self.cluster.replica(place, self.partition)
+    fn replica(&self, node_index: u64) -> Option<Arc<Partition>> {
+        self.cluster.replica(node_index, self.partition)
     }
 
     fn count(&self) -> u64 {
@@ -107,7 +107,7 @@ impl Clients {
     }
 
     /// The replica of some node that runs.
-    fn some(&self, rng: &mut Rng) -> Option<Arc<Partition>> {
+    fn any_replica(&self, rng: &mut Rng) -> Option<Arc<Partition>> {
         self.replica(rng.below(self.count()))
     }
 
@@ -128,14 +128,14 @@ impl Clients {
     /// Proposes a change, at one node after the other.
     async fn change(&self, rng: &mut Rng, op: Op) -> Answer {
         let begin = rng.below(self.count());
-        for place in begin..begin + 2 * self.count() {
-            if let Some(partition) = self.replica(place) {
+        for node_index in begin..begin + 2 * self.count() {
+            if let Some(partition) = self.replica(node_index) {
                 let proposed =
                     timeout(REQUEST_TIMEOUT, partition.change_devices(DeviceCommand::new(op.clone()))).await;
                 match proposed {
                     Ok(Ok(reply)) => return self.answered(&partition, reply),
                     Ok(Err(error)) if nothing_was_done(&error) => {
-                        situation(&format!("a change of devices is answered: {}", word(&error)));
+                        situation(&format!("a change of devices is answered: {}", error_kind(&error)));
                     }
                     Ok(Err(_)) | Err(_) => {
                         situation("nobody knows whether a change of devices was made");
@@ -165,10 +165,10 @@ impl Clients {
     }
 
     /// A replica that has everything which was committed before the call.
-    async fn fresh(&self, rng: &mut Rng) -> Option<Arc<Partition>> {
+    async fn up_to_date_replica(&self, rng: &mut Rng) -> Option<Arc<Partition>> {
         let begin = rng.below(self.count());
-        for place in begin..begin + self.count() {
-            if let Some(partition) = self.replica(place)
+        for node_index in begin..begin + self.count() {
+            if let Some(partition) = self.replica(node_index)
                 && let Ok(Ok(())) = timeout(REQUEST_TIMEOUT, partition.read_barrier()).await
             {
                 return Some(partition);
@@ -203,7 +203,7 @@ impl Clients {
             BulkItem { op: Some(Op::PutDevice(put)) }
         };
         let all: Vec<BulkItem> = (0..self.devices()).map(make).collect();
-        for some in all.chunks(MADE_AT_ONCE) {
+        for some in all.chunks(DEVICES_PER_ENTRY) {
             let bulk = Bulk { ops: some.to_vec() };
             while let Answer::NotDone | Answer::Unknown = self.change(&mut rng, Op::Bulk(bulk.clone())).await
             {
@@ -223,37 +223,39 @@ impl Clients {
 
 /// The final state of the replicas.
 impl Clients {
-    fn store(&self, place: u64) -> Result<Arc<SimState>, String> {
-        let running = self.cluster.node(place).running().ok_or("a node doesn't run")?;
+    fn store(&self, node_index: u64) -> Result<Arc<SimState>, String> {
+        let running = self.cluster.node(node_index).running().ok_or("a node doesn't run")?;
         Ok(running.store.clone())
     }
 
-    /// Checks what the node at `place` holds, of whose stream these are all records.
-    pub(crate) fn check(&self, place: u64, records: &[Stored]) -> Result<(), String> {
+    /// Checks what the node at `node_index` holds, of whose stream these are all records.
+    pub(crate) fn check(&self, node_index: u64, records: &[Stored]) -> Result<(), String> {
         if self.cluster.options.fleet_state {
-            let steps = fleet::check(DeviceQuery::new(self.store(place)?.as_ref(), self.partition))?;
+            let steps = fleet::check(DeviceQuery::new(self.store(node_index)?.as_ref(), self.partition))?;
             self.history.borrow_mut().job_steps = steps;
         }
-        let records = records.iter().filter(|record| is_thing(&record.device)).cloned().collect();
+        let records = records.iter().filter(|record| is_workload_device(&record.device)).cloned().collect();
         let replica =
-            self.replica_of(self.store(place)?.as_ref(), records).map_err(|error| error.to_string())?;
+            self.replica_of(self.store(node_index)?.as_ref(), records).map_err(|error| error.to_string())?;
         check::check(&self.history.borrow(), &replica, are_clocks_right(&self.cluster.options))
     }
 
     /// Bodies of all events, those that wait to become records as well.
-    pub(crate) fn events(&self, place: u64, records: &[Stored]) -> Result<Vec<String>, String> {
-        let store = self.store(place)?;
+    pub(crate) fn events(&self, node_index: u64, records: &[Stored]) -> Result<Vec<String>, String> {
+        let store = self.store(node_index)?;
         let waiting = DeviceQuery::new(store.as_ref(), self.partition).outbox(usize::MAX);
         let (_, waiting) = waiting.map_err(|error| error.to_string())?;
         let waiting = waiting.iter().map(|event| String::from_utf8_lossy(&event.body).into_owned());
-        let events =
-            records.iter().filter(|record| is_thing(&record.device)).map(|record| record.body.clone());
+        let events = records
+            .iter()
+            .filter(|record| is_workload_device(&record.device))
+            .map(|record| record.body.clone());
         Ok(events.chain(waiting).collect())
     }
 
     /// How far functions have come.
-    pub(crate) fn processed(&self, place: u64) -> Result<u64, String> {
-        let store = self.store(place)?;
+    pub(crate) fn processed(&self, node_index: u64) -> Result<u64, String> {
+        let store = self.store(node_index)?;
         let found = StreamQuery::new(store.as_ref(), self.partition).checkpoint(functions::GROUP);
         Ok(found.map_err(|error| error.to_string())?.next.map_or(0, |next| next.0))
     }

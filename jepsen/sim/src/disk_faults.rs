@@ -35,41 +35,45 @@ pub(crate) struct Damage {
 pub(crate) async fn failed_sync(
     cluster: &Cluster,
     rng: &mut Rng,
-    place: u64,
-    away: Duration,
+    node_index: u64,
+    downtime: Duration,
 ) -> Result<(), String> {
-    let places = if rng.below(3) == 0 { 0..cluster.count() } else { place..place + 1 };
+    let node_indexes = if rng.below(3) == 0 { 0..cluster.count() } else { node_index..node_index + 1 };
     let file = if rng.below(2) == 0 { LOG } else { ".seg" };
-    for node in places.clone().map(|place| cluster.node(place)).filter(|node| node.running().is_some()) {
+    for node in node_indexes
+        .clone()
+        .map(|node_index| cluster.node(node_index))
+        .filter(|node| node.running().is_some())
+    {
         node.failing.set(true);
         node.disk.borrow().inject(FaultRule::once(FaultKind::Sync, file));
     }
-    sleep(Duration::from_millis(50) + away / 8).await;
-    places.clone().for_each(|place| cluster.die(place, false, rng.next()));
-    for place in places.clone() {
-        cluster.node(place).failing.set(false);
-        cluster.start(place).await?;
+    sleep(Duration::from_millis(50) + downtime / 8).await;
+    node_indexes.clone().for_each(|node_index| cluster.die(node_index, false, rng.next()));
+    for node_index in node_indexes.clone() {
+        cluster.node(node_index).failing.set(false);
+        cluster.start(node_index).await?;
     }
     if rng.below(4) == 0 {
         return Ok(());
     }
     situation("a machine is rebooted after a failed sync");
-    sleep(away).await;
+    sleep(downtime).await;
     let is_orderly = rng.below(2) == 0;
-    for place in places.clone() {
-        if is_orderly { cluster.reboot(place) } else { cluster.die(place, true, rng.next()) }
+    for node_index in node_indexes.clone() {
+        if is_orderly { cluster.reboot(node_index) } else { cluster.die(node_index, true, rng.next()) }
     }
-    for place in places {
-        cluster.start(place).await?;
+    for node_index in node_indexes {
+        cluster.start(node_index).await?;
     }
     Ok(())
 }
 
 /// Starts a stopped node several times, each time with a fault half way, and then without a fault.
-pub(crate) async fn failed_starts(cluster: &Cluster, rng: &mut Rng, place: u64) -> Result<(), String> {
+pub(crate) async fn failed_starts(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Result<(), String> {
     use FaultKind::{Open, Read, Remove, Rename, ShortWrite, Sync, SyncDir, Write};
-    let node = cluster.node(place);
-    if cluster.scrapped.borrow().contains(&node.id) {
+    let node = cluster.node(node_index);
+    if cluster.decommissioned.borrow().contains(&node.id) {
         return Ok(());
     }
     node.failing.set(true);
@@ -81,19 +85,19 @@ pub(crate) async fn failed_starts(cluster: &Cluster, rng: &mut Rng, place: u64) 
                 [Write, ShortWrite, Sync, Sync, Read, Open, Remove, Rename, SyncDir][rng.below(9) as usize];
             node.disk.borrow().inject(FaultRule::once(kind, "").after(rng.below(5)));
         }
-        match timeout(START_TIMEOUT, cluster.start(place)).await {
+        match timeout(START_TIMEOUT, cluster.start(node_index)).await {
             Ok(Ok(())) => _ = loses_power(node, Duration::from_millis(rng.below(100))).await,
             Ok(Err(_)) => situation("a start fails half way"),
             Err(_) => return Err(format!("liveness: the start of {} hangs after a disk error", node.id)),
         }
         let power = rng.below(2) == 0;
         match node.running() {
-            Some(_) => cluster.die(place, power, rng.next()),
+            Some(_) => cluster.die(node_index, power, rng.next()),
             None => node.reset(power, rng.next()),
         }
     }
     node.failing.set(false);
-    cluster.start(place).await
+    cluster.start(node_index).await
 }
 
 /// Waits until the machine has stopped, at most for `limit`. Returns whether it has.
@@ -109,17 +113,17 @@ pub(crate) async fn loses_power(node: &SimNode, limit: Duration) -> bool {
 pub(crate) async fn transfer_crash(
     cluster: &Cluster,
     rng: &mut Rng,
-    place: u64,
-    away: Duration,
+    node_index: u64,
+    downtime: Duration,
 ) -> Result<(), String> {
-    let node = cluster.node(place);
-    cluster.die(place, false, rng.next());
-    sleep(2 * away).await;
-    cluster.start(place).await?;
+    let node = cluster.node(node_index);
+    cluster.die(node_index, false, rng.next());
+    sleep(2 * downtime).await;
+    cluster.start(node_index).await?;
     node.traps.set(rng);
     loses_power(node, Duration::from_secs(4)).await;
-    cluster.die(place, rng.below(2) == 0, rng.next());
-    cluster.start(place).await
+    cluster.die(node_index, rng.below(2) == 0, rng.next());
+    cluster.start(node_index).await
 }
 
 /// A block of some file becomes unreadable, while the node runs or while it is down. `note` is told at once. Writes to the
@@ -128,23 +132,23 @@ pub(crate) async fn bad_block(
     cluster: &Cluster,
     rng: &mut Rng,
     node: &SimNode,
-    away: Duration,
+    downtime: Duration,
     note: impl FnOnce(&Damage),
 ) -> Result<(), String> {
-    let place = node.id.0 - 1;
-    node.running().iter().for_each(|running| running.log.rest());
+    let node_index = node.id.0 - 1;
+    node.running().iter().for_each(|running| running.log.write_pending_and_mark());
     if rng.below(2) == 0 {
-        cluster.die(place, false, rng.next());
+        cluster.die(node_index, false, rng.next());
     }
     node.failing.set(true);
     let disk = node.disk.borrow().clone();
     if let Some(damage) = make_unreadable(&disk, rng) {
         note(&damage);
     }
-    sleep(away).await;
-    cluster.die(place, false, rng.next());
+    sleep(downtime).await;
+    cluster.die(node_index, false, rng.next());
     node.failing.set(false);
-    cluster.start(place).await
+    cluster.start(node_index).await
 }
 
 /// The files of a folder, without its lock.

@@ -25,9 +25,9 @@ use crate::state::SimState;
 use crate::{disk_faults, operator};
 
 /// The longest absence of a node.
-const AWAY_MS: u64 = 4000;
+const DOWNTIME_MS: u64 = 4000;
 /// The longest time between two machines that an operator switches on.
-const SWITCHED_ON_MS: u64 = 3000;
+const POWER_ON_INTERVAL_MS: u64 = 3000;
 /// How long a leader may take to hand over.
 const HAND_OVER: Duration = Duration::from_secs(1);
 /// In so long retention has to make room on full disks.
@@ -41,19 +41,19 @@ const SMALL_BYTES: u64 = 1000;
 
 /// Does faults until the time is over; gives how many.
 pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
-    run_with(cluster, async |rng: &mut Rng, aim: (Fault, u64), away: Duration| {
-        one(cluster, rng, aim, away).await
+    run_with(cluster, async |rng: &mut Rng, aim: (Fault, u64), downtime: Duration| {
+        inject(cluster, rng, aim, downtime).await
     })
     .await
 }
 
-/// Like [`run`]. `strike` does each fault, and gets the place of a node and a time for its absence.
+/// Like [`run`]. `inject_fault` does each fault, and gets the place of a node and a time for its absence.
 ///
 /// Each has a number and draws of its own: without one of them the others stay what they are, as far as the
 /// cluster lets them.
 pub(crate) async fn run_with(
     cluster: &Cluster,
-    strike: impl AsyncFn(&mut Rng, (Fault, u64), Duration) -> Result<(), String>,
+    inject_fault: impl AsyncFn(&mut Rng, (Fault, u64), Duration) -> Result<(), String>,
 ) -> Result<u64, String> {
     let options = &cluster.options;
     let end = Instant::now() + Duration::from_secs(options.seconds);
@@ -70,23 +70,28 @@ pub(crate) async fn run_with(
         let pause = Duration::from_millis(options.fault_every_ms / 2 + rng.below(options.fault_every_ms));
         let fault = options.faults[rng.below(options.faults.len() as u64) as usize];
         // A process that is back at once is a case of its own: nobody has been elected meanwhile.
-        let away = Duration::from_millis(if rng.below(4) == 0 { 0 } else { rng.below(AWAY_MS) });
+        let downtime = Duration::from_millis(if rng.below(4) == 0 { 0 } else { rng.below(DOWNTIME_MS) });
         if options.only.as_ref().is_some_and(|only| !only.contains(&number)) {
-            sleep(pause + away).await;
+            sleep(pause + downtime).await;
             continue;
         }
         let crashes = matches!(fault, Fault::Kill | Fault::PowerCut);
-        let place = tokio::select! {
+        let node_index = tokio::select! {
             biased;
-            node = cluster.watch.weak(), if crashes => {
+            node = cluster.watch.vulnerable_node(), if crashes => {
                 situation("a node dies at a bad moment");
                 sleep(Duration::from_millis(rng.below(300))).await;
                 node.0 - 1
             }
             () = sleep(pause) => target(cluster, &mut rng),
         };
-        cluster.watch.does(Done { number, fault, node: NodeId(place + 1), at: cluster.begun.elapsed() });
-        strike(&mut rng, (fault, place), away).await?;
+        cluster.watch.record_fault(Done {
+            number,
+            fault,
+            node: NodeId(node_index + 1),
+            at: cluster.begun.elapsed(),
+        });
+        inject_fault(&mut rng, (fault, node_index), downtime).await?;
         done += 1;
     }
     Ok(done)
@@ -95,72 +100,72 @@ pub(crate) async fn run_with(
 /// The target node, which is a leader in half of all cases.
 fn target(cluster: &Cluster, rng: &mut Rng) -> u64 {
     let partition = PartitionId(rng.below(u64::from(cluster.options.partitions)) as u32);
-    let place = rng.below(cluster.count());
+    let node_index = rng.below(cluster.count());
     let any = rng.below(2) == 0;
-    cluster.leader(partition).filter(|_| !any).unwrap_or(place)
+    cluster.leader(partition).filter(|_| !any).unwrap_or(node_index)
 }
 
-pub(crate) async fn one(
+pub(crate) async fn inject(
     cluster: &Cluster,
     rng: &mut Rng,
-    (fault, place): (Fault, u64),
-    away: Duration,
+    (fault, node_index): (Fault, u64),
+    downtime: Duration,
 ) -> Result<(), String> {
-    let leads = cluster.partitions().any(|partition| cluster.leader(partition) == Some(place));
+    let leads = cluster.partitions().any(|partition| cluster.leader(partition) == Some(node_index));
     situation(&format!("{fault:?} hits {}", if leads { "a leader" } else { "a follower" }));
-    cluster.note((format!("{fault:?}"), place));
+    cluster.note((format!("{fault:?}"), node_index));
     match fault {
         Fault::Kill | Fault::PowerCut => {
-            cluster.die(place, fault == Fault::PowerCut, rng.next());
-            sleep(away).await;
-            cluster.start(place).await
+            cluster.die(node_index, fault == Fault::PowerCut, rng.next());
+            sleep(downtime).await;
+            cluster.start(node_index).await
         }
         Fault::AllPowerCut => {
             // Not each machine comes back.
             if cluster.options.operator && rng.below(2) == 0 {
-                operator::burn(cluster, place);
+                operator::lose_machine(cluster, node_index);
             }
-            (0..cluster.count()).for_each(|place| cluster.die(place, true, rng.next()));
-            sleep(away).await;
-            for place in 0..cluster.count() {
+            (0..cluster.count()).for_each(|node_index| cluster.die(node_index, true, rng.next()));
+            sleep(downtime).await;
+            for node_index in 0..cluster.count() {
                 // Somebody switches them on one after the other, and has time to give up those that are still dark.
                 if cluster.options.operator {
-                    sleep(Duration::from_millis(rng.below(SWITCHED_ON_MS))).await;
+                    sleep(Duration::from_millis(rng.below(POWER_ON_INTERVAL_MS))).await;
                 }
-                cluster.start(place).await?;
+                cluster.start(node_index).await?;
             }
             Ok(())
         }
         Fault::Isolate => {
-            cluster.network.isolate(NodeId(place + 1));
-            sleep(away).await;
+            cluster.network.isolate(NodeId(node_index + 1));
+            sleep(downtime).await;
             cluster.network.heal_all();
             Ok(())
         }
         Fault::OneWay => {
-            for other in (0..cluster.count()).filter(|other| *other != place && rng.below(2) == 0) {
-                cluster.network.cut(NodeId(place + 1), NodeId(other + 1));
+            for other in (0..cluster.count()).filter(|other| *other != node_index && rng.below(2) == 0) {
+                cluster.network.cut(NodeId(node_index + 1), NodeId(other + 1));
             }
-            sleep(away).await;
+            sleep(downtime).await;
             cluster.network.heal_all();
             Ok(())
         }
-        Fault::Rot => rot(cluster, rng, away).await,
-        Fault::Emptied => emptied(cluster, rng, away).await,
+        Fault::Rot => rot(cluster, rng, downtime).await,
+        Fault::Emptied => emptied(cluster, rng, downtime).await,
         Fault::OldCopy => {
             let node = damaged_node(cluster, rng);
-            copies::put_back(cluster, rng, node, away).await
+            copies::start_from_old_copy(cluster, rng, node, downtime).await
         }
         Fault::BadBlock => {
             let node = damaged_node(cluster, rng);
-            disk_faults::bad_block(cluster, rng, node, away, |_| {}).await
+            disk_faults::bad_block(cluster, rng, node, downtime, |_| {}).await
         }
         Fault::FailedStart => {
-            cluster.die(place, rng.below(2) == 0, rng.next());
-            sleep(away).await;
-            disk_faults::failed_starts(cluster, rng, place).await
+            cluster.die(node_index, rng.below(2) == 0, rng.next());
+            sleep(downtime).await;
+            disk_faults::failed_starts(cluster, rng, node_index).await
         }
-        Fault::TransferCrash => disk_faults::transfer_crash(cluster, rng, place, away).await,
+        Fault::TransferCrash => disk_faults::transfer_crash(cluster, rng, node_index, downtime).await,
         Fault::ClockStep => {
             if clocks::may_step(cluster) {
                 // Always the same clock, so that most clocks are right.
@@ -174,16 +179,16 @@ pub(crate) async fn one(
             node.running().iter().for_each(|running| running.store.damage(GroupId::of_partition(partition)));
             Ok(())
         }
-        Fault::SlowNetwork => slow_network(cluster, rng, away).await,
-        Fault::Freeze => freeze(cluster, rng, place).await,
-        Fault::SyncError => disk_faults::failed_sync(cluster, rng, place, away).await,
+        Fault::SlowNetwork => slow_network(cluster, rng, downtime).await,
+        Fault::Freeze => freeze(cluster, rng, node_index).await,
+        Fault::SyncError => disk_faults::failed_sync(cluster, rng, node_index, downtime).await,
         Fault::DiskFull if cluster.options.retention_bytes > 0 && rng.below(2) == 0 => {
             all_disks_full(cluster, rng).await
         }
         Fault::DiskFull => {
-            fill(cluster, rng, place)?;
-            sleep(away).await;
-            cluster.node(place).disk.borrow().set_capacity(None);
+            fill(cluster, rng, node_index)?;
+            sleep(downtime).await;
+            cluster.node(node_index).disk.borrow().set_capacity(None);
             Ok(())
         }
         Fault::HandOver => {
@@ -208,23 +213,23 @@ fn damaged_node<'a>(cluster: &'a Cluster, rng: &mut Rng) -> &'a SimNode {
     // Replicas that move may shrink a partition to three.
     let count = if options.moves { 1 } else { (options.voters - 1) / 2 };
     let node = cluster.node((options.seed + rng.below(count)) % options.nodes);
-    node.rotten.set(true);
+    node.disk_damaged.set(true);
     node
 }
 
 /// A process stands still for seconds, or for minutes: the others go on without it.
-async fn freeze(cluster: &Cluster, rng: &mut Rng, place: u64) -> Result<(), String> {
+async fn freeze(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Result<(), String> {
     let is_long = rng.below(8) == 0;
     let lasts = Duration::from_millis(if is_long { 20_000 + rng.below(100_000) } else { rng.below(8000) });
     let end = Instant::now() + lasts;
-    let can_spare = cluster.can_spare(place);
-    cluster.freeze(place);
+    let can_spare = cluster.can_spare(node_index);
+    cluster.freeze(node_index);
     if is_long && can_spare {
         situation("a node is frozen for long");
         let deadline = Instant::now() + FAILOVER_TIMEOUT;
         while let Some(partition) = cluster.partitions().find(|of| cluster.leader(*of).is_none()) {
             if Instant::now() >= deadline {
-                let node = place + 1;
+                let node = node_index + 1;
                 let seconds = FAILOVER_TIMEOUT.as_secs();
                 return Err(format!(
                     "liveness: node {node} is frozen for {seconds} s, and nobody leads {partition}"
@@ -234,14 +239,14 @@ async fn freeze(cluster: &Cluster, rng: &mut Rng, place: u64) -> Result<(), Stri
         }
     }
     sleep(end.saturating_duration_since(Instant::now())).await;
-    cluster.thaw(place);
+    cluster.thaw(node_index);
     Ok(())
 }
 
 /// All links are slow for a while. Each partition that could confirm a read before has to confirm one on the slow links too.
-async fn slow_network(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), String> {
+async fn slow_network(cluster: &Cluster, rng: &mut Rng, downtime: Duration) -> Result<(), String> {
     let confirms = async |partition| {
-        let leader = cluster.leader(partition).and_then(|place| cluster.replica(place, partition));
+        let leader = cluster.leader(partition).and_then(|node_index| cluster.replica(node_index, partition));
         let Some(leader) = leader else { return false };
         timeout(SLOW_NETWORK_TIMEOUT, leader.group().read_barrier()).await.is_ok_and(|read| read.is_ok())
     };
@@ -254,7 +259,7 @@ async fn slow_network(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Resul
     let delay_min = Duration::from_millis([65, 150, 300, 600][rng.below(4) as usize]);
     let delay_max = delay_min + Duration::from_millis(50);
     cluster.network.set_all_faults(LinkFaults { delay_min, delay_max, ..LinkFaults::default() });
-    sleep(away).await;
+    sleep(downtime).await;
     let deadline = Instant::now() + SLOW_NETWORK_TIMEOUT;
     for partition in served {
         while !confirms(partition).await {
@@ -271,21 +276,21 @@ async fn slow_network(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Resul
 }
 
 /// A node comes back with empty folders: a disk that wasn't mounted, or somebody who has cleaned up.
-async fn emptied(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), String> {
+async fn emptied(cluster: &Cluster, rng: &mut Rng, downtime: Duration) -> Result<(), String> {
     let node = damaged_node(cluster, rng);
-    let place = node.id.0 - 1;
-    cluster.die(place, false, rng.next());
+    let node_index = node.id.0 - 1;
+    cluster.die(node_index, false, rng.next());
     let (log, state) = [(true, false), (false, true), (true, true)][rng.below(3) as usize];
     // Before its log was begun, an empty folder is what it had.
-    if log && node.begun.get() {
+    if log && node.log_initialized.get() {
         remove_files(&node.disk.borrow(), LOG)?;
     }
     if state {
         remove_files(&node.disk.borrow(), SNAPSHOTS)?;
         *node.state.borrow_mut() = SimState::default();
     }
-    sleep(away).await;
-    cluster.start(place).await
+    sleep(downtime).await;
+    cluster.start(node_index).await
 }
 
 fn remove_files(disk: &MemDisk, folder: &str) -> Result<(), String> {
@@ -296,9 +301,9 @@ fn remove_files(disk: &MemDisk, folder: &str) -> Result<(), String> {
 }
 
 /// Files of one disk rot: under its running node, or while it is down.
-async fn rot(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), String> {
+async fn rot(cluster: &Cluster, rng: &mut Rng, downtime: Duration) -> Result<(), String> {
     let node = damaged_node(cluster, rng);
-    let place = node.id.0 - 1;
+    let node_index = node.id.0 - 1;
     if rng.below(2) == 0 {
         let disk = node.disk.borrow().clone();
         for _ in 0..=rng.below(3) {
@@ -306,13 +311,13 @@ async fn rot(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), Str
         }
         return Ok(());
     }
-    let earlier = ends(node);
+    let earlier = newest_segment(node);
     sleep(Duration::from_millis(rng.below(300))).await;
-    let later = ends(node);
+    let later = newest_segment(node);
     // The mark of a sync is written with the next one. Data lost before that can't be distinguished from a torn write.
-    node.running().iter().for_each(|running| running.log.rest());
-    cluster.die(place, false, rng.next());
-    sleep(away).await;
+    node.running().iter().for_each(|running| running.log.write_pending_and_mark());
+    cluster.die(node_index, false, rng.next());
+    sleep(downtime).await;
     let disk = node.disk.borrow().clone();
     match earlier.zip(later).filter(|_| rng.below(3) == 0) {
         Some(((path, len), (newest, now))) if path == newest && len < now => {
@@ -321,19 +326,19 @@ async fn rot(cluster: &Cluster, rng: &mut Rng, away: Duration) -> Result<(), Str
         }
         _ => drop(disk_faults::damage(&disk, rng, false)),
     }
-    cluster.start(place).await?;
+    cluster.start(node_index).await?;
     // In some cases its leader dies now: it is asked for its vote before anybody has refilled it.
-    let leader = cluster.leader(PartitionId(0)).filter(|leader| *leader != place && rng.below(2) == 0);
+    let leader = cluster.leader(PartitionId(0)).filter(|leader| *leader != node_index && rng.below(2) == 0);
     if let Some(leader) = leader {
         cluster.die(leader, false, rng.next());
-        sleep(away).await;
+        sleep(downtime).await;
         cluster.start(leader).await?;
     }
     Ok(())
 }
 
 /// The newest segment of a node's log, and how long it is.
-pub(crate) fn ends(node: &SimNode) -> Option<(PathBuf, u64)> {
+pub(crate) fn newest_segment(node: &SimNode) -> Option<(PathBuf, u64)> {
     let disk = node.disk.borrow();
     let path = disk_faults::segments(&disk).pop()?;
     let len = disk.contents(&path)?.len() as u64;
@@ -341,48 +346,49 @@ pub(crate) fn ends(node: &SimNode) -> Option<(PathBuf, u64)> {
 }
 
 /// From now on a disk has its reserve left and little more.
-fn fill(cluster: &Cluster, rng: &mut Rng, place: u64) -> Result<(), String> {
-    cluster.node(place).leave_free(RESERVE_BYTES + rng.below(8000))
+fn fill(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Result<(), String> {
+    cluster.node(node_index).leave_free(RESERVE_BYTES + rng.below(8000))
 }
 
 /// All disks are full, and somebody lowers what is kept: that has to make room, though it takes entries of the
 /// log to do it.
 async fn all_disks_full(cluster: &Cluster, rng: &mut Rng) -> Result<(), String> {
     situation("all disks are full");
-    for place in 0..cluster.count() {
-        fill(cluster, rng, place)?;
+    for node_index in 0..cluster.count() {
+        fill(cluster, rng, node_index)?;
     }
-    let before: Vec<_> = places(cluster).filter(|(.., head, _)| head.bytes > SMALL_BYTES).collect();
-    cluster.squeezed.set(true);
+    let before: Vec<_> = replica_states(cluster).filter(|(.., head, _)| head.bytes > SMALL_BYTES).collect();
+    cluster.minimal_retention.set(true);
     let deadline = Instant::now() + FREE_SPACE_TIMEOUT;
-    for (place, partition, then, first) in before {
-        while places(cluster).any(|(at, of, head, begins)| {
-            (at, of) == (place, partition) && (head.start <= then.start || begins <= first)
+    for (node_index, partition, then, first) in before {
+        while replica_states(cluster).any(|(at, of, head, begins)| {
+            (at, of) == (node_index, partition) && (head.start <= then.start || begins <= first)
         }) {
             if Instant::now() > deadline {
-                let node = place + 1;
-                let replica = cluster.replica(place, partition);
-                let is = replica
+                let node = node_index + 1;
+                let replica = cluster.replica(node_index, partition);
+                let status_now = replica
                     .map(|replica| (replica.head(), replica.group().flushed(), replica.group().status()));
                 return Err(format!(
-                    "liveness: on full disks node {node} makes no room in {partition}: {is:?}"
+                    "liveness: on full disks node {node} makes no room in {partition}: {status_now:?}"
                 ));
             }
             sleep(Duration::from_millis(100)).await;
         }
     }
-    cluster.squeezed.set(false);
+    cluster.minimal_retention.set(false);
     cluster.nodes.iter().for_each(|node| node.disk.borrow().set_capacity(None));
     Ok(())
 }
 
 /// All replicas: where, of which partition, the ends of its stream, and where its log begins.
-fn places(cluster: &Cluster) -> impl Iterator<Item = (u64, PartitionId, Head, LogIndex)> {
-    let all = (0..cluster.count()).flat_map(|place| cluster.partitions().map(move |of| (place, of)));
-    all.filter_map(|(place, partition)| {
-        let running = cluster.node(place).running()?;
+fn replica_states(cluster: &Cluster) -> impl Iterator<Item = (u64, PartitionId, Head, LogIndex)> {
+    let all =
+        (0..cluster.count()).flat_map(|node_index| cluster.partitions().map(move |of| (node_index, of)));
+    all.filter_map(|(node_index, partition)| {
+        let running = cluster.node(node_index).running()?;
         let head = running.partition(partition)?.head();
         let begins = running.log.state(GroupId::of_partition(partition)).first_retained;
-        Some((place, partition, head, begins))
+        Some((node_index, partition, head, begins))
     })
 }

@@ -12,7 +12,7 @@ use fleetline_types::{MemberId, situation};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::account::{Stored, THING, is_thing};
+use crate::account::{DEVICE_PREFIX, Stored, is_workload_device};
 use crate::owners::{Ended, Owner};
 use crate::rng::Rng;
 use crate::stream::{REQUEST_TIMEOUT, Read, StreamClients};
@@ -53,12 +53,12 @@ impl StreamClients {
             if self.stopped() {
                 return;
             }
-            let place = rng.below(self.cluster.count());
-            match self.read(owner.process, place, next).await {
-                Read::Records(records, behind) if behind > next => {
-                    match self.commit(rng, owner, (next, behind), &records).await {
+            let node_index = rng.below(self.cluster.count());
+            match self.read(owner.process, node_index, next).await {
+                Read::Records(records, next_offset) if next_offset > next => {
+                    match self.commit(rng, owner, (next, next_offset), &records).await {
                         Committed::Next(at) => {
-                            if at != behind {
+                            if at != next_offset {
                                 self.journal.borrow_mut().seek(owner.process, at);
                             }
                             next = at;
@@ -68,7 +68,7 @@ impl StreamClients {
                 }
                 Read::Gone(start) => {
                     situation("retention overtakes a function");
-                    self.left_out.borrow_mut().push((next, start));
+                    self.skipped_ranges.borrow_mut().push((next, start));
                     self.journal.borrow_mut().seek(owner.process, start);
                     next = start;
                 }
@@ -86,14 +86,16 @@ impl StreamClients {
         (first, next): (u64, u64),
         records: &[Stored],
     ) -> Committed {
-        let ops =
-            records.iter().filter(|record| counts(record)).map(|record| BulkItem { op: Some(event(record)) });
+        let ops = records
+            .iter()
+            .filter(|record| has_event(record))
+            .map(|record| BulkItem { op: Some(event(record)) });
         let changes = Bulk { ops: ops.collect() };
         let commit =
             Commit { group: GROUP.to_owned(), epoch: owner.epoch, first, next, changes, ..Commit::default() };
         let begin = rng.below(self.cluster.count());
-        for place in begin..begin + 3 * self.cluster.count() {
-            if let Some(partition) = self.cluster.replica(place, self.partition) {
+        for node_index in begin..begin + 3 * self.cluster.count() {
+            if let Some(partition) = self.cluster.replica(node_index, self.partition) {
                 let invoke = self.journal.borrow_mut().now();
                 // Some lose their connection before the answer comes.
                 let time_limit =
@@ -137,11 +139,11 @@ impl StreamClients {
         for offset in events.filter_map(|body| body.strip_prefix("fn/")?.parse().ok()) {
             *counts_of.entry(offset).or_default() += 1;
         }
-        let left_out = self.left_out.borrow();
+        let skipped_ranges = self.skipped_ranges.borrow();
         for record in all {
             let found = counts_of.remove(&record.offset).unwrap_or(0);
-            let may_miss = left_out.iter().any(|(from, to)| (*from..*to).contains(&record.offset));
-            let expected = u64::from(counts(record) && record.offset < checkpoint);
+            let may_miss = skipped_ranges.iter().any(|(from, to)| (*from..*to).contains(&record.offset));
+            let expected = u64::from(has_event(record) && record.offset < checkpoint);
             if found != expected && !(found == 0 && may_miss) {
                 let offset = record.offset;
                 return Err(format!(
@@ -157,11 +159,11 @@ impl StreamClients {
 }
 
 /// Whether a record has an event: those of producers, not the events themselves.
-fn counts(record: &Stored) -> bool {
-    !is_thing(&record.device)
+fn has_event(record: &Stored) -> bool {
+    !is_workload_device(&record.device)
 }
 
 fn event(record: &Stored) -> Op {
     let body = format!("fn/{}", record.offset).into_bytes().into();
-    Op::Emit(Emit { event: EventRow { device: format!("{THING}fn"), body, ..EventRow::default() } })
+    Op::Emit(Emit { event: EventRow { device: format!("{DEVICE_PREFIX}fn"), body, ..EventRow::default() } })
 }

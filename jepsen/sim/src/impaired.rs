@@ -39,9 +39,9 @@ pub(crate) async fn run(options: &Options, watch: &Arc<Watch>, kind: Impairment)
     let (cluster, clients) = ledger::start_hub(options, watch).await?;
     let mut rng = cluster.rng(99);
     sleep(Duration::from_millis(5000 + rng.below(3000))).await;
-    let place = clients[0].leader()?.0;
-    let node = cluster.node(place);
-    let peer = cluster.node(place + 1 + rng.below(cluster.count() - 1)).id;
+    let node_index = clients[0].leader()?.0;
+    let node = cluster.node(node_index);
+    let peer = cluster.node(node_index + 1 + rng.below(cluster.count() - 1)).id;
     let disks = cluster.nodes.iter().map(|node| (node.id, DiskCondition::default())).collect();
     let mut conditions = Conditions { disks, ..Conditions::default() };
     let disk = conditions.disks.entry(node.id).or_default();
@@ -60,8 +60,8 @@ pub(crate) async fn run(options: &Options, watch: &Arc<Watch>, kind: Impairment)
         }
         Impairment::Removed => {
             operator::start_without_commands(&cluster);
-            cluster.scrapped.borrow_mut().insert(node.id);
-            cluster.die(place, true, rng.next());
+            cluster.decommissioned.borrow_mut().insert(node.id);
+            cluster.die(node_index, true, rng.next());
         }
     }
     let longest_outage = check_availability(&cluster, &clients, &conditions).await?;
@@ -112,7 +112,9 @@ async fn check_availability(
 
 /// Whether each running node could forward a request to the partition's leader.
 async fn is_leader_reached(cluster: &Cluster, partition: PartitionId) -> bool {
-    let Some(leader) = cluster.leader(partition).map(|place| cluster.node(place).id) else { return false };
+    let Some(leader) = cluster.leader(partition).map(|node_index| cluster.node(node_index).id) else {
+        return false;
+    };
     for running in cluster.nodes.iter().filter(|node| node.id != leader).filter_map(SimNode::running) {
         if !running.driver.probe(leader, ANSWER_TIMEOUT).await {
             return false;
@@ -128,11 +130,11 @@ async fn step_down(
     conditions: &Conditions,
     handed_over: &mut BTreeSet<(PartitionId, Term)>,
 ) {
-    let Some(place) = cluster.leader(partition) else { return };
-    let Some(replica) = cluster.replica(place, partition) else { return };
+    let Some(node_index) = cluster.leader(partition) else { return };
+    let Some(replica) = cluster.replica(node_index, partition) else { return };
     let status = replica.group().status();
     let voters: Vec<NodeId> = status.voters.into_iter().collect();
-    if let Some((successor, _)) = conditions.successors(cluster.node(place).id, &voters).first()
+    if let Some((successor, _)) = conditions.successors(cluster.node(node_index).id, &voters).first()
         && handed_over.insert((partition, status.term))
     {
         cluster.note(("step down", partition, successor));

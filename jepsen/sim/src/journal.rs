@@ -16,7 +16,7 @@ use fleetline_checker::{
 use fleetline_types::PartitionId;
 use tokio::time::Instant;
 
-use crate::account::{Stored, is_thing};
+use crate::account::{Stored, is_workload_device};
 
 /// Later than everything in a run.
 const END: Duration = Duration::from_secs(1 << 30);
@@ -28,12 +28,17 @@ pub(crate) struct Journal {
     recorder: Recorder,
     begun: Instant,
     /// Records of devices that somebody read: offset, device, body.
-    things: BTreeSet<(u64, u64, u64)>,
+    device_records: BTreeSet<(u64, u64, u64)>,
 }
 
 impl Journal {
     pub(crate) fn new(partition: PartitionId, begun: Instant) -> Journal {
-        Journal { partition: partition.0, recorder: Recorder::default(), begun, things: BTreeSet::new() }
+        Journal {
+            partition: partition.0,
+            recorder: Recorder::default(),
+            begun,
+            device_records: BTreeSet::new(),
+        }
     }
 
     /// A new process number.
@@ -68,9 +73,9 @@ impl Journal {
     ) {
         let complete = self.now();
         let key = hash_bytes(device.as_bytes());
-        for (body, place) in bodies.iter().zip(0..) {
+        for (body, position) in bodies.iter().zip(0..) {
             let value = hash_bytes(body.as_bytes());
-            let offset = base_offset.map(|base| base + place);
+            let offset = base_offset.map(|base| base + position);
             let send = Record::new(Kind::Send, process, self.partition);
             self.recorder.add(Record { key, value, offset, outcome, invoke, complete, ..send });
         }
@@ -90,8 +95,8 @@ impl Journal {
             let value = hash_bytes(record.body.as_bytes());
             let read = Record::new(Kind::Read, process, self.partition);
             let offset = Some(record.offset);
-            if is_thing(&record.device) {
-                self.things.insert((record.offset, key, value));
+            if is_workload_device(&record.device) {
+                self.device_records.insert((record.offset, key, value));
             }
             self.recorder.add(Record { key, value, offset, invoke, complete, ..read });
         }
@@ -123,7 +128,7 @@ impl Journal {
         let process = self.process();
         let outcome = Outcome::Unknown;
         let complete = END.as_nanos() as u64;
-        for (_, key, value) in std::mem::take(&mut self.things) {
+        for (_, key, value) in std::mem::take(&mut self.device_records) {
             let send = Record::new(Kind::Send, process, self.partition);
             self.recorder.add(Record { key, value, outcome, complete, ..send });
         }

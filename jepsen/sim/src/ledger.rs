@@ -70,7 +70,7 @@ impl Ledger {
     }
 
     /// A client was told that a record has this offset.
-    fn tell(&mut self, offset: u64, number: u64) -> Result<(), String> {
+    fn record_offset(&mut self, offset: u64, number: u64) -> Result<(), String> {
         match *self.offsets.entry(offset).or_insert(number) {
             known if known == number => Ok(()),
             known => Err(format!("P3: offset {offset} names record {known} and record {number}")),
@@ -120,7 +120,7 @@ mod tests {
     fn only_destroyed_and_expired_records_may_be_missing() {
         let mut ledger = Ledger::default();
         for number in 0..5 {
-            ledger.tell(10 + number, number).unwrap();
+            ledger.record_offset(10 + number, number).unwrap();
             ledger.acknowledged.insert(number, LogIndex(number));
         }
         ledger.consumed.extend(0..5);
@@ -128,7 +128,7 @@ mod tests {
         ledger.destroy(2);
         ledger.check(&[1, 3, 4]).unwrap();
         ledger.check_skipped(12..13).unwrap();
-        assert!(ledger.check_skipped(12..14).is_err() && ledger.tell(12, 3).is_err());
+        assert!(ledger.check_skipped(12..14).is_err() && ledger.record_offset(12, 3).is_err());
         for wrong in [&[1, 4][..], &[1, 4, 3], &[1, 3, 3, 4], &[1, 3, 4, 5]] {
             assert!(ledger.check(wrong).is_err(), "{wrong:?}");
         }

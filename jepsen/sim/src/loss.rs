@@ -19,7 +19,7 @@ use fleetline_native::HubError;
 use fleetline_types::{GroupId, NodeId, Offset, PartitionId, situation};
 use tokio::time::{Instant, sleep};
 
-use crate::account::{Stored, is_thing};
+use crate::account::{Stored, is_workload_device};
 use crate::cluster::Cluster;
 use crate::node::LOG;
 use crate::rng::Rng;
@@ -36,8 +36,8 @@ pub(crate) async fn run(cluster: &Cluster, streams: &[StreamClients]) -> Result<
     let stream = &streams[rng.below(streams.len() as u64) as usize];
     let others = streams.iter().filter(|other| other.partition != stream.partition);
     match rng.below(3) {
-        0 => votes(cluster, &mut rng, stream).await,
-        _ => entry(cluster, &mut rng, stream, others).await,
+        0 => lose_log_tails(cluster, &mut rng, stream).await,
+        _ => lose_entry(cluster, &mut rng, stream, others).await,
     }
 }
 
@@ -46,31 +46,31 @@ fn members(cluster: &Cluster, partition: PartitionId) -> BTreeSet<NodeId> {
 }
 
 /// A majority loses the end of its logs: entries that it had acknowledged, and maybe votes.
-async fn votes(cluster: &Cluster, rng: &mut Rng, stream: &StreamClients) -> Result<(), String> {
+async fn lose_log_tails(cluster: &Cluster, rng: &mut Rng, stream: &StreamClients) -> Result<(), String> {
     situation("a majority loses the end of its logs");
     let members = members(cluster, stream.partition);
-    let whole = stream.whole(members.first().map_or(0, |node| node.0 - 1)).await?;
+    let all_records = stream.read_when_caught_up(members.first().map_or(0, |node| node.0 - 1)).await?;
     stop_all(cluster, rng);
     for node in members.iter().take(members.len() / 2 + 1) {
         let node = cluster.node(node.0 - 1);
-        node.rotten.set(true);
-        let (path, len) = crate::faults::ends(node).ok_or("a log has no segment")?;
+        node.disk_damaged.set(true);
+        let (path, len) = crate::faults::newest_segment(node).ok_or("a log has no segment")?;
         let lost = 1 + rng.below(len.min(500));
         let cut = node.disk.borrow().truncate(&path, len - lost);
         cut.map_err(|error| error.to_string())?;
     }
     start_all(cluster).await?;
-    if let Some(offset) = stream.take(950, PROBE_DURATION).await {
+    if let Some(offset) = stream.append_probe(950, PROBE_DURATION).await {
         return Err(format!("P18: a majority has forgotten its end, and takes a record at {offset}"));
     }
     for node in members {
-        readable(stream, node, &whole, &(0..0)).await?;
+        check_readable(stream, node, &all_records, &(0..0)).await?;
     }
     Ok(())
 }
 
 /// All copies of an entry rot.
-async fn entry(
+async fn lose_entry(
     cluster: &Cluster,
     rng: &mut Rng,
     stream: &StreamClients,
@@ -80,35 +80,38 @@ async fn entry(
     // Logs begin a new segment, so that no vote stands beside what will rot.
     stop_all(cluster, rng);
     start_all(cluster).await?;
-    stream.prove(2).await?;
-    all_have(cluster, &members, stream.partition).await?;
+    stream.check_accepts_record(2).await?;
+    wait_until_durable(cluster, &members, stream.partition).await?;
     let first = members.first().map_or(0, |node| node.0 - 1);
-    let whole = stream.whole(first).await?;
-    let (lost, body) = choose(cluster, rng, stream, first, &whole).await?;
+    let all_records = stream.read_when_caught_up(first).await?;
+    let (lost, body) = choose_record(cluster, rng, stream, first, &all_records).await?;
     cluster.note(("lost", lost.start, lost.end));
     stop_all(cluster, rng);
     for node in &members {
         let node = cluster.node(node.0 - 1);
-        node.rotten.set(true);
-        if spoil(&node.disk.borrow(), body.as_bytes(), rng) == 0 {
+        node.disk_damaged.set(true);
+        if corrupt_copies(&node.disk.borrow(), body.as_bytes(), rng) == 0 {
             return Err(format!("{} has no copy of {body}", node.id));
         }
     }
     start_all(cluster).await?;
     for other in others {
-        other.prove(3).await.map_err(|error| format!("P18: {} lost an entry: {error}", stream.partition))?;
+        other
+            .check_accepts_record(3)
+            .await
+            .map_err(|error| format!("P18: {} lost an entry: {error}", stream.partition))?;
     }
-    if let Some(offset) = stream.take(950, PROBE_DURATION).await {
+    if let Some(offset) = stream.append_probe(950, PROBE_DURATION).await {
         situation("a partition takes records although an old one is lost");
-        if offset < whole.len() as u64 {
-            let end = whole.len();
+        if offset < all_records.len() as u64 {
+            let end = all_records.len();
             return Err(format!(
                 "P18: {lost:?} are lost, and a new record is at {offset}, the end was {end}"
             ));
         }
     }
     for node in members {
-        readable(stream, node, &whole, &lost).await?;
+        check_readable(stream, node, &all_records, &lost).await?;
     }
     Ok(())
 }
@@ -116,19 +119,23 @@ async fn entry(
 pub(crate) fn stop_all(cluster: &Cluster, rng: &mut Rng) {
     let running = cluster.nodes.iter().filter_map(|node| node.running());
     // Synced data must be marked as synced, because this is not a torn write.
-    running.for_each(|running| running.log.rest());
-    (0..cluster.count()).for_each(|place| cluster.die(place, true, rng.next()));
+    running.for_each(|running| running.log.write_pending_and_mark());
+    (0..cluster.count()).for_each(|node_index| cluster.die(node_index, true, rng.next()));
 }
 
 async fn start_all(cluster: &Cluster) -> Result<(), String> {
-    for place in 0..cluster.count() {
-        cluster.start(place).await?;
+    for node_index in 0..cluster.count() {
+        cluster.start(node_index).await?;
     }
     Ok(())
 }
 
 /// Waits until the disks of all members hold what one of them has now.
-async fn all_have(cluster: &Cluster, members: &BTreeSet<NodeId>, of: PartitionId) -> Result<(), String> {
+async fn wait_until_durable(
+    cluster: &Cluster,
+    members: &BTreeSet<NodeId>,
+    of: PartitionId,
+) -> Result<(), String> {
     let log = |node: &NodeId| Some(cluster.node(node.0 - 1).running()?.log.state(GroupId::of_partition(of)));
     let last = members.iter().filter_map(log).filter_map(|state| state.last).map(|last| last.index).max();
     let deadline = Instant::now() + LOSS_REPORT_TIMEOUT;
@@ -143,19 +150,22 @@ async fn all_have(cluster: &Cluster, members: &BTreeSet<NodeId>, of: PartitionId
 
 /// A record of a producer that logs still hold, often one of the last: its body, and the records that share its
 /// entry.
-async fn choose(
+async fn choose_record(
     cluster: &Cluster,
     rng: &mut Rng,
     stream: &StreamClients,
-    place: u64,
-    whole: &[Stored],
+    node_index: u64,
+    all_records: &[Stored],
 ) -> Result<(Range<u64>, String), String> {
-    let replicas = (0..cluster.count()).filter_map(|place| cluster.replica(place, stream.partition));
+    let replicas =
+        (0..cluster.count()).filter_map(|node_index| cluster.replica(node_index, stream.partition));
     let start = replicas.map(|replica| replica.head().start.0).max().unwrap_or(0) as usize;
-    let there: Vec<&Stored> = whole[start..].iter().filter(|record| !is_thing(&record.device)).collect();
-    let last = if rng.below(2) == 0 { there.len() } else { there.len().min(5) };
-    let record = there.get(there.len() - 1 - rng.below(last as u64) as usize).ok_or("nothing to be lost")?;
-    let replica = cluster.replica(place, stream.partition).ok_or("a node doesn't run")?;
+    let candidates: Vec<&Stored> =
+        all_records[start..].iter().filter(|record| !is_workload_device(&record.device)).collect();
+    let last = if rng.below(2) == 0 { candidates.len() } else { candidates.len().min(5) };
+    let record =
+        candidates.get(candidates.len() - 1 - rng.below(last as u64) as usize).ok_or("nothing to be lost")?;
+    let replica = cluster.replica(node_index, stream.partition).ok_or("a node doesn't run")?;
     let read = replica.read(Offset(record.offset), 1, Duration::ZERO).await;
     let reply = read.map_err(|error| error.to_string())?;
     let base = reply.batches.first().map_or(record.offset, |batch| batch.base_offset.0);
@@ -163,7 +173,7 @@ async fn choose(
 }
 
 /// Flips a bit in each copy of these bytes; gives how many there were.
-fn spoil(disk: &MemDisk, bytes: &[u8], rng: &mut Rng) -> usize {
+fn corrupt_copies(disk: &MemDisk, bytes: &[u8], rng: &mut Rng) -> usize {
     let names = disk.list(Path::new(LOG)).unwrap_or_default();
     let mut found = 0;
     for path in names.iter().filter(|name| name.ends_with(".seg")).map(|name| Path::new(LOG).join(name)) {
@@ -178,10 +188,10 @@ fn spoil(disk: &MemDisk, bytes: &[u8], rng: &mut Rng) -> usize {
 }
 
 /// Checks that readers on a node get the original records or an error, and that losses are reported to them.
-async fn readable(
+async fn check_readable(
     stream: &StreamClients,
     node: NodeId,
-    whole: &[Stored],
+    all_records: &[Stored],
     lost: &Range<u64>,
 ) -> Result<(), String> {
     let deadline = Instant::now() + LOSS_REPORT_TIMEOUT;
@@ -192,7 +202,7 @@ async fn readable(
         }
         if let Some(why) = running.refused(stream.partition) {
             situation("a replica doesn't start without an entry that is lost");
-            return named(&why, "damaged").map_err(|error| format!("{error} (on {node})"));
+            return check_mentions(&why, "damaged").map_err(|error| format!("{error} (on {node})"));
         }
         if Instant::now() > deadline {
             return Err(format!("P18: nothing says why {} isn't there on {node}", stream.partition));
@@ -200,7 +210,7 @@ async fn readable(
         sleep(Duration::from_millis(500)).await;
     };
     let mut next = replica.head().start.0;
-    while next < replica.head().next.0.min(whole.len() as u64) {
+    while next < replica.head().next.0.min(all_records.len() as u64) {
         let inside = lost.contains(&next);
         match replica.read(Offset(next), 2 << 10, Duration::from_secs(1)).await {
             Ok(reply) if reply.next.0 == next && !inside => {
@@ -210,15 +220,15 @@ async fn readable(
                 return Err(format!("P18: {node} doesn't say that {lost:?} are lost"));
             }
             Ok(reply) => {
-                let behind = reply.next.0;
+                let next_offset = reply.next.0;
                 let records = crate::stream::records(reply, next)?;
-                let expected = &whole[next as usize..whole.len().min(behind as usize)];
+                let expected = &all_records[next as usize..all_records.len().min(next_offset as usize)];
                 if !records.iter().zip(expected).all(|(one, other)| one == other)
                     || records.len() < expected.len()
                 {
                     return Err(format!("P18: at {next} {node} gives {records:?}, there was {expected:?}"));
                 }
-                next = behind;
+                next = next_offset;
             }
             Err(HubError::OffsetGone { start, .. }) => {
                 if !inside || start.0 != lost.end {
@@ -235,7 +245,8 @@ async fn readable(
                     return Ok(());
                 }
                 situation("a reader is told that records are lost");
-                named(&text, &lost.start.to_string()).map_err(|error| format!("{error} (on {node})"))?;
+                check_mentions(&text, &lost.start.to_string())
+                    .map_err(|error| format!("{error} (on {node})"))?;
                 next = lost.end;
             }
         }
@@ -244,7 +255,7 @@ async fn readable(
 }
 
 /// An error that says what is at stake.
-fn named(text: &str, what: &str) -> Result<(), String> {
+fn check_mentions(text: &str, what: &str) -> Result<(), String> {
     if text.contains(what) {
         Ok(())
     } else {

@@ -154,7 +154,7 @@ fn main() -> ExitCode {
     let total = total.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     total.print(&arguments);
     if let Some(failure) = &total.failure {
-        make_small(&arguments, failure);
+        shrink_failure(&arguments, failure);
     }
     ExitCode::from(total.code)
 }
@@ -182,19 +182,19 @@ fn options(arguments: &Arguments, seed: u64, mutant: Option<&'static str>) -> Re
     Options { history: arguments.history.clone(), mutant, ..options }.with(&arguments.with.join(" "))
 }
 
-fn make_small(arguments: &Arguments, failure: &Failure) {
+fn shrink_failure(arguments: &Arguments, failure: &Failure) {
     let usual = if arguments.with.is_empty() && !arguments.keep_going { 120 } else { 0 };
     let limit = Duration::from_secs(arguments.shrink.unwrap_or(usual));
     if limit.is_zero() {
         return;
     }
     eprintln!("making it small, for {} s at the most", limit.as_secs());
-    let least = shrink(failure, limit, |smaller| {
+    let smallest = shrink(failure, limit, |smaller| {
         eprintln!("  {} faults, {}", smaller.faults.len(), smaller.arguments());
     });
-    println!("smallest failure: {}", least.error);
-    least.faults.iter().for_each(|fault| println!("  {fault}"));
-    println!("  again: {}", least.again());
+    println!("smallest failure: {}", smallest.error);
+    smallest.faults.iter().for_each(|fault| println!("  {fault}"));
+    println!("  again: {}", smallest.again());
 }
 
 /// The next seed, if there is one.

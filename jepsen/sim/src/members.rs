@@ -38,19 +38,19 @@ struct Held {
 
 /// The last sign of life that a member was answered.
 #[derive(Clone, Copy)]
-struct Beat {
+struct Heartbeat {
     /// When it was sent.
     sent: Instant,
     /// Until when nobody can have taken the member for dead.
     until: Instant,
 }
 
-impl Beat {
+impl Heartbeat {
     /// A beat that was sent then and is answered now. A leader that declared the member dead while it was in flight
     /// counted from the beat before.
-    fn new(before: Option<Beat>, sent: Instant) -> Beat {
+    fn new(before: Option<Heartbeat>, sent: Instant) -> Heartbeat {
         let raced = before.is_some_and(|before| Instant::now() >= before.sent + SESSION);
-        Beat { sent, until: if raced { sent } else { sent + SESSION } }
+        Heartbeat { sent, until: if raced { sent } else { sent + SESSION } }
     }
 }
 
@@ -82,28 +82,33 @@ impl Members {
     async fn run(self, number: u64) {
         let mut rng = self.cluster.rng(5000 + number);
         while !self.cluster.stop.get() {
-            let place = rng.below(self.cluster.count());
+            let node_index = rng.below(self.cluster.count());
             let invoked = Instant::now();
-            if let Some(partition) = self.cluster.replica(place, COORDINATOR)
+            if let Some(partition) = self.cluster.replica(node_index, COORDINATOR)
                 && let Ok(Ok(joined)) =
                     timeout(REQUEST_TIMEOUT, partition.group_join(GROUP, None, "sim", SESSION)).await
             {
                 self.cluster.note(("joined", joined.member));
-                self.live(&mut rng, joined, Beat::new(None, invoked)).await;
+                self.run_membership(&mut rng, joined, Heartbeat::new(None, invoked)).await;
             }
             sleep(Duration::from_millis(20 + rng.below(1000))).await;
         }
     }
 
     /// From joining to the end of a membership.
-    async fn live(&self, rng: &mut Rng, mut has: GroupAssignment, mut heard: Beat) {
-        let member = has.member;
+    async fn run_membership(
+        &self,
+        rng: &mut Rng,
+        mut assignment: GroupAssignment,
+        mut last_heartbeat: Heartbeat,
+    ) {
+        let member = assignment.member;
         let mut claimed = BTreeMap::new();
-        self.given(&has, heard);
+        self.record_assignment(&assignment, last_heartbeat);
         loop {
-            let gone = claimed.iter_mut().filter(|(given, _)| !has.owned.contains(given));
+            let gone = claimed.iter_mut().filter(|(given, _)| !assignment.owned.contains(given));
             gone.for_each(|(_, claimed): (_, &mut Claimed)| claimed.next = None);
-            for given in &has.owned {
+            for given in &assignment.owned {
                 self.own(rng, &mut claimed, member, *given).await;
             }
             sleep(Duration::from_millis(100 + rng.below(500))).await;
@@ -114,20 +119,20 @@ impl Members {
             if rng.below(40) == 0 {
                 return self.leave(rng, member).await;
             }
-            self.let_go(member, &has.revoking);
-            let place = rng.below(self.cluster.count());
-            let Some(coordinator) = self.cluster.replica(place, COORDINATOR) else { continue };
+            self.release(member, &assignment.revoking);
+            let node_index = rng.below(self.cluster.count());
+            let Some(coordinator) = self.cluster.replica(node_index, COORDINATOR) else { continue };
             let invoked = Instant::now();
-            let beat = coordinator.group_heartbeat(GROUP, member, &has.revoking);
+            let beat = coordinator.group_heartbeat(GROUP, member, &assignment.revoking);
             match timeout(REQUEST_TIMEOUT, beat).await {
                 Ok(Ok(now)) => {
-                    (has, heard) = (now, Beat::new(Some(heard), invoked));
-                    self.given(&has, heard);
+                    (assignment, last_heartbeat) = (now, Heartbeat::new(Some(last_heartbeat), invoked));
+                    self.record_assignment(&assignment, last_heartbeat);
                 }
                 Ok(Err(HubError::NotFound(_))) => {
                     situation("a member finds that it is none any more");
-                    if Instant::now() < heard.until {
-                        let since = heard.sent.elapsed();
+                    if Instant::now() < last_heartbeat.until {
+                        let since = last_heartbeat.sent.elapsed();
                         self.cluster
                             .watch
                             .fail(format!("P8: {member} is removed {since:?} after it was heard of"));
@@ -168,31 +173,31 @@ impl Members {
 
     async fn leave(&self, rng: &mut Rng, member: MemberId) {
         self.free(|_, held| held.member == member);
-        let place = rng.below(self.cluster.count());
-        if let Some(coordinator) = self.cluster.replica(place, COORDINATOR) {
+        let node_index = rng.below(self.cluster.count());
+        if let Some(coordinator) = self.cluster.replica(node_index, COORDINATOR) {
             // If it isn't done, the member is removed when it was silent for long enough.
             let _done_or_not = timeout(REQUEST_TIMEOUT, coordinator.group_leave(GROUP, member)).await;
         }
     }
 
     /// From here on somebody else may have these.
-    fn let_go(&self, member: MemberId, partitions: &[PartitionId]) {
+    fn release(&self, member: MemberId, partitions: &[PartitionId]) {
         self.free(|partition, held| held.member == member && partitions.contains(partition));
     }
 
     /// Others may have these from now on, under higher epochs.
-    fn free(&self, those: impl Fn(&PartitionId, &Held) -> bool) {
+    fn free(&self, is_selected: impl Fn(&PartitionId, &Held) -> bool) {
         let mut held = self.held.borrow_mut();
-        let freed = held.iter_mut().filter(|(partition, held)| those(partition, held));
+        let freed = held.iter_mut().filter(|(partition, held)| is_selected(partition, held));
         freed.for_each(|(_, held)| held.until = held.until.min(Instant::now()));
     }
 
     /// A member was told what it has.
-    fn given(&self, has: &GroupAssignment, heard: Beat) {
-        let member = has.member;
+    fn record_assignment(&self, assignment: &GroupAssignment, last_heartbeat: Heartbeat) {
+        let member = assignment.member;
         let now = Instant::now();
-        for (partition, epoch) in &has.owned {
-            let given = Held { member, epoch: *epoch, until: heard.until };
+        for (partition, epoch) in &assignment.owned {
+            let given = Held { member, epoch: *epoch, until: last_heartbeat.until };
             let before = self.held.borrow_mut().insert(*partition, given);
             let Some(before) = before.filter(|before| before.member != member) else { continue };
             situation("a partition goes from one member to another");

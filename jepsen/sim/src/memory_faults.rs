@@ -14,15 +14,15 @@ use crate::rng::Rng;
 use crate::watch::Watch;
 
 /// The longest absence of a node. Sometimes it is longer than others wait for it.
-const AWAY_MS: u64 = 4000;
-const LONG_AWAY_MS: u64 = 25_000;
+const DOWNTIME_MS: u64 = 4000;
+const LONG_DOWNTIME_MS: u64 = 25_000;
 /// Behind that others take a silent node for dead, and publish the wills of its clients. One that serves them all the same
 /// would prove them wrong, and nobody can know.
-const GIVEN_UP: Duration = Duration::from_secs(12);
+const NODE_DEAD_AFTER: Duration = Duration::from_secs(12);
 /// The longest time without a leader.
 const LEADERLESS_MS: u64 = 1500;
 /// Calls that go wrong in a row, at the most.
-const WRONG_MAX: u64 = 12;
+const FAILED_CALLS_MAX: u64 = 12;
 
 /// Nodes over an in-memory hub. They are numbered from 1.
 pub(crate) trait MemoryCluster {
@@ -36,7 +36,7 @@ pub(crate) trait MemoryCluster {
     /// The partitions whose leaders change.
     fn partitions(&self) -> Vec<PartitionId>;
 
-    fn lives(&self, node: u64) -> bool;
+    fn is_running(&self, node: u64) -> bool;
 
     /// Starts a node unless it is running.
     fn start_node(&self, node: u64);
@@ -55,7 +55,7 @@ pub(crate) trait MemoryCluster {
 
     /// Makes a living node the partition's leader. Without one, the partition has no leader.
     fn hand_over(&self, partition: PartitionId, turn: u64) {
-        let living: Vec<u64> = (1..=self.nodes()).filter(|node| self.lives(*node)).collect();
+        let living: Vec<u64> = (1..=self.nodes()).filter(|node| self.is_running(*node)).collect();
         let next = living.get(turn as usize % living.len().max(1)).copied();
         self.hub().lead(partition, next);
     }
@@ -104,22 +104,22 @@ pub(crate) async fn run(cluster: &impl MemoryCluster, options: &Options, watch: 
             continue;
         }
         let node = 1 + rng.below(cluster.nodes());
-        watch.does(Done { number, fault, node: NodeId(node), at: cluster.begun().elapsed() });
-        one(cluster, &mut rng, fault, node).await;
+        watch.record_fault(Done { number, fault, node: NodeId(node), at: cluster.begun().elapsed() });
+        inject(cluster, &mut rng, fault, node).await;
         done += 1;
     }
     done
 }
 
-async fn one(cluster: &impl MemoryCluster, rng: &mut Rng, fault: Fault, node: u64) {
-    let longest = if rng.below(6) == 0 { LONG_AWAY_MS } else { AWAY_MS };
-    let away = Duration::from_millis(rng.below(longest));
+async fn inject(cluster: &impl MemoryCluster, rng: &mut Rng, fault: Fault, node: u64) {
+    let longest = if rng.below(6) == 0 { LONG_DOWNTIME_MS } else { DOWNTIME_MS };
+    let downtime = Duration::from_millis(rng.below(longest));
     match fault {
         Fault::Kill => {
             situation("a node of an in-memory hub dies");
             cluster.kill(node);
             hand_over(cluster, rng, |leader| leader == Some(NodeId(node))).await;
-            sleep(away).await;
+            sleep(downtime).await;
             cluster.start_node(node);
             hand_over(cluster, rng, |leader| leader.is_none()).await;
         }
@@ -131,20 +131,20 @@ async fn one(cluster: &impl MemoryCluster, rng: &mut Rng, fault: Fault, node: u6
             let others = || (1..=cluster.nodes()).filter(|other| *other != node);
             others().for_each(|other| cluster.hub().link(node, other, false));
             // Messages that it has accepted from clients reach partitions late, after the clients have moved elsewhere.
-            cluster.hub().reach(node, rng.below(3) == 0 && away < GIVEN_UP);
-            sleep(away).await;
+            cluster.hub().reach(node, rng.below(3) == 0 && downtime < NODE_DEAD_AFTER);
+            sleep(downtime).await;
             cluster.hub().reach(node, true);
             others().for_each(|other| cluster.hub().link(node, other, true));
         }
         Fault::Freeze => {
             cluster.hub().stall(node);
-            sleep(away.min(GIVEN_UP)).await;
+            sleep(downtime.min(NODE_DEAD_AFTER)).await;
             cluster.hub().resume(node);
         }
         // Calls go wrong.
         _ => {
             let hub = cluster.hub();
-            for _ in 0..=rng.below(WRONG_MAX) {
+            for _ in 0..=rng.below(FAILED_CALLS_MAX) {
                 let calls: &Faults = match rng.below(4) {
                     0 => &hub.appends,
                     1 | 2 => &hub.asks,

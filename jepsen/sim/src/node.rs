@@ -86,11 +86,11 @@ pub(crate) struct SimNode {
     promises: Arc<Promises>,
     running: RefCell<Option<Rc<Running>>>,
     /// Something was done to its files.
-    pub(crate) rotten: Cell<bool>,
+    pub(crate) disk_damaged: Cell<bool>,
     /// Its disk fails, so its replicas may stop.
     pub(crate) failing: Cell<bool>,
     /// Its log was written to, and the log's mark too. A node writes this down outside of the log's folder.
-    pub(crate) begun: Cell<bool>,
+    pub(crate) log_initialized: Cell<bool>,
     /// The starts that its directory knows of. Each change is durable at once.
     pub(crate) history: RefCell<StartHistory>,
     /// Its disk holds an old copy that no peer has detected yet. Only the checker knows this.
@@ -190,7 +190,7 @@ impl Running {
             this.refused.borrow_mut().insert(partition, "its state is damaged".to_owned());
             this.driver.stop_group(GroupId::of_partition(partition)).await;
             hosted.group().ended().await;
-            tokio::task::spawn_local(Running::insist(Rc::downgrade(this), partition, partitions));
+            tokio::task::spawn_local(Running::retry_start(Rc::downgrade(this), partition, partitions));
         }
     }
 
@@ -217,11 +217,11 @@ impl Running {
             "its log or its state is damaged".to_owned()
         };
         this.refused.borrow_mut().insert(partition, why);
-        tokio::task::spawn_local(Running::insist(Rc::downgrade(this), partition, partitions));
+        tokio::task::spawn_local(Running::retry_start(Rc::downgrade(this), partition, partitions));
         Ok(())
     }
 
-    async fn insist(this: Weak<Running>, partition: PartitionId, partitions: u32) {
+    async fn retry_start(this: Weak<Running>, partition: PartitionId, partitions: u32) {
         while let Some(running) = this.upgrade().filter(|running| running.log.is_alive()) {
             let Err(why) = running.host(partition, partitions).await else {
                 running.refused.borrow_mut().remove(&partition);
@@ -247,9 +247,9 @@ impl SimNode {
             state: RefCell::default(),
             promises: Arc::default(),
             running: RefCell::default(),
-            rotten: Cell::default(),
+            disk_damaged: Cell::default(),
             failing: Cell::default(),
-            begun: Cell::default(),
+            log_initialized: Cell::default(),
             history: RefCell::default(),
             is_copy: Cell::default(),
             forgotten: Cell::default(),
@@ -291,16 +291,16 @@ impl SimNode {
     }
 
     /// Writes down that the log was begun, once its mark is on disk.
-    pub(crate) fn note_begun(&self) {
+    pub(crate) fn record_log_initialized(&self) {
         let disk = self.disk.borrow();
         let mark = Path::new(MARK);
         let is_marked = || disk.open(mark, OpenMode::Read).and_then(|file| file.sync_data().and(file.len()));
-        if !self.begun.get()
+        if !self.log_initialized.get()
             && !self.is_failing()
             && is_marked().is_ok_and(|len| len > 0)
             && disk.sync_dir(Path::new(LOG)).is_ok()
         {
-            self.begun.set(true);
+            self.log_initialized.set(true);
         }
     }
 
@@ -312,7 +312,7 @@ impl SimNode {
         options.cache_bytes = 16 << 10;
         options.reserve_bytes = RESERVE_BYTES;
         options.writer = WriterMode::Manual;
-        options.past = match (self.forgotten.get(), self.begun.get()) {
+        options.past = match (self.forgotten.get(), self.log_initialized.get()) {
             (true, _) => Past::Forgotten,
             (false, true) => Past::Begun,
             (false, false) => Past::Unknown,
@@ -339,7 +339,7 @@ impl SimNode {
         let snapshots = SnapshotDir::open(Arc::new(self.disk.borrow().clone()), options).map_err(text)?;
         let installing = snapshots.pending_installs().map_err(text)?;
         for &group in &installing {
-            if !self.rotten.get()
+            if !self.disk_damaged.get()
                 && !self.is_failing()
                 && let Err(error @ SnapshotError::Damaged { .. }) = snapshots.pending(group)
             {
@@ -353,7 +353,8 @@ impl SimNode {
         let pump = tokio::spawn(pump(inner.clone(), rng, cluster.options.disk_us, pauses)).abort_handle();
         let promises = self.promises.clone();
         let watch = cluster.watch.clone();
-        let log = WatchedLog::new(self.id, inner, &report, promises, watch, self.rotten.get(), &installing);
+        let log =
+            WatchedLog::new(self.id, inner, &report, promises, watch, self.disk_damaged.get(), &installing);
         Ok(Stores { log, store: Arc::new(self.state.borrow().clone()), snapshots, pump })
     }
 

@@ -32,12 +32,12 @@ const NOTICE_TIME: Duration = Duration::from_millis(200);
 pub(crate) async fn run(options: &Options, watch: &Arc<Watch>) -> Result<Report, String> {
     let (cluster, clients) = ledger::start_hub(options, watch).await?;
     let hub = Hub { cluster: &cluster, clients: &clients };
-    let strike = async |rng: &mut Rng, (fault, _): (Fault, u64), away: Duration| {
-        hub.strike(rng, fault, away).await?;
+    let inject_fault = async |rng: &mut Rng, (fault, _): (Fault, u64), downtime: Duration| {
+        hub.inject_fault(rng, fault, downtime).await?;
         // Sometimes the next fault comes before the operator.
         if rng.below(4) > 0 { hub.operate(rng).await } else { Ok(()) }
     };
-    let faults = faults::run_with(&cluster, strike).await?;
+    let faults = faults::run_with(&cluster, inject_fault).await?;
     cluster.stop.set(true);
     sleep(REQUEST_TIMEOUT).await;
     // The last start leaves nothing in a cache.
@@ -60,18 +60,18 @@ struct Hub<'a> {
 }
 
 impl Hub<'_> {
-    async fn strike(&self, rng: &mut Rng, fault: Fault, away: Duration) -> Result<(), String> {
+    async fn inject_fault(&self, rng: &mut Rng, fault: Fault, downtime: Duration) -> Result<(), String> {
         let node = self.cluster.node(0);
         // Nothing happens while the only node is away.
-        let away = away / 4;
+        let downtime = downtime / 4;
         match fault {
             Fault::Rot if rng.below(4) == 0 => self.flip_flushed_record(rng).await,
             Fault::Rot => self.rot(rng).await,
             Fault::BadBlock => {
-                node.rotten.set(true);
-                disk_faults::bad_block(self.cluster, rng, node, away, |damage| self.note(damage)).await
+                node.disk_damaged.set(true);
+                disk_faults::bad_block(self.cluster, rng, node, downtime, |damage| self.note(damage)).await
             }
-            _ => faults::one(self.cluster, rng, (fault, 0), away).await,
+            _ => faults::inject(self.cluster, rng, (fault, 0), downtime).await,
         }
     }
 
@@ -100,10 +100,10 @@ impl Hub<'_> {
     /// Damages a file of the log while the node runs, after a kill, or after an orderly stop.
     async fn rot(&self, rng: &mut Rng) -> Result<(), String> {
         let node = self.cluster.node(0);
-        node.rotten.set(true);
+        node.disk_damaged.set(true);
         // The mark of a sync is written with the next one. Data lost before that can't be distinguished from a torn
         // write.
-        node.running().iter().for_each(|running| running.log.rest());
+        node.running().iter().for_each(|running| running.log.write_pending_and_mark());
         match rng.below(4) {
             0 => {}
             1 => self.cluster.shut_down(0),
@@ -137,10 +137,10 @@ impl Hub<'_> {
         let acknowledged = ledger::labels(&before).filter(|(_, partition, number)| {
             self.clients[partition.0 as usize].ledger.borrow().is_acknowledged(*number)
         });
-        let places: Vec<u64> = acknowledged.map(|(at, ..)| at as u64).collect();
-        if let Some(&at) = places.get(rng.below(places.len() as u64) as usize) {
+        let label_positions: Vec<u64> = acknowledged.map(|(at, ..)| at as u64).collect();
+        if let Some(&at) = label_positions.get(rng.below(label_positions.len() as u64) as usize) {
             situation("a flushed record of a single node is damaged");
-            node.rotten.set(true);
+            node.disk_damaged.set(true);
             disk.corrupt(&path, at, 1).map_err(|error| error.to_string())?;
             self.note(&Damage { path, before, range: at..at + 1 });
         }

@@ -45,13 +45,13 @@ pub(crate) fn start(cluster: &Rc<Cluster>) -> Vec<JoinHandle<()>> {
 
 /// Like [`start`], but nobody types random commands, such as a drain that costs copies. [`settle`] still removes lost nodes.
 pub(crate) fn start_without_commands(cluster: &Rc<Cluster>) -> Vec<JoinHandle<()>> {
-    found(cluster);
+    bootstrap(cluster);
     let follow = |partition| tokio::task::spawn_local(follow(cluster.clone(), partition));
     cluster.partitions().map(follow).collect()
 }
 
 /// The control group's state for a new cluster.
-fn found(cluster: &Cluster) {
+fn bootstrap(cluster: &Cluster) {
     let options = &cluster.options;
     propose(
         cluster,
@@ -100,11 +100,12 @@ async fn operate(cluster: Rc<Cluster>) {
     let mut control = BTreeSet::new();
     while !cluster.stop.get() {
         sleep(Duration::from_millis(100 + rng.below(400))).await;
-        place(&cluster, &mut control);
+        place_replicas(&cluster, &mut control);
         give_up_wrong_node(&cluster, &mut rng, &control).await;
         let is_member = |node: NodeId| cluster.control.borrow().nodes.contains_key(&node);
-        let is_away = cluster.nodes.iter().any(|node| is_member(node.id) && node.running().is_none());
-        if rng.below(if is_away { 2 } else { 12 }) > 0 {
+        let is_any_node_down =
+            cluster.nodes.iter().any(|node| is_member(node.id) && node.running().is_none());
+        if rng.below(if is_any_node_down { 2 } else { 12 }) > 0 {
             continue;
         }
         for _ in 0..=rng.below(3) {
@@ -117,46 +118,49 @@ async fn operate(cluster: Rc<Cluster>) {
 /// The removal must be refused if the partition needs that node for its majority. Random commands rarely try this.
 async fn give_up_wrong_node(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>) {
     let state = cluster.control.borrow().clone();
-    let is_lost = |node: &NodeId| is_scrapped(cluster, *node) && state.nodes.contains_key(node);
+    let is_lost = |node: &NodeId| is_decommissioned(cluster, *node) && state.nodes.contains_key(node);
     let is_down =
-        |node: &NodeId| !is_scrapped(cluster, *node) && cluster.node(node.0 - 1).running().is_none();
+        |node: &NodeId| !is_decommissioned(cluster, *node) && cluster.node(node.0 - 1).running().is_none();
     let weakened = state.placements.values().filter(|placement| placement.replicas.iter().any(is_lost));
     let wrong = weakened.flat_map(|placement| placement.replicas.iter().copied()).find(is_down);
-    let asked = (0..cluster.count()).find(|place| cluster.node(*place).running().is_some());
+    let asked = (0..cluster.count()).find(|node_index| cluster.node(*node_index).running().is_some());
     if let Some((node, asked)) = wrong.zip(asked)
-        && staying(cluster, &state) > cluster.options.voters
+        && remaining_nodes(cluster, &state) > cluster.options.voters
     {
         situation("the operator mistakes a node that is down for the lost one");
         depart(cluster, rng, control, asked, Departure::Remove { node, force: true }).await;
     }
 }
 
-fn is_scrapped(cluster: &Cluster, node: NodeId) -> bool {
-    cluster.scrapped.borrow().contains(&node)
+fn is_decommissioned(cluster: &Cluster, node: NodeId) -> bool {
+    cluster.decommissioned.borrow().contains(&node)
 }
 
 /// A machine that the others can do without is lost for good. Nobody has told the cluster yet.
-pub(crate) fn burn(cluster: &Cluster, place: u64) {
-    let node = cluster.node(place).id;
+pub(crate) fn lose_machine(cluster: &Cluster, node_index: u64) {
+    let node = cluster.node(node_index).id;
     let (count, is_settled) = {
         let state = cluster.control.borrow();
-        (staying(cluster, &state), state.placements.values().all(|placement| !placement.in_motion()))
+        (remaining_nodes(cluster, &state), state.placements.values().all(|placement| !placement.in_motion()))
     };
-    if is_settled && !is_scrapped(cluster, node) && count > cluster.options.voters && cluster.can_spare(place)
+    if is_settled
+        && !is_decommissioned(cluster, node)
+        && count > cluster.options.voters
+        && cluster.can_spare(node_index)
     {
         situation("a machine is lost for good");
-        cluster.scrapped.borrow_mut().insert(node);
+        cluster.decommissioned.borrow_mut().insert(node);
     }
 }
 
 /// Nodes that can hold replicas from now on.
-fn staying(cluster: &Cluster, state: &ControlState) -> u64 {
-    let stays = |(node, member): &(&NodeId, &Member)| !member.draining && !is_scrapped(cluster, **node);
+fn remaining_nodes(cluster: &Cluster, state: &ControlState) -> u64 {
+    let stays = |(node, member): &(&NodeId, &Member)| !member.draining && !is_decommissioned(cluster, **node);
     state.nodes.iter().filter(stays).count() as u64
 }
 
 /// The periodic work of the control group's leader: it places replicas, and chooses the group's voters.
-fn place(cluster: &Cluster, control: &mut BTreeSet<NodeId>) {
+fn place_replicas(cluster: &Cluster, control: &mut BTreeSet<NodeId>) {
     let state = cluster.control.borrow().clone();
     let lost = BTreeSet::new();
     *control = control_voters(&state, control, &lost);
@@ -181,7 +185,10 @@ async fn command(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>) {
     let state = cluster.control.borrow().clone();
     let is_drained = state.nodes.get(&node).is_some_and(|member| member.draining);
     // With fewer nodes there would be fewer replicas.
-    if staying(cluster, &state) > cluster.options.voters || is_drained || is_scrapped(cluster, node) {
+    if remaining_nodes(cluster, &state) > cluster.options.voters
+        || is_drained
+        || is_decommissioned(cluster, node)
+    {
         let asked = rng.below(cluster.count());
         depart(cluster, rng, control, asked, departure).await;
     }
@@ -195,7 +202,7 @@ async fn depart(
     asked: u64,
     departure: Departure,
 ) {
-    let Some(seen) = see(cluster, asked, control).await else { return };
+    let Some(seen) = view_from(cluster, asked, control).await else { return };
     // Others may have been faster.
     let state = cluster.control.borrow().clone();
     if let Err(why) = removal_check::check(&state, &seen, departure) {
@@ -220,16 +227,16 @@ async fn depart(
         && let Some(node) = goes
     {
         situation("a node is taken away for good");
-        cluster.scrapped.borrow_mut().insert(node);
+        cluster.decommissioned.borrow_mut().insert(node);
         cluster.die(node.0 - 1, true, rng.next());
     }
 }
 
 /// The view of the node that receives the command: the nodes that respond to it, and the voters of the moving groups.
-async fn see(cluster: &Cluster, asked: u64, control: &BTreeSet<NodeId>) -> Option<Seen> {
+async fn view_from(cluster: &Cluster, asked: u64, control: &BTreeSet<NodeId>) -> Option<Seen> {
     let driver = cluster.node(asked).running()?.driver.clone();
     let members: BTreeSet<NodeId> = cluster.control.borrow().nodes.keys().copied().collect();
-    let alive = answering(&driver, &members).await;
+    let alive = responsive_nodes(&driver, &members).await;
     let in_motion =
         |(partition, placement): (&PartitionId, &Placement)| placement.in_motion().then_some(*partition);
     let moving: Vec<PartitionId> = cluster.control.borrow().placements.iter().filter_map(in_motion).collect();
@@ -257,8 +264,8 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
     let mut control = BTreeSet::new();
     let mut rng = cluster.rng(8700 + u64::from(partition.0));
     loop {
-        place(cluster, &mut control);
-        let is_lost = |node: &NodeId| is_scrapped(cluster, *node);
+        place_replicas(cluster, &mut control);
+        let is_lost = |node: &NodeId| is_decommissioned(cluster, *node);
         let lost = cluster.control.borrow().nodes.keys().copied().find(is_lost);
         if let Some(node) = lost {
             let asked = rng.below(cluster.count());
@@ -273,9 +280,10 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
             return Ok(());
         }
         if Instant::now() > deadline {
-            let is = cluster.leader(partition).and_then(|place| cluster.replica(place, partition));
-            let is = is.map(|replica| replica.group().status());
-            return Err(format!("liveness: {partition} doesn't come to {placement:?}, it is {is:?}"));
+            let status_now =
+                cluster.leader(partition).and_then(|node_index| cluster.replica(node_index, partition));
+            let status_now = status_now.map(|replica| replica.group().status());
+            return Err(format!("liveness: {partition} doesn't come to {placement:?}, it is {status_now:?}"));
         }
         sleep(Duration::from_millis(200)).await;
     }
@@ -314,9 +322,9 @@ async fn step(cluster: &Cluster, partition: PartitionId) {
     };
     let status = group.status();
     let voters: Vec<NodeId> = status.voters.iter().copied().collect();
-    let consists = !status.joint && status.learners.is_empty() && placement.same_nodes(&voters);
+    let matches_placement = !status.joint && status.learners.is_empty() && placement.same_nodes(&voters);
     if placement.in_motion()
-        && consists
+        && matches_placement
         && matches!(timeout(STEP_TIMEOUT, group.read_barrier()).await, Ok(Ok(())))
     {
         situation("a partition has come to its new nodes");
@@ -325,7 +333,7 @@ async fn step(cluster: &Cluster, partition: PartitionId) {
 }
 
 /// Which of these nodes answer one of them, which does itself.
-async fn answering(driver: &Arc<Driver>, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+async fn responsive_nodes(driver: &Arc<Driver>, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut probes = Vec::new();
     for node in nodes.iter().copied().filter(|node| *node != driver.node()) {
         let driver = driver.clone();
@@ -344,7 +352,7 @@ async fn observe(cluster: &Cluster, leader: u64, status: &GroupStatus) -> Observ
     let members: BTreeSet<NodeId> = cluster.control.borrow().nodes.keys().copied().collect();
     let asked = members.union(&status.voters).copied().collect();
     let alive = match this.running() {
-        Some(running) => answering(&running.driver, &asked).await,
+        Some(running) => responsive_nodes(&running.driver, &asked).await,
         None => BTreeSet::new(),
     };
     let last = status.last.map_or(0, |index| index.0 + 1);

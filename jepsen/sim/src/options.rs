@@ -377,11 +377,11 @@ impl Options {
             mutant,
             ..options
         }
-        .with_needs()
+        .with_bug_preconditions()
     }
 
     /// Switches on what the planted bug needs.
-    fn with_needs(self) -> Options {
+    fn with_bug_preconditions(self) -> Options {
         let often = 500;
         let crashes = vec![Fault::Kill, Fault::PowerCut];
         // Clocks jump every five seconds at the most, and machines stand still for as long.

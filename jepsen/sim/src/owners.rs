@@ -15,7 +15,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
 use crate::rng::Rng;
-use crate::stream::{REQUEST_TIMEOUT, Read, StreamClients, word};
+use crate::stream::{REQUEST_TIMEOUT, Read, StreamClients, error_kind};
 
 /// Owners that take the partition from each other.
 const OWNERS: u64 = 2;
@@ -35,7 +35,7 @@ pub(crate) enum Ended<T> {
 impl<T> Ended<T> {
     pub(crate) fn of(answer: Result<Result<T, HubError>, Elapsed>) -> Ended<T> {
         if let Ok(Err(error)) = &answer {
-            situation(&format!("an owner is answered: {}", word(error)));
+            situation(&format!("an owner is answered: {}", error_kind(error)));
         }
         match answer {
             Ok(Ok(done)) => Ended::Done(done),
@@ -71,7 +71,7 @@ impl StreamClients {
     pub(crate) fn start_owners(&self) -> Vec<JoinHandle<()>> {
         let mut tasks: Vec<_> =
             (0..OWNERS).map(|number| tokio::task::spawn_local(self.clone().own(number))).collect();
-        tasks.push(tokio::task::spawn_local(self.clone().look_on()));
+        tasks.push(tokio::task::spawn_local(self.clone().observe_checkpoints()));
         tasks
     }
 
@@ -96,8 +96,8 @@ impl StreamClients {
     /// Claims the partition, at one node after the other; gives where to read on.
     pub(crate) async fn claim(&self, rng: &mut Rng, owner: Owner, member: MemberId) -> Option<u64> {
         let begin = rng.below(self.cluster.count());
-        for place in begin..begin + 2 * self.cluster.count() {
-            if let Some(partition) = self.cluster.replica(place, self.partition) {
+        for node_index in begin..begin + 2 * self.cluster.count() {
+            if let Some(partition) = self.cluster.replica(node_index, self.partition) {
                 let invoke = self.journal.borrow_mut().now();
                 let answer =
                     timeout(REQUEST_TIMEOUT, partition.claim(owner.group, member, owner.epoch)).await;
@@ -136,9 +136,9 @@ impl StreamClients {
 
     /// Reads on and stores a checkpoint; whether the owner may go on.
     pub(crate) async fn step(&self, rng: &mut Rng, owner: Owner, next: &mut u64) -> bool {
-        let place = rng.below(self.cluster.count());
-        match self.read(owner.process, place, *next).await {
-            Read::Records(_, behind) => *next = behind,
+        let node_index = rng.below(self.cluster.count());
+        match self.read(owner.process, node_index, *next).await {
+            Read::Records(_, next_offset) => *next = next_offset,
             Read::Gone(start) => {
                 self.journal.borrow_mut().seek(owner.process, start);
                 *next = start;
@@ -147,14 +147,14 @@ impl StreamClients {
         }
         // Now and then an older one, which changes nothing.
         let stored = if rng.below(8) == 0 { rng.below(*next + 1) } else { *next };
-        self.checkpoint(owner, place, stored).await
+        self.checkpoint(owner, node_index, stored).await
     }
 
     /// Stores a checkpoint through a node, and through the next ones while those don't take it. Whether the
     /// owner may go on.
-    async fn checkpoint(&self, owner: Owner, place: u64, next: u64) -> bool {
-        for place in place..place + self.cluster.count() {
-            let Some(partition) = self.cluster.replica(place, self.partition) else { continue };
+    async fn checkpoint(&self, owner: Owner, node_index: u64, next: u64) -> bool {
+        for node_index in node_index..node_index + self.cluster.count() {
+            let Some(partition) = self.cluster.replica(node_index, self.partition) else { continue };
             let invoke = self.journal.borrow_mut().now();
             let stored = partition.checkpoint(owner.group, owner.epoch, Offset(next));
             let ended = Ended::of(timeout(REQUEST_TIMEOUT, stored).await);
@@ -172,13 +172,13 @@ impl StreamClients {
         true
     }
 
-    async fn look_on(self) {
+    async fn observe_checkpoints(self) {
         let mut rng = self.rng(4100);
         let process = self.journal.borrow_mut().process();
         while !self.stopped() {
-            let place = rng.below(self.cluster.count());
+            let node_index = rng.below(self.cluster.count());
             let invoke = self.journal.borrow_mut().now();
-            if let Some(partition) = self.cluster.replica(place, self.partition)
+            if let Some(partition) = self.cluster.replica(node_index, self.partition)
                 && let Ok(Ok(found)) = timeout(REQUEST_TIMEOUT, partition.checkpoint_read(GROUP)).await
             {
                 let next = found.next.map(|next| next.0);

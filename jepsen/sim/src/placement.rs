@@ -31,13 +31,13 @@ async fn run(cluster: Rc<Cluster>, partition: PartitionId) {
         let mut nodes = cluster.placement.borrow()[&partition].clone();
         let some = |of: Vec<NodeId>, draw: u64| of.get((draw % of.len().max(1) as u64) as usize).copied();
         let others = cluster.nodes.iter().map(|node| node.id).filter(|node| !nodes.contains(node)).collect();
-        let comes = some(others, rng.next());
-        if rng.below(4) > 0 && (nodes.len() > 3 || comes.is_some()) {
-            let leaves = some(nodes.iter().copied().collect(), rng.next());
-            nodes.retain(|node| Some(*node) != leaves);
+        let joining = some(others, rng.next());
+        if rng.below(4) > 0 && (nodes.len() > 3 || joining.is_some()) {
+            let leaving = some(nodes.iter().copied().collect(), rng.next());
+            nodes.retain(|node| Some(*node) != leaving);
         }
         let grows = nodes.len() < 3 || rng.below(4) > 0;
-        nodes.extend(comes.filter(|_| grows));
+        nodes.extend(joining.filter(|_| grows));
         cluster.note(("move", partition, &nodes));
         cluster.placement.borrow_mut().insert(partition, nodes);
         while !cluster.stop.get() && !step(&cluster, partition).await {
@@ -52,9 +52,10 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
     while !step(cluster, partition).await {
         if Instant::now() > deadline {
             let wanted = cluster.placement.borrow()[&partition].clone();
-            let is = cluster.leader(partition).and_then(|place| cluster.replica(place, partition));
-            let is = is.map(|replica| replica.group().status());
-            return Err(format!("liveness: {partition} doesn't come to {wanted:?}, it is {is:?}"));
+            let status_now =
+                cluster.leader(partition).and_then(|node_index| cluster.replica(node_index, partition));
+            let status_now = status_now.map(|replica| replica.group().status());
+            return Err(format!("liveness: {partition} doesn't come to {wanted:?}, it is {status_now:?}"));
         }
         sleep(Duration::from_millis(200)).await;
     }
@@ -64,7 +65,9 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
 /// One step; whether the partition is where it shall be.
 async fn step(cluster: &Cluster, partition: PartitionId) -> bool {
     let wanted = cluster.placement.borrow()[&partition].clone();
-    let Some(leader) = cluster.leader(partition).and_then(|place| cluster.replica(place, partition)) else {
+    let Some(leader) =
+        cluster.leader(partition).and_then(|node_index| cluster.replica(node_index, partition))
+    else {
         return false;
     };
     let group = leader.group();
@@ -75,16 +78,16 @@ async fn step(cluster: &Cluster, partition: PartitionId) -> bool {
     {
         retire(cluster, partition, node.id, &members).await;
     }
-    if let Some(comes) = wanted.difference(&members).next() {
-        let Some(running) = cluster.node(comes.0 - 1).running() else { return false };
+    if let Some(joining) = wanted.difference(&members).next() {
+        let Some(running) = cluster.node(joining.0 - 1).running() else { return false };
         if let Err(error) = Running::start_replica(&running, partition, cluster.options.partitions).await
             && running.log.is_alive()
-            && !cluster.node(comes.0 - 1).is_failing()
+            && !cluster.node(joining.0 - 1).is_failing()
         {
-            cluster.watch.fail(format!("P17: {comes} can't start a replica of {partition}: {error}"));
+            cluster.watch.fail(format!("P17: {joining} can't start a replica of {partition}: {error}"));
         }
         // Also when its outcome is unknown: the next step looks again.
-        let _done_or_not = timeout(STEP_TIMEOUT, group.add_learner(*comes)).await;
+        let _done_or_not = timeout(STEP_TIMEOUT, group.add_learner(*joining)).await;
         return false;
     }
     if status.joint || status.voters != wanted {

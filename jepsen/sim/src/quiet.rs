@@ -26,8 +26,8 @@ pub(crate) async fn run(cluster: &Cluster, partition: PartitionId, members: &[u6
     let freed = async {
         loop {
             let mut is_freed = true;
-            for place in members {
-                is_freed &= retain(cluster, *place, partition).await > Some(first_tick);
+            for node_index in members {
+                is_freed &= retain(cluster, *node_index, partition).await > Some(first_tick);
             }
             if is_freed {
                 return;
@@ -38,7 +38,7 @@ pub(crate) async fn run(cluster: &Cluster, partition: PartitionId, members: &[u6
     timeout(TIME_LIMIT, freed).await.map_err(|_| {
         format!("P19: a replica of the quiet partition {partition} keeps the expired entry {first_tick}")
     })?;
-    let mut replicas = members.iter().filter_map(|place| cluster.replica(*place, partition));
+    let mut replicas = members.iter().filter_map(|node_index| cluster.replica(*node_index, partition));
     if replicas.any(|replica| replica.head().first_entry > first_tick) {
         return Err(format!("vacuous: the trim of {partition} alone has freed the ticks"));
     }
@@ -68,8 +68,8 @@ async fn tick(cluster: &Cluster, partition: PartitionId) -> Option<LogIndex> {
 }
 
 /// Applies retention to one replica, and returns the first entry that its log keeps.
-async fn retain(cluster: &Cluster, place: u64, partition: PartitionId) -> Option<LogIndex> {
-    let running = cluster.node(place).running()?;
+async fn retain(cluster: &Cluster, node_index: u64, partition: PartitionId) -> Option<LogIndex> {
+    let running = cluster.node(node_index).running()?;
     let replica = running.partition(partition)?;
     replica.trim(POLICY).await.ok()?;
     running.driver.flush_state().await.ok()?;

@@ -41,10 +41,10 @@ pub(crate) fn is_needed(cluster: &Cluster, running: &Running) -> bool {
     })
 }
 
-/// Recovers the stopped node at `place`. Some attempts crash, and are repeated.
-pub(crate) async fn run(cluster: &Cluster, rng: &mut Rng, place: u64) -> Result<Kept, String> {
-    let node = cluster.node(place);
-    cluster.note(("recover", place));
+/// Recovers the stopped node at `node_index`. Some attempts crash, and are repeated.
+pub(crate) async fn run(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Result<Kept, String> {
+    let node = cluster.node(node_index);
+    cluster.note(("recover", node_index));
     let mut journal = None;
     let mut crashes = rng.below(3);
     loop {
@@ -96,7 +96,7 @@ impl Attempt<'_> {
     async fn run(&mut self) -> Result<Kept, String> {
         let mut replicas = Vec::new();
         for partition in self.cluster.partitions() {
-            replicas.push(self.look(partition).await?);
+            replicas.push(self.inspect(partition).await?);
         }
         let has_loss = replicas.iter().any(|replica| replica.has_loss);
         if self.node.is_alone.get() && self.journal.is_none() && !has_loss {
@@ -120,7 +120,7 @@ impl Attempt<'_> {
         Ok(replicas.iter().map(|replica| (replica.partition, replica.remains.last)).collect())
     }
 
-    async fn look(&self, partition: PartitionId) -> Result<Replica, String> {
+    async fn inspect(&self, partition: PartitionId) -> Result<Replica, String> {
         let Stores { log, store, snapshots, .. } = self.stores;
         let group = GroupId::of_partition(partition);
         let snapshots =

@@ -32,7 +32,7 @@ use fleetline_types::{GroupId, NodeId, Offset, PartitionId, situation};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::account::is_thing;
+use crate::account::is_workload_device;
 use crate::cluster::Cluster;
 use crate::loss::stop_all;
 use crate::node::{LOG, RESERVE_BYTES};
@@ -86,8 +86,8 @@ pub(crate) async fn copy(
     rng: &mut Rng,
     partition: PartitionId,
 ) -> Result<Vec<u8>, String> {
-    let place = cluster.leader(partition).unwrap_or_else(|| rng.below(cluster.count()));
-    let hosted = cluster.replica(place, partition).ok_or("a node has no replica")?;
+    let node_index = cluster.leader(partition).unwrap_or_else(|| rng.below(cluster.count()));
+    let hosted = cluster.replica(node_index, partition).ok_or("a node has no replica")?;
     // A request to a node that dies meanwhile is never answered.
     let barrier =
         timeout(REQUEST_TIMEOUT, hosted.read_barrier()).await.map_err(|_| "no answer".to_owned())?;
@@ -182,22 +182,23 @@ pub(crate) async fn restore_and_check(
         let mutant = cluster.options.mutant;
         std::thread::spawn(move || {
             plant(mutant);
-            put_back(&disk, &state, bytes)
+            restore_node(&disk, &state, bytes)
         })
     };
     let disabled = restoring.join().map_err(|_| "the restore panics".to_owned())??;
-    let again = Cluster::new(options, Arc::new(Watch::default()));
-    *again.node(0).disk.borrow_mut() = disk;
-    *again.node(0).state.borrow_mut() = state;
-    again.node(0).begun.set(true);
-    again.start(0).await?;
+    let restored_cluster = Cluster::new(options, Arc::new(Watch::default()));
+    *restored_cluster.node(0).disk.borrow_mut() = disk;
+    *restored_cluster.node(0).state.borrow_mut() = state;
+    restored_cluster.node(0).log_initialized.set(true);
+    restored_cluster.start(0).await?;
     let mut restored = BTreeMap::new();
     for (partition, backup) in backups {
-        restored.extend(second_life(&again, cluster, partition, &backup.known).await?);
+        restored
+            .extend(check_restored_partition(&restored_cluster, cluster, partition, &backup.known).await?);
     }
     situation("a hub lives again from its backup");
     for (partition, device) in disabled {
-        let hosted = again.replica(0, partition).ok_or("a restored node doesn't run")?;
+        let hosted = restored_cluster.replica(0, partition).ok_or("a restored node doesn't run")?;
         let found =
             hosted.devices().device(&DeviceKey::device(&device)).map_err(|error| error.to_string())?;
         if found.is_some_and(|row| !row.spec.disabled) {
@@ -205,14 +206,14 @@ pub(crate) async fn restore_and_check(
         }
         situation("a restored hub keeps out who had lost its rights");
     }
-    again.watch.violation().map_or(Ok(restored), Err)
+    restored_cluster.watch.violation().map_or(Ok(restored), Err)
 }
 
 /// Devices that may not connect, by partition.
 type Disabled = Vec<(PartitionId, String)>;
 
 /// Writes rows and logs of an empty node. Gives who may not connect by the newest backup.
-fn put_back(
+fn restore_node(
     disk: &MemDisk,
     state: &SimState,
     backups: BTreeMap<PartitionId, (Vec<u8>, Vec<u8>)>,
@@ -267,28 +268,32 @@ fn open(disk: &MemDisk, bytes: &[u8]) -> Result<SnapshotReader, String> {
 }
 
 /// The partition has what it must, and goes on.
-async fn second_life(
-    again: &Rc<Cluster>,
-    before: &Cluster,
+async fn check_restored_partition(
+    restored_cluster: &Rc<Cluster>,
+    original: &Cluster,
     partition: PartitionId,
     known: &BTreeMap<String, u64>,
 ) -> Result<BTreeMap<String, u64>, String> {
-    let clients = StreamClients::new(again, partition);
+    let clients = StreamClients::new(restored_cluster, partition);
     let new = clients
-        .take(960, FIRST_APPEND_TIMEOUT)
+        .append_probe(960, FIRST_APPEND_TIMEOUT)
         .await
         .ok_or("liveness: a restored partition takes no record")?;
-    let hosted = again.replica(0, partition).ok_or("a restored node doesn't run")?;
+    let hosted = restored_cluster.replica(0, partition).ok_or("a restored node doesn't run")?;
     let start = hosted.head().start.0;
-    let mut there: BTreeMap<String, u64> = BTreeMap::new();
+    let mut restored_offsets: BTreeMap<String, u64> = BTreeMap::new();
     let mut from = start;
     while from < hosted.head().next.0 {
         let reply =
             hosted.read(Offset(from), 64 << 10, Duration::ZERO).await.map_err(|error| error.to_string())?;
         let next = reply.next.0;
         let found = records(reply, from)?;
-        there
-            .extend(found.into_iter().filter(|one| !is_thing(&one.device)).map(|one| (one.body, one.offset)));
+        restored_offsets.extend(
+            found
+                .into_iter()
+                .filter(|one| !is_workload_device(&one.device))
+                .map(|one| (one.body, one.offset)),
+        );
         from = next;
     }
     let last_before = known.values().copied().max().unwrap_or_default();
@@ -298,10 +303,11 @@ async fn second_life(
     // Retention may have removed the first ones before the backup.
     let mut in_order: Vec<(&u64, &String)> = known.iter().map(|(body, offset)| (offset, body)).collect();
     in_order.sort_unstable();
-    let first = in_order.iter().position(|(_, body)| there.contains_key(*body)).unwrap_or(in_order.len());
+    let first =
+        in_order.iter().position(|(_, body)| restored_offsets.contains_key(*body)).unwrap_or(in_order.len());
     let mut last = 0;
     for (offset, body) in &in_order[first..] {
-        let Some(now) = there.get(*body) else {
+        let Some(now) = restored_offsets.get(*body) else {
             return Err(format!(
                 "P1: {body} was acknowledged at {offset} before the backup, and isn't restored"
             ));
@@ -311,8 +317,8 @@ async fn second_life(
         }
         last = *now;
     }
-    if first == in_order.len() && before.options.retention_bytes == 0 && !in_order.is_empty() {
+    if first == in_order.len() && original.options.retention_bytes == 0 && !in_order.is_empty() {
         return Err("P1: a restored partition has nothing of before".to_owned());
     }
-    Ok(there)
+    Ok(restored_offsets)
 }

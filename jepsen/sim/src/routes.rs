@@ -70,7 +70,7 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
     check::recreated_endpoint(&cluster, sender.sent, 1).await?;
 
     let replay = format!("POST /routing/endpoints/{RECREATED}/replay");
-    cluster.insist(&replay, &json!({ "startTime": "2020-01-01T00:00:00Z" }), &[200]).await?;
+    cluster.request_until(&replay, &json!({ "startTime": "2020-01-01T00:00:00Z" }), &[200]).await?;
     check::recreated_endpoint(&cluster, sender.sent, 2).await?;
     configure(&cluster, false, None);
 

@@ -125,7 +125,7 @@ impl Cluster {
     }
 
     /// Repeats an operator's request until its status is one of `accepted`, and returns the body of that response.
-    pub(crate) async fn insist(
+    pub(crate) async fn request_until(
         &self,
         request: &str,
         body: &Value,
@@ -201,12 +201,12 @@ impl MemoryCluster for Cluster {
         self.hub.partition_ids()
     }
 
-    fn lives(&self, node: u64) -> bool {
+    fn is_running(&self, node: u64) -> bool {
         self.processes.borrow().contains_key(&node)
     }
 
     fn start_node(&self, node: u64) {
-        if self.lives(node) {
+        if self.is_running(node) {
             return;
         }
         self.hub.start(node);

@@ -67,13 +67,13 @@ pub fn in_one_word(name: &str) -> String {
     name.replace(|c: char| !c.is_ascii_alphanumeric(), "-")
 }
 
-/// Makes a failure small within `limit`; `say` is told of each step that helped.
-pub fn shrink(failure: &Failure, limit: Duration, say: impl FnMut(&Failure)) -> Failure {
-    shrink_with(failure, limit, run_aside, say)
+/// Makes a failure small within `limit`; `on_progress` is told of each step that helped.
+pub fn shrink(failure: &Failure, limit: Duration, on_progress: impl FnMut(&Failure)) -> Failure {
+    shrink_with(failure, limit, run_on_thread, on_progress)
 }
 
 /// On a thread of its own: one that hangs is left behind. `None` then.
-fn run_aside(options: &Options) -> Option<Run> {
+fn run_on_thread(options: &Options) -> Option<Run> {
     let (done, result) = mpsc::channel();
     let options = options.clone();
     std::thread::spawn(move || done.send(run_noting(&options)).is_ok());
@@ -84,20 +84,21 @@ fn shrink_with(
     failure: &Failure,
     limit: Duration,
     run: impl FnMut(&Options) -> Option<Run>,
-    say: impl FnMut(&Failure),
+    on_progress: impl FnMut(&Failure),
 ) -> Failure {
-    let least = Failure { options: Options { history: None, ..failure.options.clone() }, ..failure.clone() };
-    let mut shrinking = Shrinking { least, end: Instant::now() + limit, run, say };
+    let smallest =
+        Failure { options: Options { history: None, ..failure.options.clone() }, ..failure.clone() };
+    let mut shrinking = Shrinking { smallest, end: Instant::now() + limit, run, on_progress };
     while shrinking.round() {}
-    shrinking.least
+    shrinking.smallest
 }
 
 struct Shrinking<R, S> {
     /// The smallest failure so far.
-    least: Failure,
+    smallest: Failure,
     end: Instant,
     run: R,
-    say: S,
+    on_progress: S,
 }
 
 impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
@@ -109,9 +110,9 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
 
     /// Keeps this if it breaks the same promise.
     fn try_with(&mut self, change: impl FnOnce(&mut Options)) -> bool {
-        let mut options = self.least.options.clone();
+        let mut options = self.smallest.options.clone();
         change(&mut options);
-        if Instant::now() >= self.end || options.changes_from(&self.least.options).is_empty() {
+        if Instant::now() >= self.end || options.changes_from(&self.smallest.options).is_empty() {
             return false;
         }
         let Some(run) = (self.run)(&options) else {
@@ -120,16 +121,16 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
             return false;
         };
         let failure = Failure::of(&options, &run);
-        let Some(smaller) = failure.filter(|failure| failure.promise() == self.least.promise()) else {
+        let Some(smaller) = failure.filter(|failure| failure.promise() == self.smallest.promise()) else {
             return false;
         };
-        self.least = smaller;
-        (self.say)(&self.least);
+        self.smallest = smaller;
+        (self.on_progress)(&self.smallest);
         true
     }
 
     fn shorten(&mut self) -> bool {
-        let last = self.least.faults.last().map_or(1, |last| last.at.as_secs() + 2);
+        let last = self.smallest.faults.last().map_or(1, |last| last.at.as_secs() + 2);
         let mut helped = self.try_with(|options| options.seconds = options.seconds.min(last));
         while self.try_with(|options| options.seconds = options.seconds.div_ceil(2)) {
             helped = true;
@@ -139,8 +140,9 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
 
     /// None at all, then without each kind, then without halves, quarters, and each single one.
     fn drop_faults(&mut self) -> bool {
-        let numbers = |least: &Failure| -> Vec<u64> { least.faults.iter().map(|done| done.number).collect() };
-        if numbers(&self.least).is_empty() {
+        let numbers =
+            |smallest: &Failure| -> Vec<u64> { smallest.faults.iter().map(|done| done.number).collect() };
+        if numbers(&self.smallest).is_empty() {
             return false;
         }
         if self.keep_only(&[]) {
@@ -148,15 +150,15 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
         }
         let mut helped = false;
         for kind in Fault::ALL {
-            let others = self.least.faults.iter().filter(|done| done.fault != kind);
+            let others = self.smallest.faults.iter().filter(|done| done.fault != kind);
             let others: Vec<u64> = others.map(|done| done.number).collect();
-            helped |= others.len() < self.least.faults.len() && self.keep_only(&others);
+            helped |= others.len() < self.smallest.faults.len() && self.keep_only(&others);
         }
-        let mut some = numbers(&self.least).len().div_ceil(2);
+        let mut some = numbers(&self.smallest).len().div_ceil(2);
         while some > 0 {
             let mut at = 0;
-            while at < numbers(&self.least).len() {
-                let mut others = numbers(&self.least);
+            while at < numbers(&self.smallest).len() {
+                let mut others = numbers(&self.smallest);
                 others.drain(at..(at + some).min(others.len()));
                 if self.keep_only(&others) { helped = true } else { at += some }
             }
@@ -172,7 +174,7 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
     /// Clients, replicas and nodes, and what makes them differ from each other.
     fn drop_others(&mut self) -> bool {
         // A directed run depends on its options.
-        if self.least.options.catch_up.is_some() {
+        if self.smallest.options.catch_up.is_some() {
             return false;
         }
         let steps: [fn(&mut Options); 19] = [
@@ -212,7 +214,7 @@ mod tests {
     use crate::world::Situations;
 
     /// A cluster that breaks P3 when faults 4 and 9 meet a device, and something else without members.
-    fn brittle(options: &Options) -> Option<Run> {
+    fn fake_run(options: &Options) -> Option<Run> {
         let numbers = (0..12).filter(|n| options.only.as_ref().is_none_or(|only| only.contains(n)));
         let done = |number: u64| Done {
             number,
@@ -233,29 +235,29 @@ mod tests {
 
     /// Irrelevant options are removed, relevant ones stay, and another failure isn't mistaken for this one.
     #[test]
-    fn only_what_matters_is_left() {
+    fn shrinking_keeps_only_the_options_that_cause_the_failure() {
         let options = Options { devices: 3, members: 3, producers: 3, ..Options::from_seed(1, 20) };
-        let failure = Failure::of(&options, &brittle(&options).unwrap()).unwrap();
+        let failure = Failure::of(&options, &fake_run(&options).unwrap()).unwrap();
         assert_eq!(failure.promise(), "P3");
         let mut steps = 0;
-        let least = shrink_with(&failure, Duration::from_secs(60), brittle, |_| steps += 1);
-        let Options { only, devices, members, producers, seconds, .. } = &least.options;
+        let smallest = shrink_with(&failure, Duration::from_secs(60), fake_run, |_| steps += 1);
+        let Options { only, devices, members, producers, seconds, .. } = &smallest.options;
         assert_eq!(only, &Some([4, 9].into()));
         assert_eq!((*devices, *members, *producers, *seconds), (1, 2, 1, 11));
-        assert!(steps > 3 && least.promise() == "P3");
-        let again = Options::from_seed(1, 20).with(&least.arguments().replace("--with ", "")).unwrap();
-        assert_eq!(again.changes_from(&least.options), "");
+        assert!(steps > 3 && smallest.promise() == "P3");
+        let again = Options::from_seed(1, 20).with(&smallest.arguments().replace("--with ", "")).unwrap();
+        assert_eq!(again.changes_from(&smallest.options), "");
     }
 
     /// Without time, and when runs hang, what there is stays.
     #[test]
-    fn it_ends() {
+    fn shrinking_stops_at_the_time_limit_and_after_a_hang() {
         let options = Options { devices: 3, members: 3, ..Options::from_seed(1, 20) };
-        let failure = Failure::of(&options, &brittle(&options).unwrap()).unwrap();
+        let failure = Failure::of(&options, &fake_run(&options).unwrap()).unwrap();
         for (limit, hangs) in [(0, false), (60, true)] {
-            let run = |options: &Options| brittle(options).filter(|_| !hangs);
-            let least = shrink_with(&failure, Duration::from_secs(limit), run, |_| {});
-            assert_eq!(least.options.changes_from(&options), "");
+            let run = |options: &Options| fake_run(options).filter(|_| !hangs);
+            let smallest = shrink_with(&failure, Duration::from_secs(limit), run, |_| {});
+            assert_eq!(smallest.options.changes_from(&options), "");
         }
     }
 }

@@ -42,13 +42,13 @@ pub(crate) async fn run(options: &Options, watch: &Arc<Watch>, kind: Staleness) 
 /// A deposed leader must not name an owner that its successor has replaced. No other clients run, because the leader's log
 /// has to end with the entries whose answers are delayed.
 async fn delay_answers(options: &Options, watch: &Arc<Watch>) -> Result<Report, String> {
-    let cluster = Cluster::found(options.clone(), watch.clone()).await?;
+    let cluster = Cluster::bootstrap(options.clone(), watch.clone()).await?;
     sleep(SETTLING_TIME).await;
-    let place = claim(&cluster, 1).await?;
+    let node_index = claim(&cluster, 1).await?;
     sleep(SETTLING_TIME).await;
-    let leader = cluster.node(place);
-    let replica = cluster.replica(place, PARTITION).ok_or("the leader doesn't run")?;
-    let followers = [cluster.node(place + 1), cluster.node(place + 2)];
+    let leader = cluster.node(node_index);
+    let replica = cluster.replica(node_index, PARTITION).ok_or("the leader doesn't run")?;
+    let followers = [cluster.node(node_index + 1), cluster.node(node_index + 2)];
 
     followers.iter().for_each(|node| node.interceptor.set(Rule::HoldAppendAnswers(leader.id)));
     let delayed_epochs = [2, 3];
@@ -63,7 +63,7 @@ async fn delay_answers(options: &Options, watch: &Arc<Watch>) -> Result<Report, 
     leader.interceptor.set(Rule::DropRequests);
     cluster.network.set_cut_mode(CutMode::Hang);
     followers.iter().for_each(|node| cluster.network.cut(leader.id, node.id));
-    until("another node leads", || cluster.leader(PARTITION).is_some_and(|new| new != place)).await?;
+    until("another node leads", || cluster.leader(PARTITION).is_some_and(|new| new != node_index)).await?;
     let newest_epoch = 4;
     claim(&cluster, newest_epoch).await?;
 
@@ -101,8 +101,8 @@ async fn roll_back_disk(options: &Options, watch: &Arc<Watch>) -> Result<Report,
     let (cluster, clients) = ledger::start_hub(options, watch).await?;
     let mut rng = cluster.rng(98);
     sleep(SETTLING_TIME).await;
-    let place = (clients[0].leader()?.0 + 1 + rng.below(2)) % cluster.count();
-    let node = cluster.node(place);
+    let node_index = (clients[0].leader()?.0 + 1 + rng.below(2)) % cluster.count();
+    let node = cluster.node(node_index);
     let group = GroupId::of_partition(PARTITION);
     let log = || node.running().map(|running| running.log.clone()).ok_or("the follower doesn't run");
     let is_distrusted = || log().is_ok_and(|log| log.state(group).amnesia);
@@ -113,20 +113,20 @@ async fn roll_back_disk(options: &Options, watch: &Arc<Watch>) -> Result<Report,
     sleep(ROLLED_BACK_TIME).await;
     let had = log()?.state(group).durable;
     log()?.excuse_unreported_loss(group);
-    cluster.die(place, false, rng.next());
+    cluster.die(node_index, false, rng.next());
     node.disk.replace(disk);
     node.state.replace(state);
     sleep(MOMENT).await;
-    cluster.start(place).await?;
+    cluster.start(node_index).await?;
     until("the leader tells the follower of its loss", is_distrusted).await?;
 
-    log()?.rest();
+    log()?.write_pending_and_mark();
     if log()?.state(group).durable >= had {
         return Err("vacuous: the follower has caught up before its restart".to_owned());
     }
-    cluster.shut_down(place);
+    cluster.shut_down(node_index);
     sleep(MOMENT).await;
-    cluster.start(place).await?;
+    cluster.start(node_index).await?;
     until("the follower may vote again", || !is_distrusted()).await?;
     ledger::finish(&cluster, &clients).await?;
     Ok(LedgerClients::report(&clients, &cluster, 1))
@@ -136,12 +136,12 @@ async fn roll_back_disk(options: &Options, watch: &Arc<Watch>) -> Result<Report,
 async fn claim(cluster: &Cluster, epoch: u64) -> Result<u64, String> {
     let claimed = async {
         loop {
-            if let Some(place) = cluster.leader(PARTITION)
-                && let Some(leader) = cluster.replica(place, PARTITION)
+            if let Some(node_index) = cluster.leader(PARTITION)
+                && let Some(leader) = cluster.replica(node_index, PARTITION)
                 && leader.claim(CONSUMER_GROUP, OWNER, epoch).await.is_ok()
             {
-                cluster.note(("claim", place, epoch));
-                return place;
+                cluster.note(("claim", node_index, epoch));
+                return node_index;
             }
             sleep(MOMENT).await;
         }

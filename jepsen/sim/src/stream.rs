@@ -38,7 +38,7 @@ pub(crate) struct StreamClients {
     /// The stream from its beginning, as far as retention may have taken it.
     pub(crate) archive: Rc<RefCell<Vec<Stored>>>,
     /// Records that functions have left out, because retention was faster: from, to.
-    pub(crate) left_out: Rc<RefCell<Vec<(u64, u64)>>>,
+    pub(crate) skipped_ranges: Rc<RefCell<Vec<(u64, u64)>>>,
 }
 
 /// The result of a read.
@@ -52,7 +52,7 @@ pub(crate) enum Read {
 }
 
 /// A word for an error, for situations.
-pub(crate) fn word(error: &HubError) -> &'static str {
+pub(crate) fn error_kind(error: &HubError) -> &'static str {
     match error {
         HubError::NotLeader { .. } => "not the leader",
         HubError::Unavailable(_) => "unavailable",
@@ -80,7 +80,7 @@ impl StreamClients {
             journal: Rc::new(RefCell::new(Journal::new(partition, cluster.begun))),
             epoch: Rc::default(),
             archive: Rc::default(),
-            left_out: Rc::default(),
+            skipped_ranges: Rc::default(),
         }
     }
 
@@ -117,15 +117,15 @@ impl StreamClients {
     }
 
     /// The partition takes a record now that faults are over.
-    pub(crate) async fn prove(&self, number: u64) -> Result<(), String> {
-        match self.take(900 + number, RECOVERY_TIMEOUT).await {
+    pub(crate) async fn check_accepts_record(&self, number: u64) -> Result<(), String> {
+        match self.append_probe(900 + number, RECOVERY_TIMEOUT).await {
             Some(_) => Ok(()),
             None => Err(format!("liveness: partition {} takes no record for a minute", self.partition.0)),
         }
     }
 
     /// Sends one record of a new producer; gives its offset, if it is taken in time.
-    pub(crate) async fn take(&self, number: u64, time_limit: Duration) -> Option<u64> {
+    pub(crate) async fn append_probe(&self, number: u64, time_limit: Duration) -> Option<u64> {
         let mut rng = self.rng(number);
         let deadline = Instant::now() + time_limit;
         let mut sender = Sender::new(self, number);
@@ -140,23 +140,23 @@ impl StreamClients {
         let process = self.journal.borrow_mut().process();
         self.journal.borrow_mut().seek(process, 0);
         let mut next = 0;
-        let mut place = rng.below(self.cluster.count());
+        let mut node_index = rng.below(self.cluster.count());
         let rots = self.cluster.options.faults.contains(&Fault::Rot);
         while !self.stopped() {
-            match self.read(process, place, next).await {
-                Read::Records(_, behind) if behind > next => next = behind,
+            match self.read(process, node_index, next).await {
+                Read::Records(_, next_offset) if next_offset > next => next = next_offset,
                 Read::Gone(start) => {
                     situation("retention overtakes a reader");
                     self.journal.borrow_mut().seek(process, start);
                     next = start;
                 }
                 Read::Records(..) | Read::Failed => {
-                    place += 1;
+                    node_index += 1;
                     sleep(Duration::from_millis(5 + rng.below(100))).await;
                 }
             }
             if rng.below(8) == 0 {
-                place = rng.below(self.cluster.count());
+                node_index = rng.below(self.cluster.count());
             }
             if rng.below(if rots { 15 } else { 60 }) == 0 {
                 // Old records come from the disk.
@@ -166,9 +166,9 @@ impl StreamClients {
         }
     }
 
-    /// Reads what comes next at `place`.
-    pub(crate) async fn read(&self, process: u32, place: u64, next: u64) -> Read {
-        let Some(partition) = self.cluster.replica(place, self.partition) else { return Read::Failed };
+    /// Reads what comes next at `node_index`.
+    pub(crate) async fn read(&self, process: u32, node_index: u64, next: u64) -> Read {
+        let Some(partition) = self.cluster.replica(node_index, self.partition) else { return Read::Failed };
         let invoke = self.journal.borrow_mut().now();
         // Some wait for records, some don't.
         let wait = Duration::from_millis(if next.is_multiple_of(2) { 0 } else { 200 });
@@ -176,12 +176,12 @@ impl StreamClients {
             Ok(Ok(reply)) => reply,
             Ok(Err(HubError::OffsetGone { start, .. })) => return Read::Gone(start.0),
             Ok(Err(error)) => {
-                situation(&format!("a read is answered: {}", word(&error)));
+                situation(&format!("a read is answered: {}", error_kind(&error)));
                 return Read::Failed;
             }
             Err(_) => return Read::Failed,
         };
-        let behind = reply.next.0;
+        let next_offset = reply.next.0;
         let records = match records(reply, next) {
             Ok(records) => records,
             Err(error) => {
@@ -190,32 +190,35 @@ impl StreamClients {
             }
         };
         self.journal.borrow_mut().read(process, invoke, &records);
-        self.cluster.note(("read", process, behind));
-        Read::Records(records, behind)
+        self.cluster.note(("read", process, next_offset));
+        Read::Records(records, next_offset)
     }
 
-    /// Keeps what the replica at `place` has applied, before its leader trims the stream.
-    pub(crate) async fn keep(&self, place: u64) -> Result<(), String> {
-        let Some(partition) = self.cluster.replica(place, self.partition) else {
+    /// Keeps what the replica at `node_index` has applied, before its leader trims the stream.
+    pub(crate) async fn archive_records(&self, node_index: u64) -> Result<(), String> {
+        let Some(partition) = self.cluster.replica(node_index, self.partition) else {
             return Err("busy".to_owned());
         };
         let process = self.journal.borrow_mut().process();
         let mut next = self.archive.borrow().len() as u64;
         self.journal.borrow_mut().seek(process, next);
         while next < partition.head().next.0 {
-            match self.read(process, place, next).await {
-                Read::Records(records, behind) if behind > next => {
+            match self.read(process, node_index, next).await {
+                Read::Records(records, next_offset) if next_offset > next => {
                     let mut archive = self.archive.borrow_mut();
                     for record in records {
                         match archive.get(record.offset as usize) {
                             Some(known) if *known != record => {
-                                return Err(format!("P3: {known:?} is {record:?} on node {}", place + 1));
+                                return Err(format!(
+                                    "P3: {known:?} is {record:?} on node {}",
+                                    node_index + 1
+                                ));
                             }
                             Some(_) => {}
                             None => archive.push(record),
                         }
                     }
-                    next = behind;
+                    next = next_offset;
                 }
                 _ => return Err("busy".to_owned()),
             }
@@ -223,26 +226,26 @@ impl StreamClients {
         Ok(())
     }
 
-    /// The whole stream, once the node at `place` has what the others have.
-    pub(crate) async fn whole(&self, place: u64) -> Result<Vec<Stored>, String> {
+    /// The whole stream, once the node at `node_index` has what the others have.
+    pub(crate) async fn read_when_caught_up(&self, node_index: u64) -> Result<Vec<Stored>, String> {
         let heads = || {
             let replicas =
                 (0..self.cluster.count()).filter_map(|at| self.cluster.replica(at, self.partition));
             replicas.map(|replica| replica.head().next).max()
         };
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        while self.cluster.replica(place, self.partition).map(|replica| replica.head().next) < heads() {
+        while self.cluster.replica(node_index, self.partition).map(|replica| replica.head().next) < heads() {
             if Instant::now() > deadline {
-                return Err(format!("liveness: node {} doesn't get what the others have", place + 1));
+                return Err(format!("liveness: node {} doesn't get what the others have", node_index + 1));
             }
             sleep(Duration::from_millis(50)).await;
         }
-        self.read_all(place).await
+        self.read_all(node_index).await
     }
 
-    /// The whole stream, as the node at `place` and the archive hold it.
-    pub(crate) async fn read_all(&self, place: u64) -> Result<Vec<Stored>, String> {
-        let partition = self.cluster.replica(place, self.partition).ok_or("a node doesn't run")?;
+    /// The whole stream, as the node at `node_index` and the archive hold it.
+    pub(crate) async fn read_all(&self, node_index: u64) -> Result<Vec<Stored>, String> {
+        let partition = self.cluster.replica(node_index, self.partition).ok_or("a node doesn't run")?;
         let process = self.journal.borrow_mut().process();
         let start = partition.head().start.0;
         self.journal.borrow_mut().seek(process, start);
@@ -344,9 +347,9 @@ impl<'a> Sender<'a> {
         over: impl Fn(&StreamClients) -> bool,
     ) -> Option<u64> {
         let StreamClients { cluster, partition, .. } = self.clients;
-        let mut place = rng.below(cluster.count());
+        let mut node_index = rng.below(cluster.count());
         loop {
-            if let Some(replica) = cluster.replica(place, *partition) {
+            if let Some(replica) = cluster.replica(node_index, *partition) {
                 match timeout(REQUEST_TIMEOUT, replica.append(batch.clone())).await {
                     Ok(Ok(appended)) => return Some(appended.base_offset.0),
                     Ok(Err(HubError::OutOfSequence { expected, given })) => {
@@ -355,7 +358,7 @@ impl<'a> Sender<'a> {
                         cluster.watch.fail(text);
                         return None;
                     }
-                    Ok(Err(error)) => situation(&format!("an append is answered: {}", word(&error))),
+                    Ok(Err(error)) => situation(&format!("an append is answered: {}", error_kind(&error))),
                     Err(_) => situation("an append has no answer in time"),
                 }
             }
@@ -363,7 +366,7 @@ impl<'a> Sender<'a> {
                 return None;
             }
             // Somebody else may lead by now, or it was stored and the answer is lost: same bytes again.
-            place += 1;
+            node_index += 1;
             sleep(Duration::from_millis(20 + rng.below(80))).await;
         }
     }

@@ -38,7 +38,7 @@ use crate::report::Report;
 use crate::rng::Rng;
 use crate::watch::Watch;
 use cluster::Cluster;
-use seen::Seen;
+use seen::Observations;
 
 /// In so long everything that was sent has to be acknowledged once faults are over.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -48,9 +48,9 @@ const QUIET: Duration = Duration::from_secs(60);
 
 /// The state that every client of a run has.
 #[derive(Clone)]
-struct Parts {
+struct RunContext {
     cluster: Arc<Cluster>,
-    seen: Arc<Seen>,
+    seen: Arc<Observations>,
     seed: u64,
     /// `true`: nothing new is begun.
     stop: watch::Receiver<bool>,
@@ -58,7 +58,7 @@ struct Parts {
     done: watch::Receiver<bool>,
 }
 
-impl Parts {
+impl RunContext {
     fn rng(&self, name: u64) -> Rng {
         Rng::new(self.seed, name)
     }
@@ -76,25 +76,25 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
     let cluster = Cluster::start(options);
     let (stop, stopping) = watch::channel(false);
     let (done, is_done) = watch::channel(false);
-    let seen = Arc::new(Seen::new(cluster.begun));
-    let parts = Parts {
+    let seen = Arc::new(Observations::new(cluster.begun));
+    let run_context = RunContext {
         cluster: cluster.clone(),
         seen: seen.clone(),
         seed: options.seed,
         stop: stopping,
         done: is_done,
     };
-    clients::fill(&parts).await?;
-    let readers = clients::readers(&parts).await?;
-    let idle_member = idle_member::start(&parts).await?;
-    let mut writers = clients::writers(&parts);
-    writers.extend(wills::start(&parts));
+    clients::fill(&run_context).await?;
+    let readers = clients::readers(&run_context).await?;
+    let idle_member = idle_member::start(&run_context).await?;
+    let mut writers = clients::writers(&run_context);
+    writers.extend(wills::start(&run_context));
     let faults = memory_faults::run(&*cluster, options, watch).await;
     cluster.heal();
     stop.send_replace(true);
     ended(writers, "something that was sent is never acknowledged").await?;
     sleep(QUIET).await;
-    clients::look_at_all(&parts).await;
+    clients::read_all_retained(&run_context).await;
     done.send_replace(true);
     ended(readers, "a reader never ends").await?;
     let history = seen.history();
@@ -106,8 +106,8 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
         return Err(report.worst().to_string());
     }
     idle_member.verify(&history).await?;
-    frozen::check(&parts).await?;
-    restore::check(&parts, options).await?;
+    frozen::check(&run_context).await?;
+    restore::check(&run_context, options).await?;
     routed::check(options).await?;
     let mut trace = 0;
     for record in history.records() {

@@ -20,16 +20,17 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts the upkeep of all nodes.
 pub(crate) fn start(cluster: &Rc<Cluster>, streams: &[StreamClients]) -> Vec<JoinHandle<()>> {
-    let keep = |place| tokio::task::spawn_local(keep(cluster.clone(), streams.to_vec(), place));
-    (0..cluster.count()).map(keep).collect()
+    let run_node_upkeep =
+        |node_index| tokio::task::spawn_local(run_node_upkeep(cluster.clone(), streams.to_vec(), node_index));
+    (0..cluster.count()).map(run_node_upkeep).collect()
 }
 
-async fn keep(cluster: Rc<Cluster>, streams: Vec<StreamClients>, place: u64) {
-    let mut rng = cluster.rng(7000 + place);
+async fn run_node_upkeep(cluster: Rc<Cluster>, streams: Vec<StreamClients>, node_index: u64) {
+    let mut rng = cluster.rng(7000 + node_index);
     while !cluster.stop.get() {
         sleep(Duration::from_millis(200 + rng.below(1500))).await;
-        let Some(running) = cluster.node(place).running() else { continue };
-        cluster.node(place).note_begun();
+        let Some(running) = cluster.node(node_index).running() else { continue };
+        cluster.node(node_index).record_log_initialized();
         for partition in running.partitions() {
             // Those who are late are removed at the next look.
             let _done_or_not = timeout(RELEASE_TIMEOUT, partition.expire_members()).await;
@@ -44,18 +45,18 @@ async fn keep(cluster: Rc<Cluster>, streams: Vec<StreamClients>, place: u64) {
             running.log.checkpoint_if_due();
         } else if cluster.options.retention_bytes > 0 {
             for clients in &streams {
-                retain(&cluster, clients, place, &running).await;
+                retain(&cluster, clients, node_index, &running).await;
             }
         } else if cluster.options.jumps {
             for partition in running.partitions() {
-                keep_all(&cluster, &partition).await;
+                check_nothing_expires(&cluster, &partition).await;
             }
         }
     }
 }
 
 /// Only time could trim, and it hasn't passed, whatever clocks show.
-async fn keep_all(cluster: &Cluster, partition: &Partition) {
+async fn check_nothing_expires(cluster: &Cluster, partition: &Partition) {
     let policy = RetentionPolicy { time: FOR_EVER, bytes: u64::MAX };
     let start = partition.head().start;
     let _done_or_not = timeout(RELEASE_TIMEOUT, partition.trim(policy)).await;
@@ -66,12 +67,12 @@ async fn keep_all(cluster: &Cluster, partition: &Partition) {
     }
 }
 
-async fn retain(cluster: &Cluster, clients: &StreamClients, place: u64, running: &Running) {
+async fn retain(cluster: &Cluster, clients: &StreamClients, node_index: u64, running: &Running) {
     let Some(partition) = running.partition(clients.partition) else { return };
     if partition.group().is_leader() {
-        match clients.keep(place).await {
+        match clients.archive_records(node_index).await {
             Ok(()) => {
-                let bytes = if cluster.squeezed.get() { 1 } else { cluster.options.retention_bytes };
+                let bytes = if cluster.minimal_retention.get() { 1 } else { cluster.options.retention_bytes };
                 let policy = RetentionPolicy { time: FOR_EVER, bytes };
                 let start = partition.head().start;
                 // A leader that has changed leaves it to the next.

@@ -26,10 +26,10 @@ use crate::fault_record::Done;
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     seen: Mutex<Seen>,
-    broken: Notify,
+    violation_found: Notify,
     /// The node that has just made several changes that must be durable atomically, until a fault uses that.
-    weak: Mutex<Option<NodeId>>,
-    weakened: Notify,
+    vulnerable_node: Mutex<Option<NodeId>>,
+    vulnerable_changed: Notify,
     /// Faults in the order in which they were done.
     faults: Mutex<Vec<Done>>,
 }
@@ -49,7 +49,7 @@ impl Watch {
     /// Something that may not be. The first one counts.
     pub(crate) fn fail(&self, what: String) {
         self.seen.lock().violation.get_or_insert(what);
-        self.broken.notify_one();
+        self.violation_found.notify_one();
     }
 
     /// The violation found so far, if any.
@@ -58,17 +58,17 @@ impl Watch {
     }
 
     /// Returns with the first violation.
-    pub(crate) async fn broken(&self) -> String {
+    pub(crate) async fn wait_for_violation(&self) -> String {
         loop {
             if let Some(found) = self.violation() {
                 return found;
             }
-            self.broken.notified().await;
+            self.violation_found.notified().await;
         }
     }
 
     /// A fault is done now.
-    pub(crate) fn does(&self, fault: Done) {
+    pub(crate) fn record_fault(&self, fault: Done) {
         self.faults.lock().push(fault);
     }
 
@@ -83,23 +83,23 @@ impl Watch {
     }
 
     /// From now on is a bad moment for a node to die.
-    fn weakens(&self, node: NodeId) {
-        *self.weak.lock() = Some(node);
-        self.weakened.notify_one();
+    fn mark_vulnerable(&self, node: NodeId) {
+        *self.vulnerable_node.lock() = Some(node);
+        self.vulnerable_changed.notify_one();
     }
 
     /// Returns when there is a node for which it is a bad moment.
-    pub(crate) async fn weak(&self) -> NodeId {
+    pub(crate) async fn vulnerable_node(&self) -> NodeId {
         loop {
-            if let Some(node) = self.weak.lock().take() {
+            if let Some(node) = self.vulnerable_node.lock().take() {
                 return node;
             }
-            self.weakened.notified().await;
+            self.vulnerable_changed.notified().await;
         }
     }
 
     /// `leader` acts as leader of a term.
-    fn leads(&self, group: GroupId, term: u64, leader: NodeId) {
+    fn record_leader(&self, group: GroupId, term: u64, leader: NodeId) {
         let known = *self.seen.lock().leaders.entry((group, term)).or_insert(leader);
         if known != leader {
             self.fail(format!("P3: {known} and {leader} both lead group {group} in term {term}"));
@@ -107,7 +107,7 @@ impl Watch {
     }
 
     /// `voter` gave its vote.
-    fn votes(&self, group: GroupId, term: u64, voter: NodeId, candidate: NodeId) {
+    fn record_vote(&self, group: GroupId, term: u64, voter: NodeId, candidate: NodeId) {
         let known = *self.seen.lock().votes.entry((group, term, voter)).or_insert(candidate);
         if known != candidate {
             self.fail(format!(
@@ -117,7 +117,7 @@ impl Watch {
     }
 
     /// A replica has applied an entry.
-    fn applies(&self, group: GroupId, node: NodeId, id: LogId, hash: u64) {
+    fn record_applied(&self, group: GroupId, node: NodeId, id: LogId, hash: u64) {
         let known = *self.seen.lock().applied.entry((group, id.index.0)).or_insert((id, hash));
         if known.0 != id {
             self.fail(format!(

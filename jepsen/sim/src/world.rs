@@ -90,7 +90,7 @@ pub fn run_noting(options: &Options) -> Run {
         };
         tokio::select! {
             biased;
-            violation = watch.broken() => Err(violation),
+            violation = watch.wait_for_violation() => Err(violation),
             report = Box::pin(nodes) => watch.violation().map_or(report, Err),
         }
     };
@@ -129,7 +129,7 @@ struct World {
 
 impl World {
     async fn run(options: Options, watch: Arc<Watch>) -> Result<Report, String> {
-        let cluster = Cluster::found(options, watch).await?;
+        let cluster = Cluster::bootstrap(options, watch).await?;
         let streams: Vec<_> =
             cluster.partitions().map(|partition| StreamClients::new(&cluster, partition)).collect();
         let devices = cluster.partitions().map(|partition| Clients::new(&cluster, partition)).collect();
@@ -148,7 +148,7 @@ impl World {
         for task in running {
             task.await.map_err(|error| error.to_string())?;
         }
-        world.core().await?;
+        world.check_healthy_majority().await?;
         world.converge().await?;
         world.check().await?;
         if world.cluster.options.no_copy {
@@ -190,21 +190,21 @@ impl World {
     }
 
     /// Faults stop for a healthy core; who isn't in it stays away. The core must serve.
-    async fn core(&self) -> Result<(), String> {
+    async fn check_healthy_majority(&self) -> Result<(), String> {
         let cluster = &self.cluster;
         cluster.network.heal_all();
         let mut rng = cluster.rng(3);
-        let place = rng.below(cluster.count());
-        if rng.below(2) == 0 && cluster.can_spare(place) {
+        let node_index = rng.below(cluster.count());
+        if rng.below(2) == 0 && cluster.can_spare(node_index) {
             situation("a healthy core serves while a node is away");
-            cluster.die(place, false, rng.next());
+            cluster.die(node_index, false, rng.next());
             for stream in &self.streams {
-                stream.prove(0).await?;
+                stream.check_accepts_record(0).await?;
             }
-            cluster.start(place).await?;
+            cluster.start(node_index).await?;
         }
         for stream in &self.streams {
-            stream.prove(1).await?;
+            stream.check_accepts_record(1).await?;
             if cluster.options.moves {
                 placement::settle(cluster, stream.partition).await?;
             }
@@ -222,9 +222,9 @@ impl World {
     async fn converge(&self) -> Result<(), String> {
         let deadline = Instant::now() + CONVERGENCE;
         for partition in self.cluster.partitions() {
-            while let Err(apart) = self.is_together(partition) {
+            while let Err(divergence) = self.check_converged(partition) {
                 if Instant::now() > deadline {
-                    return Err(format!("liveness: two minutes after the last fault {apart}"));
+                    return Err(format!("liveness: two minutes after the last fault {divergence}"));
                 }
                 sleep(Duration::from_millis(100)).await;
             }
@@ -237,24 +237,24 @@ impl World {
     }
 
     /// Whether the replicas end at the same entry, and then hold the same rows.
-    fn is_together(&self, partition: PartitionId) -> Result<(), String> {
+    fn check_converged(&self, partition: PartitionId) -> Result<(), String> {
         let mut ends = BTreeMap::new();
         let group = GroupId::of_partition(partition);
-        for place in self.members(partition) {
-            let running = self.cluster.node(place).running().ok_or("a node doesn't run")?;
+        for node_index in self.members(partition) {
+            let running = self.cluster.node(node_index).running().ok_or("a node doesn't run")?;
             let replica = running.partition(partition).ok_or("a node has no replica")?;
             if running.log.state(group).amnesia {
-                return Err(format!("{partition} on node {} isn't refilled", place + 1));
+                return Err(format!("{partition} on node {} isn't refilled", node_index + 1));
             }
-            ends.insert(place, (replica.head(), replica.group().status().applied));
+            ends.insert(node_index, (replica.head(), replica.group().status().applied));
         }
         let first = ends.values().next();
         if ends.values().any(|end| Some(end) != first) {
             return Err(format!("replicas of {partition} end at {ends:?}"));
         }
-        let mut places = ends.keys().copied();
-        let one = places.next().unwrap_or_default();
-        for other in places {
+        let mut node_indexes = ends.keys().copied();
+        let one = node_indexes.next().unwrap_or_default();
+        for other in node_indexes {
             if let Some(row) = self.difference(group, one, other) {
                 let text = format!("P3: nodes {} and {} differ in {row}", one + 1, other + 1);
                 self.cluster.watch.fail(text);
@@ -266,8 +266,8 @@ impl World {
     /// The first row of a group that two nodes don't have alike. Rows of the stream's index begin where
     /// rounds ended, which differs.
     fn difference(&self, group: GroupId, one: u64, other: u64) -> Option<String> {
-        let rows = |place: u64| -> BTreeMap<_, _> {
-            let rows = self.cluster.node(place).running().map(|running| running.store.rows());
+        let rows = |node_index: u64| -> BTreeMap<_, _> {
+            let rows = self.cluster.node(node_index).running().map(|running| running.store.rows());
             let own = rows.unwrap_or_default().into_iter();
             own.filter(|(row, _)| row.group == group && row.kind != KeyKind::StreamIndex).collect()
         };
@@ -282,18 +282,19 @@ impl World {
     async fn check(&self) -> Result<(), String> {
         for (stream, devices) in self.streams.iter().zip(&self.devices) {
             let mut held = Vec::new();
-            for place in self.members(stream.partition) {
-                held.push((place, stream.read_all(place).await?));
-                self.cluster.note(("read", place, held.last().map(|(_, all)| all.len())));
+            for node_index in self.members(stream.partition) {
+                held.push((node_index, stream.read_all(node_index).await?));
+                self.cluster.note(("read", node_index, held.last().map(|(_, all)| all.len())));
             }
             let end = held.first().map_or(0, |(_, all)| all.len()) as u64;
             stream.journal.borrow_mut().verify(end, self.cluster.options.history.as_deref())?;
-            for (place, all) in &held {
-                let checked = stream.account.borrow().check(all).and_then(|()| devices.check(*place, all));
-                checked.map_err(|error| format!("{error} (on node {})", place + 1))?;
+            for (node_index, all) in &held {
+                let checked =
+                    stream.account.borrow().check(all).and_then(|()| devices.check(*node_index, all));
+                checked.map_err(|error| format!("{error} (on node {})", node_index + 1))?;
                 if self.cluster.options.functions {
-                    let events = devices.events(*place, all)?;
-                    let checkpoint = devices.processed(*place)?;
+                    let events = devices.events(*node_index, all)?;
+                    let checkpoint = devices.processed(*node_index)?;
                     stream.check_functions(all, events.into_iter(), checkpoint)?;
                 }
             }

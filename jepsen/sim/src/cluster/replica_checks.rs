@@ -12,7 +12,7 @@ use crate::node::Running;
 pub(crate) async fn check_flushes(cluster: Rc<Cluster>) {
     while !cluster.stop.get() {
         // A log with damaged entries never counts as whole.
-        for node in cluster.nodes.iter().filter(|node| !node.is_failing() && !node.rotten.get()) {
+        for node in cluster.nodes.iter().filter(|node| !node.is_failing() && !node.disk_damaged.get()) {
             let Some(running) = node.running() else { continue };
             for replica in running.partitions() {
                 let partition = replica.id();
@@ -27,7 +27,7 @@ pub(crate) async fn check_flushes(cluster: Rc<Cluster>) {
 }
 
 /// A replica may only stop when its disk has failed. One whose rows are damaged ends alone, and is rebuilt.
-pub(crate) async fn look(cluster: Rc<Cluster>) {
+pub(crate) async fn check_running(cluster: Rc<Cluster>) {
     loop {
         for node in cluster.nodes.iter().filter(|node| !node.is_failing()) {
             let Some(running) = node.running() else { continue };

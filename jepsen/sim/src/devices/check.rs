@@ -7,7 +7,7 @@ use fleetline_devices::{Outcome, Settle};
 
 use super::device::LOCK_MS;
 use super::history::{History, Locked, Settled};
-use super::register::{Asked, RegisterOp, Response, check_register};
+use super::register::{RegisterOp, Request, Response, check_register};
 use crate::account::Stored;
 
 /// The final state of one replica.
@@ -36,7 +36,11 @@ pub(crate) fn check(history: &History, replica: &Replica, exact: bool) -> Result
         let invoked = u64::MAX - 1;
         let completed = Some(u64::MAX);
         let span = super::history::Span { invoked, completed };
-        ops.push(RegisterOp { span, asked: Asked::Read, response: Response::Is(*version, value.clone()) });
+        ops.push(RegisterOp {
+            span,
+            request: Request::Read,
+            response: Response::Is(*version, value.clone()),
+        });
         let promise = if name.starts_with("twin") { "P9" } else { "P10" };
         check_register(&ops).map_err(|error| format!("{promise}: {name}: {error}"))?;
     }
@@ -86,8 +90,8 @@ fn locks(history: &History) -> Result<(), String> {
 
 /// P11, P12: who acts has the newest session, and none is opened for a disabled device.
 fn sessions(history: &History) -> Result<(), String> {
-    for (place, opened) in history.opened.iter().enumerate() {
-        for other in history.opened.iter().skip(place + 1).filter(|other| other.device == opened.device) {
+    for (position, opened) in history.opened.iter().enumerate() {
+        for other in history.opened.iter().skip(position + 1).filter(|other| other.device == opened.device) {
             let in_order = opened.epoch < other.epoch;
             if opened.epoch == other.epoch
                 || opened.span.is_before(other.span) && !in_order
@@ -291,7 +295,7 @@ mod tests {
     }
 
     /// Two sessions with a disable between them; three records, one of them the hub's own.
-    fn sound() -> (History, Replica) {
+    fn valid_history() -> (History, Replica) {
         let mut history = History::default();
         history.opened = vec![opened(10, span(1, 2), 0), opened(40, span(30, 31), 3)];
         history.used = vec![Used { device: DEVICE.into(), epoch: 10, span: span(3, 4) }];
@@ -322,8 +326,8 @@ mod tests {
 
     /// A valid history passes, and each planted violation is found under its name.
     #[test]
-    fn violations_are_named() {
-        let (history, replica) = sound();
+    fn each_violation_reports_its_guarantee() {
+        let (history, replica) = valid_history();
         check(&history, &replica, true).unwrap();
         type Plant = fn(&mut History, &mut Replica);
         let table: Vec<(&str, Plant)> = vec![
@@ -387,11 +391,11 @@ mod tests {
             ("P9", |_, replica| drop(replica.registers.insert("twin of x".into(), (2, "v".into())))),
             ("P10", |_, replica| drop(replica.registers.insert("identity x".into(), (2, "v".into())))),
         ];
-        for (place, (name, plant)) in table.into_iter().enumerate() {
-            let (mut history, mut replica) = sound();
+        for (position, (name, plant)) in table.into_iter().enumerate() {
+            let (mut history, mut replica) = valid_history();
             plant(&mut history, &mut replica);
             let found = check(&history, &replica, true).unwrap_err();
-            assert!(found.starts_with(&format!("{name}:")), "{place}, {name}: {found}");
+            assert!(found.starts_with(&format!("{name}:")), "{position}, {name}: {found}");
         }
     }
 }

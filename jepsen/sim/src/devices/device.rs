@@ -17,14 +17,14 @@ pub(super) const LOCK_MS: u64 = 1500;
 pub(super) async fn run(clients: Clients, number: u64) {
     let mut rng = clients.rng(2300 + number);
     while !clients.stopped() {
-        take(&clients, &mut rng).await;
+        receive_command(&clients, &mut rng).await;
         sleep(Duration::from_millis(1 + rng.below(60))).await;
     }
 }
 
-async fn take(clients: &Clients, rng: &mut Rng) {
+async fn receive_command(clients: &Clients, rng: &mut Rng) {
     let key = clients.any_key(rng);
-    let device = clients.some(rng).map(|partition| partition.devices().device(&key));
+    let device = clients.any_replica(rng).map(|partition| partition.devices().device(&key));
     let Some(Ok(Some(row))) = device else { return };
     let token = clients.history.borrow_mut().value();
     let invoked = clients.history.borrow_mut().tick();

@@ -20,7 +20,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
 use super::{Answer, Clients, REQUEST_TIMEOUT};
-use crate::account::THING;
+use crate::account::DEVICE_PREFIX;
 use crate::rng::Rng;
 use crate::watch::fleet::{DECLARED, VALUES};
 
@@ -32,7 +32,7 @@ const POSITION: &str = "sim/steps";
 const OTHER_JOB: u64 = u64::MAX;
 
 fn key(number: u64) -> DeviceKey {
-    DeviceKey::device(format!("{THING}fleet{number}"))
+    DeviceKey::device(format!("{DEVICE_PREFIX}fleet{number}"))
 }
 
 fn put(number: u64) -> Op {
@@ -64,7 +64,8 @@ async fn run_jobs(clients: Clients, number: u64) {
     let mut rng = clients.rng(2600 + number);
     while !clients.stopped() {
         sleep(Duration::from_millis(rng.below(200))).await;
-        let Some(Ok(position)) = clients.some(&mut rng).map(|replica| replica.devices().document(POSITION))
+        let Some(Ok(position)) =
+            clients.any_replica(&mut rng).map(|replica| replica.devices().document(POSITION))
         else {
             continue;
         };
@@ -96,7 +97,7 @@ async fn change_fleet(clients: Clients) {
         sleep(Duration::from_millis(rng.below(40))).await;
         if clients.now_ms() >= upgrade_ms
             && let Some(leader) =
-                clients.cluster.leader(clients.partition).and_then(|place| clients.replica(place))
+                clients.cluster.leader(clients.partition).and_then(|node_index| clients.replica(node_index))
         {
             let _raised_or_not = timeout(REQUEST_TIMEOUT, leader.follow_level(Feature::Fleet.level())).await;
         }

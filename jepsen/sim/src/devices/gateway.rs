@@ -48,19 +48,20 @@ struct Gateway {
     connections: u64,
     sessions: BTreeMap<String, Session>,
     /// By device: sessions of lower epochs are over.
-    over: BTreeMap<String, u64>,
+    fenced_below: BTreeMap<String, u64>,
 }
 
 /// Runs a gateway until the run stops.
 pub(super) async fn run(clients: Clients, number: u64) {
     let rng = clients.rng(2100 + number);
     let sessions = BTreeMap::new();
-    let over = BTreeMap::new();
+    let fenced_below = BTreeMap::new();
     let fence = 1;
     let epoch = 1;
     let sequence = 0;
     let connections = 0;
-    let mut gateway = Gateway { clients, number, rng, fence, epoch, sequence, connections, sessions, over };
+    let mut gateway =
+        Gateway { clients, number, rng, fence, epoch, sequence, connections, sessions, fenced_below };
     while !gateway.clients.stopped() {
         match gateway.rng.below(20) {
             0 | 1 => gateway.open().await,
@@ -75,14 +76,15 @@ pub(super) async fn run(clients: Clients, number: u64) {
 }
 
 impl Gateway {
-    fn some_session(&mut self) -> Option<DeviceKey> {
-        let place = self.rng.below(self.sessions.len() as u64) as usize;
-        self.sessions.keys().nth(place).map(DeviceKey::device)
+    fn any_session(&mut self) -> Option<DeviceKey> {
+        let position = self.rng.below(self.sessions.len() as u64) as usize;
+        self.sessions.keys().nth(position).map(DeviceKey::device)
     }
 
     async fn open(&mut self) {
         let key = self.clients.any_key(&mut self.rng);
-        let device = self.clients.some(&mut self.rng).map(|partition| partition.devices().device(&key));
+        let device =
+            self.clients.any_replica(&mut self.rng).map(|partition| partition.devices().device(&key));
         let Some(Ok(Some(row))) = device else { return };
         self.connections += 1;
         let node = self.number;
@@ -111,7 +113,7 @@ impl Gateway {
 
     /// A connection breaks, or says good-bye.
     async fn close(&mut self) {
-        let Some(key) = self.some_session() else { return };
+        let Some(key) = self.any_session() else { return };
         let Some(session) = self.sessions.remove(&key.device) else { return };
         let graceful = self.rng.below(2) == 0;
         let close = CloseSession {
@@ -127,7 +129,7 @@ impl Gateway {
     }
 
     async fn report(&mut self) {
-        let Some(key) = self.some_session() else { return };
+        let Some(key) = self.any_session() else { return };
         let epoch = self.sessions[&key.device].epoch;
         let patch = Bytes::from(format!(r#"{{"n":{}}}"#, self.rng.below(1000)));
         let patch = PatchReported { key: key.clone(), epoch, patch, if_version: 0 };
@@ -152,31 +154,31 @@ impl Gateway {
         false
     }
 
-    fn is_over(&self, device: &str, epoch: u64) -> bool {
-        self.over.get(device).is_some_and(|fenced| epoch < *fenced)
+    fn is_fenced(&self, device: &str, epoch: u64) -> bool {
+        self.fenced_below.get(device).is_some_and(|fenced| epoch < *fenced)
     }
 
     /// Applies the fences that some node knows, which may be none.
     fn catch_up(&mut self) {
-        let Some(partition) = self.clients.some(&mut self.rng) else { return };
+        let Some(partition) = self.clients.any_replica(&mut self.rng) else { return };
         while let Ok(Some(fences)) = partition.devices().fences(self.fence, FENCES_PAGE) {
             let Some(last) = fences.last().map(|fence| fence.number) else { break };
             for fence in fences {
-                self.over.insert(fence.key.device, fence.index);
+                self.fenced_below.insert(fence.key.device, fence.index);
             }
             self.fence = last;
         }
         let over = std::mem::take(&mut self.sessions).into_iter();
-        self.sessions = over.filter(|(device, session)| !self.is_over(device, session.epoch)).collect();
+        self.sessions = over.filter(|(device, session)| !self.is_fenced(device, session.epoch)).collect();
     }
 
     /// Sends some records of each session, and the same batch again until it has an answer.
     async fn send(&mut self) {
         let mut records = self.records();
         let mut unknown = false;
-        let mut place = self.rng.below(self.clients.count());
+        let mut node_index = self.rng.below(self.clients.count());
         while !records.is_empty() && !self.clients.stopped() {
-            match self.append(place, &records).await {
+            match self.append(node_index, &records).await {
                 Ok(appended) => {
                     self.stored(&records, Some(appended.base_offset.0));
                     self.sequence += records.len() as u64;
@@ -184,7 +186,7 @@ impl Gateway {
                 }
                 Err(HubError::Fenced { .. }) => {
                     self.catch_up();
-                    records.retain(|sent| !self.is_over(&sent.device, sent.epoch));
+                    records.retain(|sent| !self.is_fenced(&sent.device, sent.epoch));
                     if records.is_empty() && unknown {
                         // Records that nobody waits for any more may still be stored with these numbers.
                         (self.epoch, self.sequence) = (self.epoch + 1, 0);
@@ -200,7 +202,7 @@ impl Gateway {
                 }
                 Err(error) => {
                     unknown |= !super::nothing_was_done(&error);
-                    place += 1;
+                    node_index += 1;
                     if self.rng.below(3) == 0 {
                         // A connection breaks while its records are in flight: they stay in the batch.
                         self.close().await;
@@ -228,7 +230,7 @@ impl Gateway {
         records
     }
 
-    async fn append(&self, place: u64, records: &[Sent]) -> Result<Appended, HubError> {
+    async fn append(&self, node_index: u64, records: &[Sent]) -> Result<Appended, HubError> {
         let mut builder = BatchBuilder::default();
         builder.set_fence(self.fence);
         for sent in records {
@@ -241,7 +243,7 @@ impl Gateway {
         let producer = Producer { id, epoch: self.epoch, first_sequence: self.sequence };
         let batch = builder.finish(producer, Compression::None);
         let batch = batch.ok_or_else(|| HubError::Internal("an empty batch".to_owned()))?;
-        let Some(partition) = self.clients.replica(place) else {
+        let Some(partition) = self.clients.replica(node_index) else {
             return Err(HubError::Unavailable("node is down".to_owned()));
         };
         let unknown = |_| HubError::Unknown("no answer in time".to_owned());
@@ -250,8 +252,8 @@ impl Gateway {
 
     fn stored(&self, records: &[Sent], base_offset: Option<u64>) {
         let mut history = self.clients.history.borrow_mut();
-        for (sent, place) in records.iter().zip(0..) {
-            history.stored.insert(sent.body.clone(), base_offset.map(|base| base + place));
+        for (sent, position) in records.iter().zip(0..) {
+            history.stored.insert(sent.body.clone(), base_offset.map(|base| base + position));
         }
         self.clients.note(("batch", self.number, base_offset, records.len()));
     }

@@ -10,7 +10,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_types::situation;
 
 use super::{Answer, Clients};
-use crate::account::THING;
+use crate::account::DEVICE_PREFIX;
 use crate::rng::Rng;
 
 /// Values of the twin, each with a name of one character and an empty text: their times are most of the event.
@@ -20,7 +20,7 @@ const FIRST_NAME: u32 = 0x0800;
 /// Makes the device, which connects and reports once.
 pub(super) async fn run(clients: Clients) {
     let mut rng = clients.rng(2500);
-    let key = DeviceKey::device(format!("{THING}large"));
+    let key = DeviceKey::device(format!("{DEVICE_PREFIX}large"));
     let put = PutDevice {
         key: key.clone(),
         spec: DeviceSpec::default(),
@@ -35,7 +35,7 @@ pub(super) async fn run(clients: Clients) {
             return;
         }
     }
-    let Some(partition) = clients.fresh(&mut rng).await else { return };
+    let Some(partition) = clients.up_to_date_replica(&mut rng).await else { return };
     let Ok(Some(row)) = partition.devices().device(&key) else { return };
     let open = OpenSession {
         key: key.clone(),
@@ -44,7 +44,7 @@ pub(super) async fn run(clients: Clients) {
         clean: true,
         ..OpenSession::default()
     };
-    let Some(opened) = insist(&clients, &mut rng, Op::OpenSession(open)).await else { return };
+    let Some(opened) = retry_until_done(&clients, &mut rng, Op::OpenSession(open)).await else { return };
     let mut patch = String::new();
     for name in (FIRST_NAME..FIRST_NAME + VALUES).filter_map(char::from_u32) {
         let comma = if patch.is_empty() { '{' } else { ',' };
@@ -54,13 +54,13 @@ pub(super) async fn run(clients: Clients) {
     patch.push('}');
     let epoch = opened.opened.map_or(0, |opened| opened.session.epoch);
     let report = PatchReported { key, epoch, patch: Bytes::from(patch), if_version: 0 };
-    if insist(&clients, &mut rng, Op::PatchReported(report)).await.is_some() {
+    if retry_until_done(&clients, &mut rng, Op::PatchReported(report)).await.is_some() {
         situation("a twin is as large as it may be");
     }
 }
 
 /// Asks until it is done; `None` when the run ends before, or it is refused.
-async fn insist(clients: &Clients, rng: &mut Rng, op: Op) -> Option<DeviceReply> {
+async fn retry_until_done(clients: &Clients, rng: &mut Rng, op: Op) -> Option<DeviceReply> {
     while !clients.stopped() {
         match clients.change(rng, op.clone()).await {
             Answer::Done { reply, .. } => return Some(*reply),

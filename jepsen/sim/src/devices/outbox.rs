@@ -13,7 +13,7 @@ use super::{Clients, REQUEST_TIMEOUT};
 /// Events in one append: few, so that an outbox takes several.
 const EVENTS_MAX: u64 = 5;
 /// In the end.
-const LAST_MAX: usize = 100;
+const FINAL_EVENTS_MAX: usize = 100;
 /// In so long an outbox is empty, once faults are over.
 const OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -21,7 +21,7 @@ const OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn run(clients: Clients, number: u64) {
     let mut rng = clients.rng(2400 + number);
     while !clients.stopped() {
-        if let Some(partition) = clients.some(&mut rng) {
+        if let Some(partition) = clients.any_replica(&mut rng) {
             append(&partition, 1 + rng.below(EVENTS_MAX) as usize).await;
         }
         if clients.devices() > 0 && rng.below(10) == 0 {
@@ -48,9 +48,9 @@ impl Clients {
     pub(crate) async fn empty_outbox(&self) -> Result<(), String> {
         let deadline = Instant::now() + OUTBOX_DRAIN_TIMEOUT;
         loop {
-            let leader = self.cluster.leader(self.partition).and_then(|place| self.replica(place));
+            let leader = self.cluster.leader(self.partition).and_then(|node_index| self.replica(node_index));
             if let Some(partition) = leader {
-                append(&partition, LAST_MAX).await;
+                append(&partition, FINAL_EVENTS_MAX).await;
                 let waiting = partition.devices().outbox(1);
                 if waiting.as_ref().is_ok_and(|(_, events)| events.is_empty()) {
                     return Ok(());

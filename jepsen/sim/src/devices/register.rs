@@ -8,7 +8,7 @@ use super::history::Span;
 
 /// The request of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum Request {
     Read,
     /// Values are written once in a run.
     Write {
@@ -31,7 +31,7 @@ pub(crate) enum Response {
 #[derive(Clone, Debug)]
 pub(crate) struct RegisterOp {
     pub(crate) span: Span,
-    pub(crate) asked: Asked,
+    pub(crate) request: Request,
     pub(crate) response: Response,
 }
 
@@ -44,7 +44,7 @@ impl RegisterOp {
     }
 
     fn is_write(&self) -> bool {
-        matches!(self.asked, Asked::Write { .. })
+        matches!(self.request, Request::Write { .. })
     }
 }
 
@@ -87,19 +87,19 @@ fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a 
         return Ok(None);
     }
     let wrote =
-        |op: &&RegisterOp| matches!(&op.asked, Asked::Write { value: written, .. } if written == value);
+        |op: &&RegisterOp| matches!(&op.request, Request::Write { value: written, .. } if written == value);
     let Some(writer) = ops.iter().find(wrote) else {
         return Err(format!("nobody wrote {value}, seen by {seen:?}"));
     };
     if seen.is_write() && !wrote(&seen) {
         return Err(format!("{seen:?} was answered with another's value"));
     }
-    match (&writer.response, &writer.asked) {
+    match (&writer.response, &writer.request) {
         (Response::OtherVersion, _) => Err(format!("{value} was refused, and is seen by {seen:?}")),
         (Response::Is(at, _), _) if at != version => {
             Err(format!("{value} was written at {at}, seen at {version}"))
         }
-        (_, Asked::Write { if_version: Some(condition), .. }) if condition + 1 != *version => {
+        (_, Request::Write { if_version: Some(condition), .. }) if condition + 1 != *version => {
             Err(format!("{writer:?} was done at {version}"))
         }
         _ => Ok(Some(writer)),
@@ -108,7 +108,7 @@ fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a 
 
 /// A refusal needs another version: somebody must have written the next one.
 fn refusal(ops: &[RegisterOp], refused: &RegisterOp) -> Result<(), String> {
-    let (Response::OtherVersion, Asked::Write { if_version, .. }) = (&refused.response, &refused.asked)
+    let (Response::OtherVersion, Request::Write { if_version, .. }) = (&refused.response, &refused.request)
     else {
         return Ok(());
     };
@@ -155,12 +155,12 @@ fn real_time(ops: &[RegisterOp]) -> Result<(), String> {
     ended.sort_unstable();
     let mut begun: Vec<&RegisterOp> = ops.iter().filter(|op| op.version().is_some()).collect();
     begun.sort_unstable_by_key(|op| op.span.invoked);
-    let mut place = 0;
+    let mut position = 0;
     let mut highest = 1;
     for op in begun {
-        while place < ended.len() && ended[place].0 < op.span.invoked {
-            highest = highest.max(ended[place].1);
-            place += 1;
+        while position < ended.len() && ended[position].0 < op.span.invoked {
+            highest = highest.max(ended[position].1);
+            position += 1;
         }
         let least = highest + u64::from(op.is_write());
         if op.version().is_some_and(|version| version < least) {
@@ -174,30 +174,34 @@ fn real_time(ops: &[RegisterOp]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn op(span: (u64, u64), asked: Asked, response: Response) -> RegisterOp {
+    fn op(span: (u64, u64), request: Request, response: Response) -> RegisterOp {
         RegisterOp {
             span: Span { invoked: span.0, completed: (span.1 > 0).then_some(span.1) },
-            asked,
+            request,
             response,
         }
     }
 
     fn write(span: (u64, u64), value: &str, if_version: Option<u64>, version: u64) -> RegisterOp {
         let response = if version == 0 { Response::Unknown } else { Response::Is(version, value.to_owned()) };
-        op(span, Asked::Write { value: value.to_owned(), if_version }, response)
+        op(span, Request::Write { value: value.to_owned(), if_version }, response)
     }
 
     fn read(span: (u64, u64), version: u64, value: &str) -> RegisterOp {
-        op(span, Asked::Read, Response::Is(version, value.to_owned()))
+        op(span, Request::Read, Response::Is(version, value.to_owned()))
     }
 
     fn refused(span: (u64, u64), if_version: u64) -> RegisterOp {
-        op(span, Asked::Write { value: "r".to_owned(), if_version: Some(if_version) }, Response::OtherVersion)
+        op(
+            span,
+            Request::Write { value: "r".to_owned(), if_version: Some(if_version) },
+            Response::OtherVersion,
+        )
     }
 
     /// Overlapping operations may go either way, and an unknown write may have been done.
     #[test]
-    fn sound_histories_pass() {
+    fn valid_histories_pass() {
         check_register(&[read((1, 2), 1, "")]).unwrap();
         check_register(&[write((1, 4), "a", Some(1), 2), read((2, 3), 2, "a"), read((2, 3), 1, "")]).unwrap();
         check_register(&[write((1, 0), "a", None, 0), read((5, 6), 2, "a"), refused((3, 4), 1)]).unwrap();

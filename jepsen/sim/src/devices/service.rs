@@ -12,7 +12,7 @@ use fleetline_twins::Section;
 use tokio::time::sleep;
 
 use super::history::{Disabled, Span};
-use super::register::{Asked, RegisterOp, Response};
+use super::register::{RegisterOp, Request, Response};
 use super::{Answer, Clients};
 use crate::rng::Rng;
 
@@ -64,7 +64,7 @@ impl Service {
     /// Reads twin and identity; gives their versions.
     async fn read(&mut self, key: DeviceKey) -> Option<(u64, u64)> {
         let invoked = self.clients.history.borrow_mut().tick();
-        let partition = self.clients.fresh(&mut self.rng).await?;
+        let partition = self.clients.up_to_date_replica(&mut self.rng).await?;
         let twin = partition.devices().twin(&key).ok()??;
         let device = partition.devices().device(&key).ok()??;
         let mut history = self.clients.history.borrow_mut();
@@ -75,7 +75,7 @@ impl Service {
         for (name, (version, value)) in [(twin_name(&key), twin), (identity_name(&key), device)] {
             history.register(
                 name,
-                RegisterOp { span, asked: Asked::Read, response: Response::Is(version, value) },
+                RegisterOp { span, request: Request::Read, response: Response::Is(version, value) },
             );
         }
         Some(versions)
@@ -146,7 +146,7 @@ impl Service {
         response: Option<Response>,
     ) {
         if let Some(response) = response {
-            let op = RegisterOp { span, asked: Asked::Write { value, if_version }, response };
+            let op = RegisterOp { span, request: Request::Write { value, if_version }, response };
             self.clients.history.borrow_mut().register(name, op);
         }
     }

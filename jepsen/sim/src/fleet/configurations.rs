@@ -51,7 +51,7 @@ async fn operate(cluster: &Cluster) -> Result<(), String> {
     while !cluster.is_calm.get() {
         if existing.len() > CONFIGURATIONS_MAX {
             let request = format!("DELETE /configurations/c{}", existing.remove(0));
-            cluster.insist(&request, &Value::Null, &[204, 404]).await?;
+            cluster.request_until(&request, &Value::Null, &[204, 404]).await?;
         } else if let Some(number) = existing.get(rng.below(8) as usize) {
             // Whether this takes effect shows in the list that `check` reads.
             let changed = configuration(&mut rng, *number);
@@ -59,7 +59,7 @@ async fn operate(cluster: &Cluster) -> Result<(), String> {
         } else {
             created += 1;
             let new = configuration(&mut rng, created);
-            cluster.insist(&format!("PUT /configurations/c{created}"), &new, &[200, 409]).await?;
+            cluster.request_until(&format!("PUT /configurations/c{created}"), &new, &[200, 409]).await?;
             existing.push(created);
         }
         sleep(Duration::from_millis(rng.below(1500))).await;
@@ -81,7 +81,7 @@ async fn move_devices(cluster: &Cluster) -> Result<(), String> {
 
 /// Waits until each twin agrees with the configurations that the hub lists.
 pub(super) async fn check(cluster: &Cluster) -> Result<(), String> {
-    let listed = cluster.insist("GET /configurations", &Value::Null, &[200]).await?;
+    let listed = cluster.request_until("GET /configurations", &Value::Null, &[200]).await?;
     let mut listed: Vec<&Value> =
         listed.as_array().ok_or("the list of configurations is no array")?.iter().collect();
     listed.sort_by_key(|configuration| configuration["priority"].as_u64());

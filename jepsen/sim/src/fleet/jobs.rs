@@ -35,7 +35,7 @@ async fn create(cluster: &Cluster, id: &str, rate: f64) -> Result<(), String> {
         "maxDevicesPerSecond": rate,
     });
     // A conflict means that an attempt without a response has created the job.
-    cluster.insist(&format!("PUT /jobs/v2/{id}"), &job, &[200, 409]).await.map(drop)
+    cluster.request_until(&format!("PUT /jobs/v2/{id}"), &job, &[200, 409]).await.map(drop)
 }
 
 /// Repeats a request until it shows that the job has ended. Returns whether the job has completed.

@@ -33,7 +33,7 @@ struct Known {
 pub(super) async fn enroll(cluster: &Cluster) -> Result<(), String> {
     cluster.hub.put("provisioning", json!({ "scopes": [SCOPE] }).to_string());
     let group = json!({ "attestation": { "type": "symmetricKey", "symmetricKey": { "primaryKey": KEY } } });
-    cluster.insist("PUT /enrollmentGroups/plant", &group, &[200]).await.map(drop)
+    cluster.request_until("PUT /enrollmentGroups/plant", &group, &[200]).await.map(drop)
 }
 
 /// Returns the number of acknowledged registrations.

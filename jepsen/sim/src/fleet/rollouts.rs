@@ -48,7 +48,10 @@ pub(super) async fn add_update(cluster: &Cluster) -> Result<(), String> {
     let file = json!("firmware");
     let hash = digest(&SHA256, file.to_string().as_bytes());
     let sha256: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    cluster.insist(&format!("PUT /hub/updates/sensor/2?sha256={sha256}"), &file, &[200]).await.map(drop)
+    cluster
+        .request_until(&format!("PUT /hub/updates/sensor/2?sha256={sha256}"), &file, &[200])
+        .await
+        .map(drop)
 }
 
 pub(super) async fn run(cluster: &Cluster) -> Result<(), String> {
@@ -91,7 +94,7 @@ async fn operate(cluster: &Cluster) -> Result<(), String> {
     let stop = json!({ "failedPercent": 50, "minDevices": 4 });
     let bad = json!({ "update": "sensor 2", "target": "tags.kind = 'bad'", "within": "5s", "stop": stop });
     for (name, plan) in [(STAGED, staged), (BAD, bad)] {
-        cluster.insist(&format!("PUT /hub/rollouts/{name}"), &plan, &[200, 409]).await?;
+        cluster.request_until(&format!("PUT /hub/rollouts/{name}"), &plan, &[200, 409]).await?;
     }
     while !cluster.is_calm.get() {
         sleep(Duration::from_millis(rng.below(4000))).await;
@@ -106,7 +109,7 @@ async fn operate(cluster: &Cluster) -> Result<(), String> {
 
 async fn command(cluster: &Cluster, command: &str) -> Result<(), String> {
     cluster
-        .insist(&format!("POST /hub/rollouts/{STAGED}/{command}"), &Value::Null, &[200, 409])
+        .request_until(&format!("POST /hub/rollouts/{STAGED}/{command}"), &Value::Null, &[200, 409])
         .await
         .map(drop)
 }

@@ -38,7 +38,7 @@ pub(crate) async fn start_hub(
     options: &Options,
     watch: &Arc<Watch>,
 ) -> Result<(Rc<Cluster>, Vec<LedgerClients>), String> {
-    let cluster = Cluster::found(options.clone(), watch.clone()).await?;
+    let cluster = Cluster::bootstrap(options.clone(), watch.clone()).await?;
     upkeep::start(&cluster, &[]);
     let start = |partition| {
         let clients = LedgerClients {
@@ -109,8 +109,9 @@ impl LedgerClients {
 
     /// The leader's place and replica.
     pub(crate) fn leader(&self) -> Result<(u64, Arc<Partition>), String> {
-        let place = self.cluster.leader(self.partition);
-        let leader = place.and_then(|place| Some((place, self.cluster.replica(place, self.partition)?)));
+        let node_index = self.cluster.leader(self.partition);
+        let leader = node_index
+            .and_then(|node_index| Some((node_index, self.cluster.replica(node_index, self.partition)?)));
         leader.ok_or_else(|| format!("{} has no leader", self.partition))
     }
 
@@ -176,7 +177,7 @@ impl LedgerClients {
                 Ok(Ok(appended)) => {
                     self.cluster.note(("ack", self.partition, appended.base_offset.0));
                     for (number, offset) in (first..first + count).zip(appended.base_offset.0..) {
-                        let checked = self.ledger.borrow_mut().tell(offset, number);
+                        let checked = self.ledger.borrow_mut().record_offset(offset, number);
                         self.expect(checked);
                         self.ledger.borrow_mut().acknowledged.insert(number, applied(&leader));
                     }
@@ -195,13 +196,13 @@ impl LedgerClients {
         Err(format!("{} acknowledges no record", self.partition))
     }
 
-    /// Reads at `from` on the node at `place`. A reader may pass an offset only if it gets the record or is told of its loss.
-    async fn read(&self, place: u64, from: u64, max_bytes: u64) -> Result<Page, String> {
-        let replica = self.cluster.replica(place, self.partition).ok_or("the replica doesn't run")?;
+    /// Reads at `from` on the node at `node_index`. A reader may pass an offset only if it gets the record or is told of its loss.
+    async fn read(&self, node_index: u64, from: u64, max_bytes: u64) -> Result<Page, String> {
+        let replica = self.cluster.replica(node_index, self.partition).ok_or("the replica doesn't run")?;
         let reply = timeout(REQUEST_TIMEOUT, replica.read(Offset(from), max_bytes, Duration::ZERO)).await;
         let is_same =
-            self.cluster.replica(place, self.partition).is_some_and(|now| Arc::ptr_eq(&now, &replica));
-        if !is_same || !self.cluster.node(place).has_power() {
+            self.cluster.replica(node_index, self.partition).is_some_and(|now| Arc::ptr_eq(&now, &replica));
+        if !is_same || !self.cluster.node(node_index).has_power() {
             return Err("the process has ended".to_owned());
         }
         match reply.map_err(text)? {
@@ -211,7 +212,7 @@ impl LedgerClients {
                 for record in records(reply, from)? {
                     let (_, _, number) =
                         labels(record.body.as_bytes()).next().ok_or("a record has no label")?;
-                    let checked = self.ledger.borrow_mut().tell(record.offset, number);
+                    let checked = self.ledger.borrow_mut().record_offset(record.offset, number);
                     self.expect(checked);
                     found.push((record.offset, number));
                 }
@@ -234,10 +235,10 @@ impl LedgerClients {
     }
 
     /// The records from the start of the stream to at least `end`.
-    async fn read_until(&self, place: u64, end: Offset) -> Result<Vec<(u64, u64)>, String> {
+    async fn read_until(&self, node_index: u64, end: Offset) -> Result<Vec<(u64, u64)>, String> {
         let (mut all, mut from) = (Vec::new(), 0);
         while from < end.0 {
-            let (found, next) = self.read(place, from, 64 << 10).await?;
+            let (found, next) = self.read(node_index, from, 64 << 10).await?;
             if next == from {
                 return Err(format!("reading stops at {from}, before {end}"));
             }
@@ -259,12 +260,12 @@ impl LedgerClients {
 
     /// Reads at most this many pages, and stores a checkpoint after each.
     async fn consume_from_checkpoint(&self, pages: u64, pause: Duration) -> Result<(), String> {
-        let (place, leader) = self.leader()?;
+        let (node_index, leader) = self.leader()?;
         let epoch = self.unique_number();
         let claimed = timeout(CHANGE_TIMEOUT, leader.claim(GROUP, MemberId(1), epoch)).await;
         let mut from = claimed.map_err(text)?.map_err(text)?.next.map_or(0, |next| next.0);
         for _ in 0..pages {
-            let (found, next) = self.read(place, from, 1500).await?;
+            let (found, next) = self.read(node_index, from, 1500).await?;
             if next == from {
                 break;
             }
@@ -299,10 +300,10 @@ impl LedgerClients {
 
     /// Notes which records retention is about to delete, and deletes them.
     async fn trim(&self) -> Result<(), String> {
-        let (place, leader) = self.leader()?;
+        let (node_index, leader) = self.leader()?;
         let policy = RetentionPolicy { time: upkeep::FOR_EVER, bytes: self.cluster.options.retention_bytes };
         let Some(point) = leader.due_trim(policy).await.map_err(text)? else { return Ok(()) };
-        let mut due = self.read_until(place, point.first_kept).await?;
+        let mut due = self.read_until(node_index, point.first_kept).await?;
         due.retain(|(offset, _)| *offset < point.first_kept.0);
         for (_, number) in due {
             self.ledger.borrow_mut().expired.entry(number).or_insert(applied(&leader));
@@ -329,10 +330,10 @@ impl LedgerClients {
         Ok(())
     }
 
-    /// Checks all records of the replica at `place`, which must have caught up. Call it after [`Self::check_serving`].
-    pub(crate) async fn check_records(&self, place: u64) -> Result<(), String> {
-        let on = |error: String| format!("{error} ({} on node {})", self.partition, place + 1);
-        let read = self.read_until(place, self.leader()?.1.head().next).await;
+    /// Checks all records of the replica at `node_index`, which must have caught up. Call it after [`Self::check_serving`].
+    pub(crate) async fn check_records(&self, node_index: u64) -> Result<(), String> {
+        let on = |error: String| format!("{error} ({} on node {})", self.partition, node_index + 1);
+        let read = self.read_until(node_index, self.leader()?.1.head().next).await;
         let all = read.map_err(|error| on(format!("P1: {error}")))?;
         let numbers: Vec<u64> = all.into_iter().map(|(_, number)| number).collect();
         self.ledger.borrow().check(&numbers).map_err(on)

@@ -36,7 +36,7 @@ const TOLERANCE_MS: u64 = 5000;
 pub(crate) struct SimClock {
     pub(crate) begun: Instant,
     pub(crate) started: Instant,
-    pub(crate) wrong_ms: i64,
+    pub(crate) skew_ms: i64,
     /// From what its jumps are drawn, if it jumps.
     pub(crate) jumps: Option<u64>,
     /// The lasting step of the machine's clock.
@@ -65,8 +65,8 @@ impl Clock for SimClock {
 
     fn wall(&self) -> TimestampMs {
         let elapsed = self.begun.elapsed().as_millis() as u64;
-        let wrong_ms = self.wrong_ms + self.jump_ms() + self.step_ms.load(Ordering::Relaxed);
-        TimestampMs((START_MS + elapsed).saturating_add_signed(wrong_ms))
+        let skew_ms = self.skew_ms + self.jump_ms() + self.step_ms.load(Ordering::Relaxed);
+        TimestampMs((START_MS + elapsed).saturating_add_signed(skew_ms))
     }
 }
 
@@ -88,7 +88,8 @@ pub(crate) fn step(node: &SimNode, rng: &mut Rng) {
 
 /// Tells a node what all clocks show.
 pub(crate) fn compare(cluster: &Cluster, time: &HubTime) {
-    let shown: Vec<TimestampMs> = (0..cluster.count()).map(|place| cluster.clock(place).wall()).collect();
+    let shown: Vec<TimestampMs> =
+        (0..cluster.count()).map(|node_index| cluster.clock(node_index).wall()).collect();
     time.hear(shown, cluster.nodes.len());
 }
 

@@ -35,20 +35,20 @@ pub(crate) fn is_admitted(cluster: &Cluster, node: &SimNode) -> bool {
 
 /// A node comes back with a copy of its disk from before its last start. The copy is often started several times before it
 /// reaches a peer, as when its address is in use.
-pub(crate) async fn put_back(
+pub(crate) async fn start_from_old_copy(
     cluster: &Cluster,
     rng: &mut Rng,
     node: &SimNode,
-    away: Duration,
+    downtime: Duration,
 ) -> Result<(), String> {
-    let place = node.id.0 - 1;
+    let node_index = node.id.0 - 1;
     let disk = node.disk.borrow().crash_all_kept();
     let state = node.state.borrow().crash(rng.next());
     let history = node.history.borrow().clone();
-    cluster.die(place, false, rng.next());
-    cluster.start(place).await?;
+    cluster.die(node_index, false, rng.next());
+    cluster.start(node_index).await?;
     sleep(Duration::from_millis(rng.below(3000))).await;
-    cluster.die(place, false, rng.next());
+    cluster.die(node_index, false, rng.next());
     node.disk.replace(disk);
     node.state.replace(state);
     node.history.replace(history);
@@ -56,11 +56,11 @@ pub(crate) async fn put_back(
     for _ in 0..rng.below(4) {
         situation("an old copy is started, and reaches no peer");
         drop(
-            node.open_log(cluster.clock(place))
+            node.open_log(cluster.clock(node_index))
                 .map_err(|error| format!("P17: a copy can't start: {error}"))?,
         );
         node.reset(false, rng.next());
     }
-    sleep(away).await;
-    cluster.start(place).await
+    sleep(downtime).await;
+    cluster.start(node_index).await
 }

@@ -140,7 +140,7 @@ mod tests {
 
     /// The line that makes one seed's options of another's does so, whatever they are.
     #[test]
-    fn differences_are_complete() {
+    fn option_differences_round_trip_as_text() {
         for seed in 1..200 {
             let one = Options::from_seed(seed, 20);
             let other = Options::from_seed(seed + 1, 9);

@@ -103,7 +103,7 @@ async fn dead_letters(cluster: &Cluster) -> Result<BTreeSet<u64>, String> {
     let (mut numbers, mut query) = (BTreeSet::new(), String::new());
     loop {
         let request = format!("GET /routing/endpoints/{ITEMS}/dead-letters{query}");
-        let page = cluster.insist(&request, &Value::Null, &[200]).await?;
+        let page = cluster.request_until(&request, &Value::Null, &[200]).await?;
         let letters = page["items"].as_array().into_iter().flatten();
         numbers.extend(letters.map(|letter| letter["message"]["body"]["n"].as_u64().unwrap_or(u64::MAX)));
         let Some(next) = page["next"].as_str() else { return Ok(numbers) };

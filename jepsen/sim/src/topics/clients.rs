@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cluster::Balancer;
 use super::seen::{FULL, MIXED, Order, STATES, Sent, full_topics, state_topic, states, stream_topic};
-use super::{LIVENESS_TIMEOUT, Parts};
+use super::{LIVENESS_TIMEOUT, RunContext};
 use crate::rng::Rng;
 
 /// A connection lasts so long at the most, in milliseconds.
-const LASTS_MS: u64 = 8000;
+const CONNECTION_LIFETIME_MS: u64 = 8000;
 /// How long a server may take for an end that nobody tells it.
 const HALF_OPEN_MS: u64 = 3000;
 /// Bytes that each of the full topics retains.
@@ -38,10 +38,10 @@ struct Client {
 }
 
 impl Client {
-    fn new(parts: &Parts, name: &str, stream: u64) -> Client {
-        let session = Session::new(name.to_owned(), "", Balancer(parts.cluster.clone()));
-        let mut rng = parts.rng(3000 + stream);
-        let breaks = Instant::now() + Duration::from_millis(rng.below(LASTS_MS));
+    fn new(run_context: &RunContext, name: &str, stream: u64) -> Client {
+        let session = Session::new(name.to_owned(), "", Balancer(run_context.cluster.clone()));
+        let mut rng = run_context.rng(3000 + stream);
+        let breaks = Instant::now() + Duration::from_millis(rng.below(CONNECTION_LIFETIME_MS));
         Client { session, rng, breaks }
     }
 
@@ -52,15 +52,16 @@ impl Client {
             event = self.session.next() => Some(event),
             () = sleep_until(until.min(self.breaks)) => {
                 if Instant::now() >= self.breaks {
-                    self.break_off();
+                    self.drop_connection();
                 }
                 None
             }
         }
     }
 
-    fn break_off(&mut self) {
-        self.breaks = Instant::now() + Duration::from_millis(LASTS_MS / 4 + self.rng.below(LASTS_MS));
+    fn drop_connection(&mut self) {
+        self.breaks = Instant::now()
+            + Duration::from_millis(CONNECTION_LIFETIME_MS / 4 + self.rng.below(CONNECTION_LIFETIME_MS));
         let Some(open) = self.session.lose() else { return };
         let half_open = Duration::from_millis(self.rng.below(2) * self.rng.below(HALF_OPEN_MS));
         tokio::spawn(hold(open, half_open));
@@ -78,14 +79,14 @@ fn qos_of(number: u64) -> QoS {
 }
 
 /// Fills topics whose retained messages are more than a connection holds.
-pub(super) async fn fill(parts: &Parts) -> Result<(), String> {
-    let seen = &parts.seen;
-    let process = parts.seen.process();
-    let mut client = Client::new(parts, "filler", 400);
+pub(super) async fn fill(run_context: &RunContext) -> Result<(), String> {
+    let seen = &run_context.seen;
+    let process = run_context.seen.process();
+    let mut client = Client::new(run_context, "filler", 400);
     let mut sent = HashMap::new();
     for (number, topic) in (0..).zip(full_topics()) {
         let text = format!("full {number}{}", ".".repeat(FULL_BYTES));
-        sent.insert(text.clone(), seen.publishes(process, &topic, &text, 2, true));
+        sent.insert(text.clone(), seen.begin_publish(process, &topic, &text, 2, true));
         client.session.publish(&topic, QoS::ExactlyOnce, true, text);
     }
     let filled = async {
@@ -93,7 +94,7 @@ pub(super) async fn fill(parts: &Parts) -> Result<(), String> {
             if let Some(Event::Done(text)) = client.next(Instant::now() + LIVENESS_TIMEOUT).await
                 && let Some(sent) = sent.remove(&text)
             {
-                seen.was_published(&sent, Outcome::Ok, seen.stamp());
+                seen.record_published(&sent, Outcome::Ok, seen.stamp());
             }
         }
     };
@@ -104,13 +105,13 @@ pub(super) async fn fill(parts: &Parts) -> Result<(), String> {
 
 /// Starts the readers that subscribe before anything is published, and one that subscribes later. Members of a share
 /// are one audience.
-pub(super) async fn readers(parts: &Parts) -> Result<Vec<JoinHandle<()>>, String> {
-    let share = parts.seen.process();
-    let exact = parts.seen.process();
-    let new = || parts.seen.process();
+pub(super) async fn readers(run_context: &RunContext) -> Result<Vec<JoinHandle<()>>, String> {
+    let share = run_context.seen.process();
+    let exact = run_context.seen.process();
+    let new = || run_context.seen.process();
     // Where messages may pass the log, some are for nobody who needs it.
-    let may_pass = parts.cluster.nodes == 1 || parts.seed.is_multiple_of(3);
-    let shared = if may_pass { "$share/all/line/1/#" } else { "$share/all/line/#" };
+    let may_bypass_log = run_context.cluster.nodes == 1 || run_context.seed.is_multiple_of(3);
+    let shared = if may_bypass_log { "$share/all/line/1/#" } else { "$share/all/line/#" };
     let all = [
         ("once", "#", 2, new(), 0),
         ("often", "line/+/+", 1, new(), 0),
@@ -125,18 +126,18 @@ pub(super) async fn readers(parts: &Parts) -> Result<Vec<JoinHandle<()>>, String
     let mut tasks = Vec::new();
     for (number, reader) in (0..).zip(all) {
         let (subscribed, is_subscribed) = tokio::sync::oneshot::channel();
-        tasks.push(tokio::spawn(read(parts.clone(), number, reader, Some(subscribed))));
-        let stands = timeout(LIVENESS_TIMEOUT, is_subscribed).await;
-        stands.map_err(|_| format!("liveness: {} can't subscribe in a calm cluster", reader.0))?.ok();
+        tasks.push(tokio::spawn(read(run_context.clone(), number, reader, Some(subscribed))));
+        let outcome = timeout(LIVENESS_TIMEOUT, is_subscribed).await;
+        outcome.map_err(|_| format!("liveness: {} can't subscribe in a calm cluster", reader.0))?.ok();
     }
     let late =
         [("late1", "state/#"), ("late2", "state/#"), ("late3", "state/#"), ("late4", FULL), ("late5", FULL)];
     for (number, (name, filter)) in (50..).zip(late) {
         let late = (name, filter, 2, new(), 0);
-        let parts = parts.clone();
+        let run_context = run_context.clone();
         tasks.push(tokio::spawn(async move {
-            sleep(Duration::from_millis(parts.rng(number).below(12_000))).await;
-            read(parts, number, late, None).await;
+            sleep(Duration::from_millis(run_context.rng(number).below(12_000))).await;
+            read(run_context, number, late, None).await;
         }));
     }
     Ok(tasks)
@@ -146,17 +147,19 @@ pub(super) async fn readers(parts: &Parts) -> Result<Vec<JoinHandle<()>>, String
 type Reader = (&'static str, &'static str, u64, u32, u64);
 
 async fn read(
-    parts: Parts,
+    run_context: RunContext,
     number: u64,
     (name, filter, qos, audience, slow_ms): Reader,
     subscribed: Option<tokio::sync::oneshot::Sender<()>>,
 ) {
-    let seen = parts.seen.clone();
-    let mut done = parts.done.clone();
+    let seen = run_context.seen.clone();
+    let mut done = run_context.done.clone();
     let mut subscribed = subscribed;
-    let mut client = Client::new(&parts, name, number);
+    let mut client = Client::new(&run_context, name, number);
     let (wanted, order) = match split_shared(filter) {
-        Ok(Some((_, filter))) if qos == 2 || !parts.cluster.shares_keep_order() => (filter, Order::None),
+        Ok(Some((_, filter))) if qos == 2 || !run_context.cluster.shares_keep_order() => {
+            (filter, Order::None)
+        }
         Ok(Some((_, filter))) => (filter, Order::OfTopic),
         _ => (filter, Order::OfPublisher),
     };
@@ -175,32 +178,33 @@ async fn read(
                 match subscribed.take() {
                     Some(subscribed) => drop(subscribed.send(())),
                     // Before it has got what topics retain.
-                    None if client.rng.below(2) == 0 => client.break_off(),
+                    None if client.rng.below(2) == 0 => client.drop_connection(),
                     None => {}
                 }
             }
             Some(Event::Came(message)) => {
                 // A share can't know when a message of QoS 0 has arrived, and may give the next one to another member.
                 let is_unordered = matches!(order, Order::OfTopic) && message.text.ends_with(UNACKNOWLEDGED);
-                seen.came(audience, &message, if is_unordered { Order::None } else { order });
+                seen.record_arrival(audience, &message, if is_unordered { Order::None } else { order });
                 view.insert(message.topic, message.text);
             }
             Some(Event::Kept(message)) => {
-                seen.retains(audience, &message.topic, &message.text, begun);
+                seen.record_retained(audience, &message.topic, &message.text, begun);
                 view.insert(message.topic, message.text);
             }
             Some(Event::Done(_)) | None => {}
         }
         // A slow reader speeds up once publishing has stopped, so that it finishes soon.
-        if slow_ms > 0 && !parts.stopped() {
+        if slow_ms > 0 && !run_context.stopped() {
             sleep(Duration::from_millis(client.rng.below(slow_ms))).await;
         }
     }
     // With QoS 2 all the way nothing comes again, so the last word is what the topic retains.
-    let of_once = (0..STATES).filter(|number| change_qos(*number) == 2).map(state_topic).chain(full_topics());
-    for topic in of_once.filter(|topic| name.starts_with("late") && matches(wanted, topic)) {
+    let qos2_topics =
+        (0..STATES).filter(|number| change_qos(*number) == 2).map(state_topic).chain(full_topics());
+    for topic in qos2_topics.filter(|topic| name.starts_with("late") && matches(wanted, topic)) {
         let now = seen.stamp();
-        seen.retains(audience, &topic, view.get(&topic).map_or("", String::as_str), now);
+        seen.record_retained(audience, &topic, view.get(&topic).map_or("", String::as_str), now);
     }
     seen.quiet(audience);
 }
@@ -211,40 +215,40 @@ fn change_qos(number: u64) -> u64 {
 }
 
 /// Starts the publishers, and the clients that read retained messages.
-pub(super) fn writers(parts: &Parts) -> Vec<JoinHandle<()>> {
-    let streams = (0..MIXED).map(|number| tokio::spawn(publish(parts.clone(), number)));
-    let streams = streams.chain([tokio::spawn(publish_mixed(parts.clone()))]);
-    let states = (0..STATES).map(|number| tokio::spawn(change(parts.clone(), number)));
-    streams.chain(states).chain([tokio::spawn(visit(parts.clone()))]).collect()
+pub(super) fn writers(run_context: &RunContext) -> Vec<JoinHandle<()>> {
+    let streams = (0..MIXED).map(|number| tokio::spawn(publish(run_context.clone(), number)));
+    let streams = streams.chain([tokio::spawn(publish_mixed(run_context.clone()))]);
+    let states = (0..STATES).map(|number| tokio::spawn(change(run_context.clone(), number)));
+    streams.chain(states).chain([tokio::spawn(visit(run_context.clone()))]).collect()
 }
 
 /// Publishes a stream of messages, large ones among them.
-async fn publish(parts: Parts, number: u64) {
-    let seen = &parts.seen;
-    let process = parts.seen.process();
-    let mut client = Client::new(&parts, &format!("publisher{number}"), 100 + number);
+async fn publish(run_context: RunContext, number: u64) {
+    let seen = &run_context.seen;
+    let process = run_context.seen.process();
+    let mut client = Client::new(&run_context, &format!("publisher{number}"), 100 + number);
     let qos = 1 + number % 2;
     let (mut sent, mut count): (HashMap<String, Sent>, u64) = (HashMap::new(), 0);
     let mut due = Instant::now();
-    while !parts.stopped() || !client.session.is_done() {
+    while !run_context.stopped() || !client.session.is_done() {
         if let Some(Event::Done(text)) = client.next(due.max(Instant::now() + Duration::from_millis(1))).await
             && let Some(sent) = sent.remove(&text)
         {
-            seen.was_published(&sent, Outcome::Ok, seen.stamp());
+            seen.record_published(&sent, Outcome::Ok, seen.stamp());
         }
-        if parts.stopped() || Instant::now() < due || !client.session.has_room() {
+        if run_context.stopped() || Instant::now() < due || !client.session.has_room() {
             continue;
         }
         let size = if client.rng.below(20) == 0 { client.rng.below(60_000) as usize } else { 0 };
         let text = format!("{number} {count}{}", ".".repeat(size));
         let topic = stream_topic(number, count);
         // One mixes in messages that nobody acknowledges. With several nodes one that was cut off may bring such a message late.
-        let is_mixed = number == 0 && parts.cluster.nodes == 1;
+        let is_mixed = number == 0 && run_context.cluster.nodes == 1;
         let qos = if is_mixed && client.rng.below(3) == 0 { 0 } else { qos };
-        let publish = seen.publishes(process, &topic, &text, qos, false);
+        let publish = seen.begin_publish(process, &topic, &text, qos, false);
         client.session.publish(&topic, qos_of(qos), false, text.clone());
         match qos {
-            0 => seen.was_published(&publish, Outcome::Ok, seen.stamp()),
+            0 => seen.record_published(&publish, Outcome::Ok, seen.stamp()),
             _ => drop(sent.insert(text, publish)),
         }
         count += 1;
@@ -258,31 +262,31 @@ async fn publish(parts: Parts, number: u64) {
 ///
 /// A message of QoS 0 is never sent again, so it is owed its place only within a connection. It is recorded in the
 /// publisher's order when acknowledged messages of the same connection surround it, and else as a stranger's.
-async fn publish_mixed(parts: Parts) {
-    let seen = &parts.seen;
-    let process = parts.seen.process();
-    let mut client = Client::new(&parts, &format!("publisher{MIXED}"), 100 + MIXED);
+async fn publish_mixed(run_context: RunContext) {
+    let seen = &run_context.seen;
+    let process = run_context.seen.process();
+    let mut client = Client::new(&run_context, &format!("publisher{MIXED}"), 100 + MIXED);
     let mut sent: HashMap<String, Sent> = HashMap::new();
     // Messages of QoS 0, each with its connection if that has carried a higher QoS before it.
     let mut unconfirmed: Vec<(Sent, Option<u64>)> = Vec::new();
     let mut count = 0;
     let mut due = Instant::now();
     let mut last_connection = None;
-    while !parts.stopped() || !client.session.is_done() {
+    while !run_context.stopped() || !client.session.is_done() {
         if let Some(Event::Done(text)) = client.next(due.max(Instant::now() + Duration::from_millis(1))).await
             && let Some(done) = sent.remove(&text)
         {
-            seen.was_published(&done, Outcome::Ok, seen.stamp());
+            seen.record_published(&done, Outcome::Ok, seen.stamp());
             let is_surrounded = |(earlier, connection): &mut (Sent, Option<u64>)| {
                 earlier.publish.invoke < done.publish.invoke
                     && connection.is_some()
                     && *connection == client.session.connection()
             };
             for (earlier, _) in unconfirmed.extract_if(.., is_surrounded) {
-                seen.was_published(&earlier, Outcome::Ok, earlier.publish.invoke);
+                seen.record_published(&earlier, Outcome::Ok, earlier.publish.invoke);
             }
         }
-        if parts.stopped() || Instant::now() < due || !client.session.has_room() {
+        if run_context.stopped() || Instant::now() < due || !client.session.has_room() {
             continue;
         }
         let qos = client.rng.below(3);
@@ -290,7 +294,7 @@ async fn publish_mixed(parts: Parts) {
         let ending = if qos == 0 { UNACKNOWLEDGED } else { "" };
         let text = format!("{MIXED} {count}{ending}");
         let topic = stream_topic(MIXED, count);
-        let publish = seen.publishes(process, &topic, &text, qos, false);
+        let publish = seen.begin_publish(process, &topic, &text, qos, false);
         client.session.publish(&topic, qos_of(qos), false, text.clone());
         if qos == 0 {
             unconfirmed.push((publish, connection.filter(|_| connection == last_connection)));
@@ -305,28 +309,28 @@ async fn publish_mixed(parts: Parts) {
     }
     for (mut alone, _) in unconfirmed {
         alone.publish.process = seen.process();
-        seen.was_published(&alone, Outcome::Ok, alone.publish.invoke);
+        seen.record_published(&alone, Outcome::Ok, alone.publish.invoke);
     }
 }
 
 /// Changes what a topic retains, and removes it now and then, one change after the other.
-async fn change(parts: Parts, number: u64) {
-    let seen = &parts.seen;
-    let process = parts.seen.process();
-    let mut client = Client::new(&parts, &format!("state{number}"), 200 + number);
+async fn change(run_context: RunContext, number: u64) {
+    let seen = &run_context.seen;
+    let process = run_context.seen.process();
+    let mut client = Client::new(&run_context, &format!("state{number}"), 200 + number);
     let topic = state_topic(number);
     let qos = change_qos(number);
     for count in 0.. {
-        if parts.stopped() {
+        if run_context.stopped() {
             return;
         }
         let text = if client.rng.below(6) == 0 { String::new() } else { format!("state{number} {count}") };
-        let sent = seen.publishes(process, &topic, &text, qos, true);
+        let sent = seen.begin_publish(process, &topic, &text, qos, true);
         client.session.publish(&topic, qos_of(qos), true, text);
         while !client.session.is_done() {
             client.next(Instant::now() + LIVENESS_TIMEOUT).await;
         }
-        seen.was_published(&sent, Outcome::Ok, seen.stamp());
+        seen.record_published(&sent, Outcome::Ok, seen.stamp());
         // Some stay for a while, so that somebody sees when something else comes back.
         let longest = if client.rng.below(3) == 0 { 3000 } else { 300 };
         let pause = Instant::now() + Duration::from_millis(client.rng.below(longest));
@@ -337,15 +341,15 @@ async fn change(parts: Parts, number: u64) {
 }
 
 /// Comes as somebody new again and again, and asks what topics retain.
-async fn visit(parts: Parts) {
-    let seen = &parts.seen;
-    let process = parts.seen.process();
-    let mut rng = parts.rng(9);
+async fn visit(run_context: RunContext) {
+    let seen = &run_context.seen;
+    let process = run_context.seen.process();
+    let mut rng = run_context.rng(9);
     for count in 0.. {
-        if parts.stopped() {
+        if run_context.stopped() {
             return;
         }
-        let mut client = Client::new(&parts, &format!("visitor{count}"), 300 + count);
+        let mut client = Client::new(&run_context, &format!("visitor{count}"), 300 + count);
         let filters = ["state/#", "+/0/now", "state/1/now"];
         let begun = seen.stamp();
         client.session.subscribe(filters[rng.below(3) as usize], qos_of(rng.below(3)));
@@ -353,18 +357,18 @@ async fn visit(parts: Parts) {
         while Instant::now() < until {
             if let Some(Event::Kept(message)) = client.next(until).await {
                 situation("a visitor is told what a topic retains");
-                seen.retains(process, &message.topic, &message.text, begun);
+                seen.record_retained(process, &message.topic, &message.text, begun);
             }
         }
     }
 }
 
 /// In the end somebody looks at all topics: those of which it isn't told anything retain nothing.
-pub(super) async fn look_at_all(parts: &Parts) {
-    let seen = &parts.seen;
-    let process = parts.seen.process();
+pub(super) async fn read_all_retained(run_context: &RunContext) {
+    let seen = &run_context.seen;
+    let process = run_context.seen.process();
     let begun = seen.stamp();
-    let mut session = Session::new("last".to_owned(), "", Balancer(parts.cluster.clone()));
+    let mut session = Session::new("last".to_owned(), "", Balancer(run_context.cluster.clone()));
     session.subscribe("state/#", QoS::AtLeastOnce);
     let until = Instant::now() + 2 * VISIT;
     let mut retained = HashMap::new();
@@ -374,6 +378,6 @@ pub(super) async fn look_at_all(parts: &Parts) {
         }
     }
     for topic in states() {
-        seen.retains(process, &topic, retained.get(&topic).map_or("", String::as_str), begun);
+        seen.record_retained(process, &topic, retained.get(&topic).map_or("", String::as_str), begun);
     }
 }

@@ -121,7 +121,7 @@ impl MemoryCluster for Cluster {
     }
 
     fn start_node(&self, node: u64) {
-        if self.lives(node) {
+        if self.is_running(node) {
             return;
         }
         self.hub.start(node);
@@ -148,7 +148,7 @@ impl MemoryCluster for Cluster {
         process.serving.iter().for_each(AbortHandle::abort);
     }
 
-    fn lives(&self, node: u64) -> bool {
+    fn is_running(&self, node: u64) -> bool {
         self.processes.lock().contains_key(&node)
     }
 }

@@ -9,9 +9,9 @@ use fleetline_session::Door;
 use fleetline_types::{NodeId, situation};
 use tokio::time::sleep;
 
-use super::Parts;
+use super::RunContext;
 use super::cluster::{Balancer, Cluster};
-use super::wills::Wire;
+use super::wills::RawConnection;
 use crate::memory_faults::MemoryCluster;
 
 const CLIENTS: u64 = 6;
@@ -45,30 +45,31 @@ async fn freeze(cluster: &Cluster, node: u64) {
     cluster.heal();
 }
 
-pub(super) async fn check(parts: &Parts) -> Result<(), String> {
-    let cluster = &parts.cluster;
+pub(super) async fn check(run_context: &RunContext) -> Result<(), String> {
+    let cluster = &run_context.cluster;
     if cluster.nodes < 2 {
         return Ok(());
     }
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
-        let mut wire = Wire::new(Balancer(cluster.clone()).open().await.ok_or("no node is running")?);
-        let connected = wire.connect(&format!("frozen{number}"), &topic(number), "offline", 0).await;
+        let mut connection =
+            RawConnection::new(Balancer(cluster.clone()).open().await.ok_or("no node is running")?);
+        let connected = connection.connect(&format!("frozen{number}"), &topic(number), "offline", 0).await;
         connected.ok_or("liveness: a healthy cluster refuses a client")?;
-        clients.push(tokio::spawn(async move { (wire.ping_for(FROZEN + GRACE).await, wire) }));
+        clients.push(tokio::spawn(async move { (connection.ping_for(FROZEN + GRACE).await, connection) }));
     }
-    freeze(cluster, 1 + parts.seed % cluster.nodes).await;
-    let mut wires = Vec::new();
+    freeze(cluster, 1 + run_context.seed % cluster.nodes).await;
+    let mut connections = Vec::new();
     for (number, client) in (0..).zip(clients) {
-        let (is_connected, wire) = client.await.map_err(|error| error.to_string())?;
-        wires.push(wire);
+        let (is_connected, connection) = client.await.map_err(|error| error.to_string())?;
+        connections.push(connection);
         if !is_connected {
             situation("a connection ends because its node was frozen");
         } else if wills(cluster, number) > 0 {
             return Err(format!("P25: the will of frozen{number} was published, and its connection goes on"));
         }
     }
-    drop(wires);
+    drop(connections);
     sleep(WILL).await;
     match (0..CLIENTS).map(|number| (number, wills(cluster, number))).find(|(_, count)| *count != 1) {
         Some((number, count)) => Err(format!("P25: the will of frozen{number} was published {count} times")),

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::cluster::Balancer;
 use super::seen::{TOPICS, stream_topic};
-use super::{LIVENESS_TIMEOUT, Parts};
+use super::{LIVENESS_TIMEOUT, RunContext};
 
 /// The publisher whose topics are shared. It uses QoS 2 only.
 const PUBLISHER: u64 = 1;
@@ -25,21 +25,25 @@ pub(super) struct IdleMember {
     keeps_order: bool,
 }
 
-pub(super) async fn start(parts: &Parts) -> Result<IdleMember, String> {
-    let idle = member(parts, "idle", true).await?;
-    let free = member(parts, "free", false).await?;
-    Ok(IdleMember { idle, free, keeps_order: parts.cluster.shares_keep_order() })
+pub(super) async fn start(run_context: &RunContext) -> Result<IdleMember, String> {
+    let idle = member(run_context, "idle", true).await?;
+    let free = member(run_context, "free", false).await?;
+    Ok(IdleMember { idle, free, keeps_order: run_context.cluster.shares_keep_order() })
 }
 
-async fn member(parts: &Parts, name: &str, is_idle: bool) -> Result<JoinHandle<Vec<Message>>, String> {
-    let mut session = Session::new(name.to_owned(), "", Balancer(parts.cluster.clone()));
+async fn member(
+    run_context: &RunContext,
+    name: &str,
+    is_idle: bool,
+) -> Result<JoinHandle<Vec<Message>>, String> {
+    let mut session = Session::new(name.to_owned(), "", Balancer(run_context.cluster.clone()));
     session.subscribe(&format!("$share/idle/line/{PUBLISHER}/#"), QoS::AtLeastOnce);
     if is_idle {
         session.stop_acknowledging();
     }
     let subscribed = timeout(LIVENESS_TIMEOUT, session.next()).await;
     subscribed.map_err(|_| format!("liveness: the member {name} can't subscribe in a calm cluster"))?;
-    let mut done = parts.done.clone();
+    let mut done = run_context.done.clone();
     Ok(tokio::spawn(async move {
         let mut received = Vec::new();
         loop {

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Balancer, Cluster};
-use super::{LIVENESS_TIMEOUT, Parts};
+use super::{LIVENESS_TIMEOUT, RunContext};
 use crate::memory_faults::MemoryCluster;
 use crate::options::Options;
 use crate::rng::Rng;
@@ -145,10 +145,10 @@ impl Clients {
     }
 }
 
-pub(super) async fn check(parts: &Parts, options: &Options) -> Result<(), String> {
-    let mut rng = parts.rng(7000);
+pub(super) async fn check(run_context: &RunContext, options: &Options) -> Result<(), String> {
+    let mut rng = run_context.rng(7000);
     let (phase, phases) = watch::channel(Phase::Original);
-    let address = Address(Arc::new(Mutex::new(parts.cluster.clone())));
+    let address = Address(Arc::new(Mutex::new(run_context.cluster.clone())));
     let clients = Clients { address, observed: Arc::default(), phase: phases };
     let mut receivers = Vec::new();
     for (name, audience, filter, qos) in SUBSCRIBERS {
@@ -156,8 +156,9 @@ pub(super) async fn check(parts: &Parts, options: &Options) -> Result<(), String
     }
     let mut offline = clients.subscribe("restore-offline", "restore/#", QoS::ExactlyOnce).await?;
     drop(offline.lose());
-    let publishers = [(1, QoS::AtLeastOnce), (2, QoS::ExactlyOnce)]
-        .map(|(number, qos)| tokio::spawn(clients.clone().publish(number, qos, parts.rng(7000 + number))));
+    let publishers = [(1, QoS::AtLeastOnce), (2, QoS::ExactlyOnce)].map(|(number, qos)| {
+        tokio::spawn(clients.clone().publish(number, qos, run_context.rng(7000 + number)))
+    });
 
     sleep(Duration::from_secs(2)).await;
     phase.send_replace(Phase::Paused);
@@ -166,7 +167,7 @@ pub(super) async fn check(parts: &Parts, options: &Options) -> Result<(), String
     phase.send_replace(Phase::Original);
     sleep(Duration::from_secs(2)).await;
     let before_backup = clients.observed.lock().acknowledged.clone();
-    let restored = back_up_and_restore(&parts.cluster, options, &mut rng, &phase).await?;
+    let restored = back_up_and_restore(&run_context.cluster, options, &mut rng, &phase).await?;
     *clients.address.0.lock() = restored;
     phase.send_replace(Phase::Restored);
     receivers.push(clients.receive(offline, OFFLINE));

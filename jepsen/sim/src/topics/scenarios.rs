@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{Balancer, Cluster};
-use super::wills::Wire;
+use super::wills::RawConnection;
 use super::{LIVENESS_TIMEOUT, QUIET};
 use crate::memory_faults::MemoryCluster;
 use crate::options::{Options, Scenario};
@@ -73,16 +73,16 @@ async fn slow_log_reads(cluster: &Arc<Cluster>) -> Result<(), String> {
 }
 
 async fn refused_will(cluster: &Arc<Cluster>) -> Result<(), String> {
-    let wire = connect_with_will(cluster, 0).await?;
+    let connection = connect_with_will(cluster, 0).await?;
     cluster.hub.asks.next(Fate::refused(unavailable()));
-    drop(wire);
+    drop(connection);
     expect_one_will(cluster).await
 }
 
 async fn unsaved_disconnect(cluster: &Arc<Cluster>) -> Result<(), String> {
-    let wire = connect_with_will(cluster, 0).await?;
+    let connection = connect_with_will(cluster, 0).await?;
     *cluster.hub.asks.failing.lock() = Some(unavailable());
-    drop(wire);
+    drop(connection);
     sleep(OUTAGE).await;
     *cluster.hub.asks.failing.lock() = None;
     expect_one_will(cluster).await
@@ -212,12 +212,13 @@ async fn collect(mut subscriber: Session<Balancer>, received: Arc<Mutex<HashSet<
     }
 }
 
-async fn connect_with_will(cluster: &Arc<Cluster>, delay_secs: u32) -> Result<Wire, String> {
-    let mut wire = Wire::new(Balancer(cluster.clone()).open().await.ok_or("no node is running")?);
-    let connected = wire.connect("device", TOPIC, "offline", delay_secs).await;
+async fn connect_with_will(cluster: &Arc<Cluster>, delay_secs: u32) -> Result<RawConnection, String> {
+    let mut connection =
+        RawConnection::new(Balancer(cluster.clone()).open().await.ok_or("no node is running")?);
+    let connected = connection.connect("device", TOPIC, "offline", delay_secs).await;
     connected.ok_or("liveness: a healthy cluster refuses a client")?;
     sleep(MOMENT).await;
-    Ok(wire)
+    Ok(connection)
 }
 
 async fn expect_one_will(cluster: &Cluster) -> Result<(), String> {

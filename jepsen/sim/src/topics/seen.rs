@@ -50,7 +50,7 @@ struct Inner {
     acknowledged: u64,
 }
 
-pub(super) struct Seen {
+pub(super) struct Observations {
     begun: Instant,
     inner: Mutex<Inner>,
 }
@@ -61,9 +61,9 @@ pub(super) struct Sent {
     retain: bool,
 }
 
-impl Seen {
-    pub(super) fn new(begun: Instant) -> Seen {
-        Seen { begun, inner: Mutex::default() }
+impl Observations {
+    pub(super) fn new(begun: Instant) -> Observations {
+        Observations { begun, inner: Mutex::default() }
     }
 
     pub(super) fn process(&self) -> u32 {
@@ -87,7 +87,14 @@ impl Seen {
     }
 
     /// A client publishes a text now.
-    pub(super) fn publishes(&self, process: u32, topic: &str, text: &str, qos: u64, retain: bool) -> Sent {
+    pub(super) fn begin_publish(
+        &self,
+        process: u32,
+        topic: &str,
+        text: &str,
+        qos: u64,
+        retain: bool,
+    ) -> Sent {
         let key = hash_bytes(topic.as_bytes());
         let value = value(text);
         let invoke = self.stamp();
@@ -96,7 +103,7 @@ impl Seen {
     }
 
     /// Records the outcome of a publication, which may have taken effect until `complete`.
-    pub(super) fn was_published(&self, sent: &Sent, outcome: Outcome, complete: u64) {
+    pub(super) fn record_published(&self, sent: &Sent, outcome: Outcome, complete: u64) {
         let publish = Record { outcome, complete: complete.max(sent.publish.invoke), ..sent.publish };
         if outcome == Outcome::Ok {
             self.inner.lock().acknowledged += 1;
@@ -112,7 +119,7 @@ impl Seen {
 
     /// The client got no acknowledgement and never sends the message again. A partitioned node may still store it, so
     /// it has no place in the client's order (P23). It still must not replace a later retained message (P24).
-    pub(super) fn was_abandoned(&self, sent: &Sent) {
+    pub(super) fn record_abandoned(&self, sent: &Sent) {
         let publish = Record { outcome: Outcome::Unknown, complete: self.stamp(), ..sent.publish };
         self.add(Record { process: self.process(), ..publish });
         if sent.retain {
@@ -136,7 +143,7 @@ impl Seen {
     }
 
     /// A message has come.
-    pub(super) fn came(&self, process: u32, message: &Message, order: Order) {
+    pub(super) fn record_arrival(&self, process: u32, message: &Message, order: Order) {
         let at = self.stamp();
         let key = hash_bytes(message.topic.as_bytes());
         let text = &message.text;
@@ -152,7 +159,7 @@ impl Seen {
     }
 
     /// Somebody who has asked since `invoke` was told what a topic retains; an empty text: nothing.
-    pub(super) fn retains(&self, process: u32, topic: &str, text: &str, invoke: u64) {
+    pub(super) fn record_retained(&self, process: u32, topic: &str, text: &str, invoke: u64) {
         let key = hash_bytes(topic.as_bytes());
         let value = value(text);
         let complete = self.stamp();

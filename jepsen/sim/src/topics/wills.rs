@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Parts;
+use super::RunContext;
 use super::cluster::Balancer;
 use super::seen::{Sent, WILLS, will_topic};
 use crate::rng::Rng;
@@ -25,49 +25,49 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
 const KEEP_ALIVE_SECS: u16 = 5;
 /// Seconds that some wills wait for their client, and that its session lives.
 const DELAY_SECS: u32 = 3;
-const KEPT_SECS: u32 = 60;
+const SESSION_EXPIRY_SECS: u32 = 60;
 
 /// A will whose client has ended, and what is to become of it.
-struct Left {
+struct PendingWill {
     sent: Sent,
     /// `None`: nobody knows whether the connection has ever begun.
-    must_come: Option<bool>,
+    must_be_published: Option<bool>,
     /// It waits for the client until then.
-    waits: Option<Instant>,
+    delayed_until: Option<Instant>,
     /// Nobody knows whether the client was back since.
-    is_doubtful: bool,
+    may_have_reconnected: bool,
 }
 
-pub(super) fn start(parts: &Parts) -> Vec<JoinHandle<()>> {
-    (0..WILLS).map(|number| tokio::spawn(live(parts.clone(), number))).collect()
+pub(super) fn start(run_context: &RunContext) -> Vec<JoinHandle<()>> {
+    (0..WILLS).map(|number| tokio::spawn(run_client(run_context.clone(), number))).collect()
 }
 
 /// One life after the other.
-async fn live(parts: Parts, number: u64) {
-    let mut rng = parts.rng(4000 + number);
-    let mut left = Vec::new();
-    let process = parts.seen.process();
+async fn run_client(run_context: RunContext, number: u64) {
+    let mut rng = run_context.rng(4000 + number);
+    let mut pending = Vec::new();
+    let process = run_context.seen.process();
     for count in 0.. {
-        if parts.stopped() {
+        if run_context.stopped() {
             break;
         }
-        life(&parts, (number, count), process, &mut rng, &mut left).await;
+        run_connection(&run_context, (number, count), process, &mut rng, &mut pending).await;
         let pause = if rng.below(2) == 0 { 500 } else { 6000 };
         sleep(Duration::from_millis(rng.below(pause))).await;
     }
     // Faults are over, and the client never comes back.
-    for left in left {
-        let outcome = left.outcome(false);
-        parts.seen.was_published(&left.sent, outcome, parts.seen.stamp());
+    for pending in pending {
+        let outcome = pending.outcome(false);
+        run_context.seen.record_published(&pending.sent, outcome, run_context.seen.stamp());
     }
 }
 
-impl Left {
+impl PendingWill {
     /// The required outcome once the client has resumed its session, or never returns.
     fn outcome(&self, is_back: bool) -> Outcome {
-        match (self.must_come, self.waits) {
+        match (self.must_be_published, self.delayed_until) {
             (Some(false), _) => Outcome::Failed,
-            (Some(true), Some(_)) if self.is_doubtful => Outcome::Unknown,
+            (Some(true), Some(_)) if self.may_have_reconnected => Outcome::Unknown,
             // Back in time. A client that returns near the deadline may or may not have been too late.
             (Some(true), Some(until)) if is_back && Instant::now() < until => Outcome::Failed,
             (Some(true), Some(_)) if is_back => Outcome::Unknown,
@@ -77,53 +77,66 @@ impl Left {
     }
 }
 
-/// Connects, says "online", stays a while and ends. `left` has the wills of which it isn't said yet what has become of them.
-async fn life(parts: &Parts, (number, count): (u64, u64), process: u32, rng: &mut Rng, left: &mut Vec<Left>) {
-    let seen = &parts.seen;
+/// Connects, says "online", stays a while and ends. `pending` has the wills of which it isn't said yet what has become of them.
+async fn run_connection(
+    run_context: &RunContext,
+    (number, count): (u64, u64),
+    process: u32,
+    rng: &mut Rng,
+    pending: &mut Vec<PendingWill>,
+) {
+    let seen = &run_context.seen;
     let topic = will_topic(number);
     let online = format!("will{number} {count} on");
     let offline = format!("will{number} {count} off");
     let delay = rng.below(2) as u32 * DELAY_SECS;
     // Each will is published by somebody of its own: it may come behind what its client says next.
     let will = |invoke: Option<u64>| {
-        let mut sent = seen.publishes(seen.process(), &topic, &offline, 2, true);
+        let mut sent = seen.begin_publish(seen.process(), &topic, &offline, 2, true);
         sent.publish.invoke = invoke.unwrap_or(sent.publish.invoke);
         sent
     };
     let begun = seen.stamp();
-    let Some(io) = Balancer(parts.cluster.clone()).open().await else { return };
-    let mut wire = Wire::new(io);
-    if wire.connect(&format!("will{number}"), &topic, &offline, delay).await.is_none() {
-        left.iter_mut().for_each(|left| left.is_doubtful = true);
-        left.push(Left { sent: will(Some(begun)), must_come: None, waits: None, is_doubtful: true });
+    let Some(io) = Balancer(run_context.cluster.clone()).open().await else { return };
+    let mut connection = RawConnection::new(io);
+    if connection.connect(&format!("will{number}"), &topic, &offline, delay).await.is_none() {
+        pending.iter_mut().for_each(|pending| pending.may_have_reconnected = true);
+        pending.push(PendingWill {
+            sent: will(Some(begun)),
+            must_be_published: None,
+            delayed_until: None,
+            may_have_reconnected: true,
+        });
         return;
     }
-    let before: Vec<(Outcome, Left)> = left.drain(..).map(|left| (left.outcome(true), left)).collect();
-    let birth = seen.publishes(process, &topic, &online, 1, true);
-    let is_born = wire.publish(&topic, &online).await.is_some();
+    let before: Vec<(Outcome, PendingWill)> =
+        pending.drain(..).map(|pending| (pending.outcome(true), pending)).collect();
+    let birth = seen.begin_publish(process, &topic, &online, 1, true);
+    let is_born = connection.publish(&topic, &online).await.is_some();
     for (outcome, before) in before {
         // Its change may be visible until its client publishes something else.
-        seen.was_published(&before.sent, outcome, seen.stamp());
+        seen.record_published(&before.sent, outcome, seen.stamp());
     }
     if is_born {
-        seen.was_published(&birth, Outcome::Ok, seen.stamp());
+        seen.record_published(&birth, Outcome::Ok, seen.stamp());
     } else {
-        seen.was_abandoned(&birth);
+        seen.record_abandoned(&birth);
     }
-    let ended = if is_born { wire.stay(Duration::from_millis(rng.below(3000))).await } else { true };
+    let ended =
+        if is_born { connection.wait_for_close(Duration::from_millis(rng.below(3000))).await } else { true };
     let due = seen.stamp();
-    let waits = (delay > 0).then(|| Instant::now() + Duration::from_secs(delay.into()));
+    let delayed_until = (delay > 0).then(|| Instant::now() + Duration::from_secs(delay.into()));
     let end = if ended { 1 } else { rng.below(3) };
-    let must_come = match end {
+    let must_be_published = match end {
         0 => {
             situation("a client with a will says good-bye");
             // Only who sees the end knows that it was heard.
-            if wire.goodbye().await { Some(false) } else { None }
+            if connection.send_disconnect().await { Some(false) } else { None }
         }
         1 => Some(true),
         _ => {
             situation("a server learns late that a client with a will is gone");
-            let io = wire.io;
+            let io = connection.io;
             tokio::spawn(async move {
                 sleep(Duration::from_secs(2)).await;
                 drop(io);
@@ -132,18 +145,23 @@ async fn life(parts: &Parts, (number, count): (u64, u64), process: u32, rng: &mu
         }
     };
     let due = due + u64::from(delay) * 1_000_000_000;
-    left.push(Left { sent: will(Some(due)), must_come, waits, is_doubtful: false });
+    pending.push(PendingWill {
+        sent: will(Some(due)),
+        must_be_published,
+        delayed_until,
+        may_have_reconnected: false,
+    });
 }
 
 /// A connection by MQTT 5.
-pub(super) struct Wire {
+pub(super) struct RawConnection {
     io: DuplexStream,
     input: Vec<u8>,
 }
 
-impl Wire {
-    pub(super) fn new(io: DuplexStream) -> Wire {
-        Wire { io, input: Vec::new() }
+impl RawConnection {
+    pub(super) fn new(io: DuplexStream) -> RawConnection {
+        RawConnection { io, input: Vec::new() }
     }
 
     /// Keeps the connection alive for a while; `false` when the server ends it.
@@ -153,7 +171,7 @@ impl Wire {
         encode::pingreq(&mut ping);
         while Instant::now() < end {
             sleep(Duration::from_secs(KEEP_ALIVE_SECS.into())).await;
-            if self.ask(&ping, |packet| matches!(packet, Packet::PingResp)).await.is_none() {
+            if self.request(&ping, |packet| matches!(packet, Packet::PingResp)).await.is_none() {
                 return false;
             }
         }
@@ -170,12 +188,15 @@ impl Wire {
             keep_alive: KEEP_ALIVE_SECS,
             username: Some(name),
             will: Some(will),
-            properties: ConnectProperties { session_expiry: KEPT_SECS, ..ConnectProperties::default() },
+            properties: ConnectProperties {
+                session_expiry: SESSION_EXPIRY_SECS,
+                ..ConnectProperties::default()
+            },
             ..Connect::new(Version::V5, name)
         };
         let mut output = Vec::new();
         encode::connect(&mut output, &connect).ok()?;
-        self.ask(&output, |packet| matches!(packet, Packet::ConnAck(ack) if ack.code == reason::SUCCESS))
+        self.request(&output, |packet| matches!(packet, Packet::ConnAck(ack) if ack.code == reason::SUCCESS))
             .await
     }
 
@@ -190,11 +211,11 @@ impl Wire {
         };
         let mut output = Vec::new();
         encode::publish(&mut output, Version::V5, &publish).ok()?;
-        self.ask(&output, |packet| matches!(packet, Packet::PubAck(_))).await
+        self.request(&output, |packet| matches!(packet, Packet::PubAck(_))).await
     }
 
     /// Sends something, and waits for the answer that is `wanted`.
-    async fn ask(&mut self, output: &[u8], wanted: fn(&Packet<'_>) -> bool) -> Option<()> {
+    async fn request(&mut self, output: &[u8], wanted: fn(&Packet<'_>) -> bool) -> Option<()> {
         self.io.write_all(output).await.ok()?;
         let answered = async {
             loop {
@@ -213,15 +234,15 @@ impl Wire {
     }
 
     /// Is there for a while; `true` when the server ends the connection before.
-    async fn stay(&mut self, time: Duration) -> bool {
+    async fn wait_for_close(&mut self, time: Duration) -> bool {
         let ended = async { while let Ok(1..) = self.io.read_buf(&mut self.input).await {} };
         timeout(time, ended).await.is_ok()
     }
 
     /// Says good-bye; `true` when the server has heard it.
-    async fn goodbye(&mut self) -> bool {
+    async fn send_disconnect(&mut self) -> bool {
         let mut output = Vec::new();
         encode::disconnect(&mut output, Version::V5, reason::SUCCESS);
-        self.io.write_all(&output).await.is_ok() && self.stay(REPLY_TIMEOUT).await
+        self.io.write_all(&output).await.is_ok() && self.wait_for_close(REPLY_TIMEOUT).await
     }
 }

@@ -34,7 +34,7 @@ struct Promise {
     /// Entries that came to the disk since the start.
     synced: BTreeSet<LogId>,
     /// The last entry that the node had and has forgotten; until it is refilled it may not vote.
-    owed: Option<LogId>,
+    lost_entry: Option<LogId>,
     /// The node can't know what it has forgotten, because no leader has told it yet.
     is_excused: bool,
 }
@@ -73,7 +73,7 @@ fn parse_vote(record: &VoteRecord) -> Option<Vote> {
 }
 
 impl WatchedLog {
-    /// The log that a start has opened. `rotten` when something was done to its disk. The groups that are `installing` a
+    /// The log that a start has opened. `disk_damaged` when something was done to its disk. The groups that are `installing` a
     /// snapshot lack the entries that it has yet to write.
     pub(crate) fn new(
         node: NodeId,
@@ -81,12 +81,13 @@ impl WatchedLog {
         report: &RecoveryReport,
         promises: Arc<Promises>,
         watch: Arc<Watch>,
-        rotten: bool,
+        disk_damaged: bool,
         installing: &[GroupId],
     ) -> Arc<WatchedLog> {
         let short = report.mark.is_some_and(|mark| report.recovered_seq < mark);
         let awaited: usize = installing.iter().map(|group| inner.damaged(*group, usize::MAX).len()).sum();
-        if !rotten && (short || report.damaged_entries > awaited as u64 || !report.damaged_ranges.is_empty())
+        if !disk_damaged
+            && (short || report.damaged_entries > awaited as u64 || !report.damaged_ranges.is_empty())
         {
             watch.fail(format!("P1: {node} finds damage on a disk that nobody damaged: {report:?}"));
         }
@@ -105,9 +106,9 @@ impl WatchedLog {
         self.alive.store(false, Ordering::Relaxed);
     }
 
-    /// Compares a group's log with the node's promises; `fresh` when the process has just started, and all that the log
+    /// Compares a group's log with the node's promises; `is_new_process` when the process has just started, and all that the log
     /// holds is on disk.
-    pub(crate) fn compare(&self, group: GroupId, fresh: bool) {
+    pub(crate) fn compare(&self, group: GroupId, is_new_process: bool) {
         if !self.is_alive() {
             return;
         }
@@ -121,17 +122,17 @@ impl WatchedLog {
         };
         let node = self.node;
         let broken = self.promises.with(group, |promise| {
-            promise.owed = promise.owed.filter(|owed| !holds(*owed));
+            promise.lost_entry = promise.lost_entry.filter(|lost_entry| !holds(*lost_entry));
             if let Some(last) = promise.last.filter(|last| !holds(*last)) {
-                promise.owed = promise.owed.max(Some(last));
+                promise.lost_entry = promise.lost_entry.max(Some(last));
             }
-            let forgotten = promise.owed.filter(|_| !state.amnesia && !promise.is_excused);
+            let forgotten = promise.lost_entry.filter(|_| !state.amnesia && !promise.is_excused);
             let unreported =
                 forgotten.map(|id| format!("P18: {node} has forgotten entry {id} of group {group}"));
             // A replica that was removed keeps its vote, whatever else it has forgotten.
             let keeps = !state.amnesia || state.removed;
             let lost = promise.vote.filter(|promised| vote < Some(*promised) && keeps);
-            if fresh {
+            if is_new_process {
                 promise.epoch += 1;
                 promise.synced.clear();
                 (promise.vote, promise.last) = (vote, state.last);
@@ -164,11 +165,12 @@ impl WatchedLog {
         }
         let node = self.node;
         let state = self.inner.state(group);
-        self.watch.votes(group, term, node, candidate);
-        let (on_disk, owed) = self.promises.with(group, |promise| (promise.vote, promise.owed));
-        if state.amnesia || owed > state.last {
-            self.watch
-                .fail(format!("P18: {node} votes in group {group}, of which it has forgotten {owed:?}"));
+        self.watch.record_vote(group, term, node, candidate);
+        let (on_disk, lost_entry) = self.promises.with(group, |promise| (promise.vote, promise.lost_entry));
+        if state.amnesia || lost_entry > state.last {
+            self.watch.fail(format!(
+                "P18: {node} votes in group {group}, of which it has forgotten {lost_entry:?}"
+            ));
         } else if on_disk < Some((term, false, candidate.0)) {
             self.watch.fail(format!(
                 "P1: {node} votes in term {term} of group {group}, on its disk is {on_disk:?}"
@@ -183,7 +185,7 @@ impl WatchedLog {
     }
 
     /// Writes what waits, and the mark of it.
-    pub(crate) fn rest(&self) {
+    pub(crate) fn write_pending_and_mark(&self) {
         self.settle();
         self.inner.pump();
     }
@@ -196,7 +198,7 @@ impl WatchedLog {
     /// The checkpoint of an orderly stop.
     pub(crate) fn write_last_checkpoint(&self) {
         self.inner.checkpoint(Box::new(drop));
-        self.rest();
+        self.write_pending_and_mark();
     }
 
     /// A recovery gives up what is lost. The indexes of lost entries are used again, and all answers have other offsets.
@@ -206,7 +208,12 @@ impl WatchedLog {
     }
 
     /// A completion that notes the promise first.
-    fn noting(&self, group: GroupId, done: Done, note: impl FnOnce(&mut Promise) + Send + 'static) -> Done {
+    fn with_promise(
+        &self,
+        group: GroupId,
+        done: Done,
+        note: impl FnOnce(&mut Promise) + Send + 'static,
+    ) -> Done {
         let promises = self.promises.clone();
         let alive = self.alive.clone();
         Box::new(move |result| {
@@ -239,7 +246,7 @@ impl NodeLog for WatchedLog {
     fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: Done) -> Result<(), LogError> {
         let ids: Vec<LogId> = entries.iter().map(|entry| entry.id).collect();
         let epoch = self.promises.with(group, |promise| promise.epoch);
-        let done = self.noting(group, done, move |promise| {
+        let done = self.with_promise(group, done, move |promise| {
             if promise.epoch == epoch {
                 promise.last = promise.last.max(ids.last().copied());
             }
@@ -254,7 +261,7 @@ impl NodeLog for WatchedLog {
 
     fn save_vote(&self, group: GroupId, vote: VoteRecord, done: Done) -> Result<(), LogError> {
         let saved = parse_vote(&vote);
-        let done = self.noting(group, done, move |promise| promise.vote = promise.vote.max(saved));
+        let done = self.with_promise(group, done, move |promise| promise.vote = promise.vote.max(saved));
         self.inner.save_vote(group, vote, done)
     }
 
@@ -303,7 +310,7 @@ impl NodeLog for WatchedLog {
     fn install_begin(&self, group: GroupId, prefix: InstallPrefix, done: Done) -> Result<(), LogError> {
         let last = prefix.snapshot_last;
         let keeps = self.inner.log_id(group, last.index) == Some(last);
-        let done = self.noting(group, done, move |promise| {
+        let done = self.with_promise(group, done, move |promise| {
             if !keeps {
                 promise.epoch += 1;
                 promise.last = Some(last);
@@ -311,7 +318,7 @@ impl NodeLog for WatchedLog {
         });
         self.inner.install_begin(group, prefix, done)?;
         self.settle();
-        self.watch.weakens(self.node);
+        self.watch.mark_vulnerable(self.node);
         Ok(())
     }
 
@@ -324,24 +331,24 @@ impl NodeLog for WatchedLog {
     fn remove_group(&self, group: GroupId, done: Done) -> Result<(), LogError> {
         self.promises.with(group, |promise| {
             promise.epoch += 1;
-            promise.owed = promise.owed.max(promise.last.take());
+            promise.lost_entry = promise.lost_entry.max(promise.last.take());
         });
-        self.watch.weakens(self.node);
+        self.watch.mark_vulnerable(self.node);
         self.inner.remove_group(group, done)
     }
 
     fn distrust(&self, group: GroupId, done: Done) -> Result<(), LogError> {
-        let done = self.noting(group, done, |promise| promise.is_excused = false);
+        let done = self.with_promise(group, done, |promise| promise.is_excused = false);
         self.inner.distrust(group, done)
     }
 
     fn clear_amnesia(&self, group: GroupId, done: Done) -> Result<(), LogError> {
         let last = self.inner.state(group).last;
-        let owed = self.promises.with(group, |promise| promise.owed.take());
-        if self.is_alive() && owed > last {
+        let lost_entry = self.promises.with(group, |promise| promise.lost_entry.take());
+        if self.is_alive() && lost_entry > last {
             let node = self.node;
             self.watch.fail(format!(
-                "P18: {node} trusts itself again in group {group}: it had {owed:?}, it has {last:?}"
+                "P18: {node} trusts itself again in group {group}: it had {lost_entry:?}, it has {last:?}"
             ));
         }
         self.inner.clear_amnesia(group, done)

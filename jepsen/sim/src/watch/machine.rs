@@ -32,7 +32,7 @@ impl<M: Machine> Machine for WatchedMachine<M> {
         if self.log.is_alive() {
             let mut hasher = DefaultHasher::new();
             (&command.head, &command.body, &reply.0).hash(&mut hasher);
-            self.log.watch.applies(self.group, self.log.node, id, hasher.finish());
+            self.log.watch.record_applied(self.group, self.log.node, id, hasher.finish());
         }
         Ok(reply)
     }

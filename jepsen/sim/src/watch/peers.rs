@@ -88,7 +88,7 @@ impl WatchedPeers {
         let log = self.log.clone();
         let group = message.group;
         if let Some(vote) = request.vote.filter(|_| log.is_alive()) {
-            log.watch.leads(group, vote.term, NodeId(vote.node));
+            log.watch.record_leader(group, vote.term, NodeId(vote.node));
         }
         let Some(last) = request.entries.last().map(|entry| LogId::new(entry.term, entry.index)) else {
             return replier;
@@ -96,14 +96,14 @@ impl WatchedPeers {
         Replier::new(move |answer| {
             let given = pb::AppendResponse::decode(answer.head.clone());
             if given.is_ok_and(|given| given.outcome() == pb::append_response::Outcome::Success) {
-                has_taken(&log, group, last);
+                check_acknowledged_entry(&log, group, last);
             }
             replier.reply(answer);
         })
     }
 }
 
-fn has_taken(log: &WatchedLog, group: GroupId, last: LogId) {
+fn check_acknowledged_entry(log: &WatchedLog, group: GroupId, last: LogId) {
     if log.is_alive() && !log.has_synced(group, last) {
         let node = log.node;
         log.watch.fail(format!(

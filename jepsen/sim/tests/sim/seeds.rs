@@ -8,7 +8,7 @@ const REPEATED: u64 = 4;
 
 /// Runs a seed. The same one gives the same trace, to the last acknowledgement and its virtual time. Tokio's own draws
 /// are seeded only with the flag `tokio_unstable`, which `.cargo/config.toml` sets.
-fn hold(seed: u64) -> Report {
+fn run_seed(seed: u64) -> Report {
     let options = Options::from_seed(seed, 20);
     let once =
         || run(&options).unwrap_or_else(|error| panic!("{options:?}: {error}; again: make sim SEED={seed}"));
@@ -24,7 +24,7 @@ fn hold(seed: u64) -> Report {
 fn fixed_seeds_hold() {
     // Side by side: this takes longer than all other tests.
     let reports: Vec<Report> = std::thread::scope(|scope| {
-        let parts = [1, 2].map(|first| scope.spawn(move || (first..=16).step_by(2).map(hold).collect()));
+        let parts = [1, 2].map(|first| scope.spawn(move || (first..=16).step_by(2).map(run_seed).collect()));
         parts.into_iter().flat_map(|part| -> Vec<Report> { part.join().unwrap() }).collect()
     });
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
@@ -42,7 +42,7 @@ fn fixed_seeds_hold() {
 /// MQTT topics hold, and a seed repeats exactly.
 #[test]
 fn topics_hold() {
-    let hold = |seed: u64| {
+    let run_seed = |seed: u64| {
         let options = Options::of_topics(seed, 20);
         let once = || {
             let again = format!("again: make sim SEED={seed} ARGS=--topics");
@@ -54,7 +54,7 @@ fn topics_hold() {
         }
         report
     };
-    let reports: Vec<Report> = (1..=12).map(hold).collect();
+    let reports: Vec<Report> = (1..=12).map(run_seed).collect();
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     let acknowledged = sum(|report| report.acknowledged);
     let faults = sum(|report| report.faults);
@@ -64,11 +64,11 @@ fn topics_hold() {
 /// Indexes and counts stay exact on every replica, and each job changes each device once.
 #[test]
 fn fleet_state_holds() {
-    let hold = |seed| {
+    let run_seed = |seed| {
         let again = format!("again: make sim SEED={seed} ARGS='--fleet-state --seconds 10'");
         run(&Options::of_fleet_state(seed, 10)).unwrap_or_else(|error| panic!("{error}; {again}"))
     };
-    let reports: Vec<Report> = (1..=4).map(hold).collect();
+    let reports: Vec<Report> = (1..=4).map(run_seed).collect();
     let changes: u64 = reports.iter().map(|report| report.job_changes).sum();
     let faults: u64 = reports.iter().map(|report| report.faults).sum();
     assert!(changes > 50 && faults > 3, "vacuous: jobs have changed {changes} devices under {faults} faults");
@@ -77,11 +77,11 @@ fn fleet_state_holds() {
 /// Jobs, configurations, rollouts and registrations keep their promises under faults and after a restore.
 #[test]
 fn fleet_services_hold() {
-    let hold = |seed| {
+    let run_seed = |seed| {
         let again = format!("again: make sim SEED={seed} ARGS=--fleet-services");
         run(&Options::of_fleet_services(seed, 20)).unwrap_or_else(|error| panic!("{error}; {again}"))
     };
-    let reports: Vec<Report> = (1..=6).map(hold).collect();
+    let reports: Vec<Report> = (1..=6).map(run_seed).collect();
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     let (changes, registrations) = (sum(|report| report.job_changes), sum(|report| report.acknowledged));
     assert!(
@@ -90,43 +90,43 @@ fn fleet_services_hold() {
     );
     assert!(sum(|report| report.faults) > 10, "vacuous: {reports:?}");
     if cfg!(tokio_unstable) {
-        assert_eq!(hold(1), reports[0], "seed 1 doesn't repeat");
+        assert_eq!(run_seed(1), reports[0], "seed 1 doesn't repeat");
     }
 }
 
 /// Routes copy each message once and in order under faults, after a replay and after a restore.
 #[test]
 fn routes_hold() {
-    let hold = |seed| {
+    let run_seed = |seed| {
         let again = format!("again: make sim SEED={seed} ARGS=--routes");
         run(&Options::of_routes(seed, 20)).unwrap_or_else(|error| panic!("{error}; {again}"))
     };
-    let reports: Vec<Report> = (1..=6).map(hold).collect();
+    let reports: Vec<Report> = (1..=6).map(run_seed).collect();
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     assert!(
         sum(|report| report.acknowledged) > 600 && sum(|report| report.faults) > 10,
         "vacuous: {reports:?}"
     );
     if cfg!(tokio_unstable) {
-        assert_eq!(hold(1), reports[0], "seed 1 doesn't repeat");
+        assert_eq!(run_seed(1), reports[0], "seed 1 doesn't repeat");
     }
 }
 
 /// A single node loses only its damaged records, and a seed repeats exactly.
 #[test]
 fn one_node_holds() {
-    let hold = |seed| {
+    let run_seed = |seed| {
         let again = format!("again: make sim SEED={seed} ARGS='--one-node --seconds 10'");
         run(&Options::of_one_node(seed, 10)).unwrap_or_else(|error| panic!("{error}; {again}"))
     };
-    let reports: Vec<Report> = (2..=7).map(hold).collect();
+    let reports: Vec<Report> = (2..=7).map(run_seed).collect();
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     assert!(
         sum(|report| report.acknowledged) > 600 && sum(|report| report.faults) > 10,
         "vacuous: {reports:?}"
     );
     if cfg!(tokio_unstable) {
-        assert_eq!(hold(2), reports[0], "seed 2 doesn't repeat");
+        assert_eq!(run_seed(2), reports[0], "seed 2 doesn't repeat");
     }
 }
 

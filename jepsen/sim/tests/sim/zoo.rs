@@ -16,7 +16,7 @@ fn planted(folder: &str, names: &mut Vec<String>) {
 
 /// Every planted bug is in the zoo, under its name, once.
 #[test]
-fn the_zoo_is_complete() {
+fn the_list_of_planted_bugs_matches_the_code() {
     let mut names = Vec::new();
     for layer in ["storage", "raft", "broker"] {
         planted(layer, &mut names);
