@@ -55,7 +55,7 @@ impl Account {
         let mut last: BTreeMap<String, String> = BTreeMap::new();
         for (position, Stored { offset, device, body }) in records.iter().enumerate() {
             if *offset != position as u64 {
-                return Err(format!("P3: offset {offset} stands at place {position}"));
+                return Err(format!("P3: offset {offset} is at position {position}"));
             }
             if is_workload_device(device) {
                 continue;
@@ -70,7 +70,7 @@ impl Account {
             if let Some(before) = last.insert(device, body.clone())
                 && before >= *body
             {
-                return Err(format!("P4: {body} stands behind {before}"));
+                return Err(format!("P4: {body} is stored after {before}"));
             }
         }
         for (body, offset) in &self.acknowledged {

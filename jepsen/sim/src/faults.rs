@@ -232,7 +232,7 @@ async fn freeze(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Result<(),
                 let node = node_index + 1;
                 let seconds = FAILOVER_TIMEOUT.as_secs();
                 return Err(format!(
-                    "liveness: node {node} is frozen for {seconds} s, and nobody leads {partition}"
+                    "liveness: node {node} is frozen for {seconds} s, and {partition} has no leader"
                 ));
             }
             sleep(Duration::from_millis(100)).await;
@@ -370,7 +370,7 @@ async fn all_disks_full(cluster: &Cluster, rng: &mut Rng) -> Result<(), String> 
                 let status_now = replica
                     .map(|replica| (replica.head(), replica.group().flushed(), replica.group().status()));
                 return Err(format!(
-                    "liveness: on full disks node {node} makes no room in {partition}: {status_now:?}"
+                    "liveness: on full disks node {node} frees no space in {partition}: {status_now:?}"
                 ));
             }
             sleep(Duration::from_millis(100)).await;

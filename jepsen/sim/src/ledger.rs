@@ -85,7 +85,7 @@ impl Ledger {
     fn check_skipped(&self, offsets: Range<u64>) -> Result<(), String> {
         match self.offsets.range(offsets).find(|(_, number)| !self.may_be_missing(**number)) {
             Some((offset, number)) => {
-                Err(format!("P1: a reader is led past the intact record {number} at {offset}"))
+                Err(format!("P1: a reader skips the intact record {number} at {offset}"))
             }
             None => Ok(()),
         }

@@ -61,7 +61,9 @@ async fn lose_log_tails(cluster: &Cluster, rng: &mut Rng, stream: &StreamClients
     }
     start_all(cluster).await?;
     if let Some(offset) = stream.append_probe(950, PROBE_DURATION).await {
-        return Err(format!("P18: a majority has forgotten its end, and takes a record at {offset}"));
+        return Err(format!(
+            "P18: a majority has lost the tail of its logs, and accepts a record at {offset}"
+        ));
     }
     for node in members {
         check_readable(stream, node, &all_records, &(0..0)).await?;
@@ -141,7 +143,9 @@ async fn wait_until_durable(
     let deadline = Instant::now() + LOSS_REPORT_TIMEOUT;
     while let Some(node) = members.iter().find(|node| log(node).is_none_or(|state| state.durable < last)) {
         if Instant::now() > deadline {
-            return Err(format!("liveness: the disk of {node} doesn't get what others have in {of}"));
+            return Err(format!(
+                "liveness: the disk of {node} doesn't catch up with the other replicas of {of}"
+            ));
         }
         sleep(Duration::from_millis(50)).await;
     }
@@ -163,8 +167,9 @@ async fn choose_record(
     let candidates: Vec<&Stored> =
         all_records[start..].iter().filter(|record| !is_workload_device(&record.device)).collect();
     let last = if rng.below(2) == 0 { candidates.len() } else { candidates.len().min(5) };
-    let record =
-        candidates.get(candidates.len() - 1 - rng.below(last as u64) as usize).ok_or("nothing to be lost")?;
+    let record = candidates
+        .get(candidates.len() - 1 - rng.below(last as u64) as usize)
+        .ok_or("there is no record to damage")?;
     let replica = cluster.replica(node_index, stream.partition).ok_or("a node doesn't run")?;
     let read = replica.read(Offset(record.offset), 1, Duration::ZERO).await;
     let reply = read.map_err(|error| error.to_string())?;
@@ -205,7 +210,7 @@ async fn check_readable(
             return check_mentions(&why, "damaged").map_err(|error| format!("{error} (on {node})"));
         }
         if Instant::now() > deadline {
-            return Err(format!("P18: nothing says why {} isn't there on {node}", stream.partition));
+            return Err(format!("P18: no error explains why {} isn't running on {node}", stream.partition));
         }
         sleep(Duration::from_millis(500)).await;
     };
@@ -214,7 +219,7 @@ async fn check_readable(
         let inside = lost.contains(&next);
         match replica.read(Offset(next), 2 << 10, Duration::from_secs(1)).await {
             Ok(reply) if reply.next.0 == next && !inside => {
-                return Err(format!("P18: {node} gives nothing at {next}, and doesn't say why"));
+                return Err(format!("P18: {node} returns neither records nor an error at {next}"));
             }
             Ok(reply) if reply.next.0 == next => {
                 return Err(format!("P18: {node} doesn't say that {lost:?} are lost"));
@@ -259,6 +264,6 @@ fn check_mentions(text: &str, what: &str) -> Result<(), String> {
     if text.contains(what) {
         Ok(())
     } else {
-        Err(format!("P18: an error doesn't name what is at stake ({what}): {text}"))
+        Err(format!("P18: an error doesn't mention the loss ({what}): {text}"))
     }
 }

@@ -163,7 +163,7 @@ fn main() -> ExitCode {
 fn mutant(arguments: &Arguments) -> Result<Option<&'static str>, String> {
     let Some(part) = &arguments.mutant else { return Ok(None) };
     let found = mutants().find(|name| in_one_word(name).contains(&in_one_word(part)));
-    found.map(Some).ok_or_else(|| format!("no planted bug is named so: {part}"))
+    found.map(Some).ok_or_else(|| format!("no planted bug has this name: {part}"))
 }
 
 fn options(arguments: &Arguments, seed: u64, mutant: Option<&'static str>) -> Result<Options, String> {
@@ -188,7 +188,7 @@ fn shrink_failure(arguments: &Arguments, failure: &Failure) {
     if limit.is_zero() {
         return;
     }
-    eprintln!("making it small, for {} s at the most", limit.as_secs());
+    eprintln!("shrinking the failure for at most {} s", limit.as_secs());
     let smallest = shrink(failure, limit, |smaller| {
         eprintln!("  {} faults, {}", smaller.faults.len(), smaller.arguments());
     });

@@ -135,7 +135,7 @@ impl Members {
                         let since = last_heartbeat.sent.elapsed();
                         self.cluster
                             .watch
-                            .fail(format!("P8: {member} is removed {since:?} after it was heard of"));
+                            .fail(format!("P8: {member} is removed {since:?} after its last heartbeat"));
                     }
                     self.free(|_, held| held.member == member);
                     return;

@@ -343,9 +343,10 @@ impl SimNode {
                 && !self.is_failing()
                 && let Err(error @ SnapshotError::Damaged { .. }) = snapshots.pending(group)
             {
-                cluster
-                    .watch
-                    .fail(format!("P1: {} finds damage on a disk that nobody damaged: {error}", self.id));
+                cluster.watch.fail(format!(
+                    "P1: {} finds damage on a disk that no fault has damaged: {error}",
+                    self.id
+                ));
             }
         }
         let rng = cluster.rng(10_000 * self.starts.get() + 100 + self.id.0);

@@ -216,7 +216,7 @@ async fn depart(
         _ => None,
     };
     if let Some(node) = given_up.filter(|node| state.nodes.contains_key(node) && seen.alive.contains(node)) {
-        cluster.watch.fail(format!("P16: {node} answers, and may be given up as if it were lost"));
+        cluster.watch.fail(format!("P16: {node} responds, but may be removed as if it were lost"));
     }
     let (command, goes) = match departure {
         Departure::Drain(node) => (ControlCommand::SetDraining { node, draining: true }, None),
@@ -283,7 +283,9 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
             let status_now =
                 cluster.leader(partition).and_then(|node_index| cluster.replica(node_index, partition));
             let status_now = status_now.map(|replica| replica.group().status());
-            return Err(format!("liveness: {partition} doesn't come to {placement:?}, it is {status_now:?}"));
+            return Err(format!(
+                "liveness: {partition} doesn't reach the placement {placement:?}, it is {status_now:?}"
+            ));
         }
         sleep(Duration::from_millis(200)).await;
     }

@@ -55,7 +55,9 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
             let status_now =
                 cluster.leader(partition).and_then(|node_index| cluster.replica(node_index, partition));
             let status_now = status_now.map(|replica| replica.group().status());
-            return Err(format!("liveness: {partition} doesn't come to {wanted:?}, it is {status_now:?}"));
+            return Err(format!(
+                "liveness: {partition} doesn't reach the placement {wanted:?}, it is {status_now:?}"
+            ));
         }
         sleep(Duration::from_millis(200)).await;
     }

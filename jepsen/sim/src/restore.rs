@@ -202,7 +202,7 @@ pub(crate) async fn restore_and_check(
         let found =
             hosted.devices().device(&DeviceKey::device(&device)).map_err(|error| error.to_string())?;
         if found.is_some_and(|row| !row.spec.disabled) {
-            return Err(format!("P11: {device} had lost its rights, and has them again after a restore"));
+            return Err(format!("P11: {device} was disabled, and is enabled again after a restore"));
         }
         situation("a restored hub keeps out who had lost its rights");
     }
@@ -278,7 +278,7 @@ async fn check_restored_partition(
     let new = clients
         .append_probe(960, FIRST_APPEND_TIMEOUT)
         .await
-        .ok_or("liveness: a restored partition takes no record")?;
+        .ok_or("liveness: a restored partition accepts no record")?;
     let hosted = restored_cluster.replica(0, partition).ok_or("a restored node doesn't run")?;
     let start = hosted.head().start.0;
     let mut restored_offsets: BTreeMap<String, u64> = BTreeMap::new();
@@ -298,7 +298,9 @@ async fn check_restored_partition(
     }
     let last_before = known.values().copied().max().unwrap_or_default();
     if !known.is_empty() && new <= last_before {
-        return Err(format!("P3: after a restore offset {new} is given again, {last_before} had been"));
+        return Err(format!(
+            "P3: after a restore offset {new} is assigned, although {last_before} was assigned before"
+        ));
     }
     // Retention may have removed the first ones before the backup.
     let mut in_order: Vec<(&u64, &String)> = known.iter().map(|(body, offset)| (offset, body)).collect();
@@ -318,7 +320,7 @@ async fn check_restored_partition(
         last = *now;
     }
     if first == in_order.len() && original.options.retention_bytes == 0 && !in_order.is_empty() {
-        return Err("P1: a restored partition has nothing of before".to_owned());
+        return Err("P1: a restored partition has no record from before the backup".to_owned());
     }
     Ok(restored_offsets)
 }

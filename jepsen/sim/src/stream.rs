@@ -120,7 +120,7 @@ impl StreamClients {
     pub(crate) async fn check_accepts_record(&self, number: u64) -> Result<(), String> {
         match self.append_probe(900 + number, RECOVERY_TIMEOUT).await {
             Some(_) => Ok(()),
-            None => Err(format!("liveness: partition {} takes no record for a minute", self.partition.0)),
+            None => Err(format!("liveness: partition {} accepts no record for a minute", self.partition.0)),
         }
     }
 
@@ -185,7 +185,7 @@ impl StreamClients {
         let records = match records(reply, next) {
             Ok(records) => records,
             Err(error) => {
-                self.cluster.watch.fail(format!("P2: a record at {next} or behind can't be read: {error}"));
+                self.cluster.watch.fail(format!("P2: a record at {next} or later can't be read: {error}"));
                 return Read::Failed;
             }
         };
@@ -236,7 +236,10 @@ impl StreamClients {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while self.cluster.replica(node_index, self.partition).map(|replica| replica.head().next) < heads() {
             if Instant::now() > deadline {
-                return Err(format!("liveness: node {} doesn't get what the others have", node_index + 1));
+                return Err(format!(
+                    "liveness: node {} doesn't catch up with the other replicas",
+                    node_index + 1
+                ));
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -252,7 +255,10 @@ impl StreamClients {
         let mut all = self.archive.borrow().clone();
         let mut from = start;
         if (all.len() as u64) < start {
-            return Err(format!("P1: the stream begins at {start}, only {} were to go", all.len()));
+            return Err(format!(
+                "P1: the stream begins at {start}, but retention may have deleted only {} records",
+                all.len()
+            ));
         }
         all.truncate(start as usize);
         let mut time = 0;
@@ -268,7 +274,7 @@ impl StreamClients {
                     return Err(format!("P3: time goes back at {}", batch.base_offset));
                 }
                 if batch.enqueued > self.cluster.latest_stamp() {
-                    return Err(format!("P3: {} is stamped with a future that never was", batch.base_offset));
+                    return Err(format!("P3: {} has a timestamp in the future", batch.base_offset));
                 }
                 time = batch.enqueued.0;
             }

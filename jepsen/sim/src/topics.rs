@@ -92,7 +92,7 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
     let faults = memory_faults::run(&*cluster, options, watch).await;
     cluster.heal();
     stop.send_replace(true);
-    ended(writers, "something that was sent is never acknowledged").await?;
+    ended(writers, "a published message is never acknowledged").await?;
     sleep(QUIET).await;
     clients::read_all_retained(&run_context).await;
     done.send_replace(true);

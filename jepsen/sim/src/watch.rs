@@ -126,7 +126,7 @@ impl Watch {
             ));
         } else if known.1 != hash {
             self.fail(format!(
-                "P3: {node} applies entry {id} of group {group} and answers otherwise than another replica"
+                "P3: {node} applies entry {id} of group {group} and its reply differs from that of another replica"
             ));
         }
     }

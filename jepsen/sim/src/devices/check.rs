@@ -59,7 +59,7 @@ fn wills(history: &History, replica: &Replica) -> Result<(), String> {
     let sent: BTreeSet<&String> = records.chain(&replica.unsent).collect();
     match history.wills.iter().find(|(will, wanted)| sent.contains(will) != **wanted) {
         Some((will, true)) => Err(format!("P12: {will} was to be sent and isn't there")),
-        Some((will, false)) => Err(format!("P12: {will} was sent, its session had said good-bye")),
+        Some((will, false)) => Err(format!("P12: {will} was sent, although its session ended gracefully")),
         None => Ok(()),
     }
 }
@@ -82,7 +82,7 @@ fn locks(history: &History) -> Result<(), String> {
     for settled in history.settled.iter().filter(|settled| settled.span.completed.is_some()) {
         let late = |locked: &&&Locked| settled.requested_ms > locked.ms.1 + LOCK_MS;
         if let Some(locked) = taken.get(settled.token.as_str()).filter(late) {
-            return Err(format!("P13: {settled:?} was accepted, the lock was over: {locked:?}"));
+            return Err(format!("P13: {settled:?} was accepted after the lock had expired: {locked:?}"));
         }
     }
     Ok(())
@@ -105,12 +105,12 @@ fn sessions(history: &History) -> Result<(), String> {
         let newer =
             history.opened.iter().filter(|opened| opened.device == used.device && opened.epoch > used.epoch);
         if let Some(newer) = newer.clone().find(|newer| newer.span.is_before(used.span)) {
-            return Err(format!("P12: {used:?} was accepted behind {newer:?}"));
+            return Err(format!("P12: {used:?} was accepted after {newer:?}"));
         }
         let mut ends =
             history.disabled.iter().filter(|end| end.device == used.device && end.version > used.epoch);
         if let Some(end) = ends.find(|end| end.span.is_before(used.span)) {
-            return Err(format!("P11: {used:?} was accepted behind {end:?}"));
+            return Err(format!("P11: {used:?} was accepted after {end:?}"));
         }
     }
     for opened in &history.opened {
@@ -122,7 +122,9 @@ fn sessions(history: &History) -> Result<(), String> {
                 *device == opened.device && !span.is_before(end.span) && !opened.span.is_before(*span)
             };
             if !history.enabled.iter().any(|enabled| may_be_why(&enabled)) {
-                return Err(format!("P11: {opened:?} behind {end:?}, never enabled between"));
+                return Err(format!(
+                    "P11: {opened:?} after {end:?}, although the device wasn't enabled in between"
+                ));
             }
         }
     }
@@ -150,7 +152,7 @@ fn records(history: &History, replica: &Replica) -> Result<(), String> {
             }
             if let Some((_, found)) = body.split_once("\"sequenceNumber\":\"") {
                 if found <= number.as_str() {
-                    return Err(format!("P5: event {found} at {offset} stands behind {number}"));
+                    return Err(format!("P5: event {found} at {offset} is stored after {number}"));
                 }
                 found.clone_into(&mut number);
             }
@@ -161,7 +163,7 @@ fn records(history: &History, replica: &Replica) -> Result<(), String> {
         }
         let expected = match last.get(device.as_str()) {
             Some((newest, _)) if epoch < *newest => {
-                return Err(format!("P12: {body} at {offset} stands behind a record of session {newest}"));
+                return Err(format!("P12: {body} at {offset} is stored after a record of session {newest}"));
             }
             Some((newest, next)) if epoch == *newest => *next,
             _ => 0,
@@ -190,11 +192,11 @@ fn records(history: &History, replica: &Replica) -> Result<(), String> {
 fn revoked(history: &History, device: &str, epoch: u64, offset: u64) -> Result<(), String> {
     let mut opened = history.opened.iter().filter(|opened| opened.device == device && opened.epoch > epoch);
     if let Some(newer) = opened.find(|newer| newer.head <= offset) {
-        return Err(format!("P12: record of session {epoch} at {offset}, behind {newer:?}"));
+        return Err(format!("P12: record of session {epoch} at {offset}, after {newer:?}"));
     }
     let mut disabled = history.disabled.iter().filter(|end| end.device == device && end.version > epoch);
     match disabled.find(|end| end.head <= offset) {
-        Some(end) => Err(format!("P11: record of session {epoch} at {offset}, behind {end:?}")),
+        Some(end) => Err(format!("P11: record of session {epoch} at {offset}, after {end:?}")),
         None => Ok(()),
     }
 }
@@ -217,7 +219,7 @@ fn commands(history: &History, replica: &Replica) -> Result<(), String> {
             Outcome::Purged => false,
         };
         if !may_be {
-            return Err(format!("P13: {id} ended as {outcome:?}, which nobody said"));
+            return Err(format!("P13: {id} ended as {outcome:?}, which no client requested"));
         }
     }
     let mut back: BTreeMap<&str, u32> = BTreeMap::new();
@@ -230,7 +232,7 @@ fn commands(history: &History, replica: &Replica) -> Result<(), String> {
             || back > DELIVERIES_MAX
             || replica.waiting.iter().any(|waiting| waiting == id)
         {
-            return Err(format!("P13: {id} was given back {back} times, it ended as {outcome:?}"));
+            return Err(format!("P13: {id} was abandoned {back} times, it ended as {outcome:?}"));
         }
     }
     let waiting: BTreeSet<&str> = replica.waiting.iter().map(String::as_str).collect();
@@ -261,7 +263,7 @@ fn settled(history: &History, ended: &BTreeMap<&str, Outcome>) -> Result<(), Str
     let done = history.settled.iter().filter(|settled| settled.span.completed.is_some());
     for Settled { id, token, how, span, .. } in done {
         if !tokens.insert(token) {
-            return Err(format!("P13: {token} was good twice"));
+            return Err(format!("P13: {token} was accepted twice"));
         }
         let outcome = match how {
             Settle::Complete => Outcome::Success,

@@ -89,10 +89,10 @@ fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a 
     let wrote =
         |op: &&RegisterOp| matches!(&op.request, Request::Write { value: written, .. } if written == value);
     let Some(writer) = ops.iter().find(wrote) else {
-        return Err(format!("nobody wrote {value}, seen by {seen:?}"));
+        return Err(format!("no write has the value {value}, seen by {seen:?}"));
     };
     if seen.is_write() && !wrote(&seen) {
-        return Err(format!("{seen:?} was answered with another's value"));
+        return Err(format!("{seen:?} was answered with the value of another write"));
     }
     match (&writer.response, &writer.request) {
         (Response::OtherVersion, _) => Err(format!("{value} was refused, and is seen by {seen:?}")),
@@ -124,7 +124,7 @@ fn refusal(ops: &[RegisterOp], refused: &RegisterOp) -> Result<(), String> {
     if ops.iter().filter(|op| op.is_write()).filter(began).any(|op| may_have(&op)) {
         Ok(())
     } else {
-        Err(format!("{refused:?}, but nobody had written"))
+        Err(format!("{refused:?}, but no write had changed the version"))
     }
 }
 
@@ -144,7 +144,9 @@ fn versions_are_written(ops: &[RegisterOp], values: &BTreeMap<u64, String>) -> R
     if missing <= unknown {
         Ok(())
     } else {
-        Err(format!("of {last} versions {missing} were written by nobody, {unknown} writes are unknown"))
+        Err(format!(
+            "of {last} versions {missing} have no acknowledged write, and only {unknown} writes have an unknown outcome"
+        ))
     }
 }
 

@@ -27,7 +27,7 @@ pub(crate) fn is_admitted(cluster: &Cluster, node: &SimNode) -> bool {
                 node.forgotten.set(true);
                 return false;
             }
-            Err(copy) => cluster.watch.fail(format!("P17: {copy} is taken for an old copy, and is none")),
+            Err(copy) => cluster.watch.fail(format!("P17: {copy} is wrongly rejected as an old copy")),
         }
     }
     true

@@ -12,7 +12,7 @@ impl Options {
     /// A name that is none, or a value that doesn't fit; the text says which.
     pub fn with(mut self, changes: &str) -> Result<Options, String> {
         for change in changes.split_whitespace() {
-            let (name, value) = change.split_once('=').ok_or(format!("{change}: a name=value is wanted"))?;
+            let (name, value) = change.split_once('=').ok_or(format!("{change}: expected name=value"))?;
             self.set(name, value).map_err(|why| format!("{change}: {why}"))?;
         }
         Ok(self)

@@ -89,7 +89,7 @@ impl WatchedLog {
         if !disk_damaged
             && (short || report.damaged_entries > awaited as u64 || !report.damaged_ranges.is_empty())
         {
-            watch.fail(format!("P1: {node} finds damage on a disk that nobody damaged: {report:?}"));
+            watch.fail(format!("P1: {node} finds damage on a disk that no fault has damaged: {report:?}"));
         }
         let groups: Vec<GroupId> = promises.0.lock().keys().copied().collect();
         let log = WatchedLog { node, watch, inner, promises, alive: Arc::new(AtomicBool::new(true)) };
@@ -141,7 +141,7 @@ impl WatchedLog {
                 .or(lost.map(|vote| format!("P18: {node} has forgotten its vote {vote:?} in group {group}")))
         });
         if let Some(broken) = broken {
-            self.watch.fail(format!("{broken}, and doesn't know"));
+            self.watch.fail(format!("{broken}, and hasn't detected the loss"));
         }
     }
 
@@ -348,7 +348,7 @@ impl NodeLog for WatchedLog {
         if self.is_alive() && lost_entry > last {
             let node = self.node;
             self.watch.fail(format!(
-                "P18: {node} trusts itself again in group {group}: it had {lost_entry:?}, it has {last:?}"
+                "P18: {node} clears its amnesia flag in group {group}: it had {lost_entry:?}, it has {last:?}"
             ));
         }
         self.inner.clear_amnesia(group, done)
