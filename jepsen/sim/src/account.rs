@@ -13,12 +13,12 @@ pub(crate) struct Stored {
 /// The name prefix of the devices of the device workload.
 pub(crate) const DEVICE_PREFIX: &str = "thing-";
 
-/// Whether a device is of the device workload.
+/// Whether a device belongs to the device workload.
 pub(crate) fn is_workload_device(device: &str) -> bool {
     device.starts_with(DEVICE_PREFIX)
 }
 
-/// Keeps account of every record, by its body.
+/// Tracks every record by its body.
 #[derive(Debug, Default)]
 pub(crate) struct Account {
     sent: BTreeSet<String>,
@@ -34,12 +34,12 @@ impl Account {
         self.acknowledged.insert(body.to_owned(), offset);
     }
 
-    /// Where a record is.
+    /// The offset of an acknowledged record.
     pub(crate) fn offset(&self, body: &str) -> Option<u64> {
         self.acknowledged.get(body).copied()
     }
 
-    /// All that was acknowledged, and where it is.
+    /// The offsets of all acknowledged records, by body.
     pub(crate) fn all_acknowledged(&self) -> BTreeMap<String, u64> {
         self.acknowledged.clone()
     }
@@ -48,8 +48,8 @@ impl Account {
         self.acknowledged.len() as u64
     }
 
-    /// Checks what one replica holds: promises P1 to P5.
-    /// Records of the device workload only count for the offsets.
+    /// Checks the records of one replica against guarantees P1 to P5. For records of the device workload, only the
+    /// offsets are checked.
     pub(crate) fn check(&self, records: &[Stored]) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         let mut last: BTreeMap<String, String> = BTreeMap::new();

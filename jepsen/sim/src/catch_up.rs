@@ -45,7 +45,7 @@ pub(crate) async fn run(options: &Options, watch: &Arc<Watch>, scenario: CatchUp
     Ok(LedgerClients::report(&clients, &cluster, 1))
 }
 
-/// Waits until `is_done`. `what` says what has not happened otherwise.
+/// Waits until `is_done` returns true. `what` describes the failure for the timeout error.
 async fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) -> Result<(), String> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     while !is_done() {
@@ -57,7 +57,8 @@ async fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) -> Result<(),
     Ok(())
 }
 
-/// Makes a block of a snapshot unreadable that waits to be installed. Returns whether there was such a snapshot.
+/// Makes one block of a received snapshot unreadable before its installation. Returns whether there was such a
+/// snapshot.
 fn damage_received(node: &SimNode, rng: &mut Rng) -> bool {
     let disk = node.disk.borrow();
     let files = disk_faults::files(&disk, SNAPSHOTS);
@@ -81,7 +82,7 @@ impl Run<'_> {
         self.cluster.node(self.node_index)
     }
 
-    /// The last applied entry of each partition on the node at `node_index`.
+    /// The last applied entry of each partition, on the node that `node_index` selects.
     fn applied(&self, node_index: impl Fn(&LedgerClients) -> Option<u64>) -> Vec<Option<LogIndex>> {
         let applied = |clients: &LedgerClients| {
             let replica = self.cluster.replica(node_index(clients)?, clients.partition)?;
@@ -90,7 +91,8 @@ impl Run<'_> {
         self.clients.iter().map(applied).collect()
     }
 
-    /// Stops the node until no other log continues its log. Returns what it had applied.
+    /// Stops the node until all other nodes have purged their logs past the end of its log. Returns its last applied
+    /// entries.
     async fn fall_behind(&self, rng: &mut Rng) -> Result<Vec<Option<LogIndex>>, String> {
         let applied = self.applied(|_| Some(self.node_index));
         let log = self.node().running().ok_or("a node doesn't run")?.log.clone();
@@ -106,7 +108,8 @@ impl Run<'_> {
         Ok(applied)
     }
 
-    /// Waits until this many of the node's replicas have what their leaders had a moment ago.
+    /// Waits until this many of the node's replicas have applied the entries that their leaders had applied at the
+    /// previous poll.
     async fn catches_up(&self, replicas: usize) -> Result<(), String> {
         let mut wanted = Vec::new();
         wait_until("a replica that fits on its disk doesn't catch up", || {
@@ -172,7 +175,7 @@ impl Run<'_> {
         }
     }
 
-    /// Lets the node fall behind, and stops its machine in some phase of the transfer. Returns what it had applied.
+    /// Lets the node fall behind, and crashes it in a random phase of the transfer. Returns its last applied entries.
     async fn crash_in_transfer(&self, rng: &mut Rng) -> Result<Vec<Option<LogIndex>>, String> {
         let before = self.fall_behind(rng).await?;
         self.cluster.start(self.node_index).await?;
@@ -270,7 +273,7 @@ impl Run<'_> {
             if received.is_some() {
                 situation("a recovery finds a snapshot that is being installed");
             }
-            // An installation replaces what the node had, so a damaged snapshot may cost everything.
+            // An installation replaces the node's data, so a damaged snapshot may lose all records.
             let had = applied.max(received.map(|meta| meta.last.index)).filter(|_| !is_damaged);
             clients.ledger.borrow_mut().lose_others(had, kept[&clients.partition].map(|id| id.index));
             clients.may_lose.set(true);

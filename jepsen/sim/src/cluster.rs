@@ -24,7 +24,7 @@ use crate::options::Options;
 use crate::rng::Rng;
 use crate::watch::Watch;
 
-/// A cut link breaks its connections after so long, in every other run.
+/// In every second run, a cut link breaks its connections after this time.
 const CUT_LINK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How far clocks that jump may move the hub's time in a run.
@@ -35,18 +35,18 @@ pub(crate) struct Cluster {
     pub(crate) network: MemNetwork,
     pub(crate) nodes: Vec<SimNode>,
     pub(crate) watch: Arc<Watch>,
-    /// Where the replicas of each partition lie, or shall lie.
+    /// The current or target nodes of each partition's replicas.
     pub(crate) placement: RefCell<BTreeMap<PartitionId, BTreeSet<NodeId>>>,
     /// The control group's state, where operators act (`operator.rs`). It has one copy that never fails.
     pub(crate) control: RefCell<ControlState>,
-    /// Nodes whose machines were given away: they never come back.
+    /// Nodes that are removed permanently and never restart.
     pub(crate) decommissioned: RefCell<BTreeSet<NodeId>>,
     /// Clients end when this is set.
     pub(crate) stop: Cell<bool>,
-    /// Retention keeps as little as it can.
+    /// While this is set, retention keeps as few records as possible.
     pub(crate) minimal_retention: Cell<bool>,
     pub(crate) begun: Instant,
-    /// Everything that happened, with its virtual time.
+    /// A hash of all recorded events and their virtual times.
     trace: RefCell<DefaultHasher>,
 }
 
@@ -114,13 +114,15 @@ impl Cluster {
         &self.nodes[(node_index % self.count()) as usize]
     }
 
-    /// The replica of a partition on the node at `node_index`, if it has one and answers.
+    /// The replica of a partition on the node at `node_index`, if the node has a replica and is neither down nor
+    /// frozen.
     pub(crate) fn replica(&self, node_index: u64, partition: PartitionId) -> Option<Arc<Partition>> {
         let answers = |node: &&SimNode| !node.frozen.load(Ordering::Relaxed);
         Some(self.node(node_index)).filter(answers)?.running()?.partition(partition)
     }
 
-    /// Where the leader of a partition is, as the newest of those believes who believe to be it.
+    /// The index of the node that leads a partition. If several nodes claim to lead, the node with the highest term
+    /// counts.
     pub(crate) fn leader(&self, partition: PartitionId) -> Option<u64> {
         let term = |node_index: &u64| {
             let group = self.replica(*node_index, partition)?.group().clone();
@@ -132,7 +134,7 @@ impl Cluster {
             .map(|(_, node_index)| node_index)
     }
 
-    /// Draws of their own for a part of the run.
+    /// An independent random stream for one part of the run.
     pub(crate) fn rng(&self, name: u64) -> Rng {
         Rng::new(self.options.seed, name)
     }
@@ -148,7 +150,7 @@ impl Cluster {
         self.trace.borrow().finish()
     }
 
-    /// Whether the others have a majority of each partition, of replicas that may vote.
+    /// Whether each partition has a majority of running voters without this node. Replicas with amnesia don't count.
     pub(crate) fn can_spare(&self, node_index: u64) -> bool {
         self.partitions().all(|partition| {
             let leader = self.leader(partition).and_then(|node_index| self.replica(node_index, partition));
@@ -161,8 +163,8 @@ impl Cluster {
         })
     }
 
-    /// The process of a node stands still. Its connections stand, and what is sent to it waits. (Its own timers go on,
-    /// but nobody hears of that, and nothing comes to its disk.)
+    /// Freezes the process of a node. Its connections stay open, and messages to it wait. Its timers keep running, but
+    /// they have no effect on other nodes or on its disk.
     pub(crate) fn freeze(&self, node_index: u64) {
         self.node(node_index).frozen.store(true, Ordering::Relaxed);
         self.network.set_cut_mode(CutMode::Hang);
@@ -170,14 +172,15 @@ impl Cluster {
         self.network.set_cut_mode(cut_mode(&self.options));
     }
 
-    /// It goes on as if nothing had been.
+    /// Resumes a frozen node, and heals all links.
     pub(crate) fn thaw(&self, node_index: u64) {
         self.node(node_index).frozen.store(false, Ordering::Relaxed);
         self.network.heal_all();
     }
 
-    /// How far the clock of a machine is off when its node starts: nobody has set it yet. Not by a week, after which
-    /// producers may be forgotten, and only where nothing ends by the time.
+    /// The error of a machine's clock when its node starts, before the clock is synchronized. The error is less than a
+    /// week, because the hub may forget producers after a week. It is zero in runs with devices, whose commands and
+    /// locks expire.
     fn initial_offset_ms(&self, node_index: u64) -> i64 {
         let mut rng = self.rng(9000 + 100 * self.node(node_index).starts.get() + node_index);
         let days = 1 + rng.below(6) as i64;
@@ -188,8 +191,8 @@ impl Cluster {
         }
     }
 
-    /// No entry can have a later time by now: whoever's clock jumps for seconds moves the hub's by less. Where clocks are
-    /// off when nodes start there is no such time.
+    /// An upper bound on the timestamps of all entries so far. A brief clock jump moves the hub's time by less than
+    /// `TIME_SHIFT_MAX_MS`. There is no bound in runs where nodes start with wrong clocks.
     pub(crate) fn latest_stamp(&self) -> TimestampMs {
         let real = START_MS + self.begun.elapsed().as_millis() as u64;
         let is_off = self.options.jumps && self.options.devices == 0;
@@ -208,7 +211,7 @@ impl Cluster {
         }
     }
 
-    /// Starts the node at `node_index`, unless it is gone for good.
+    /// Starts the node at `node_index`, unless it is decommissioned.
     pub(crate) async fn start(&self, node_index: u64) -> Result<(), String> {
         if self.decommissioned.borrow().contains(&self.node(node_index).id) {
             return Ok(());
@@ -217,7 +220,7 @@ impl Cluster {
         let started = self.node(node_index).start(self).await;
         started.map_err(|error| format!("P17: node {} can't start: {error}", node_index + 1))?;
         if self.decommissioned.borrow().contains(&self.node(node_index).id) {
-            // Meanwhile somebody has given it away.
+            // The node was decommissioned while it was starting.
             self.die(node_index, true, 0);
         }
         Ok(())
@@ -229,7 +232,7 @@ impl Cluster {
         self.node(node_index).die(&self.network, power, seed);
     }
 
-    /// Stops a node in order: it flushes its state, and writes a checkpoint.
+    /// Stops a node gracefully: it flushes its state, and writes a checkpoint.
     pub(crate) fn shut_down(&self, node_index: u64) {
         if let Some(running) = self.node(node_index).running() {
             let _done_or_not = running.store.flush();
@@ -238,7 +241,7 @@ impl Cluster {
         self.die(node_index, false, 0);
     }
 
-    /// Stops a node in order, and reboots its machine. The kernel writes all pages that it knows to be dirty.
+    /// Stops a node gracefully, and reboots its machine. The kernel writes all pages that it knows to be dirty.
     pub(crate) fn reboot(&self, node_index: u64) {
         self.shut_down(node_index);
         self.node(node_index).disk.replace_with(|disk| disk.crash_all_kept());

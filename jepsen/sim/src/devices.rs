@@ -1,8 +1,8 @@
 //! The device workload: gateways, services and devices' own clients, all through the leader, under the same faults as
 //! the stream workload. Their calls and results are kept in a [`History`]; `check` checks it.
 //!
-//! Each client speaks as the real one does: it asks any node, goes on to the next when that one says for sure
-//! that nothing was done, and calls everything else unknown.
+//! Each client retries like a real client. It starts at any node, and tries the next node if an error guarantees that
+//! the request had no effect. After any other error, the outcome is unknown.
 
 mod check;
 mod device;
@@ -47,9 +47,9 @@ use crate::stream::error_kind;
 
 /// How long a client waits for an answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Gateways; two, so that devices move between them.
+/// The number of gateways. With two, devices move between gateways.
 const GATEWAYS: u64 = 2;
-/// Devices made in one entry.
+/// The number of devices that one log entry creates.
 const DEVICES_PER_ENTRY: usize = 50;
 
 /// The state that the clients of a partition's devices share.
@@ -60,15 +60,15 @@ pub(crate) struct Clients {
     pub(crate) history: Rc<RefCell<History>>,
 }
 
-/// How a change ended.
+/// The outcome of a change.
 enum Answer {
-    /// It was accepted; behind it the stream ended no farther than at `head` on the node that answered.
+    /// The change was accepted. `head` is the stream's end offset on the responding node, read after the change.
     Done { reply: Box<DeviceReply>, head: u64 },
-    /// It was refused, which changed nothing.
+    /// The change was refused, and had no effect.
     Refused(ErrorCode),
-    /// Nobody took it.
+    /// No node accepted the request.
     NotDone,
-    /// It may happen once, later, or never.
+    /// The change may take effect once, possibly later, or never.
     Unknown,
 }
 
@@ -89,7 +89,7 @@ impl Clients {
         self.cluster.options.devices
     }
 
-    /// Draws of their own for a client of this partition.
+    /// An independent random stream for a client of this partition.
     fn rng(&self, name: u64) -> Rng {
         self.cluster.rng(name + (u64::from(self.partition.0) << 32))
     }
@@ -106,7 +106,7 @@ impl Clients {
         self.cluster.count()
     }
 
-    /// The replica of some node that runs.
+    /// The replica on a random node, if that node is running.
     fn any_replica(&self, rng: &mut Rng) -> Option<Arc<Partition>> {
         self.replica(rng.below(self.count()))
     }
@@ -116,7 +116,7 @@ impl Clients {
         self.cluster.begun.elapsed().as_millis() as u64
     }
 
-    /// The time that nobody's clock shows exactly, or everybody's.
+    /// The true wall-clock time. The nodes' clocks may differ from it.
     fn wall_ms(&self) -> u64 {
         START_MS + self.now_ms()
     }
@@ -125,7 +125,7 @@ impl Clients {
         self.cluster.note(what);
     }
 
-    /// Proposes a change, at one node after the other.
+    /// Proposes a change, trying the nodes in turn.
     async fn change(&self, rng: &mut Rng, op: Op) -> Answer {
         let begin = rng.below(self.count());
         for node_index in begin..begin + 2 * self.count() {
@@ -164,7 +164,7 @@ impl Clients {
         }
     }
 
-    /// A replica that has everything which was committed before the call.
+    /// A replica that has applied all entries that were committed before the call.
     async fn up_to_date_replica(&self, rng: &mut Rng) -> Option<Arc<Partition>> {
         let begin = rng.below(self.count());
         for node_index in begin..begin + self.count() {
@@ -178,7 +178,7 @@ impl Clients {
         None
     }
 
-    /// Makes the devices, then starts everybody.
+    /// Creates the devices, and starts all clients.
     pub(crate) async fn start(&self) -> Vec<JoinHandle<()>> {
         let mut tasks = Vec::new();
         if self.devices() > 0 || self.cluster.options.functions || self.cluster.options.fleet_state {
@@ -228,7 +228,7 @@ impl Clients {
         Ok(running.store.clone())
     }
 
-    /// Checks what the node at `node_index` holds, of whose stream these are all records.
+    /// Checks the replica on the node at `node_index`. `records` are all records of its stream.
     pub(crate) fn check(&self, node_index: u64, records: &[Stored]) -> Result<(), String> {
         if self.cluster.options.fleet_state {
             let steps = fleet::check(DeviceQuery::new(self.store(node_index)?.as_ref(), self.partition))?;
@@ -240,7 +240,7 @@ impl Clients {
         check::check(&self.history.borrow(), &replica, are_clocks_right(&self.cluster.options))
     }
 
-    /// Bodies of all events, those that wait to become records as well.
+    /// The bodies of all events, including the events that are still in the outbox.
     pub(crate) fn events(&self, node_index: u64, records: &[Stored]) -> Result<Vec<String>, String> {
         let store = self.store(node_index)?;
         let waiting = DeviceQuery::new(store.as_ref(), self.partition).outbox(usize::MAX);
@@ -253,7 +253,7 @@ impl Clients {
         Ok(events.chain(waiting).collect())
     }
 
-    /// How far functions have come.
+    /// The checkpoint of the functions' consumer group.
     pub(crate) fn processed(&self, node_index: u64) -> Result<u64, String> {
         let store = self.store(node_index)?;
         let found = StreamQuery::new(store.as_ref(), self.partition).checkpoint(functions::GROUP);
@@ -293,7 +293,7 @@ fn are_clocks_right(options: &Options) -> bool {
     options.clocks_ms == 0 && !options.jumps
 }
 
-/// An error that promises that nothing was done.
+/// Whether the error guarantees that the request had no effect.
 fn nothing_was_done(error: &HubError) -> bool {
     matches!(
         error,

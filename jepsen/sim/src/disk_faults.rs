@@ -126,8 +126,8 @@ pub(crate) async fn transfer_crash(
     cluster.start(node_index).await
 }
 
-/// A block of some file becomes unreadable, while the node runs or while it is down. `note` is told at once. Writes to the
-/// block fail, so a running node is restarted later.
+/// Makes a block of a random file unreadable, while the node runs or while it is down. Calls `note` immediately. Writes
+/// to the block fail, so a running node is restarted later.
 pub(crate) async fn bad_block(
     cluster: &Cluster,
     rng: &mut Rng,
@@ -197,8 +197,8 @@ fn make_unreadable(disk: &MemDisk, rng: &mut Rng) -> Option<Damage> {
     Some(Damage { path, before, range: start..start + BLOCK_BYTES })
 }
 
-/// Damages one file of the log: some bits, a stretch, its end, or all of it. Often the newest segment, and
-/// there the last frames: what is lost there looks like a write that a power cut has torn.
+/// Damages one file of the log: flips a bit, zeroes a range, truncates the file, or deletes it. The target is often the
+/// last frames of the newest segment, where a loss looks like a write torn by a power cut.
 pub(crate) fn damage(disk: &MemDisk, rng: &mut Rng, runs: bool) -> Option<Damage> {
     let files = if runs { segments(disk) } else { files(disk, LOG) };
     let newest = files.iter().rfind(|path| is_segment(path));

@@ -7,16 +7,16 @@ use fleetline_types::NodeId;
 
 use crate::options::Fault;
 
-/// A fault that was done.
+/// An injected fault.
 #[derive(Clone, Debug)]
 pub struct Done {
-    /// Which one, in the order that the seed has drawn.
+    /// The fault's position in the sequence that the seed generates.
     pub number: u64,
     /// The kind of fault.
     pub fault: Fault,
     /// The target node; some faults hit other nodes too.
     pub node: NodeId,
-    /// When, in virtual time.
+    /// The virtual time of the injection.
     pub at: Duration,
 }
 

@@ -1,8 +1,8 @@
-//! Faults while clients act, one after the other.
+//! Injects faults, one at a time, while clients are active.
 //!
-//! The atlas: files rot, are emptied, or are those of an older copy, on the disks of a minority only, the same all
-//! through a run. So at least one good copy of every committed entry remains, and the cluster owes us everything.
-//! Everything else may hit any node, or all.
+//! Only a minority of the disks has files corrupted, emptied or replaced by an older copy. That minority stays the same
+//! throughout a run. So an intact copy of every committed entry remains, and all guarantees apply. Other faults may hit
+//! any node, or all nodes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,22 +24,22 @@ use crate::rng::Rng;
 use crate::state::SimState;
 use crate::{disk_faults, operator};
 
-/// The longest absence of a node.
+/// The longest downtime of a node.
 const DOWNTIME_MS: u64 = 4000;
-/// The longest time between two machines that an operator switches on.
+/// The longest interval between two machines that an operator powers on.
 const POWER_ON_INTERVAL_MS: u64 = 3000;
 /// How long a leader may take to hand over.
 const HAND_OVER: Duration = Duration::from_secs(1);
-/// In so long retention has to make room on full disks.
+/// Retention must free space on full disks within this time.
 const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(60);
-/// In so long somebody else leads what a frozen node has led.
+/// The partitions that a frozen node led must have new leaders within this time.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
-/// In so long every partition has to answer on a slow network.
+/// Every partition must respond within this time on a slow network.
 const SLOW_NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
-/// More than one batch has.
+/// More than the size of one batch.
 const SMALL_BYTES: u64 = 1000;
 
-/// Does faults until the time is over; gives how many.
+/// Injects faults until the safety phase ends. Returns their number.
 pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     run_with(cluster, async |rng: &mut Rng, aim: (Fault, u64), downtime: Duration| {
         inject(cluster, rng, aim, downtime).await
@@ -47,10 +47,10 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     .await
 }
 
-/// Like [`run`]. `inject_fault` does each fault, and gets the place of a node and a time for its absence.
+/// Like [`run`], but `inject_fault` injects each fault. It receives the index of the target node and a downtime.
 ///
-/// Each has a number and draws of its own: without one of them the others stay what they are, as far as the
-/// cluster lets them.
+/// Each fault has a number and its own random stream. So omitting one fault leaves the others unchanged, as far as the
+/// cluster's state allows.
 pub(crate) async fn run_with(
     cluster: &Cluster,
     inject_fault: impl AsyncFn(&mut Rng, (Fault, u64), Duration) -> Result<(), String>,
@@ -69,7 +69,7 @@ pub(crate) async fn run_with(
         let mut rng = cluster.rng(2 + (number << 32));
         let pause = Duration::from_millis(options.fault_every_ms / 2 + rng.below(options.fault_every_ms));
         let fault = options.faults[rng.below(options.faults.len() as u64) as usize];
-        // A process that is back at once is a case of its own: nobody has been elected meanwhile.
+        // An immediate restart is a separate case, because no election happens in between.
         let downtime = Duration::from_millis(if rng.below(4) == 0 { 0 } else { rng.below(DOWNTIME_MS) });
         if options.only.as_ref().is_some_and(|only| !only.contains(&number)) {
             sleep(pause + downtime).await;
@@ -121,14 +121,14 @@ pub(crate) async fn inject(
             cluster.start(node_index).await
         }
         Fault::AllPowerCut => {
-            // Not each machine comes back.
+            // Sometimes one machine is lost permanently.
             if cluster.options.operator && rng.below(2) == 0 {
                 operator::lose_machine(cluster, node_index);
             }
             (0..cluster.count()).for_each(|node_index| cluster.die(node_index, true, rng.next()));
             sleep(downtime).await;
             for node_index in 0..cluster.count() {
-                // Somebody switches them on one after the other, and has time to give up those that are still dark.
+                // The operator powers the machines on one by one, and has time to remove nodes that are still down.
                 if cluster.options.operator {
                     sleep(Duration::from_millis(rng.below(POWER_ON_INTERVAL_MS))).await;
                 }
@@ -198,7 +198,7 @@ pub(crate) async fn inject(
                 let others = replica.group().status().voters.into_iter().filter(|node| node.0 != leader + 1);
                 let others: Vec<NodeId> = others.collect();
                 if let Some(successor) = others.get(rng.below(others.len() as u64) as usize) {
-                    // One that isn't up to it stays what it is.
+                    // The transfer may fail, for example if the successor lags.
                     let _asked_or_not = timeout(HAND_OVER, replica.group().transfer_leader(*successor)).await;
                 }
             }
@@ -207,17 +207,17 @@ pub(crate) async fn inject(
     }
 }
 
-/// One of the nodes whose disks may lose something.
+/// Chooses a node from the minority whose disks may lose data, and marks its disk as damaged.
 fn damaged_node<'a>(cluster: &'a Cluster, rng: &mut Rng) -> &'a SimNode {
     let options = &cluster.options;
-    // Replicas that move may shrink a partition to three.
+    // Replica moves may shrink a partition to three voters.
     let count = if options.moves { 1 } else { (options.voters - 1) / 2 };
     let node = cluster.node((options.seed + rng.below(count)) % options.nodes);
     node.disk_damaged.set(true);
     node
 }
 
-/// A process stands still for seconds, or for minutes: the others go on without it.
+/// Freezes a process for seconds or minutes. The other nodes must continue without it.
 async fn freeze(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Result<(), String> {
     let is_long = rng.below(8) == 0;
     let lasts = Duration::from_millis(if is_long { 20_000 + rng.below(100_000) } else { rng.below(8000) });
@@ -275,13 +275,13 @@ async fn slow_network(cluster: &Cluster, rng: &mut Rng, downtime: Duration) -> R
     Ok(())
 }
 
-/// A node comes back with empty folders: a disk that wasn't mounted, or somebody who has cleaned up.
+/// Restarts a node with empty directories, as after a missing mount or an accidental cleanup.
 async fn emptied(cluster: &Cluster, rng: &mut Rng, downtime: Duration) -> Result<(), String> {
     let node = damaged_node(cluster, rng);
     let node_index = node.id.0 - 1;
     cluster.die(node_index, false, rng.next());
     let (log, state) = [(true, false), (false, true), (true, true)][rng.below(3) as usize];
-    // Before its log was begun, an empty folder is what it had.
+    // Until the log is initialized, the node can't distinguish an emptied directory from a new directory.
     if log && node.log_initialized.get() {
         remove_files(&node.disk.borrow(), LOG)?;
     }
@@ -300,7 +300,7 @@ fn remove_files(disk: &MemDisk, folder: &str) -> Result<(), String> {
     removed.and_then(|()| disk.sync_dir(folder)).map_err(|error| error.to_string())
 }
 
-/// Files of one disk rot: under its running node, or while it is down.
+/// Corrupts files on one disk, while its node runs or while it is down.
 async fn rot(cluster: &Cluster, rng: &mut Rng, downtime: Duration) -> Result<(), String> {
     let node = damaged_node(cluster, rng);
     let node_index = node.id.0 - 1;
@@ -327,7 +327,7 @@ async fn rot(cluster: &Cluster, rng: &mut Rng, downtime: Duration) -> Result<(),
         _ => drop(disk_faults::damage(&disk, rng, false)),
     }
     cluster.start(node_index).await?;
-    // In some cases its leader dies now: it is asked for its vote before anybody has refilled it.
+    // Sometimes the leader dies now, so that the damaged replica is asked for its vote before it has caught up.
     let leader = cluster.leader(PartitionId(0)).filter(|leader| *leader != node_index && rng.below(2) == 0);
     if let Some(leader) = leader {
         cluster.die(leader, false, rng.next());
@@ -337,7 +337,7 @@ async fn rot(cluster: &Cluster, rng: &mut Rng, downtime: Duration) -> Result<(),
     Ok(())
 }
 
-/// The newest segment of a node's log, and how long it is.
+/// The path and length of the newest segment of a node's log.
 pub(crate) fn newest_segment(node: &SimNode) -> Option<(PathBuf, u64)> {
     let disk = node.disk.borrow();
     let path = disk_faults::segments(&disk).pop()?;
@@ -345,13 +345,12 @@ pub(crate) fn newest_segment(node: &SimNode) -> Option<(PathBuf, u64)> {
     Some((path, len))
 }
 
-/// From now on a disk has its reserve left and little more.
+/// Limits a disk's free space to little more than its reserve.
 fn fill(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Result<(), String> {
     cluster.node(node_index).leave_free(RESERVE_BYTES + rng.below(8000))
 }
 
-/// All disks are full, and somebody lowers what is kept: that has to make room, though it takes entries of the
-/// log to do it.
+/// Fills all disks, and lowers the retention limit. Retention must free space, although a trim needs new log entries.
 async fn all_disks_full(cluster: &Cluster, rng: &mut Rng) -> Result<(), String> {
     situation("all disks are full");
     for node_index in 0..cluster.count() {
@@ -381,7 +380,7 @@ async fn all_disks_full(cluster: &Cluster, rng: &mut Rng) -> Result<(), String> 
     Ok(())
 }
 
-/// All replicas: where, of which partition, the ends of its stream, and where its log begins.
+/// For each replica: the node index, the partition, the head of the stream, and the first retained log index.
 fn replica_states(cluster: &Cluster) -> impl Iterator<Item = (u64, PartitionId, Head, LogIndex)> {
     let all =
         (0..cluster.count()).flat_map(|node_index| cluster.partitions().map(move |of| (node_index, of)));

@@ -1,6 +1,6 @@
-//! Functions on one partition: workers that take it from each other, process the records of producers, and
-//! commit an event for each together with the checkpoint. Each record must have its event exactly once (P15),
-//! whatever was unknown and tried again.
+//! Functions on one partition. Workers compete for the partition, process the producers' records, and commit one event
+//! per record together with the checkpoint. Each record must get exactly one event (P15), despite unknown outcomes and
+//! retries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::owners::{Ended, Owner};
 use crate::rng::Rng;
 use crate::stream::{REQUEST_TIMEOUT, Read, StreamClients};
 
-/// Workers that compete.
+/// The number of competing workers.
 const WORKERS: u64 = 2;
-/// Their group.
+/// The workers' consumer group.
 pub(crate) const GROUP: &str = "function";
 
 /// How a commit ended.
 enum Committed {
-    /// Go on here.
+    /// The worker continues at this offset.
     Next(u64),
     /// Another worker has the partition.
     Fenced,
@@ -78,7 +78,7 @@ impl StreamClients {
         }
     }
 
-    /// Commits the same at one node after the other until one of them knows.
+    /// Sends the same commit to the nodes in turn, until a response is definite.
     async fn commit(
         &self,
         rng: &mut Rng,
@@ -97,7 +97,7 @@ impl StreamClients {
         for node_index in begin..begin + 3 * self.cluster.count() {
             if let Some(partition) = self.cluster.replica(node_index, self.partition) {
                 let invoke = self.journal.borrow_mut().now();
-                // Some lose their connection before the answer comes.
+                // Some workers lose their connection before the response arrives.
                 let time_limit =
                     if rng.below(8) == 0 { Duration::from_millis(rng.below(60)) } else { REQUEST_TIMEOUT };
                 let answer = timeout(time_limit, partition.commit(commit.clone())).await;
@@ -114,7 +114,7 @@ impl StreamClients {
                         return Committed::Next(next);
                     }
                     Ended::Fenced => return Committed::Fenced,
-                    // It had been done at an earlier attempt, whose outcome was unknown.
+                    // An earlier attempt with an unknown outcome has succeeded.
                     Ended::Refused if known.is_some() => {
                         situation("a commit comes again");
                         return Committed::Next(known.unwrap_or(next));
@@ -124,7 +124,7 @@ impl StreamClients {
             }
             sleep(Duration::from_millis(5 + rng.below(60))).await;
         }
-        // The next claim shows how far it went.
+        // The next claim returns the stored checkpoint.
         Committed::Fenced
     }
 
@@ -158,7 +158,7 @@ impl StreamClients {
     }
 }
 
-/// Whether a record has an event: those of producers, not the events themselves.
+/// Whether a record must get an event. Producers' records do, and the events themselves don't.
 fn has_event(record: &Stored) -> bool {
     !is_workload_device(&record.device)
 }

@@ -10,7 +10,7 @@ use fleetline_raft_transport::{PeerMessage, Replier};
 use fleetline_types::NodeId;
 use parking_lot::Mutex;
 
-/// What happens to the requests that a node receives.
+/// The treatment of the requests that a node receives.
 #[derive(Clone, Copy, Default)]
 pub(crate) enum Rule {
     #[default]

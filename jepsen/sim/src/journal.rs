@@ -1,10 +1,10 @@
 //! The history of one partition's stream workload, for `fleetline-checker`.
 //!
-//! Written by producers, readers and owners (`stream.rs`, `owners.rs`), all in virtual time; checked once, when every
-//! replica was read to its end. Its verdict stands beside that of the account (`account.rs`), which looks at what
-//! replicas hold; this looks at what clients saw, when, and in which order.
+//! Producers, readers and owners (`stream.rs`, `owners.rs`) write the history in virtual time. It is checked once,
+//! after every replica has been read to its end. `account.rs` checks the replicas' contents. This module checks the
+//! clients' observations, with their times and their order.
 //!
-//! Not here: the device workload, whose records only take up places (`devices/check.rs` checks them).
+//! Not here: the device workload, whose records only occupy offsets (`devices/check.rs` checks them).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,16 +18,16 @@ use tokio::time::Instant;
 
 use crate::account::{Stored, is_workload_device};
 
-/// Later than everything in a run.
+/// A time after the end of every run.
 const END: Duration = Duration::from_secs(1 << 30);
 
-/// A history that grows.
+/// The recorded operations of one partition.
 #[derive(Debug)]
 pub(crate) struct Journal {
     partition: u32,
     recorder: Recorder,
     begun: Instant,
-    /// Records of devices that somebody read: offset, device, body.
+    /// The device workload's records that clients have read: the offset, and hashes of the device and the body.
     device_records: BTreeSet<(u64, u64, u64)>,
 }
 
@@ -51,18 +51,18 @@ impl Journal {
         self.recorder.len() as u64
     }
 
-    /// The time before something is asked for.
+    /// The current timestamp. Take it before a request.
     pub(crate) fn now(&mut self) -> u64 {
         self.recorder.stamp(self.begun.elapsed())
     }
 
-    /// Something that was asked for at `invoke` has ended.
+    /// Records the completion of an operation that began at `invoke`.
     pub(crate) fn ended(&mut self, invoke: u64, record: Record) {
         let complete = self.now();
         self.recorder.add(Record { invoke, complete, ..record });
     }
 
-    /// A batch of `device` was acknowledged, at an offset where one was given, or its answer is open.
+    /// Records a batch of `device` with its outcome, and with its base offset if that is known.
     pub(crate) fn sent(
         &mut self,
         process: u32,
@@ -87,7 +87,7 @@ impl Journal {
         self.ended(invoke, Record { offset: Some(next), ..Record::new(Kind::Seek, process, self.partition) });
     }
 
-    /// A reader was given records, in this order.
+    /// Records that a reader received these records, in this order.
     pub(crate) fn read(&mut self, process: u32, invoke: u64, records: &[Stored]) {
         let complete = self.now();
         for record in records {
@@ -102,8 +102,8 @@ impl Journal {
         }
     }
 
-    /// Asks the checkers, once somebody has read everything, up to `end`. A history that doesn't pass is
-    /// written to `kept`, if that is given.
+    /// Runs the checkers. Call it after the stream has been read up to `end`. A failing history is saved to `kept`, if
+    /// that is given.
     pub(crate) fn verify(&mut self, end: u64, kept: Option<&Path>) -> Result<(), String> {
         self.finish(end);
         let history = self.recorder.history();
@@ -112,7 +112,7 @@ impl Journal {
             check_checkpoints(&history, &Default::default()),
             check_ownership(&history, &Default::default()),
         ];
-        // A run too short for a claim is no failure; that many seeds together did enough is a test's to say.
+        // A vacuous verdict on a short run is no failure. The tests check that many seeds together do enough work.
         let fails = |verdict: &&Verdict| !matches!(verdict, Verdict::Valid | Verdict::Vacuous(_));
         let Some(wrong) = verdicts.iter().find(fails) else {
             return Ok(());
@@ -122,7 +122,7 @@ impl Journal {
         Err(format!("checker: {wrong}{note}"))
     }
 
-    /// Ends the history: the stream was read to its end, and records of devices may have been sent at any
+    /// Completes the history with the stream's final offset. Records of the device workload count as sent at an unknown
     /// time.
     fn finish(&mut self, end: u64) {
         let process = self.process();

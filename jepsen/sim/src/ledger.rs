@@ -36,9 +36,9 @@ pub(crate) fn labels(bytes: &[u8]) -> impl Iterator<Item = (usize, PartitionId, 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     sent: u64,
-    /// The record of each offset that a client was told.
+    /// The record number at each offset that a client has observed.
     offsets: BTreeMap<u64, u64>,
-    /// The acknowledged records, each with an entry that is not before its own.
+    /// The acknowledged records, each with an upper bound on its log index.
     acknowledged: BTreeMap<u64, LogIndex>,
     /// Records that a fault has destroyed.
     destroyed: BTreeSet<u64>,
@@ -69,7 +69,7 @@ impl Ledger {
         self.expired.retain(|_, before_trim| Some(*before_trim) < kept);
     }
 
-    /// A client was told that a record has this offset.
+    /// Records that a client has observed a record at this offset.
     fn record_offset(&mut self, offset: u64, number: u64) -> Result<(), String> {
         match *self.offsets.entry(offset).or_insert(number) {
             known if known == number => Ok(()),

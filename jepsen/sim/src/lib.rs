@@ -1,23 +1,26 @@
 //! Deterministic simulation of a cluster from one seed.
 //!
-//! Real parts: openraft, `raft/driver`, `raft/group`, the segment log and snapshots on a disk in memory, the
-//! partitions' state machines and reads. Simulated: the network (delays, cuts, killed nodes), the disk (its page
-//! cache, what a power cut leaves, rot, bad blocks, errors, no room), time (virtual), and when the log's writer runs. One thread;
-//! everything random comes from the seed, so a run repeats exactly: [`run`] gives a hash of all that happened,
-//! and a test compares two. Exactly so only when built with `--cfg tokio_unstable` (`.cargo/config.toml`):
-//! tokio's own draws can't be seeded otherwise. Without it the same faults meet slightly other interleavings.
+//! Real parts: openraft, `raft/driver`, `raft/group`, the segment log and snapshots on an in-memory disk, and the
+//! partitions' state machines and reads. Simulated parts: the network (delays, cuts, killed nodes), the disk (page
+//! cache, power cuts, corruption, bad blocks, errors, lack of space), time, and the scheduling of the log's writer.
 //!
-//! Workloads, a swarm of them in each run (`options.rs`): producers, readers and owners of each stream
-//! (`stream.rs`, `owners.rs`), a consumer group (`members.rs`), functions (`functions.rs`), gateways, services
-//! and devices (`devices.rs`), retention (`upkeep.rs`), replicas that move (`placement.rs`), an operator who
-//! takes nodes away (`operator.rs`).
+//! A run uses one thread, and all randomness comes from the seed, so a run repeats exactly. [`run`] returns a hash of
+//! all events, and a test compares the hashes of two runs. Exact repetition needs `--cfg tokio_unstable`
+//! (`.cargo/config.toml`), because tokio's random generator can't be seeded otherwise. Without the flag, the same
+//! faults meet slightly different interleavings.
+//!
+//! Each run combines a random selection of workloads (`options.rs`): producers, readers and owners of each stream
+//! (`stream.rs`, `owners.rs`), a consumer group (`members.rs`), functions (`functions.rs`), gateways, services and
+//! devices (`devices.rs`), retention (`upkeep.rs`), replica moves (`placement.rs`), and an operator who removes nodes
+//! (`operator.rs`).
 //!
 //! Checkers: `watch.rs` checks while the run goes on, `account.rs` checks the replicas' contents, and `journal.rs`
 //! passes the clients' observations to the history checkers. `devices/check.rs` does the same for devices.
 //!
-//! A run has two phases. *Safety*: clients act, and nodes, disks and links fail (`faults.rs`). *Liveness*: faults
-//! stop for a healthy core, which must serve, then for all, which must come to hold the same within bounded
-//! virtual time: everything acknowledged, in order, once.
+//! A run has two phases. In the *safety* phase, clients are active while nodes, disks and links fail (`faults.rs`). In
+//! the *liveness* phase, faults first stop for a healthy majority, which must serve requests. Then they stop for all
+//! nodes, which must converge within bounded virtual time. Each replica must hold every acknowledged record once and in
+//! order.
 //!
 //! MQTT topics have runs of their own ([`Options::of_topics`], `topics.rs`): real gateways and services over partitions
 //! in memory. So do the services of fleet management ([`Options::of_fleet_services`], `fleet.rs`), and routes
@@ -30,9 +33,9 @@
 //! In the runs of [`Impairment`] (`impaired.rs`), a leader half works or is removed, and availability and copies are checked.
 //! In those of [`Staleness`] (`stale.rs`), a replica is out of date without knowing it.
 //!
-//! Some runs go on from there: what no cluster survives is damaged, which has to end honestly (`loss.rs`), or all disks are
-//! gone, and the hub is restored from a backup that was made on the way (`restore.rs`). In others, only a workflow
-//! keeps writing, and the log must still be freed (`quiet.rs`).
+//! Some runs have a further phase. `loss.rs` causes unrecoverable damage, which the hub must report. `restore.rs` loses
+//! all disks, and restores the hub from a backup made during the run. In `quiet.rs`, only a workflow keeps writing, and
+//! the log must still be freed.
 //!
 //! With the feature `zoo` bugs can be planted in the production code ([`mutants`]), and a run tells which
 //! situations it has reached ([`run_noting`]).

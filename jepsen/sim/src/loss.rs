@@ -1,11 +1,11 @@
-//! Losses that no cluster survives: in the end of some runs an entry loses its last good copy, or a majority loses the
-//! end of its logs and with it what it had voted (P18).
+//! Unrecoverable losses at the end of some runs (P18). Either an entry loses its last intact copy, or a majority loses
+//! the tail of its logs, including its votes.
 //!
-//! By then everything has come together and was checked as in any run. From here on the partition may stop, or refuse
-//! what it can't give, if it says what is at stake. It may not go on with another history, readers may not be led past
-//! what is lost without being told, and partitions that lost nothing go on.
+//! At that point, the replicas have converged and passed the usual checks. After the loss, the partition may stop or
+//! refuse reads, if its errors name the loss. It must not continue with a different history. Readers must not skip lost
+//! records without an error. Unaffected partitions must keep serving.
 //!
-//! Not here: damage that a cluster owes us to repair (`faults.rs`).
+//! Not here: damage that a cluster must repair (`faults.rs`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -25,12 +25,12 @@ use crate::node::LOG;
 use crate::rng::Rng;
 use crate::stream::StreamClients;
 
-/// How long a partition is asked for what it can't do.
+/// How long a client tries to append to the damaged partition.
 const PROBE_DURATION: Duration = Duration::from_secs(20);
-/// In so long a replica has to find out that nobody can help it, and to say so.
+/// A replica must detect and report within this time that no peer can repair it.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Loses something for good, and looks what becomes of it.
+/// Causes a permanent loss, and checks the cluster's reaction.
 pub(crate) async fn run(cluster: &Cluster, streams: &[StreamClients]) -> Result<(), String> {
     let mut rng = cluster.rng(12);
     let stream = &streams[rng.below(streams.len() as u64) as usize];
@@ -45,7 +45,7 @@ fn members(cluster: &Cluster, partition: PartitionId) -> BTreeSet<NodeId> {
     cluster.placement.borrow()[&partition].clone()
 }
 
-/// A majority loses the end of its logs: entries that it had acknowledged, and maybe votes.
+/// A majority loses the tail of its logs: acknowledged entries, and possibly votes.
 async fn lose_log_tails(cluster: &Cluster, rng: &mut Rng, stream: &StreamClients) -> Result<(), String> {
     situation("a majority loses the end of its logs");
     let members = members(cluster, stream.partition);
@@ -71,7 +71,7 @@ async fn lose_log_tails(cluster: &Cluster, rng: &mut Rng, stream: &StreamClients
     Ok(())
 }
 
-/// All copies of an entry rot.
+/// Corrupts all copies of an entry.
 async fn lose_entry(
     cluster: &Cluster,
     rng: &mut Rng,
@@ -79,7 +79,7 @@ async fn lose_entry(
     others: impl Iterator<Item = &StreamClients>,
 ) -> Result<(), String> {
     let members = members(cluster, stream.partition);
-    // Logs begin a new segment, so that no vote stands beside what will rot.
+    // The restart opens a new segment in each log, so that no vote is next to the entry that will be corrupted.
     stop_all(cluster, rng);
     start_all(cluster).await?;
     stream.check_accepts_record(2).await?;
@@ -132,7 +132,7 @@ async fn start_all(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the disks of all members hold what one of them has now.
+/// Waits until all members have synced the newest entry that any member has now.
 async fn wait_until_durable(
     cluster: &Cluster,
     members: &BTreeSet<NodeId>,
@@ -152,8 +152,8 @@ async fn wait_until_durable(
     Ok(())
 }
 
-/// A record of a producer that logs still hold, often one of the last: its body, and the records that share its
-/// entry.
+/// Chooses a producer's record that the logs still hold, often a recent record. Returns the offsets of all records in
+/// its entry, and its body.
 async fn choose_record(
     cluster: &Cluster,
     rng: &mut Rng,
@@ -177,7 +177,7 @@ async fn choose_record(
     Ok((base..reply.next.0, record.body.clone()))
 }
 
-/// Flips a bit in each copy of these bytes; gives how many there were.
+/// Flips a bit in each copy of these bytes. Returns the number of copies.
 fn corrupt_copies(disk: &MemDisk, bytes: &[u8], rng: &mut Rng) -> usize {
     let names = disk.list(Path::new(LOG)).unwrap_or_default();
     let mut found = 0;
@@ -259,7 +259,7 @@ async fn check_readable(
     Ok(())
 }
 
-/// An error that says what is at stake.
+/// Checks that the error `text` mentions `what`.
 fn check_mentions(text: &str, what: &str) -> Result<(), String> {
     if text.contains(what) {
         Ok(())

@@ -1,11 +1,12 @@
 //! Runs seeds: `make sim SEED=7` replays one, `--runs 100 --jobs 2` goes on from there on two cores.
 //!
-//! A failure is made small ([`shrink`]); the last line of it repeats the smallest that was found.
+//! A failing run is minimized ([`shrink`]). The last line of the output is a command that reproduces the smallest
+//! failure.
 //!
-//! Ends with the situations that were reached, and how often; with `--situations` also with those that a night
-//! must reach and these runs haven't.
+//! The output ends with the totals. `--situations` adds how often each situation was reached, and lists the required
+//! situations that these runs missed.
 //!
-//! Exit codes: 0 all held, 1 a promise was broken, 2 it did not converge.
+//! Exit codes: 0 all runs passed, 1 a guarantee was violated, 2 a run did not converge, 3 the options are invalid.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -88,7 +89,7 @@ struct Arguments {
     log: Option<EnvFilter>,
 }
 
-/// Seconds since the first line, as the nodes' clocks go.
+/// Seconds of virtual time since the first log line.
 struct VirtualTime(OnceLock<Instant>);
 
 impl FormatTime for VirtualTime {
@@ -124,7 +125,7 @@ fn main() -> ExitCode {
             .init();
     }
     let chosen = mutant(&arguments).and_then(|mutant| {
-        // Said at once if it's wrong.
+        // Report invalid options before any run starts.
         options(&arguments, arguments.seed, mutant).map(|_| mutant)
     });
     let mutant = match chosen {

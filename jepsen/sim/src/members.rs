@@ -1,9 +1,9 @@
-//! Members of a consumer group over all partitions, through its real coordinator: they join, own what they
-//! are given until they are asked for it back, leave, and sometimes vanish.
+//! Members of a consumer group over all partitions, which use the real coordinator. They join, own their assigned
+//! partitions until those are revoked, and leave. Sometimes a member vanishes without leaving.
 //!
-//! Checked while it goes on (P8): nobody is given a partition that another member still holds, epochs of a partition
-//! grow with its owners, and nobody is taken for dead who is heard of. Operations under the epochs go into the journals
-//! of the partitions.
+//! Checked during the run (P8): no partition is assigned while another member holds it, a partition's epoch rises with
+//! each owner, and no member is expired while its heartbeats arrive. The members' operations go into the partitions'
+//! journals.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use crate::stream::{REQUEST_TIMEOUT, StreamClients};
 const GROUP: &str = "members";
 /// The partition that coordinates it.
 const COORDINATOR: PartitionId = PartitionId(0);
-/// How long a member may be silent.
+/// The session timeout of a member.
 const SESSION: Duration = Duration::from_secs(3);
 
 /// The member that was given a partition, and until when no other member can have it unless it is released.
@@ -36,18 +36,18 @@ struct Held {
     until: Instant,
 }
 
-/// The last sign of life that a member was answered.
+/// A member's last acknowledged heartbeat.
 #[derive(Clone, Copy)]
 struct Heartbeat {
     /// When it was sent.
     sent: Instant,
-    /// Until when nobody can have taken the member for dead.
+    /// The coordinator can't have expired the member before this time.
     until: Instant,
 }
 
 impl Heartbeat {
-    /// A beat that was sent then and is answered now. A leader that declared the member dead while it was in flight
-    /// counted from the beat before.
+    /// A heartbeat that was sent at `sent` and is acknowledged now. While it was in flight, a leader may have expired
+    /// the member based on the previous heartbeat.
     fn new(before: Option<Heartbeat>, sent: Instant) -> Heartbeat {
         let raced = before.is_some_and(|before| Instant::now() >= before.sent + SESSION);
         Heartbeat { sent, until: if raced { sent } else { sent + SESSION } }
@@ -62,10 +62,10 @@ pub(crate) struct Members {
     held: Rc<RefCell<BTreeMap<PartitionId, Held>>>,
 }
 
-/// A partition that a member has been given under an epoch. It may be asked for it back, and keep it after all.
+/// A partition that is assigned to a member under an epoch. A revocation may be withdrawn, so that the member keeps it.
 struct Claimed {
     owner: Owner,
-    /// Where it reads on; `None` until its claim is answered, and again when it must claim once more.
+    /// The next offset to read. It is `None` until the claim succeeds, and whenever the member must claim again.
     next: Option<u64>,
 }
 
@@ -145,7 +145,7 @@ impl Members {
         }
     }
 
-    /// Claims a partition if need be, and reads on.
+    /// Claims a partition if necessary, and continues reading.
     async fn own(
         &self,
         rng: &mut Rng,
@@ -175,24 +175,24 @@ impl Members {
         self.free(|_, held| held.member == member);
         let node_index = rng.below(self.cluster.count());
         if let Some(coordinator) = self.cluster.replica(node_index, COORDINATOR) {
-            // If it isn't done, the member is removed when it was silent for long enough.
+            // If the request fails, the member is removed when its session times out.
             let _done_or_not = timeout(REQUEST_TIMEOUT, coordinator.group_leave(GROUP, member)).await;
         }
     }
 
-    /// From here on somebody else may have these.
+    /// Records that the member has released these partitions.
     fn release(&self, member: MemberId, partitions: &[PartitionId]) {
         self.free(|partition, held| held.member == member && partitions.contains(partition));
     }
 
-    /// Others may have these from now on, under higher epochs.
+    /// Allows other members to own the selected partitions from now on, under higher epochs.
     fn free(&self, is_selected: impl Fn(&PartitionId, &Held) -> bool) {
         let mut held = self.held.borrow_mut();
         let freed = held.iter_mut().filter(|(partition, held)| is_selected(partition, held));
         freed.for_each(|(_, held)| held.until = held.until.min(Instant::now()));
     }
 
-    /// A member was told what it has.
+    /// Records and checks a member's assignment.
     fn record_assignment(&self, assignment: &GroupAssignment, last_heartbeat: Heartbeat) {
         let member = assignment.member;
         let now = Instant::now();

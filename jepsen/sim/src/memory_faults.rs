@@ -13,15 +13,15 @@ use crate::options::{Fault, Options};
 use crate::rng::Rng;
 use crate::watch::Watch;
 
-/// The longest absence of a node. Sometimes it is longer than others wait for it.
+/// The longest downtime of a node. The long variant exceeds the time after which other nodes consider it dead.
 const DOWNTIME_MS: u64 = 4000;
 const LONG_DOWNTIME_MS: u64 = 25_000;
-/// Behind that others take a silent node for dead, and publish the wills of its clients. One that serves them all the same
-/// would prove them wrong, and nobody can know.
+/// After this time, other nodes may consider a silent node dead, and publish its clients' wills. If the node kept
+/// serving those clients, the wills would be wrong, and no node could detect that.
 const NODE_DEAD_AFTER: Duration = Duration::from_secs(12);
 /// The longest time without a leader.
 const LEADERLESS_MS: u64 = 1500;
-/// Calls that go wrong in a row, at the most.
+/// The most consecutive failing calls.
 const FAILED_CALLS_MAX: u64 = 12;
 
 /// Nodes over an in-memory hub. They are numbered from 1.
@@ -53,7 +53,7 @@ pub(crate) trait MemoryCluster {
         self.partitions().into_iter().for_each(|partition| self.hand_over(partition, u64::from(partition.0)));
     }
 
-    /// Makes a living node the partition's leader. Without one, the partition has no leader.
+    /// Makes a running node the partition's leader. If no node is running, the partition has no leader.
     fn hand_over(&self, partition: PartitionId, turn: u64) {
         let living: Vec<u64> = (1..=self.nodes()).filter(|node| self.is_running(*node)).collect();
         let next = living.get(turn as usize % living.len().max(1)).copied();
@@ -85,7 +85,8 @@ fn calls(hub: &MemoryHub) -> [&Faults; 4] {
     [&hub.appends, &hub.asks, &hub.questions, &hub.reads]
 }
 
-/// Does faults until the time is over; gives how many. Each has a number and draws of its own.
+/// Injects faults until the safety phase ends, and returns their number. Each fault has a number and its own random
+/// stream.
 pub(crate) async fn run(cluster: &impl MemoryCluster, options: &Options, watch: &Watch) -> u64 {
     let end = Instant::now() + Duration::from_secs(options.seconds);
     let mut done = 0;
@@ -141,7 +142,7 @@ async fn inject(cluster: &impl MemoryCluster, rng: &mut Rng, fault: Fault, node:
             sleep(downtime.min(NODE_DEAD_AFTER)).await;
             cluster.hub().resume(node);
         }
-        // Calls go wrong.
+        // Calls to partitions fail.
         _ => {
             let hub = cluster.hub();
             for _ in 0..=rng.below(FAILED_CALLS_MAX) {
@@ -162,7 +163,7 @@ async fn inject(cluster: &impl MemoryCluster, rng: &mut Rng, fault: Fault, node:
     }
 }
 
-/// Partitions have no leader for a while, and then another one.
+/// Leaves the selected partitions without a leader for a while, and then chooses their leaders again.
 async fn hand_over(cluster: &impl MemoryCluster, rng: &mut Rng, which: impl Fn(Option<NodeId>) -> bool) {
     let led: Vec<_> = cluster
         .partitions()

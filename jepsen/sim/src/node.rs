@@ -39,15 +39,15 @@ use crate::watch::peers::WatchedPeers;
 
 /// The folder of the log.
 pub(crate) const LOG: &str = "log";
-/// Where its snapshots are.
+/// The directory of the snapshots.
 pub(crate) const SNAPSHOTS: &str = "snap";
 /// The log's durable mark.
 const MARK: &str = "log/high_water";
-/// How long a leader may take to say that it can refill a replica.
+/// How long a leader may take to confirm that it can rebuild a replica.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Before a replica that could not start is tried again.
+/// The delay before a failed start of a replica is retried.
 const START_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Nothing has happened in a group for so long before it rests: short, as clients hardly pause.
+/// A group quiesces after this idle time. The time is short, because clients rarely pause.
 const QUIESCE_AFTER: Duration = Duration::from_millis(300);
 /// The disk space that is reserved for votes and truncations.
 pub(crate) const RESERVE_BYTES: u64 = 64 << 10;
@@ -85,11 +85,11 @@ pub(crate) struct SimNode {
     pub(crate) state: RefCell<SimState>,
     promises: Arc<Promises>,
     running: RefCell<Option<Rc<Running>>>,
-    /// Something was done to its files.
+    /// A fault has damaged the node's files.
     pub(crate) disk_damaged: Cell<bool>,
     /// Its disk fails, so its replicas may stop.
     pub(crate) failing: Cell<bool>,
-    /// Its log was written to, and the log's mark too. A node writes this down outside of the log's folder.
+    /// The log and its durable mark have been written. A node records this outside the log's directory.
     pub(crate) log_initialized: Cell<bool>,
     /// The starts that its directory knows of. Each change is durable at once.
     pub(crate) history: RefCell<StartHistory>,
@@ -103,7 +103,7 @@ pub(crate) struct SimNode {
     pub(crate) interceptor: Arc<Interceptor>,
     /// The lasting step of its machine's clock.
     pub(crate) clock_step_ms: Arc<AtomicI64>,
-    /// Its process stands still.
+    /// The node's process is frozen.
     pub(crate) frozen: Arc<AtomicBool>,
     /// Its process runs, but the writes of its log wait.
     pub(crate) stalled: Arc<AtomicBool>,
@@ -142,7 +142,7 @@ impl Running {
             || self.snapshots.pending(group).is_ok_and(|pending| pending.is_some())
     }
 
-    /// Starts the replica of a partition from what is stored, or an empty one.
+    /// Starts the replica of a partition from its stored data, or empty if there is none.
     pub(crate) async fn host(
         &self,
         partition: PartitionId,
@@ -174,7 +174,7 @@ impl Running {
         Ok(hosted)
     }
 
-    /// A replica whose rows can't be read forgets everything, once a leader is there who will refill it.
+    /// Discards a replica with unreadable rows, once a leader is confirmed that can rebuild it.
     async fn forget_damaged(&self, group: GroupId) -> Result<(), GroupError> {
         let peers = self.driver.transport().peers().into_iter().collect();
         let led = self.driver.confirm(group, &peers, CONFIRM_TIMEOUT).await;
@@ -194,8 +194,8 @@ impl Running {
         }
     }
 
-    /// As [`Running::host`]. Peers may have to be asked for what is damaged in its log, and some may be down:
-    /// others don't wait for that, and it is tried again and again.
+    /// Like [`Running::host`], but retries in the background. A damaged replica may need peers that are down, and the
+    /// other replicas must not wait for it.
     pub(crate) async fn start_replica(
         this: &Rc<Running>,
         partition: PartitionId,
@@ -233,7 +233,7 @@ impl Running {
         }
     }
 
-    /// Takes a replica out of sight; it still runs.
+    /// Hides a replica from clients. The replica keeps running.
     pub(crate) fn withdraw(&self, partition: PartitionId) -> Option<Arc<Partition>> {
         self.partitions.borrow_mut().remove(&partition)
     }
@@ -267,7 +267,7 @@ impl SimNode {
         self.running.borrow().clone()
     }
 
-    /// The machine stops after so many more changes of its disk and its state.
+    /// Cuts the machine's power after this many further changes to its disk and its state.
     pub(crate) fn power_off_after(&self, changes: u64) {
         self.state.borrow().power_off_after(&self.disk.borrow(), changes);
     }
@@ -281,7 +281,7 @@ impl SimNode {
         self.failing.get() || !self.has_power()
     }
 
-    /// Limits the disk to what it holds now, and this much more.
+    /// Limits the disk's capacity to its current usage plus `bytes`.
     pub(crate) fn leave_free(&self, bytes: u64) -> Result<(), String> {
         let disk = self.disk.borrow();
         disk.set_capacity(Some(LARGE));
@@ -290,7 +290,7 @@ impl SimNode {
         Ok(())
     }
 
-    /// Writes down that the log was begun, once its mark is on disk.
+    /// Records that the log is initialized, once its durable mark is on disk.
     pub(crate) fn record_log_initialized(&self) {
         let disk = self.disk.borrow();
         let mark = Path::new(MARK);
@@ -359,8 +359,8 @@ impl SimNode {
         Ok(Stores { log, store: Arc::new(self.state.borrow().clone()), snapshots, pump })
     }
 
-    /// Starts from what the disk holds: the replicas that the log knows, and those that are placed here. If a replica
-    /// can't start, the process stays until it is ended with [`SimNode::die`].
+    /// Starts the node from its disk, with the replicas that are in its log or are placed on it. If a replica can't
+    /// start, the process keeps running until [`SimNode::die`] ends it.
     pub(crate) async fn start(&self, cluster: &Cluster) -> Result<(), String> {
         let clock = Arc::new(cluster.clock(self.id.0 - 1));
         let Stores { log, store, snapshots, pump } = self.open(cluster)?;
@@ -419,16 +419,16 @@ impl SimNode {
         Ok(())
     }
 
-    /// Leaves disk and state as the next process finds them. Without a loss of `power` the page cache stays, and what
-    /// wasn't synced still isn't. The state store falls back to its last flush or to any later batch, as RocksDB without
-    /// its log does.
+    /// Puts the disk and the state into the condition in which the next process finds them. Without a loss of `power`,
+    /// the page cache survives, and unsynced data stays unsynced. The state store falls back to its last flush or to
+    /// any later batch, as RocksDB does without its write-ahead log.
     pub(crate) fn reset(&self, power: bool, seed: u64) {
         self.traps.clear();
         self.disk.replace_with(|disk| if power { disk.crash(seed) } else { disk.restart() });
         self.state.replace_with(|state| state.crash(seed));
     }
 
-    /// The process is gone at once, see [`SimNode::reset`].
+    /// Kills the process immediately. See [`SimNode::reset`].
     pub(crate) fn die(&self, network: &MemNetwork, power: bool, seed: u64) {
         let Some(running) = self.running.borrow_mut().take() else {
             return;
@@ -438,13 +438,13 @@ impl SimNode {
         running.log.end();
         // From here on the old process can reach neither network nor disk.
         self.reset(power, seed);
-        // It may wait for what the log was to write, as a process that is gone would not.
+        // The shutdown may wait for log writes that never complete, so it has a timeout.
         let driver = running.driver.clone();
         tokio::spawn(async move { drop(timeout(Duration::from_secs(1), driver.shutdown()).await) });
     }
 }
 
-/// The log's writer: its rounds come after delays that are drawn, unless one of `pauses` is set.
+/// The log's writer. It writes a batch after each random delay, unless one of `pauses` is set.
 async fn pump(log: Arc<SegLog>, mut rng: Rng, disk_us: u64, pauses: [Arc<AtomicBool>; 2]) {
     loop {
         tokio::time::sleep(Duration::from_micros(200 + rng.below(disk_us))).await;

@@ -1,10 +1,11 @@
-//! An operator who takes nodes away, at the worst moment, and believes what he is told: a machine whose node was
-//! removed is given away in that moment. And the placement of replicas, which follows him.
+//! An operator who removes nodes at the worst moments, and the replica placement that follows these commands. The
+//! operator trusts the cluster's responses: a machine is destroyed as soon as its node is removed.
 //!
-//! Real parts: what the control group applies (`ControlState`), what it asks before a node may leave (`guard`), where
-//! replicas should lie (`placement`), and the steps of each partition's leader to get there (`reconcile`).
+//! Real parts: the control group's state machine (`ControlState`), the check before a node may leave (`removal_check`),
+//! the planning of replicas (`placement`), and the steps with which each partition's leader follows the plan
+//! (`reconcile`).
 //!
-//! Not here: the control group itself. Its state has one copy that never fails and is never old.
+//! Not here: the control group itself. Its state has one copy that never fails and is never stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -27,23 +28,23 @@ use crate::node::Running;
 use crate::placement::retire;
 use crate::rng::Rng;
 
-/// How long a step may take before it is looked at again.
+/// The timeout of a reconciliation step, after which the group is examined again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a node may take to show that it lives, and a leader to say who votes.
+/// How long a node may take to answer a probe, and a leader to report its voters.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// In so long all partitions are where they shall be, once faults are over.
+/// All partitions must reach their placements within this time after the last fault.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Partitions in motion at a time.
+/// The most partitions that move concurrently.
 const MOVES_MAX: usize = 4;
 
-/// Makes the cluster known to itself; starts the operator and who follows him.
+/// Bootstraps the control state, and starts the operator and each partition's reconciliation.
 pub(crate) fn start(cluster: &Rc<Cluster>) -> Vec<JoinHandle<()>> {
     let mut tasks = start_without_commands(cluster);
     tasks.push(tokio::task::spawn_local(operate(cluster.clone())));
     tasks
 }
 
-/// Like [`start`], but nobody types random commands, such as a drain that costs copies. [`settle`] still removes lost nodes.
+/// Like [`start`], but without random commands, such as a drain that costs copies. [`settle`] still removes lost nodes.
 pub(crate) fn start_without_commands(cluster: &Rc<Cluster>) -> Vec<JoinHandle<()>> {
     bootstrap(cluster);
     let follow = |partition| tokio::task::spawn_local(follow(cluster.clone(), partition));
@@ -81,7 +82,7 @@ fn bootstrap(cluster: &Cluster) {
     }
 }
 
-/// Applies a command; whether it was done.
+/// Applies a command. Returns whether it was accepted.
 fn propose(cluster: &Cluster, command: &ControlCommand) -> bool {
     let reply = cluster.control.borrow_mut().apply(command, &mut StateBatch::default());
     let placements = cluster.control.borrow().placements.clone();
@@ -94,7 +95,7 @@ fn propose(cluster: &Cluster, command: &ControlCommand) -> bool {
     !matches!(reply, ControlReply::Refused(_))
 }
 
-/// Types commands, mostly while a node is away, and often several.
+/// Issues random commands, mostly while a node is down, and often several in a row.
 async fn operate(cluster: Rc<Cluster>) {
     let mut rng = cluster.rng(8500);
     let mut control = BTreeSet::new();
@@ -136,7 +137,7 @@ fn is_decommissioned(cluster: &Cluster, node: NodeId) -> bool {
     cluster.decommissioned.borrow().contains(&node)
 }
 
-/// A machine that the others can do without is lost for good. Nobody has told the cluster yet.
+/// Loses a machine permanently, if the cluster can spare it. The control state still lists its node.
 pub(crate) fn lose_machine(cluster: &Cluster, node_index: u64) {
     let node = cluster.node(node_index).id;
     let (count, is_settled) = {
@@ -172,7 +173,7 @@ fn place_replicas(cluster: &Cluster, control: &mut BTreeSet<NodeId>) {
     }
 }
 
-/// One command, typed at some node that runs.
+/// Issues one random command at a random node.
 async fn command(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>) {
     let any = |rng: &mut Rng| NodeId(1 + rng.below(cluster.count()));
     let node = any(rng);
@@ -194,7 +195,7 @@ async fn command(cluster: &Cluster, rng: &mut Rng, control: &BTreeSet<NodeId>) {
     }
 }
 
-/// Takes a node away, if the node at the place `asked` allows it.
+/// Drains, removes or replaces a node, if the node at the index `asked` allows it.
 async fn depart(
     cluster: &Cluster,
     rng: &mut Rng,
@@ -203,7 +204,7 @@ async fn depart(
     departure: Departure,
 ) {
     let Some(seen) = view_from(cluster, asked, control).await else { return };
-    // Others may have been faster.
+    // The state may have changed during the probes.
     let state = cluster.control.borrow().clone();
     if let Err(why) = removal_check::check(&state, &seen, departure) {
         situation("a node may not be taken away now");
@@ -258,7 +259,7 @@ async fn follow(cluster: Rc<Cluster>, partition: PartitionId) {
     }
 }
 
-/// Brings a partition to its nodes, now that faults are over.
+/// Moves a partition to its target nodes. Call it after the faults have ended.
 pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<(), String> {
     let deadline = Instant::now() + PLACEMENT_TIMEOUT;
     let mut control = BTreeSet::new();
@@ -291,7 +292,8 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
     }
 }
 
-/// One step, as nodes do it: replicas start where they shall be, the leader changes the members, and what has left goes.
+/// One reconciliation step, as on real nodes: start the placed replicas, delete the removed replicas, and let the
+/// leader change the membership.
 async fn step(cluster: &Cluster, partition: PartitionId) {
     let placement = cluster.control.borrow().placements[&partition].clone();
     for node in &placement.replicas {
@@ -334,7 +336,7 @@ async fn step(cluster: &Cluster, partition: PartitionId) {
     }
 }
 
-/// Which of these nodes answer one of them, which does itself.
+/// The nodes that answer a probe from `driver`, and the driver's own node.
 async fn responsive_nodes(driver: &Arc<Driver>, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut probes = Vec::new();
     for node in nodes.iter().copied().filter(|node| *node != driver.node()) {

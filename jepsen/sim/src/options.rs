@@ -1,4 +1,4 @@
-//! The options that a seed chooses: a swarm, so that each run has other sizes, other faults and other rates. Overrides
+//! The options that a seed chooses. This is swarm testing: each run has different sizes, faults and rates. Overrides
 //! from the command line are in `options/text.rs`.
 
 use std::collections::BTreeSet;
@@ -21,31 +21,31 @@ pub use staleness::Staleness;
 /// A fault of nodes, disks or links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A process is killed; what it had written stays in the page cache, synced or not.
+    /// A process is killed. Its writes stay in the page cache, synced or not.
     Kill,
-    /// A node loses its power, and any part of what wasn't synced.
+    /// A node loses its power, and any part of its unsynced writes.
     PowerCut,
     /// All nodes lose their power at once.
     AllPowerCut,
     /// A node is cut off from all others.
     Isolate,
-    /// Some links carry nothing in one direction.
+    /// Some links are cut in one direction.
     OneWay,
-    /// Files of a disk rot, while its node runs or while it is down; never those of a majority.
+    /// Files on a disk are corrupted, while its node runs or while it is down. Never hits a majority.
     Rot,
     /// A disk fails to sync once, or all do. The process is restarted, and later its machine is rebooted.
     SyncError,
-    /// A disk has only its reserve left for a while; or all have, until retention makes room.
+    /// One disk has only its reserve left for a while, or all disks do until retention frees space.
     DiskFull,
-    /// A leader hands over to another replica, as nodes do to share the work.
+    /// A leader transfers its leadership to another replica, as nodes do to balance load.
     HandOver,
-    /// A process stands still for seconds or minutes, while its connections stand.
+    /// A process is frozen for seconds or minutes, while its connections stay open.
     Freeze,
     /// A node comes back with its log, its state, or both emptied; never a majority.
     Emptied,
     /// A node comes back with an old copy of its disk, which may be started several times; never a majority.
     OldCopy,
-    /// The rows of a replica can't be read any more; never those of a majority.
+    /// The rows of a replica become unreadable. Never hits a majority.
     Unreadable,
     /// All links are slow at once, with a round trip of up to 1.3 s. The cluster has to go on serving.
     SlowNetwork,
@@ -60,7 +60,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// All of them.
+    /// All faults.
     pub const ALL: [Fault; 18] = [
         Fault::Kill,
         Fault::PowerCut,
@@ -82,8 +82,8 @@ impl Fault {
         Fault::ClockStep,
     ];
 
-    /// Those that came later have a draw of their own, so that seeds go on to mean what they did: which, and in one of
-    /// how many runs.
+    /// The faults that are selected by their own random streams, so that adding one doesn't change the other options of
+    /// a seed. Each tuple has the fault, the name of its stream, and `n` for a probability of one in `n`.
     const LATER: [(Fault, u64, u64); 10] = [
         (Fault::HandOver, 4, 3),
         (Fault::Freeze, 29, 6),
@@ -97,7 +97,7 @@ impl Fault {
         (Fault::ClockStep, 87, 6),
     ];
 
-    /// Whether it takes something from a disk for good.
+    /// Whether the fault permanently destroys data on a disk.
     fn takes_data(self) -> bool {
         matches!(self, Fault::Rot | Fault::Emptied | Fault::OldCopy | Fault::Unreadable | Fault::BadBlock)
     }
@@ -120,27 +120,27 @@ pub struct Options {
     pub devices: u64,
     /// Members of a consumer group over all partitions; 0 for none.
     pub members: u64,
-    /// Whether functions process what producers send.
+    /// Whether functions process the producers' records.
     pub functions: bool,
     /// Whether replicas move to other nodes.
     pub moves: bool,
-    /// Whether an operator takes nodes away, at the worst moment.
+    /// Whether an operator removes nodes at the worst moments.
     pub operator: bool,
-    /// Whether a device has the largest twin that there can be, if there are devices.
+    /// Whether one device has a twin of the maximum size, if there are devices.
     pub large_twin: bool,
-    /// Bytes of a stream that are kept; 0 for all.
+    /// The retention limit of a stream, in bytes; 0 for no limit.
     pub retention_bytes: u64,
-    /// Of eight commands that a device takes, so many are given back at once.
+    /// How many of every eight received commands a device abandons.
     pub given_back: u64,
-    /// Virtual milliseconds between faults, on average; 0 for a calm run.
+    /// The mean interval between faults, in virtual milliseconds; 0 for a run without faults.
     pub fault_every_ms: u64,
-    /// Which faults.
+    /// The kinds of fault to inject.
     pub faults: Vec<Fault>,
-    /// Only faults with these numbers are done, at their times; `None` for all.
+    /// Only the faults with these numbers are injected, at their usual times; `None` for all.
     pub only: Option<BTreeSet<u64>>,
-    /// In the end an entry loses all its good copies: the partition has to stop honestly (P18).
+    /// Whether the run ends with an unrecoverable loss, which the partition must report (P18).
     pub no_copy: bool,
-    /// A backup is made on the way, and in the end the hub is restored from it.
+    /// Whether a backup is made during the run, and restored at its end.
     pub restore: bool,
     /// At the end only a workflow writes, and the log must be freed. Ignored with `no_copy` or `restore`.
     pub quiet: bool,
@@ -150,7 +150,7 @@ pub struct Options {
     pub disk_us: u64,
     /// How far the nodes' wall clocks may be apart; 0 when they agree.
     pub clocks_ms: u64,
-    /// Whether they jump by days and years for some seconds. Nothing may be trimmed by that.
+    /// Whether wall clocks jump by days or years for some seconds. A jump must not trim any record.
     pub jumps: bool,
     /// MQTT topics and their clients, in place of everything else.
     pub topics: bool,
@@ -176,9 +176,9 @@ pub struct Options {
     pub transfer_rate: u64,
     /// Virtual seconds of the safety phase.
     pub seconds: u64,
-    /// A bug to be found; none in a seed of its own accord. Needs the feature `zoo`.
+    /// The bug to plant. A seed alone never chooses a bug. Needs the feature `zoo`.
     pub mutant: Option<&'static str>,
-    /// Where the stream's history is kept when the checker finds something.
+    /// The file in which a failing history is saved.
     pub history: Option<PathBuf>,
 }
 
@@ -245,7 +245,7 @@ impl Options {
         Options { restore, ..options }
     }
 
-    /// The options of a seed for a run with MQTT topics. Partitions never fail there, calls to them do
+    /// The options of a seed for a run with MQTT topics. In these runs, partitions never fail, but calls to them do
     /// ([`Fault::OneWay`]).
     pub fn of_topics(seed: u64, seconds: u64) -> Options {
         let mut rng = Rng::new(seed, 60);
@@ -319,18 +319,18 @@ impl Options {
         CatchUp::ALL[(seed % CatchUp::ALL.len() as u64) as usize].options(seed)
     }
 
-    /// With somebody who takes nodes away, of whom there are two to spare. A machine that is gone and a disk that has
-    /// lost something are more than a partition of three stands: disks keep what they have.
+    /// Adds an operator who removes nodes, and two spare nodes. Faults that destroy data are disabled, because a
+    /// partition of three replicas can't survive both a lost machine and a damaged disk.
     fn with_operator(mut self) -> Options {
         self.faults.retain(|fault| !fault.takes_data());
         Options { operator: true, moves: false, no_copy: false, nodes: self.voters + 2, ..self }
     }
 
-    /// The options of a seed for the bug zoo: the same swarm without calm or large runs, so that more of them fit
-    /// into a minute.
+    /// The options of a seed for mutation tests. They exclude large runs and runs without faults, so that more useful
+    /// runs fit into a minute.
     ///
-    /// Some bugs show themselves only where certain things come together. For these `mutant` switches them on;
-    /// without the bug the same options hold as all others do.
+    /// Some bugs appear only under a combination of conditions, which `mutant` enables. Without the bug, a run with the
+    /// same options must pass like any other.
     pub fn hunting(seed: u64, seconds: u64, mutant: Option<&'static str>) -> Options {
         if let Some(scenario) = mutant.and_then(Scenario::for_bug) {
             return Options { mutant, scenario: Some(scenario), ..Options::of_topics(seed, seconds) };
@@ -380,11 +380,11 @@ impl Options {
         .with_bug_preconditions()
     }
 
-    /// Switches on what the planted bug needs.
+    /// Enables the conditions under which the planted bug appears.
     fn with_bug_preconditions(self) -> Options {
         let often = 500;
         let crashes = vec![Fault::Kill, Fault::PowerCut];
-        // Clocks jump every five seconds at the most, and machines stand still for as long.
+        // Some bugs need long runs, because clocks jump at most every five seconds, and freezes last for seconds too.
         let long = 60;
         match self.mutant.unwrap_or_default() {
             "the durable mark is never written"
@@ -400,7 +400,7 @@ impl Options {
             "a truncation leaves one entry too many" | "truncated entries stay in the cache" => {
                 Options { faults: vec![Fault::Isolate], fault_every_ms: often, retention_bytes: 0, ..self }
             }
-            // A replica that has lost its state is refilled by its peers, so clients notice nothing.
+            // Peers rebuild a replica that has lost its state, so clients notice nothing.
             "an installed snapshot isn't flushed" => Options {
                 check_flushes: true,
                 moves: true,

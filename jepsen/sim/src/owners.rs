@@ -1,9 +1,8 @@
-//! Owners of a partition in a consumer group: they claim it, read on from the checkpoint and store new
-//! ones, until they are fenced or tire of it. A looker-on reads the checkpoint.
+//! Owners of a partition in a consumer group. They claim the partition, read from its checkpoint, and store new
+//! checkpoints, until they are fenced or stop at random. An observer reads the checkpoint.
 //!
-//! Epochs come from a counter of the run in place of the group's coordinator (`members.rs` has a real one):
-//! each claim has a higher one than all before it. An owner that was replaced doesn't know, and goes on
-//! until it is told.
+//! Epochs come from a counter instead of the group's coordinator (`members.rs` uses the real coordinator). Each claim
+//! has a higher epoch than all earlier claims. A replaced owner continues until one of its requests is fenced.
 
 use std::time::Duration;
 
@@ -17,17 +16,17 @@ use tokio::time::{sleep, timeout};
 use crate::rng::Rng;
 use crate::stream::{REQUEST_TIMEOUT, Read, StreamClients, error_kind};
 
-/// Owners that take the partition from each other.
+/// The number of owners that compete for the partition.
 const OWNERS: u64 = 2;
-/// Their group.
+/// The owners' consumer group.
 const GROUP: &str = "owners";
 
-/// How a request ended.
+/// The outcome of a request.
 pub(crate) enum Ended<T> {
     Done(T),
-    /// Another owner has it.
+    /// Another owner has claimed the partition.
     Fenced,
-    /// Nothing was done.
+    /// The request had no effect.
     Refused,
     Unknown,
 }
@@ -54,7 +53,7 @@ impl<T> Ended<T> {
     }
 }
 
-/// An owner, as the history knows it.
+/// An owner's identity in the history.
 #[derive(Clone, Copy)]
 pub(crate) struct Owner {
     pub(crate) group: &'static str,
@@ -93,7 +92,7 @@ impl StreamClients {
         }
     }
 
-    /// Claims the partition, at one node after the other; gives where to read on.
+    /// Claims the partition, trying the nodes in turn. Returns the next offset to read.
     pub(crate) async fn claim(&self, rng: &mut Rng, owner: Owner, member: MemberId) -> Option<u64> {
         let begin = rng.below(self.cluster.count());
         for node_index in begin..begin + 2 * self.cluster.count() {
@@ -134,7 +133,7 @@ impl StreamClients {
         }
     }
 
-    /// Reads on and stores a checkpoint; whether the owner may go on.
+    /// Reads the next records, and stores a checkpoint. Returns whether the owner may continue.
     pub(crate) async fn step(&self, rng: &mut Rng, owner: Owner, next: &mut u64) -> bool {
         let node_index = rng.below(self.cluster.count());
         match self.read(owner.process, node_index, *next).await {
@@ -145,13 +144,12 @@ impl StreamClients {
             }
             Read::Failed => {}
         }
-        // Now and then an older one, which changes nothing.
+        // Occasionally store an older offset, which must have no effect.
         let stored = if rng.below(8) == 0 { rng.below(*next + 1) } else { *next };
         self.checkpoint(owner, node_index, stored).await
     }
 
-    /// Stores a checkpoint through a node, and through the next ones while those don't take it. Whether the
-    /// owner may go on.
+    /// Stores a checkpoint, trying the nodes in turn from `node_index`. Returns whether the owner may continue.
     async fn checkpoint(&self, owner: Owner, node_index: u64, next: u64) -> bool {
         for node_index in node_index..node_index + self.cluster.count() {
             let Some(partition) = self.cluster.replica(node_index, self.partition) else { continue };

@@ -1,5 +1,5 @@
-//! Replicas that move: a partition gets another set of nodes, step by step as the node's own loops do it, and
-//! what has left is deleted.
+//! Replica moves. A partition changes to another set of nodes in the same steps as on real nodes, and the removed
+//! replicas are deleted.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::Cluster;
 use crate::node::Running;
 
-/// How long a step may take before it is looked at again.
+/// The timeout of a step, after which the group is examined again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A learner that lacks fewer entries may vote.
+/// A learner that lags by at most this many entries may become a voter.
 const BEHIND_MAX: u64 = 16;
 
 /// Starts to move the replicas of all partitions.
@@ -27,7 +27,7 @@ async fn run(cluster: Rc<Cluster>, partition: PartitionId) {
     let mut rng = cluster.rng(8000 + u64::from(partition.0));
     while !cluster.stop.get() {
         sleep(Duration::from_millis(500 + rng.below(5000))).await;
-        // One leaves and another comes; or one only leaves, or only comes.
+        // Replace a replica, or only remove or add a replica.
         let mut nodes = cluster.placement.borrow()[&partition].clone();
         let some = |of: Vec<NodeId>, draw: u64| of.get((draw % of.len().max(1) as u64) as usize).copied();
         let others = cluster.nodes.iter().map(|node| node.id).filter(|node| !nodes.contains(node)).collect();
@@ -46,7 +46,7 @@ async fn run(cluster: Rc<Cluster>, partition: PartitionId) {
     }
 }
 
-/// Brings a partition to its nodes, now that faults are over.
+/// Moves a partition to its target nodes. Call it after the faults have ended.
 pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<(), String> {
     let deadline = Instant::now() + Duration::from_secs(120);
     while !step(cluster, partition).await {
@@ -64,7 +64,7 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
     Ok(())
 }
 
-/// One step; whether the partition is where it shall be.
+/// Performs one step of a move. Returns whether the partition has reached its target nodes.
 async fn step(cluster: &Cluster, partition: PartitionId) -> bool {
     let wanted = cluster.placement.borrow()[&partition].clone();
     let Some(leader) =
@@ -75,7 +75,7 @@ async fn step(cluster: &Cluster, partition: PartitionId) -> bool {
     let group = leader.group();
     let status = group.status();
     let members: BTreeSet<NodeId> = status.voters.union(&status.learners).copied().collect();
-    // Those that have left go at once: on a full disk, others wait for their room.
+    // Delete removed replicas first, because other replicas may wait for their space on a full disk.
     for node in cluster.nodes.iter().filter(|node| !wanted.contains(&node.id) && !members.contains(&node.id))
     {
         retire(cluster, partition, node.id, &members).await;
@@ -88,7 +88,7 @@ async fn step(cluster: &Cluster, partition: PartitionId) -> bool {
         {
             cluster.watch.fail(format!("P17: {joining} can't start a replica of {partition}: {error}"));
         }
-        // Also when its outcome is unknown: the next step looks again.
+        // The outcome may be unknown. The next step examines the group again.
         let _done_or_not = timeout(STEP_TIMEOUT, group.add_learner(*joining)).await;
         return false;
     }
@@ -112,7 +112,7 @@ fn has_caught_up(status: &GroupStatus, node: NodeId) -> bool {
     matched.is_some_and(|matched| last.saturating_sub(matched.0) <= BEHIND_MAX)
 }
 
-/// Deletes a replica once it is stopped and the group itself says that it is no member.
+/// Stops a replica, and deletes it if its group confirms that it is no longer a member.
 pub(crate) async fn retire(
     cluster: &Cluster,
     partition: PartitionId,
@@ -131,7 +131,7 @@ pub(crate) async fn retire(
                     situation("a replica that has left is deleted");
                     removed.map_err(|error| error.to_string())
                 }
-                // Its node has died, or its disk is stuck: a start finishes it.
+                // The node has died, or its disk is stalled. The next start completes the deletion.
                 Err(_) => return,
             }
         }

@@ -18,7 +18,7 @@ const POLICY: RetentionPolicy = RetentionPolicy { time: Duration::from_secs(12 *
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// `members` are the places of the partition's replicas.
+/// `members` are the node indexes of the partition's replicas.
 pub(crate) async fn run(cluster: &Cluster, partition: PartitionId, members: &[u64]) -> Result<(), String> {
     let first_tick = timeout(TIME_LIMIT, store_ticks(cluster, partition))
         .await

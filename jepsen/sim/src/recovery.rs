@@ -103,7 +103,7 @@ impl Attempt<'_> {
             return Err("the node has asked for it, but there is nothing to recover".to_owned());
         }
         self.write_journal()?;
-        // The operator has accepted the loss, so the earlier promises and entries no longer bind.
+        // The operator has accepted the loss, so earlier votes and entries no longer count.
         self.stores.log.begin_era();
         self.node.history.borrow_mut().forget_peers();
         let now_ms = self.cluster.clock(self.node.id.0 - 1).wall().0;
@@ -137,7 +137,7 @@ impl Attempt<'_> {
         Ok(Replica { partition, snapshots, installation, remains, has_loss })
     }
 
-    /// Gives the journal for one durable change, unless the machine has stopped.
+    /// Returns the journal for one durable change, unless the machine has lost its power.
     fn write_journal(&mut self) -> Result<&mut Journal, String> {
         self.stores.store.use_power().map_err(text)?;
         Ok(self.journal.get_or_insert_default())

@@ -7,7 +7,7 @@ pub struct Report {
     pub acknowledged: u64,
     /// Operations in the histories of the streams.
     pub operations: u64,
-    /// Epochs that owners were given.
+    /// The number of epochs that owners received.
     pub epochs: u64,
     /// Changes of devices acknowledged.
     pub device_changes: u64,
@@ -15,10 +15,10 @@ pub struct Report {
     pub device_records: u64,
     /// Devices that jobs have changed.
     pub job_changes: u64,
-    /// Faults that were done.
+    /// Injected faults.
     pub faults: u64,
-    /// How long it took, in virtual milliseconds.
+    /// The duration of the run, in virtual milliseconds.
     pub virtual_ms: u64,
-    /// Hash of everything that happened, with its virtual time.
+    /// A hash of all recorded events and their virtual times.
     pub trace: u64,
 }

@@ -1,14 +1,14 @@
-//! A backup at a random moment, the end of all nodes, and a restore.
+//! A backup at a random moment, the loss of all nodes, and a restore.
 //!
 //! ```text
-//! first life    clients and faults ── backup ── clients and faults ── all is checked, a newer backup ── every disk is gone
-//! second life   one node, restored as `broker/node` does it ── it takes records
+//! original hub  clients and faults ── backup ── clients and faults ── checks, a newer backup ── all disks are lost
+//! restored hub  one node, restored as `broker/node` does it ── accepts records
 //! ```
 //!
-//! Checked: records acknowledged before the backup began are there, in order; no offset is given twice; an identity
-//! that had lost its permissions by the newer backup is refused.
+//! Checked: records that were acknowledged before the backup began are restored in order. No offset is assigned twice.
+//! An identity that is disabled in the newer backup stays disabled.
 //!
-//! Not here: where backups lie and how they are sealed (`broker/backup`), the control group, several pieces.
+//! Not here: the storage and encryption of backups (`broker/backup`), the control group, and backups in several pieces.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -43,27 +43,27 @@ use crate::stream::{REQUEST_TIMEOUT, StreamClients, records};
 use crate::watch::Watch;
 use crate::world::plant;
 
-/// Between two tries to read a partition.
+/// The delay between two attempts to read a partition.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Bytes that are read at a time.
 const PIECE_BYTES: usize = 1000;
-/// In so long the restored hub has to take a record.
+/// The restored hub must accept a record within this time.
 const FIRST_APPEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Where a backup lies while it is put back.
+/// The directory that holds a backup during the restore.
 const FOLDER: &str = "/restore";
 const FILE: &str = "/restore/backup";
 
 /// The backup of a partition.
 pub(crate) struct Backup {
     pub(crate) bytes: Vec<u8>,
-    /// The records that were acknowledged before it began, and their offsets.
+    /// The records that were acknowledged before the backup began, and their offsets.
     pub(crate) known: BTreeMap<String, u64>,
 }
 
-/// Those of all partitions, as far as they are made.
+/// The completed backups, by partition.
 pub(crate) type Backups = Rc<RefCell<BTreeMap<PartitionId, Backup>>>;
 
-/// Makes a backup at some moment of the run, however long it takes.
+/// Starts a backup at a random moment, and retries until it succeeds or the clients stop.
 pub(crate) async fn back_up(cluster: Rc<Cluster>, streams: Vec<StreamClients>, backups: Backups) {
     let mut rng = cluster.rng(70);
     sleep(Duration::from_millis(rng.below(cluster.options.seconds * 1000))).await;
@@ -80,7 +80,7 @@ pub(crate) async fn back_up(cluster: Rc<Cluster>, streams: Vec<StreamClients>, b
     }
 }
 
-/// Reads the leader's replica behind a read barrier, at the run's transfer rate.
+/// Reads the leader's replica after a read barrier, at the run's transfer rate.
 pub(crate) async fn copy(
     cluster: &Cluster,
     rng: &mut Rng,
@@ -119,7 +119,7 @@ pub(crate) async fn copy(
     }
 }
 
-/// Ends the first life, and looks at the second.
+/// Makes a newer backup, loses the original hub, and checks the restored hub.
 pub(crate) async fn run(
     cluster: &Cluster,
     streams: &[StreamClients],
@@ -127,7 +127,7 @@ pub(crate) async fn run(
 ) -> Result<(), String> {
     let backups = backups.take();
     if backups.len() < streams.len() {
-        // Faults were over before it was made.
+        // The safety phase ended before the backup was complete.
         return Ok(());
     }
     let mut newest = BTreeMap::new();
@@ -175,7 +175,7 @@ pub(crate) async fn restore_and_check(
             Some((*partition, (backup.bytes.clone(), newest.remove(partition)?)))
         })
         .collect();
-    // As another process: its log has threads of its own, and virtual time stands still.
+    // The restore runs like a separate process: its log has its own threads, and virtual time doesn't advance.
     let restoring = {
         let disk = disk.clone();
         let state = state.clone();
@@ -212,7 +212,7 @@ pub(crate) async fn restore_and_check(
 /// Devices that may not connect, by partition.
 type Disabled = Vec<(PartitionId, String)>;
 
-/// Writes rows and logs of an empty node. Gives who may not connect by the newest backup.
+/// Restores the rows and logs onto an empty node. Returns the devices that are disabled in the newest backup.
 fn restore_node(
     disk: &MemDisk,
     state: &SimState,
@@ -260,14 +260,14 @@ fn restore_node(
 
 fn open(disk: &MemDisk, bytes: &[u8]) -> Result<SnapshotReader, String> {
     let path = Path::new(FILE);
-    // A reader keeps the file that it has.
+    // An open reader keeps its handle to the removed file.
     drop(disk.remove(path));
     let file = disk.open(path, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     file.write_at(0, &[IoSlice::new(bytes)]).map_err(|error| error.to_string())?;
     SnapshotReader::verified(path, &file, Part::Whole).map_err(|error| error.to_string())
 }
 
-/// The partition has what it must, and goes on.
+/// Checks that a restored partition has the acknowledged records, and accepts new records.
 async fn check_restored_partition(
     restored_cluster: &Rc<Cluster>,
     original: &Cluster,
@@ -302,7 +302,7 @@ async fn check_restored_partition(
             "P3: after a restore offset {new} is assigned, although {last_before} was assigned before"
         ));
     }
-    // Retention may have removed the first ones before the backup.
+    // Retention may have deleted the oldest records before the backup.
     let mut in_order: Vec<(&u64, &String)> = known.iter().map(|(body, offset)| (offset, body)).collect();
     in_order.sort_unstable();
     let first =

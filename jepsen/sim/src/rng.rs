@@ -1,7 +1,7 @@
-//! The seeded generator of a run (SplitMix64). Each part has a stream of its own, so that more draws in
-//! one don't shift another.
+//! The seeded random generator of a run (SplitMix64). Each part of a run has its own stream, so that additional draws
+//! in one part don't affect other parts.
 
-/// A stream of draws.
+/// A stream of random numbers.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 

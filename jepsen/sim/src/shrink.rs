@@ -1,10 +1,10 @@
-//! Makes a failing run small: less time, fewer faults, fewer clients and nodes, as long as the same promise is broken.
-//! The result is printed as one line that repeats it.
+//! Minimizes a failing run: less time, and fewer faults, clients and nodes, as long as the same guarantee is violated.
+//! The result is printed as a command that reproduces it.
 //!
-//! Called by `fleetline-sim` when a seed fails. A smaller run meets other interleavings, so nothing says that it
-//! fails too: each is tried, and kept only if it does.
+//! Called by `fleetline-sim` when a seed fails. A smaller run has different interleavings, so it may pass. Each
+//! candidate is therefore run, and kept only if it fails.
 //!
-//! Not here: the least possible run. It stops when no single step helps any more, or when its time is over.
+//! The result may not be the smallest possible run. Shrinking stops when no single step helps, or at its time limit.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -14,13 +14,13 @@ use crate::fault_record::Done;
 use crate::options::{Fault, Options};
 use crate::world::{Run, run_noting};
 
-/// A run that takes so long hangs: virtual time stands still. Others take seconds.
+/// A run that takes this long is considered to hang, with virtual time standing still. Other runs take seconds.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A run that fails.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// How it is run.
+    /// The options that reproduce the failure.
     pub options: Options,
     /// The error message.
     pub error: String,
@@ -29,13 +29,13 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The failure of a run, if it is one.
+    /// The failure of a run, or `None` if the run has passed.
     pub fn of(options: &Options, run: &Run) -> Option<Failure> {
         let error = run.report.as_ref().err()?.clone();
         Some(Failure { options: options.clone(), error, faults: run.faults.clone() })
     }
 
-    /// The violated property: a promise (`P3`), or `liveness`.
+    /// The violated property: a guarantee (`P3`), or `liveness`.
     pub fn promise(&self) -> &str {
         let words = self.error.split(|c: char| !c.is_ascii_alphanumeric());
         let is_promise = |word: &&str| {
@@ -44,35 +44,35 @@ impl Failure {
         words.clone().find(is_promise).or(words.clone().next()).unwrap_or_default()
     }
 
-    /// The arguments that `fleetline-sim` needs to repeat it, besides the seed.
+    /// The arguments that `fleetline-sim` needs to reproduce the failure, besides the seed.
     pub fn arguments(&self) -> String {
         let usual = Options::from_seed(self.options.seed, self.options.seconds);
         let changes = self.options.changes_from(&usual);
         let mut arguments: Vec<String> =
             changes.split_whitespace().map(|change| format!("--with {change}")).collect();
-        // Also when nothing else is changed: then it isn't made smaller once more.
+        // Always pass one `--with`, so that the reproduction isn't shrunk again.
         arguments.push(format!("--with seconds={}", self.options.seconds));
         arguments.extend(self.options.mutant.map(|name| format!("--mutant {}", in_one_word(name))));
         arguments.join(" ")
     }
 
-    /// The line that repeats it.
+    /// The command that reproduces the failure.
     pub fn again(&self) -> String {
         format!("make sim SEED={} ARGS=\"{}\"", self.options.seed, self.arguments())
     }
 }
 
-/// The name of a planted bug without anything that a shell would want quoted.
+/// The name of a planted bug, with dashes for the characters that a shell might need quoted.
 pub fn in_one_word(name: &str) -> String {
     name.replace(|c: char| !c.is_ascii_alphanumeric(), "-")
 }
 
-/// Makes a failure small within `limit`; `on_progress` is told of each step that helped.
+/// Minimizes a failure within `limit`. Calls `on_progress` after each successful step.
 pub fn shrink(failure: &Failure, limit: Duration, on_progress: impl FnMut(&Failure)) -> Failure {
     shrink_with(failure, limit, run_on_thread, on_progress)
 }
 
-/// On a thread of its own: one that hangs is left behind. `None` then.
+/// Runs on a separate thread. If the run hangs, abandons the thread and returns `None`.
 fn run_on_thread(options: &Options) -> Option<Run> {
     let (done, result) = mpsc::channel();
     let options = options.clone();
@@ -102,13 +102,13 @@ struct Shrinking<R, S> {
 }
 
 impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
-    /// Tries everything once; whether something helped.
+    /// Tries each kind of step once. Returns whether any step helped.
     fn round(&mut self) -> bool {
-        // All of them, so that none is left out.
+        // The array prevents short-circuit evaluation.
         [self.shorten(), self.drop_faults(), self.drop_others()].contains(&true)
     }
 
-    /// Keeps this if it breaks the same promise.
+    /// Tries a change of the options, and keeps it if the run violates the same guarantee.
     fn try_with(&mut self, change: impl FnOnce(&mut Options)) -> bool {
         let mut options = self.smallest.options.clone();
         change(&mut options);
@@ -138,7 +138,7 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
         helped
     }
 
-    /// None at all, then without each kind, then without halves, quarters, and each single one.
+    /// Tries the run without any faults, then without each kind, and then without halves, quarters and single faults.
     fn drop_faults(&mut self) -> bool {
         let numbers =
             |smallest: &Failure| -> Vec<u64> { smallest.faults.iter().map(|done| done.number).collect() };
@@ -171,7 +171,7 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
         self.try_with(|options| options.only = Some(BTreeSet::from_iter(numbers.iter().copied())))
     }
 
-    /// Clients, replicas and nodes, and what makes them differ from each other.
+    /// Reduces clients, replicas and nodes, and the differences between their clocks and delays.
     fn drop_others(&mut self) -> bool {
         // A directed run depends on its options.
         if self.smallest.options.catch_up.is_some() {
@@ -201,7 +201,7 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
             |options| options.disk_us = 3000,
             |options| options.delay_ms = 1,
         ];
-        // All of them, so that none is left out.
+        // The sum prevents short-circuit evaluation.
         steps.into_iter().map(|step| u32::from(self.try_with(step))).sum::<u32>() > 0
     }
 }
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
     use crate::world::Situations;
 
-    /// A cluster that breaks P3 when faults 4 and 9 meet a device, and something else without members.
+    /// A fake run that fails if it has faults 4 and 9 and a device. It violates P3 with members, and P1 without them.
     fn fake_run(options: &Options) -> Option<Run> {
         let numbers = (0..12).filter(|n| options.only.as_ref().is_none_or(|only| only.contains(n)));
         let done = |number: u64| Done {
@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(again.changes_from(&smallest.options), "");
     }
 
-    /// Without time, and when runs hang, what there is stays.
+    /// The options stay unchanged if there is no time to shrink, or if runs hang.
     #[test]
     fn shrinking_stops_at_the_time_limit_and_after_a_hang() {
         let options = Options { devices: 3, members: 3, ..Options::from_seed(1, 20) };

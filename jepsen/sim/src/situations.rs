@@ -1,6 +1,6 @@
-//! Situations that a night of simulation must reach: places in code, things that the simulation sees happen, and
-//! what nodes are in the middle of when they die. One that isn't reached any more says that a workload or a fault
-//! has lost its bite.
+//! Situations that a long simulation campaign must reach: branches in the product's code, events that the simulation
+//! observes, and the activities of nodes when they die. If a situation is no longer reached, a workload or a fault has
+//! lost coverage.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use fleetline_types::situation;
 use crate::cluster::Cluster;
 use crate::node::{SNAPSHOTS, SimNode};
 
-/// Notes what a node is in the middle of when it dies.
+/// Records the activities that a node's death interrupts.
 pub(crate) fn dies(cluster: &Cluster, node: &SimNode) {
     let Some(running) = node.running() else { return };
     let note = |is_so: bool, what| {
@@ -37,7 +37,8 @@ pub(crate) fn dies(cluster: &Cluster, node: &SimNode) {
     note(2 * (down + 1) > cluster.nodes.len(), "less than a majority is left");
 }
 
-/// Their names, as [`fleetline_types::situation`] notes them. Some are reached only with `--one-node` or `--catch-up`.
+/// The names of the situations, as [`fleetline_types::situation`] records them. Some are reached only with `--one-node`
+/// or `--catch-up`.
 pub const SITUATIONS: &[&str] = &[
     "AllPowerCut hits a follower",
     "AllPowerCut hits a leader",

@@ -132,7 +132,8 @@ async fn roll_back_disk(options: &Options, watch: &Arc<Watch>) -> Result<Report,
     Ok(LedgerClients::report(&clients, &cluster, 1))
 }
 
-/// Claims the partition at the newest leader, and returns that leader's place. A new leader refuses commands at first.
+/// Claims the partition at the newest leader, and returns that leader's node index. A new leader refuses commands at
+/// first.
 async fn claim(cluster: &Cluster, epoch: u64) -> Result<u64, String> {
     let claimed = async {
         loop {

@@ -1,7 +1,7 @@
-//! A node's state store: rows in memory, of which the disk can damage those of a group. Nobody can read them from
-//! then on, until all rows of the group are deleted.
+//! A node's state store, with rows in memory. A fault can damage the rows of a group. Reads of that group then fail
+//! until all its rows are deleted.
 //!
-//! Not here: what a node does about it (`node.rs`, as `broker/node` does it).
+//! Not here: the node's reaction to the damage (`node.rs`, which follows `broker/node`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,17 +22,17 @@ use parking_lot::Mutex;
 pub(crate) struct SimState {
     rows: MemState,
     damaged: Arc<Mutex<BTreeSet<GroupId>>>,
-    /// The disk whose power is about to fail, and with it that of this store.
+    /// The disk whose power is about to fail. This store fails together with it.
     power: Arc<Mutex<Option<MemDisk>>>,
 }
 
 impl SimState {
-    /// The rows of a group can't be read any more.
+    /// Makes the rows of a group unreadable.
     pub(crate) fn damage(&self, group: GroupId) {
         self.damaged.lock().insert(group);
     }
 
-    /// The store as the next start finds it, see [`MemState::crash`]; what is damaged stays so.
+    /// The store as the next start finds it, see [`MemState::crash`]. Damaged groups stay damaged.
     pub(crate) fn crash(&self, seed: u64) -> SimState {
         let damaged = self.damaged.lock().clone();
         SimState {
@@ -42,7 +42,7 @@ impl SimState {
         }
     }
 
-    /// This store and `disk` fail after so many more changes of either.
+    /// This store and `disk` fail after this many further changes to either of them.
     pub(crate) fn power_off_after(&self, disk: &MemDisk, changes: u64) {
         disk.power_off_after(changes);
         *self.power.lock() = Some(disk.clone());

@@ -1,5 +1,5 @@
-//! The stream workload of one partition: producers that send until they have an answer, readers that follow the stream
-//! from its beginning. Their operations are kept in the account and in the journal.
+//! The stream workload of one partition. Producers retry each batch until it is acknowledged, and readers follow the
+//! stream from its start. Their operations are recorded in the account and in the journal.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -35,23 +35,23 @@ pub(crate) struct StreamClients {
     pub(crate) journal: Rc<RefCell<Journal>>,
     /// The last epoch that an owner was given.
     pub(crate) epoch: Rc<Cell<u64>>,
-    /// The stream from its beginning, as far as retention may have taken it.
+    /// A copy of the stream from offset 0, which includes all records that retention may have deleted.
     pub(crate) archive: Rc<RefCell<Vec<Stored>>>,
-    /// Records that functions have left out, because retention was faster: from, to.
+    /// The offset ranges that functions have skipped, because retention had deleted the records.
     pub(crate) skipped_ranges: Rc<RefCell<Vec<(u64, u64)>>>,
 }
 
 /// The result of a read.
 pub(crate) enum Read {
-    /// Records, and where to go on.
+    /// The records, and the next offset to read.
     Records(Vec<Stored>, u64),
-    /// Retention has moved the beginning here.
+    /// Retention has moved the start of the stream to this offset.
     Gone(u64),
-    /// That replica can't serve it now.
+    /// The replica can't serve the read now.
     Failed,
 }
 
-/// A word for an error, for situations.
+/// The kind of an error, for the names of situations.
 pub(crate) fn error_kind(error: &HubError) -> &'static str {
     match error {
         HubError::NotLeader { .. } => "not the leader",
@@ -84,7 +84,7 @@ impl StreamClients {
         }
     }
 
-    /// Starts everybody.
+    /// Starts the producers, readers and owners.
     pub(crate) fn start(&self) -> Vec<JoinHandle<()>> {
         let mut tasks: Vec<_> = (0..self.cluster.options.producers)
             .map(|number| tokio::task::spawn_local(self.clone().produce(number)))
@@ -94,7 +94,7 @@ impl StreamClients {
         tasks
     }
 
-    /// Draws of their own for a client of this partition.
+    /// An independent random stream for a client of this partition.
     pub(crate) fn rng(&self, name: u64) -> Rng {
         self.cluster.rng(name + (u64::from(self.partition.0) << 32))
     }
@@ -103,7 +103,7 @@ impl StreamClients {
         self.cluster.stop.get()
     }
 
-    /// Sends batches of one device, in order, each again and again until it has an answer.
+    /// Sends the batches of one device in order, and retries each until it is acknowledged.
     async fn produce(self, number: u64) {
         let mut rng = self.rng(1000 + number);
         let mut sender = Sender::new(&self, number);
@@ -116,7 +116,7 @@ impl StreamClients {
         }
     }
 
-    /// The partition takes a record now that faults are over.
+    /// Checks that the partition accepts a record. Call it after the faults have ended.
     pub(crate) async fn check_accepts_record(&self, number: u64) -> Result<(), String> {
         match self.append_probe(900 + number, RECOVERY_TIMEOUT).await {
             Some(_) => Ok(()),
@@ -124,7 +124,7 @@ impl StreamClients {
         }
     }
 
-    /// Sends one record of a new producer; gives its offset, if it is taken in time.
+    /// Sends one record as a new producer. Returns its offset if it is acknowledged in time.
     pub(crate) async fn append_probe(&self, number: u64, time_limit: Duration) -> Option<u64> {
         let mut rng = self.rng(number);
         let deadline = Instant::now() + time_limit;
@@ -134,7 +134,7 @@ impl StreamClients {
         self.account.borrow().offset(&body).filter(|_| taken)
     }
 
-    /// Follows the stream from its beginning, on one replica until that can't serve it, or by a whim.
+    /// Follows the stream from its start. The reader changes replicas after an empty or failed read, and at random.
     async fn follow(self, number: u64) {
         let mut rng = self.rng(3000 + number);
         let process = self.journal.borrow_mut().process();
@@ -166,11 +166,11 @@ impl StreamClients {
         }
     }
 
-    /// Reads what comes next at `node_index`.
+    /// Reads from the offset `next` on the node at `node_index`.
     pub(crate) async fn read(&self, process: u32, node_index: u64, next: u64) -> Read {
         let Some(partition) = self.cluster.replica(node_index, self.partition) else { return Read::Failed };
         let invoke = self.journal.borrow_mut().now();
-        // Some wait for records, some don't.
+        // Half of the reads wait for new records.
         let wait = Duration::from_millis(if next.is_multiple_of(2) { 0 } else { 200 });
         let reply = match timeout(REQUEST_TIMEOUT, partition.read(Offset(next), 2 << 10, wait)).await {
             Ok(Ok(reply)) => reply,
@@ -194,7 +194,8 @@ impl StreamClients {
         Read::Records(records, next_offset)
     }
 
-    /// Keeps what the replica at `node_index` has applied, before its leader trims the stream.
+    /// Copies the applied records of the replica at `node_index` to the archive. Call it before the leader trims the
+    /// stream.
     pub(crate) async fn archive_records(&self, node_index: u64) -> Result<(), String> {
         let Some(partition) = self.cluster.replica(node_index, self.partition) else {
             return Err("busy".to_owned());
@@ -226,7 +227,7 @@ impl StreamClients {
         Ok(())
     }
 
-    /// The whole stream, once the node at `node_index` has what the others have.
+    /// Waits until the node at `node_index` has caught up with the other replicas, and reads the whole stream.
     pub(crate) async fn read_when_caught_up(&self, node_index: u64) -> Result<Vec<Stored>, String> {
         let heads = || {
             let replicas =
@@ -288,7 +289,7 @@ impl StreamClients {
     }
 }
 
-/// A producer and its next number.
+/// A producer and its next sequence number.
 struct Sender<'a> {
     clients: &'a StreamClients,
     device: String,
@@ -304,14 +305,14 @@ const KINDS: [&str; 3] = ["device", "sensor", "camera"];
 impl<'a> Sender<'a> {
     fn new(clients: &'a StreamClients, number: u64) -> Sender<'a> {
         let process = clients.journal.borrow_mut().process();
-        // A damaged entry is found by its bytes (`loss.rs`): no two partitions may have the same.
+        // `loss.rs` finds an entry by its bytes, so the records of different partitions must differ.
         let kind = KINDS[clients.partition.0 as usize % KINDS.len()];
         let device = format!("{kind}-{number}");
         let id = ProducerId(number + 1);
         Sender { clients, device, process, id, first_sequence: 0, builder: BatchBuilder::default() }
     }
 
-    /// Sends a batch until it has an answer; `false` when `over` says so before.
+    /// Sends a batch until it is acknowledged. Returns `false` if `over` ends the attempts first.
     async fn send(&mut self, rng: &mut Rng, count: u64, over: impl Fn(&StreamClients) -> bool) -> bool {
         let clients = self.clients;
         let bodies: Vec<String> =
@@ -345,7 +346,7 @@ impl<'a> Sender<'a> {
         true
     }
 
-    /// Sends the same bytes until they are acknowledged, and gives where they are.
+    /// Sends the same bytes until they are acknowledged. Returns the batch's base offset.
     async fn try_all(
         &self,
         rng: &mut Rng,
@@ -371,14 +372,14 @@ impl<'a> Sender<'a> {
             if over(self.clients) {
                 return None;
             }
-            // Somebody else may lead by now, or it was stored and the answer is lost: same bytes again.
+            // The leader may have changed, or the response may be lost. Retry with the same bytes.
             node_index += 1;
             sleep(Duration::from_millis(20 + rng.below(80))).await;
         }
     }
 }
 
-/// The records of a reply from `from` on; those before are of the same batch.
+/// The records of a reply from the offset `from` on. The first batch may also contain earlier records.
 pub(crate) fn records(reply: ReadReply, from: u64) -> Result<Vec<Stored>, String> {
     let mut records = Vec::new();
     for stored in reply.batches {

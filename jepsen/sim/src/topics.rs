@@ -1,18 +1,22 @@
-//! MQTT topics under faults: MQTT clients of every kind on nodes that die, over the real front end, services and state
-//! machines.
+//! MQTT topics under faults. MQTT clients of every kind use the real front end, services and state machines, on nodes
+//! that fail.
 //!
 //! ```text
 //! publishers, states, wills ─► gateway of a node ─► partitions of topics ─► gateway of another ─► readers, shares, visitors
 //!            (`clients`)          (`cluster`)       (a hub in memory)                                  (`clients`)
 //! ```
 //!
-//! Consensus is what the other worlds of this simulation are about: here each partition is one copy that never fails. Calls to
-//! it do: they take their time, fail, are done without an answer, and come when nobody expects them any more (`crate::memory_faults`).
+//! Other runs test consensus. Here, each partition is a single copy that never fails. Calls to a partition can be slow,
+//! fail, take effect without a response, or arrive after their timeout (`crate::memory_faults`).
 //!
-//! Checked by the history checkers (`seen`): all that was acknowledged reaches each session that had subscribed, with
-//! QoS 2 once, in the order of its publisher whatever its QoS; wills if they are due; and a retained message is a
-//! register. Each run ends with a frozen node (`frozen`), a restore from a backup (`restore`), and a routed topic
-//! (`routed`). A run with [`Options::scenario`] follows a script instead (`scenarios`).
+//! The history checkers (`seen`) verify that:
+//! - Each acknowledged message reaches each subscribed session, and exactly once with QoS 2.
+//! - Messages arrive in their publisher's order, regardless of their QoS.
+//! - Wills are published if they are due.
+//! - A retained message behaves as a register.
+//!
+//! Each run ends with a frozen node (`frozen`), a restore from a backup (`restore`), and a routed topic (`routed`). A
+//! run with [`Options::scenario`] follows a script instead (`scenarios`).
 
 mod clients;
 mod cluster;
@@ -40,10 +44,10 @@ use crate::watch::Watch;
 use cluster::Cluster;
 use seen::Observations;
 
-/// In so long everything that was sent has to be acknowledged once faults are over.
+/// Every sent message must be acknowledged within this time after the last fault.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(120);
-/// Behind so much silence nothing more comes: a keeper looks for what nobody has ended every ten seconds, gives a dead node
-/// fifteen, and wills wait for five.
+/// No message arrives after this much idle time. The sweep for orphaned connections runs every ten seconds, a dead node
+/// gets fifteen seconds, and wills wait for five.
 const QUIET: Duration = Duration::from_secs(60);
 
 /// The state that every client of a run has.
@@ -52,9 +56,9 @@ struct RunContext {
     cluster: Arc<Cluster>,
     seen: Arc<Observations>,
     seed: u64,
-    /// `true`: nothing new is begun.
+    /// When this is `true`, clients start no new operations.
     stop: watch::Receiver<bool>,
-    /// `true`: nobody listens any more.
+    /// When this is `true`, readers stop.
     done: watch::Receiver<bool>,
 }
 

@@ -1,5 +1,5 @@
-//! A node's background work besides consensus: it flushes its state, writes checkpoints, expires silent members, trims
-//! streams and lets its log go.
+//! A node's background work besides consensus. It flushes its state, writes checkpoints, expires silent members, trims
+//! streams, and releases log entries.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,9 +13,10 @@ use crate::cluster::Cluster;
 use crate::node::Running;
 use crate::stream::StreamClients;
 
-/// Time doesn't end what is kept, bytes do: longer than any run, and shorter than what clocks are wrong by.
+/// A retention time that never expires, so that only the byte limit trims. It is longer than any run, and shorter than
+/// the errors of wrong clocks.
 pub(crate) const FOR_EVER: Duration = Duration::from_secs(12 * 60 * 60);
-/// How long letting go may take before the node looks again.
+/// The timeout of each background operation, which is retried in a later round.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts the upkeep of all nodes.
@@ -32,13 +33,14 @@ async fn run_node_upkeep(cluster: Rc<Cluster>, streams: Vec<StreamClients>, node
         let Some(running) = cluster.node(node_index).running() else { continue };
         cluster.node(node_index).record_log_initialized();
         for partition in running.partitions() {
-            // Those who are late are removed at the next look.
+            // If this fails, the next round removes the expired members.
             let _done_or_not = timeout(RELEASE_TIMEOUT, partition.expire_members()).await;
         }
         if rng.below(2) > 0 {
             continue;
         }
-        // Each at times of its own, as a node does it: what is let go is covered by an earlier flush.
+        // Flushes and releases happen at separate times, as on a real node. So released entries must be covered by an
+        // earlier flush.
         if rng.below(2) == 0 {
             // A disk that fails stops the node.
             let _done_or_not = running.driver.flush_state().await;
@@ -55,7 +57,7 @@ async fn run_node_upkeep(cluster: Rc<Cluster>, streams: Vec<StreamClients>, node
     }
 }
 
-/// Only time could trim, and it hasn't passed, whatever clocks show.
+/// Checks that retention by time trims nothing. The retention time hasn't passed, whatever the clocks show.
 async fn check_nothing_expires(cluster: &Cluster, partition: &Partition) {
     let policy = RetentionPolicy { time: FOR_EVER, bytes: u64::MAX };
     let start = partition.head().start;
@@ -75,7 +77,7 @@ async fn retain(cluster: &Cluster, clients: &StreamClients, node_index: u64, run
                 let bytes = if cluster.minimal_retention.get() { 1 } else { cluster.options.retention_bytes };
                 let policy = RetentionPolicy { time: FOR_EVER, bytes };
                 let start = partition.head().start;
-                // A leader that has changed leaves it to the next.
+                // After a change of leader, the next leader trims.
                 let _done_or_not = timeout(RELEASE_TIMEOUT, partition.trim(policy)).await;
                 if partition.head().start > start {
                     situation("a stream is trimmed");

@@ -1,13 +1,13 @@
-//! Invariants that are checked while the run goes on: the first violation ends it.
+//! Invariants that are checked during the run. The first violation ends the run.
 //!
-//! - one leader a term, one vote a term and node ([`peers`]);
-//! - a vote and an entry that were said to be on disk are there when it is said ([`peers`]) and after every
-//!   start, or the replica knows that it has forgotten, and doesn't vote until it has everything again ([`log`]);
-//! - all replicas apply the same entries in the same order and answer the same, also when they do it again
-//!   after a start; none applies what isn't on its disk ([`machine`]);
-//! - indexes and counts agree with the twins and job results ([`fleet`]).
+//! - Each term has at most one leader, and each node votes for one candidate per term ([`peers`]).
+//! - An acknowledged vote or entry is on disk when it is acknowledged ([`peers`]), and after every start. Otherwise the
+//!   replica must detect its loss, and must not vote until it has caught up ([`log`]).
+//! - All replicas apply the same entries in the same order with the same replies, also during a replay after a start.
+//!   No replica applies an entry that isn't on its disk ([`machine`]).
+//! - Indexes and counts agree with the twins and job results ([`fleet`]).
 //!
-//! Not here: what clients were promised (`account.rs`, `journal.rs`, `devices/check.rs`).
+//! Not here: the guarantees to clients (`account.rs`, `journal.rs`, `devices/check.rs`).
 
 pub(crate) mod fleet;
 pub(crate) mod log;
@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 
 use crate::fault_record::Done;
 
-/// The eyes of a run.
+/// The invariant checker of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     seen: Mutex<Seen>,
@@ -30,7 +30,7 @@ pub(crate) struct Watch {
     /// The node that has just made several changes that must be durable atomically, until a fault uses that.
     vulnerable_node: Mutex<Option<NodeId>>,
     vulnerable_changed: Notify,
-    /// Faults in the order in which they were done.
+    /// The injected faults, in order.
     faults: Mutex<Vec<Done>>,
 }
 
@@ -46,7 +46,7 @@ struct Seen {
 }
 
 impl Watch {
-    /// Something that may not be. The first one counts.
+    /// Reports a violation. Only the first violation is kept.
     pub(crate) fn fail(&self, what: String) {
         self.seen.lock().violation.get_or_insert(what);
         self.violation_found.notify_one();
@@ -57,7 +57,7 @@ impl Watch {
         self.seen.lock().violation.clone()
     }
 
-    /// Returns with the first violation.
+    /// Waits for the first violation.
     pub(crate) async fn wait_for_violation(&self) -> String {
         loop {
             if let Some(found) = self.violation() {
@@ -67,7 +67,7 @@ impl Watch {
         }
     }
 
-    /// A fault is done now.
+    /// Records a fault that is injected now.
     pub(crate) fn record_fault(&self, fault: Done) {
         self.faults.lock().push(fault);
     }
@@ -82,13 +82,13 @@ impl Watch {
         self.seen.lock().refused_transfer.clone()
     }
 
-    /// From now on is a bad moment for a node to die.
+    /// Marks a node as a good target for a crash, because it is making changes that must be atomic.
     fn mark_vulnerable(&self, node: NodeId) {
         *self.vulnerable_node.lock() = Some(node);
         self.vulnerable_changed.notify_one();
     }
 
-    /// Returns when there is a node for which it is a bad moment.
+    /// Waits until a node is marked as vulnerable, and clears the mark.
     pub(crate) async fn vulnerable_node(&self) -> NodeId {
         loop {
             if let Some(node) = self.vulnerable_node.lock().take() {
@@ -98,7 +98,7 @@ impl Watch {
         }
     }
 
-    /// `leader` acts as leader of a term.
+    /// Records that `leader` acts as the leader of a term.
     fn record_leader(&self, group: GroupId, term: u64, leader: NodeId) {
         let known = *self.seen.lock().leaders.entry((group, term)).or_insert(leader);
         if known != leader {
@@ -106,7 +106,7 @@ impl Watch {
         }
     }
 
-    /// `voter` gave its vote.
+    /// Records that `voter` has voted for `candidate`.
     fn record_vote(&self, group: GroupId, term: u64, voter: NodeId, candidate: NodeId) {
         let known = *self.seen.lock().votes.entry((group, term, voter)).or_insert(candidate);
         if known != candidate {
@@ -116,7 +116,7 @@ impl Watch {
         }
     }
 
-    /// A replica has applied an entry.
+    /// Records that a replica has applied an entry.
     fn record_applied(&self, group: GroupId, node: NodeId, id: LogId, hash: u64) {
         let known = *self.seen.lock().applied.entry((group, id.index.0)).or_insert((id, hash));
         if known.0 != id {

@@ -24,13 +24,13 @@ use crate::{
     stale, topics, upkeep,
 };
 
-/// In so long everything must have come together.
+/// All replicas must converge within this time.
 const CONVERGENCE: Duration = Duration::from_secs(120);
 
 /// Situations that a run has reached, and how often. Empty without the feature `zoo`.
 pub type Situations = BTreeMap<String, u64>;
 
-/// A run from outside.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Run {
     /// The report, or the violated guarantee, or the state that did not converge.
@@ -44,16 +44,17 @@ pub struct Run {
 /// Runs a seed.
 ///
 /// # Errors
-/// The promise that was broken, or what did not converge.
+/// The violated guarantee, or the state that did not converge.
 pub fn run(options: &Options) -> Result<Report, String> {
     run_noting(options).report
 }
 
-/// Runs a seed, and tells what happened on the way.
+/// Runs a seed, and also returns the reached situations and the injected faults.
 pub fn run_noting(options: &Options) -> Run {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
-    // tokio's own draws (the order in which `watch` wakes its waiters) can be seeded only with this flag.
+    // Tokio's random generator, which decides the order in which `watch` wakes its waiters, can be seeded only with
+    // this flag.
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&options.seed.to_le_bytes()));
     let runtime = match builder.build() {
@@ -166,7 +167,7 @@ impl World {
         Ok(report)
     }
 
-    /// Starts everybody.
+    /// Starts all clients and background tasks.
     async fn start(&self) -> Vec<tokio::task::JoinHandle<()>> {
         let options = &self.cluster.options;
         let mut running = upkeep::start(&self.cluster, &self.streams);
@@ -189,7 +190,8 @@ impl World {
         running
     }
 
-    /// Faults stop for a healthy core; who isn't in it stays away. The core must serve.
+    /// Heals the network, and sometimes stops one node. The remaining majority must serve. Then all pending moves and
+    /// events must complete.
     async fn check_healthy_majority(&self) -> Result<(), String> {
         let cluster = &self.cluster;
         cluster.network.heal_all();
@@ -218,7 +220,7 @@ impl World {
         Ok(())
     }
 
-    /// Waits until all replicas of each partition hold the same, and trust themselves.
+    /// Waits until all replicas of each partition have the same contents, and none has amnesia.
     async fn converge(&self) -> Result<(), String> {
         let deadline = Instant::now() + CONVERGENCE;
         for partition in self.cluster.partitions() {
@@ -236,7 +238,7 @@ impl World {
         self.cluster.placement.borrow()[&partition].iter().map(|node| node.0 - 1).collect()
     }
 
-    /// Whether the replicas end at the same entry, and then hold the same rows.
+    /// Returns an error unless the replicas end at the same entry. If they do, different rows are a violation.
     fn check_converged(&self, partition: PartitionId) -> Result<(), String> {
         let mut ends = BTreeMap::new();
         let group = GroupId::of_partition(partition);
@@ -263,8 +265,8 @@ impl World {
         Ok(())
     }
 
-    /// The first row of a group that two nodes don't have alike. Rows of the stream's index begin where
-    /// rounds ended, which differs.
+    /// The first row of a group that differs between two nodes. The stream's index is skipped, because its rows depend
+    /// on each replica's batching.
     fn difference(&self, group: GroupId, one: u64, other: u64) -> Option<String> {
         let rows = |node_index: u64| -> BTreeMap<_, _> {
             let rows = self.cluster.node(node_index).running().map(|running| running.store.rows());

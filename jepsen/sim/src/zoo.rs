@@ -1,14 +1,14 @@
-//! The bug zoo: all bugs that can be planted in production code, each one line with this name. Every one must
-//! be found by simulation; a net that has never caught anything proves nothing.
+//! The names of all bugs that can be planted in production code. Each bug is one line with its name. The simulation
+//! must find every bug, which shows that its checks are effective.
 //!
-//! A line `mutant("…")` in the code and its name here belong together; a test compares them. `zoo/seeds.txt` has a seed that
+//! Each `mutant("…")` call in the code needs its name here, and a test compares them. `zoo/seeds.txt` has a seed that
 //! finds each bug. After you add a bug, record its seed with `make mutation-tests ARGS=--record`.
 
 mod seeds;
 
 pub use seeds::RecordedSeeds;
 
-/// All of them: what is wrong, as the line says that does it.
+/// The names of all planted bugs. Each name describes the faulty behavior.
 pub fn mutants() -> impl Iterator<Item = &'static str> {
     MUTANTS.iter().chain(OF_TOPICS).chain(OF_FLEET_STATE).chain(OF_FLEET_SERVICES).chain(OF_ROUTES).copied()
 }
@@ -141,7 +141,7 @@ pub(crate) const OF_ROUTES: &[&str] = &[
     "an old Kafka generation may commit",
 ];
 
-/// Those that runs with MQTT topics have to find.
+/// The bugs in MQTT topics.
 pub(crate) const OF_TOPICS: &[&str] = &[
     "a late message changes what a later connection has retained",
     "a message of QoS 2 that comes again is stored again",
@@ -173,7 +173,7 @@ pub(crate) const OF_TOPICS: &[&str] = &[
     "a routed QoS 0 message bypasses the log",
 ];
 
-/// Those of them that need a hub of one node.
+/// The bugs in MQTT topics that need a hub of one node.
 pub(crate) const OF_ONE_NODE: &[&str] = &["a message that isn't stored doesn't wait for stored ones"];
 
 /// The bugs of MQTT topics that show only when the queue of a shared subscription is full.

@@ -57,7 +57,8 @@ struct Arguments {
 
 /// A run that takes this long may hang, with virtual time standing still. Other runs take seconds.
 const HANG_SUSPECTED_AFTER: Duration = Duration::from_secs(60);
-/// It counts as hanging once it has also taken this many times as long as its control run, which allows for a busy machine.
+/// A run counts as hanging once it has also taken this many times as long as its control run. This allows for a busy
+/// machine.
 const HANG_FACTOR: u32 = 6;
 
 fn main() -> ExitCode {

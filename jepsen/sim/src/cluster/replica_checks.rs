@@ -11,7 +11,7 @@ use crate::node::Running;
 /// Checks until the faults end that no log has dropped entries whose effects aren't flushed.
 pub(crate) async fn check_flushes(cluster: Rc<Cluster>) {
     while !cluster.stop.get() {
-        // A log with damaged entries never counts as whole.
+        // A log with damaged entries never counts as complete, so damaged disks are skipped.
         for node in cluster.nodes.iter().filter(|node| !node.is_failing() && !node.disk_damaged.get()) {
             let Some(running) = node.running() else { continue };
             for replica in running.partitions() {
@@ -26,7 +26,8 @@ pub(crate) async fn check_flushes(cluster: Rc<Cluster>) {
     }
 }
 
-/// A replica may only stop when its disk has failed. One whose rows are damaged ends alone, and is rebuilt.
+/// Checks that a replica stops only if its disk has failed. A replica with damaged rows is stopped and rebuilt without
+/// a restart of its node.
 pub(crate) async fn check_running(cluster: Rc<Cluster>) {
     loop {
         for node in cluster.nodes.iter().filter(|node| !node.is_failing()) {

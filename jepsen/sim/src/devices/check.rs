@@ -15,24 +15,24 @@ use crate::account::Stored;
 pub(crate) struct Replica {
     /// Records of devices, in order.
     pub(crate) records: Vec<Stored>,
-    /// Registers by name, as they are.
+    /// The final version and value of each register, by name.
     pub(crate) registers: BTreeMap<String, (u64, String)>,
-    /// Ids of commands that wait.
+    /// The ids of queued commands.
     pub(crate) waiting: Vec<String>,
-    /// Ids of commands that ended, and how.
+    /// The ids and outcomes of finished commands.
     pub(crate) ended: Vec<(String, Outcome)>,
     /// Events that left the outbox.
     pub(crate) events: u64,
-    /// Bodies of those that wait in it.
+    /// The bodies of the events that are still in the outbox.
     pub(crate) unsent: Vec<String>,
 }
 
-/// Checks everything against one replica. `exact` when all clocks agree: times of locks then hold to the
+/// Checks the history against one replica. Set `exact` if all clocks agree. Lock times are then checked to the
 /// millisecond.
 pub(crate) fn check(history: &History, replica: &Replica, exact: bool) -> Result<(), String> {
     for (name, (version, value)) in &replica.registers {
         let mut ops = history.registers.get(name).cloned().unwrap_or_default();
-        // The last state is what a read would see that began when everything was over.
+        // The final state counts as a read that began after all other operations had ended.
         let invoked = u64::MAX - 1;
         let completed = Some(u64::MAX);
         let span = super::history::Span { invoked, completed };
@@ -53,7 +53,7 @@ pub(crate) fn check(history: &History, replica: &Replica, exact: bool) -> Result
     commands(history, replica)
 }
 
-/// P12: the will of a session that was closed is sent if it broke, and isn't if it said good-bye.
+/// P12: the will of a closed session is sent if the connection broke, and isn't sent after a graceful disconnect.
 fn wills(history: &History, replica: &Replica) -> Result<(), String> {
     let records = replica.records.iter().map(|record| &record.body);
     let sent: BTreeSet<&String> = records.chain(&replica.unsent).collect();
@@ -64,7 +64,7 @@ fn wills(history: &History, replica: &Replica) -> Result<(), String> {
     }
 }
 
-/// P13: a command under a lock is given to nobody else, and a lock is good for its time.
+/// P13: a locked command isn't delivered again, and a lock is valid only until it expires.
 fn locks(history: &History) -> Result<(), String> {
     let mut last: BTreeMap<&str, &Locked> = BTreeMap::new();
     let given_back: BTreeSet<&str> = history.settled.iter().map(|settled| settled.token.as_str()).collect();
@@ -88,7 +88,7 @@ fn locks(history: &History) -> Result<(), String> {
     Ok(())
 }
 
-/// P11, P12: who acts has the newest session, and none is opened for a disabled device.
+/// P11, P12: only a device's newest session may act, and a disabled device can't open a session.
 fn sessions(history: &History) -> Result<(), String> {
     for (position, opened) in history.opened.iter().enumerate() {
         for other in history.opened.iter().skip(position + 1).filter(|other| other.device == opened.device) {
@@ -117,7 +117,8 @@ fn sessions(history: &History) -> Result<(), String> {
         let ended =
             |end: &&super::history::Disabled| end.device == opened.device && end.span.is_before(opened.span);
         for end in history.disabled.iter().filter(ended) {
-            // One that ended before the device was disabled, or began when this was open, can't be why.
+            // An enable can't explain the session if it ended before the disable, or began after the session was
+            // opened.
             let may_be_why = |(device, span): &&(String, super::history::Span)| {
                 *device == opened.device && !span.is_before(end.span) && !opened.span.is_before(*span)
             };
@@ -188,7 +189,7 @@ fn records(history: &History, replica: &Replica) -> Result<(), String> {
     }
 }
 
-/// P11, P12: what was committed behind an acknowledged end of a session is not of that session.
+/// P11, P12: no record of a session is committed after the acknowledged end of that session.
 fn revoked(history: &History, device: &str, epoch: u64, offset: u64) -> Result<(), String> {
     let mut opened = history.opened.iter().filter(|opened| opened.device == device && opened.epoch > epoch);
     if let Some(newer) = opened.find(|newer| newer.head <= offset) {
@@ -201,7 +202,7 @@ fn revoked(history: &History, device: &str, epoch: u64, offset: u64) -> Result<(
     }
 }
 
-/// P13: every command that was sent waits or has ended, once, as somebody said.
+/// P13: each sent command is either queued or finished, exactly once. Its outcome matches a client's request.
 fn commands(history: &History, replica: &Replica) -> Result<(), String> {
     let mut ended: BTreeMap<&str, Outcome> = BTreeMap::new();
     for (id, outcome) in &replica.ended {
@@ -296,7 +297,7 @@ mod tests {
         Opened { device: DEVICE.into(), epoch, span, head }
     }
 
-    /// Two sessions with a disable between them; three records, one of them the hub's own.
+    /// Two sessions with a disable between them, three device records, and one event of the hub.
     fn valid_history() -> (History, Replica) {
         let mut history = History::default();
         history.opened = vec![opened(10, span(1, 2), 0), opened(40, span(30, 31), 3)];

@@ -1,5 +1,5 @@
-//! A device that takes its commands under locks, by itself: most it settles, some it gives back, some it
-//! forgets until the lock is over.
+//! A device that receives its commands under locks. It completes or rejects most commands, abandons some, and lets the
+//! locks of the rest expire.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use super::history::{Locked, Settled, Span};
 use super::{Answer, Clients};
 use crate::rng::Rng;
 
-/// Short, so that locks run out while their holder still acts.
+/// The lock duration is short, so that locks expire while their holders are still active.
 pub(super) const LOCK_MS: u64 = 1500;
 
-/// Takes commands of all devices until the run stops.
+/// Receives commands of all devices until the run stops.
 pub(super) async fn run(clients: Clients, number: u64) {
     let mut rng = clients.rng(2300 + number);
     while !clients.stopped() {
@@ -47,7 +47,7 @@ async fn receive_command(clients: &Clients, rng: &mut Rng) {
         6 => Settle::Reject,
         _ => return,
     };
-    // Sometimes later than the lock holds.
+    // The device sometimes settles after the lock has expired.
     sleep(Duration::from_millis(if given_back > 4 { 1 } else { rng.below(LOCK_MS + 300) })).await;
     let settle = SettleCommand {
         key,

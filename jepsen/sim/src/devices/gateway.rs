@@ -1,5 +1,5 @@
-//! A gateway: connections of devices, and their records in batches that carry the number of the last fence
-//! that it has applied. It learns of fences from any node, however far behind.
+//! A gateway holds device connections, and sends their records in batches. Each batch carries the number of the last
+//! fence that the gateway has applied. The gateway reads fences from any node, even a lagging node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::history::{Opened, Used};
 use super::{Answer, Clients, REQUEST_TIMEOUT};
 use crate::rng::Rng;
 
-/// Fences learnt at a time: few, so that pages follow one another.
+/// The number of fences per read. It is small, so that a catch-up needs several pages.
 const FENCES_PAGE: usize = 2;
 
 /// A device's connection.
@@ -41,13 +41,13 @@ struct Gateway {
     number: u64,
     rng: Rng,
     fence: u32,
-    /// Of the producer.
+    /// The producer's epoch.
     epoch: u32,
-    /// Of the producer's next record.
+    /// The sequence number of the producer's next record.
     sequence: u64,
     connections: u64,
     sessions: BTreeMap<String, Session>,
-    /// By device: sessions of lower epochs are over.
+    /// For each device, the epoch below which its sessions are fenced.
     fenced_below: BTreeMap<String, u64>,
 }
 
@@ -111,7 +111,7 @@ impl Gateway {
         }
     }
 
-    /// A connection breaks, or says good-bye.
+    /// Closes a random session, gracefully or as a broken connection.
     async fn close(&mut self) {
         let Some(key) = self.any_session() else { return };
         let Some(session) = self.sessions.remove(&key.device) else { return };
@@ -136,7 +136,7 @@ impl Gateway {
         self.in_session(key, epoch, Op::PatchReported(patch)).await;
     }
 
-    /// Does something that only a living session may; whether it was accepted.
+    /// Runs an operation that needs a live session. Returns whether it was accepted.
     async fn in_session(&mut self, key: DeviceKey, epoch: u64, op: Op) -> bool {
         let invoked = self.clients.history.borrow_mut().tick();
         match self.clients.change(&mut self.rng, op).await {
@@ -158,7 +158,7 @@ impl Gateway {
         self.fenced_below.get(device).is_some_and(|fenced| epoch < *fenced)
     }
 
-    /// Applies the fences that some node knows, which may be none.
+    /// Applies the fences that a random node knows, which may be none.
     fn catch_up(&mut self) {
         let Some(partition) = self.clients.any_replica(&mut self.rng) else { return };
         while let Ok(Some(fences)) = partition.devices().fences(self.fence, FENCES_PAGE) {
@@ -172,7 +172,7 @@ impl Gateway {
         self.sessions = over.filter(|(device, session)| !self.is_fenced(device, session.epoch)).collect();
     }
 
-    /// Sends some records of each session, and the same batch again until it has an answer.
+    /// Sends some records of each session, and retries the batch until it gets a definite response.
     async fn send(&mut self) {
         let mut records = self.records();
         let mut unknown = false;
@@ -188,14 +188,14 @@ impl Gateway {
                     self.catch_up();
                     records.retain(|sent| !self.is_fenced(&sent.device, sent.epoch));
                     if records.is_empty() && unknown {
-                        // Records that nobody waits for any more may still be stored with these numbers.
+                        // The abandoned records may still be stored with these sequence numbers.
                         (self.epoch, self.sequence) = (self.epoch + 1, 0);
                     }
                 }
                 Err(HubError::OutOfSequence { expected, given }) => {
                     self.sequence = expected;
                     if expected > given {
-                        // It was stored at an earlier attempt, in the form that it had then.
+                        // An earlier attempt stored the batch, with the records that it had at that time.
                         self.stored(&records, None);
                         return;
                     }

@@ -1,5 +1,5 @@
-//! The calls and results of the device workload's clients. Times are ticks: one a note, so that they order everything
-//! that happened.
+//! The calls and results of the device workload's clients. Times are logical ticks. Each recorded event takes one tick,
+//! so ticks order all events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use fleetline_devices::Settle;
 
 use super::register::RegisterOp;
 
-/// From when to when an operation ran; `completed` is `None` when its outcome is unknown.
+/// The start and end of an operation. `completed` is `None` if the outcome is unknown.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
     pub(crate) invoked: u64,
@@ -15,7 +15,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// Whether it was over before the other began.
+    /// Whether this operation completed before `other` was invoked.
     pub(crate) fn is_before(self, other: Span) -> bool {
         self.completed.is_some_and(|completed| completed < other.invoked)
     }
@@ -27,11 +27,11 @@ pub(crate) struct Opened {
     pub(crate) device: String,
     pub(crate) epoch: u64,
     pub(crate) span: Span,
-    /// Records at this offset and behind it were committed after the session was opened.
+    /// Records at this offset or later were committed after the session was opened.
     pub(crate) head: u64,
 }
 
-/// Something that was accepted in a session.
+/// An operation that was accepted in a session.
 #[derive(Clone, Debug)]
 pub(crate) struct Used {
     pub(crate) device: String,
@@ -43,35 +43,35 @@ pub(crate) struct Used {
 #[derive(Clone, Debug)]
 pub(crate) struct Disabled {
     pub(crate) device: String,
-    /// Sessions of lower epochs are over.
+    /// Sessions with an epoch below this version have ended.
     pub(crate) version: u64,
     pub(crate) span: Span,
-    /// As with [`Opened`].
+    /// Records at this offset or later were committed after the device was disabled.
     pub(crate) head: u64,
 }
 
-/// A command that was taken under a lock.
+/// A command that was received under a lock.
 #[derive(Clone, Debug)]
 pub(crate) struct Locked {
     pub(crate) id: String,
     pub(crate) token: String,
     pub(crate) span: Span,
-    /// From when to when it was asked for, in virtual milliseconds.
+    /// The start and end of the request, in virtual milliseconds.
     pub(crate) ms: (u64, u64),
 }
 
-/// A lock's holder said what became of the command.
+/// A lock holder's request to settle a command.
 #[derive(Clone, Debug)]
 pub(crate) struct Settled {
     pub(crate) id: String,
     pub(crate) token: String,
     pub(crate) how: Settle,
     pub(crate) span: Span,
-    /// When it was said, in virtual milliseconds.
+    /// The start of the request, in virtual milliseconds.
     pub(crate) requested_ms: u64,
 }
 
-/// Everything.
+/// All operations of the device workload on one partition.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     tick: u64,
@@ -79,7 +79,7 @@ pub(crate) struct History {
     pub(crate) changes: u64,
     /// Steps of jobs that were applied.
     pub(crate) job_steps: u64,
-    /// By name: twins and identities.
+    /// The operations on twins and identities, by register name.
     pub(crate) registers: BTreeMap<String, Vec<RegisterOp>>,
     pub(crate) opened: Vec<Opened>,
     pub(crate) used: Vec<Used>,
@@ -105,12 +105,12 @@ impl History {
         self.tick
     }
 
-    /// Ends what was invoked then.
+    /// The span of an operation that completes now.
     pub(crate) fn span(&mut self, invoked: u64) -> Span {
         Span { invoked, completed: Some(self.tick()) }
     }
 
-    /// A value that nobody has used.
+    /// A new unique value.
     pub(crate) fn value(&mut self) -> String {
         format!("v{}", self.tick())
     }

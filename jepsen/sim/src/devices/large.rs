@@ -1,4 +1,4 @@
-//! A device whose twin is as large as it may be: what the hub tells of it fits into no record.
+//! A device with a twin of the maximum size. The twin's change event is too large for a record.
 
 use std::fmt::Write;
 
@@ -13,11 +13,12 @@ use super::{Answer, Clients};
 use crate::account::DEVICE_PREFIX;
 use crate::rng::Rng;
 
-/// Values of the twin, each with a name of one character and an empty text: their times are most of the event.
+/// The number of twin properties. Each has a one-character name and an empty value, so their timestamps make up most of
+/// the event.
 const VALUES: u32 = 17_000;
 const FIRST_NAME: u32 = 0x0800;
 
-/// Makes the device, which connects and reports once.
+/// Creates the device, opens a session, and reports the properties once.
 pub(super) async fn run(clients: Clients) {
     let mut rng = clients.rng(2500);
     let key = DeviceKey::device(format!("{DEVICE_PREFIX}large"));
@@ -29,7 +30,7 @@ pub(super) async fn run(clients: Clients) {
         new_secondary_key: "a2V5Mg==".to_owned(),
         ..PutDevice::default()
     };
-    // Refused when an attempt of which nobody knew has made it.
+    // The request is refused if an earlier attempt with an unknown outcome has created the device.
     while let Answer::NotDone | Answer::Unknown = clients.change(&mut rng, Op::PutDevice(put.clone())).await {
         if clients.stopped() {
             return;
@@ -48,7 +49,7 @@ pub(super) async fn run(clients: Clients) {
     let mut patch = String::new();
     for name in (FIRST_NAME..FIRST_NAME + VALUES).filter_map(char::from_u32) {
         let comma = if patch.is_empty() { '{' } else { ',' };
-        // Into a text nothing fails.
+        // Writing to a `String` can't fail.
         let _written = write!(patch, "{comma}\"{name}\":\"\"");
     }
     patch.push('}');
@@ -59,7 +60,7 @@ pub(super) async fn run(clients: Clients) {
     }
 }
 
-/// Asks until it is done; `None` when the run ends before, or it is refused.
+/// Retries an operation until it succeeds. Returns `None` if the run ends first or the operation is refused.
 async fn retry_until_done(clients: &Clients, rng: &mut Rng, op: Op) -> Option<DeviceReply> {
     while !clients.stopped() {
         match clients.change(rng, op.clone()).await {

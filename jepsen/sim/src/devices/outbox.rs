@@ -1,5 +1,5 @@
-//! A leader's background work: events of the outbox become records, and commands that are too old end. Here every node
-//! that believes that it leads does it, at once if two do; the log decides.
+//! A leader's background work: it appends outbox events to the stream, and expires old commands. Every node that
+//! considers itself the leader does this, so two nodes may do it concurrently. The log resolves the conflict.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Clients, REQUEST_TIMEOUT};
 
-/// Events in one append: few, so that an outbox takes several.
+/// The most events per append. The number is small, so that an outbox needs several appends.
 const EVENTS_MAX: u64 = 5;
-/// In the end.
+/// The most events per append when the outbox is drained at the end of a run.
 const FINAL_EVENTS_MAX: usize = 100;
-/// In so long an outbox is empty, once faults are over.
+/// The outbox must be empty within this time after the last fault.
 const OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs until the run stops.
@@ -38,13 +38,13 @@ async fn append(partition: &Partition, limit: usize) {
     }
     let Ok((first, events)) = partition.devices().outbox(limit) else { return };
     if let Some(batch) = events_batch(first, &events) {
-        // Whether it was stored shows in the outbox.
+        // The next read of the outbox shows whether the batch was stored.
         let _unknown_or_not = timeout(REQUEST_TIMEOUT, partition.append(batch)).await;
     }
 }
 
 impl Clients {
-    /// All events become records, now that faults are over.
+    /// Appends all remaining events to the stream. Call it after the faults have ended.
     pub(crate) async fn empty_outbox(&self) -> Result<(), String> {
         let deadline = Instant::now() + OUTBOX_DRAIN_TIMEOUT;
         loop {

@@ -1,6 +1,6 @@
-//! A versioned register: each accepted write adds one to the version, a write may be conditional on it. Twins
-//! (P9) and identities (P10) are such registers; their linearizability needs no search, as versions say the
-//! order.
+//! A versioned register. Each accepted write increments the version, and a write may be conditional on the version.
+//! Twins (P9) and identities (P10) are such registers. The linearizability check needs no search, because the versions
+//! give the order.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::history::Span;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
     Read,
-    /// Values are written once in a run.
+    /// Each value is written at most once in a run.
     Write {
         value: String,
         if_version: Option<u64>,
@@ -20,9 +20,9 @@ pub(crate) enum Request {
 /// The response to an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Response {
-    /// The version and value behind the operation.
+    /// The version and value after the operation.
     Is(u64, String),
-    /// Another version than the write was conditional on.
+    /// The version didn't match the write's condition.
     OtherVersion,
     Unknown,
 }
@@ -80,7 +80,7 @@ fn one_value_a_version(ops: &[RegisterOp]) -> Result<BTreeMap<u64, String>, Stri
     Ok(values)
 }
 
-/// The write whose value an operation saw. A write saw what it wrote.
+/// The write whose value an operation observed. A write observes its own value.
 fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a RegisterOp>, String> {
     let Response::Is(version, value) = &seen.response else { return Ok(None) };
     if *version == 1 {
@@ -106,7 +106,7 @@ fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a 
     }
 }
 
-/// A refusal needs another version: somebody must have written the next one.
+/// A conditional write may be refused only if another write may have raised the version.
 fn refusal(ops: &[RegisterOp], refused: &RegisterOp) -> Result<(), String> {
     let (Response::OtherVersion, Request::Write { if_version, .. }) = (&refused.response, &refused.request)
     else {
@@ -128,7 +128,7 @@ fn refusal(ops: &[RegisterOp], refused: &RegisterOp) -> Result<(), String> {
     }
 }
 
-/// Every version up to the last was written by somebody, each by another write.
+/// Each version up to the last must come from a separate write.
 fn versions_are_written(ops: &[RegisterOp], values: &BTreeMap<u64, String>) -> Result<(), String> {
     let last = values.keys().next_back().copied().unwrap_or(1);
     let mut acknowledged: Vec<u64> =

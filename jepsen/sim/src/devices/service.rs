@@ -16,7 +16,7 @@ use super::register::{RegisterOp, Request, Response};
 use super::{Answer, Clients};
 use crate::rng::Rng;
 
-/// How long some commands wait.
+/// The time to live of short-lived commands.
 const SHORT_TTL_MS: u64 = 3000;
 
 pub(super) fn twin_name(key: &DeviceKey) -> String {
@@ -27,7 +27,7 @@ pub(super) fn identity_name(key: &DeviceKey) -> String {
     format!("identity {}", key.device)
 }
 
-/// A twin as a register: its version, and what was written last.
+/// A twin as a register: its version and its last written value.
 pub(super) fn twin_value(row: &TwinRow) -> (u64, String) {
     let section = Section::decode(&row.desired).unwrap_or_default();
     let value = section.document.get("v").and_then(|value| value.as_str()).unwrap_or_default();
@@ -61,7 +61,7 @@ pub(super) async fn run(clients: Clients, number: u64) {
 }
 
 impl Service {
-    /// Reads twin and identity; gives their versions.
+    /// Reads the twin and the identity, and returns their versions.
     async fn read(&mut self, key: DeviceKey) -> Option<(u64, u64)> {
         let invoked = self.clients.history.borrow_mut().tick();
         let partition = self.clients.up_to_date_replica(&mut self.rng).await?;
@@ -81,7 +81,7 @@ impl Service {
         Some(versions)
     }
 
-    /// With a condition on what was just read, mostly.
+    /// Chooses the conditions of a write: usually the versions from a new read, and sometimes none.
     async fn condition(&mut self, key: &DeviceKey) -> Option<(Option<u64>, Option<u64>)> {
         if self.rng.below(3) == 0 {
             return Some((None, None));

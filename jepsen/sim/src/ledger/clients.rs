@@ -107,7 +107,7 @@ impl LedgerClients {
         }
     }
 
-    /// The leader's place and replica.
+    /// The leader's node index and replica.
     pub(crate) fn leader(&self) -> Result<(u64, Arc<Partition>), String> {
         let node_index = self.cluster.leader(self.partition);
         let leader = node_index
@@ -311,7 +311,7 @@ impl LedgerClients {
         leader.trim_to(point).await.map_err(text)
     }
 
-    /// The partition must take a record, and the consumer must reach its end. Call it after the clients have stopped.
+    /// The partition must accept a record, and the consumer must reach its end. Call it after the clients have stopped.
     pub(crate) async fn check_serving(&self) -> Result<(), String> {
         let deadline = Instant::now() + SERVING_TIMEOUT;
         let is_over = || Instant::now() > deadline;

@@ -19,7 +19,7 @@ use crate::rng::Rng;
 
 /// The wall-clock time at the start of a run.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
-/// How long a clock that has jumped stays so, and what its jumps are counted in.
+/// The duration of a clock jump. Jumps begin at multiples of this interval.
 const JUMP_SECONDS: u64 = 5;
 pub(crate) const DAY_MS: i64 = 24 * 60 * 60 * 1000;
 /// The interval at which nodes compare their clocks.
@@ -37,14 +37,14 @@ pub(crate) struct SimClock {
     pub(crate) begun: Instant,
     pub(crate) started: Instant,
     pub(crate) skew_ms: i64,
-    /// From what its jumps are drawn, if it jumps.
+    /// The seed of the clock's jumps, if it jumps.
     pub(crate) jumps: Option<u64>,
     /// The lasting step of the machine's clock.
     pub(crate) step_ms: Arc<AtomicI64>,
 }
 
 impl SimClock {
-    /// Now and then it is wrong by days or years for some seconds.
+    /// The current jump. Occasionally the clock is wrong by days or years for some seconds.
     fn jump_ms(&self) -> i64 {
         let part = self.started.elapsed().as_secs() / JUMP_SECONDS;
         let Some(mut rng) = self.jumps.filter(|_| part > 0).map(|seed| Rng::new(seed, part)) else {
@@ -86,7 +86,7 @@ pub(crate) fn step(node: &SimNode, rng: &mut Rng) {
     node.clock_step_ms.store(step_ms, Ordering::Relaxed);
 }
 
-/// Tells a node what all clocks show.
+/// Passes the readings of all clocks to a node.
 pub(crate) fn compare(cluster: &Cluster, time: &HubTime) {
     let shown: Vec<TimestampMs> =
         (0..cluster.count()).map(|node_index| cluster.clock(node_index).wall()).collect();

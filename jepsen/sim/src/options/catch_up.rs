@@ -8,7 +8,8 @@ use crate::rng::Rng;
 pub enum CatchUp {
     /// A transfer takes many times as long as retention keeps a record.
     SlowTransfer,
-    /// A backup does. Then a backup stalls on small disks, which must not stop the writes.
+    /// A backup takes many times as long as retention keeps a record. Then a backup stalls on small disks, which must
+    /// not stop the writes.
     SlowBackup,
     /// Several snapshots are offered to a disk that has room for one at a time.
     SmallDisk,
@@ -25,7 +26,7 @@ pub enum CatchUp {
 }
 
 impl CatchUp {
-    /// All of them.
+    /// All scenarios.
     pub const ALL: [CatchUp; 8] = [
         CatchUp::SlowTransfer,
         CatchUp::SlowBackup,

@@ -16,7 +16,7 @@ pub enum Impairment {
 }
 
 impl Impairment {
-    /// All of them.
+    /// All impairments.
     pub const ALL: [Impairment; 4] =
         [Impairment::StalledDisk, Impairment::FullDisk, Impairment::CutLink, Impairment::Removed];
 }

@@ -13,7 +13,7 @@ pub enum Staleness {
 }
 
 impl Staleness {
-    /// All of them.
+    /// All kinds of staleness.
     pub const ALL: [Staleness; 2] = [Staleness::DelayedAnswers, Staleness::RolledBackDisk];
 
     /// The run that finds a planted bug.

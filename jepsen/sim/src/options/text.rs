@@ -1,4 +1,4 @@
-//! Options as text, so that one line repeats a run that isn't just its seed: `nodes=3 faults=Kill,Rot only=4`.
+//! Options as text, so that one command line can reproduce a run with overrides: `nodes=3 faults=Kill,Rot only=4`.
 
 use std::fmt::Debug;
 use std::str::FromStr;
@@ -6,10 +6,10 @@ use std::str::FromStr;
 use super::{CatchUp, Fault, Impairment, Options, Scenario, Staleness};
 
 impl Options {
-    /// These options with what `changes` says of them.
+    /// Applies the `name=value` pairs in `changes`.
     ///
     /// # Errors
-    /// A name that is none, or a value that doesn't fit; the text says which.
+    /// A name is unknown, or a value is invalid. The error names the pair.
     pub fn with(mut self, changes: &str) -> Result<Options, String> {
         for change in changes.split_whitespace() {
             let (name, value) = change.split_once('=').ok_or(format!("{change}: expected name=value"))?;
@@ -138,7 +138,7 @@ fn named<T: Copy + Debug>(what: &str, name: &str, all: &[T]) -> Result<T, String
 mod tests {
     use super::*;
 
-    /// The line that makes one seed's options of another's does so, whatever they are.
+    /// Applying the textual difference between two sets of options turns the first set into the second.
     #[test]
     fn option_differences_round_trip_as_text() {
         for seed in 1..200 {

@@ -1,4 +1,5 @@
-//! Publishers, readers and shares whose sessions outlive connections and nodes; states that topics retain, and who asks for them.
+//! Publishers, subscribers and shared subscriptions whose sessions outlive connections and nodes. Also the clients that
+//! write and read retained messages.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,20 +18,20 @@ use super::seen::{FULL, MIXED, Order, STATES, Sent, full_topics, state_topic, st
 use super::{LIVENESS_TIMEOUT, RunContext};
 use crate::rng::Rng;
 
-/// A connection lasts so long at the most, in milliseconds.
+/// The scale of a connection's random lifetime, in milliseconds.
 const CONNECTION_LIFETIME_MS: u64 = 8000;
-/// How long a server may take for an end that nobody tells it.
+/// The longest time for which a connection stays half-open on the server.
 const HALF_OPEN_MS: u64 = 3000;
 /// Bytes that each of the full topics retains.
 const FULL_BYTES: usize = 3000;
-/// A share whose members take QoS 2.
+/// A shared subscription whose members use QoS 2.
 const EXACT: &str = "$share/exact/line/1/#";
-/// How the texts of QoS 0 end that the mixing publisher sends.
+/// The suffix of the QoS 0 messages of the publisher that mixes QoS levels.
 const UNACKNOWLEDGED: &str = " unacknowledged";
-/// So long a visitor listens.
+/// How long a visitor stays subscribed.
 const VISIT: Duration = Duration::from_secs(2);
 
-/// A session whose connections break now and then, by which the server may learn late.
+/// A session whose connections break at random. The server may notice a break late.
 struct Client {
     session: Session<Balancer>,
     rng: Rng,
@@ -45,7 +46,7 @@ impl Client {
         Client { session, rng, breaks }
     }
 
-    /// The next event; `None` when it was time for something else.
+    /// The next event. Returns `None` at `until`, or when it is time to break the connection.
     async fn next(&mut self, until: Instant) -> Option<Event> {
         tokio::select! {
             biased;
@@ -68,7 +69,7 @@ impl Client {
     }
 }
 
-/// The server goes on with a connection that its client has given up.
+/// Keeps the server's side of a connection open after its client has abandoned it.
 async fn hold(open: DuplexStream, time: Duration) {
     sleep(time).await;
     drop(open);
@@ -78,7 +79,7 @@ fn qos_of(number: u64) -> QoS {
     [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce][number as usize]
 }
 
-/// Fills topics whose retained messages are more than a connection holds.
+/// Publishes retained messages that together exceed a connection's buffer.
 pub(super) async fn fill(run_context: &RunContext) -> Result<(), String> {
     let seen = &run_context.seen;
     let process = run_context.seen.process();
@@ -103,13 +104,14 @@ pub(super) async fn fill(run_context: &RunContext) -> Result<(), String> {
         .map_err(|_| "liveness: topics can't be filled in a calm cluster".to_owned())
 }
 
-/// Starts the readers that subscribe before anything is published, and one that subscribes later. Members of a share
-/// are one audience.
+/// Starts the readers that subscribe before anything is published, and the readers that subscribe later. The members of
+/// a shared subscription count as one audience.
 pub(super) async fn readers(run_context: &RunContext) -> Result<Vec<JoinHandle<()>>, String> {
     let share = run_context.seen.process();
     let exact = run_context.seen.process();
     let new = || run_context.seen.process();
-    // Where messages may pass the log, some are for nobody who needs it.
+    // In runs where QoS 0 messages may bypass the log, narrow the filter, so that some topics have no shared
+    // subscriber.
     let may_bypass_log = run_context.cluster.nodes == 1 || run_context.seed.is_multiple_of(3);
     let shared = if may_bypass_log { "$share/all/line/1/#" } else { "$share/all/line/#" };
     let all = [
@@ -143,7 +145,7 @@ pub(super) async fn readers(run_context: &RunContext) -> Result<Vec<JoinHandle<(
     Ok(tasks)
 }
 
-/// Name, filter, QoS, audience, and how many milliseconds it takes for a message.
+/// A reader's name, filter, QoS, audience, and longest processing time per message in milliseconds.
 type Reader = (&'static str, &'static str, u64, u32, u64);
 
 async fn read(
@@ -165,7 +167,7 @@ async fn read(
     };
     let begun = seen.stamp();
     client.session.subscribe(filter, qos_of(qos));
-    // Its view of each topic's current value.
+    // The reader's view of each topic's current value.
     let mut view: HashMap<String, String> = HashMap::new();
     while !*done.borrow() {
         let event = tokio::select! {
@@ -177,7 +179,7 @@ async fn read(
                 seen.subscribed(audience, wanted, qos, begun);
                 match subscribed.take() {
                     Some(subscribed) => drop(subscribed.send(())),
-                    // Before it has got what topics retain.
+                    // Break the connection before the retained messages arrive.
                     None if client.rng.below(2) == 0 => client.drop_connection(),
                     None => {}
                 }
@@ -199,7 +201,7 @@ async fn read(
             sleep(Duration::from_millis(client.rng.below(slow_ms))).await;
         }
     }
-    // With QoS 2 all the way nothing comes again, so the last word is what the topic retains.
+    // End-to-end QoS 2 has no duplicates, so the last received message is the topic's retained message.
     let qos2_topics =
         (0..STATES).filter(|number| change_qos(*number) == 2).map(state_topic).chain(full_topics());
     for topic in qos2_topics.filter(|topic| name.starts_with("late") && matches(wanted, topic)) {
@@ -242,7 +244,8 @@ async fn publish(run_context: RunContext, number: u64) {
         let size = if client.rng.below(20) == 0 { client.rng.below(60_000) as usize } else { 0 };
         let text = format!("{number} {count}{}", ".".repeat(size));
         let topic = stream_topic(number, count);
-        // One mixes in messages that nobody acknowledges. With several nodes one that was cut off may bring such a message late.
+        // Publisher 0 mixes in QoS 0 messages, but only on a single node. In a cluster, an isolated node may deliver
+        // them late.
         let is_mixed = number == 0 && run_context.cluster.nodes == 1;
         let qos = if is_mixed && client.rng.below(3) == 0 { 0 } else { qos };
         let publish = seen.begin_publish(process, &topic, &text, qos, false);
@@ -260,8 +263,9 @@ async fn publish(run_context: RunContext, number: u64) {
 
 /// Publishes a stream in which each message has a QoS of its own.
 ///
-/// A message of QoS 0 is never sent again, so it is owed its place only within a connection. It is recorded in the
-/// publisher's order when acknowledged messages of the same connection surround it, and else as a stranger's.
+/// A QoS 0 message is never resent, so its order is guaranteed only within a connection. It is recorded in the
+/// publisher's order if acknowledged messages of the same connection surround it. Otherwise it is recorded under a
+/// separate process.
 async fn publish_mixed(run_context: RunContext) {
     let seen = &run_context.seen;
     let process = run_context.seen.process();
@@ -303,7 +307,7 @@ async fn publish_mixed(run_context: RunContext) {
             last_connection = connection;
         }
         count += 1;
-        // After a long pause a message of QoS 0 may pass the log in a cluster too.
+        // After a long pause, a QoS 0 message may bypass the log in a cluster too.
         let pause = if client.rng.below(8) == 0 { 1500 } else { 10 };
         due = Instant::now() + Duration::from_millis(client.rng.below(pause));
     }
@@ -313,7 +317,7 @@ async fn publish_mixed(run_context: RunContext) {
     }
 }
 
-/// Changes what a topic retains, and removes it now and then, one change after the other.
+/// Replaces a topic's retained message, and sometimes removes it, one change at a time.
 async fn change(run_context: RunContext, number: u64) {
     let seen = &run_context.seen;
     let process = run_context.seen.process();
@@ -331,7 +335,7 @@ async fn change(run_context: RunContext, number: u64) {
             client.next(Instant::now() + LIVENESS_TIMEOUT).await;
         }
         seen.record_published(&sent, Outcome::Ok, seen.stamp());
-        // Some stay for a while, so that somebody sees when something else comes back.
+        // Some values stay for a while, so that a reader can notice if an older value reappears.
         let longest = if client.rng.below(3) == 0 { 3000 } else { 300 };
         let pause = Instant::now() + Duration::from_millis(client.rng.below(longest));
         while Instant::now() < pause {
@@ -340,7 +344,7 @@ async fn change(run_context: RunContext, number: u64) {
     }
 }
 
-/// Comes as somebody new again and again, and asks what topics retain.
+/// Repeatedly connects with a new client ID, and reads retained messages.
 async fn visit(run_context: RunContext) {
     let seen = &run_context.seen;
     let process = run_context.seen.process();
@@ -363,7 +367,7 @@ async fn visit(run_context: RunContext) {
     }
 }
 
-/// In the end somebody looks at all topics: those of which it isn't told anything retain nothing.
+/// Reads the retained messages of all state topics at the end. A topic without a message is recorded as empty.
 pub(super) async fn read_all_retained(run_context: &RunContext) {
     let seen = &run_context.seen;
     let process = run_context.seen.process();

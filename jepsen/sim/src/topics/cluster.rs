@@ -27,7 +27,7 @@ use crate::rng::Rng;
 
 /// Partitions of topics.
 const TOPICS: u32 = 3;
-/// Bytes that a connection holds: who doesn't read stops its server soon.
+/// The buffer size of a connection. It is small, so that a client that doesn't read soon blocks the server's writes.
 const SOCKET_BYTES: usize = 4 << 10;
 
 /// A process.
@@ -89,7 +89,7 @@ impl Cluster {
         records.filter(|record| record.device == topic).count()
     }
 
-    /// A connection to some node that lives.
+    /// A connection to a random running node.
     fn connect(&self) -> Option<DuplexStream> {
         let mut processes = self.processes.lock();
         let draw = Rng::new(self.turns.fetch_add(1, Ordering::Relaxed), 77).below(processes.len() as u64);
@@ -153,7 +153,7 @@ impl MemoryCluster for Cluster {
     }
 }
 
-/// Through a balancer: to any node.
+/// A load balancer that connects to any running node.
 #[derive(Clone)]
 pub(super) struct Balancer(pub(super) Arc<Cluster>);
 

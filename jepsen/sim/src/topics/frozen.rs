@@ -17,7 +17,7 @@ use crate::memory_faults::MemoryCluster;
 const CLIENTS: u64 = 6;
 /// Longer than the others wait for a silent node.
 const FROZEN: Duration = Duration::from_secs(30);
-/// How long a connection may outlive its will once its node has resumed. The keeper looks every ten seconds.
+/// How long a connection may outlive its will once its node has resumed. The node checks every ten seconds.
 const GRACE: Duration = Duration::from_secs(20);
 /// How long the will of a closed connection may take.
 const WILL: Duration = Duration::from_secs(2);

@@ -19,7 +19,7 @@ use super::{LIVENESS_TIMEOUT, RunContext};
 const PUBLISHER: u64 = 1;
 
 pub(super) struct IdleMember {
-    /// Each gives the messages that it has received: the idle member those of its last connection, the other member all.
+    /// Each task returns its member's received messages: for the idle member only those of its last connection.
     idle: JoinHandle<Vec<Message>>,
     free: JoinHandle<Vec<Message>>,
     keeps_order: bool,

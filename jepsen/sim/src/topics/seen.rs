@@ -6,7 +6,7 @@ use fleetline_topics::matching::matches;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Publishers of streams, topics of each; states and wills.
+/// The numbers of publishers, of topics per publisher, of state topics, and of clients with wills.
 const PUBLISHERS: u64 = 4;
 pub(super) const TOPICS: u64 = 3;
 pub(super) const STATES: u64 = 2;
@@ -27,7 +27,7 @@ pub(super) fn will_topic(client: u64) -> String {
     format!("state/will{client}/now")
 }
 
-/// Topics that retain more than a connection holds.
+/// The topics whose retained messages together exceed a connection's buffer.
 pub(super) const FULL: &str = "full/#";
 
 pub(super) fn full_topics() -> impl Iterator<Item = String> {
@@ -39,7 +39,7 @@ fn topics() -> Vec<String> {
     streams.chain(states()).chain(full_topics()).collect()
 }
 
-/// All topics that retain something.
+/// The topics whose retained messages change during a run.
 pub(super) fn states() -> Vec<String> {
     (0..STATES).map(state_topic).chain((0..WILLS).map(will_topic)).collect()
 }
@@ -86,7 +86,7 @@ impl Observations {
         self.inner.lock().acknowledged
     }
 
-    /// A client publishes a text now.
+    /// Begins a publication at the current time.
     pub(super) fn begin_publish(
         &self,
         process: u32,
@@ -108,7 +108,7 @@ impl Observations {
         if outcome == Outcome::Ok {
             self.inner.lock().acknowledged += 1;
         }
-        // A removal has no text by which it would be known when it comes.
+        // A removal has no text that would identify it on arrival.
         if publish.value != 0 {
             self.add(publish);
         }
@@ -118,7 +118,7 @@ impl Observations {
     }
 
     /// The client got no acknowledgement and never sends the message again. A partitioned node may still store it, so
-    /// it has no place in the client's order (P23). It still must not replace a later retained message (P24).
+    /// it is exempt from the client's order (P23). It still must not replace a later retained message (P24).
     pub(super) fn record_abandoned(&self, sent: &Sent) {
         let publish = Record { outcome: Outcome::Unknown, complete: self.stamp(), ..sent.publish };
         self.add(Record { process: self.process(), ..publish });
@@ -127,7 +127,7 @@ impl Observations {
         }
     }
 
-    /// An audience has subscribed to all that this matches.
+    /// Records an audience's subscription to each topic that `filter` matches.
     pub(super) fn subscribed(&self, process: u32, filter: &str, qos: u64, invoke: u64) {
         let complete = self.stamp();
         for topic in topics().iter().filter(|topic| matches(filter, topic)) {
@@ -142,7 +142,7 @@ impl Observations {
         }
     }
 
-    /// A message has come.
+    /// Records the arrival of a message.
     pub(super) fn record_arrival(&self, process: u32, message: &Message, order: Order) {
         let at = self.stamp();
         let key = hash_bytes(message.topic.as_bytes());
@@ -158,7 +158,7 @@ impl Observations {
         }
     }
 
-    /// Somebody who has asked since `invoke` was told what a topic retains; an empty text: nothing.
+    /// Records a read of a topic's retained message that began at `invoke`. An empty text means that there is none.
     pub(super) fn record_retained(&self, process: u32, topic: &str, text: &str, invoke: u64) {
         let key = hash_bytes(topic.as_bytes());
         let value = value(text);
@@ -166,20 +166,20 @@ impl Observations {
         self.add(Record { key, value, invoke, complete, ..Record::new(Kind::Get, process, 0) });
     }
 
-    /// Nothing more has come to an audience.
+    /// Records that an audience receives no further messages.
     pub(super) fn quiet(&self, process: u32) {
         let at = self.stamp();
         self.add(Record { invoke: at, complete: at, ..Record::new(Kind::Quiet, process, 0) });
     }
 }
 
-/// Which order an audience is owed.
+/// The order that is guaranteed to an audience.
 #[derive(Clone, Copy)]
 pub(super) enum Order {
     OfPublisher,
-    /// The members of a share.
+    /// The order within each topic, for the members of a shared subscription.
     OfTopic,
-    /// Those with QoS 2: what is bound to one that is away is overtaken.
+    /// No order. For example, a QoS 2 message that is bound to an offline member of a shared subscription is overtaken.
     None,
 }
 

@@ -1,6 +1,5 @@
-//! Clients that say who they are by a retained message, and leave a will on the same topic: "online" and "offline", as many
-//! things do. Each life ends otherwise: with good-bye, by a lost connection, by one that only the client knows to be lost, or
-//! with its node.
+//! Clients that publish a retained "online" message, and leave an "offline" will on the same topic, as many devices do.
+//! A connection ends with a DISCONNECT, breaks, stays half-open on the server, or dies with its node.
 
 use std::time::Duration;
 
@@ -23,18 +22,18 @@ use crate::rng::Rng;
 /// How long a server may take for an answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
 const KEEP_ALIVE_SECS: u16 = 5;
-/// Seconds that some wills wait for their client, and that its session lives.
+/// The delay of some wills, and the expiry of the clients' sessions, in seconds.
 const DELAY_SECS: u32 = 3;
 const SESSION_EXPIRY_SECS: u32 = 60;
 
-/// A will whose client has ended, and what is to become of it.
+/// The will of an ended connection, and its expected outcome.
 struct PendingWill {
     sent: Sent,
-    /// `None`: nobody knows whether the connection has ever begun.
+    /// `None` if it is unknown whether the server has seen the CONNECT or the DISCONNECT.
     must_be_published: Option<bool>,
-    /// It waits for the client until then.
+    /// The end of the will delay.
     delayed_until: Option<Instant>,
-    /// Nobody knows whether the client was back since.
+    /// A later connection attempt has an unknown outcome.
     may_have_reconnected: bool,
 }
 
@@ -42,7 +41,7 @@ pub(super) fn start(run_context: &RunContext) -> Vec<JoinHandle<()>> {
     (0..WILLS).map(|number| tokio::spawn(run_client(run_context.clone(), number))).collect()
 }
 
-/// One life after the other.
+/// Runs one connection after another until the clients stop.
 async fn run_client(run_context: RunContext, number: u64) {
     let mut rng = run_context.rng(4000 + number);
     let mut pending = Vec::new();
@@ -77,7 +76,8 @@ impl PendingWill {
     }
 }
 
-/// Connects, says "online", stays a while and ends. `pending` has the wills of which it isn't said yet what has become of them.
+/// Connects, publishes "online", waits, and ends the connection. `pending` holds the wills whose outcomes aren't
+/// recorded yet.
 async fn run_connection(
     run_context: &RunContext,
     (number, count): (u64, u64),
@@ -90,7 +90,7 @@ async fn run_connection(
     let online = format!("will{number} {count} on");
     let offline = format!("will{number} {count} off");
     let delay = rng.below(2) as u32 * DELAY_SECS;
-    // Each will is published by somebody of its own: it may come behind what its client says next.
+    // Each will is recorded under a separate process, because it may arrive after its client's next message.
     let will = |invoke: Option<u64>| {
         let mut sent = seen.begin_publish(seen.process(), &topic, &offline, 2, true);
         sent.publish.invoke = invoke.unwrap_or(sent.publish.invoke);
@@ -114,7 +114,7 @@ async fn run_connection(
     let birth = seen.begin_publish(process, &topic, &online, 1, true);
     let is_born = connection.publish(&topic, &online).await.is_some();
     for (outcome, before) in before {
-        // Its change may be visible until its client publishes something else.
+        // The will may take effect until its client publishes the next message.
         seen.record_published(&before.sent, outcome, seen.stamp());
     }
     if is_born {
@@ -130,7 +130,7 @@ async fn run_connection(
     let must_be_published = match end {
         0 => {
             situation("a client with a will says good-bye");
-            // Only who sees the end knows that it was heard.
+            // The DISCONNECT has certainly arrived only if the server closes the connection.
             if connection.send_disconnect().await { Some(false) } else { None }
         }
         1 => Some(true),
@@ -153,7 +153,7 @@ async fn run_connection(
     });
 }
 
-/// A connection by MQTT 5.
+/// An MQTT 5 connection without a client library.
 pub(super) struct RawConnection {
     io: DuplexStream,
     input: Vec<u8>,
@@ -164,7 +164,7 @@ impl RawConnection {
         RawConnection { io, input: Vec::new() }
     }
 
-    /// Keeps the connection alive for a while; `false` when the server ends it.
+    /// Keeps the connection alive for `time`. Returns `false` if the server closes it.
     pub(super) async fn ping_for(&mut self, time: Duration) -> bool {
         let end = Instant::now() + time;
         let mut ping = Vec::new();
@@ -214,7 +214,7 @@ impl RawConnection {
         self.request(&output, |packet| matches!(packet, Packet::PubAck(_))).await
     }
 
-    /// Sends something, and waits for the answer that is `wanted`.
+    /// Sends a packet, and waits for the response. Returns `None` unless the response is `wanted`.
     async fn request(&mut self, output: &[u8], wanted: fn(&Packet<'_>) -> bool) -> Option<()> {
         self.io.write_all(output).await.ok()?;
         let answered = async {
@@ -233,13 +233,13 @@ impl RawConnection {
         timeout(REPLY_TIMEOUT, answered).await.ok()?
     }
 
-    /// Is there for a while; `true` when the server ends the connection before.
+    /// Waits for at most `time`. Returns `true` if the server closes the connection.
     async fn wait_for_close(&mut self, time: Duration) -> bool {
         let ended = async { while let Ok(1..) = self.io.read_buf(&mut self.input).await {} };
         timeout(time, ended).await.is_ok()
     }
 
-    /// Says good-bye; `true` when the server has heard it.
+    /// Sends a DISCONNECT. Returns `true` if the server then closes the connection.
     async fn send_disconnect(&mut self) -> bool {
         let mut output = Vec::new();
         encode::disconnect(&mut output, Version::V5, reason::SUCCESS);

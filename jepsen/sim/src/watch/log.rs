@@ -1,7 +1,7 @@
-//! A node's log, and whether it keeps what it has said to be on disk.
+//! Checks that a node's log keeps the votes and entries that it has reported as durable.
 //!
-//! [`Promises`] outlive the process: they are what others rely on. [`WatchedLog`] is the real log of one
-//! process; it notes each promise when the log makes it, and a start compares.
+//! [`Promises`] are these reports. They outlive the process, because other nodes rely on them. [`WatchedLog`] wraps the
+//! real log of one process. It records each promise, and compares the log with the promises at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,23 +19,23 @@ use parking_lot::Mutex;
 
 use super::Watch;
 
-/// Term, whether it is for one who leads already, and for whom: such a vote takes the place of one for a candidate
-/// of the same term.
+/// The term, whether the vote is committed, and the candidate. A committed vote is for an elected leader, and
+/// supersedes an uncommitted vote of the same term.
 type Vote = (u64, bool, u64);
 
 /// A node's promises about one group.
 #[derive(Debug, Default)]
 struct Promise {
-    /// Raised by what removes entries: completions of before don't count.
+    /// Incremented when entries are removed, so that completions of earlier appends are ignored.
     epoch: u64,
     vote: Option<Vote>,
     /// The last entry on disk.
     last: Option<LogId>,
-    /// Entries that came to the disk since the start.
+    /// The entries that were synced since the process started.
     synced: BTreeSet<LogId>,
-    /// The last entry that the node had and has forgotten; until it is refilled it may not vote.
+    /// The last entry that the node had and has lost. The node must not vote until it has this entry again.
     lost_entry: Option<LogId>,
-    /// The node can't know what it has forgotten, because no leader has told it yet.
+    /// The node can't know of its loss, because no leader has reported it yet.
     is_excused: bool,
 }
 
@@ -49,7 +49,7 @@ impl Promises {
     }
 }
 
-/// The real log of one process, overheard.
+/// A wrapper that checks the real log of one process.
 pub(crate) struct WatchedLog {
     pub(crate) node: NodeId,
     pub(crate) watch: Arc<Watch>,
@@ -73,8 +73,8 @@ fn parse_vote(record: &VoteRecord) -> Option<Vote> {
 }
 
 impl WatchedLog {
-    /// The log that a start has opened. `disk_damaged` when something was done to its disk. The groups that are `installing` a
-    /// snapshot lack the entries that it has yet to write.
+    /// Wraps a newly opened log. `disk_damaged` is set if a fault has damaged its disk. The groups that are
+    /// `installing` a snapshot lack the entries that the installation has yet to write.
     pub(crate) fn new(
         node: NodeId,
         inner: Arc<SegLog>,
@@ -97,7 +97,7 @@ impl WatchedLog {
         Arc::new(log)
     }
 
-    /// Whether the process still lives; what it does afterwards nobody sees.
+    /// Whether the process is still alive. The actions of a dead process aren't checked.
     pub(crate) fn is_alive(&self) -> bool {
         self.alive.load(Ordering::Relaxed)
     }
@@ -106,8 +106,8 @@ impl WatchedLog {
         self.alive.store(false, Ordering::Relaxed);
     }
 
-    /// Compares a group's log with the node's promises; `is_new_process` when the process has just started, and all that the log
-    /// holds is on disk.
+    /// Compares a group's log with the node's promises. Set `is_new_process` right after a start, when the whole log is
+    /// on disk.
     pub(crate) fn compare(&self, group: GroupId, is_new_process: bool) {
         if !self.is_alive() {
             return;
@@ -129,7 +129,7 @@ impl WatchedLog {
             let forgotten = promise.lost_entry.filter(|_| !state.amnesia && !promise.is_excused);
             let unreported =
                 forgotten.map(|id| format!("P18: {node} has forgotten entry {id} of group {group}"));
-            // A replica that was removed keeps its vote, whatever else it has forgotten.
+            // A removed replica must keep its vote, even if it has lost its entries.
             let keeps = !state.amnesia || state.removed;
             let lost = promise.vote.filter(|promised| vote < Some(*promised) && keeps);
             if is_new_process {
@@ -178,13 +178,13 @@ impl WatchedLog {
         }
     }
 
-    /// Lets the writer do what waits: whoever installs a snapshot blocks until it is done, and there is only
-    /// this thread.
+    /// Completes all pending writes. A snapshot installation blocks until they are done, and the run has only one
+    /// thread.
     fn settle(&self) {
         while self.inner.has_pending() && self.inner.pump() > 0 {}
     }
 
-    /// Writes what waits, and the mark of it.
+    /// Completes all pending writes, and then writes the durable mark.
     pub(crate) fn write_pending_and_mark(&self) {
         self.settle();
         self.inner.pump();
@@ -201,13 +201,14 @@ impl WatchedLog {
         self.write_pending_and_mark();
     }
 
-    /// A recovery gives up what is lost. The indexes of lost entries are used again, and all answers have other offsets.
+    /// Resets the checks after a recovery has accepted a loss. The indexes of lost entries are reused, and all replies
+    /// have different offsets.
     pub(crate) fn begin_era(&self) {
         self.promises.0.lock().clear();
         self.watch.seen.lock().applied.clear();
     }
 
-    /// A completion that notes the promise first.
+    /// Wraps a completion so that it first records the promise.
     fn with_promise(
         &self,
         group: GroupId,

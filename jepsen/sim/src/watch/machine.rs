@@ -1,4 +1,4 @@
-//! A partition's state machine, and whether all replicas do the same with the same entries.
+//! Wraps a partition's state machine, and checks that all replicas get the same results from the same entries.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl<M: Machine> Machine for WatchedMachine<M> {
     fn published(&mut self, id: LogId) {
         let state = self.log.state(self.group);
         let covered = state.durable.max(state.purged.map(|purged| purged.index));
-        // Of a log that has lost its end, the state may have more.
+        // If the log has lost its tail, the state may be ahead of it.
         if self.log.is_alive() && !state.amnesia && covered < Some(id.index) {
             let node = self.log.node;
             let group = self.group;

@@ -13,7 +13,7 @@ use crate::interceptor::Interceptor;
 use crate::state::SimState;
 use crate::transfer_traps::TransferTraps;
 
-/// The driver's ear, overheard.
+/// A wrapper that checks the driver's handler of peer requests.
 pub(crate) struct WatchedPeers {
     pub(crate) inner: Arc<dyn PeerHandler>,
     pub(crate) log: Arc<WatchedLog>,

@@ -1,13 +1,13 @@
-//! Fixed seeds, that a seed repeats exactly, and seeds that have found something.
+//! Runs fixed seeds and regression seeds, and checks that a seed repeats exactly.
 #![allow(clippy::unwrap_used)]
 
 use fleetline_sim::{CatchUp, Fault, Impairment, Options, Report, run, run_noting};
 
-/// Seeds up to this one run twice.
+/// Seeds up to this number run twice.
 const REPEATED: u64 = 4;
 
-/// Runs a seed. The same one gives the same trace, to the last acknowledgement and its virtual time. Tokio's own draws
-/// are seeded only with the flag `tokio_unstable`, which `.cargo/config.toml` sets.
+/// Runs a seed. The same seed must give the same trace, including each acknowledgement and its virtual time. Tokio's
+/// random generator is seeded only with the flag `tokio_unstable`, which `.cargo/config.toml` sets.
 fn run_seed(seed: u64) -> Report {
     let options = Options::from_seed(seed, 20);
     let once =
@@ -19,10 +19,10 @@ fn run_seed(seed: u64) -> Report {
     report
 }
 
-/// These seeds hold; together they acknowledge enough and meet enough faults to mean something.
+/// The fixed seeds pass. Together they have enough acknowledged records and faults to be meaningful.
 #[test]
 fn fixed_seeds_hold() {
-    // Side by side: this takes longer than all other tests.
+    // Use two threads, because this is the longest test.
     let reports: Vec<Report> = std::thread::scope(|scope| {
         let parts = [1, 2].map(|first| scope.spawn(move || (first..=16).step_by(2).map(run_seed).collect()));
         parts.into_iter().flat_map(|part| -> Vec<Report> { part.join().unwrap() }).collect()
@@ -39,7 +39,7 @@ fn fixed_seeds_hold() {
     assert!(changes > 3_000 && records > 500, "vacuous: {changes} changes and {records} records of devices");
 }
 
-/// MQTT topics hold, and a seed repeats exactly.
+/// The runs with MQTT topics pass, and a seed repeats exactly.
 #[test]
 fn topics_hold() {
     let run_seed = |seed: u64| {
@@ -149,13 +149,13 @@ fn an_impaired_leader_costs_neither_availability_nor_copies() {
     }
 }
 
-/// Retention goes on when disks are full: a replica that could make no snapshot stopped.
+/// Retention continues on full disks. A replica must not stop when it can't write a snapshot.
 #[test]
 fn retention_frees_full_disks() {
     run(&Options::from_seed(310, 20)).unwrap();
 }
 
-/// Seeds that have found something. Each has a smaller test of its own as well.
+/// Seeds that have found bugs. Each bug also has a smaller regression test.
 #[test]
 fn bugs_stay_fixed() {
     let found = [

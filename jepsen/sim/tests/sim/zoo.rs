@@ -14,7 +14,7 @@ fn planted(folder: &str, names: &mut Vec<String>) {
     }
 }
 
-/// Every planted bug is in the zoo, under its name, once.
+/// Every planted bug is listed exactly once under its name.
 #[test]
 fn the_list_of_planted_bugs_matches_the_code() {
     let mut names = Vec::new();
