@@ -4,7 +4,7 @@
 //! retention is due ─► keep     copies the waiting messages into documents, and lists them in each waiter's queue
 //!                  ─► trim     only after that has succeeded
 //! a reader finds its offset deleted ─► store    gives it the messages of its queue, and then it continues in the log
-//! every few seconds ─► review  deletes what nobody waits for, and finds the health issues
+//! every few seconds ─► review  deletes unneeded messages, and finds the health issues
 //! every minute ─► forecast warns of limits that the messages in the log would reach
 //!              ─► missed   finds the offline sessions whose messages were deleted without a copy
 //! ```

@@ -60,11 +60,11 @@ fn move_cursors(cursors: &mut [CursorRow], offsets: &dyn Offsets) {
     }
 }
 
-fn move_places(places: &mut Vec<PositionRow>, offsets: &dyn Offsets) {
-    let moved = |place: &PositionRow| {
-        Some(PositionRow { offset: offsets.record(place.partition, place.offset)?, ..*place })
+fn move_positions(positions: &mut Vec<PositionRow>, offsets: &dyn Offsets) {
+    let moved = |position: &PositionRow| {
+        Some(PositionRow { offset: offsets.record(position.partition, position.offset)?, ..*position })
     };
-    *places = places.iter().filter_map(moved).collect();
+    *positions = positions.iter().filter_map(moved).collect();
 }
 
 fn in_flight(row: InFlightRow, offsets: &dyn Offsets) -> Option<InFlightRow> {
@@ -80,7 +80,7 @@ fn in_flight(row: InFlightRow, offsets: &dyn Offsets) -> Option<InFlightRow> {
 fn move_subscriptions(subscriptions: &mut [SubscriptionRow], offsets: &dyn Offsets) {
     for subscription in subscriptions {
         move_cursors(&mut subscription.since, offsets);
-        move_places(&mut subscription.taken, offsets);
+        move_positions(&mut subscription.taken, offsets);
         if let Some(retained) = &mut subscription.retained {
             move_cursors(&mut retained.until, offsets);
         }
@@ -92,7 +92,7 @@ fn session(value: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes
     move_cursors(&mut row.cursors, offsets);
     move_subscriptions(&mut row.subscriptions, offsets);
     if let Some(withheld) = &mut row.withheld {
-        move_places(&mut withheld.messages, offsets);
+        move_positions(&mut withheld.messages, offsets);
     }
     row.open = row.open.into_iter().filter_map(|open| in_flight(open, offsets)).collect();
     Some(rows::encode(&row, &extension))
@@ -107,12 +107,12 @@ fn segment(value: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes
 fn share(value: &Bytes, _: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
     let mut row = ShareRow::decode(value.clone()).ok()?;
     move_cursors(&mut row.cursors, offsets);
-    move_places(&mut row.open, offsets);
+    move_positions(&mut row.open, offsets);
     for parked in &mut row.parked {
         parked.from = restored_position(offsets, parked.partition, parked.from);
     }
     for member in &mut row.members {
-        move_places(&mut member.bound, offsets);
+        move_positions(&mut member.bound, offsets);
         // The member's next connection may have a lower number, and must not be taken for an old one.
         (member.number, member.subscription) = (0, 0);
     }
@@ -195,7 +195,7 @@ mod tests {
         CursorRow { partition, next, done: done.to_vec() }
     }
 
-    fn place(partition: u32, offset: u64) -> PositionRow {
+    fn position_row(partition: u32, offset: u64) -> PositionRow {
         PositionRow { partition, offset }
     }
 
@@ -213,7 +213,7 @@ mod tests {
             subscriptions: vec![subscription(
                 cursor(2, 1, &[]),
                 cursor(3, 2, &[]),
-                vec![place(2, 5), place(2, 11)],
+                vec![position_row(2, 5), position_row(2, 11)],
             )],
             open: vec![open(1, 4), open(2, 11), InFlightRow { may_repeat: true, ..open(3, 13) }],
             ..SessionRow::default()
@@ -223,7 +223,7 @@ mod tests {
             subscriptions: vec![subscription(
                 cursor(2, 2_001, &[]),
                 cursor(3, 3_002, &[]),
-                vec![place(2, 2_005)],
+                vec![position_row(2, 2_005)],
             )],
             open: vec![open(1, 2_004), InFlightRow { received: true, retained: 2, ..open(2, 11) }],
             ..SessionRow::default()
@@ -254,8 +254,8 @@ mod tests {
             let parked = vec![ParkedRow { partition: 2, topic: 9, from: next - 4 }];
             ShareRow { cursors: vec![cursor(2, next, &[])], members: vec![member], open, parked }
         };
-        let before = row(8, vec![place(2, 3), place(2, 10)], vec![place(2, 5)], 77);
-        let after = row(2_008, vec![place(2, 2_003)], vec![place(2, 2_005)], 0);
+        let before = row(8, vec![position_row(2, 3), position_row(2, 10)], vec![position_row(2, 5)], 77);
+        let after = row(2_008, vec![position_row(2, 2_003)], vec![position_row(2, 2_005)], 0);
         assert_eq!(rewritten("mqtt/share/workers/jobs", &before), after);
     }
 

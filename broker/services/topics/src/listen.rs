@@ -31,23 +31,23 @@ use crate::limits::LISTENERS_MAX;
 use crate::retained::cursor::RetainedCursor;
 use crate::service::Topics;
 
-/// After so much silence an empty line is sent: proxies end what says nothing.
-const BEAT: Duration = Duration::from_secs(15);
-/// Bytes that are sent at a time, but for a single message.
-const PIECE_BYTES: usize = 64 << 10;
+/// The idle time after which an empty line is sent, because proxies close idle connections.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// The size limit of one chunk of the response. A single message may exceed it.
+const CHUNK_BYTES: usize = 64 << 10;
 /// The wait before an unavailable partition is read again.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 struct Listener {
     /// One of [`LISTENERS_MAX`].
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
     topics: Arc<Topics>,
     filter: String,
     subscriber: Subscriber,
-    /// From these places on messages come by themselves.
+    /// The offsets from which the tails deliver messages.
     since: BTreeMap<PartitionId, Offset>,
     retained: Option<RetainedCursor>,
-    /// Read from the log, as the listener is slow.
+    /// The messages that were read from the log because the listener is behind.
     page: VecDeque<Message>,
 }
 
@@ -60,15 +60,15 @@ impl Drop for Listener {
     }
 }
 
-/// Streams the messages that match a filter from now on, while the caller `may_still` have them. Retained messages come
-/// first, if that `is_wanted`.
+/// Streams the messages that match a filter from now on, as long as `is_permitted` returns `true`. With
+/// `sends_retained`, the retained messages come first.
 pub(crate) async fn listen(
     topics: &Arc<Topics>,
     filter: String,
-    is_wanted: bool,
-    may_still: impl Fn() -> bool + Send + 'static,
+    sends_retained: bool,
+    is_permitted: impl Fn() -> bool + Send + 'static,
 ) -> Result<Response<Body>, TopicsError> {
-    let place = topics.listeners.clone().try_acquire_owned().map_err(|_| HubError::Busy {
+    let permit = topics.listeners.clone().try_acquire_owned().map_err(|_| HubError::Busy {
         reason: format!("{LISTENERS_MAX} listen to topics at this node"),
         retry_after_ms: 1000,
     })?;
@@ -76,30 +76,30 @@ pub(crate) async fn listen(
     let subscriber = Subscriber { mailbox: Arc::<Mailbox>::default(), number: 0 };
     metrics::gauge!("fleetline_topics_listeners").increment(1);
     let mut listener = Listener {
-        _place: place,
+        _permit: permit,
         topics: topics.clone(),
-        retained: is_wanted.then(|| RetainedCursor::new(open, &filter)),
+        retained: sends_retained.then(|| RetainedCursor::new(open, &filter)),
         filter,
         subscriber,
         since: BTreeMap::new(),
         page: VecDeque::new(),
     };
     listener.since = open.subscribe(&listener.filter, &listener.subscriber).await?.into_iter().collect();
-    let pieces = futures::stream::unfold(listener, |mut listener| async move {
+    let chunks = futures::stream::unfold(listener, |mut listener| async move {
         let lines = listener.lines().await;
         Some((lines, listener))
     });
-    let mut response = reply::with_body(StatusCode::OK, reply::lasting(pieces, may_still));
+    let mut response = reply::with_body(StatusCode::OK, reply::lasting(chunks, is_permitted));
     let kind = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     Ok(response)
 }
 
 impl Listener {
-    /// The next messages; waits for one.
+    /// The lines of the next messages. Waits for a message, or until a heartbeat is due.
     async fn lines(&mut self) -> Bytes {
         let mut lines = String::new();
-        while lines.len() < PIECE_BYTES {
+        while lines.len() < CHUNK_BYTES {
             match self.next().await {
                 Ok(Some((message, is_retained))) => {
                     lines.push_str(&line(&message, is_retained));
@@ -108,7 +108,7 @@ impl Listener {
                 Ok(None) if !lines.is_empty() => break,
                 Ok(None) => {
                     let mailbox = self.subscriber.mailbox.clone();
-                    if timeout(BEAT, poll_fn(|cx| mailbox.poll_filled(cx))).await.is_err() {
+                    if timeout(HEARTBEAT_INTERVAL, poll_fn(|cx| mailbox.poll_filled(cx))).await.is_err() {
                         lines.push('\n');
                         break;
                     }
@@ -122,7 +122,7 @@ impl Listener {
         lines.into()
     }
 
-    /// The next message if there is one, and whether it comes because its topic retains it.
+    /// The next message if there is one, and whether it is sent as a retained message.
     async fn next(&mut self) -> Result<Option<(Message, bool)>, HubError> {
         let Some(open) = self.topics.opened() else { return Ok(None) };
         while let Some(retained) = &mut self.retained {

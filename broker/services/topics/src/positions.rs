@@ -59,7 +59,7 @@ pub struct CursorRow {
     /// The partition.
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// Where reading continues. Earlier messages are done, or are among the session's `open` ones.
+    /// Where reading continues. Earlier messages are done, or are in flight (the session's `open` list).
     #[prost(uint64, tag = "2")]
     pub next: u64,
     /// The offsets of later messages that are done.

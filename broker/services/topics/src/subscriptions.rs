@@ -1,6 +1,6 @@
 //! Starts and ends subscriptions at the tails of the partitions that their filters reach.
 //!
-//! Filters that start together share the questions to each partition's leader, so the number of read barriers doesn't depend on
+//! Filters that start together share the requests to each partition's leader, so the number of read barriers doesn't depend on
 //! the number of filters.
 
 use std::collections::BTreeMap;
@@ -17,8 +17,8 @@ use crate::delivery::tails::Tails;
 use crate::qos0::forwarding::Forwarder;
 use crate::topic_rules::placement::changing;
 
-/// From which offset on a subscription gets the messages of each partition. After an error it may have begun in some
-/// partitions, and has to be ended.
+/// A subscription's start offset in each partition. After an error the subscription may have started in some
+/// partitions, so the caller has to unsubscribe.
 pub type Joined = Result<Vec<(PartitionId, Offset)>, HubError>;
 
 /// Starts and ends the subscriptions of this node.
@@ -36,7 +36,7 @@ impl Subscriptions {
     /// Starts a subscription, and returns the offset from which it gets the messages of each partition.
     ///
     /// # Errors
-    /// When a partition doesn't answer. The subscription may have begun in others: end it.
+    /// When a partition doesn't answer. The subscription may have started in other partitions, so unsubscribe.
     pub(crate) async fn subscribe(&self, filter: &str, subscriber: &Subscriber) -> Joined {
         self.subscribe_all(&subscriber.mailbox, &[(subscriber.number, filter)]).await.swap_remove(0)
     }
@@ -50,7 +50,7 @@ impl Subscriptions {
     fn leave(&self, reached: Vec<PartitionId>, filter: &str, subscriber: &Subscriber) {
         for (index, partition) in reached.into_iter().enumerate() {
             if !self.tails.tail(partition).leave(filter, subscriber, index == 0) {
-                self.forwarder.unplace(partition);
+                self.forwarder.clear_needs_log(partition);
             }
         }
     }
@@ -92,7 +92,7 @@ impl Subscriptions {
                 *outcome = Err(changing());
             }
         }
-        self.forwarder.want(&partitions, mailbox.needs_places()).await;
+        self.forwarder.announce(&partitions, mailbox.needs_offsets()).await;
         joined
     }
 

@@ -150,7 +150,7 @@ mod tests {
 
     /// Each node reports all nodes, including a node that has stopped answering but still counts as alive.
     #[tokio::test(start_paused = true)]
-    async fn nodes_tell_of_each_other() {
+    async fn each_node_reports_the_counters_of_all_nodes() {
         let hub = MemoryHub::new(MemoryOptions { nodes: 2, ..MemoryOptions::default() });
         let [one, other] = [1, 2].map(|node| {
             let topics = Topics::new(hub.node(node), Connections::new(node), TopicsOptions::default());

@@ -342,7 +342,7 @@ mod tests {
 
     /// A record belongs to each matching event hub, has its topic as its key, and has no sending device.
     #[test]
-    fn records_of_messages() {
+    fn a_message_becomes_a_record_for_each_matching_event_hub() {
         let filters = |filters: &[&str]| filters.iter().map(|filter| (*filter).to_owned()).collect();
         let wanted: Wanted = [("all", filters(&["#"])), ("states", filters(&["x", "site/+/state"]))]
             .map(|(name, filters)| (name.to_owned(), filters))

@@ -1,4 +1,4 @@
-//! Reviews the backlogs of the partitions that this node leads: deletes what nobody waits for, and finds the health issues.
+//! Reviews the backlogs of the partitions that this node leads: deletes unneeded messages, and finds the health issues.
 //!
 //! The issues follow from the documents alone, so they outlast restarts and changes of the leader. A review that changes nothing
 //! reads its partition without confirmation, so an idle partition stays quiescent.

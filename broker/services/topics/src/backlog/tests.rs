@@ -714,7 +714,7 @@ async fn a_node_that_has_missed_the_topic_partitions_keeps_waiting_telemetry() {
     let behind =
         World { topics: Topics::new(node.clone(), Connections::new(1), TopicsOptions::default()), hub };
     world.send_telemetry(b"1", 5);
-    assert!(behind.trim_telemetry(1).await, "nobody has subscribed");
+    assert!(behind.trim_telemetry(1).await, "there is no subscriber");
 
     world.broker().keep_telemetry_for(&[TELEMETRY]).await;
     world.put("a", &telemetry_session(1)).await;

@@ -66,7 +66,7 @@ pub(crate) struct Waiter {
     pub(super) filters: Vec<Filter>,
     /// The unfinished messages that were sent or withheld, in order. They are needed whatever the filters are.
     pub(super) open: Vec<u64>,
-    /// Those of them that were withheld, in order.
+    /// The messages among them that were withheld, in order.
     withheld: Vec<u64>,
     /// If it has any: the number of the session's withheld messages in all partitions, which share one limit.
     pub(super) withheld_in_all: usize,
@@ -79,7 +79,7 @@ pub(crate) struct Waiter {
     /// The session's login, and the address of an anonymous client. Both may be empty.
     login: Box<str>,
     anonymous_from: Box<str>,
-    /// What the authentication service has granted the session's login.
+    /// The permissions that the authentication service has granted the session's login.
     grant: Option<Arc<GrantRow>>,
 }
 

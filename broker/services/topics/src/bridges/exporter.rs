@@ -131,7 +131,7 @@ impl Owner for BridgeOwner {
     }
 }
 
-/// What a connection asks an exporter to do.
+/// A request from a connection to an exporter.
 pub(super) enum Job {
     /// Make one attempt at the exports of the page that begins at `first`. The log has lost `skipped` records before it.
     Page { first: Offset, skipped: u64, exports: Outputs },
@@ -139,7 +139,7 @@ pub(super) enum Job {
     Apart(Vec<Output>),
 }
 
-/// What an exporter tells the connection.
+/// A notification from an exporter to the connection.
 pub(super) enum Event {
     /// A job is done. The log is read from `next` on, but not before [`Event::Ready`] if the exporter `waits`.
     Done {

@@ -18,7 +18,7 @@ use super::deletions::Listed;
 use super::exporter::{BridgeOwner, Event, Exporter, Job, is_covered, resend_only};
 use super::link::{Link, Request, output_of};
 
-/// What a feed is doing.
+/// The state of a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Idle,

@@ -27,7 +27,7 @@ const NOTES_MAX: usize = 100_000;
 /// The most batches in the queue of the connection. Further callers wait.
 const REQUESTS_MAX: usize = 64;
 
-/// What has become of one message.
+/// The outcome of one message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Accepted,
@@ -64,7 +64,7 @@ fn message_of(output: &Output) -> Message {
 }
 
 /// The fingerprint of the topic, and the offset.
-fn place_of(output: &Output) -> (u64, Offset) {
+fn receipt_key(output: &Output) -> (u64, Offset) {
     (fingerprint(output.message.key()), output.message.offset)
 }
 
@@ -79,14 +79,14 @@ struct Notes {
 
 impl Notes {
     fn has_receipt(&self, output: &Output) -> bool {
-        !self.receipts.is_empty() && self.receipts.contains_key(&place_of(output))
+        !self.receipts.is_empty() && self.receipts.contains_key(&receipt_key(output))
     }
 
     fn is_overtaken(&self, output: &Output) -> bool {
         if self.overtakers.is_empty() || !is_retained(&output.message.record) {
             return false;
         }
-        let (topic, offset) = place_of(output);
+        let (topic, offset) = receipt_key(output);
         self.overtakers.get(&topic).is_some_and(|overtaker| offset < *overtaker)
     }
 
@@ -95,11 +95,11 @@ impl Notes {
         if self.receipts.is_empty() && !needs_receipt {
             return;
         }
-        let (topic, offset) = place_of(output);
+        let (topic, offset) = receipt_key(output);
         let later = (Bound::Excluded((topic, offset)), Bound::Included((topic, Offset(u64::MAX))));
-        let repeated: Vec<(u64, Offset)> = self.receipts.range(later).map(|(place, _)| *place).collect();
-        for place in repeated {
-            self.receipts.remove(&place);
+        let repeated: Vec<(u64, Offset)> = self.receipts.range(later).map(|(key, _)| *key).collect();
+        for key in repeated {
+            self.receipts.remove(&key);
         }
         if needs_receipt {
             if self.receipts.len() >= NOTES_MAX {
@@ -112,7 +112,7 @@ impl Notes {
     fn on_delivered(&mut self, batch: Batch<'_>) {
         for output in batch.outputs {
             if !self.receipts.is_empty() {
-                self.receipts.remove(&place_of(output));
+                self.receipts.remove(&receipt_key(output));
             }
         }
         if let [output] = batch.outputs
@@ -127,7 +127,7 @@ impl Notes {
             if self.overtakers.len() >= NOTES_MAX {
                 self.overtakers.clear();
             }
-            let (topic, offset) = place_of(output);
+            let (topic, offset) = receipt_key(output);
             let latest = self.overtakers.entry(topic).or_insert(offset);
             *latest = offset.max(*latest);
         }

@@ -8,7 +8,7 @@
 //! Invariants:
 //! 1. No connection works longer than the revocation time after the start of the last request that accepted it. The connection
 //!    checks that itself (`Rights::is_stale`), so this also holds while the service is down or the node is frozen.
-//! 2. Logins that wait for the service take at most half of a node's places for logins.
+//! 2. Logins that wait for the service take at most half of a node's login permits.
 //!
 //! Not here: the precedence of stored clients (`registry`), and whose session a client ID is (`sessions::ownership`).
 
@@ -88,7 +88,7 @@ struct Configured {
     transport: Arc<dyn Transport>,
     cache: Cache,
     login_requests: Semaphore,
-    /// The last request has failed, so the cache accepts nobody.
+    /// The last request has failed, so the cache accepts no client.
     is_down: AtomicBool,
     /// The renewals that have got a status 4xx since the last status 2xx.
     refused_renewals: AtomicUsize,
@@ -202,7 +202,7 @@ impl AuthService {
                 consent
             }
             None => {
-                let _place = self.logins.try_acquire().map_err(|_| LoginError::Busy)?;
+                let _permit = self.logins.try_acquire().map_err(|_| LoginError::Busy)?;
                 let turn =
                     timeout(seconds(service.setting.timeout_seconds), service.login_requests.acquire());
                 let _turn = turn.await.map_err(|_| LoginError::Busy)?;

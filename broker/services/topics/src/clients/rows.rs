@@ -149,7 +149,7 @@ mod tests {
 
     /// A certificate is accepted by its thumbprint, or by its name if a trusted CA has issued it.
     #[test]
-    fn certificates() {
+    fn a_certificate_is_accepted_by_thumbprint_or_by_name() {
         let shown = |sha256: &str, common_name: &str, chained| CertificateProof {
             sha256: sha256.to_owned(),
             common_name: common_name.to_owned(),
@@ -187,7 +187,7 @@ mod tests {
 
     /// A client without deny rules has the bytes of release 0.2.0.
     #[test]
-    fn stored_form() {
+    fn a_client_without_deny_rules_keeps_its_stored_form() {
         let row = ClientRow { publish: vec!["#".to_owned()], ..ClientRow::default() };
         let mut client = Client { row, ..Client::default() };
         assert_eq!(client.encode(), b"\x1a\x01#");

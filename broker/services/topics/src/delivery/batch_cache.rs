@@ -32,7 +32,7 @@ pub(crate) struct Batch {
     /// `None` if the batch can't be decoded.
     index: Option<BatchIndex>,
     bytes: usize,
-    is_wanted: AtomicBool,
+    is_recently_used: AtomicBool,
 }
 
 impl Batch {
@@ -45,7 +45,7 @@ impl Batch {
         let bytes = BATCH_BYTES + content + records * RECORD_BYTES;
         let base = stored.base_offset.0;
         let enqueued = stored.enqueued;
-        Batch { base, end, enqueued, index, bytes, is_wanted: AtomicBool::new(true) }
+        Batch { base, end, enqueued, index, bytes, is_recently_used: AtomicBool::new(true) }
     }
 
     /// The distinct keys of its records. In a topic partition, the keys are the topics.
@@ -81,11 +81,11 @@ impl BatchCache {
     }
 
     /// The batch that contains an offset.
-    pub(crate) fn at(&self, place: Offset) -> Option<Arc<Batch>> {
-        let (_, batch) = self.batches.range(..=place.0).next_back()?;
-        let found = batch.end > place;
+    pub(crate) fn at(&self, offset: Offset) -> Option<Arc<Batch>> {
+        let (_, batch) = self.batches.range(..=offset.0).next_back()?;
+        let found = batch.end > offset;
         found.then(|| {
-            batch.is_wanted.store(true, Ordering::Relaxed);
+            batch.is_recently_used.store(true, Ordering::Relaxed);
             batch.clone()
         })
     }
@@ -116,7 +116,7 @@ impl BatchCache {
         {
             let Some(base) = self.eviction_order.pop_front() else { return };
             let Some(batch) = self.batches.get(&base) else { continue };
-            if batch.end > start && batch.is_wanted.swap(false, Ordering::Relaxed) {
+            if batch.end > start && batch.is_recently_used.swap(false, Ordering::Relaxed) {
                 self.eviction_order.push_back(base);
                 continue;
             }
@@ -134,14 +134,14 @@ mod tests {
     use super::*;
 
     /// Adds one batch for each offset.
-    fn read(cache: &mut BatchCache, places: std::ops::Range<u64>, payload: &[u8]) {
-        for place in places {
+    fn read(cache: &mut BatchCache, offsets: std::ops::Range<u64>, payload: &[u8]) {
+        for offset in offsets {
             let mut builder = BatchBuilder::default();
             let message = Outgoing { topic: "a", payload, ..Outgoing::default() };
             builder.push(&message.record(TimestampMs(1))).unwrap();
             let batch = builder.finish(Producer::default(), Compression::Lz4).unwrap();
-            let stored = StoredBatch { base_offset: Offset(place), enqueued: TimestampMs(1), batch };
-            let next = Offset(place + 1);
+            let stored = StoredBatch { base_offset: Offset(offset), enqueued: TimestampMs(1), batch };
+            let next = Offset(offset + 1);
             let start = Offset(0);
             cache.put(ReadReply { batches: vec![stored], next, high_watermark: next, start });
         }

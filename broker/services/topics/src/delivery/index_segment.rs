@@ -4,7 +4,7 @@
 //! for each level that isn't a wildcard, and can only match messages that have all of its terms. So the index serves any
 //! depth of tree, and wildcards at any position.
 //!
-//! Invariant: the index may name messages that don't match, and never leaves out one that does.
+//! Invariant: the index may list messages that don't match, but never omits a matching message.
 //!
 //! Called by `topic_index`.
 
@@ -60,7 +60,7 @@ impl Segment {
         segment.shrunk()
     }
 
-    /// One segment for this one and the next. Together they span at most [`SPAN_MAX`] messages.
+    /// Merges this segment with the next segment. Together they span at most [`SPAN_MAX`] messages.
     pub(crate) fn merged(&self, next: &Segment) -> Segment {
         let offsets = self.offsets.start..next.offsets.end;
         let mut merged = Segment { offsets, terms: Vec::new(), positions: Vec::new() };

@@ -75,7 +75,7 @@ impl Source {
 /// The result of sweeping a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Swept {
-    /// It needs no further sweep until it is filled again.
+    /// The mailbox needs no further sweep until it is filled again.
     Empty,
     /// A message has waited since the previous sweep, and none had before.
     Stalls,
@@ -108,7 +108,7 @@ struct Waiting {
     compact: usize,
     /// The number of messages at the front that were already queued at the last sweep.
     swept: usize,
-    /// At the last sweep, a message had waited since the one before.
+    /// At the last sweep, a message had waited since the previous sweep.
     is_stalled: bool,
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct Pushed {
 }
 
 impl Pushed {
-    const QUIETLY: Pushed = Pushed { wakes: false, overflows: false };
+    const NO_EFFECT: Pushed = Pushed { wakes: false, overflows: false };
 }
 
 /// The messages that a client hasn't taken.
@@ -154,8 +154,8 @@ impl Waiting {
 
     fn release_buffers(&mut self) {
         if self.held > 0 {
-            for waits in self.queue.iter_mut().skip(self.compact) {
-                waits.message = Arc::new(waits.message.compact());
+            for delivery in self.queue.iter_mut().skip(self.compact) {
+                delivery.message = Arc::new(delivery.message.compact());
             }
         }
         (self.source, self.held, self.compact) = (Source::OWN, 0, self.queue.len());
@@ -168,7 +168,7 @@ impl Waiting {
     }
 
     /// Counts the loss of a message that isn't in the log.
-    fn drop_one(&mut self) -> Pushed {
+    fn count_dropped(&mut self) -> Pushed {
         metrics::counter!("fleetline_topics_dropped_total").increment(1);
         self.dropped += 1;
         Pushed { wakes: false, overflows: self.dropped.is_power_of_two() }
@@ -176,9 +176,10 @@ impl Waiting {
 
     /// Partitions take turns. A subscriber that never catches up in one partition must still get the messages of the others.
     fn behind(&self) -> Option<(PartitionId, Offset)> {
-        let is_taken = |partition: &PartitionId| self.queue.iter().all(|waits| waits.partition != *partition);
+        let has_none_queued =
+            |partition: &PartitionId| self.queue.iter().all(|delivery| delivery.partition != *partition);
         let behind = self.modes.iter().filter_map(|(partition, mode)| match mode {
-            ReadMode::Behind(at) if is_taken(partition) => Some((*partition, *at)),
+            ReadMode::Behind(at) if has_none_queued(partition) => Some((*partition, *at)),
             _ => None,
         });
         behind.min_by_key(|(partition, _)| Some(*partition) <= self.last_read)
@@ -192,9 +193,9 @@ pub struct Mailbox {
     pub(crate) number: u64,
     /// The client ID, if the mailbox belongs to a client.
     client: Option<Arc<str>>,
-    /// Its reader identifies messages by their offsets, so all its messages must be stored.
-    needs_places: bool,
-    /// It is on the list for the next sweep.
+    /// The subscriber identifies messages by their offsets, so all its messages must be stored.
+    needs_offsets: bool,
+    /// The mailbox is on the list for the next sweep.
     is_watched: AtomicBool,
     waiting: Mutex<Waiting>,
     waker: AtomicWaker,
@@ -209,7 +210,7 @@ impl Default for Mailbox {
         Mailbox {
             number,
             client: None,
-            needs_places: false,
+            needs_offsets: false,
             is_watched: AtomicBool::new(false),
             waiting,
             waker,
@@ -237,12 +238,13 @@ impl Mailbox {
         Some(Backlog { client, waiting: waiting.queue.len() as u64, behind, dropped, is_stalled })
     }
 
-    /// Whether the caller has to put it on the list for the next sweep, after a message has found it empty.
+    /// Whether the caller has to put the mailbox on the list for the next sweep. Called when a message arrives in an
+    /// empty queue.
     pub(crate) fn needs_watching(&self) -> bool {
         !self.is_watched.load(Ordering::Relaxed) && !self.is_watched.swap(true, Ordering::Relaxed)
     }
 
-    /// Called once a second while it isn't empty. Lets go of the buffers of a subscriber that is stuck.
+    /// Called once a second while the mailbox isn't empty. Releases the buffers of a subscriber that is stuck.
     pub(crate) fn sweep(&self) -> Swept {
         let mut waiting = self.waiting.lock();
         let was_stalled = waiting.is_stalled;
@@ -260,24 +262,24 @@ impl Mailbox {
 
     /// Counts an unstored message that the mailbox couldn't take.
     pub(crate) fn miss(&self) -> Pushed {
-        self.waiting.lock().drop_one()
+        self.waiting.lock().count_dropped()
     }
 
     /// A mailbox that takes only stored messages.
-    pub(crate) fn of_places() -> Mailbox {
-        Mailbox { needs_places: true, ..Mailbox::default() }
+    pub(crate) fn stored_only() -> Mailbox {
+        Mailbox { needs_offsets: true, ..Mailbox::default() }
     }
 
-    pub(crate) fn needs_places(&self) -> bool {
-        self.needs_places
+    pub(crate) fn needs_offsets(&self) -> bool {
+        self.needs_offsets
     }
 
-    /// Whether it takes an unstored message of this partition. A subscriber that is behind doesn't, because the message would
-    /// overtake earlier messages.
-    pub(crate) fn takes_passing(&self, partition: PartitionId) -> bool {
+    /// Whether the mailbox accepts an unstored message of this partition. It doesn't while the subscriber is behind,
+    /// because the message would overtake earlier messages.
+    pub(crate) fn accepts_unstored(&self, partition: PartitionId) -> bool {
         let waiting = self.waiting.lock();
         let is_behind = matches!(waiting.modes.get(&partition), Some(ReadMode::Behind(_)));
-        !self.needs_places && !is_behind && waiting.bytes <= BYTES_MAX
+        !self.needs_offsets && !is_behind && waiting.bytes <= BYTES_MAX
     }
 
     /// Adds a message, unless the subscriber is behind.
@@ -285,13 +287,13 @@ impl Mailbox {
         let mut waiting = self.waiting.lock();
         let offset = delivery.message.offset;
         match waiting.modes.get(&delivery.partition) {
-            Some(ReadMode::Live(from)) if offset < *from => return Pushed::QUIETLY,
-            Some(ReadMode::Behind(_)) => return Pushed::QUIETLY,
+            Some(ReadMode::Live(from)) if offset < *from => return Pushed::NO_EFFECT,
+            Some(ReadMode::Behind(_)) => return Pushed::NO_EFFECT,
             Some(ReadMode::Live(_)) | None => {}
         }
         let was_empty = waiting.queue.is_empty();
         if waiting.bytes > BYTES_MAX && !delivery.message.is_stored() {
-            return waiting.drop_one();
+            return waiting.count_dropped();
         }
         if waiting.bytes > BYTES_MAX {
             metrics::counter!("fleetline_topics_behind_total").increment(1);
@@ -334,8 +336,9 @@ impl Mailbox {
     /// The offset of a partition's first message that waits in the queue or in the log, if there is any.
     pub(crate) fn first(&self, partition: PartitionId) -> Option<Offset> {
         let waiting = self.waiting.lock();
-        let is_next = |waits: &&Delivery| waits.partition == partition && waits.message.is_stored();
-        let queued = waiting.queue.iter().filter(is_next);
+        let is_stored_here =
+            |delivery: &&Delivery| delivery.partition == partition && delivery.message.is_stored();
+        let queued = waiting.queue.iter().filter(is_stored_here);
         let behind = match waiting.modes.get(&partition) {
             Some(ReadMode::Behind(at)) => Some(*at),
             _ => None,
@@ -438,7 +441,7 @@ mod tests {
 
     /// An unstored message that doesn't fit is dropped, and doesn't put the subscriber behind.
     #[test]
-    fn what_is_not_stored_is_dropped() {
+    fn a_full_mailbox_drops_an_unstored_message() {
         let mailbox = Mailbox::default();
         let outgoing = Outgoing { topic: "a", ..Outgoing::default() };
         mailbox.push(delivery(5, BYTES_MAX), Source::OWN);
@@ -467,13 +470,13 @@ mod tests {
 
     /// After an overflow, the subscriber continues in the log at exactly that message, and returns to the tail without a gap.
     #[test]
-    fn whoever_is_slow_reads_on_from_the_log() {
+    fn a_slow_subscriber_continues_from_the_log() {
         let mailbox = Mailbox::default();
         let p = PartitionId::of_topics(0);
         assert!(mailbox.push(delivery(5, 10), Source::OWN).wakes);
-        assert_eq!(mailbox.push(delivery(6, BYTES_MAX), Source::OWN), Pushed::QUIETLY);
+        assert_eq!(mailbox.push(delivery(6, BYTES_MAX), Source::OWN), Pushed::NO_EFFECT);
         assert_eq!(mailbox.push(delivery(7, 10), Source::OWN), Pushed { wakes: false, overflows: true });
-        assert_eq!(mailbox.push(delivery(8, 10), Source::OWN), Pushed::QUIETLY);
+        assert_eq!(mailbox.push(delivery(8, 10), Source::OWN), Pushed::NO_EFFECT);
         assert_eq!((mailbox.first(p), mailbox.behind()), (Some(Offset(5)), None));
         let taken: Vec<u64> =
             std::iter::from_fn(|| mailbox.take()).map(|next| next.message.offset.0).collect();
@@ -484,6 +487,6 @@ mod tests {
         assert!(mailbox.take().is_none());
         assert!(mailbox.push(delivery(9, 10), Source::OWN).wakes);
         mailbox.read_from(p, Offset(3));
-        assert_eq!(mailbox.first(p), Some(Offset(3)), "what it has to read counts, whatever waits here");
+        assert_eq!(mailbox.first(p), Some(Offset(3)), "the read offset precedes the queued message");
     }
 }

@@ -14,7 +14,7 @@ use fleetline_types::{Offset, PartitionId, TimestampMs};
 /// The prefix of the topics of device telemetry. Only a filter that starts with it matches them.
 pub(crate) const DEVICES: &str = "$hub/devices/";
 /// The flags of device telemetry: QoS 1, and not retained.
-const OF_DEVICE: u64 = 1;
+const TELEMETRY_FLAGS: u64 = 1;
 
 /// The topic level of a device. A topic must not contain wildcards ([MQTT-3.3.2-2]), but a device ID may. Their escapes begin with
 /// `~`, which no device ID contains, so all other IDs are their own levels.
@@ -52,7 +52,7 @@ pub(crate) fn message_of(
     if record.endpoints & endpoints::TELEMETRY == 0 || record_origin::sender(&record).is_none() {
         return None;
     }
-    (record.device, record.endpoints) = (topic, OF_DEVICE);
+    (record.device, record.endpoints) = (topic, TELEMETRY_FLAGS);
     Some(Message::new(offset, enqueued, record))
 }
 
@@ -60,15 +60,15 @@ pub(crate) fn message_of(
 pub fn messages(
     partition: PartitionId,
     batches: Vec<StoredBatch>,
-    places: Range<Offset>,
+    offsets: Range<Offset>,
 ) -> impl Iterator<Item = Message> {
     let readable = batches.into_iter().filter_map(|stored| {
         Some((stored.base_offset, stored.enqueued, BatchReader::new(stored.batch).ok()?))
     });
     readable.flat_map(move |(base, enqueued, records)| {
         let records = (base.0..).zip(records.map_while(Result::ok));
-        let start = places.start.0;
-        let end = places.end.0;
+        let start = offsets.start.0;
+        let end = offsets.end.0;
         let wanted = records.skip_while(move |(offset, _)| *offset < start);
         wanted.take_while(move |(offset, _)| *offset < end).filter_map(move |(offset, record)| {
             let topic = topic_of(partition, &record.device);
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_event_is_no_message_of_its_device() {
+    fn an_alarm_event_is_not_delivered_as_telemetry() {
         use fleetline_hub::alarm_events::{AlarmChange, sample_record};
         let event = sample_record(AlarmChange::Raised, "d").unwrap();
         let topic = Bytes::from_static(b"$hub/devices/d/messages");

@@ -1,7 +1,7 @@
 //! The tail of one partition: reads new messages once for all subscribers of this node, and puts them into their mailboxes.
 //!
 //! Invariant: `next` and the filter index change under one lock. So a new subscriber gets exactly the messages from the
-//! offset that it is told, and a subscriber that has read the log up to `next` itself misses nothing and gets nothing twice.
+//! offset that `join` returns, and a subscriber that has read the log up to `next` itself misses nothing and gets nothing twice.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const READ_BYTES: u64 = 1 << 20;
 const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// The size limit of the match cache, in topics plus mailboxes.
 const MATCH_CACHE_MAX: usize = 64 << 10;
-/// A topic in the match cache counts once more for each so many bytes.
+/// A topic in the match cache counts as one more entry for each multiple of this length.
 const MATCH_CACHE_TOPIC_BYTES: usize = 128;
 /// The delay after a failed read.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -51,39 +51,39 @@ impl PartialEq for Subscriber {
 struct State {
     index: Index<Subscriber>,
     /// The match cache: the mailboxes for each recent topic. It is cleared when a subscription starts or ends.
-    known: HashMap<Box<str>, Arc<[Recipient]>>,
-    /// The size of that cache, in topics plus mailboxes.
-    known_count: usize,
+    match_cache: HashMap<Box<str>, Arc<[Recipient]>>,
+    /// The size of the match cache, in topics plus mailboxes.
+    match_cache_size: usize,
     /// The offset of the next record to distribute; `None` while there is no subscriber.
     next: Option<Offset>,
     /// The partition's gaps, once the tail has read beyond [`Gaps::LOWEST_END`].
     gaps: Option<Gaps>,
     /// No retained message has changed between this offset and `next`.
-    changed: Offset,
+    retained_unchanged_from: Offset,
     /// The number of subscriptions that need all their messages stored.
-    placed: usize,
+    stored_only_subscriptions: usize,
     /// The number of subscriptions whose first partition this is. Their sum counts each subscription once.
     first: usize,
 }
 
 impl State {
     /// The mailboxes whose subscriptions match a topic.
-    fn wanting(&mut self, topic: &str) -> Arc<[Recipient]> {
-        if let Some(known) = self.known.get(topic) {
-            return known.clone();
+    fn recipients_of(&mut self, topic: &str) -> Arc<[Recipient]> {
+        if let Some(cached) = self.match_cache.get(topic) {
+            return cached.clone();
         }
         let found: Arc<[Recipient]> = matching(&self.index, topic).into();
-        if self.known_count > MATCH_CACHE_MAX {
-            self.forget();
+        if self.match_cache_size > MATCH_CACHE_MAX {
+            self.clear_match_cache();
         }
-        self.known_count += 1 + topic.len() / MATCH_CACHE_TOPIC_BYTES + found.len();
-        self.known.insert(topic.into(), found.clone());
+        self.match_cache_size += 1 + topic.len() / MATCH_CACHE_TOPIC_BYTES + found.len();
+        self.match_cache.insert(topic.into(), found.clone());
         found
     }
 
-    fn forget(&mut self) {
-        self.known.clear();
-        self.known_count = 0;
+    fn clear_match_cache(&mut self) {
+        self.match_cache.clear();
+        self.match_cache_size = 0;
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct Tail {
     partition: PartitionId,
     hub: Arc<dyn Hub>,
     state: Mutex<State>,
-    wanted: Notify,
+    subscribed: Notify,
     /// Serves the subscribers that are behind.
     pub(crate) topic_index: TopicIndex,
     slow: MailboxWatcher,
@@ -106,7 +106,14 @@ impl Tail {
         slow: MailboxWatcher,
     ) -> Arc<Tail> {
         let topic_index = TopicIndex::new(partition, hub.clone(), index_bytes.clone());
-        Arc::new(Tail { partition, hub, state: Mutex::default(), wanted: Notify::new(), topic_index, slow })
+        Arc::new(Tail {
+            partition,
+            hub,
+            state: Mutex::default(),
+            subscribed: Notify::new(),
+            topic_index,
+            slow,
+        })
     }
 
     /// Adds a subscription, and returns the offset from which it gets messages. `is_first` says whether this is the first
@@ -138,18 +145,18 @@ impl Tail {
         let mut state = self.state.lock();
         let next = state.next.or(end)?;
         if state.next.is_none() {
-            (state.next, state.changed) = (Some(next), next);
-            self.wanted.notify_one();
+            (state.next, state.retained_unchanged_from) = (Some(next), next);
+            self.subscribed.notify_one();
         }
         let before = state.index.len();
         state.index.insert(filter, subscriber.clone());
         state.first += usize::from(is_first && state.index.len() > before);
-        state.placed += usize::from(subscriber.mailbox.needs_places());
-        state.forget();
+        state.stored_only_subscriptions += usize::from(subscriber.mailbox.needs_offsets());
+        state.clear_match_cache();
         Some(next)
     }
 
-    /// Where the partition ends, as its leader says.
+    /// The partition's end offset, according to its leader.
     pub(crate) async fn end(&self) -> Result<Offset, HubError> {
         self.hub.resolve(self.partition, ReadFrom::Latest).await
     }
@@ -172,30 +179,30 @@ impl Tail {
     pub(crate) fn leave(&self, filter: &str, subscriber: &Subscriber, is_first: bool) -> bool {
         let mut state = self.state.lock();
         if state.index.remove(filter, subscriber) {
-            state.placed -= usize::from(subscriber.mailbox.needs_places());
+            state.stored_only_subscriptions -= usize::from(subscriber.mailbox.needs_offsets());
             state.first = state.first.saturating_sub(usize::from(is_first));
         }
-        state.forget();
+        state.clear_match_cache();
         if state.index.is_empty() {
             state.next = None;
         }
-        state.placed > 0
+        state.stored_only_subscriptions > 0
     }
 
     /// Whether the tail has passed this offset.
-    pub(crate) fn is_beyond(&self, place: Offset) -> bool {
-        self.state.lock().next.is_some_and(|next| next > place)
+    pub(crate) fn is_beyond(&self, offset: Offset) -> bool {
+        self.state.lock().next.is_some_and(|next| next > offset)
     }
 
     /// Whether the tail has yet to distribute records before this offset.
-    pub(crate) fn is_before(&self, place: Offset) -> bool {
-        self.state.lock().next.is_some_and(|next| next < place)
+    pub(crate) fn is_before(&self, offset: Offset) -> bool {
+        self.state.lock().next.is_some_and(|next| next < offset)
     }
 
     /// The number of records that the tail has distributed from this offset on.
-    pub(crate) fn since(&self, place: Offset) -> u64 {
+    pub(crate) fn since(&self, offset: Offset) -> u64 {
         let state = self.state.lock();
-        state.next.map_or(0, |next| state.gaps.clone().unwrap_or_default().count(place..next))
+        state.next.map_or(0, |next| state.gaps.clone().unwrap_or_default().count(offset..next))
     }
 
     /// Puts a message into a mailbox, and adds the mailbox to `woken` if it must be woken.
@@ -221,56 +228,61 @@ impl Tail {
     /// Returns a subscriber that has read the log up to `next` to live delivery. `false`: it is still behind.
     pub(crate) fn rejoin(&self, mailbox: &Mailbox, next: Offset) -> bool {
         let state = self.state.lock();
-        let is_there = state.next.is_none_or(|tail| tail <= next);
-        if is_there {
+        let has_caught_up = state.next.is_none_or(|tail| tail <= next);
+        if has_caught_up {
             let missed = u64::from(mutant("who was behind comes back one message too late"));
             mailbox.live_from(self.partition, Offset(next.0 + missed));
         }
-        is_there
+        has_caught_up
     }
 
     /// Delivers an unstored message, and adds the mailboxes to wake to `woken`. Returns `false` if the message has to be
-    /// stored: a subscriber needs that, or the tail hasn't reached the offset `behind`.
-    pub(crate) fn pass(
+    /// stored: a subscriber needs it in the log, or the tail hasn't reached the offset `after_offset`.
+    pub(crate) fn deliver_unstored(
         &self,
         topic: &str,
-        behind: Offset,
+        after_offset: Offset,
         message: impl FnOnce() -> Option<Message>,
         woken: &mut Vec<Arc<Mailbox>>,
     ) -> bool {
         let mut state = self.state.lock();
         let Some(next) = state.next else { return true };
-        let is_next = next >= behind || mutant("a message that isn't stored overtakes stored ones");
-        if !is_next {
+        let is_in_order = next >= after_offset || mutant("a message that isn't stored overtakes stored ones");
+        if !is_in_order {
             return false;
         }
-        let wanted = state.wanting(topic);
-        if wanted.is_empty() {
+        let recipients = state.recipients_of(topic);
+        if recipients.is_empty() {
             return true;
         }
-        if !wanted.iter().all(|(mailbox, _)| mailbox.takes_passing(self.partition)) {
+        if !recipients.iter().all(|(mailbox, _)| mailbox.accepts_unstored(self.partition)) {
             return false;
         }
         let Some(message) = message().map(Arc::new) else { return false };
-        wanted.iter().for_each(|wanting| self.put(wanting, (&message, Source::OWN), woken));
+        recipients.iter().for_each(|recipient| self.put(recipient, (&message, Source::OWN), woken));
         true
     }
 
     /// Delivers an unstored message from another node, and adds the mailboxes to wake to `woken`. Returns `false` if the
     /// partition has no subscriber here.
-    pub(crate) fn give(&self, message: Message, source: Source, woken: &mut Vec<Arc<Mailbox>>) -> bool {
+    pub(crate) fn deliver_forwarded(
+        &self,
+        message: Message,
+        source: Source,
+        woken: &mut Vec<Arc<Mailbox>>,
+    ) -> bool {
         let mut state = self.state.lock();
         if state.next.is_none() {
             return false;
         }
-        let wanted = state.wanting(message.topic());
-        if wanted.is_empty() {
+        let recipients = state.recipients_of(message.topic());
+        if recipients.is_empty() {
             return true;
         }
         let message = Arc::new(message);
-        for wanting @ (mailbox, _) in wanted.iter() {
-            if mailbox.takes_passing(self.partition) {
-                self.put(wanting, (&message, source), woken);
+        for recipient @ (mailbox, _) in recipients.iter() {
+            if mailbox.accepts_unstored(self.partition) {
+                self.put(recipient, (&message, source), woken);
             } else if mailbox.miss().overflows {
                 self.slow.add(mailbox);
             }
@@ -288,14 +300,14 @@ impl Tail {
     /// `None` while there is no subscriber.
     pub(crate) fn retained_before(&self) -> Option<(Offset, Offset)> {
         let state = self.state.lock();
-        Some((state.changed, state.next?))
+        Some((state.retained_unchanged_from, state.next?))
     }
 
     /// Reads the log whenever there are subscribers. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let Some(from) = self.state.lock().next else {
-                self.wanted.notified().await;
+                self.subscribed.notified().await;
                 continue;
             };
             if from >= Gaps::LOWEST_END && self.state.lock().gaps.is_none() {
@@ -306,7 +318,7 @@ impl Tail {
                 Ok(reply) => self.distribute(from, reply),
                 Err(HubError::OffsetGone { start, .. }) => {
                     tracing::warn!(partition = %self.partition, %from, %start, "messages were deleted by retention or lost to disk damage before this node read them, so its subscribers get only what their backlogs keep");
-                    self.move_on(from, start);
+                    self.skip_deleted(from, start);
                 }
                 Err(error) => {
                     tracing::debug!(partition = %self.partition, %error, "a topic partition can't be read now");
@@ -317,12 +329,12 @@ impl Tail {
     }
 
     /// Skips offsets that the log no longer has. Each subscriber reads them itself, because its backlog may have the messages.
-    fn move_on(&self, from: Offset, to: Offset) {
+    fn skip_deleted(&self, from: Offset, to: Offset) {
         let mut state = self.state.lock();
         if state.next != Some(from) {
             return;
         }
-        (state.next, state.changed) = (Some(to), to);
+        (state.next, state.retained_unchanged_from) = (Some(to), to);
         let mut mailboxes: Vec<Arc<Mailbox>> =
             state.index.values().into_iter().map(|subscriber| subscriber.mailbox.clone()).collect();
         mailboxes.sort_by_key(|mailbox| mailbox.number);
@@ -351,22 +363,22 @@ impl Tail {
                     continue;
                 }
                 if topic_message::is_retained(&record) {
-                    state.changed = Offset(offset + 1);
+                    state.retained_unchanged_from = Offset(offset + 1);
                 }
-                let place = record.device.as_ptr();
-                last.take_if(|(known, ..)| *known != place);
-                let (_, topic, wanted) = last.get_or_insert_with(|| {
+                let key_ptr = record.device.as_ptr();
+                last.take_if(|(last_key_ptr, ..)| *last_key_ptr != key_ptr);
+                let (_, topic, recipients) = last.get_or_insert_with(|| {
                     let topic = topic_of(self.partition, &record.device);
-                    let wanted = state.wanting(std::str::from_utf8(&topic).unwrap_or_default());
-                    (place, topic, wanted)
+                    let recipients = state.recipients_of(std::str::from_utf8(&topic).unwrap_or_default());
+                    (key_ptr, topic, recipients)
                 });
-                if wanted.is_empty() {
+                if recipients.is_empty() {
                     continue;
                 }
                 let message =
                     message_of(self.partition, Offset(offset), stored.enqueued, record, topic.clone());
                 let Some(message) = message.map(Arc::new) else { continue };
-                wanted.iter().for_each(|wanting| self.put(wanting, (&message, source), &mut woken));
+                recipients.iter().for_each(|recipient| self.put(recipient, (&message, source), &mut woken));
             }
         }
         state.next = Some(reply.next.max(from));
@@ -388,12 +400,12 @@ fn matching(index: &Index<Subscriber>, topic: &str) -> Vec<Recipient> {
     let mut found = Vec::new();
     index.matching(topic, &mut found);
     found.sort_by_key(|subscriber| (subscriber.mailbox.number, subscriber.number));
-    let of_one = found.chunk_by(|one, other| Arc::ptr_eq(&one.mailbox, &other.mailbox));
+    let by_mailbox = found.chunk_by(|one, other| Arc::ptr_eq(&one.mailbox, &other.mailbox));
     let matched = |all: &[&Subscriber]| match all {
         [one] => Matched::One(one.number),
         all => Matched::Several(all.iter().map(|subscriber| subscriber.number).collect()),
     };
-    of_one.map(|all| (all[0].mailbox.clone(), matched(all))).collect()
+    by_mailbox.map(|all| (all[0].mailbox.clone(), matched(all))).collect()
 }
 
 #[cfg(test)]
@@ -409,7 +421,7 @@ mod tests {
     /// A tail starts at the leader's end of the log. A subscriber that can't rejoin it yet reads repeatedly, and must pause
     /// so that the local replica can catch up.
     #[tokio::test(start_paused = true)]
-    async fn a_replica_that_lags_is_waited_for() {
+    async fn a_read_pauses_while_the_local_replica_lags() {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         hub.put(PARTITIONS_SETTING, "1".to_owned());
         let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
@@ -417,13 +429,16 @@ mod tests {
         let partition = PartitionId::of_topics(0);
         open.subscribe("a", &Subscriber { mailbox: Arc::default(), number: 1 }).await.unwrap();
         let waits = async || {
-            let begun = Instant::now();
+            let started = Instant::now();
             open.read(partition, Offset(0), ["a"].into_iter()).await.unwrap();
-            !begun.elapsed().is_zero()
+            !started.elapsed().is_zero()
         };
         assert!(!waits().await);
-        open.tails.tail(partition).move_on(Offset(0), Offset(1));
+        open.tails.tail(partition).skip_deleted(Offset(0), Offset(1));
         assert!(waits().await);
-        assert!(open.read_one(partition, Offset(0)).await.is_err(), "not yet isn't never");
+        assert!(
+            open.read_one(partition, Offset(0)).await.is_err(),
+            "a record that isn't replicated yet is an error"
+        );
     }
 }

@@ -10,7 +10,7 @@
 //! 1. Segments don't overlap, and each covers all messages of its offsets.
 //! 2. The index only says where to look. The reader still matches each message.
 //!
-//! Not here: what a subscriber is sent (`broker/frontends/mqtt`), and live delivery (`tail`).
+//! Not here: sending messages to a subscriber (`broker/frontends/mqtt`), and live delivery (`tail`).
 
 use std::collections::BTreeMap;
 use std::hash::RandomState;
@@ -30,16 +30,16 @@ use super::index_segment;
 use super::index_segment::{SPAN_MAX, Segment};
 use super::records::{messages, topic_of};
 
-/// Bytes of a node's indexes. Beyond them, a partition that indexes more forgets its oldest segments.
+/// The size limit of a node's indexes. Beyond it, a partition that adds a segment evicts its oldest segments.
 const BYTES_MAX: usize = 64 << 20;
 /// Bytes that a partition may keep although other partitions have used up the rest.
 const OWN_BYTES: usize = 256 << 10;
 /// The size of a read of unindexed or densely matching messages, and the size limit of a page.
 const READ_BYTES: u64 = 256 << 10;
-/// Messages that are looked up at a time.
+/// The most messages that one search returns.
 const FOUND_MAX: usize = 32;
-/// If that many lie within so many offsets, reading everything is cheaper than picking them.
-const DENSE: u64 = 512;
+/// If [`FOUND_MAX`] matches are within this many offsets, reading all messages is cheaper than picking the matches.
+const DENSE_SPAN: u64 = 512;
 
 /// The memory of a node's indexes, over all partitions.
 #[derive(Clone, Debug)]
@@ -111,8 +111,8 @@ pub struct Page {
 enum Found {
     /// The next messages that may be wanted, in order, and the offset up to which there are no others.
     Messages(Vec<u64>, Offset),
-    /// Nothing before this offset, and what follows isn't indexed.
-    Unknown(Offset),
+    /// No message before this offset matches, and the log isn't indexed from this offset on.
+    Unindexed(Offset),
 }
 
 impl TopicIndex {
@@ -128,7 +128,7 @@ impl TopicIndex {
         }
     }
 
-    /// The next messages from `at` on that one of the filters may match. What lies between matches none.
+    /// The next messages from `at` on that one of the filters may match. The skipped messages match no filter.
     ///
     /// # Errors
     /// As [`Hub::read`].
@@ -140,28 +140,28 @@ impl TopicIndex {
         let filters: Vec<Vec<u32>> =
             filters.map(|filter| index_segment::terms(&self.seed, filter.as_bytes())).collect();
         if filters.iter().any(Vec::is_empty) {
-            return self.whole(at).await;
+            return self.read_unfiltered(at).await;
         }
         loop {
             at = match self.find(at, &filters) {
                 Found::Messages(found, _)
-                    if found.get(FOUND_MAX - 1).is_some_and(|last| last - found[0] < DENSE) =>
+                    if found.get(FOUND_MAX - 1).is_some_and(|last| last - found[0] < DENSE_SPAN) =>
                 {
-                    return self.whole(Offset(found[0])).await;
+                    return self.read_unfiltered(Offset(found[0])).await;
                 }
                 Found::Messages(found, next) => return self.pick(&found, next).await,
-                Found::Unknown(from) => from,
+                Found::Unindexed(from) => from,
             };
             // Readers at the end of the log don't wait for each other to learn that.
             let is_at_end = at.0 >= self.end.load(Ordering::Relaxed);
             let newest = if is_at_end { Some(self.page(at, READ_BYTES).await?) } else { None };
             if newest.as_ref().is_some_and(|reply| reply.batches.is_empty()) || !self.has_room(at) {
                 return match newest {
-                    Some(reply) => Ok(self.all_of(at, reply)),
-                    None => self.whole(at).await,
+                    Some(reply) => Ok(self.page_of(at, reply)),
+                    None => self.read_unfiltered(at).await,
                 };
             }
-            let _alone = self.indexing.lock().await;
+            let _indexing = self.indexing.lock().await;
             if self.segments.read().covering(at.0).is_some() {
                 continue;
             }
@@ -171,7 +171,7 @@ impl TopicIndex {
             };
             // No segment can cover an offset in the gap that a restore has left.
             if reply.batches.first().is_none_or(|first| first.base_offset > at) {
-                return Ok(self.all_of(at, reply));
+                return Ok(self.page_of(at, reply));
             }
             self.index(at.0, reply);
         }
@@ -185,9 +185,9 @@ impl TopicIndex {
 
     /// The batch that holds an offset; `None` if this replica doesn't have it yet.
     async fn batch(&self, at: Offset) -> Result<Option<Arc<Batch>>, HubError> {
-        let known = self.cache.lock().at(at);
-        if known.is_some() {
-            return Ok(known);
+        let cached = self.cache.lock().at(at);
+        if cached.is_some() {
+            return Ok(cached);
         }
         let reply = self.page(at, 1).await?;
         Ok(self.cache.lock().put(reply).into_iter().next())
@@ -213,11 +213,11 @@ impl TopicIndex {
     }
 
     /// All messages of one read from `at` on.
-    async fn whole(&self, at: Offset) -> Result<Page, HubError> {
-        Ok(self.all_of(at, self.page(at, READ_BYTES).await?))
+    async fn read_unfiltered(&self, at: Offset) -> Result<Page, HubError> {
+        Ok(self.page_of(at, self.page(at, READ_BYTES).await?))
     }
 
-    fn all_of(&self, at: Offset, reply: ReadReply) -> Page {
+    fn page_of(&self, at: Offset, reply: ReadReply) -> Page {
         let next = reply.next;
         let is_end = reply.next >= reply.high_watermark;
         Page { messages: messages(self.partition, reply.batches, at..next).collect(), next, is_end }
@@ -229,7 +229,8 @@ impl TopicIndex {
         Ok(reply)
     }
 
-    /// Whether a segment at this offset is worth making. Newer ones take the place of older ones, as every reader needs the newest.
+    /// Whether a segment at this offset is worth building. Newer segments replace older segments, because every reader
+    /// needs the newest.
     fn has_room(&self, at: Offset) -> bool {
         let segments = self.segments.read();
         !segments.is_over_limit() || segments.before(at.0).is_some()
@@ -270,7 +271,7 @@ impl TopicIndex {
         }
     }
 
-    /// Merges a new segment with neighbours that aren't much larger. Also gives the first offsets of those neighbours.
+    /// Merges a new segment with neighbours that aren't much larger. Also returns the first offsets of those neighbours.
     fn merge(&self, mut segment: Segment) -> (Segment, Vec<u64>) {
         let segments = self.segments.read();
         let mut replaced = Vec::new();
@@ -304,7 +305,7 @@ impl TopicIndex {
                 return Found::Messages(found, Offset(next));
             }
         }
-        Found::Unknown(Offset(from))
+        Found::Unindexed(Offset(from))
     }
 }
 
@@ -368,7 +369,7 @@ mod tests {
     /// Each read finds exactly the matching messages, from any offset, with and without an index. With an index, it reads a
     /// small part of the log.
     #[tokio::test]
-    async fn nothing_is_missed() {
+    async fn reads_find_exactly_the_matching_messages() {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         let partition = PartitionId::of_topics(0);
         store(&hub, partition);
@@ -395,10 +396,10 @@ mod tests {
         let read = || hub.counts.bytes_read.load(Relaxed);
         let before = read();
         assert_eq!(all(&topic_index, Offset(0), &["#"]).await.len() as u64, COUNT);
-        let whole = read() - before;
+        let full_scan = read() - before;
         let before = read();
         assert!(all(&topic_index, Offset(0), &["site/18/temp"]).await.len() > 10);
-        assert!((read() - before) * 3 < whole, "{} of {whole} bytes", read() - before);
+        assert!((read() - before) * 3 < full_scan, "{} of {full_scan} bytes", read() - before);
     }
 
     #[tokio::test]
@@ -421,7 +422,7 @@ mod tests {
 
     /// Retention may delete the beginning of an indexed range.
     #[tokio::test]
-    async fn a_log_loses_its_beginning() {
+    async fn reads_continue_after_retention_deletes_indexed_messages() {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         let partition = PartitionId::of_topics(0);
         store(&hub, partition);

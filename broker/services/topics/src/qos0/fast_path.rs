@@ -26,7 +26,7 @@ use crate::delivery::tails::Tails;
 /// For this long after a stored message, a client's messages are stored too. Other nodes may not have the stored message yet,
 /// and would hold back the unstored messages.
 const STORED_MESSAGE_GRACE: Duration = Duration::from_secs(1);
-/// How long a message waits for the leader to say where a partition ends. Then it is stored.
+/// How long a message waits for the leader to report a partition's end offset. Then it is stored.
 const END_OFFSET_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The subscribers that have got unstored messages and must be woken.
@@ -102,8 +102,8 @@ impl FastPath {
         matches!(before, EarlierMessages::Since(_))
             && !before.is_recent(now)
             && self.cluster.end_if_alone(partition).is_none()
-            && self.forwarder.open(partition).is_some()
-            && !self.is_followed(topic, &mut FilterCache::default())
+            && self.forwarder.routes_for(partition).is_some()
+            && !self.has_log_reader(topic, &mut FilterCache::default())
     }
 
     /// An offset after all acknowledged messages of a partition; `None` if its leader doesn't answer in time.
@@ -122,8 +122,8 @@ impl FastPath {
         woken: &mut PendingWakeups,
     ) -> bool {
         let end = self.cluster.end_if_alone(partition);
-        let behind = match (end, *before) {
-            (_, Some(EarlierMessages::Place(place))) => place,
+        let after_offset = match (end, *before) {
+            (_, Some(EarlierMessages::Place(offset))) => offset,
             (Some(end), _) => {
                 *before = Some(EarlierMessages::Place(end));
                 end
@@ -131,19 +131,24 @@ impl FastPath {
             (None, Some(before)) if before.is_recent(now) => return false,
             (None, _) => Offset(0),
         };
-        let others = if end.is_none() { self.forwarder.open(partition) } else { None };
-        if self.is_followed(message.topic, &mut woken.filters) || end.is_none() && others.is_none() {
+        let routes = if end.is_none() { self.forwarder.routes_for(partition) } else { None };
+        if self.has_log_reader(message.topic, &mut woken.filters) || end.is_none() && routes.is_none() {
             return false;
         }
         let passing = || Message::passing(message, now);
-        let passes = self.tails.tail(partition).pass(message.topic, behind, passing, &mut woken.mailboxes);
+        let passes = self.tails.tail(partition).deliver_unstored(
+            message.topic,
+            after_offset,
+            passing,
+            &mut woken.mailboxes,
+        );
         if passes {
             woken.passed += 1
         } else {
             situation("a message of QoS 0 can't pass the log")
         }
-        if let Some(others) = others.filter(|_| passes) {
-            woken.is_away |= self.forwarder.pass(&others, partition, behind, &message.record(now));
+        if let Some(routes) = routes.filter(|_| passes) {
+            woken.is_away |= self.forwarder.forward(&routes, partition, after_offset, &message.record(now));
         }
         passes
     }
@@ -153,8 +158,8 @@ impl FastPath {
         self.forwarder.arrived().await;
     }
 
-    /// Whether a topic's messages go on to an event hub, another broker, a workflow or the endpoint of a route.
-    fn is_followed(&self, topic: &str, cache: &mut FilterCache) -> bool {
+    /// Whether a topic's messages are forwarded to an event hub, another broker, a workflow or the endpoint of a route.
+    fn has_log_reader(&self, topic: &str, cache: &mut FilterCache) -> bool {
         let settings = self.devices.settings();
         let mut streams = settings.topic_streams.values().flatten();
         let mut bridged = settings.mqtt_bridges.values().flat_map(|bridge| &bridge.to);
@@ -191,13 +196,13 @@ mod tests {
         let mut woken = PendingWakeups::default();
         let passes = open.qos0.pass(partition, &mut None, &message, TimestampMs(1), &mut woken);
         woken.wake(&topics);
-        let come = std::iter::from_fn(|| subscriber.mailbox.take());
-        (passes, come.inspect(|next| assert!(!next.message.is_stored())).count())
+        let received = std::iter::from_fn(|| subscriber.mailbox.take());
+        (passes, received.inspect(|next| assert!(!next.message.is_stored())).count())
     }
 
     /// A message is stored for a node of unknown interest, an event hub, a bridge, a route, or a subscriber that is behind.
     #[tokio::test]
-    async fn who_needs_the_log() {
+    async fn a_message_is_stored_if_a_reader_needs_the_log() {
         assert_eq!(passes(1, |_, _, _| {}).await, (true, 1));
         assert_eq!(passes(2, |_, _, _| {}).await, (false, 0));
         assert_eq!(

@@ -38,11 +38,11 @@ use crate::rpc::CallNumber;
 
 /// How long a node may take to answer. After that, new messages are stored.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a node that is slow but reachable may take for messages, before later ones may overtake them.
+/// How long a node that is slow but reachable may take for messages, before later messages may overtake them.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node holds messages back until it has the stored ones before them. Then they are dropped.
+/// How long a node holds messages back until it has the earlier stored messages. Then they are dropped.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often that is checked.
+/// How often a node checks whether it has caught up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the list of reachable nodes is cached.
 const ROUTES_MAX_AGE: Duration = Duration::from_millis(100);
@@ -82,7 +82,7 @@ pub(crate) struct Call {
     /// The messages; empty if the call only announces the interest.
     #[prost(bytes = "bytes", tag = "2")]
     batch: Bytes,
-    /// By partition: subscribers get what is stored before this offset first. Release 0.2.0 ignores it.
+    /// By partition: subscribers first get the stored messages before this offset. Release 0.2.0 ignores it.
     #[prost(btree_map = "uint32, uint64", tag = "3")]
     behind: BTreeMap<u32, u64>,
 }
@@ -91,10 +91,10 @@ fn bit(partition: PartitionId) -> u64 {
     partition.number_of_topics().map_or(0, |number| 1 << (number % PARTITIONS_MAX))
 }
 
-/// Waits until the subscribers here have what is stored before these offsets. Returns the partitions that still lag.
+/// Waits until the subscribers here have the stored messages before these offsets. Returns the partitions that still lag.
 async fn catch_up(tails: &Tails, behind: &BTreeMap<u32, u64>) -> Vec<PartitionId> {
     let lags = |partition: &PartitionId| {
-        behind.get(&partition.0).is_some_and(|place| tails.tail(*partition).is_before(Offset(*place)))
+        behind.get(&partition.0).is_some_and(|offset| tails.tail(*partition).is_before(Offset(*offset)))
     };
     let give_up = Instant::now() + CATCH_UP_TIMEOUT;
     let mut lagging: Vec<PartitionId> = tails.partitions().filter(lags).collect();
@@ -107,22 +107,22 @@ async fn catch_up(tails: &Tails, behind: &BTreeMap<u32, u64>) -> Vec<PartitionId
 
 /// This node's interest.
 #[derive(Default)]
-struct Own {
+struct OwnInterest {
     interest: Interest,
-    /// The part of it that the other nodes know.
+    /// The part of `interest` that the other nodes know.
     announced: Interest,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PeerQueue {
     /// The node's interest, and when it was received.
-    known: Option<(Interest, Instant)>,
+    interest: Option<(Interest, Instant)>,
     /// Only the last batch can have room.
     batches: VecDeque<BatchBuilder>,
     /// [`Call::behind`] for all of the batches.
     behind: BTreeMap<u32, u64>,
     /// The number of messages that were ever queued.
-    given: u64,
+    queued: u64,
     is_running: bool,
     /// When the last call failed, if it did.
     failed: Option<Instant>,
@@ -131,14 +131,14 @@ struct Waiting {
 /// The queue of messages for one other node.
 struct Peer {
     node: NodeId,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<PeerQueue>,
     /// The number of messages that have arrived or are lost.
     done: watch::Sender<u64>,
 }
 
 /// A snapshot of the other nodes' interests.
 pub(crate) struct Routes {
-    made: Instant,
+    created: Instant,
     /// The partitions whose messages some node needs stored.
     stored: u64,
     wanted: Vec<(u64, Arc<Peer>)>,
@@ -147,10 +147,10 @@ pub(crate) struct Routes {
 /// Sends unstored messages to the other nodes, and receives theirs.
 pub(crate) struct Forwarder {
     cluster: Arc<dyn Cluster>,
-    own: Mutex<Own>,
+    own: Mutex<OwnInterest>,
     /// Serializes the announcements of this node's interest.
-    telling: tokio::sync::Mutex<()>,
-    forwarder: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
+    announcing: tokio::sync::Mutex<()>,
+    peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     routes: Mutex<Option<Arc<Routes>>>,
     tasks: Mutex<JoinSet<()>>,
 }
@@ -160,9 +160,9 @@ impl Forwarder {
         let interest = Interest { incarnation, ..Interest::default() };
         Arc::new(Forwarder {
             cluster,
-            own: Mutex::new(Own { interest, announced: interest }),
-            telling: tokio::sync::Mutex::default(),
-            forwarder: Mutex::default(),
+            own: Mutex::new(OwnInterest { interest, announced: interest }),
+            announcing: tokio::sync::Mutex::default(),
+            peers: Mutex::default(),
             routes: Mutex::default(),
             tasks: Mutex::default(),
         })
@@ -173,7 +173,7 @@ impl Forwarder {
     }
 
     /// The routes for a partition's messages; `None` if they have to be stored.
-    pub(crate) fn open(self: &Arc<Self>, partition: PartitionId) -> Option<Arc<Routes>> {
+    pub(crate) fn routes_for(self: &Arc<Self>, partition: PartitionId) -> Option<Arc<Routes>> {
         let has_own_bit = partition.number_of_topics().is_some_and(|number| number < PARTITIONS_MAX);
         let routes = self.routes();
         (has_own_bit && routes.stored & bit(partition) == 0).then_some(routes)
@@ -181,7 +181,7 @@ impl Forwarder {
 
     /// Queues a message for the nodes that want its partition, and returns whether there are any. They deliver it after the
     /// stored messages before the offset `behind`.
-    pub(crate) fn pass(
+    pub(crate) fn forward(
         self: &Arc<Self>,
         routes: &Routes,
         partition: PartitionId,
@@ -201,24 +201,24 @@ impl Forwarder {
     ) {
         let mut waiting = peer.waiting.lock();
         if behind.0 > 0 {
-            let known = waiting.behind.entry(partition.0).or_default();
-            *known = behind.0.max(*known);
+            let highest = waiting.behind.entry(partition.0).or_default();
+            *highest = behind.0.max(*highest);
         }
-        let mut is_in = waiting.batches.back_mut().is_some_and(|last| last.push(record).is_ok());
-        if !is_in && waiting.batches.len() < WAITING_MAX {
+        let mut is_queued = waiting.batches.back_mut().is_some_and(|last| last.push(record).is_ok());
+        if !is_queued && waiting.batches.len() < WAITING_MAX {
             let mut next = BatchBuilder::new(BATCH_BYTES).with_large_records().with_long_keys();
-            is_in = next.push(record).is_ok();
+            is_queued = next.push(record).is_ok();
             waiting.batches.push_back(next);
         }
-        if is_in {
-            waiting.given += 1
+        if is_queued {
+            waiting.queued += 1
         } else {
             metrics::counter!("fleetline_topics_dropped_total").increment(1)
         }
         self.start(peer, &mut waiting);
     }
 
-    fn start(self: &Arc<Self>, peer: &Arc<Peer>, waiting: &mut Waiting) {
+    fn start(self: &Arc<Self>, peer: &Arc<Peer>, waiting: &mut PeerQueue) {
         if !std::mem::replace(&mut waiting.is_running, true) {
             let mut tasks = self.tasks.lock();
             while tasks.try_join_next().is_some() {}
@@ -229,20 +229,20 @@ impl Forwarder {
     /// Calls a node until its queue is empty. The first call is made even without messages.
     async fn run(self: Arc<Self>, peer: Arc<Peer>) {
         loop {
-            let (batch, behind, given) = {
+            let (batch, behind, queued) = {
                 let mut waiting = peer.waiting.lock();
                 let next = waiting.batches.pop_front();
                 let left: u64 = waiting.batches.iter().map(|batch| u64::from(batch.count())).sum();
                 let batch = next.and_then(|mut next| next.finish(Producer::default(), Compression::None));
                 let behind =
                     if left == 0 { std::mem::take(&mut waiting.behind) } else { waiting.behind.clone() };
-                (batch.unwrap_or_default(), behind, waiting.given - left)
+                (batch.unwrap_or_default(), behind, waiting.queued - left)
             };
-            let count = given - *peer.done.borrow();
-            if !self.tell(&peer, batch, behind).await && count > 0 {
+            let count = queued - *peer.done.borrow();
+            if !self.call_peer(&peer, batch, behind).await && count > 0 {
                 metrics::counter!("fleetline_topics_dropped_total").increment(count);
             }
-            peer.done.send_replace(given);
+            peer.done.send_replace(queued);
             let mut waiting = peer.waiting.lock();
             if waiting.batches.is_empty() {
                 waiting.is_running = false;
@@ -252,7 +252,7 @@ impl Forwarder {
     }
 
     /// Sends a node this node's interest and these messages. Returns whether it has answered.
-    async fn tell(&self, peer: &Peer, batch: Bytes, behind: BTreeMap<u32, u64>) -> bool {
+    async fn call_peer(&self, peer: &Peer, batch: Bytes, behind: BTreeMap<u32, u64>) -> bool {
         let limit = if batch.is_empty() { ANNOUNCE_TIMEOUT } else { DELIVERY_TIMEOUT };
         let interest = self.own.lock().interest;
         let call = Call { interest, batch, behind };
@@ -263,7 +263,7 @@ impl Forwarder {
         };
 
         match answer {
-            Some(answer) => self.heard(peer, answer),
+            Some(answer) => self.record_interest(peer, answer),
             None => self.forget_interest(peer),
         }
         answer.is_some()
@@ -282,21 +282,21 @@ impl Forwarder {
     fn forget_interest(&self, peer: &Peer) {
         {
             let mut waiting = peer.waiting.lock();
-            (waiting.known, waiting.failed) = (None, Some(Instant::now()));
+            (waiting.interest, waiting.failed) = (None, Some(Instant::now()));
         }
         self.forget_routes();
     }
 
-    fn heard(&self, peer: &Peer, interest: Interest) {
+    fn record_interest(&self, peer: &Peer, interest: Interest) {
         let is_new = {
             let mut waiting = peer.waiting.lock();
             waiting.failed = None;
-            let known = waiting.known.map(|(known, _)| known);
+            let known = waiting.interest.map(|(known, _)| known);
             let is_old = known.is_some_and(|known| {
                 known.incarnation == interest.incarnation && known.version > interest.version
             });
             if !is_old {
-                waiting.known = Some((interest, Instant::now()));
+                waiting.interest = Some((interest, Instant::now()));
             }
             !is_old && known != Some(interest)
         };
@@ -312,7 +312,7 @@ impl Forwarder {
 
     fn peer(&self, node: NodeId) -> Arc<Peer> {
         let new = || Arc::new(Peer { node, waiting: Mutex::default(), done: watch::Sender::new(0) });
-        self.forwarder.lock().entry(node).or_insert_with(new).clone()
+        self.peers.lock().entry(node).or_insert_with(new).clone()
     }
 
     /// The other reachable nodes.
@@ -324,17 +324,17 @@ impl Forwarder {
     fn routes(self: &Arc<Self>) -> Arc<Routes> {
         let now = Instant::now();
         let mut last = self.routes.lock();
-        if let Some(routes) = last.as_ref().filter(|routes| now - routes.made < ROUTES_MAX_AGE) {
+        if let Some(routes) = last.as_ref().filter(|routes| now - routes.created < ROUTES_MAX_AGE) {
             return routes.clone();
         }
         let mut stored = 0;
         let mut wanted = Vec::new();
         for peer in self.others() {
             let mut waiting = peer.waiting.lock();
-            match waiting.known {
-                Some((interest, heard)) => {
+            match waiting.interest {
+                Some((interest, received_at)) => {
                     stored |= interest.placed;
-                    let is_fresh = now - heard < INTEREST_MAX_AGE;
+                    let is_fresh = now - received_at < INTEREST_MAX_AGE;
                     if !is_fresh && interest.placed != 0 {
                         // No message is sent to that node, so only an extra call can refresh its interest.
                         self.start(&peer, &mut waiting);
@@ -349,32 +349,32 @@ impl Forwarder {
                 }
             }
         }
-        let routes = Arc::new(Routes { made: now, stored, wanted });
+        let routes = Arc::new(Routes { created: now, stored, wanted });
         *last = Some(routes.clone());
         routes
     }
 
-    /// Announces new subscribers in these partitions to all nodes. `placed`: they need all messages stored.
-    pub(crate) async fn want(&self, partitions: &[PartitionId], placed: bool) {
+    /// Announces new subscribers in these partitions to all nodes. `needs_log`: they need all messages stored.
+    pub(crate) async fn announce(&self, partitions: &[PartitionId], needs_log: bool) {
         let wanted = partitions.iter().map(|partition| bit(*partition)).fold(0, |all, one| all | one);
-        let placed = if placed { wanted } else { 0 };
-        let is_known = |known: &Interest| wanted & !known.wanted == 0 && placed & !known.placed == 0;
-        if is_known(&self.own.lock().announced) {
+        let stored = if needs_log { wanted } else { 0 };
+        let is_announced = |known: &Interest| wanted & !known.wanted == 0 && stored & !known.placed == 0;
+        if is_announced(&self.own.lock().announced) {
             return;
         }
-        let _turn = self.telling.lock().await;
+        let _announcing = self.announcing.lock().await;
         let interest = {
             let mut own = self.own.lock();
-            if is_known(&own.announced) {
+            if is_announced(&own.announced) {
                 return;
             }
             own.interest.version += 1;
             own.interest.wanted |= wanted;
-            own.interest.placed |= placed;
+            own.interest.placed |= stored;
             own.interest
         };
         let others = self.others();
-        join_all(others.iter().map(|peer| self.tell(peer, Bytes::new(), BTreeMap::new()))).await;
+        join_all(others.iter().map(|peer| self.call_peer(peer, Bytes::new(), BTreeMap::new()))).await;
         let mut own = self.own.lock();
         // A partition that was withdrawn meanwhile has to be announced again.
         own.announced.wanted = interest.wanted & own.interest.wanted;
@@ -382,7 +382,7 @@ impl Forwarder {
     }
 
     /// Notes that no subscriber here needs a partition's messages stored any more.
-    pub(crate) fn unplace(&self, partition: PartitionId) {
+    pub(crate) fn clear_needs_log(&self, partition: PartitionId) {
         let mut own = self.own.lock();
         if own.interest.placed & bit(partition) != 0 {
             own.interest.version += 1;
@@ -399,7 +399,7 @@ impl Forwarder {
         now: TimestampMs,
         tails: &Tails,
     ) -> Result<Interest, String> {
-        self.heard(&self.peer(from), interest);
+        self.record_interest(&self.peer(from), interest);
         let lagging = catch_up(tails, &behind).await;
         let mut unwanted = BTreeSet::new();
         if !batch.is_empty() {
@@ -411,7 +411,7 @@ impl Forwarder {
                 let partition = tails.placement.partition_of(message.topic());
                 if lagging.contains(&partition) {
                     metrics::counter!("fleetline_topics_dropped_total").increment(1);
-                } else if !tails.tail(partition).give(message, source, &mut woken) {
+                } else if !tails.tail(partition).deliver_forwarded(message, source, &mut woken) {
                     unwanted.insert(partition);
                 }
             }
@@ -431,11 +431,11 @@ impl Forwarder {
 
     /// Waits, for a limited time, until all queued messages have arrived or are lost.
     pub(crate) async fn arrived(&self) {
-        let forwarder: Vec<Arc<Peer>> = self.forwarder.lock().values().cloned().collect();
-        let all = forwarder.iter().map(|peer| async move {
-            let given = peer.waiting.lock().given;
+        let peers: Vec<Arc<Peer>> = self.peers.lock().values().cloned().collect();
+        let all = peers.iter().map(|peer| async move {
+            let queued = peer.waiting.lock().queued;
             // The sender lives as long as the peer.
-            drop(peer.done.subscribe().wait_for(|done| *done >= given).await);
+            drop(peer.done.subscribe().wait_for(|done| *done >= queued).await);
         });
         // A node that takes longer counts as failed.
         drop(timeout(DELIVERY_TIMEOUT, join_all(all)).await);
@@ -493,7 +493,7 @@ mod tests {
     }
 
     /// The number of messages that have arrived.
-    async fn come(from: &Topics, to: &Subscriber) -> usize {
+    async fn count_arrived(from: &Topics, to: &Subscriber) -> usize {
         qos0(from).arrived().await;
         std::iter::from_fn(|| to.mailbox.take()).count()
     }
@@ -505,42 +505,42 @@ mod tests {
         for _ in 0..3 {
             let subscriber = subscribe(&other, Mailbox::default()).await;
             assert!(pass(&one) && pass(&one));
-            assert_eq!(come(&one, &subscriber).await, 2);
+            assert_eq!(count_arrived(&one, &subscriber).await, 2);
             other.opened().unwrap().unsubscribe("site/#", &subscriber);
             // The response says that the partition has no subscriber any more.
             assert!(pass(&one));
-            assert_eq!(come(&one, &subscriber).await, 0);
+            assert_eq!(count_arrived(&one, &subscriber).await, 0);
             assert!(qos0(&one).forwarder.routes().wanted.iter().all(|(wanted, _)| *wanted == 0));
         }
     }
 
     /// Messages are stored for a share at another node, for a silent node, and right after the client's stored messages.
     #[tokio::test(start_paused = true)]
-    async fn who_needs_the_log() {
+    async fn a_message_is_stored_if_another_node_may_need_the_log() {
         let (hub, [one, other]) = hub();
-        assert!(!pass(&one), "the other one hasn't said what it wants");
+        assert!(!pass(&one), "the peer's interest is unknown");
         qos0(&one).arrived().await;
         tokio::time::sleep(ROUTES_MAX_AGE).await;
         assert!(pass(&one));
         assert!(!pass_behind(&one, Some(EarlierMessages::Since(TimestampMs(4500)))));
         assert!(pass_behind(&one, Some(EarlierMessages::Since(TimestampMs(4000)))));
         assert!(pass_behind(&one, Some(EarlierMessages::Since(TimestampMs(9000)))), "the clock went back");
-        let share = subscribe(&other, Mailbox::of_places()).await;
+        let share = subscribe(&other, Mailbox::stored_only()).await;
         assert!(!pass(&one));
         other.opened().unwrap().unsubscribe("site/#", &share);
         tokio::time::sleep(INTEREST_MAX_AGE).await;
-        assert!(!pass(&one), "it is asked again");
+        assert!(!pass(&one), "the peer's interest is still being refreshed");
         tokio::time::sleep(ROUTES_MAX_AGE).await;
         assert!(pass(&one));
         hub.stall(2);
-        assert!(pass(&one), "this one is lost");
+        assert!(pass(&one), "the message for the stalled peer isn't stored");
         tokio::time::sleep(2 * ANNOUNCE_TIMEOUT).await;
         assert!(!pass(&one));
     }
 
-    /// A node whose tail lags holds a message back until it has the stored one before it, and the publisher waits for that.
+    /// A node whose tail lags holds a message back until it has the earlier stored message. The publisher waits too.
     #[tokio::test(start_paused = true)]
-    async fn nothing_overtakes_at_a_node_that_lags() {
+    async fn unstored_messages_do_not_overtake_at_a_lagging_node() {
         let (hub, [one, other]) = hub();
         hub.reads.held.send_replace(true);
         let subscriber = subscribe(&other, Mailbox::default()).await;
@@ -553,8 +553,8 @@ mod tests {
         assert!(subscriber.mailbox.take().is_none());
         hub.reads.held.send_replace(false);
         qos0(&one).arrived().await;
-        let come = std::iter::from_fn(|| subscriber.mailbox.take()).map(|next| next.message.is_stored());
-        assert_eq!(come.collect::<Vec<_>>(), [true, false]);
+        let received = std::iter::from_fn(|| subscriber.mailbox.take()).map(|next| next.message.is_stored());
+        assert_eq!(received.collect::<Vec<_>>(), [true, false]);
     }
 
     /// A message that exceeds the usual batch size arrives too, and in order.
@@ -566,7 +566,7 @@ mod tests {
         for length in [1, 2 * BATCH_BYTES, 2] {
             let payload = vec![0; length];
             let message = Outgoing { topic: TOPIC, payload: &payload, ..Outgoing::default() };
-            assert!(forwarder.pass(
+            assert!(forwarder.forward(
                 &forwarder.routes(),
                 PartitionId::of_topics(0),
                 Offset(0),
@@ -587,14 +587,14 @@ mod tests {
         let forwarder = &qos0(&one).forwarder;
         let message = Outgoing { topic: TOPIC, payload: &payload, ..Outgoing::default() };
         for _ in 0..100 {
-            forwarder.pass(
+            forwarder.forward(
                 &forwarder.routes(),
                 PartitionId::of_topics(0),
                 Offset(0),
                 &message.record(TimestampMs(1)),
             );
         }
-        assert!(forwarder.peer(NodeId(2)).waiting.lock().given < 30);
-        assert_eq!(come(&one, &subscriber).await, 0);
+        assert!(forwarder.peer(NodeId(2)).waiting.lock().queued < 30);
+        assert_eq!(count_arrived(&one, &subscriber).await, 0);
     }
 }

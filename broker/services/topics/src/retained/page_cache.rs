@@ -86,7 +86,7 @@ pub(crate) struct PageCache {
 #[derive(Debug)]
 pub(super) struct State {
     /// The pages, each with its size.
-    pub(super) known: HashMap<Key, (Arc<CachedEntry>, usize)>,
+    pub(super) entries: HashMap<Key, (Arc<CachedEntry>, usize)>,
     pub(super) memory: Reservation,
 }
 
@@ -94,7 +94,7 @@ impl PageCache {
     pub(super) fn new(pool: &MemoryPool) -> PageCache {
         let memory = pool.account(Purpose::RetainedMessages).share(BYTES_MAX).charge(0);
         PageCache {
-            state: Mutex::new(State { known: HashMap::new(), memory }),
+            state: Mutex::new(State { entries: HashMap::new(), memory }),
             is_used: AtomicBool::new(false),
         }
     }
@@ -107,14 +107,14 @@ impl PageCache {
     }
 
     pub(super) fn forget(&self, state: &mut State) {
-        state.known = HashMap::new();
+        state.entries = HashMap::new();
         state.memory.resize(0);
         metrics::gauge!("fleetline_topics_retained_bytes").set(0.0);
     }
 
     /// Whether this page is being read, or was read.
     pub(super) fn has(&self, key: &Key) -> bool {
-        self.state.lock().known.contains_key(key)
+        self.state.lock().entries.contains_key(key)
     }
 
     /// A cached page that reflects all changes before `changed`, or a new entry that will reflect all changes before `now`.
@@ -122,22 +122,22 @@ impl PageCache {
     pub(super) fn at(&self, key: &Key, changed: Offset, now: Offset) -> (Arc<CachedEntry>, bool) {
         self.is_used.store(true, Ordering::Relaxed);
         let mut state = self.state.lock();
-        if let Some((known, _)) = state.known.get(key)
-            && known.has(changed)
+        if let Some((entry, _)) = state.entries.get(key)
+            && entry.has(changed)
         {
-            return (known.clone(), true);
+            return (entry.clone(), true);
         }
-        let known = Arc::new(CachedEntry { as_of: now, page: OnceCell::new() });
-        if let Some((_, bytes)) = state.known.insert(key.clone(), (known.clone(), 0)) {
+        let entry = Arc::new(CachedEntry { as_of: now, page: OnceCell::new() });
+        if let Some((_, bytes)) = state.entries.insert(key.clone(), (entry.clone(), 0)) {
             state.memory.shrink(bytes);
         }
-        (known, false)
+        (entry, false)
     }
 
     /// Accounts for a page that was read. If the cache is too large then, all pages are dropped.
-    pub(super) fn count(&self, key: &Key, known: &Arc<CachedEntry>, page: &Page) {
+    pub(super) fn count(&self, key: &Key, entry: &Arc<CachedEntry>, page: &Page) {
         let mut state = self.state.lock();
-        let Some((_, bytes)) = state.known.get_mut(key).filter(|(now, _)| Arc::ptr_eq(now, known)) else {
+        let Some((_, bytes)) = state.entries.get_mut(key).filter(|(now, _)| Arc::ptr_eq(now, entry)) else {
             return;
         };
         let size = page.bytes() + key.prefix.len() + key.from.len();

@@ -96,7 +96,7 @@ impl RetainedQuota {
     pub fn spend_retained_room(&self, partition: PartitionId, size: usize, now: TimestampMs) -> bool {
         let (Some(room), limits) = (self.room(partition), self.retained_limits()) else { return true };
         let mut room = room.lock();
-        let Some(CachedUsage { budget, .. }) = room.as_mut().filter(|known| known.is_fresh(now, limits))
+        let Some(CachedUsage { budget, .. }) = room.as_mut().filter(|cached| cached.is_fresh(now, limits))
         else {
             return false;
         };
@@ -113,8 +113,8 @@ impl RetainedQuota {
         let limits = self.retained_limits();
         let usage = self.room(partition).and_then(|room| {
             let room = room.lock();
-            let known = room.as_ref().filter(|known| known.is_tight && known.is_fresh(now, limits));
-            known.map(|known| known.usage.clone())
+            let cached = room.as_ref().filter(|cached| cached.is_tight && cached.is_fresh(now, limits));
+            cached.map(|cached| cached.usage.clone())
         });
         let Some(usage) = usage else { return false };
         let replaced = self.retained_size(partition, topic).await.flatten();

@@ -63,34 +63,34 @@ impl RetainedReader {
     /// When a partition doesn't answer. The call can be repeated.
     pub async fn read_retained(
         self: &Arc<Self>,
-        wanted: &mut RetainedCursor,
+        cursor: &mut RetainedCursor,
         since: impl Fn(PartitionId) -> Option<Offset>,
     ) -> Result<bool, HubError> {
         loop {
-            let Some(partition) = wanted.partitions.last().copied() else { return Ok(false) };
-            let Some(from) = wanted.next.clone() else {
-                wanted.partitions.pop();
-                (wanted.from, wanted.next) = (String::new(), Some(String::new()));
-                (wanted.page, wanted.seen, wanted.end) = (Arc::default(), 0, None);
+            let Some(partition) = cursor.partitions.last().copied() else { return Ok(false) };
+            let Some(from) = cursor.next.clone() else {
+                cursor.partitions.pop();
+                (cursor.from, cursor.next) = (String::new(), Some(String::new()));
+                (cursor.page, cursor.seen, cursor.end) = (Arc::default(), 0, None);
                 continue;
             };
             // A filter without wildcards matches one message at most.
-            let is_over = wanted.is_one() && !from.is_empty();
-            let key = Key { partition, prefix: name(wanted.literal()), from };
-            let page = match since(partition).filter(|_| !wanted.is_one()) {
+            let is_over = cursor.is_one() && !from.is_empty();
+            let key = Key { partition, prefix: name(cursor.literal()), from };
+            let page = match since(partition).filter(|_| !cursor.is_one()) {
                 _ if is_over => Arc::default(),
-                None => Arc::new(self.page(&key, wanted.is_one()).await?),
-                Some(begun) => {
-                    let page = self.shared_page(&key, begun, &mut wanted.end).await?;
+                None => Arc::new(self.page(&key, cursor.is_one()).await?),
+                Some(start) => {
+                    let page = self.shared_page(&key, start, &mut cursor.end).await?;
                     if page.is_full() {
-                        self.read_ahead(wanted, &key, &page, &since);
+                        self.read_ahead(cursor, &key, &page, &since);
                     }
                     page
                 }
             };
-            (wanted.from, wanted.next) = (key.from, page.next(&wanted.filter));
-            (wanted.page, wanted.seen) = (page, 0);
-            if !wanted.page.messages.is_empty() {
+            (cursor.from, cursor.next) = (key.from, page.next(&cursor.filter));
+            (cursor.page, cursor.seen) = (page, 0);
+            if !cursor.page.messages.is_empty() {
                 return Ok(true);
             }
         }
@@ -101,22 +101,22 @@ impl RetainedReader {
     /// they are used.
     fn read_ahead(
         self: &Arc<Self>,
-        wanted: &mut RetainedCursor,
+        cursor: &mut RetainedCursor,
         key: &Key,
         page: &Page,
         since: impl Fn(PartitionId) -> Option<Offset>,
     ) {
-        let current = wanted.partitions.len() - 1;
-        let later = current.saturating_sub(AHEAD_PARTITIONS)..wanted.not_begun.min(current);
-        wanted.not_begun = later.start;
+        let current = cursor.partitions.len() - 1;
+        let later = current.saturating_sub(AHEAD_PARTITIONS)..cursor.not_begun.min(current);
+        cursor.not_begun = later.start;
         let first =
             |partition: &PartitionId| Key { partition: *partition, from: String::new(), ..key.clone() };
-        let later = wanted.partitions[later].iter().map(|partition| (first(partition), AHEAD_BYTES));
-        let next = page.next(&wanted.filter).map(|from| (Key { from, ..key.clone() }, 0));
+        let later = cursor.partitions[later].iter().map(|partition| (first(partition), AHEAD_BYTES));
+        let next = page.next(&cursor.filter).map(|from| (Key { from, ..key.clone() }, 0));
         for (mut key, mut room) in next.into_iter().chain(later).filter(|(key, _)| !self.cache.has(key)) {
             let Some(since) = since(key.partition) else { continue };
             let reader = self.clone();
-            let filter = wanted.filter.clone();
+            let filter = cursor.filter.clone();
             self.tasks.spawn(async move {
                 // If this fails, the page is read again when it is needed.
                 while let Ok(page) = reader.shared_page(&key, since, &mut None).await
@@ -138,15 +138,15 @@ impl RetainedReader {
     /// When a partition doesn't answer. The call can be repeated.
     pub async fn next_retained(
         self: &Arc<Self>,
-        wanted: &mut RetainedCursor,
+        cursor: &mut RetainedCursor,
     ) -> Result<Option<(PartitionId, Message)>, HubError> {
         loop {
-            while let Some((partition, message)) = wanted.take() {
+            while let Some((partition, message)) = cursor.take() {
                 if message.lives_by(|| TimestampMs(self.devices.now_ms())) != Some(0) {
                     return Ok(Some((partition, message.clone())));
                 }
             }
-            if !self.read_retained(wanted, |_| None).await? {
+            if !self.read_retained(cursor, |_| None).await? {
                 return Ok(None);
             }
         }
@@ -160,29 +160,29 @@ impl RetainedReader {
         since: Offset,
         end: &mut Option<Offset>,
     ) -> Result<Arc<Page>, HubError> {
-        // The newest change that the tail knows of, if it knows the log up to there.
+        // The newest change that the tail has seen, if the tail has reached `up_to`.
         let changed = |up_to: Offset| {
             let seen = self.tails.tail(key.partition).retained_before();
             seen.filter(|(_, now)| *now >= up_to)
         };
         let Some((before, now)) = changed(since) else { return self.page(key, false).await.map(Arc::new) };
-        let (known, is_there) = self.cache.at(key, before, now);
-        if is_there {
+        let (entry, is_cached) = self.cache.at(key, before, now);
+        if is_cached {
             let end = match *end {
                 Some(end) => end,
                 None => *end.insert(self.end_of(key.partition).await?),
             };
-            if !changed(end).is_some_and(|(before, _)| known.has(before)) {
+            if !changed(end).is_some_and(|(before, _)| entry.has(before)) {
                 return self.page(key, false).await.map(Arc::new);
             }
             situation("clients share what was read of retained messages");
         }
         let read = async || {
             let page = Arc::new(self.page(key, false).await?);
-            self.cache.count(key, &known, &page);
+            self.cache.count(key, &entry, &page);
             Ok::<_, HubError>(page)
         };
-        known.page.get_or_try_init(read).await.cloned()
+        entry.page.get_or_try_init(read).await.cloned()
     }
 
     /// An offset after all messages that were acknowledged before this call.
@@ -229,26 +229,26 @@ mod tests {
 
     const TOPICS: usize = PAGE_SIZE as usize + 100;
 
-    async fn say(topics: &Topics, number: usize, payload: &str) {
+    async fn retain_state(topics: &Topics, number: usize, payload: &str) {
         retain(topics, &format!("site/{number}/state"), payload).await;
     }
 
     /// Subscribes, and returns the retained messages and their first page.
-    async fn come(topics: &Arc<Topics>, filter: &str) -> (BTreeMap<String, Bytes>, Arc<Page>) {
+    async fn subscribe_and_read(topics: &Arc<Topics>, filter: &str) -> (BTreeMap<String, Bytes>, Arc<Page>) {
         let open = topics.opened().unwrap();
         let subscriber = Subscriber { mailbox: Arc::default(), number: 1 };
         let since: BTreeMap<_, _> = open.subscribe(filter, &subscriber).await.unwrap().into_iter().collect();
-        let mut wanted = RetainedCursor::new(open, filter);
+        let mut cursor = RetainedCursor::new(open, filter);
         let mut received = BTreeMap::new();
         let mut first = None;
         while open
             .retained
-            .read_retained(&mut wanted, |partition| since.get(&partition).copied())
+            .read_retained(&mut cursor, |partition| since.get(&partition).copied())
             .await
             .unwrap()
         {
-            first.get_or_insert(wanted.page.clone());
-            while let Some((_, message)) = wanted.take() {
+            first.get_or_insert(cursor.page.clone());
+            while let Some((_, message)) = cursor.take() {
                 received.insert(message.topic().to_owned(), message.payload().clone());
             }
         }
@@ -257,7 +257,7 @@ mod tests {
 
     /// Only the beginnings of large branches that the filter doesn't match are read.
     #[tokio::test]
-    async fn unwanted_branches_are_leapt_over() {
+    async fn branches_that_do_not_match_are_skipped() {
         let topics = topics(1);
         for (branch, number) in
             ["alarm", "zone"].into_iter().flat_map(|of| (0..3 * PAGE_SIZE).map(move |n| (of, n)))
@@ -265,12 +265,12 @@ mod tests {
             retain(&topics, &format!("site/1/{branch}/{number}"), "other").await;
         }
         for number in [1, 10, 2] {
-            say(&topics, number, "wanted").await;
+            retain_state(&topics, number, "wanted").await;
         }
-        let (received, _) = come(&topics, "site/+/state").await;
+        let (received, _) = subscribe_and_read(&topics, "site/+/state").await;
         assert_eq!(Vec::from_iter(received.keys()), ["site/1/state", "site/10/state", "site/2/state"]);
-        // One in each branch, the other sites, and the end.
-        assert_eq!(topics.opened().unwrap().retained.cache.state.lock().known.len(), 4);
+        // One page for each branch, one for the other sites, and one for the end.
+        assert_eq!(topics.opened().unwrap().retained.cache.state.lock().entries.len(), 4);
     }
 
     /// While the first page is sent, exactly two more partitions are read ahead. Later changes there are still seen.
@@ -278,13 +278,13 @@ mod tests {
     async fn partitions_are_read_ahead() {
         let topics = topics(4);
         for number in 0..4 * TOPICS {
-            say(&topics, number, "old").await;
+            retain_state(&topics, number, "old").await;
         }
         let open = topics.opened().unwrap();
         let since = open.subscribe("#", &Subscriber { mailbox: Arc::default(), number: 1 }).await.unwrap();
         let since = BTreeMap::from_iter(since);
-        let mut wanted = RetainedCursor::new(open, "#");
-        open.retained.read_retained(&mut wanted, |partition| since.get(&partition).copied()).await.unwrap();
+        let mut cursor = RetainedCursor::new(open, "#");
+        open.retained.read_retained(&mut cursor, |partition| since.get(&partition).copied()).await.unwrap();
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         let pages_of = |partition: &PartitionId| {
             topics
@@ -294,16 +294,16 @@ mod tests {
                 .cache
                 .state
                 .lock()
-                .known
+                .entries
                 .keys()
                 .filter(|key| key.partition == *partition)
                 .count()
         };
-        assert_eq!(Vec::from_iter(wanted.partitions.iter().map(pages_of)), [0, 2, 2, 2]);
+        assert_eq!(Vec::from_iter(cursor.partitions.iter().map(pages_of)), [0, 2, 2, 2]);
         for number in 0..20 {
-            say(&topics, number, "new").await;
+            retain_state(&topics, number, "new").await;
         }
-        let (all, _) = come(&topics, "#").await;
+        let (all, _) = subscribe_and_read(&topics, "#").await;
         assert_eq!((all.len(), all.values().filter(|text| *text == "new").count()), (4 * TOPICS, 20));
     }
 
@@ -312,24 +312,24 @@ mod tests {
     async fn clients_share_pages() {
         let topics = topics(1);
         for number in 0..TOPICS {
-            say(&topics, number, "old").await;
+            retain_state(&topics, number, "old").await;
         }
         // The first subscriber starts the tail.
-        let (all, first) = come(&topics, "#").await;
+        let (all, first) = subscribe_and_read(&topics, "#").await;
         assert_eq!(all.len(), TOPICS);
-        let (again, shared) = come(&topics, "#").await;
+        let (again, shared) = subscribe_and_read(&topics, "#").await;
         assert!(again == all && Arc::ptr_eq(&first, &shared));
         for round in 0..3 {
             let text = format!("new {round}");
-            say(&topics, 7, &text).await;
+            retain_state(&topics, 7, &text).await;
             // Before the tail has seen the change, and after.
             for pause in [0, 20] {
                 tokio::time::sleep(std::time::Duration::from_millis(pause)).await;
-                let (now, _) = come(&topics, "site/+/state").await;
+                let (now, _) = subscribe_and_read(&topics, "site/+/state").await;
                 assert_eq!((now.len(), now["site/7/state"].as_ref()), (TOPICS, text.as_bytes()));
             }
         }
-        let (_, after) = come(&topics, "#").await;
+        let (_, after) = subscribe_and_read(&topics, "#").await;
         assert!(
             !Arc::ptr_eq(&first, &after)
                 && topics.opened().unwrap().retained.cache.state.lock().memory.bytes()

@@ -55,7 +55,12 @@ fn resume(row: &mut SessionRow, is_allowed: impl Fn(&str) -> bool) -> usize {
     let resumes = |subscription: &SubscriptionRow| subscription.suspended && is_allowed(&subscription.filter);
     // Where the cursors were that move back.
     let mut passed = Offsets::new();
-    for since in row.subscriptions.iter().filter(|known| resumes(known)).flat_map(|known| &known.since) {
+    for since in row
+        .subscriptions
+        .iter()
+        .filter(|subscription| resumes(subscription))
+        .flat_map(|subscription| &subscription.since)
+    {
         let cursor = row.cursors.iter_mut().find(|cursor| cursor.partition == since.partition);
         if let Some(cursor) = cursor.filter(|cursor| cursor.next > since.next) {
             passed.entry(cursor.partition).or_insert(cursor.next);
@@ -130,7 +135,10 @@ mod tests {
 
     /// The session's cursor, and where each subscription starts.
     fn offsets(row: &SessionRow) -> (u64, Vec<u64>) {
-        (row.cursors[0].next, row.subscriptions.iter().map(|known| known.since[0].next).collect())
+        (
+            row.cursors[0].next,
+            row.subscriptions.iter().map(|subscription| subscription.since[0].next).collect(),
+        )
     }
 
     #[test]
@@ -155,6 +163,10 @@ mod tests {
         row.cursors = at(25);
         assert_eq!(resume(&mut row, |_| true), 1);
         assert_eq!(offsets(&row), (5, vec![5, 25, 30]));
-        assert!(row.subscriptions.iter().all(|known| known.retained.as_ref().unwrap().until == at(2)));
+        assert!(
+            row.subscriptions
+                .iter()
+                .all(|subscription| subscription.retained.as_ref().unwrap().until == at(2))
+        );
     }
 }

@@ -435,7 +435,7 @@ async fn a_node_that_has_missed_the_first_group_decides_on_no_will() {
     }
 }
 
-/// The connection hears nothing of the deletion, as on a frozen node.
+/// The connection isn't notified of the deletion, as on a frozen node.
 #[tokio::test(start_paused = true)]
 async fn a_deleted_session_leaves_no_will_and_does_not_return() {
     let world = World::new(3).await;

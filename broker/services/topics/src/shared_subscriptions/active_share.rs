@@ -24,7 +24,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::absent_members::{CONCURRENT_READS, has_ended, has_members};
 use super::members::{Member, ShareState, full};
 use super::queue::SharedMessage;
-use super::rows::{GRACE_PERIOD_MS, GivenRow, MemberRow, SHARES, ShareAnswer, ShareCall, ShareRow, places};
+use super::rows::{
+    GRACE_PERIOD_MS, GivenRow, MemberRow, SHARES, ShareAnswer, ShareCall, ShareRow, positions,
+};
 use crate::backlog::rows::Owner;
 use crate::backlog::store::Backlogs;
 use crate::backlog::telemetry::watch_filters;
@@ -71,7 +73,7 @@ pub(crate) struct ActiveShare {
 
 impl Default for ActiveShare {
     fn default() -> ActiveShare {
-        let mailbox = Arc::new(Mailbox::of_places());
+        let mailbox = Arc::new(Mailbox::stored_only());
         let changed = Notify::new();
         let written = watch::Sender::new(Some(0));
         ActiveShare { begun: OnceCell::new(), state: Mutex::default(), mailbox, changed, written }
@@ -130,10 +132,13 @@ async fn unfinished<'a>(
     context: &ShareContext,
     row: &'a ShareRow,
 ) -> Result<Vec<(SharedMessage, Option<&'a str>)>, HubError> {
-    let bound =
-        |member: &'a MemberRow| places(&member.bound).map(|place| (place, Some(member.client.as_str())));
-    let named: Vec<_> =
-        places(&row.open).map(|place| (place, None)).chain(row.members.iter().flat_map(bound)).collect();
+    let bound = |member: &'a MemberRow| {
+        positions(&member.bound).map(|position| (position, Some(member.client.as_str())))
+    };
+    let named: Vec<_> = positions(&row.open)
+        .map(|position| (position, None))
+        .chain(row.members.iter().flat_map(bound))
+        .collect();
     let mut found = Vec::new();
     for ((partition, offset), client) in named {
         match context.backlogs.read_one(partition, offset).await {
@@ -231,7 +236,7 @@ impl ActiveShare {
                 return Err(full());
             }
             state.is_changed |= !call.done.is_empty() || call.leaves;
-            state.dispatcher.done(places(&call.done));
+            state.dispatcher.done(positions(&call.done));
             let waits = if !state.record_call(call, now_ms) {
                 None
             } else if call.leaves {

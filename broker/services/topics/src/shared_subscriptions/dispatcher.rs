@@ -1,10 +1,10 @@
 //! Decides which member of a shared subscription gets which message.
 //!
-//! Members ask for messages, so an absent or busy member gets none. Among the members that ask, the one with the fewest
+//! Members ask for messages, so an absent or busy member gets none. Among the members that ask, the member with the fewest
 //! unacknowledged messages gets the next message. Messages that a member doesn't finish return to the front of the queue.
 //!
 //! With order per topic, a member that has messages of a topic also gets the topic's next messages. If these pile up, the
-//! topic is parked (`parked_topics`), so that other topics go on. In a work queue any member gets any message.
+//! topic is parked (`parked_topics`), so that other topics continue. In a work queue any member gets any message.
 //!
 //! A message that is sent with QoS 2 is *bound* to its member. No other member gets it, unless the member reports that it
 //! hasn't started to deliver it (`[MQTT5-4.8.2-4]`, `[MQTT5-4.8.2-5]`). While the member is absent, the message waits without
@@ -27,7 +27,7 @@ const HELD_MAX: usize = 256;
 const HELD_BYTES: usize = 2 << 20;
 /// When all members together have this many unacknowledged messages, each gets only [`HELD_MIN`]. The share's document may have to
 /// name all of them.
-const GIVEN_MAX: usize = 1024;
+const IN_FLIGHT_MAX: usize = 1024;
 const HELD_MIN: usize = 4;
 /// The size limit of the answer to one fetch. A single message may exceed it.
 const TAKEN_BYTES: usize = 256 << 10;
@@ -87,11 +87,11 @@ impl WaitingMember {
 /// A member's request for messages.
 pub(crate) struct Fetch<'a> {
     pub(crate) client: &'a str,
-    /// The number of messages that it can take.
+    /// The number of messages that the member can take.
     pub(crate) room: usize,
-    /// It takes QoS 2.
+    /// The member's subscription has QoS 2.
     pub(crate) is_once: bool,
-    /// The messages that it holds. Other messages that it was given were lost in transit.
+    /// The messages that the member holds. Its other in-flight messages were lost in transit.
     pub(crate) has: BTreeSet<Position>,
 }
 
@@ -118,7 +118,7 @@ pub(crate) struct Dispatcher {
     held: HashMap<String, Held>,
     queue: VecDeque<SharedMessage>,
     bytes: usize,
-    given: BTreeMap<Position, (String, SharedMessage)>,
+    in_flight: BTreeMap<Position, (String, SharedMessage)>,
     /// The messages that are bound to a member, including those of absent members.
     bound: BTreeMap<Position, (String, SharedMessage)>,
     /// Which member has messages of a topic, and how many.
@@ -132,7 +132,7 @@ pub(crate) struct Dispatcher {
     done: BTreeSet<Position>,
     /// The restored messages that the reading of the log hasn't reached yet.
     left: BTreeSet<Position>,
-    takers: VecDeque<WaitingMember>,
+    waiting_members: VecDeque<WaitingMember>,
 }
 
 impl Dispatcher {
@@ -140,9 +140,9 @@ impl Dispatcher {
     pub(crate) fn resume(&mut self, partition: PartitionId, next: Offset, done: &[u64]) {
         self.read.insert(partition, next);
         self.floor.insert(partition, next);
-        for place in done.iter().map(|offset| (partition, Offset(*offset))) {
-            self.done.insert(place);
-            self.inherit(place);
+        for position in done.iter().map(|offset| (partition, Offset(*offset))) {
+            self.done.insert(position);
+            self.inherit(position);
         }
     }
 
@@ -163,24 +163,24 @@ impl Dispatcher {
 
     /// Restores an unfinished message of an earlier coordinator, and its binding to a member.
     pub(crate) fn restore(&mut self, next: SharedMessage, client: Option<&str>) {
-        let place = next.place();
-        self.inherit(place);
-        if self.read.get(&place.0).is_none_or(|read| *read <= place.1) {
-            self.left.insert(place);
+        let position = next.position();
+        self.inherit(position);
+        if self.read.get(&position.0).is_none_or(|read| *read <= position.1) {
+            self.left.insert(position);
         }
         match client {
-            Some(client) => drop(self.bound.insert(place, (client.to_owned(), next.compact()))),
+            Some(client) => drop(self.bound.insert(position, (client.to_owned(), next.compact()))),
             None => self.enqueue(next),
         }
     }
 
     /// The messages that are bound to a member.
     pub(crate) fn bound_to(&self, client: &str) -> Vec<Position> {
-        self.bound.iter().filter(|(_, (to, _))| to == client).map(|(place, _)| *place).collect()
+        self.bound.iter().filter(|(_, (to, _))| to == client).map(|(position, _)| *position).collect()
     }
 
     /// Whether a member has unacknowledged messages.
-    pub(crate) fn has_given(&self, client: &str) -> bool {
+    pub(crate) fn has_in_flight(&self, client: &str) -> bool {
         self.held.contains_key(client)
     }
 
@@ -207,7 +207,7 @@ impl Dispatcher {
 
     fn member_limits(&self) -> MemberLimits {
         MemberLimits {
-            held: if self.given.len() < GIVEN_MAX { HELD_MAX } else { HELD_MIN },
+            held: if self.in_flight.len() < IN_FLIGHT_MAX { HELD_MAX } else { HELD_MIN },
             bound: if self.has_level_3 && self.bound.len() < ALL_BOUND_MAX { BOUND_MAX } else { BOUND_MIN },
         }
     }
@@ -230,16 +230,16 @@ impl Dispatcher {
 
     /// Adds the next message from the log.
     pub(crate) fn push(&mut self, next: SharedMessage) {
-        let place = next.place();
-        self.read.insert(place.0, Offset(place.1.0 + 1));
-        let claimed = self.claimed.remove(&place);
-        if self.left.remove(&place) || self.done.contains(&place) || self.parked.covers(&next) {
+        let position = next.position();
+        self.read.insert(position.0, Offset(position.1.0 + 1));
+        let claimed = self.claimed.remove(&position);
+        if self.left.remove(&position) || self.done.contains(&position) || self.parked.covers(&next) {
             return;
         }
         match claimed {
-            Some(client) => self.give(&client, &next.compact()),
+            Some(client) => self.assign(&client, &next.compact()),
             None => {
-                let may_park = self.inherited.get(&place.0).is_none_or(|end| *end <= place.1);
+                let may_park = self.inherited.get(&position.0).is_none_or(|end| *end <= position.1);
                 self.enqueue(SharedMessage { may_park, ..next });
             }
         }
@@ -252,8 +252,8 @@ impl Dispatcher {
         }
         let mut parked = std::mem::take(&mut self.parked);
         let queued: BTreeSet<TopicKey> = self.queue.iter().map(SharedMessage::topic).collect();
-        let free = self.takers.iter().filter(|taker| taker.has_room(self.member_limits()));
-        let free: BTreeSet<&str> = free.map(|taker| taker.client.as_str()).collect();
+        let free = self.waiting_members.iter().filter(|member| member.has_room(self.member_limits()));
+        let free: BTreeSet<&str> = free.map(|member| member.client.as_str()).collect();
         let reload = parked.next_reload(|topic, from| {
             from < self.read_to(topic.0)
                 && !queued.contains(&topic)
@@ -272,9 +272,9 @@ impl Dispatcher {
     ) {
         let read = self.read_to(reload.partition);
         for message in self.parked.reloaded(reload, messages, next, read) {
-            let place = message.place();
+            let position = message.position();
             // A member may have got it from an earlier coordinator.
-            if !self.done.contains(&place) && !self.given.contains_key(&place) {
+            if !self.done.contains(&position) && !self.in_flight.contains_key(&position) {
                 situation("a parked topic of a share is read again");
                 self.enqueue(SharedMessage { may_park: true, ..message });
             }
@@ -297,19 +297,19 @@ impl Dispatcher {
         self.queue = kept;
     }
 
-    fn give(&mut self, client: &str, next: &SharedMessage) {
+    fn assign(&mut self, client: &str, next: &SharedMessage) {
         self.topics.entry(next.topic()).or_insert_with(|| (client.to_owned(), 0)).1 += 1;
         if let Some(held) = self.held.get_mut(client) {
             *held = Held { count: held.count + 1, bytes: held.bytes + next.size() };
         } else {
             self.held.insert(client.to_owned(), Held { count: 1, bytes: next.size() });
         }
-        self.given
-            .insert(next.place(), (client.to_owned(), SharedMessage { may_park: false, ..next.clone() }));
+        self.in_flight
+            .insert(next.position(), (client.to_owned(), SharedMessage { may_park: false, ..next.clone() }));
     }
 
-    fn take_back(&mut self, place: Position) -> Option<SharedMessage> {
-        let (client, back) = self.given.remove(&place)?;
+    fn unassign(&mut self, position: Position) -> Option<SharedMessage> {
+        let (client, back) = self.in_flight.remove(&position)?;
         if let Some((_, count)) = self.topics.get_mut(&back.topic()) {
             *count -= 1;
             if *count == 0 {
@@ -326,44 +326,48 @@ impl Dispatcher {
     }
 
     /// Marks these messages as done.
-    pub(crate) fn done(&mut self, places: impl Iterator<Item = Position>) {
-        for place in places {
-            self.claimed.remove(&place);
-            self.bound.remove(&place);
-            if self.take_back(place).is_none()
-                && let Some(at) = self.queue.iter().position(|waits| waits.place() == place)
+    pub(crate) fn done(&mut self, positions: impl Iterator<Item = Position>) {
+        for position in positions {
+            self.claimed.remove(&position);
+            self.bound.remove(&position);
+            if self.unassign(position).is_none()
+                && let Some(at) = self.queue.iter().position(|queued| queued.position() == position)
                 && let Some(found) = self.queue.remove(at)
             {
                 self.bytes -= found.size();
             }
-            self.done.insert(place);
+            self.done.insert(position);
         }
     }
 
     /// Reconciles the messages that a member holds. Other messages that it was given return to the queue.
-    fn has(&mut self, client: &str, has: &BTreeSet<Position>) {
-        let given = self.given.iter().filter(|(place, (to, _))| to == client && !has.contains(*place));
-        let lost: Vec<Position> = given.map(|(place, _)| *place).collect();
-        self.back_to_front(&lost);
-        for place in has {
-            if self.done.contains(place) || self.given.contains_key(place) || self.bound.contains_key(place) {
+    fn reconcile(&mut self, client: &str, has: &BTreeSet<Position>) {
+        let in_flight =
+            self.in_flight.iter().filter(|(position, (to, _))| to == client && !has.contains(*position));
+        let lost: Vec<Position> = in_flight.map(|(position, _)| *position).collect();
+        self.requeue(&lost);
+        for position in has {
+            if self.done.contains(position)
+                || self.in_flight.contains_key(position)
+                || self.bound.contains_key(position)
+            {
                 continue;
             }
-            if let Some(at) = self.queue.iter().position(|waits| waits.place() == *place) {
+            if let Some(at) = self.queue.iter().position(|queued| queued.position() == *position) {
                 if let Some(found) = self.queue.remove(at) {
                     self.bytes -= found.size();
-                    self.give(client, &found);
+                    self.assign(client, &found);
                 }
-            } else if self.read.get(&place.0).is_none_or(|read| *read <= place.1) {
-                self.claimed.insert(*place, client.to_owned());
+            } else if self.read.get(&position.0).is_none_or(|read| *read <= position.1) {
+                self.claimed.insert(*position, client.to_owned());
             }
         }
     }
 
-    fn back_to_front(&mut self, places: &[Position]) {
+    fn requeue(&mut self, positions: &[Position]) {
         // Keep the order: a member's messages of a topic are older than the topic's queued messages.
-        for place in places.iter().rev() {
-            if let Some(back) = self.take_back(*place).filter(|_| !self.bound.contains_key(place)) {
+        for position in positions.iter().rev() {
+            if let Some(back) = self.unassign(*position).filter(|_| !self.bound.contains_key(position)) {
                 self.bytes += back.size();
                 self.queue.push_front(back);
             }
@@ -372,10 +376,12 @@ impl Dispatcher {
 
     /// Unbinds the messages of a leaving member, except those that it has `begun` to deliver.
     pub(crate) fn release(&mut self, client: &str, begun: &BTreeSet<Position>) {
-        for place in self.bound_to(client).into_iter().filter(|place| !begun.contains(place)) {
-            if let Some((_, free)) = self.bound.remove(&place).filter(|_| !self.given.contains_key(&place)) {
+        for position in self.bound_to(client).into_iter().filter(|position| !begun.contains(position)) {
+            if let Some((_, free)) =
+                self.bound.remove(&position).filter(|_| !self.in_flight.contains_key(&position))
+            {
                 // It returns to the queue with the member's other messages.
-                self.give(client, &free);
+                self.assign(client, &free);
             }
         }
     }
@@ -389,27 +395,27 @@ impl Dispatcher {
 
     /// Returns the unbound messages of an absent member to the queue.
     pub(crate) fn leave(&mut self, client: &str) {
-        self.takers.retain(|taker| taker.client != client);
+        self.waiting_members.retain(|member| member.client != client);
         self.claimed.retain(|_, by| by != client);
         if mutant("what a member leaves behind is lost") {
-            let given = self.given.iter().filter(|(_, (to, _))| to == client);
-            let given: Vec<Position> = given.map(|(place, _)| *place).collect();
-            self.done(given.into_iter());
+            let in_flight = self.in_flight.iter().filter(|(_, (to, _))| to == client);
+            let in_flight: Vec<Position> = in_flight.map(|(position, _)| *position).collect();
+            self.done(in_flight.into_iter());
         }
-        self.has(client, &BTreeSet::new());
+        self.reconcile(client, &BTreeSet::new());
     }
 
     /// Registers a member's fetch, which replaces its previous fetch.
     pub(crate) fn ask(&mut self, fetch: &Fetch<'_>) -> oneshot::Receiver<Vec<SharedMessage>> {
         let Fetch { client, room, is_once, ref has } = *fetch;
-        self.takers.retain(|taker| taker.client != client);
-        self.has(client, has);
-        let (answer, waits) = oneshot::channel();
+        self.waiting_members.retain(|member| member.client != client);
+        self.reconcile(client, has);
+        let (answer, receiver) = oneshot::channel();
         let bound = self.bound_to(client);
         let taken = Vec::new();
 
         let held = Held::default();
-        let mut taker = WaitingMember {
+        let mut member = WaitingMember {
             client: client.to_owned(),
             room,
             taken,
@@ -418,47 +424,49 @@ impl Dispatcher {
             bound: is_once.then_some(0),
             answer,
         };
-        for place in bound {
-            let Some((_, own)) = self.bound.get(&place).filter(|_| !self.given.contains_key(&place)).cloned()
+        for position in bound {
+            let Some((_, own)) =
+                self.bound.get(&position).filter(|_| !self.in_flight.contains_key(&position)).cloned()
             else {
                 continue;
             };
-            let is_missing = !has.contains(&place);
-            if is_missing && taker.bytes >= TAKEN_BYTES {
+            let is_missing = !has.contains(&position);
+            if is_missing && member.bytes >= TAKEN_BYTES {
                 continue;
             }
-            self.give(client, &own);
+            self.assign(client, &own);
             if is_missing {
                 situation("a message of QoS 2 is given to its member again");
-                taker.take(&own);
+                member.take(&own);
             }
         }
-        self.takers.push_back(taker);
-        waits
+        self.waiting_members.push_back(member);
+        receiver
     }
 
     /// Dispatches queued messages to the waiting members.
     pub(crate) fn distribute(&mut self) {
         let mut is_settled = false;
         while !is_settled {
-            self.takers.retain(|taker| !taker.answer.is_closed());
+            self.waiting_members.retain(|member| !member.answer.is_closed());
             // Messages that were finished meanwhile have made room.
-            for taker in &mut self.takers {
-                taker.held = self.held.get(&taker.client).copied().unwrap_or_default();
-                if taker.bound.is_some() {
-                    let bound = self.bound.values().filter(|(to, _)| *to == taker.client).count();
-                    taker.bound = Some(bound);
+            for member in &mut self.waiting_members {
+                member.held = self.held.get(&member.client).copied().unwrap_or_default();
+                if member.bound.is_some() {
+                    let bound = self.bound.values().filter(|(to, _)| *to == member.client).count();
+                    member.bound = Some(bound);
                 }
             }
             self.choose();
-            let (some, none) = self.takers.drain(..).partition(|taker| !taker.taken.is_empty());
-            self.takers = none;
+            let (served, unserved) =
+                self.waiting_members.drain(..).partition(|member| !member.taken.is_empty());
+            self.waiting_members = unserved;
             is_settled = true;
-            for taker in some {
-                let mut places: Vec<Position> = taker.taken.iter().map(SharedMessage::place).collect();
-                if taker.answer.send(taker.taken).is_err() {
-                    places.sort_unstable();
-                    self.back_to_front(&places);
+            for member in served {
+                let mut positions: Vec<Position> = member.taken.iter().map(SharedMessage::position).collect();
+                if member.answer.send(member.taken).is_err() {
+                    positions.sort_unstable();
+                    self.requeue(&positions);
                     is_settled = false;
                 }
             }
@@ -467,27 +475,31 @@ impl Dispatcher {
 
     fn choose(&mut self) {
         let mut blocked = Vec::new();
-        while self.takers.iter().any(|taker| taker.has_room(self.member_limits())) {
+        while self.waiting_members.iter().any(|member| member.has_room(self.member_limits())) {
             let Some(next) = self.queue.pop_front() else { break };
-            let mut free =
-                self.takers.iter().enumerate().filter(|(_, taker)| taker.has_room(self.member_limits()));
+            let mut free = self
+                .waiting_members
+                .iter()
+                .enumerate()
+                .filter(|(_, member)| member.has_room(self.member_limits()));
             let chosen = match self.holder(next.topic()) {
-                Some(holder) => free.find(|(_, taker)| taker.client == holder),
+                Some(holder) => free.find(|(_, member)| member.client == holder),
                 // Among equals, the member that has waited longest.
-                None => free.min_by_key(|(_, taker)| taker.held.count),
+                None => free.min_by_key(|(_, member)| member.held.count),
             };
-            let Some(taker) = chosen.map(|(at, _)| at).and_then(|at| self.takers.get_mut(at)) else {
+            let Some(member) = chosen.map(|(at, _)| at).and_then(|at| self.waiting_members.get_mut(at))
+            else {
                 blocked.push(next);
                 continue;
             };
-            taker.take(&next);
-            let client = taker.client.clone();
-            if let Some(bound) = taker.bound.as_mut().filter(|_| next.message.qos() == 2) {
+            member.take(&next);
+            let client = member.client.clone();
+            if let Some(bound) = member.bound.as_mut().filter(|_| next.message.qos() == 2) {
                 *bound += 1;
-                self.bound.insert(next.place(), (client.clone(), next.clone()));
+                self.bound.insert(next.position(), (client.clone(), next.clone()));
             }
             self.bytes -= next.size();
-            self.give(&client, &next);
+            self.assign(&client, &next);
         }
         let fill_queue = blocked.len() >= QUEUE_MAX
             || blocked.iter().map(SharedMessage::size).sum::<usize>() >= QUEUE_BYTES;
@@ -502,9 +514,9 @@ impl Dispatcher {
     /// The progress in a partition that has been read up to `position`. Its size stays limited even if a message is never
     /// finished.
     pub(crate) fn progress(&mut self, partition: PartitionId, position: Offset) -> Progress {
-        let queued = self.queue.iter().map(SharedMessage::place);
-        let open = queued.chain(self.given.keys().copied()).chain(self.claimed.keys().copied());
-        let open = open.filter(|place| place.0 == partition && !self.bound.contains_key(place));
+        let queued = self.queue.iter().map(SharedMessage::position);
+        let open = queued.chain(self.in_flight.keys().copied()).chain(self.claimed.keys().copied());
+        let open = open.filter(|key| key.0 == partition && !self.bound.contains_key(key));
         let open: BTreeSet<Offset> = open.map(|(_, offset)| offset).collect();
         let floor = self.floor.entry(partition).or_default();
         let first = open.range(*floor..).next().map_or(position, |first| position.min(*first));

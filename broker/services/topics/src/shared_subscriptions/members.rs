@@ -1,4 +1,4 @@
-//! The members of a shared subscription: who is connected, who is absent, and the stored form of both. No I/O.
+//! The connected and absent members of a shared subscription, and their stored form. No I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::dispatcher::{Dispatcher, Fetch, Progress};
 use super::queue::SharedMessage;
-use super::rows::{GRACE_PERIOD_MS, MemberRow, ParkedRow, ShareCall, ShareRow, places};
+use super::rows::{GRACE_PERIOD_MS, MemberRow, ParkedRow, ShareCall, ShareRow, positions};
 use crate::delivery::slow_subscribers::SlowClient;
 use crate::positions::{CursorRow, Position, PositionRow};
 
@@ -119,7 +119,10 @@ impl ShareState {
             abandon(&mut self.dispatcher, &call.client);
         }
         member.last_call = Some(Instant::now());
-        if !call.done.is_empty() || member.progressed.is_none() || !self.dispatcher.has_given(&call.client) {
+        if !call.done.is_empty()
+            || member.progressed.is_none()
+            || !self.dispatcher.has_in_flight(&call.client)
+        {
             member.progressed = member.last_call;
         }
         member.session = call.session;
@@ -166,7 +169,7 @@ impl ShareState {
         }
         member.turn = call.turn;
         let room = call.room as usize;
-        let has = places(&call.has).collect();
+        let has = positions(&call.has).collect();
         Some(self.dispatcher.ask(&Fetch { client: &call.client, room, is_once: call.is_once, has }))
     }
 
@@ -174,7 +177,7 @@ impl ShareState {
     pub(super) fn leave(&mut self, call: &ShareCall) {
         self.gone.truncate(MEMBERS_MAX);
         self.gone.push_front((call.client.clone(), (call.number, call.subscription)));
-        self.dispatcher.release(&call.client, &places(&call.has).collect());
+        self.dispatcher.release(&call.client, &positions(&call.has).collect());
         self.dispatcher.leave(&call.client);
         match (call.kept_secs, self.members.get_mut(&call.client)) {
             (1.., Some(member)) => member.last_call = None,

@@ -64,7 +64,7 @@ impl Parked {
 
     /// Whether this message stays in the log.
     pub(super) fn covers(&self, message: &SharedMessage) -> bool {
-        self.from.get(&message.topic()).is_some_and(|from| *from <= message.place().1)
+        self.from.get(&message.topic()).is_some_and(|from| *from <= message.position().1)
     }
 
     /// Leaves the topic's messages in the log from this offset on. Returns `false` when too many topics are parked.
@@ -108,14 +108,14 @@ impl Parked {
             reload.topics.iter().filter(is_covered).map(|topic| (*topic, (each, end))).collect();
         let mut total = RELOAD;
         let mut loaded = Vec::new();
-        for message in messages.filter(|message| message.place().1 < end && self.covers(message)) {
+        for message in messages.filter(|message| message.position().1 < end && self.covers(message)) {
             let Some((budget, stop)) = topics.get_mut(&message.topic()) else { continue };
             if budget.is_left() && total.is_left() {
                 budget.spend(message.size());
                 total.spend(message.size());
                 loaded.push(message);
             } else {
-                *stop = message.place().1.min(*stop);
+                *stop = message.position().1.min(*stop);
             }
         }
         for (topic, (_, stop)) in topics {

@@ -36,7 +36,7 @@ impl SharedMessage {
         SharedMessage { message: Arc::new(self.message.compact()), ..self }
     }
 
-    pub(super) fn place(&self) -> Position {
+    pub(super) fn position(&self) -> Position {
         (self.partition, self.message.offset)
     }
 

@@ -126,6 +126,6 @@ pub(crate) fn topic_hash(topic: &str) -> u32 {
     partition_of_key(topic.as_bytes(), u32::MAX).0
 }
 
-pub(super) fn places(rows: &[PositionRow]) -> impl Iterator<Item = Position> {
+pub(super) fn positions(rows: &[PositionRow]) -> impl Iterator<Item = Position> {
     rows.iter().map(PositionRow::place)
 }

@@ -12,32 +12,33 @@ use crate::shared_subscriptions::parked_topics::PARKED_MAX;
 
 const P: PartitionId = PartitionId(PartitionId::TOPICS);
 
-fn placed(topic: &str, offset: u64) -> SharedMessage {
+fn message_at(topic: &str, offset: u64) -> SharedMessage {
     let batch =
         Outgoing { topic, qos: 2, payload: b"1", ..Outgoing::default() }.batch(TimestampMs(1)).unwrap();
     let record = BatchReader::new(batch).unwrap().next().unwrap().unwrap();
     SharedMessage::new(P, Arc::new(Message::new(Offset(offset), TimestampMs(1), record)))
 }
 
-/// For a member of QoS 1 that has all that it was given.
+/// Fetches for a QoS 1 member that holds all its in-flight messages.
 fn ask(share: &mut Dispatcher, client: &str, room: usize) -> oneshot::Receiver<Vec<SharedMessage>> {
-    let has = share.given.iter().filter(|(_, (to, _))| to == client).map(|(place, _)| *place).collect();
+    let has =
+        share.in_flight.iter().filter(|(_, (to, _))| to == client).map(|(position, _)| *position).collect();
     share.ask(&Fetch { client, room, is_once: false, has })
 }
 
 /// The messages that a member of QoS 2 gets at once.
-fn once(share: &mut Dispatcher, client: &str, has: &[u64]) -> Vec<u64> {
-    let mut waits = share.ask(&Fetch { client, room: 1000, is_once: true, has: at(has) });
+fn fetch_qos2(share: &mut Dispatcher, client: &str, has: &[u64]) -> Vec<u64> {
+    let mut receiver = share.ask(&Fetch { client, room: 1000, is_once: true, has: at(has) });
     share.distribute();
-    offsets(&mut waits)
+    offsets(&mut receiver)
 }
 
 fn progress(next: u64, done: &[u64], open: &[u64]) -> Progress {
     Progress { next: Offset(next), done: done.to_vec(), open: open.to_vec() }
 }
 
-fn offsets(waits: &mut oneshot::Receiver<Vec<SharedMessage>>) -> Vec<u64> {
-    waits.try_recv().unwrap_or_default().iter().map(|next| next.message.offset.0).collect()
+fn offsets(receiver: &mut oneshot::Receiver<Vec<SharedMessage>>) -> Vec<u64> {
+    receiver.try_recv().unwrap_or_default().iter().map(|next| next.message.offset.0).collect()
 }
 
 fn at(offsets: &[u64]) -> BTreeSet<Position> {
@@ -46,10 +47,10 @@ fn at(offsets: &[u64]) -> BTreeSet<Position> {
 
 /// Waiting members share the messages. A topic stays with a member as long as that member has messages of it.
 #[test]
-fn spread_in_order() {
+fn members_share_messages_in_order_per_topic() {
     let mut share = Dispatcher::default();
     for (offset, topic) in ["a", "b", "a", "b", "c"].into_iter().enumerate() {
-        share.push(placed(topic, offset as u64));
+        share.push(message_at(topic, offset as u64));
     }
     let mut one = ask(&mut share, "one", 2);
     let mut other = ask(&mut share, "other", 1);
@@ -57,7 +58,7 @@ fn spread_in_order() {
     assert_eq!((offsets(&mut one), offsets(&mut other)), (vec![0, 2], vec![1]));
     let mut third = ask(&mut share, "third", 9);
     share.distribute();
-    assert_eq!(offsets(&mut third), [4], "3 is for whoever has 1");
+    assert_eq!(offsets(&mut third), [4], "offset 3 waits for the member that has offset 1");
     share.done(at(&[1]).into_iter());
     let mut third = ask(&mut share, "third", 9);
     share.distribute();
@@ -65,22 +66,22 @@ fn spread_in_order() {
     assert_eq!(share.progress(P, Offset(5)), progress(0, &[1], &[]));
     share.done(at(&[0, 2, 3, 4]).into_iter());
     assert_eq!(share.progress(P, Offset(5)), progress(5, &[], &[]));
-    assert!(share.topics.is_empty() && share.given.is_empty() && share.bytes == 0);
+    assert!(share.topics.is_empty() && share.in_flight.is_empty() && share.bytes == 0);
 }
 
 /// Messages that a member loses or leaves go to other members, in order. Finished messages stay finished.
 #[test]
-fn nothing_waits_for_who_is_gone() {
+fn messages_of_a_departed_member_go_to_other_members() {
     let mut share = Dispatcher::default();
-    (0..4).for_each(|offset| share.push(placed("a", offset)));
+    (0..4).for_each(|offset| share.push(message_at("a", offset)));
     let mut one = ask(&mut share, "one", 3);
     share.distribute();
     assert_eq!(offsets(&mut one), [0, 1, 2]);
-    share.has("one", &at(&[0, 1]));
+    share.reconcile("one", &at(&[0, 1]));
     drop(ask(&mut share, "nobody", 9));
     let mut other = ask(&mut share, "other", 9);
     share.distribute();
-    assert_eq!(offsets(&mut other), [0; 0], "the topic is the first one's");
+    assert_eq!(offsets(&mut other), [0; 0], "the first member holds the topic");
     share.done(at(&[0]).into_iter());
     share.leave("one");
     share.distribute();
@@ -89,15 +90,15 @@ fn nothing_waits_for_who_is_gone() {
 
 /// A new coordinator continues, and members keep their messages.
 #[test]
-fn goes_on_elsewhere() {
+fn a_new_coordinator_resumes_the_share() {
     let mut share = Dispatcher::default();
     share.resume(P, Offset(5), &[6]);
-    share.push(placed("a", 5));
-    share.has("one", &at(&[3, 5, 7]));
-    (6..9).for_each(|offset| share.push(placed("b", offset)));
+    share.push(message_at("a", 5));
+    share.reconcile("one", &at(&[3, 5, 7]));
+    (6..9).for_each(|offset| share.push(message_at("b", offset)));
     let mut other = ask(&mut share, "other", 9);
     share.distribute();
-    assert_eq!(offsets(&mut other), [0; 0], "7 is with the first one, so 8 is too");
+    assert_eq!(offsets(&mut other), [0; 0], "the first member has offset 7, so offset 8 waits for it");
     assert_eq!(share.progress(P, Offset(9)), progress(5, &[6], &[]));
     share.done(at(&[3, 5, 7]).into_iter());
     share.distribute();
@@ -109,20 +110,22 @@ fn goes_on_elsewhere() {
 #[test]
 fn bound_messages_wait_for_their_member() {
     let mut share = Dispatcher::default();
-    (0..3).for_each(|offset| share.push(placed("a", offset)));
-    assert_eq!(once(&mut share, "one", &[]), [0, 1, 2]);
-    assert_eq!(once(&mut share, "one", &[0]), [1, 2], "the answer was lost");
+    (0..3).for_each(|offset| share.push(message_at("a", offset)));
+    assert_eq!(fetch_qos2(&mut share, "one", &[]), [0, 1, 2]);
+    assert_eq!(fetch_qos2(&mut share, "one", &[0]), [1, 2], "the answer was lost");
     share.leave("one");
-    share.push(placed("a", 3));
-    assert_eq!(once(&mut share, "other", &[]), [3], "its topic doesn't wait");
+    share.push(message_at("a", 3));
+    assert_eq!(fetch_qos2(&mut share, "other", &[]), [3], "its topic doesn't wait");
     assert_eq!(share.progress(P, Offset(4)), progress(4, &[], &[]));
     share.release("one", &at(&[0, 1]));
     share.leave("one");
-    assert_eq!(once(&mut share, "other", &[3]), [2]);
-    assert_eq!(once(&mut share, "one", &[0]), [1]);
+    assert_eq!(fetch_qos2(&mut share, "other", &[3]), [2]);
+    assert_eq!(fetch_qos2(&mut share, "one", &[0]), [1]);
     share.done(at(&[0, 2, 3]).into_iter());
-    assert_eq!((share.abandon("one"), once(&mut share, "other", &[])), (1, vec![]));
-    assert!(share.topics.is_empty() && share.given.is_empty() && share.bound.is_empty() && share.bytes == 0);
+    assert_eq!((share.abandon("one"), fetch_qos2(&mut share, "other", &[])), (1, vec![]));
+    assert!(
+        share.topics.is_empty() && share.in_flight.is_empty() && share.bound.is_empty() && share.bytes == 0
+    );
 }
 
 /// A member at its limit gets the next message as soon as it has finished one.
@@ -130,15 +133,15 @@ fn bound_messages_wait_for_their_member() {
 fn bound_messages_of_a_member_are_limited() {
     for (has_level_3, limit) in [(false, BOUND_MIN), (true, BOUND_MAX)] {
         let mut share = Dispatcher { has_level_3, ..Dispatcher::default() };
-        (0..=limit as u64).for_each(|offset| share.push(placed("a", offset)));
-        let has = at(&once(&mut share, "one", &[]));
+        (0..=limit as u64).for_each(|offset| share.push(message_at("a", offset)));
+        let has = at(&fetch_qos2(&mut share, "one", &[]));
         assert_eq!(has.len(), limit);
-        let mut waits = share.ask(&Fetch { client: "one", room: 9, is_once: true, has });
+        let mut receiver = share.ask(&Fetch { client: "one", room: 9, is_once: true, has });
         share.distribute();
-        assert_eq!(offsets(&mut waits), [0; 0]);
+        assert_eq!(offsets(&mut receiver), [0; 0]);
         share.done(at(&[0]).into_iter());
         share.distribute();
-        assert_eq!(offsets(&mut waits), [limit as u64]);
+        assert_eq!(offsets(&mut receiver), [limit as u64]);
     }
 }
 
@@ -146,36 +149,42 @@ fn bound_messages_of_a_member_are_limited() {
 #[test]
 fn bound_messages_of_all_members_are_limited() {
     let mut share = Dispatcher { has_level_3: true, ..Dispatcher::default() };
-    (0..2000).for_each(|offset| share.push(placed("a", offset)));
+    (0..2000).for_each(|offset| share.push(message_at("a", offset)));
     let full = ALL_BOUND_MAX / BOUND_MAX;
     for number in 0..full + 3 {
         let client = number.to_string();
-        assert_eq!(once(&mut share, &client, &[]).len(), if number < full { BOUND_MAX } else { BOUND_MIN });
+        assert_eq!(
+            fetch_qos2(&mut share, &client, &[]).len(),
+            if number < full { BOUND_MAX } else { BOUND_MIN }
+        );
         share.leave(&client);
     }
 }
 
 /// The document lists one stuck message instead of all finished messages after it. The next coordinator dispatches it once.
 #[test]
-fn a_straggler_is_named() {
+fn the_document_lists_a_stuck_message() {
     let mut share = Dispatcher::default();
     let end = DONE_MAX as u64 + 2;
-    share.push(placed("a", 0));
+    share.push(message_at("a", 0));
     share.done((1..end).map(|offset| (P, Offset(offset))));
     assert_eq!(share.progress(P, Offset(end)), progress(end, &[], &[0]));
     assert_eq!(share.progress(P, Offset(end)), progress(end, &[], &[0]));
     let mut next = Dispatcher::default();
     next.resume(P, Offset(end), &[]);
-    next.restore(placed("a", 0), None);
-    next.restore(placed("b", end), Some("one"));
-    (end..end + 2).for_each(|offset| next.push(placed("b", offset)));
-    assert_eq!((once(&mut next, "other", &[]), once(&mut next, "one", &[])), (vec![0, end + 1], vec![end]));
+    next.restore(message_at("a", 0), None);
+    next.restore(message_at("b", end), Some("one"));
+    (end..end + 2).for_each(|offset| next.push(message_at("b", offset)));
+    assert_eq!(
+        (fetch_qos2(&mut next, "other", &[]), fetch_qos2(&mut next, "one", &[])),
+        (vec![0, end + 1], vec![end])
+    );
 }
 
 #[test]
 fn a_work_queue_gives_one_topic_to_all_members() {
     let mut share = Dispatcher { mode: ShareMode::WorkQueue, ..Dispatcher::default() };
-    (0..6).for_each(|offset| share.push(placed("jobs", offset)));
+    (0..6).for_each(|offset| share.push(message_at("jobs", offset)));
     let mut workers = ["a", "b", "c"].map(|name| ask(&mut share, name, 1));
     share.distribute();
     assert_eq!(workers.each_mut().map(offsets), [[0], [1], [2]]);
@@ -189,11 +198,11 @@ fn a_work_queue_gives_one_topic_to_all_members() {
 #[test]
 fn members_that_never_acknowledge_hold_a_limited_number() {
     let mut share = Dispatcher { mode: ShareMode::WorkQueue, ..Dispatcher::default() };
-    (0..2000).for_each(|offset| share.push(placed("jobs", offset)));
+    (0..2000).for_each(|offset| share.push(message_at("jobs", offset)));
     let taken = ["a", "b", "c", "d", "e"].map(|name| {
-        let mut waits = ask(&mut share, name, 2000);
+        let mut receiver = ask(&mut share, name, 2000);
         share.distribute();
-        offsets(&mut waits).len()
+        offsets(&mut receiver).len()
     });
     assert_eq!(taken, [HELD_MAX, HELD_MAX, HELD_MAX, HELD_MAX, HELD_MIN]);
 }
@@ -221,10 +230,10 @@ impl Coordinator {
 
     /// Lets a member ask, and reads the log until it is answered or nothing more can be read.
     fn serve(&mut self, client: &str, room: usize) -> Vec<u64> {
-        let mut waits = ask(&mut self.share, client, room);
+        let mut receiver = ask(&mut self.share, client, room);
         loop {
             self.share.distribute();
-            let given = offsets(&mut waits);
+            let given = offsets(&mut receiver);
             if !given.is_empty() {
                 return given;
             }
@@ -242,7 +251,7 @@ impl Coordinator {
         }
     }
 
-    /// Another node goes on from the share's document.
+    /// Another node resumes from the share's document.
     fn fail_over(&mut self) {
         let Progress { next, done, open } = self.share.progress(P, Offset(self.position as u64));
         let mut share = Dispatcher { has_level_3: true, ..Dispatcher::default() };
@@ -250,8 +259,13 @@ impl Coordinator {
         open.iter().for_each(|offset| share.restore(self.log[*offset as usize].clone(), None));
         self.share.parked().for_each(|(topic, from)| share.restore_parked(topic, from));
         for client in self.share.held.keys() {
-            let has = self.share.given.iter().filter(|(_, (to, _))| to == client).map(|(place, _)| *place);
-            share.has(client, &has.collect());
+            let has = self
+                .share
+                .in_flight
+                .iter()
+                .filter(|(_, (to, _))| to == client)
+                .map(|(position, _)| *position);
+            share.reconcile(client, &has.collect());
         }
         (self.share, self.position) = (share, next.0 as usize);
     }
@@ -267,7 +281,7 @@ fn a_stuck_member_holds_up_only_its_own_topic() {
         let topic =
             |offset: u64| if is_other(&offset) { format!("other/{}", offset % 5) } else { "stuck".into() };
         let mut coordinator =
-            Coordinator::new((0..COUNT).map(|offset| placed(&topic(offset), offset)).collect());
+            Coordinator::new((0..COUNT).map(|offset| message_at(&topic(offset), offset)).collect());
         assert_eq!(coordinator.serve("stuck", 3), [0, 1, 2]);
         let drain = |coordinator: &mut Coordinator| {
             let mut all = Vec::new();
@@ -307,7 +321,7 @@ fn no_message_is_lost_beyond_the_limit_of_parked_topics() {
     const COUNT: u64 = 12 * TOPICS;
     const STUCK: [&str; 3] = ["a", "b", "c"];
     for fails_over in [false, true] {
-        let log = (0..COUNT).map(|offset| placed(&format!("t/{}", offset % TOPICS), offset));
+        let log = (0..COUNT).map(|offset| message_at(&format!("t/{}", offset % TOPICS), offset));
         let mut coordinator = Coordinator::new(log.collect());
         for client in STUCK {
             let mut room = TOPICS as usize / STUCK.len();
@@ -350,8 +364,8 @@ fn waiting_messages_do_not_keep_their_batches_in_memory() {
     };
     let mut share = Dispatcher::default();
     share.restore(at_offset(0), Some("bound"));
-    share.has("claiming", &at(&[1]));
+    share.reconcile("claiming", &at(&[1]));
     (1..3).for_each(|offset| share.push(at_offset(offset)));
-    assert_eq!((share.bound.len(), share.given.len(), share.queue.len()), (1, 1, 1));
+    assert_eq!((share.bound.len(), share.in_flight.len(), share.queue.len()), (1, 1, 1));
     assert!(batch.is_unique());
 }
