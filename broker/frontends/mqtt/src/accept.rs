@@ -158,6 +158,6 @@ async fn in_time<T>(context: &MqttContext, reading: impl Future<Output = T>) -> 
     if let Ok(read) = tokio::time::timeout(connect_grace, &mut reading).await {
         return Some(read);
     }
-    let _place = context.late_connects.try_acquire().ok()?;
+    let _permit = context.late_connects.try_acquire().ok()?;
     tokio::time::timeout(connect_timeout.saturating_sub(connect_grace), reading).await.ok()
 }

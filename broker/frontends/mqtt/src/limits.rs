@@ -7,7 +7,7 @@ use fleetline_mqtt::Limits;
 
 /// Bytes of an MQTT client's CONNECT: room for the largest will and the largest password that the protocol allows.
 pub(crate) const LARGE_CONNECT_BYTES_MAX: usize = 256 << 10;
-/// CONNECT packets beyond `connect_bytes_max` that a node reads at a time. Further ones wait.
+/// CONNECT packets beyond `connect_bytes_max` that a node reads at a time. Further packets wait.
 pub(crate) const LARGE_CONNECTS_MAX: usize = 256;
 
 /// The limits of the MQTT front end. Those of established connections apply to devices; MQTT clients have the setting `mqtt`.

@@ -13,21 +13,21 @@ const LOGINS_MAX: usize = 2000;
 
 /// The logins in progress.
 pub(crate) struct Logins {
-    places: Semaphore,
+    permits: Semaphore,
     under_pressure: Pace,
     waiting: Gauge,
 }
 
 /// Counts one login until it is dropped.
 pub(crate) struct Waiting<'a> {
-    _place: SemaphorePermit<'a>,
+    _permit: SemaphorePermit<'a>,
     waiting: &'a Gauge,
 }
 
 impl Default for Logins {
     fn default() -> Logins {
         Logins {
-            places: Semaphore::new(LOGINS_MAX),
+            permits: Semaphore::new(LOGINS_MAX),
             under_pressure: Pace::default(),
             waiting: metrics::gauge!("fleetline_topics_logins"),
         }
@@ -37,13 +37,13 @@ impl Default for Logins {
 impl Logins {
     /// Starts a login; `None` if the client has to try again later.
     pub(crate) async fn enter(&self, is_under_pressure: bool) -> Option<Waiting<'_>> {
-        let _place = self.places.try_acquire().ok()?;
+        let _permit = self.permits.try_acquire().ok()?;
         if is_under_pressure && !Box::pin(self.under_pressure.admit_login()).await {
             report_shed("an MQTT client was told to log in later");
             return None;
         }
         self.waiting.increment(1);
-        Some(Waiting { _place, waiting: &self.waiting })
+        Some(Waiting { _permit, waiting: &self.waiting })
     }
 }
 

@@ -250,8 +250,8 @@ fn check_connack_size(
 /// ([MQTT5-3.1.2-28]).
 fn responses(rights: &Rights, connect: &Connect<'_>) -> Option<String> {
     let name = rights.name().filter(|_| connect.properties.request_response_information)?;
-    let place = format!("clients/{}/response", fleetline_acl::filter::word(name));
-    rights.may_subscribe(&format!("{place}/#")).then_some(place)
+    let prefix = format!("clients/{}/response", fleetline_acl::filter::word(name));
+    rights.may_subscribe(&format!("{prefix}/#")).then_some(prefix)
 }
 
 fn accepted<'a>(

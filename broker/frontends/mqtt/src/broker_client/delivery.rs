@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::client::Client;
 use super::limits::OUTPUT_BYTES;
 use super::open_session::OpenSession;
-use super::outbound::{Origin, Outbound, Sending, Sent};
+use super::outbound::{InFlight, Origin, Outbound, Sending};
 use super::subscriber::Subscriber;
 use crate::close::Close;
 use crate::refusal_log::Event;
@@ -29,7 +29,7 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long the connection reads for its client before it handles the client's packets again.
 const READ_TURN: Duration = Duration::from_millis(100);
 /// With more subscriptions a client that is behind reads every message: that costs less than a search for each filter.
-const SEARCHED_MAX: usize = 256;
+const SEARCHED_FILTERS_MAX: usize = 256;
 
 /// Moves messages from the subscriber's sources into the client's window.
 pub(super) struct Delivery {
@@ -103,14 +103,14 @@ impl Delivery {
         }
     }
 
-    /// Whether the client takes a message now.
+    /// Whether a message can be sent to the client now.
     fn may_send(&self) -> bool {
         self.outbound.has_room() && self.paused_until.is_none_or(|until| until <= Instant::now())
     }
 
-    /// Whether repeated, retained or withheld messages have to be read and sent before the queued messages.
+    /// Whether resent, retained or withheld messages have to be read and sent before the queued messages.
     fn has_earlier(&self) -> bool {
-        !self.outbound.lost.is_empty()
+        !self.outbound.to_resend.is_empty()
             || !self.subscriber.retained.is_empty()
             || self.subscriber.withheld.next_unchecked().is_some()
     }
@@ -150,10 +150,10 @@ impl Delivery {
         session: &mut OpenSession,
         output: &mut Vec<u8>,
     ) -> Result<(), Close> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            if let Some(sent) = self.outbound.lost.front().copied() {
-                self.repeat(client, sent, output).await;
+            if let Some(sent) = self.outbound.to_resend.front().copied() {
+                self.resend(client, sent, output).await;
             } else if let Some(position) = self.subscriber.withheld.next_unchecked() {
                 Box::pin(self.send_withheld(client, session, position, output)).await;
             } else if !self.subscriber.retained.is_empty() {
@@ -166,14 +166,14 @@ impl Delivery {
                     return Ok(());
                 }
             }
-            if !self.send(client, session, output) || begun.elapsed() >= READ_TURN {
+            if !self.send(client, session, output) || started.elapsed() >= READ_TURN {
                 return Ok(());
             }
         }
     }
 
     /// Reads a message that was in flight when an earlier connection ended; `None` if it no longer exists.
-    async fn read_again(&mut self, client: &Client, sent: Sent) -> Result<Option<Message>, HubError> {
+    async fn read_again(&mut self, client: &Client, sent: InFlight) -> Result<Option<Message>, HubError> {
         match client.broker.read_one(sent.partition, sent.offset).await {
             Err(HubError::OffsetGone { .. }) => {}
             found => return found,
@@ -189,7 +189,7 @@ impl Delivery {
     }
 
     /// Sends a message again that was in flight when an earlier connection ended.
-    async fn repeat(&mut self, client: &Client, sent: Sent, output: &mut Vec<u8>) {
+    async fn resend(&mut self, client: &Client, sent: InFlight, output: &mut Vec<u8>) {
         let found = match self.read_again(client, sent).await {
             Ok(found) => found,
             Err(error) => {
@@ -211,11 +211,11 @@ impl Delivery {
         let found = found.filter(|message| client.rights.may_have(message.topic()));
         let numbers =
             self.subscriber.subscriptions.matching_with_shares(found.as_ref().map_or("", Message::topic));
-        let wanted: Vec<&SubscriptionRow> = numbers
+        let matched: Vec<&SubscriptionRow> = numbers
             .iter()
             .filter_map(|number| Some(&self.subscriber.subscriptions.get(number)?.row))
             .collect();
-        self.outbound.repeat(client.version, found.as_ref(), &wanted, client.now(), output);
+        self.outbound.resend(client.version, found.as_ref(), &matched, client.now(), output);
     }
 
     /// Sends some retained messages of the newest subscription that has yet to get any.
@@ -246,27 +246,27 @@ impl Delivery {
                     }
                 }
             };
-            // The log doesn't bring the QoS 0 messages that were published while the client was offline.
+            // Catching up skips the QoS 0 messages that were published while the client was offline.
             let is_missed = (message.qos() == 0 || subscription.row.qos == 0)
-                && self.outbound.was_away(partition, message.offset);
+                && self.outbound.was_offline(partition, message.offset);
             if (!is_missed && until(partition).is_some_and(|until| message.offset >= until))
-                || !subscription.lets_through(&client.rights, message)
+                || !subscription.is_permitted(&client.rights, message)
             {
                 continue;
             }
             let lives = message.lives_by(|| client.now());
-            let wanted = [&subscription.row];
+            let matched = [&subscription.row];
             let sent = self.outbound.send(
                 client.version,
                 partition,
                 message,
-                &wanted,
+                &matched,
                 Origin::Retained,
                 lives,
                 output,
             );
-            log_if_left_out(client, message, lives, sent);
-            if sent == Sending::Once {
+            log_if_skipped(client, message, lives, sent);
+            if sent == Sending::WrittenQos2 {
                 session.save_before_sending();
             }
         }
@@ -297,24 +297,24 @@ impl Delivery {
         if let Some(message) = found.filter(|message| message.lives(client.now()) != Some(0)) {
             let subscriptions = &self.subscriber.subscriptions;
             let numbers = subscriptions.matching(message.topic());
-            let wanted: Vec<&SubscriptionRow> =
+            let matched: Vec<&SubscriptionRow> =
                 numbers.iter().filter_map(|number| Some(&subscriptions.get(number)?.row)).collect();
-            // A subscription that resumes gets it from the log. Until then it stays listed, because that subscription may end.
+            // A subscription that resumes gets the message from the log. Until then the message stays listed, because
+            // that subscription may end.
             let position = client.broker.position(partition, &self.subscriber.mailbox);
             let comes_from_log = position.is_some_and(|position| position <= offset)
-                && numbers
-                    .iter()
-                    .filter_map(|number| subscriptions.get(number))
-                    .any(|known| known.row.qos > 0 && known.takes(&client.id, partition, &message));
-            if wanted.is_empty() || comes_from_log || !client.rights.may_have(message.topic()) {
-                still_waits = !wanted.is_empty();
+                && numbers.iter().filter_map(|number| subscriptions.get(number)).any(|subscription| {
+                    subscription.row.qos > 0 && subscription.takes(&client.id, partition, &message)
+                });
+            if matched.is_empty() || comes_from_log || !client.rights.may_have(message.topic()) {
+                still_waits = !matched.is_empty();
             } else if send_from_log(
                 &mut self.outbound,
                 client,
                 session,
                 (partition, Origin::Withheld),
                 &message,
-                &wanted,
+                &matched,
                 output,
             ) == Sending::Full
             {
@@ -336,15 +336,15 @@ impl Delivery {
     ) -> Sending {
         let Some(subscription) = self.subscriber.subscriptions.get(&number) else { return Sending::Skipped };
         let lives = message.lives_by(|| client.now());
-        let wanted = [&subscription.row];
-        let way = Origin::Shared(number);
-        let sent = self.outbound.send(client.version, partition, message, &wanted, way, lives, output);
-        log_if_left_out(client, message, lives, sent);
-        let needs_no_answer = subscription.row.qos == 0 || message.qos() == 0;
-        if sent == Sending::Skipped || sent == Sending::Written && needs_no_answer {
+        let matched = [&subscription.row];
+        let origin = Origin::Shared(number);
+        let sent = self.outbound.send(client.version, partition, message, &matched, origin, lives, output);
+        log_if_skipped(client, message, lives, sent);
+        let needs_no_ack = subscription.row.qos == 0 || message.qos() == 0;
+        if sent == Sending::Skipped || sent == Sending::Written && needs_no_ack {
             self.subscriber.shared.done(number, partition, message.offset);
         }
-        if sent == Sending::Once {
+        if sent == Sending::WrittenQos2 {
             self.subscriber.shared.begun(number, partition, message.offset);
             session.subscription_changed(number);
             session.save_before_sending();
@@ -364,17 +364,17 @@ impl Delivery {
         let wants = |number: &u32| {
             let subscription = self.subscriber.subscriptions.get(number)?;
             (subscription.takes(&client.id, partition, message)
-                && subscription.lets_through(&client.rights, message))
+                && subscription.is_permitted(&client.rights, message))
             .then_some(&subscription.row)
         };
-        let mut wanted = SmallVec::<[&SubscriptionRow; 4]>::new();
-        numbers.iter().filter_map(wants).for_each(|row| wanted.push(row));
+        let mut matched = SmallVec::<[&SubscriptionRow; 4]>::new();
+        numbers.iter().filter_map(wants).for_each(|row| matched.push(row));
         if self.outbound.is_done(partition, message.offset) {
             return Sending::Skipped;
         }
-        if !wanted.is_empty() {
+        if !matched.is_empty() {
             let source = (partition, Origin::Live);
-            let sent = send_from_log(&mut self.outbound, client, session, source, message, &wanted, output);
+            let sent = send_from_log(&mut self.outbound, client, session, source, message, &matched, output);
             if sent != Sending::Full {
                 self.subscriber.withheld.remove((partition, message.offset));
             }
@@ -382,7 +382,7 @@ impl Delivery {
         }
         if self.is_withheld(client, session, partition, message, numbers) {
             let limit = client.context.gateway.hub.settings().get(&MQTT).max_queued_messages as usize;
-            // It counts even if a suspended subscription keeps it, because the client may end that subscription.
+            // The message counts even if a suspended subscription keeps it, because the client may end that subscription.
             if !self.subscriber.withheld.add((partition, message.offset), limit) {
                 report_forbidden(&client.id, message.topic(), 1);
             }
@@ -391,7 +391,7 @@ impl Delivery {
         Sending::Skipped
     }
 
-    /// Whether a message that no subscription lets through has to wait in the session for its permission to return. A suspended
+    /// Whether a message that no subscription may deliver has to wait in the session for its permission to return. A suspended
     /// subscription keeps it in another way, but the client may end that subscription.
     fn is_withheld(
         &self,
@@ -402,12 +402,14 @@ impl Delivery {
         numbers: &[u32],
     ) -> bool {
         let matching = numbers.iter().filter_map(|number| self.subscriber.subscriptions.get(number));
-        let mut waiting = matching.filter(|known| {
-            !known.is_suspended && known.row.qos > 0 && known.takes(&client.id, partition, message)
+        let mut waiting = matching.filter(|subscription| {
+            !subscription.is_suspended
+                && subscription.row.qos > 0
+                && subscription.takes(&client.id, partition, message)
         });
         message.qos() > 0
             && session.is_persistent()
-            && waiting.any(|known| known.row.was_permitted(message.topic()))
+            && waiting.any(|subscription| subscription.row.was_permitted(message.topic()))
             && client.broker.sessions.keeps_forbidden_messages()
     }
 
@@ -420,8 +422,10 @@ impl Delivery {
         numbers: &[u32],
     ) -> bool {
         let mut matching = numbers.iter().filter_map(|number| self.subscriber.subscriptions.get(number));
-        matching.clone().all(|known| !known.is_suspended && !known.lets_through(&client.rights, message))
-            && matching.any(|known| known.since.get(&partition).is_none_or(|from| message.offset >= *from))
+        matching.clone().all(|subscription| {
+            !subscription.is_suspended && !subscription.is_permitted(&client.rights, message)
+        }) && matching
+            .any(|subscription| subscription.since.get(&partition).is_none_or(|from| message.offset >= *from))
     }
 
     /// Reads a page of the log for a client that was offline or slow.
@@ -433,10 +437,14 @@ impl Delivery {
         at: Offset,
         output: &mut Vec<u8>,
     ) -> Result<(), Close> {
-        let filters: Vec<&str> = if self.subscriber.subscriptions.len() > SEARCHED_MAX {
+        let filters: Vec<&str> = if self.subscriber.subscriptions.len() > SEARCHED_FILTERS_MAX {
             vec!["#"]
         } else {
-            self.subscriber.subscriptions.values().map(|known| known.row.filter.as_str()).collect()
+            self.subscriber
+                .subscriptions
+                .values()
+                .map(|subscription| subscription.row.filter.as_str())
+                .collect()
         };
         let read = match client.broker.read(partition, at, filters.into_iter()).await {
             Err(HubError::OffsetGone { start, .. }) => {
@@ -456,18 +464,18 @@ impl Delivery {
         };
         for message in page.messages {
             let numbers = self.subscriber.subscriptions.matching(message.topic());
-            let was_away = self.outbound.was_away(partition, message.offset);
+            let was_offline = self.outbound.was_offline(partition, message.offset);
             // QoS 0 messages aren't queued for an offline client.
-            let is_missed = was_away
+            let is_missed = was_offline
                 && (message.qos() == 0
                     || numbers
                         .iter()
                         .filter_map(|number| self.subscriber.subscriptions.get(number))
-                        .all(|known| known.row.qos == 0));
+                        .all(|subscription| subscription.row.qos == 0));
             if numbers.is_empty() || is_missed {
                 continue;
             }
-            if was_away
+            if was_offline
                 && self.is_forbidden(client, partition, &message, &numbers)
                 && !self.is_withheld(client, session, partition, &message, &numbers)
             {
@@ -491,20 +499,20 @@ fn send_from_log(
     outbound: &mut Outbound,
     client: &Client,
     session: &mut OpenSession,
-    (partition, way): (PartitionId, Origin),
+    (partition, origin): (PartitionId, Origin),
     message: &Message,
-    wanted: &[&SubscriptionRow],
+    matched: &[&SubscriptionRow],
     output: &mut Vec<u8>,
 ) -> Sending {
     let lives = message.lives_by(|| client.now());
-    let sent = outbound.send(client.version, partition, message, wanted, way, lives, output);
-    log_if_left_out(client, message, lives, sent);
+    let sent = outbound.send(client.version, partition, message, matched, origin, lives, output);
+    log_if_skipped(client, message, lives, sent);
     if message.is_stored() {
         session.save_later();
     }
     // The packet ID must be saved first. Otherwise the client couldn't recognize a duplicate after a failover.
-    let is_once = sent == Sending::Once;
-    if is_once && !mutant("a message leaves before its packet id is written down") {
+    let is_qos2 = sent == Sending::WrittenQos2;
+    if is_qos2 && !mutant("a message leaves before its packet id is written down") {
         session.save_before_sending();
     }
     sent
@@ -536,7 +544,7 @@ fn report_missed(client: &Client, partition: PartitionId) {
 
 /// A message that hasn't expired is left out only if the client doesn't accept its size ([MQTT5-3.1.2-25]), or no packet
 /// may contain its topic.
-fn log_if_left_out(client: &Client, message: &Message, lives: Option<u32>, sent: Sending) {
+fn log_if_skipped(client: &Client, message: &Message, lives: Option<u32>, sent: Sending) {
     if sent == Sending::Skipped && lives != Some(0) {
         let reason = if message.topic().contains('\0') {
             "its topic contains a null character"

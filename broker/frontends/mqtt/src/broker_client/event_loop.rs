@@ -44,8 +44,8 @@ fn write_now<IO: AsyncWrite + Unpin>(
     let Poll::Ready(written) = Pin::new(&mut *io).poll_write(cx, output).map_err(broken)? else {
         return Ok(Some(0));
     };
-    let has_left = written == output.len() && Pin::new(io).poll_flush(cx).map_err(broken)?.is_ready();
-    Ok((!has_left).then_some(written))
+    let is_sent = written == output.len() && Pin::new(io).poll_flush(cx).map_err(broken)?.is_ready();
+    Ok((!is_sent).then_some(written))
 }
 
 impl Connection {
@@ -59,7 +59,7 @@ impl Connection {
         let mut timer = pin!(sleep_until(self.deadline()));
         loop {
             let mut output = socket_io::buffer();
-            if !input.is_empty() && revocation::doubts_rights(&self.client) {
+            if !input.is_empty() && revocation::has_stale_permissions(&self.client) {
                 share.pause_during(Box::pin(self.confirm_rights())).await?;
             }
             let hands_over = self.lifetime.check_link(&self.client)?;
@@ -89,7 +89,7 @@ impl Connection {
                 share.pause_during(Box::pin(self.save())).await?;
             }
             if !output.is_empty() {
-                if revocation::doubts_rights(&self.client) {
+                if revocation::has_stale_permissions(&self.client) {
                     share.pause_during(Box::pin(self.confirm_rights())).await?;
                 }
                 for part in if is_tls { split_off_last_packet(&output) } else { [&[], output.as_slice()] } {
@@ -116,7 +116,7 @@ impl Connection {
             }
             self.publisher.inbound.release_memory();
             self.delivery.release_memory();
-            // A later deadline is noticed when this one passes. So a busy client doesn't reset the timer for each packet.
+            // A later deadline is noticed when the timer fires. So a busy client doesn't reset the timer for each packet.
             let deadline = self.deadline();
             if deadline < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(deadline);

@@ -26,11 +26,11 @@ use super::pending_calls::PendingCalls;
 use crate::close::Close;
 
 /// The most pending acknowledgements. Beyond them, the socket isn't read.
-const WAITING_MAX: usize = 4096;
-/// The capacity of that queue that an idle connection keeps.
+const PENDING_ACKS_MAX: usize = 4096;
+/// The capacity for pending acknowledgements that an idle connection keeps.
 const IDLE_CAPACITY_MAX: usize = 64;
 /// The size limit of the QoS 2 messages that wait for earlier log entries.
-const ONCE_BYTES_MAX: usize = 1 << 20;
+const QOS2_BYTES_MAX: usize = 1 << 20;
 /// The most deduplication names in one log entry.
 const NAMES_MAX: usize = 200;
 
@@ -39,16 +39,16 @@ const NAMES_MAX: usize = 200;
 pub(super) enum Path {
     /// QoS 0 and 1: in the batches that all clients of the node share.
     Ingest,
-    /// QoS 2: in an entry that also stores its packet id.
-    Once,
+    /// QoS 2: in an entry that also stores its packet ID.
+    Qos2,
 }
 
 /// An acknowledgement that waits for its turn.
-enum Slot {
+enum PendingAck {
     /// Ready when the partition has stored this many of the client's messages.
     Stored { id: PacketId, partition: PartitionId, number: u64 },
-    /// Ready when it is published.
-    Once { id: PacketId, ready: bool },
+    /// Ready when the QoS 2 message is stored.
+    Qos2 { id: PacketId, ready: bool },
     /// Ready at once.
     Refused { id: PacketId, qos: QoS, reason: u8 },
 }
@@ -68,7 +68,7 @@ impl Default for Qos2Batch {
 
 /// The QoS 2 messages and releases for one partition. One log entry is in flight at a time, which keeps them in order.
 #[derive(Default)]
-struct Once {
+struct Qos2Queue {
     published: VecDeque<Qos2Batch>,
     released: Vec<(PacketId, String)>,
     is_busy: bool,
@@ -86,7 +86,7 @@ struct EntryOutcome {
 
 /// Whether one of these messages reuses a packet ID that is still being released. Some clients reuse an ID before they get
 /// its PUBCOMP.
-fn is_taken(names: &[(PacketId, String)], released: &[(PacketId, String)]) -> bool {
+fn reuses_packet_id(names: &[(PacketId, String)], released: &[(PacketId, String)]) -> bool {
     if names.is_empty() || released.is_empty() {
         return false;
     }
@@ -100,20 +100,20 @@ pub(super) struct Inbound {
     aliases: BTreeMap<u16, Arc<str>>,
     branches: BTreeMap<PartitionId, (Arc<Link>, u64)>,
     /// The client's stored messages in each partition.
-    before: BTreeMap<PartitionId, EarlierMessages>,
+    earlier: BTreeMap<PartitionId, EarlierMessages>,
     /// The subscribers that have got unstored messages.
     woken: PendingWakeups,
-    waiting: VecDeque<Slot>,
-    once: BTreeMap<PartitionId, Once>,
-    once_bytes: usize,
+    pending_acks: VecDeque<PendingAck>,
+    qos2: BTreeMap<PartitionId, Qos2Queue>,
+    qos2_bytes: usize,
     /// Counts the connection's QoS 2 log entries.
-    turn: u64,
-    work: PendingCalls<EntryOutcome>,
+    entry_count: u64,
+    entries_in_flight: PendingCalls<EntryOutcome>,
     /// The partition of each QoS 2 message that hasn't been released.
-    open: HashMap<PacketId, PartitionId>,
-    /// Open messages that were sent before. A topic rule may have put the first attempt into another partition.
+    unreleased: HashMap<PacketId, PartitionId>,
+    /// Unreleased messages with the DUP flag. A topic rule may have put the first attempt into another partition.
     repeated: HashSet<PacketId>,
-    /// Refused messages whose packet ids are being released.
+    /// Refused messages whose packet IDs are being released.
     discarded: HashSet<PacketId>,
     /// For each packet ID, the number of partitions that haven't confirmed its release.
     releasing: HashMap<PacketId, usize>,
@@ -125,23 +125,24 @@ pub(super) struct Inbound {
 
 impl Inbound {
     pub(super) fn has_room(&self) -> bool {
-        // Messages of QoS 2 that aren't released don't count: their releases may stand behind further messages.
-        self.waiting.len() < WAITING_MAX && self.once_bytes < ONCE_BYTES_MAX
+        // Unreleased QoS 2 messages don't count, because their PUBRELs may follow further messages in the input.
+        self.pending_acks.len() < PENDING_ACKS_MAX && self.qos2_bytes < QOS2_BYTES_MAX
     }
 
     /// Frees the memory that a burst has needed.
     pub(super) fn release_memory(&mut self) {
-        if self.waiting.is_empty() && self.waiting.capacity() > IDLE_CAPACITY_MAX {
-            self.waiting = VecDeque::new();
+        if self.pending_acks.is_empty() && self.pending_acks.capacity() > IDLE_CAPACITY_MAX {
+            self.pending_acks = VecDeque::new();
         }
     }
 
     /// Whether the client has at least this many unfinished messages.
     pub(super) fn has_in_flight(&self, count: usize) -> bool {
-        let once = self.open.len() + self.releasing.len();
+        let qos2_count = self.unreleased.len() + self.releasing.len();
         // A QoS 2 message may be in both counts. The exact count is slower, and few clients come near the limit.
-        let is_stored = |slot: &&Slot| matches!(slot, Slot::Stored { .. });
-        once + self.waiting.len() >= count && once + self.waiting.iter().filter(is_stored).count() >= count
+        let is_stored = |ack: &&PendingAck| matches!(ack, PendingAck::Stored { .. });
+        qos2_count + self.pending_acks.len() >= count
+            && qos2_count + self.pending_acks.iter().filter(is_stored).count() >= count
     }
 
     /// The topic of a message that has only an alias.
@@ -160,24 +161,24 @@ impl Inbound {
 
     /// Queues the negative acknowledgement of a refused message.
     pub(super) fn refuse(&mut self, publish: &Publish<'_>, reason: u8) {
-        let slot = |id| Slot::Refused { id, qos: publish.qos, reason };
-        self.waiting.extend(publish.packet_id.map(slot));
+        let ack = |id| PendingAck::Refused { id, qos: publish.qos, reason };
+        self.pending_acks.extend(publish.packet_id.map(ack));
     }
 
     /// Whether a message may take `path` now: no earlier message of the client is on the other path to the partition.
     pub(super) fn may_take(&self, partition: PartitionId, path: Path) -> bool {
         let is_clear = match path {
-            Path::Ingest => self.once.get(&partition).is_none_or(|once| once.unstored == 0),
-            Path::Once => self.branches.get(&partition).is_none_or(|(branch, sent)| branch.acked() >= *sent),
+            Path::Ingest => self.qos2.get(&partition).is_none_or(|queue| queue.unstored == 0),
+            Path::Qos2 => self.branches.get(&partition).is_none_or(|(branch, sent)| branch.acked() >= *sent),
         };
         is_clear || mutant("messages of different QoS don't wait for each other")
     }
 
     /// A partition and a path that a message couldn't take now; `None` when all messages of the client are stored.
     pub(super) fn blocked(&self) -> Option<(PartitionId, Path)> {
-        let behind_ingest = self.branches.keys().map(|partition| (*partition, Path::Once));
-        let behind_once = self.once.keys().map(|partition| (*partition, Path::Ingest));
-        behind_ingest.chain(behind_once).find(|(partition, path)| !self.may_take(*partition, *path))
+        let behind_ingest = self.branches.keys().map(|partition| (*partition, Path::Qos2));
+        let behind_qos2 = self.qos2.keys().map(|partition| (*partition, Path::Ingest));
+        behind_ingest.chain(behind_qos2).find(|(partition, path)| !self.may_take(*partition, *path))
     }
 
     /// Ready when a message may take `path`, or the connection has failed.
@@ -188,36 +189,42 @@ impl Inbound {
         (partition, path): (PartitionId, Path),
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        self.take_answers(sessions, session, cx);
-        if let (Path::Once, Some((branch, sent @ 1..))) = (path, self.branches.get(&partition)) {
+        self.handle_outcomes(sessions, session, cx);
+        if let (Path::Qos2, Some((branch, sent @ 1..))) = (path, self.branches.get(&partition)) {
             let _wakes_when_stored = branch.poll_changed(cx, sent - 1);
         }
         if self.failed.is_some() || self.may_take(partition, path) { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Whether a QoS 0 message could bypass the log if the position of the client's stored messages were known.
-    pub(super) fn needs_place(
+    pub(super) fn needs_end_offset(
         &self,
         qos0: &FastPath,
         partition: PartitionId,
         topic: &str,
         now: TimestampMs,
     ) -> bool {
-        self.before.get(&partition).is_some_and(|before| qos0.needs_place(partition, *before, topic, now))
-            && !self.is_open(partition)
+        self.earlier.get(&partition).is_some_and(|earlier| qos0.needs_place(partition, *earlier, topic, now))
+            && !self.has_unfinished(partition)
     }
 
-    /// Notes that the client's stored messages in a partition are before `place`. Without an offset, its next messages are
+    /// Notes that the client's stored messages in a partition are before `end_offset`. Without an offset, its next messages are
     /// stored too.
-    pub(super) fn set_place(&mut self, partition: PartitionId, place: Option<Offset>, now: TimestampMs) {
-        self.before.insert(partition, place.map_or(EarlierMessages::Since(now), EarlierMessages::Place));
+    pub(super) fn set_end_offset(
+        &mut self,
+        partition: PartitionId,
+        end_offset: Option<Offset>,
+        now: TimestampMs,
+    ) {
+        self.earlier
+            .insert(partition, end_offset.map_or(EarlierMessages::Since(now), EarlierMessages::Place));
     }
 
     /// Whether the client has unfinished messages in a partition.
-    fn is_open(&self, partition: PartitionId) -> bool {
-        !self.may_take(partition, Path::Once)
+    fn has_unfinished(&self, partition: PartitionId) -> bool {
+        !self.may_take(partition, Path::Qos2)
             || !self.may_take(partition, Path::Ingest)
-            || self.open.values().any(|of| *of == partition)
+            || self.unreleased.values().any(|of| *of == partition)
     }
 
     /// Delivers a QoS 0 message at once. Returns `false` if it has to be stored.
@@ -230,19 +237,19 @@ impl Inbound {
         now: TimestampMs,
     ) -> bool {
         // The message must not overtake the client's earlier messages.
-        let may_pass =
-            !self.is_open(partition) || mutant("a message that isn't stored doesn't wait for stored ones");
+        let may_pass = !self.has_unfinished(partition)
+            || mutant("a message that isn't stored doesn't wait for stored ones");
         // The ingest path deals with a connection that is fenced or throttled.
         if !may_pass || link.is_over() || link.pause().is_some() {
             return false;
         }
-        let mut before = self.before.get(&partition).copied();
+        let mut earlier = self.earlier.get(&partition).copied();
         let outgoing = stored.outgoing();
-        let passes = qos0.pass(partition, &mut before, &outgoing, now, &mut self.woken);
+        let passes = qos0.pass(partition, &mut earlier, &outgoing, now, &mut self.woken);
         if passes {
             link.passed(outgoing.payload.len());
         }
-        self.before.extend(before.map(|before| (partition, before)));
+        self.earlier.extend(earlier.map(|earlier| (partition, earlier)));
         passes
     }
 
@@ -266,13 +273,13 @@ impl Inbound {
         stored: &IncomingMessage<'_>,
         now: TimestampMs,
     ) -> Result<bool, Close> {
-        self.before.insert(partition, EarlierMessages::Since(now));
+        self.earlier.insert(partition, EarlierMessages::Since(now));
         let (branch, sent) = self.branches.entry(partition).or_insert_with(|| (link.branch(), 0));
         match ingest.push(partition, branch, *sent + 1, &stored.outgoing().record(now)) {
             Pushed::Taken => {
                 *sent += 1;
                 let number = *sent;
-                self.waiting.extend(id.map(|id| Slot::Stored { id, partition, number }));
+                self.pending_acks.extend(id.map(|id| PendingAck::Stored { id, partition, number }));
                 Ok(true)
             }
             Pushed::Full => Ok(false),
@@ -282,7 +289,7 @@ impl Inbound {
     }
 
     /// Publishes a QoS 2 message under its packet ID, so that duplicates are ignored.
-    pub(super) fn publish_once(
+    pub(super) fn publish_qos2(
         &mut self,
         sessions: &Sessions,
         session: &Session,
@@ -292,31 +299,31 @@ impl Inbound {
         now: TimestampMs,
     ) -> Result<(), Close> {
         let Some(id) = publish.packet_id else { return Ok(()) };
-        if self.open.contains_key(&id) {
-            self.waiting.push_back(Slot::Once { id, ready: true });
+        if self.unreleased.contains_key(&id) {
+            self.pending_acks.push_back(PendingAck::Qos2 { id, ready: true });
             return Ok(());
         }
-        self.before.insert(partition, EarlierMessages::Since(now));
-        let once = self.once.entry(partition).or_default();
+        self.earlier.insert(partition, EarlierMessages::Since(now));
+        let queue = self.qos2.entry(partition).or_default();
         let record = stored.outgoing().record(now);
-        let last = once.published.back_mut().filter(|last| last.names.len() < NAMES_MAX);
-        let is_in = last.is_some_and(|last| last.builder.push(&record).is_ok());
-        if !is_in {
+        let last = queue.published.back_mut().filter(|last| last.names.len() < NAMES_MAX);
+        let is_appended = last.is_some_and(|last| last.builder.push(&record).is_ok());
+        if !is_appended {
             let mut next = Qos2Batch::default();
             let pushed = next.builder.push(&record);
             pushed.map_err(|_| Close::error(reason::PACKET_TOO_LARGE, "message_too_large"))?;
-            once.published.push_back(next);
+            queue.published.push_back(next);
         }
-        if let Some(last) = once.published.back_mut() {
+        if let Some(last) = queue.published.back_mut() {
             last.names.push((id, Sessions::name(session, id.get())));
             last.bytes += stored.bytes();
-            self.once_bytes += stored.bytes();
+            self.qos2_bytes += stored.bytes();
         }
-        once.unstored += 1;
-        self.open.insert(id, partition);
+        queue.unstored += 1;
+        self.unreleased.insert(id, partition);
         self.repeated.extend(publish.dup.then_some(id));
-        self.waiting.push_back(Slot::Once { id, ready: false });
-        self.begin(sessions, session, partition);
+        self.pending_acks.push_back(PendingAck::Qos2 { id, ready: false });
+        self.start_entry(sessions, session, partition);
         Ok(())
     }
 
@@ -329,18 +336,18 @@ impl Inbound {
         all: Vec<PartitionId>,
     ) {
         // After a reconnect, the message's partition is unknown.
-        let known = self.open.remove(&id).filter(|_| !self.repeated.remove(&id));
-        let partitions = known.map_or(all, |partition| vec![partition]);
+        let known_partition = self.unreleased.remove(&id).filter(|_| !self.repeated.remove(&id));
+        let partitions = known_partition.map_or(all, |partition| vec![partition]);
         self.releasing.insert(id, partitions.len());
         for partition in partitions {
             let name = Sessions::name(session, id.get());
-            self.once.entry(partition).or_default().released.push((id, name));
-            self.begin(sessions, session, partition);
+            self.qos2.entry(partition).or_default().released.push((id, name));
+            self.start_entry(sessions, session, partition);
         }
     }
 
-    /// Releases the packet id of a repeated message of QoS 2 that was refused. Its first attempt may be stored, and an MQTT 5
-    /// client sends no PUBREL after a refusal. The next message with that id would be taken for a repetition.
+    /// Releases the packet ID of a resent QoS 2 message that was refused. Its first attempt may be stored, and an MQTT
+    /// 5 client sends no PUBREL after a refusal. The next message with that packet ID would be taken for a duplicate.
     pub(super) fn discard(
         &mut self,
         sessions: &Sessions,
@@ -355,30 +362,32 @@ impl Inbound {
     }
 
     /// Starts a partition's next log entry, unless an entry is in flight.
-    fn begin(&mut self, sessions: &Sessions, session: &Session, partition: PartitionId) {
-        let Some(once) = self.once.get_mut(&partition).filter(|once| !once.is_busy) else { return };
-        let is_free = once.published.front().is_none_or(|next| !is_taken(&next.names, &once.released));
-        let mut next_batch = once.published.pop_front_if(|_| is_free).unwrap_or_default();
-        self.once_bytes -= next_batch.bytes;
+    fn start_entry(&mut self, sessions: &Sessions, session: &Session, partition: PartitionId) {
+        let Some(queue) = self.qos2.get_mut(&partition).filter(|queue| !queue.is_busy) else { return };
+        let is_free =
+            queue.published.front().is_none_or(|next| !reuses_packet_id(&next.names, &queue.released));
+        let mut next_batch = queue.published.pop_front_if(|_| is_free).unwrap_or_default();
+        self.qos2_bytes -= next_batch.bytes;
         let batch = next_batch.builder.finish(Producer::default(), Compression::None);
         let (published, names): (Vec<PacketId>, Vec<String>) = next_batch.names.into_iter().unzip();
         // Before feature level 3, a partition ignores the names of an entry with more changes. One change is the fence.
-        let some = once.released.len().min(NAMES_MAX).min(BULK_MAX - 1 - names.len());
-        let (released, free): (Vec<PacketId>, Vec<String>) = once.released.drain(..some).unzip();
+        let release_count = queue.released.len().min(NAMES_MAX).min(BULK_MAX - 1 - names.len());
+        let (released, released_names): (Vec<PacketId>, Vec<String>) =
+            queue.released.drain(..release_count).unzip();
         if published.is_empty() && released.is_empty() {
             return;
         }
-        once.is_busy = true;
-        self.turn += 1;
+        queue.is_busy = true;
+        self.entry_count += 1;
         let sessions = sessions.clone();
-        let named = Sessions::once(session, self.turn, names, free);
-        self.work.begin(async move {
+        let named = Sessions::once(session, self.entry_count, names, released_names);
+        self.entries_in_flight.begin(async move {
             let outcome = sessions.publish_once(partition, named, batch.unwrap_or_default()).await;
             EntryOutcome { partition, published, released, outcome }
         });
     }
 
-    /// Ready when something may be acknowledged.
+    /// Ready when an acknowledgement may be due.
     pub(super) fn poll_changed(
         &mut self,
         sessions: &Sessions,
@@ -386,9 +395,9 @@ impl Inbound {
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         let mut ready =
-            if self.take_answers(sessions, session, cx) { Poll::Ready(()) } else { Poll::Pending };
-        // Only the front one can be next.
-        if let Some(Slot::Stored { partition, number, .. }) = self.waiting.front()
+            if self.handle_outcomes(sessions, session, cx) { Poll::Ready(()) } else { Poll::Pending };
+        // Only the first pending acknowledgement can be sent next.
+        if let Some(PendingAck::Stored { partition, number, .. }) = self.pending_acks.front()
             && let Some((branch, _)) = self.branches.get(partition)
             && branch.poll_changed(cx, number - 1).is_ready()
         {
@@ -397,25 +406,25 @@ impl Inbound {
         ready
     }
 
-    /// Handles the answers to entries of QoS 2; whether there were any.
-    fn take_answers(&mut self, sessions: &Sessions, session: &Session, cx: &mut Context<'_>) -> bool {
+    /// Handles the outcomes of QoS 2 log entries. Returns whether there were any.
+    fn handle_outcomes(&mut self, sessions: &Sessions, session: &Session, cx: &mut Context<'_>) -> bool {
         let mut any = false;
-        while let Some(event) = self.work.answered(cx) {
-            self.ended(sessions, session, event);
+        while let Some(event) = self.entries_in_flight.answered(cx) {
+            self.on_entry_outcome(sessions, session, event);
             any = true;
         }
         any
     }
 
-    /// Ready when all messages that were taken are stored, or have failed.
+    /// Ready when all accepted messages are stored, or have failed.
     pub(super) fn poll_stored(
         &mut self,
         sessions: &Sessions,
         session: &Session,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        self.take_answers(sessions, session, cx);
-        if self.failed.is_none() && self.once.values().any(|once| once.unstored > 0) {
+        self.handle_outcomes(sessions, session, cx);
+        if self.failed.is_none() && self.qos2.values().any(|queue| queue.unstored > 0) {
             return Poll::Pending;
         }
         let mut branches = self.branches.values();
@@ -424,38 +433,38 @@ impl Inbound {
         if is_stored { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn ended(&mut self, sessions: &Sessions, session: &Session, event: EntryOutcome) {
+    fn on_entry_outcome(&mut self, sessions: &Sessions, session: &Session, event: EntryOutcome) {
         let EntryOutcome { partition, published, released, outcome } = event;
         if let Err(error) = outcome {
             tracing::debug!(%error, "QoS 2 messages can't be stored now");
-            // The client sends them again when it is back.
+            // The client resends the messages after it reconnects.
             self.failed = Some(Close::error(reason::SERVER_BUSY, "unavailable"));
             return;
         }
-        for slot in &mut self.waiting {
-            if let Slot::Once { id, ready } = slot
+        for ack in &mut self.pending_acks {
+            if let PendingAck::Qos2 { id, ready } = ack
                 && published.contains(id)
             {
                 *ready = true;
             }
         }
         for id in released {
-            let left = self.releasing.get(&id).map_or(0, |left| left - 1);
-            match left {
+            let remaining = self.releasing.get(&id).map_or(0, |remaining| remaining - 1);
+            match remaining {
                 0 => {
                     self.releasing.remove(&id);
                     if !self.discarded.remove(&id) {
                         self.released.push(id);
                     }
                 }
-                left => drop(self.releasing.insert(id, left)),
+                remaining => drop(self.releasing.insert(id, remaining)),
             }
         }
-        if let Some(once) = self.once.get_mut(&partition) {
-            once.is_busy = false;
-            once.unstored -= published.len();
+        if let Some(queue) = self.qos2.get_mut(&partition) {
+            queue.is_busy = false;
+            queue.unstored -= published.len();
         }
-        self.begin(sessions, session, partition);
+        self.start_entry(sessions, session, partition);
     }
 
     /// Fails if a QoS 2 log entry has failed.
@@ -465,24 +474,24 @@ impl Inbound {
 
     /// Writes the acknowledgements that are ready, in order.
     pub(super) fn flush(&mut self, version: Version, output: &mut Vec<u8>) {
-        while let Some(front) = self.waiting.front() {
+        while let Some(front) = self.pending_acks.front() {
             match *front {
-                Slot::Stored { id, partition, number } => {
+                PendingAck::Stored { id, partition, number } => {
                     let acked = self.branches.get(&partition).map_or(0, |(branch, _)| branch.acked());
                     if acked < number {
                         break;
                     }
                     encode::puback(output, version, id, reason::SUCCESS);
                 }
-                Slot::Once { id, ready: true } => encode::pubrec(output, version, id, reason::SUCCESS),
-                Slot::Once { ready: false, .. } => break,
-                Slot::Refused { id, .. } if self.discarded.contains(&id) => break,
-                Slot::Refused { id, qos: QoS::ExactlyOnce, reason } => {
+                PendingAck::Qos2 { id, ready: true } => encode::pubrec(output, version, id, reason::SUCCESS),
+                PendingAck::Qos2 { ready: false, .. } => break,
+                PendingAck::Refused { id, .. } if self.discarded.contains(&id) => break,
+                PendingAck::Refused { id, qos: QoS::ExactlyOnce, reason } => {
                     encode::pubrec(output, version, id, reason)
                 }
-                Slot::Refused { id, reason, .. } => encode::puback(output, version, id, reason),
+                PendingAck::Refused { id, reason, .. } => encode::puback(output, version, id, reason),
             }
-            self.waiting.pop_front();
+            self.pending_acks.pop_front();
         }
         for id in self.released.drain(..) {
             encode::pubcomp(output, version, id, reason::SUCCESS);
@@ -496,12 +505,12 @@ mod tests {
 
     /// A message whose packet ID is being released has to wait. Otherwise it would count as a duplicate.
     #[test]
-    fn ids_that_are_used_again() {
+    fn reuse_of_a_packet_id_during_its_release_is_detected() {
         let named = |ids: &[u16]| -> Vec<(PacketId, String)> {
             ids.iter().filter_map(|id| Some((PacketId::new(*id)?, id.to_string()))).collect()
         };
-        assert!(is_taken(&named(&[1, 2]), &named(&[9, 2])));
-        assert!(!is_taken(&named(&[1, 2]), &named(&[9, 3])));
-        assert!(!is_taken(&named(&[]), &named(&[1])) && !is_taken(&named(&[1]), &named(&[])));
+        assert!(reuses_packet_id(&named(&[1, 2]), &named(&[9, 2])));
+        assert!(!reuses_packet_id(&named(&[1, 2]), &named(&[9, 3])));
+        assert!(!reuses_packet_id(&named(&[]), &named(&[1])) && !reuses_packet_id(&named(&[1]), &named(&[])));
     }
 }

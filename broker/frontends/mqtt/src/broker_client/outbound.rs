@@ -28,49 +28,50 @@ const IDLE_CAPACITY_MAX: usize = 64;
 pub(super) enum Sending {
     /// The client's window is full.
     Full,
-    /// It is written.
+    /// The message is written.
     Written,
-    /// It is written, and may be sent only after the session is saved with its packet ID.
-    Once,
-    /// It is skipped: it isn't for this client, has expired, or is too large.
+    /// The QoS 2 message is written, and may be sent only after the session is saved with its packet ID.
+    WrittenQos2,
+    /// The message is skipped: it isn't for this client, has expired, or is too large.
     Skipped,
 }
 
-/// Why a message comes to its client.
+/// The source of a message that is sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// It is next in the log.
+    /// The next message in the log.
     Live,
-    /// It is from the log, and has waited for a permission. The cursor may lie before it, and must not move.
+    /// A message from the log that has waited for a permission. The cursor may be before the message, and must not
+    /// move.
     Withheld,
-    /// It is a retained message.
+    /// A retained message.
     Retained,
-    /// It comes from the shared subscription with this number; 0 if it was given to an earlier connection.
+    /// A message of the shared subscription with this number; 0 if it was given to an earlier connection.
     Shared(u32),
 }
 
 /// A message that waits for its acknowledgement.
 #[derive(Clone, Copy)]
-pub(super) struct Sent {
+pub(super) struct InFlight {
     id: PacketId,
     pub(super) partition: PartitionId,
     pub(super) offset: Offset,
     /// QoS 2.
-    once: bool,
+    is_qos2: bool,
     /// The client has sent PUBREC.
     received: bool,
-    way: Origin,
+    origin: Origin,
 }
 
-impl Sent {
-    fn of(row: &InFlightRow) -> Option<Sent> {
-        Some(Sent {
+impl InFlight {
+    fn of(row: &InFlightRow) -> Option<InFlight> {
+        Some(InFlight {
             id: PacketId::new(row.id as u16)?,
             partition: PartitionId(row.partition),
             offset: Offset(row.offset),
-            once: row.retained != 1 && !row.may_repeat,
+            is_qos2: row.retained != 1 && !row.may_repeat,
             received: row.received,
-            way: match row.retained {
+            origin: match row.retained {
                 _ if row.shared => Origin::Shared(0),
                 0 => Origin::Live,
                 _ => Origin::Retained,
@@ -80,30 +81,30 @@ impl Sent {
 
     /// `None` for a QoS 1 message of a share, which goes to another member after a disconnect.
     fn row(&self) -> Option<InFlightRow> {
-        let (retained, may_repeat) = match self.way {
-            Origin::Live | Origin::Withheld => (0, !self.once),
+        let (retained, may_repeat) = match self.origin {
+            Origin::Live | Origin::Withheld => (0, !self.is_qos2),
             Origin::Retained => (u32::from(self.qos().bits()), false),
-            Origin::Shared(_) if self.once => (0, false),
+            Origin::Shared(_) if self.is_qos2 => (0, false),
             Origin::Shared(_) => return None,
         };
         let id = self.number();
         let partition = self.partition.0;
         let offset = self.offset.0;
-        let shared = matches!(self.way, Origin::Shared(_));
+        let shared = matches!(self.origin, Origin::Shared(_));
         Some(InFlightRow { id, partition, offset, received: self.received, retained, may_repeat, shared })
     }
 
-    /// Its packet id as a session stores it.
+    /// Its packet ID as a session stores it.
     fn number(&self) -> u32 {
         self.id.get().into()
     }
 
     fn qos(&self) -> QoS {
-        if self.once { QoS::ExactlyOnce } else { QoS::AtLeastOnce }
+        if self.is_qos2 { QoS::ExactlyOnce } else { QoS::AtLeastOnce }
     }
 
     fn is_live_in(&self, partition: PartitionId) -> bool {
-        self.way == Origin::Live && self.partition == partition
+        self.origin == Origin::Live && self.partition == partition
     }
 }
 
@@ -112,14 +113,14 @@ impl Sent {
 /// Its cursors move past unacknowledged messages, because the session lists each of those. So it needn't remember which later
 /// messages are done, however many they are.
 struct Progress {
-    /// In each partition, all earlier messages for the client are done or have a packet id.
+    /// In each partition, all earlier messages for the client are done or have a packet ID.
     sent_up_to: BTreeMap<PartitionId, Offset>,
-    /// The topics of unacknowledged retained messages, by packet id.
+    /// The topics of unacknowledged retained messages, by packet ID.
     retained_topics: BTreeMap<u32, String>,
     /// The bytes of those topics.
     retained_bytes: usize,
     /// The in-flight messages of an earlier connection whose topics are forbidden. They wait for a later connection.
-    withheld: Vec<Sent>,
+    withheld: Vec<InFlight>,
 }
 
 impl Progress {
@@ -138,7 +139,7 @@ pub(super) struct Outbound {
     window: u16,
     packet_bytes_max: Option<u32>,
     /// Acknowledged messages must be remembered, because this connection or the next may read them from the log again.
-    remembers: bool,
+    remembers_acked: bool,
     progress: Option<Box<Progress>>,
     /// The topic aliases that the client knows. It accepts `aliases_max` of them.
     aliases: BTreeMap<Box<str>, u16>,
@@ -146,17 +147,17 @@ pub(super) struct Outbound {
     /// Whether the client gets the properties that contain a control character.
     pub(super) allows_control_characters: bool,
     /// A range of unused packet IDs, which are assigned next.
-    free: Range<u32>,
+    free_ids: Range<u32>,
     /// The in-flight messages in the order of sending, which is also the usual order of acknowledgements.
-    open: VecDeque<Sent>,
+    in_flight: VecDeque<InFlight>,
     /// The last message of each partition that was sent, or is done.
     last: BTreeMap<PartitionId, Offset>,
     /// The acknowledged messages after unacknowledged messages, in order.
     done: BTreeMap<PartitionId, VecDeque<Offset>>,
     /// The messages before these offsets were published while the client was offline.
-    away: BTreeMap<PartitionId, Offset>,
+    offline_until: BTreeMap<PartitionId, Offset>,
     /// The in-flight messages of an earlier connection. They are sent again first, in order and with their packet IDs.
-    pub(super) lost: VecDeque<Sent>,
+    pub(super) to_resend: VecDeque<InFlight>,
     /// The messages that haven't been added to the node's counters.
     pub(super) count: u64,
     /// The finished messages of shared subscriptions, which have to be reported to their coordinators.
@@ -169,17 +170,17 @@ impl Outbound {
         let mut outbound = Outbound {
             window: window.max(1),
             packet_bytes_max,
-            remembers: row.expiry_secs > 0 || !row.open.is_empty(),
+            remembers_acked: row.expiry_secs > 0 || !row.open.is_empty(),
             ..Outbound::default()
         };
         for cursor in &row.cursors {
             for offset in cursor.done.iter().copied().map(Offset) {
-                outbound.note(PartitionId(cursor.partition), offset);
+                outbound.note_sent(PartitionId(cursor.partition), offset);
                 outbound.remember(PartitionId(cursor.partition), offset);
             }
         }
-        for sent in row.open.iter().filter_map(Sent::of) {
-            if sent.received { outbound.opened(sent) } else { outbound.lost.push_back(sent) }
+        for sent in row.open.iter().filter_map(InFlight::of) {
+            if sent.received { outbound.add_in_flight(sent) } else { outbound.to_resend.push_back(sent) }
         }
         outbound
     }
@@ -189,8 +190,8 @@ impl Outbound {
         let sent_up_to =
             row.cursors.iter().map(|cursor| (PartitionId(cursor.partition), Offset(cursor.next)));
         // A restore may have dropped some of the messages.
-        let lost: BTreeSet<u32> = self.lost.iter().map(Sent::number).collect();
-        retained_topics.retain(|id, _| lost.contains(id));
+        let resend_ids: BTreeSet<u32> = self.to_resend.iter().map(InFlight::number).collect();
+        retained_topics.retain(|id, _| resend_ids.contains(id));
         self.progress = Some(Box::new(Progress {
             sent_up_to: sent_up_to.collect(),
             retained_bytes: retained_topics.values().map(String::len).sum(),
@@ -199,45 +200,45 @@ impl Outbound {
         }));
     }
 
-    /// The topics of unacknowledged retained messages, by packet id.
+    /// The topics of unacknowledged retained messages, by packet ID.
     pub(super) fn retained_topics(&self) -> BTreeMap<u32, String> {
         self.progress.as_ref().map(|progress| progress.retained_topics.clone()).unwrap_or_default()
     }
 
-    /// The topic of a message that was sent as a retained one, if it is known.
-    pub(super) fn retained_topic(&self, sent: &Sent) -> Option<&str> {
+    /// The topic of a message that was sent as a retained message, if it is known.
+    pub(super) fn retained_topic(&self, sent: &InFlight) -> Option<&str> {
         self.progress.as_ref()?.retained_topics.get(&sent.number()).map(String::as_str)
     }
 
     /// All messages whose packet IDs are in use.
-    fn all(&self) -> impl Iterator<Item = &Sent> {
+    fn all(&self) -> impl Iterator<Item = &InFlight> {
         let withheld = self.progress.iter().flat_map(|progress| &progress.withheld);
-        self.open.iter().chain(&self.lost).chain(withheld)
+        self.in_flight.iter().chain(&self.to_resend).chain(withheld)
     }
 
-    fn opened(&mut self, sent: Sent) {
-        if sent.way == Origin::Live {
-            self.note(sent.partition, sent.offset);
+    fn add_in_flight(&mut self, sent: InFlight) {
+        if sent.origin == Origin::Live {
+            self.note_sent(sent.partition, sent.offset);
         }
-        self.open.push_back(sent);
+        self.in_flight.push_back(sent);
     }
 
     /// Frees the memory that a burst has needed.
     pub(super) fn release_memory(&mut self) {
-        if self.open.is_empty() && self.open.capacity() > IDLE_CAPACITY_MAX {
-            self.open = VecDeque::new();
-            self.lost.shrink_to_fit();
+        if self.in_flight.is_empty() && self.in_flight.capacity() > IDLE_CAPACITY_MAX {
+            self.in_flight = VecDeque::new();
+            self.to_resend.shrink_to_fit();
         }
     }
 
-    fn note(&mut self, partition: PartitionId, offset: Offset) {
+    fn note_sent(&mut self, partition: PartitionId, offset: Offset) {
         let last = self.last.entry(partition).or_insert(offset);
         *last = offset.max(*last);
     }
 
     /// The packet IDs whose PUBREL has to be sent again.
     pub(super) fn to_release(&self) -> Vec<PacketId> {
-        self.open.iter().filter(|sent| sent.received).map(|sent| sent.id).collect()
+        self.in_flight.iter().filter(|sent| sent.received).map(|sent| sent.id).collect()
     }
 
     pub(super) fn has_room(&self) -> bool {
@@ -247,31 +248,31 @@ impl Outbound {
     /// The free part of the client's window.
     pub(super) fn room(&self) -> usize {
         let is_over_limit = |progress: &Progress| progress.retained_bytes > RETAINED_TOPICS_BYTES_MAX;
-        if self.progress.as_deref().is_some_and(is_over_limit) && !self.open.is_empty() {
+        if self.progress.as_deref().is_some_and(is_over_limit) && !self.in_flight.is_empty() {
             return 0;
         }
-        usize::from(self.window).saturating_sub(self.open.len())
+        usize::from(self.window).saturating_sub(self.in_flight.len())
     }
 
     /// Notes where a partition ended when the client reconnected.
-    pub(super) fn away_until(&mut self, partition: PartitionId, end: Offset) {
-        let until = self.away.entry(partition).or_insert(end);
+    pub(super) fn set_offline_until(&mut self, partition: PartitionId, end: Offset) {
+        let until = self.offline_until.entry(partition).or_insert(end);
         *until = end.max(*until);
     }
 
     /// Whether the client was offline when this message was published.
-    pub(super) fn was_away(&self, partition: PartitionId, offset: Offset) -> bool {
-        self.away.get(&partition).is_some_and(|end| offset < *end)
+    pub(super) fn was_offline(&self, partition: PartitionId, offset: Offset) -> bool {
+        self.offline_until.get(&partition).is_some_and(|end| offset < *end)
     }
 
     /// Whether this message was already sent to the client.
     pub(super) fn is_done(&self, partition: PartitionId, offset: Offset) -> bool {
-        // Nearly always it is the next one.
+        // Nearly always the message is newer than all sent messages.
         if self.last.get(&partition).is_none_or(|last| *last < offset) {
             return false;
         }
         self.done.get(&partition).is_some_and(|done| done.binary_search(&offset).is_ok())
-            || self.open.iter().any(|sent| sent.is_live_in(partition) && sent.offset == offset)
+            || self.in_flight.iter().any(|sent| sent.is_live_in(partition) && sent.offset == offset)
     }
 
     /// Writes a message for these subscriptions: one copy, with the highest QoS and all identifiers.
@@ -281,12 +282,12 @@ impl Outbound {
         version: Version,
         partition: PartitionId,
         message: &Message,
-        wanted: &[&SubscriptionRow],
-        way: Origin,
+        matched: &[&SubscriptionRow],
+        origin: Origin,
         lives: Option<u32>,
         output: &mut Vec<u8>,
     ) -> Sending {
-        let highest = wanted.iter().map(|row| row.qos).max().unwrap_or_default();
+        let highest = matched.iter().map(|row| row.qos).max().unwrap_or_default();
         let qos = match highest.min(u32::from(message.qos())) {
             _ if lives == Some(0) => return Sending::Skipped,
             0 => QoS::AtMostOnce,
@@ -296,15 +297,15 @@ impl Outbound {
         if qos != QoS::AtMostOnce && !self.has_room() {
             return Sending::Full;
         }
-        let id = (qos != QoS::AtMostOnce).then(|| self.free_id());
+        let id = (qos != QoS::AtMostOnce).then(|| self.next_packet_id());
         let head =
-            PublishHeader { qos, retain: way == Origin::Retained, id, lives, ..PublishHeader::default() };
-        if !self.write(version, head, message, wanted, output) {
+            PublishHeader { qos, retain: origin == Origin::Retained, id, lives, ..PublishHeader::default() };
+        if !self.write(version, head, message, matched, output) {
             return Sending::Skipped;
         }
         let Some(id) = id else { return Sending::Written };
-        let once = qos == QoS::ExactlyOnce;
-        match (&mut self.progress, way) {
+        let is_qos2 = qos == QoS::ExactlyOnce;
+        match (&mut self.progress, origin) {
             (Some(progress), Origin::Live) => {
                 progress.sent_up_to.insert(partition, Offset(message.offset.0 + 1));
             }
@@ -315,9 +316,16 @@ impl Outbound {
             _ => {}
         }
         // In flight, it is like any other message of the log.
-        let way = if way == Origin::Withheld { Origin::Live } else { way };
-        self.opened(Sent { id, partition, offset: message.offset, once, received: false, way });
-        if once { Sending::Once } else { Sending::Written }
+        let origin = if origin == Origin::Withheld { Origin::Live } else { origin };
+        self.add_in_flight(InFlight {
+            id,
+            partition,
+            offset: message.offset,
+            is_qos2,
+            received: false,
+            origin,
+        });
+        if is_qos2 { Sending::WrittenQos2 } else { Sending::Written }
     }
 
     /// Completes `head` and encodes the message. `false`: the client wouldn't accept it, and it counts as sent.
@@ -326,7 +334,7 @@ impl Outbound {
         version: Version,
         head: PublishHeader<'_>,
         message: &Message,
-        wanted: &[&SubscriptionRow],
+        matched: &[&SubscriptionRow],
         output: &mut Vec<u8>,
     ) -> bool {
         let topic = message.topic();
@@ -336,14 +344,15 @@ impl Outbound {
             return false;
         }
         // The first topics get the aliases. Further topics are sent by name, and so are long topics, which would cost memory.
-        let known_as = self.aliases.get(topic).copied();
+        let known_alias = self.aliases.get(topic).copied();
         let next = self.aliases.len() as u16 + 1;
-        let alias = known_as.or((next <= self.aliases_max && topic.len() <= TOPIC_BYTES_MAX).then_some(next));
+        let alias =
+            known_alias.or((next <= self.aliases_max && topic.len() <= TOPIC_BYTES_MAX).then_some(next));
         let mut ids = SmallVec::<[u32; 4]>::new();
-        wanted.iter().filter(|row| row.id > 0).for_each(|row| ids.push(row.id));
+        matched.iter().filter(|row| row.id > 0).for_each(|row| ids.push(row.id));
         let head = PublishHeader {
-            retain: head.retain || message.retain() && wanted.iter().any(|row| row.retain_as_published),
-            topic: if known_as.is_some() { "" } else { topic },
+            retain: head.retain || message.retain() && matched.iter().any(|row| row.retain_as_published),
+            topic: if known_alias.is_some() { "" } else { topic },
             alias,
             subscriptions: &ids,
             allows_control_characters: self.allows_control_characters,
@@ -353,7 +362,7 @@ impl Outbound {
             return false;
         }
         self.count += 1;
-        if let Some(alias) = alias.filter(|_| known_as.is_none()) {
+        if let Some(alias) = alias.filter(|_| known_alias.is_none()) {
             self.aliases.insert(topic.into(), alias);
         }
         true
@@ -375,63 +384,63 @@ impl Outbound {
         fits
     }
 
-    /// Sends the first of [`Outbound::lost`] again, even if it has expired or lost its subscription since ([MQTT-4.4.0-1],
+    /// Sends the first of [`Outbound::to_resend`] again, even if it has expired or lost its subscription since ([MQTT-4.4.0-1],
     /// [MQTT5-4.3.3-7], [MQTT-3.10.4-3]). If a QoS 2 message no longer exists, sends its PUBREL to free the packet ID.
-    pub(super) fn repeat(
+    pub(super) fn resend(
         &mut self,
         version: Version,
         message: Option<&Message>,
-        wanted: &[&SubscriptionRow],
+        matched: &[&SubscriptionRow],
         now: TimestampMs,
         output: &mut Vec<u8>,
     ) {
-        let Some(lost) = self.lost.pop_front() else { return };
+        let Some(sent) = self.to_resend.pop_front() else { return };
         let is_written = message.is_some_and(|message| {
             let lives = message.lives(now);
-            let retain = lost.way == Origin::Retained;
+            let retain = sent.origin == Origin::Retained;
             let head = PublishHeader {
                 dup: true,
-                qos: lost.qos(),
+                qos: sent.qos(),
                 retain,
-                id: Some(lost.id),
+                id: Some(sent.id),
                 lives,
                 ..PublishHeader::default()
             };
-            self.write(version, head, message, wanted, output)
+            self.write(version, head, message, matched, output)
         });
         if !is_written {
-            if !lost.once {
+            if !sent.is_qos2 {
                 if let Some(progress) = &mut self.progress {
-                    progress.forget_retained(lost.number());
+                    progress.forget_retained(sent.number());
                 }
                 return;
             }
-            encode::pubrel(output, version, lost.id, reason::SUCCESS);
+            encode::pubrel(output, version, sent.id, reason::SUCCESS);
         }
-        self.opened(Sent { received: !is_written, ..lost });
+        self.add_in_flight(InFlight { received: !is_written, ..sent });
     }
 
-    /// Keeps the first of [`Outbound::lost`] in the session without sending it. `false`: the session can't keep it.
+    /// Keeps the first of [`Outbound::to_resend`] in the session without sending it. `false`: the session can't keep it.
     pub(super) fn withhold(&mut self) -> bool {
         let Some(progress) = &mut self.progress else { return false };
         let has_room = progress.withheld.len() < usize::from(WINDOW_MAX);
         if has_room {
-            progress.withheld.extend(self.lost.pop_front());
+            progress.withheld.extend(self.to_resend.pop_front());
         }
         has_room
     }
 
-    /// [MQTT-2.3.1-4]: an id that isn't in use.
-    fn free_id(&mut self) -> PacketId {
+    /// [MQTT-2.3.1-4]: a packet ID that isn't in use.
+    fn next_packet_id(&mut self) -> PacketId {
         const END: u32 = 1 << 16;
         loop {
-            if let Some(id) = self.free.next().and_then(|id| PacketId::new(id as u16)) {
+            if let Some(id) = self.free_ids.next().and_then(|id| PacketId::new(id as u16)) {
                 return id;
             }
             // The next range starts after the used ID that ended this range, and ends at the next used ID.
-            let from = self.free.end % END + 1;
+            let from = self.free_ids.end % END + 1;
             let used = self.all().map(|sent| u32::from(sent.id.get())).filter(|id| *id >= from);
-            self.free = from..used.min().unwrap_or(END);
+            self.free_ids = from..used.min().unwrap_or(END);
         }
     }
 
@@ -440,10 +449,14 @@ impl Outbound {
         if mutant("a packet id is free before its message is released") {
             return self.done(id);
         }
-        let sent = self.open.iter_mut().find(|sent| sent.id == id).filter(|sent| sent.once && !sent.received);
+        let sent = self
+            .in_flight
+            .iter_mut()
+            .find(|sent| sent.id == id)
+            .filter(|sent| sent.is_qos2 && !sent.received);
         let Some(sent) = sent else { return false };
         sent.received = true;
-        if let Origin::Shared(number) = sent.way {
+        if let Origin::Shared(number) = sent.origin {
             self.shared.push((number, sent.partition, sent.offset));
         }
         true
@@ -451,23 +464,26 @@ impl Outbound {
 
     /// Finishes a message. Returns whether that changes the stored session.
     pub(super) fn done(&mut self, id: PacketId) -> bool {
-        let sent = match self.open.iter().position(|sent| sent.id == id) {
-            Some(0) => self.open.pop_front(),
-            at => at.and_then(|at| self.open.remove(at)),
+        let sent = match self.in_flight.iter().position(|sent| sent.id == id) {
+            Some(0) => self.in_flight.pop_front(),
+            at => at.and_then(|at| self.in_flight.remove(at)),
         };
-        let Some(Sent { partition, offset, way, once, received, .. }) = sent else { return false };
-        if let Origin::Shared(number) = way {
+        let Some(InFlight { partition, offset, origin, is_qos2, received, .. }) = sent else { return false };
+        if let Origin::Shared(number) = origin {
             self.shared.extend((!received).then_some((number, partition, offset)));
-            return once;
+            return is_qos2;
         }
         if let Some(progress) = &mut self.progress {
-            if way == Origin::Retained {
+            if origin == Origin::Retained {
                 progress.forget_retained(id.get().into());
             } else if offset >= progress.sent_up_to(partition) {
                 // The cursor of a session from an earlier release lies before this message.
                 self.remember(partition, offset);
             }
-        } else if way == Origin::Live && self.remembers && self.remember(partition, offset) > 2 * DONE_MAX {
+        } else if origin == Origin::Live
+            && self.remembers_acked
+            && self.remember(partition, offset) > 2 * DONE_MAX
+        {
             self.forget(partition, offset);
         }
         true
@@ -508,7 +524,7 @@ impl Outbound {
     pub(super) fn cursor(&mut self, partition: PartitionId, position: Offset) -> (Offset, Vec<u64>) {
         let next = self.forget(partition, position);
         // A message that is received and not released isn't sent again either.
-        let received = self.open.iter().filter(|sent| sent.is_live_in(partition) && sent.received);
+        let received = self.in_flight.iter().filter(|sent| sent.is_live_in(partition) && sent.received);
         let received = received.map(|sent| &sent.offset).filter(|offset| **offset >= next);
         let done = self.done.get(&partition).into_iter().flatten();
         (next, done.chain(received).map(|offset| offset.0).collect())
@@ -516,7 +532,7 @@ impl Outbound {
 
     /// The in-flight messages to store in the session.
     pub(super) fn rows(&self) -> Vec<InFlightRow> {
-        self.all().filter_map(Sent::row).collect()
+        self.all().filter_map(InFlight::row).collect()
     }
 }
 
@@ -541,15 +557,15 @@ mod tests {
 
     /// The session's next connection sends exactly the unfinished messages, with their packet IDs.
     #[test]
-    fn a_session_goes_on_elsewhere() {
+    fn a_resumed_session_resends_its_in_flight_messages() {
         let row = |qos| SubscriptionRow { filter: "a".to_owned(), qos, ..SubscriptionRow::default() };
-        let once = row(2);
+        let qos2_row = row(2);
         let mut output = Vec::new();
         let mut first = Outbound::new(10, None, &SessionRow { expiry_secs: 1, ..SessionRow::default() });
         for offset in 5..9 {
             let sent =
-                first.send(Version::V311, P, &message(offset), &[&once], Origin::Live, None, &mut output);
-            assert_eq!(sent, Sending::Once);
+                first.send(Version::V311, P, &message(offset), &[&qos2_row], Origin::Live, None, &mut output);
+            assert_eq!(sent, Sending::WrittenQos2);
         }
         let id = |number| PacketId::new(number).unwrap();
         // 5 is done, 6 is received, 7 isn't; 8 is done.
@@ -566,11 +582,11 @@ mod tests {
         assert_eq!(second.to_release(), [id(2)]);
         assert!(second.is_done(P, Offset(8)) && !second.is_done(P, Offset(7)));
         output.clear();
-        second.repeat(Version::V311, Some(&message(7)), &[&once], TimestampMs(2), &mut output);
-        assert_eq!(output[0] & 0b1000, 0b1000, "it comes again");
-        assert_eq!(&output[5..7], &[0, 3], "under its id");
-        second.send(Version::V311, P, &message(9), &[&once], Origin::Live, None, &mut output);
-        assert!(second.done(id(1)), "a free id for a new one");
+        second.resend(Version::V311, Some(&message(7)), &[&qos2_row], TimestampMs(2), &mut output);
+        assert_eq!(output[0] & 0b1000, 0b1000, "the DUP flag is set");
+        assert_eq!(&output[5..7], &[0, 3], "the packet ID is unchanged");
+        second.send(Version::V311, P, &message(9), &[&qos2_row], Origin::Live, None, &mut output);
+        assert!(second.done(id(1)), "a new message gets a free packet ID");
     }
 
     /// A suspended subscription that resumes moves the cursor back, before the withheld messages of other subscriptions.
@@ -588,12 +604,12 @@ mod tests {
 
     /// Packet IDs wrap around, and skip those that the client never acknowledges.
     #[test]
-    fn ids_in_use_are_left_out() {
+    fn packet_ids_in_use_are_skipped() {
         let held = [1, 2, 700, 65_535];
         let open = held.map(|id| InFlightRow { id, received: true, ..InFlightRow::default() }).into();
         let mut outbound = Outbound::new(10, None, &SessionRow { open, ..SessionRow::default() });
         let free = (1..=65_535).filter(|id| !held.contains(id));
-        assert!(free.clone().chain(free).all(|id| u32::from(outbound.free_id().get()) == id));
+        assert!(free.clone().chain(free).all(|id| u32::from(outbound.next_packet_id().get()) == id));
     }
 
     #[test]
@@ -607,13 +623,13 @@ mod tests {
         while outbound.has_room() {
             outbound.send(Version::V5, P, &message, &[&row], Origin::Retained, None, &mut Vec::new());
         }
-        assert_eq!(outbound.open.len(), RETAINED_TOPICS_BYTES_MAX / topic.len() + 1);
+        assert_eq!(outbound.in_flight.len(), RETAINED_TOPICS_BYTES_MAX / topic.len() + 1);
         assert!(outbound.done(PacketId::new(1).unwrap()) && outbound.has_room());
     }
 
     /// QoS 1 messages stay within the client's window. QoS 0 messages don't count.
     #[test]
-    fn a_window() {
+    fn the_window_limits_qos_1_but_not_qos_0() {
         let row = |qos| SubscriptionRow { filter: "a".to_owned(), qos, ..SubscriptionRow::default() };
         let mut outbound = Outbound::new(1, None, &SessionRow::default());
         let mut send = |offset, qos| {

@@ -40,7 +40,7 @@ mod tests {
 
     /// Each answer is returned once, and the memory is freed after the last answer.
     #[test]
-    fn answers() {
+    fn each_answer_is_returned_once() {
         let mut calls = PendingCalls::default();
         let mut cx = Context::from_waker(Waker::noop());
         for _ in 0..2 {

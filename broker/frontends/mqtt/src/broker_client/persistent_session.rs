@@ -16,16 +16,16 @@ use super::shared_subscriptions::share_of;
 use super::withheld::Withheld;
 use crate::refusal_log::Event;
 
-fn rows(places: &BTreeMap<PartitionId, Offset>) -> Vec<CursorRow> {
+fn rows(offsets: &BTreeMap<PartitionId, Offset>) -> Vec<CursorRow> {
     let row = |(partition, next): (&PartitionId, &Offset)| CursorRow {
         partition: partition.0,
         next: next.0,
         done: Vec::new(),
     };
-    places.iter().map(row).collect()
+    offsets.iter().map(row).collect()
 }
 
-fn places(rows: &[CursorRow]) -> BTreeMap<PartitionId, Offset> {
+fn offsets(rows: &[CursorRow]) -> BTreeMap<PartitionId, Offset> {
     rows.iter().map(|row| (PartitionId(row.partition), Offset(row.next))).collect()
 }
 
@@ -88,7 +88,7 @@ pub(super) async fn resume(
     let mut shares = Vec::new();
     for (position, mut row) in take(&mut session.stored.row.subscriptions).into_iter().enumerate() {
         let is_allowed = client.rights.may_use_filter(&row.filter);
-        let since = places(&take(&mut row.since));
+        let since = offsets(&take(&mut row.since));
         let retained = row.retained.take_if(|_| is_allowed);
         let number = subscriber.add(client, row.clone());
         subscriber.subscriptions.set_since(number, since);
@@ -103,7 +103,7 @@ pub(super) async fn resume(
         {
             situation("a client comes back before it has got all that topics retain");
             let messages = RetainedCursor::resume(&row.filter, &pending);
-            let until = places(&pending.until);
+            let until = offsets(&pending.until);
             subscriber.retained.add(number, messages, until);
         }
         session.subscription_resumed(position, number);
@@ -115,14 +115,14 @@ pub(super) async fn resume(
     if let Some((_, error)) = subscriber.shared.join(shares).await.pop() {
         return Err(error);
     }
-    let filters = subscriber.subscriptions.values().map(|known| known.row.filter.as_str());
+    let filters = subscriber.subscriptions.values().map(|subscription| subscription.row.filter.as_str());
     let filters: Vec<(u32, &str)> = subscriber.subscriptions.numbers().zip(filters).collect();
     if filters.is_empty() {
         return Ok(());
     }
     for joined in client.broker.subscribers.subscribe_all(&subscriber.mailbox, &filters).await {
         for (partition, now) in joined? {
-            outbound.away_until(partition, now);
+            outbound.set_offline_until(partition, now);
         }
     }
     Ok(())

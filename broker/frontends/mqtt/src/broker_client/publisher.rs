@@ -30,15 +30,15 @@ const RULE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a client with a long keep-alive, or none, waits for a partition before it is disconnected.
 const STALL_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// The condition that a packet waits for before the publisher can go on.
+/// The condition that a packet waits for before the publisher can continue.
 #[derive(Clone, Copy)]
 pub(super) enum Blocker {
     /// The arrival of earlier unstored messages at other nodes.
     Arrival,
     /// The storing of earlier messages that took the other path to its partition.
     Earlier(PartitionId, Path),
-    /// The position in its partition of the messages before it.
-    Place(PartitionId),
+    /// The partition's end offset, which is after the client's stored messages.
+    EndOffset(PartitionId),
     /// Room in its partition.
     Room(PartitionId),
     /// The partition's answer whether it has room for another retained message.
@@ -58,7 +58,7 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    /// Handles a PUBLISH, or returns what it has to wait for.
+    /// Handles a PUBLISH, or returns the condition that the packet has to wait for.
     #[inline]
     pub(super) fn publish(
         &mut self,
@@ -98,8 +98,8 @@ impl Publisher {
         let aliased = self.inbound.alias_of(publish)?;
         let topic = aliased.as_deref().unwrap_or(publish.topic);
         if self.refuses(client, publish, topic)? {
-            let is_repeated = client.version == Version::V5 && publish.qos == QoS::ExactlyOnce && publish.dup;
-            if let Some(id) = publish.packet_id.filter(|_| is_repeated) {
+            let is_resent = client.version == Version::V5 && publish.qos == QoS::ExactlyOnce && publish.dup;
+            if let Some(id) = publish.packet_id.filter(|_| is_resent) {
                 let broker = &client.broker;
                 self.inbound.discard(&broker.sessions, session, id, broker.partitions().collect());
             }
@@ -132,27 +132,27 @@ impl Publisher {
             Admission::Unknown | Admission::Granted => {}
         }
         let link = &client.registered.link;
-        let may_pass = publish.qos == QoS::AtMostOnce && !publish.retain;
-        if may_pass && self.inbound.needs_place(&broker.qos0, partition, topic, now) {
-            return Ok(Some(Blocker::Place(partition)));
+        let may_bypass_log = publish.qos == QoS::AtMostOnce && !publish.retain;
+        if may_bypass_log && self.inbound.needs_end_offset(&broker.qos0, partition, topic, now) {
+            return Ok(Some(Blocker::EndOffset(partition)));
         }
-        if may_pass && self.inbound.pass(&broker.qos0, link, partition, &stored, now) {
+        if may_bypass_log && self.inbound.pass(&broker.qos0, link, partition, &stored, now) {
             return Ok(None);
         }
         if self.inbound.is_away() {
             return Ok(Some(Blocker::Arrival));
         }
-        let path = if publish.qos == QoS::ExactlyOnce { Path::Once } else { Path::Ingest };
+        let path = if publish.qos == QoS::ExactlyOnce { Path::Qos2 } else { Path::Ingest };
         if !self.inbound.may_take(partition, path) {
             return Ok(Some(Blocker::Earlier(partition, path)));
         }
         if publish.qos == QoS::ExactlyOnce {
-            self.inbound.publish_once(&broker.sessions, session, publish, partition, &stored, now)?;
+            self.inbound.publish_qos2(&broker.sessions, session, publish, partition, &stored, now)?;
             return Ok(None);
         }
-        let is_taken =
+        let is_accepted =
             self.inbound.publish(&broker.ingest, link, publish.packet_id, partition, &stored, now)?;
-        Ok((!is_taken).then_some(Blocker::Room(partition)))
+        Ok((!is_accepted).then_some(Blocker::Room(partition)))
     }
 
     /// Stores the retained certificate of a Sparkplug birth message. It goes before the birth message into the same
@@ -180,10 +180,10 @@ impl Publisher {
         if !self.inbound.may_take(partition, Path::Ingest) {
             return Ok(Some(Blocker::Earlier(partition, Path::Ingest)));
         }
-        let is_taken =
+        let is_accepted =
             self.inbound.publish(&broker.ingest, &client.registered.link, None, partition, &stored, now)?;
-        self.has_certificate = is_taken;
-        Ok((!is_taken).then_some(Blocker::Room(partition)))
+        self.has_certificate = is_accepted;
+        Ok((!is_accepted).then_some(Blocker::Room(partition)))
     }
 
     /// Refuses a message that its login may not publish, or that can't be stored. Returns whether it did.
@@ -223,7 +223,8 @@ impl Publisher {
         Ok(true)
     }
 
-    /// Only an acknowledgement of MQTT 5 can carry the code. Without one the connection ends, so the loss isn't silent.
+    /// Only an MQTT 5 acknowledgement can carry the reason code. In all other cases the connection ends, so that the
+    /// loss isn't silent.
     fn refuse_unstorable(
         &mut self,
         client: &Client,
@@ -254,10 +255,10 @@ impl Publisher {
             Blocker::Earlier(partition, path) => {
                 return self.wait_for_earlier(client, session, lifetime, (partition, path), turn_ends).await;
             }
-            Blocker::Place(partition) => {
-                let place = client.broker.qos0.place(partition).await;
+            Blocker::EndOffset(partition) => {
+                let end_offset = client.broker.qos0.place(partition).await;
                 let now = client.now();
-                self.inbound.set_place(partition, place, now);
+                self.inbound.set_end_offset(partition, end_offset, now);
             }
             Blocker::RetainedRoom(partition) => {
                 return self.ask_for_retained_room(client, session, lifetime, partition, turn_ends).await;
@@ -317,7 +318,7 @@ impl Publisher {
         let mut has_room = client.broker.retained_quota.replaces_retained(partition, &topic, size).await;
         if !has_room {
             // The partition's counters must include the client's earlier messages, which may have taken or freed room.
-            for path in [Path::Ingest, Path::Once] {
+            for path in [Path::Ingest, Path::Qos2] {
                 if !self.wait_for_earlier(client, session, lifetime, (partition, path), turn_ends).await? {
                     return Ok(false);
                 }

@@ -14,9 +14,9 @@ use futures::future::join_all;
 use super::open_session::OpenSession;
 use super::subscriptions::Subscriptions;
 
-/// Subscriptions in one survey.
+/// The most subscriptions in one survey.
 const SURVEYED_MAX: usize = 1000;
-/// Lookups at the same time.
+/// The most concurrent lookups.
 const WIDTH_MAX: u8 = 64;
 /// Bytes of the results that wait for their turn. Results beyond that are read again later.
 const BYTES_MAX: usize = 512 << 10;
@@ -39,7 +39,7 @@ enum Stage {
     Begun,
 }
 
-/// Reads a subscription's first page. `false`: its topics retain nothing.
+/// Reads a subscription's first page. `false`: no retained message matches.
 async fn first_page(
     reader: &Arc<RetainedReader>,
     subscriptions: &Subscriptions,
@@ -155,7 +155,8 @@ impl RetainedBacklog {
         let mut bytes = 0;
         let mut failure = None;
         for (number, outcome) in outcomes {
-            let Some((pending, known)) = self.pending.get_mut(&number).zip(subscriptions.get(&number)) else {
+            let Some((pending, subscription)) = self.pending.get_mut(&number).zip(subscriptions.get(&number))
+            else {
                 continue;
             };
             match outcome {
@@ -165,7 +166,7 @@ impl RetainedBacklog {
                 }
                 Ok(true) => {
                     pending.messages =
-                        RetainedCursor::resume(&known.row.filter, &pending.messages.row(Vec::new()))
+                        RetainedCursor::resume(&subscription.row.filter, &pending.messages.row(Vec::new()))
                 }
                 Ok(false) => {
                     self.pending.remove(&number);

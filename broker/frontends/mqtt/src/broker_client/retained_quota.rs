@@ -29,7 +29,7 @@ impl Admission {
     ) -> &Admission {
         if publish.retain && !publish.payload.is_empty() && matches!(self, Admission::Unknown) {
             let message = stored.outgoing();
-            // A repeated message of QoS 2 may be stored already. Its packet id must then be released as usual.
+            // A repeated message of QoS 2 may be stored already. Its packet ID must then be released as usual.
             let is_repeated = publish.qos == QoS::ExactlyOnce && publish.dup;
             let can_be_refused = version == Version::V5 && publish.qos != QoS::AtMostOnce && !is_repeated;
             *self = if quota.spend_retained_room(partition, message.size(), now) || !can_be_refused {

@@ -18,9 +18,9 @@ use crate::refusal_log::Event;
 /// How long a connection waits for its node to learn the current permissions. Then its client may try another node.
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Whether [`confirm_rights`] has to be called before the connection goes on.
+/// Whether [`confirm_rights`] has to be called before the connection continues.
 #[inline]
-pub(super) fn doubts_rights(client: &Client) -> bool {
+pub(super) fn has_stale_permissions(client: &Client) -> bool {
     client.registered.link.has(Link::LAPSED) || client.rights.is_stale()
 }
 

@@ -33,7 +33,7 @@ const SHARES_MAX: usize = 1000;
 const CONCURRENT_JOINS: usize = 64;
 /// The most messages in one fetch.
 const ROOM_MAX: usize = 32;
-/// The same with QoS 2, where each batch waits for a write of the share and a write of the session.
+/// The most messages in one fetch with QoS 2, where each batch waits for a write of the share and a write of the session.
 const QOS_2_ROOM_MAX: usize = 128;
 /// The delay after a failed call.
 const CALL_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -60,13 +60,13 @@ struct Event {
 struct Member {
     share: String,
     joined: u64,
-    /// It takes QoS 2, or did so earlier.
+    /// The subscription has QoS 2, or had QoS 2 earlier.
     is_once: bool,
     turn: u64,
-    asks: bool,
-    reports: bool,
+    is_fetching: bool,
+    is_reporting: bool,
     waiting: VecDeque<(PartitionId, Message)>,
-    /// The messages that it holds, until the coordinator has confirmed that they are finished.
+    /// The messages that the member holds, until the coordinator has confirmed that they are finished.
     has: BTreeSet<Position>,
     /// The finished messages that the coordinator hasn't confirmed.
     done: BTreeSet<Position>,
@@ -75,7 +75,7 @@ struct Member {
 }
 
 impl Member {
-    /// `None` if the subscription isn't a shared one.
+    /// `None` if the subscription isn't shared.
     fn of(row: &SubscriptionRow) -> Option<Member> {
         let (group, filter) = share_of(&row.filter)?;
         let taken = row.taken.iter().filter(|_| !mutant("a session forgets what a share has given it"));
@@ -85,8 +85,8 @@ impl Member {
             joined: row.joined,
             is_once: row.qos == 2 || !taken.is_empty(),
             turn: 0,
-            asks: false,
-            reports: false,
+            is_fetching: false,
+            is_reporting: false,
             waiting: VecDeque::new(),
             has: taken.clone(),
             done: taken.clone(),
@@ -104,11 +104,11 @@ pub(super) struct Memberships {
     session: u64,
     kept_secs: u32,
     members: BTreeMap<u32, Member>,
-    work: PendingCalls<Event>,
+    calls: PendingCalls<Event>,
 }
 
-fn rows(places: &BTreeSet<Position>) -> Vec<PositionRow> {
-    places.iter().copied().map(PositionRow::from).collect()
+fn rows(positions: &BTreeSet<Position>) -> Vec<PositionRow> {
+    positions.iter().copied().map(PositionRow::from).collect()
 }
 
 /// Group and filter of a shared subscription.
@@ -135,7 +135,7 @@ impl Memberships {
             session: session.row.since,
             kept_secs: session.row.expiry_secs,
             members: BTreeMap::new(),
-            work: PendingCalls::default(),
+            calls: PendingCalls::default(),
         }
     }
 
@@ -265,19 +265,19 @@ impl Memberships {
         let numbers: Vec<u32> = self.members.keys().copied().collect();
         for number in numbers {
             let Some(member) = self.members.get(&number) else { continue };
-            if !member.reports && !member.done.is_empty() {
+            if !member.is_reporting && !member.done.is_empty() {
                 self.notify(number, Kind::Report);
             }
             let Some(member) = self.members.get_mut(&number) else { continue };
-            if !member.asks && member.waiting.is_empty() && room > 0 {
+            if !member.is_fetching && member.waiting.is_empty() && room > 0 {
                 member.turn += 1;
                 let room_max = if member.is_once { QOS_2_ROOM_MAX } else { ROOM_MAX };
-                self.ask(number, room.min(room_max));
+                self.fetch(number, room.min(room_max));
             }
         }
     }
 
-    fn ask(&mut self, number: u32, room: usize) {
+    fn fetch(&mut self, number: u32, room: usize) {
         let Some(member) = self.members.get(&number) else { return };
         let turn = member.turn;
         let has = rows(&member.has);
@@ -294,11 +294,11 @@ impl Memberships {
 
     fn send(&mut self, number: u32, kind: Kind, call: ShareCall, done: Vec<Position>) {
         if let Some(member) = self.members.get_mut(&number) {
-            member.asks |= kind == Kind::Fetch;
-            member.reports |= kind == Kind::Report;
+            member.is_fetching |= kind == Kind::Fetch;
+            member.is_reporting |= kind == Kind::Report;
         }
         let shares = self.broker.shares.clone();
-        self.work.begin(async move {
+        self.calls.begin(async move {
             if kind == Kind::Heartbeat {
                 sleep(HEARTBEAT_INTERVAL).await;
             }
@@ -313,30 +313,30 @@ impl Memberships {
     /// Ready when a call has been answered.
     pub(super) fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut ready = Poll::Pending;
-        while let Some(event) = self.work.answered(cx) {
-            self.ended(event);
+        while let Some(event) = self.calls.answered(cx) {
+            self.on_call_finished(event);
             ready = Poll::Ready(());
         }
         ready
     }
 
-    fn ended(&mut self, event: Event) {
+    fn on_call_finished(&mut self, event: Event) {
         let Event { number, kind, done, outcome } = event;
         let Some(member) = self.members.get_mut(&number) else { return };
         match kind {
-            Kind::Fetch => member.asks = false,
-            Kind::Report => member.reports = false,
+            Kind::Fetch => member.is_fetching = false,
+            Kind::Report => member.is_reporting = false,
             Kind::Heartbeat => {}
         }
         match outcome {
-            Ok(given) => {
-                for place in done {
-                    member.done.remove(&place);
-                    member.has.remove(&place);
-                    member.begun.remove(&place);
+            Ok(fetched) => {
+                for position in done {
+                    member.done.remove(&position);
+                    member.has.remove(&position);
+                    member.begun.remove(&position);
                 }
-                member.has.extend(given.iter().map(|(partition, message)| (*partition, message.offset)));
-                member.waiting.extend(given);
+                member.has.extend(fetched.iter().map(|(partition, message)| (*partition, message.offset)));
+                member.waiting.extend(fetched);
             }
             Err(error) => {
                 tracing::debug!(share = member.share, %error, "the coordinator of a shared subscription doesn't answer")

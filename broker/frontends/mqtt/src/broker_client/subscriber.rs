@@ -22,7 +22,7 @@ use crate::close::Close;
 use crate::refusal_log::Event;
 
 /// Bytes of the subscriptions of a persistent session below feature level 3, where they have to fit into its one document.
-const KEPT_BYTES_MAX: usize = 40 << 10;
+const PERSISTENT_BYTES_MAX: usize = 40 << 10;
 /// A client whose subscriptions have this many bytes gets no more filters above [`TOPIC_BYTES_MAX`].
 const LONG_FILTERS_BYTES_MAX: usize = 8 << 20;
 /// Bytes of a subscription beside its filter, and of each partition that it reaches.
@@ -82,7 +82,7 @@ impl Subscriber {
             || filter.len() > TOPIC_BYTES_MAX && self.subscriptions.bytes() >= LONG_FILTERS_BYTES_MAX
             || session.is_persistent()
                 && !session.journal.is_enabled()
-                && self.subscriptions.bytes() >= KEPT_BYTES_MAX;
+                && self.subscriptions.bytes() >= PERSISTENT_BYTES_MAX;
         match () {
             () if check_length(filter, || client.topics.feature_level()).is_err()
                 || is_malformed_share(filter) =>
@@ -119,20 +119,20 @@ impl Subscriber {
         let mut new_shares = 0;
         for (filter, options) in subscribe.filters.clone() {
             let filter = &*expand_queue(filter);
-            let known = self.subscriptions.find(filter);
+            let existing = self.subscriptions.find(filter);
             let is_shared = share_of(filter).is_some();
-            let is_new_share = is_shared && known.is_none();
+            let is_new_share = is_shared && existing.is_none();
             let too_many =
                 (is_new_share && !self.shared.has_room(new_shares)).then_some(reason::QUOTA_EXCEEDED);
             if let Some(code) =
-                self.refusal(client, session, filter, known.is_none(), subscriptions_max).or(too_many)
+                self.refusal(client, session, filter, existing.is_none(), subscriptions_max).or(too_many)
             {
                 metrics::counter!("fleetline_topics_refused_total", "what" => "subscribe").increment(1);
                 codes.push(code);
                 continue;
             }
             let row = row_of(client, filter, options, subscribe.subscription_id);
-            let number = match known {
+            let number = match existing {
                 Some(number) => {
                     self.shared.takes(number, row.qos);
                     self.subscriptions.change_options(number, row);
@@ -145,11 +145,11 @@ impl Subscriber {
             {
                 subscription.row.note_scope(&client.rights);
             }
-            new.extend(known.is_none().then_some(number));
+            new.extend(existing.is_none().then_some(number));
             new_shares += usize::from(is_new_share);
             let wants_retained = match options.retain_handling {
                 RetainHandling::Send => true,
-                RetainHandling::SendIfNew => known.is_none(),
+                RetainHandling::SendIfNew => existing.is_none(),
                 RetainHandling::DoNotSend => false,
             };
             // A share gets no retained messages.
@@ -185,8 +185,11 @@ impl Subscriber {
 
     /// The accepted filters with QoS 1 or 2.
     fn filters_with_backlog(&self, accepted: &[Accepted]) -> Vec<&str> {
-        let known = accepted.iter().filter_map(|accepted| self.subscriptions.get(&accepted.number));
-        known.filter(|known| known.row.qos > 0).map(|known| known.row.filter.as_str()).collect()
+        let subscriptions = accepted.iter().filter_map(|accepted| self.subscriptions.get(&accepted.number));
+        subscriptions
+            .filter(|subscription| subscription.row.qos > 0)
+            .map(|subscription| subscription.row.filter.as_str())
+            .collect()
     }
 
     /// Makes a subscription get the retained messages that match it.
@@ -207,7 +210,9 @@ impl Subscriber {
         let mut shares = Vec::new();
         for number in numbers {
             let subscription = self.subscriptions.get_mut(number);
-            if let Some(subscription) = subscription.filter(|known| share_of(&known.row.filter).is_some()) {
+            if let Some(subscription) =
+                subscription.filter(|subscription| share_of(&subscription.row.filter).is_some())
+            {
                 subscription.row.joined = session.stored.number ^ u64::from(*number) << 48;
                 shares.push((*number, subscription.row.clone()));
             }
@@ -248,7 +253,9 @@ impl Subscriber {
                 codes.push(reason::NO_SUBSCRIPTION_EXISTED);
                 continue;
             };
-            if let Some(suspended) = self.subscriptions.get(&number).filter(|known| known.is_suspended) {
+            if let Some(suspended) =
+                self.subscriptions.get(&number).filter(|subscription| subscription.is_suspended)
+            {
                 self.shared.resign(&suspended.row);
             }
             self.stop(broker, session, number);

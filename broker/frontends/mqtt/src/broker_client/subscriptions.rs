@@ -22,7 +22,7 @@ const UNINDEXED_MAX: usize = 16;
 pub(super) type Numbers = SmallVec<[u32; 4]>;
 
 /// A filter without the name of its share.
-fn plain(filter: &str) -> &str {
+fn without_share_name(filter: &str) -> &str {
     share_of(filter).map_or(filter, |(_, filter)| filter)
 }
 
@@ -32,7 +32,8 @@ pub(super) struct Subscription {
     pub(super) since: BTreeMap<PartitionId, Offset>,
     /// Its filter is wider than the client's permissions, so each message is checked.
     pub(super) is_narrowed: bool,
-    /// The client has lost the permission for it. It delivers nothing, and `row` keeps what it has yet to get.
+    /// The client has lost the permission for the filter. The subscription delivers nothing, and `row` keeps the start
+    /// of its backlog.
     pub(super) is_suspended: bool,
     /// About how many bytes it takes in a saved session.
     pub(super) bytes: usize,
@@ -40,7 +41,7 @@ pub(super) struct Subscription {
 
 impl Subscription {
     /// Whether the client may receive a message that matches the filter.
-    pub(super) fn lets_through(&self, rights: &Rights, message: &Message) -> bool {
+    pub(super) fn is_permitted(&self, rights: &Rights, message: &Message) -> bool {
         !self.is_narrowed || rights.may_have(message.topic())
     }
 
@@ -67,7 +68,7 @@ struct Lookup {
 impl Lookup {
     fn insert(&mut self, filter: &str, number: u32) {
         self.by_filter.insert(filter.into(), number);
-        self.by_topic.insert(plain(filter), number);
+        self.by_topic.insert(without_share_name(filter), number);
     }
 }
 
@@ -124,16 +125,21 @@ impl Subscriptions {
     pub(super) fn find(&self, filter: &str) -> Option<u32> {
         match &self.lookup {
             Some(lookup) => lookup.by_filter.get(filter).copied(),
-            None => {
-                self.by_number.iter().find(|(_, known)| known.row.filter == filter).map(|(number, _)| *number)
-            }
+            None => self
+                .by_number
+                .iter()
+                .find(|(_, subscription)| subscription.row.filter == filter)
+                .map(|(number, _)| *number),
         }
     }
 
-    /// The subscriptions that match a topic, shared ones too, in the order of their numbers.
+    /// The subscriptions that match a topic, including shared subscriptions, in the order of their numbers.
     pub(super) fn matching_with_shares(&self, topic: &str) -> Numbers {
         let Some(lookup) = &self.lookup else {
-            let found = self.by_number.iter().filter(|(_, known)| matches(plain(&known.row.filter), topic));
+            let found = self
+                .by_number
+                .iter()
+                .filter(|(_, subscription)| matches(without_share_name(&subscription.row.filter), topic));
             return found.map(|(number, _)| *number).collect();
         };
         let mut found = Vec::new();
@@ -145,7 +151,9 @@ impl Subscriptions {
     /// The subscriptions that match a topic and aren't shared.
     pub(super) fn matching(&self, topic: &str) -> Numbers {
         let mut numbers = self.matching_with_shares(topic);
-        numbers.retain(|number| self.get(number).is_some_and(|known| share_of(&known.row.filter).is_none()));
+        numbers.retain(|number| {
+            self.get(number).is_some_and(|subscription| share_of(&subscription.row.filter).is_none())
+        });
         numbers
     }
 
@@ -156,7 +164,9 @@ impl Subscriptions {
         self.system += u32::from(is_system(&subscription.row.filter));
         if self.lookup.is_none() && self.len() >= UNINDEXED_MAX {
             let lookup = self.lookup.insert(Box::default());
-            self.by_number.iter().for_each(|(number, known)| lookup.insert(&known.row.filter, *number));
+            self.by_number
+                .iter()
+                .for_each(|(number, subscription)| lookup.insert(&subscription.row.filter, *number));
         }
         if let Some(lookup) = &mut self.lookup {
             lookup.insert(&subscription.row.filter, self.last_number);
@@ -174,9 +184,9 @@ impl Subscriptions {
 
     /// Gives a subscription the options of a later SUBSCRIBE with the same filter.
     pub(super) fn change_options(&mut self, number: u32, row: SubscriptionRow) {
-        if let Some(known) = self.by_number.get_mut(&number) {
-            let scopes = std::mem::take(&mut known.row.scopes);
-            known.row = SubscriptionRow { joined: known.row.joined, scopes, ..row };
+        if let Some(subscription) = self.by_number.get_mut(&number) {
+            let scopes = std::mem::take(&mut subscription.row.scopes);
+            subscription.row = SubscriptionRow { joined: subscription.row.joined, scopes, ..row };
         }
     }
 
@@ -187,7 +197,7 @@ impl Subscriptions {
         self.system -= u32::from(is_system(filter));
         if let Some(lookup) = &mut self.lookup {
             lookup.by_filter.remove(filter);
-            lookup.by_topic.remove(plain(filter), &number);
+            lookup.by_topic.remove(without_share_name(filter), &number);
         }
         for partition in removed.since.keys() {
             self.reached.entry(*partition).and_modify(|count| *count -= 1);

@@ -1,7 +1,7 @@
-//! The messages that a persistent session has passed because a change of permissions forbids their topics.
+//! The messages that a persistent session has skipped because a change of permissions forbids their topics.
 //!
-//! A partly forbidden subscription goes on delivering its other topics, so its cursor moves on. The session lists what it has
-//! passed, and a later connection with other permissions reads those messages again.
+//! A partly forbidden subscription keeps delivering its other topics, so its cursor advances. The session lists the skipped
+//! messages, and a later connection with other permissions reads them again.
 //!
 //! Invariant: the list is saved together with the cursors, so a message is either listed or read from the log again.
 
@@ -17,9 +17,10 @@ type Position = (PartitionId, Offset);
 /// The withheld messages of one connection.
 #[derive(Default)]
 pub(super) struct Withheld {
-    /// This connection may not have them, or has yet to reach them in the log for a subscription that has resumed.
+    /// The messages that this connection has no permission for, or that a resumed subscription has yet to reach in the
+    /// log.
     forbidden: BTreeSet<Position>,
-    /// They have to be read before the log, to find out whether they are permitted and still wanted.
+    /// The messages that have to be read before the log, to find out whether they are permitted and still wanted.
     unchecked: BTreeSet<Position>,
 }
 

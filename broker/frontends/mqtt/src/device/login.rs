@@ -113,7 +113,7 @@ fn unsupported(connect: &Connect<'_>) -> Option<Refusal> {
     if connect.version != Version::V5 {
         return None;
     }
-    // [MQTT5-4.12.0-1]: nobody would answer its AUTH.
+    // [MQTT5-4.12.0-1]: the hub wouldn't answer the client's AUTH.
     if connect.properties.authentication_method.is_some() {
         return Some(BAD_METHOD);
     }

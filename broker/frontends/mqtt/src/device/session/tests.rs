@@ -1,4 +1,4 @@
-//! Scripts of a session: what a client sends, what it gets, and what a leader is asked for.
+//! Tests a device session: the packets that it receives and sends, and its requests to the leader.
 
 use fleetline_devices::{ConnectionPlace, ErrorReply, SessionRow, SubscriptionRow};
 use fleetline_hub::devices::hub::MethodCall;
@@ -99,7 +99,7 @@ fn finish_subscribing(session: &mut Session) -> Vec<String> {
     remove
 }
 
-/// PUBACKs leave in the order of the PUBLISHes, whatever is ready first. [MQTT-4.6.0-2]
+/// PUBACKs leave in the order of the PUBLISHes, whichever is ready first. [MQTT-4.6.0-2]
 #[test]
 fn acknowledgements_keep_their_order() {
     let mut s = session(&[(TWIN, 1)]);
@@ -128,10 +128,10 @@ fn twin_answers_need_a_subscription() {
     assert_eq!(done(&mut s, Done::Twin { request: request("9", None), answer }), [""; 0]);
 }
 
-/// Several filters in one packet get a code each: at most QoS 1, and a failure for a foreign one.
+/// Several filters in one packet get a code each: at most QoS 1, and a failure for another device's filter.
 /// [MQTT-3.8.4-5], [MQTT-3.9.3-2]
 #[test]
-fn subscribing() {
+fn each_filter_of_a_subscribe_gets_its_own_code() {
     let mut s = session(&[]);
     let filters = [
         (COMMANDS, SubscribeOptions::with_qos(QoS::ExactlyOnce)),
@@ -153,9 +153,9 @@ fn command(sequence: u64) -> CommandRow {
     CommandRow { sequence, body: format!("c{sequence}").into_bytes().into(), ..CommandRow::default() }
 }
 
-/// Commands come within the window, are completed by PUBACK, and then the next are looked for.
+/// Commands are sent within the window. A PUBACK completes a command, and the session then fetches the next commands.
 #[test]
-fn commands() {
+fn commands_are_sent_within_the_window() {
     let mut s = session(&[(COMMANDS, 1)]);
     assert_eq!(s.next_work(), Some(Work::Commands { after: 0, limit: 2 }));
     let sent = done(&mut s, Done::Commands(vec![command(10), command(20)]));
@@ -169,7 +169,7 @@ fn commands() {
     assert_eq!(s.next_work(), Some(Work::Commands { after: 20, limit: 1 }));
     done(&mut s, Done::Commands(Vec::new()));
     take(&mut s, Packet::PubAck(fleetline_mqtt::Ack { packet_id: id(77), reason: 0 }));
-    assert_eq!(s.next_work(), None, "an unknown id is nothing");
+    assert_eq!(s.next_work(), None, "an unknown packet ID is ignored");
 }
 
 /// A command exceeds the device's packet size, is refused by its PUBACK, or has too long a topic.
@@ -194,10 +194,9 @@ fn a_command_that_the_device_does_not_take_is_rejected() {
     assert_eq!(s.next_work(), rejected(10));
 }
 
-/// A PUBACK that came too late doesn't end a command: it is looked for again, those behind it are not sent
-/// twice.
+/// A late PUBACK doesn't complete its command. The command is fetched again, and later commands aren't sent twice.
 #[test]
-fn lost_commands() {
+fn a_late_puback_does_not_complete_its_command() {
     let mut s = session(&[(COMMANDS, 1)]);
     s.next_work();
     done(&mut s, Done::Commands(vec![command(10), command(20)]));
@@ -210,9 +209,9 @@ fn lost_commands() {
     assert!(matches!(again.as_slice(), [line] if line.ends_with(" c10")), "{again:?}");
 }
 
-/// Desired changes come once each, with their version, and only to who listens.
+/// Each desired change is sent once, with its version.
 #[test]
-fn desired_changes() {
+fn each_desired_change_is_sent_once() {
     let change = |version| DesiredChange { version, patch: Bytes::from_static(b"{\"a\":1}") };
     let mut s = session(&[(DESIRED, 0)]);
     s.want_desired();
@@ -228,14 +227,14 @@ fn desired_changes() {
     assert!(s.on_done(Done::Forgotten { version: 40 }, &mut Vec::new()).is_err());
 }
 
-/// A device may read its twin before it listens: what changes in between comes when it does, and what it
-/// has read doesn't. [P9]
+/// A device may read its twin before it subscribes. It then gets the changes since that read, but no earlier changes.
+/// [P9]
 #[test]
-fn desired_changes_before_listening() {
+fn desired_changes_since_a_twin_read_are_sent_after_subscribing() {
     let change = |version| DesiredChange { version, patch: Bytes::from_static(b"{}") };
     let mut s = session(&[]);
     s.want_desired();
-    assert_eq!(s.next_work(), None, "nobody listens");
+    assert_eq!(s.next_work(), None, "the device hasn't subscribed");
     let answer = TwinAnswer { status: 200, desired: Some(5), ..TwinAnswer::default() };
     done(&mut s, Done::Twin { request: request("1", None), answer });
     subscribe(&mut s, DESIRED);
@@ -258,9 +257,9 @@ fn method(name: &str) -> (MethodJob, oneshot::Receiver<MethodAnswer>) {
     (MethodJob { call, answer }, answered)
 }
 
-/// A method goes to who listens, its answer back to who asked; a second answer is nothing.
+/// A method call goes to a subscribed device, and the response goes to the caller. A second response is ignored.
 #[test]
-fn methods() {
+fn a_method_call_gets_the_first_response_of_the_device() {
     let mut s = session(&[(METHODS, 1)]);
     let (job, mut answered) = method("reboot");
     let mut out = Vec::new();
@@ -275,9 +274,9 @@ fn methods() {
         (MethodAnswer::DONE, -5, b"{}".as_ref())
     );
     assert_eq!(acks(&mut s, 0), ["puback 3", "puback 3"]);
-    let mut deaf = session(&[]);
+    let mut unsubscribed = session(&[]);
     let (job, mut answered) = method("reboot");
-    deaf.on_method(job, &mut Vec::new());
+    unsubscribed.on_method(job, &mut Vec::new());
     assert_eq!(answered.try_recv().unwrap().outcome, MethodAnswer::NOT_ONLINE);
 }
 
@@ -295,7 +294,7 @@ fn request_ids_are_positive_and_have_at_most_seven_digits() {
 
 /// A forbidden packet ends the connection, with the reason that MQTT 5 has for it.
 #[test]
-fn violations() {
+fn a_forbidden_packet_ends_the_connection() {
     let qos2 = Publish {
         dup: false,
         qos: QoS::ExactlyOnce,
@@ -324,13 +323,13 @@ fn violations() {
         let close = session(&[]).on_packet(packet, &mut Vec::new()).unwrap_err();
         assert_eq!((close.reason, close.graceful), (expected, false));
     }
-    let good_bye = Packet::Disconnect { reason: 0, session_expiry: None };
-    assert!(session(&[]).on_packet(good_bye, &mut Vec::new()).unwrap_err().graceful);
+    let disconnect = Packet::Disconnect { reason: 0, session_expiry: None };
+    assert!(session(&[]).on_packet(disconnect, &mut Vec::new()).unwrap_err().graceful);
 }
 
-/// A client that doesn't wait for answers is not read on: nothing grows without a limit.
+/// The session stops reading from a client that doesn't wait for responses, so no queue grows without limit.
 #[test]
-fn bounds() {
+fn pending_acks_and_requests_are_limited() {
     let mut s = session(&[]);
     for n in 1..=8 {
         assert!(s.has_room());
