@@ -30,7 +30,7 @@ impl Hub {
         Hub { world, topics }
     }
 
-    async fn come(&self) -> Client {
+    async fn connect_accepted(&self) -> Client {
         let mut connect = Connect::new(Version::V311, "pump");
         (connect.username, connect.password) = (Some("plant"), Some(&b"secret"[..]));
         connect.clean_start = false;
@@ -77,7 +77,7 @@ async fn finish(client: &mut Client, count: usize) -> Vec<String> {
 async fn waiting_messages_outlast_retention_in_order() {
     for filter in ["site/1/#", "$share/pumps/site/1/#"] {
         let hub = Hub::new().await;
-        let mut pump = hub.come().await;
+        let mut pump = hub.connect_accepted().await;
         assert_eq!(pump.subscribe(1, &[(filter, QoS::AtLeastOnce)]).await, "suback 1 [01]");
         leave(pump).await;
         // By then, a shared subscription has left the memory.
@@ -89,11 +89,11 @@ async fn waiting_messages_outlast_retention_in_order() {
                 hub.trim().await;
             }
         }
-        let mut pump = hub.come().await;
+        let mut pump = hub.connect_accepted().await;
         assert_eq!(finish(&mut pump, orders.len()).await, orders, "{filter}");
         leave(pump).await;
         hub.trim().await;
-        assert_eq!(hub.come().await.now().await, None, "{filter}");
+        assert_eq!(hub.connect_accepted().await.now().await, None, "{filter}");
     }
 }
 
@@ -106,7 +106,7 @@ async fn waiting_telemetry_outlasts_retention_in_order() {
         let login = ClientRow { password: clients.hash(b"secret"), subscribe, ..ClientRow::default() };
         clients.put("plant", Some(&login)).await.unwrap();
         settle().await;
-        let mut archive = hub.come().await;
+        let mut archive = hub.connect_accepted().await;
         assert_eq!(archive.subscribe(1, &[(filter, QoS::AtLeastOnce)]).await, "suback 1 [01]");
         leave(archive).await;
         // By then, a shared subscription has left the memory.
@@ -123,7 +123,7 @@ async fn waiting_telemetry_outlasts_retention_in_order() {
         assert!(hub.topics.may_telemetry_wait(partition, last).await, "{filter}");
         assert_eq!(hub.topics.before_telemetry_trim(&[(partition, head.start..last)]).await, [partition]);
         hub.world.hub.trim(partition.0, last.0);
-        assert_eq!(finish(&mut hub.come().await, 3).await, ["a", "b", "c"], "{filter}");
+        assert_eq!(finish(&mut hub.connect_accepted().await, 3).await, ["a", "b", "c"], "{filter}");
     }
 }
 
@@ -132,7 +132,7 @@ async fn waiting_messages_of_forbidden_topics_are_counted() {
     let counts = Counts::default();
     let _guard = metrics::set_default_local_recorder(&counts);
     let hub = Hub::new().await;
-    let mut pump = hub.come().await;
+    let mut pump = hub.connect_accepted().await;
     // The login may receive only `site/1/#`.
     assert_eq!(pump.subscribe(1, &[("site/#", QoS::AtLeastOnce)]).await, "suback 1 [01]");
     leave(pump).await;
@@ -142,16 +142,16 @@ async fn waiting_messages_of_forbidden_topics_are_counted() {
     assert_eq!(counts.of("fleetline_topics_forbidden_total"), 1);
     hub.publish("site/2/order", 1, "logged").await;
     hub.publish("site/1/order", 1, "b").await;
-    let mut pump = hub.come().await;
+    let mut pump = hub.connect_accepted().await;
     assert_eq!(finish(&mut pump, 2).await, ["a", "b"]);
     assert_eq!(counts.of("fleetline_topics_forbidden_total"), 2);
 }
 
 /// The message that the client has received isn't sent again. The other message keeps its packet ID.
 #[tokio::test(start_paused = true)]
-async fn qos_2_continues_where_it_was_after_retention() {
+async fn a_qos_2_exchange_resumes_after_retention() {
     let hub = Hub::new().await;
-    let mut pump = hub.come().await;
+    let mut pump = hub.connect_accepted().await;
     pump.subscribe(1, &[("site/1/order", QoS::ExactlyOnce)]).await;
     hub.publish("site/1/order", 2, "a").await;
     hub.publish("site/1/order", 2, "b").await;
@@ -163,7 +163,7 @@ async fn qos_2_continues_where_it_was_after_retention() {
     leave(pump).await;
     hub.publish("site/1/order", 2, "c").await;
     hub.trim().await;
-    let mut pump = hub.come().await;
+    let mut pump = hub.connect_accepted().await;
     assert!(pump.next().await.starts_with("PubRel"));
     assert_eq!(pump.next().await, "publish 2 site/1/order b again");
     assert!(pump.next().await.ends_with(" site/1/order c"));

@@ -21,10 +21,10 @@ fn records(device: &str, count: u16) -> Vec<u8> {
     (1..=count).flat_map(record).collect()
 }
 
-/// A hub whose appends never end stops the reading of sockets: what a device can send is what the
-/// batches, one read, and its stream hold. When the hub goes on, everything is stored, in order.
+/// While appends hang, the hub stops reading sockets. A device can then send only as much as the batches, one read and
+/// its stream hold. When the appends resume, all records are stored in order.
 #[tokio::test(start_paused = true)]
-async fn appends_that_hang() {
+async fn hanging_appends_stop_the_reading_of_sockets() {
     let ingest = IngestOptions { batch_bytes: 32 << 10, window: 2, ..IngestOptions::default() };
     let world = World::with(MqttLimits::default(), ingest).await;
     let mut a = world.connect("a").await;
@@ -36,7 +36,7 @@ async fn appends_that_hang() {
     assert!(sent <= (3 * 32 + 64 + 256 + 4) << 10, "{sent}");
     assert!(sent >= 256 << 10, "{sent}");
     assert_eq!(world.hub.counts.appends.lock().len(), 2);
-    // Another device of the partition waits too: it isn't heard while it is stopped.
+    // Another device of the partition waits too: it gets no acknowledgement while the appends hang.
     let others = records("b", 100);
     let sent_by_b = b.send_some(&others).await;
     assert_eq!((a.now().await, b.now().await), (None, None));
@@ -68,9 +68,10 @@ async fn appends_that_hang() {
     assert_eq!(stored.len(), 2100);
 }
 
-/// A device that was stopped for longer than its keep-alive isn't closed for silence: it wasn't heard.
+/// A device isn't disconnected as idle if backpressure has stopped the reading of its socket for longer than its
+/// keep-alive.
 #[tokio::test(start_paused = true)]
-async fn stopped_is_not_silent() {
+async fn backpressure_does_not_expire_the_keep_alive() {
     let ingest = IngestOptions { batch_bytes: 32 << 10, window: 1, ..IngestOptions::default() };
     let world = World::with(MqttLimits::default(), ingest).await;
     let mut a = world.connected("a", Version::V311, |connect| connect.keep_alive = 10).await;
@@ -81,13 +82,13 @@ async fn stopped_is_not_silent() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     world.hub.appends.held.send_replace(false);
     assert_eq!(a.take(100).await.last().unwrap(), "puback 100");
-    // From here on it is.
+    // From here on the device is idle, so its keep-alive expires.
     assert_eq!(a.until_end().await, [""; 0]);
 }
 
-/// PUBLISHes that wait for their acknowledgement are bounded by the receive maximum that CONNACK told.
+/// The Receive Maximum of CONNACK limits the unacknowledged PUBLISH packets.
 #[tokio::test(start_paused = true)]
-async fn publishes_in_flight() {
+async fn in_flight_publishes_are_limited() {
     let limits = MqttLimits { in_flight_max: 100, ..MqttLimits::default() };
     let world = World::with(limits, IngestOptions::default()).await;
     let mut a = world.connect("a").await;
@@ -104,10 +105,10 @@ async fn publishes_in_flight() {
     assert_eq!(world.records().len(), 1000);
 }
 
-/// A client that keeps asking and doesn't read: the front end stops reading at its limit, and then closes the
-/// connection as idle.
+/// If a client keeps sending requests and doesn't read, the front end stops reading at its output limit. It then closes
+/// the connection as idle.
 #[tokio::test(start_paused = true)]
-async fn readers_that_do_not_read() {
+async fn a_client_that_does_not_read_is_closed_as_idle() {
     let limits = MqttLimits { output_bytes_max: 4 << 10, ..MqttLimits::default() };
     let world = World::with(limits, IngestOptions::default()).await;
     let mut a = world.connected("a", Version::V311, |connect| connect.keep_alive = 10).await;
@@ -119,9 +120,9 @@ async fn readers_that_do_not_read() {
     assert_eq!(world.context.connections(), 0);
 }
 
-/// Commands for a subscriber with QoS 0 that doesn't read stay in its queue; when it reads, they come.
+/// Commands stay queued while a QoS 0 subscriber doesn't read. They are delivered when it reads again.
 #[tokio::test(start_paused = true)]
-async fn commands_for_silent_readers() {
+async fn commands_stay_queued_while_the_client_does_not_read() {
     let limits = MqttLimits { output_bytes_max: 64 << 10, deliveries_max: 2, ..MqttLimits::default() };
     let world = World::with(limits, IngestOptions::default()).await;
     let mut a = world.connect("a").await;
@@ -130,7 +131,7 @@ async fn commands_for_silent_readers() {
         world.command("a", format!("{number} {}", "x".repeat(60_000)).as_bytes());
         settle().await;
     }
-    // Its stream holds four, the output two or three more, and then it is full.
+    // The stream holds four commands, and the output buffer two or three more.
     let queued = world.view("a").commands;
     assert!(queued >= 50 - 4 - 5, "{queued}");
     for number in 0..50 {
@@ -141,10 +142,10 @@ async fn commands_for_silent_readers() {
     assert_eq!(world.view("a").commands, 0);
 }
 
-/// Twin answers with QoS 1 that are never acknowledged: neither are there more of them open than the
-/// client takes ([MQTT5-3.3.4-9]), nor do packet ids run out.
+/// If QoS 1 twin responses are never acknowledged, the in-flight responses stay within the client's Receive Maximum
+/// ([MQTT5-3.3.4-9]), and packet IDs don't run out.
 #[tokio::test(start_paused = true)]
-async fn answers_that_are_never_acknowledged() {
+async fn unacknowledged_twin_responses_stay_within_the_receive_maximum() {
     let world = World::new().await;
     let mut a = world.connected("a", Version::V5, |connect| connect.properties.receive_maximum = 3).await;
     let answers = "$iothub/twin/res/#";
@@ -159,7 +160,7 @@ async fn answers_that_are_never_acknowledged() {
         open.extend((id != 0).then_some(id));
         assert!(open.len() <= 3, "{number}");
     }
-    // An acknowledgement makes room for one.
+    // An acknowledgement makes room for one message.
     a.puback(open[1]).await;
     a.send(&[get.clone(), get].concat()).await;
     let ids: Vec<String> =
@@ -167,9 +168,9 @@ async fn answers_that_are_never_acknowledged() {
     assert_eq!(ids, [open[2] + 1, 0].map(|id| id.to_string()));
 }
 
-/// All 65,535 packet ids are open at once: each is answered, in order, and the same ids again.
+/// All 65,535 packet IDs are in flight at once. Each is acknowledged in order, and can then be reused.
 #[tokio::test(start_paused = true)]
-async fn all_packet_ids() {
+async fn all_packet_ids_can_be_in_flight() {
     let limits = MqttLimits { in_flight_max: 65_535, ..MqttLimits::default() };
     let world =
         World::with(limits, IngestOptions { batch_bytes: 1 << 20, window: 8, ..IngestOptions::default() })
@@ -189,9 +190,9 @@ async fn all_packet_ids() {
     }
 }
 
-/// SUBSCRIBEs without end wait for their leader in a bounded queue.
+/// A flood of SUBSCRIBE packets waits for the leader in a bounded queue.
 #[tokio::test(start_paused = true)]
-async fn requests_without_end() {
+async fn pending_subscribes_are_limited() {
     let world = World::new().await;
     let mut a = world.connect("a").await;
     *world.hub.asks.failing.lock() = Some(fleetline_hub::stream::HubError::Unavailable("partition 0".into()));
@@ -205,12 +206,13 @@ async fn requests_without_end() {
     assert_eq!(a.next().await, "suback 7 [01]");
 }
 
-/// A device that sends more than it may is heard later, and loses nothing; others don't notice. It is told as loud.
+/// A device that exceeds its rate limit is throttled and loses no message. Other devices aren't affected. The node
+/// reports the device as its top talker.
 #[tokio::test(start_paused = true)]
-async fn limits_of_a_device() {
+async fn a_device_above_its_message_rate_is_throttled() {
     let world = World::new().await;
     world.hub.set(|settings| settings.limits.device.messages = 10);
-    // A node without limits looks for some now and then.
+    // A node without rate limits checks the settings for new limits only periodically.
     sleep(Duration::from_secs(10)).await;
     let mut a = world.connect("a").await;
     let mut b = world.connect("b").await;
@@ -221,28 +223,28 @@ async fn limits_of_a_device() {
         answer.loudest
     };
     assert!(loudest().is_empty());
-    let begun = Instant::now();
+    let started = Instant::now();
     a.send(&records("a", 100)).await;
     b.telemetry("b", "x", 1).await;
     assert_eq!(b.take(1).await, ["puback 1"]);
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     assert_eq!(a.take(100).await.last().unwrap(), "puback 100");
-    assert!((8..=10).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
-    let heard = loudest();
-    assert_eq!((heard.len(), heard[0].device.as_str()), (2, "a"));
-    assert!((10..=12).contains(&heard[0].messages) && heard[0].bytes > 10_000, "{heard:?}");
+    assert!((8..=10).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    let top_talkers = loudest();
+    assert_eq!((top_talkers.len(), top_talkers[0].device.as_str()), (2, "a"));
+    assert!((10..=12).contains(&top_talkers[0].messages) && top_talkers[0].bytes > 10_000, "{top_talkers:?}");
 }
 
-/// One that connects again and again waits for its turn; so do its requests.
+/// A device that reconnects repeatedly is throttled by the limit on operations.
 #[tokio::test(start_paused = true)]
-async fn limits_of_operations() {
+async fn reconnects_above_the_operation_rate_are_throttled() {
     let world = World::new().await;
     world.hub.set(|settings| settings.limits.device.operations = 1);
-    // A node without limits looks for some now and then.
+    // A node without rate limits checks the settings for new limits only periodically.
     sleep(Duration::from_secs(10)).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     for _ in 0..10 {
         drop(world.connect("a").await);
     }
-    assert!((8..=10).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+    assert!((8..=10).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
 }

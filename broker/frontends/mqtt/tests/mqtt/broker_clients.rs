@@ -12,7 +12,7 @@ use fleetline_types::PartitionId;
 use crate::integration::client::{Client, id, settle};
 use crate::integration::world::World;
 
-/// A hub with one login, which may publish anything and have `site/1/#`.
+/// A hub with one login, which may publish anything and subscribe to `site/1/#`.
 async fn world() -> World {
     world_with_topics().await.0
 }
@@ -30,8 +30,8 @@ pub async fn world_with_topics() -> (World, std::sync::Arc<Topics>) {
     (world, topics)
 }
 
-/// Says CONNECT for a session that is kept.
-async fn knock(world: &World, client_id: &str, will: Option<Will<'_>>) -> Client {
+/// Sends a CONNECT for a persistent session.
+async fn send_connect(world: &World, client_id: &str, will: Option<Will<'_>>) -> Client {
     let mut client = world.open();
     let username = Some("plant");
     let password = Some(&b"secret"[..]);
@@ -41,8 +41,8 @@ async fn knock(world: &World, client_id: &str, will: Option<Will<'_>>) -> Client
     client
 }
 
-async fn come(world: &World, client_id: &str, filter: Option<&str>) -> Client {
-    let mut client = knock(world, client_id, None).await;
+async fn connect_accepted(world: &World, client_id: &str, filter: Option<&str>) -> Client {
+    let mut client = send_connect(world, client_id, None).await;
     assert!(client.next().await.starts_with("connack 0x00"));
     if let Some(filter) = filter {
         assert_eq!(client.subscribe(1, &[(filter, QoS::AtLeastOnce)]).await, "suback 1 [01]");
@@ -51,26 +51,26 @@ async fn come(world: &World, client_id: &str, filter: Option<&str>) -> Client {
 }
 
 async fn publish(world: &World, topics: &[&str]) {
-    let mut client = come(world, "publisher", None).await;
+    let mut client = connect_accepted(world, "publisher", None).await;
     for topic in topics {
         client.publish(topic, b"x", 1).await;
         assert_eq!(client.next().await, "puback 1");
     }
 }
 
-/// [MQTT-4.4.0-1], whether or not the node has noticed that the last connection is over.
+/// [MQTT-4.4.0-1], whether or not the node has noticed that the previous connection has ended.
 #[tokio::test(start_paused = true)]
-async fn what_is_not_acknowledged_comes_again_under_its_id() {
+async fn an_unacknowledged_message_is_resent_with_its_packet_id() {
     for is_noticed in [true, false] {
         let world = world().await;
-        let mut first = come(&world, "reader", Some("site/1/+")).await;
+        let mut first = connect_accepted(&world, "reader", Some("site/1/+")).await;
         publish(&world, &["site/1/a", "site/1/b", "site/1/c"]).await;
         first.take(3).await;
         first.puback(1).await;
         first.puback(3).await;
         let _stands = (!is_noticed).then_some(first);
         settle().await;
-        let mut second = come(&world, "reader", None).await;
+        let mut second = connect_accepted(&world, "reader", None).await;
         publish(&world, &["site/1/d"]).await;
         assert_eq!(second.take(2).await, ["publish 2 site/1/b x again", "publish 1 site/1/d x"]);
     }
@@ -81,35 +81,35 @@ async fn what_is_not_acknowledged_comes_again_under_its_id() {
 async fn a_delivery_outlives_its_subscription() {
     for other in [None, Some("site/1/b")] {
         let world = world().await;
-        let mut first = come(&world, "reader", other).await;
+        let mut first = connect_accepted(&world, "reader", other).await;
         first.subscribe(2, &[("site/1/a", QoS::AtLeastOnce)]).await;
         publish(&world, &["site/1/a"]).await;
         assert_eq!(first.next().await, "publish 1 site/1/a x");
         first.unsubscribe(3, &["site/1/a"]).await;
         drop(first);
-        assert_eq!(come(&world, "reader", None).await.next().await, "publish 1 site/1/a x again");
+        assert_eq!(connect_accepted(&world, "reader", None).await.next().await, "publish 1 site/1/a x again");
     }
 }
 
-/// Whether messages come as they are published, or out of the log.
+/// Permissions apply both to live messages and to messages that are read from the log.
 #[tokio::test(start_paused = true)]
-async fn a_wide_filter_gives_what_its_client_may_have() {
+async fn a_wide_filter_delivers_only_permitted_topics() {
     let world = world().await;
-    let mut there = come(&world, "there", Some("#")).await;
-    drop(come(&world, "away", Some("+/+/a")).await);
+    let mut there = connect_accepted(&world, "there", Some("#")).await;
+    drop(connect_accepted(&world, "away", Some("+/+/a")).await);
     let refused = ["site/2/#", "$SYS/#", "$share/all/#"].map(|filter| (filter, QoS::AtLeastOnce));
     assert_eq!(there.subscribe(2, &refused).await, "suback 2 [80, 80, 80]");
     publish(&world, &["site/2/a", "site/1/a"]).await;
     assert_eq!(there.next().await, "publish 1 site/1/a x");
-    assert_eq!(come(&world, "away", None).await.next().await, "publish 1 site/1/a x");
+    assert_eq!(connect_accepted(&world, "away", None).await.next().await, "publish 1 site/1/a x");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_will_is_the_last_word() {
+async fn a_will_follows_the_messages_of_its_connection() {
     let world = world().await;
-    let mut reader = come(&world, "reader", Some("site/1/a")).await;
+    let mut reader = connect_accepted(&world, "reader", Some("site/1/a")).await;
     let will = Will { topic: "site/1/a", payload: b"offline", qos: QoS::AtLeastOnce, ..Will::default() };
-    let mut pump = knock(&world, "pump", Some(will)).await;
+    let mut pump = send_connect(&world, "pump", Some(will)).await;
     pump.next().await;
     let held = world.hub.appends.hold(Fate::done());
     pump.publish("site/1/a", b"online", 1).await;
@@ -119,7 +119,7 @@ async fn a_will_is_the_last_word() {
     assert_eq!(reader.take(2).await, ["publish 1 site/1/a online", "publish 2 site/1/a offline"]);
 }
 
-/// One PUBLISH for each of these levels, whose payloads count from 0.
+/// One PUBLISH for each of these QoS levels. The payloads count from 0.
 fn burst(topic: &str, levels: &[QoS], retain: bool) -> Vec<u8> {
     let mut packets = Vec::new();
     for (number, qos) in (0..).zip(levels.iter().copied()) {
@@ -136,7 +136,7 @@ async fn payloads(reader: &mut Client, count: usize) -> Vec<String> {
     reader.take(count).await.iter().map(|line| line.rsplit(' ').next().unwrap().to_owned()).collect()
 }
 
-/// P23 and P24 for every sequence of three levels, whichever path into the log is the slow one.
+/// P23 and P24 for every sequence of three QoS levels, whichever path into the log is slower.
 #[tokio::test(start_paused = true)]
 async fn order_holds_across_qos() {
     let all = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
@@ -146,8 +146,8 @@ async fn order_holds_across_qos() {
         let retain = case / 27 % 2 == 0;
         let is_ingest_slow = case / 54 == 0;
         let topic = format!("site/1/{case}");
-        let mut reader = come(&world, &format!("reader{case}"), Some(&topic)).await;
-        let mut publisher = come(&world, &format!("publisher{case}"), None).await;
+        let mut reader = connect_accepted(&world, &format!("reader{case}"), Some(&topic)).await;
+        let mut publisher = connect_accepted(&world, &format!("publisher{case}"), None).await;
         let slow = if is_ingest_slow { &world.hub.appends } else { &world.hub.asks };
         slow.held.send_replace(true);
         publisher.send(&burst(&topic, &levels, retain)).await;
@@ -155,17 +155,17 @@ async fn order_holds_across_qos() {
         slow.held.send_replace(false);
         assert_eq!(payloads(&mut reader, 3).await, ["0", "1", "2"], "{levels:?} in case {case}");
         if retain {
-            let mut late = come(&world, &format!("late{case}"), Some(&topic)).await;
+            let mut late = connect_accepted(&world, &format!("late{case}"), Some(&topic)).await;
             assert_eq!(payloads(&mut late, 1).await, ["2"], "{levels:?} in case {case}");
         }
     }
 }
 
-/// A message that waits for an earlier one doesn't hold up what its client is sent.
+/// A message that waits for an earlier message doesn't block deliveries to its client.
 #[tokio::test(start_paused = true)]
 async fn a_waiting_publisher_still_receives() {
     let world = world().await;
-    let mut both = come(&world, "both", Some("site/1/b")).await;
+    let mut both = connect_accepted(&world, "both", Some("site/1/b")).await;
     let _held = world.hub.asks.hold(Fate::done());
     both.send(&burst("site/1/a", &[QoS::ExactlyOnce, QoS::AtLeastOnce], false)).await;
     settle().await;
@@ -177,7 +177,7 @@ async fn a_waiting_publisher_still_receives() {
 #[tokio::test(start_paused = true)]
 async fn a_sparkplug_birth_with_qos_2() {
     let world = world().await;
-    let mut edge = come(&world, "edge", None).await;
+    let mut edge = connect_accepted(&world, "edge", None).await;
     edge.send(&burst("spBv1.0/plant/NBIRTH/edge", &[QoS::ExactlyOnce; 2], false)).await;
     edge.take(2).await;
     let records = world.hub.records_in(PartitionId::of_topics(0));
@@ -188,9 +188,9 @@ async fn a_sparkplug_birth_with_qos_2() {
 #[tokio::test(start_paused = true)]
 async fn a_will_follows_messages_of_qos_2() {
     let world = world().await;
-    let mut reader = come(&world, "reader", Some("site/1/a")).await;
+    let mut reader = connect_accepted(&world, "reader", Some("site/1/a")).await;
     let will = Will { topic: "site/1/a", payload: b"offline", qos: QoS::AtLeastOnce, ..Will::default() };
-    let mut pump = knock(&world, "pump", Some(will)).await;
+    let mut pump = send_connect(&world, "pump", Some(will)).await;
     pump.next().await;
     let held = world.hub.asks.hold(Fate::done());
     pump.send(&burst("site/1/a", &[QoS::ExactlyOnce], false)).await;
@@ -204,9 +204,9 @@ async fn a_will_follows_messages_of_qos_2() {
 #[tokio::test(start_paused = true)]
 async fn a_disconnect_behind_waiting_messages_cancels_the_will() {
     let world = world().await;
-    let mut reader = come(&world, "reader", Some("site/1/a")).await;
+    let mut reader = connect_accepted(&world, "reader", Some("site/1/a")).await;
     let will = Will { topic: "site/1/a", payload: b"offline", qos: QoS::AtLeastOnce, ..Will::default() };
-    let mut pump = knock(&world, "pump", Some(will)).await;
+    let mut pump = send_connect(&world, "pump", Some(will)).await;
     pump.next().await;
     world.hub.appends.held.send_replace(true);
     let messages = burst("site/1/a", &[QoS::ExactlyOnce, QoS::AtLeastOnce].repeat(2), false);
@@ -222,9 +222,9 @@ async fn a_disconnect_behind_waiting_messages_cancels_the_will() {
 
 /// An MQTT 5 client sends no PUBREL after a refusal, and uses the packet id again.
 #[tokio::test(start_paused = true)]
-async fn a_refused_repetition_frees_its_packet_id() {
+async fn a_refused_duplicate_frees_its_packet_id() {
     let world = world().await;
-    let mut reader = come(&world, "reader", Some("site/1/a")).await;
+    let mut reader = connect_accepted(&world, "reader", Some("site/1/a")).await;
     let mut connect = Connect::new(Version::V5, "pump");
     (connect.username, connect.password) = (Some("plant"), Some(&b"secret"[..]));
     (connect.clean_start, connect.properties.session_expiry) = (false, 3600);
@@ -250,7 +250,7 @@ async fn a_refused_repetition_frees_its_packet_id() {
 #[tokio::test(start_paused = true)]
 async fn joining_a_share_outlasts_an_election() {
     let world = world().await;
-    let mut member = come(&world, "member", None).await;
+    let mut member = connect_accepted(&world, "member", None).await;
     world.hub.lead(PartitionId::of_topics(0), None);
     member.send_subscribe(1, &[("$share/all/site/1/#", QoS::AtLeastOnce)]).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -259,19 +259,19 @@ async fn joining_a_share_outlasts_an_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn beyond_the_bound_of_logins_clients_hear_to_come_later() {
+async fn logins_beyond_the_limit_get_server_unavailable() {
     let world = world().await;
-    let _known = come(&world, "first", None).await;
+    let _known = connect_accepted(&world, "first", None).await;
     world.hub.asks.held.send_replace(true);
     let mut waiting = Vec::new();
     for number in 0..2000 {
-        waiting.push(knock(&world, &number.to_string(), None).await);
+        waiting.push(send_connect(&world, &number.to_string(), None).await);
     }
     settle().await;
-    assert_eq!(knock(&world, "late", None).await.next().await, "connack 0x03 present=false");
+    assert_eq!(send_connect(&world, "late", None).await.next().await, "connack 0x03 present=false");
     world.hub.asks.held.send_replace(false);
     for client in &mut waiting {
         assert_eq!(client.next().await, "connack 0x00 present=false");
     }
-    come(&world, "late", None).await;
+    connect_accepted(&world, "late", None).await;
 }

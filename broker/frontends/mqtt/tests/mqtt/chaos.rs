@@ -1,5 +1,5 @@
-//! Appends that fail in every way, in random order, while identities are taken over: whatever happens,
-//! records are stored once, in order, and those that were acknowledged are there.
+//! Appends fail in every way and in random order, while connections are taken over. Records must be stored at most once
+//! and in order, and every acknowledged record must be stored.
 
 use fleetline_hub::stream::HubError;
 
@@ -8,10 +8,10 @@ use fleetline_hub::memory::Fate;
 use crate::integration::client::{Client, settle};
 use crate::integration::world::World;
 
-/// Numbers that look random; the same for the same seed.
-struct Draw(u64);
+/// A seeded pseudo-random number generator.
+struct Rng(u64);
 
-impl Draw {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -20,7 +20,7 @@ impl Draw {
     }
 }
 
-/// A device and what it has sent; "session.number" is a record's body.
+/// A device and its sent records. A record's body is "session.number".
 struct Sender {
     name: &'static str,
     client: Client,
@@ -40,14 +40,14 @@ impl Sender {
         self.client.telemetry(self.name, &body, self.number).await;
     }
 
-    /// Reads what is acknowledged; in order.
-    fn note(&mut self, line: &str) {
+    /// Records an acknowledgement, and checks that it is in order.
+    fn record_ack(&mut self, line: &str) {
         let expected = format!("puback {}", self.acked_now() + 1);
         assert_eq!(line, expected, "{} session {}", self.name, self.session);
         self.acked.push(format!("{}.{}", self.session, self.acked_now() + 1));
     }
 
-    /// How many of this session are acknowledged.
+    /// The number of acknowledged records in the current session.
     fn acked_now(&self) -> u16 {
         let prefix = format!("{}.", self.session);
         self.acked.iter().filter(|body| body.starts_with(&prefix)).count() as u16
@@ -58,7 +58,7 @@ impl Sender {
             if line == "end" {
                 break;
             }
-            self.note(&line);
+            self.record_ack(&line);
         }
         self.client = world.connect(self.name).await;
         (self.session, self.number) = (self.session + 1, 0);
@@ -67,13 +67,13 @@ impl Sender {
     async fn all_acked(&mut self) {
         while self.acked_now() < self.number {
             let line = self.client.next().await;
-            self.note(&line);
+            self.record_ack(&line);
         }
     }
 }
 
-fn script(draw: &mut Draw) -> Fate {
-    match draw.below(5) {
+fn script(rng: &mut Rng) -> Fate {
+    match rng.below(5) {
         0 => Fate::refused(HubError::Unavailable("partition 0".into())),
         1 => Fate::refused(HubError::Unknown("never proposed".into())),
         2 => Fate::unheard(),
@@ -82,27 +82,27 @@ fn script(draw: &mut Draw) -> Fate {
 }
 
 async fn run(seed: u64) {
-    let mut draw = Draw(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let world = World::new().await;
     world.add("c");
     let mut senders =
         [Sender::new(&world, "a").await, Sender::new(&world, "b").await, Sender::new(&world, "c").await];
     let mut gates = Vec::new();
     for _ in 0..150 {
-        match draw.below(16) {
-            0..=2 => world.hub.appends.next(script(&mut draw)),
+        match rng.below(16) {
+            0..=2 => world.hub.appends.next(script(&mut rng)),
             3..=5 => {
-                let script = script(&mut draw);
+                let script = script(&mut rng);
                 gates.push(world.hub.appends.hold(script));
             }
             6 | 7 if !gates.is_empty() => {
-                let gate = gates.swap_remove(draw.below(gates.len() as u64) as usize);
+                let gate = gates.swap_remove(rng.below(gates.len() as u64) as usize);
                 gate.send(()).unwrap();
             }
-            8 => drop(world.hub.appends.deliver_stray(draw.below(8) as usize)),
+            8 => drop(world.hub.appends.deliver_stray(rng.below(8) as usize)),
             9 | 10 => settle().await,
             11 => senders[2].take_over(&world).await,
-            _ => senders[draw.below(3) as usize].send().await,
+            _ => senders[rng.below(3) as usize].send().await,
         }
     }
     gates.into_iter().for_each(|gate| gate.send(()).unwrap());
@@ -119,14 +119,14 @@ async fn run(seed: u64) {
     for sender in &senders {
         let prefix = format!("{} ", sender.name);
         let bodies: Vec<&str> = records.iter().filter_map(|line| line.strip_prefix(&prefix)).collect();
-        let places: Vec<(u32, u16)> = bodies
+        let sequence: Vec<(u32, u16)> = bodies
             .iter()
             .map(|body| body.split_once('.').unwrap())
             .map(|(session, number)| (session.parse().unwrap(), number.parse().unwrap()))
             .collect();
-        assert!(places.is_sorted_by(|a, b| a < b), "seed {seed}, {}: {places:?}", sender.name);
+        assert!(sequence.is_sorted_by(|a, b| a < b), "seed {seed}, {}: {sequence:?}", sender.name);
         let lost = sender.acked.iter().find(|body| !bodies.contains(&body.as_str()));
-        assert_eq!(lost, None, "seed {seed}, {}: {places:?}", sender.name);
+        assert_eq!(lost, None, "seed {seed}, {}: {sequence:?}", sender.name);
     }
 }
 

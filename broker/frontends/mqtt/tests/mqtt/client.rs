@@ -1,4 +1,4 @@
-//! A client that says what it is told to, right or wrong, and reads answers as lines of text.
+//! A test client that sends any packet, valid or not, and returns the responses as lines of text.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use fleetline_mqtt::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
-/// Virtual time after which nothing comes any more: longer than any bound of the front.
+/// The virtual time after which no packet is expected. It exceeds every timeout of the front end.
 const NEVER: Duration = Duration::from_secs(100_000);
 
-/// Lets everything happen that can happen now. Virtual time moves only when all tasks wait.
+/// Runs all tasks until they are idle. Virtual time advances only when all tasks wait.
 pub async fn settle() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
@@ -62,7 +62,7 @@ impl Client {
         self.io.write_all(bytes).await.unwrap();
     }
 
-    /// As much of `bytes` as is taken now.
+    /// Sends as much of `bytes` as the stream accepts now.
     pub async fn send_some(&mut self, bytes: &[u8]) -> usize {
         let mut sent = 0;
         while sent < bytes.len() {
@@ -95,7 +95,7 @@ impl Client {
         self.publish(&events(device), payload.as_bytes(), packet_id).await;
     }
 
-    /// Subscribes and gives the answer.
+    /// Subscribes and returns the response.
     pub async fn subscribe(&mut self, packet_id: u16, filters: &[(&str, QoS)]) -> String {
         self.send_subscribe(packet_id, filters).await;
         self.next().await
@@ -135,7 +135,7 @@ impl Client {
         self.send(&out).await;
     }
 
-    /// The next packet as a line; "end" when the front has closed.
+    /// The next packet as a line; "end" when the front end has closed the connection.
     pub async fn next(&mut self) -> String {
         self.next_as(line).await
     }
@@ -166,7 +166,7 @@ impl Client {
         lines
     }
 
-    /// The next packet if it is there now.
+    /// The next packet if it has already arrived.
     pub async fn now(&mut self) -> Option<String> {
         tokio::select! {
             biased;
@@ -175,7 +175,7 @@ impl Client {
         }
     }
 
-    /// All that comes until the front closes.
+    /// All packets until the front end closes the connection.
     pub async fn until_end(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
         loop {

@@ -11,7 +11,7 @@ use crate::integration::world::World;
 
 const COMMANDS: &str = "devices/a/messages/devicebound/#";
 
-/// Packet id and body of the commands that are there now.
+/// The packet ID and the body of each command that has arrived.
 async fn arrived(client: &mut Client) -> Vec<(u16, String)> {
     let mut lines = Vec::new();
     while let Some(line) = client.now().await {
@@ -26,10 +26,10 @@ fn bodies(arrived: &[(u16, String)]) -> Vec<&str> {
     arrived.iter().map(|(_, body)| body.as_str()).collect()
 }
 
-/// PUBACK completes a command; what isn't acknowledged comes again on the next connection
-/// ([MQTT-4.4.0-1]), in order, and what is, never.
+/// PUBACK completes a command. Unacknowledged commands are resent in order on the next connection ([MQTT-4.4.0-1]).
+/// Acknowledged commands are never resent.
 #[tokio::test(start_paused = true)]
-async fn redelivery() {
+async fn only_unacknowledged_commands_are_redelivered() {
     let world = World::new().await;
     for body in ["1", "2", "3", "4"] {
         world.command("a", body.as_bytes());
@@ -41,7 +41,7 @@ async fn redelivery() {
     client.puback(first[1].0).await;
     settle().await;
     assert_eq!(world.view("a").commands, 3);
-    // A second acknowledgement, and one of nothing, are nothing.
+    // A duplicate PUBACK and a PUBACK with an unknown packet ID are ignored.
     client.puback(first[1].0).await;
     client.puback(999).await;
     assert_eq!(client.ping().await, "pingresp");
@@ -61,10 +61,10 @@ async fn redelivery() {
     assert_eq!(arrived(&mut world.connect("a").await).await, []);
 }
 
-/// No more messages are in flight than the client accepts. Each acknowledgement makes room for one.
+/// No more messages are in flight than the client accepts. Each acknowledgement makes room for one message.
 /// [MQTT5-3.3.4-9]
 #[tokio::test(start_paused = true)]
-async fn receive_maximum() {
+async fn commands_stay_within_the_receive_maximum() {
     let world = World::new().await;
     let receive = |connect: &mut fleetline_mqtt::Connect<'_>| connect.properties.receive_maximum = 2;
     let mut client = world.connected("a", Version::V5, receive).await;
@@ -83,10 +83,9 @@ async fn receive_maximum() {
     assert_eq!(world.view("a").commands, 0);
 }
 
-/// Wakes that come twice, or for nothing, deliver nothing twice; a wake that is lost is made good by
-/// the next.
+/// Duplicate or spurious wake-ups deliver no command twice. The next wake-up makes up for a lost wake-up.
 #[tokio::test(start_paused = true)]
-async fn wakes() {
+async fn duplicate_and_lost_wake_ups_deliver_each_command_once() {
     let world = World::new().await;
     let mut client = world.connect("a").await;
     client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
@@ -104,9 +103,9 @@ async fn wakes() {
     assert_eq!(bodies(&arrived(&mut client).await), ["2", "3"]);
 }
 
-/// While the leader can't be asked nothing is lost: neither commands nor acknowledgements.
+/// While the leader is unavailable, no command and no acknowledgement is lost.
 #[tokio::test(start_paused = true)]
-async fn no_leader() {
+async fn commands_and_acks_survive_a_leader_outage() {
     let world = World::new().await;
     let mut client = world.connect("a").await;
     client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
@@ -122,10 +121,9 @@ async fn no_leader() {
     assert_eq!(world.view("a").commands, 1);
 }
 
-/// An acknowledgement counts, even if the client disconnects at once and the leader can't be asked just
-/// then.
+/// An acknowledgement counts even if the client disconnects at once while the leader is unavailable.
 #[tokio::test(start_paused = true)]
-async fn acknowledged_and_gone() {
+async fn an_ack_before_a_disconnect_survives_a_leader_outage() {
     let world = World::new().await;
     let mut client = world.connect("a").await;
     client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
@@ -145,8 +143,8 @@ async fn acknowledged_and_gone() {
     assert_eq!((view.commands, view.session.unwrap().connected), (0, false));
 }
 
-/// [MQTT5-3.1.2-24], [MQTT5-3.1.2-25]: a command that is larger than the client takes isn't sent, and leaves
-/// the queue. The next ones come.
+/// [MQTT5-3.1.2-24], [MQTT5-3.1.2-25]: a command above the client's Maximum Packet Size isn't sent, and leaves the
+/// queue. Later commands are delivered.
 #[tokio::test(start_paused = true)]
 async fn packets_too_large_for_the_client() {
     let world = World::new().await;
@@ -162,7 +160,7 @@ async fn packets_too_large_for_the_client() {
 
 /// The device gets both messages at each start. Its old connection either ends, or stays open until it is taken over.
 #[tokio::test(start_paused = true)]
-async fn a_command_that_crashes_its_device_ends_alone() {
+async fn a_poison_command_does_not_discard_the_next_command() {
     for stays_open in [false, true] {
         let world = World::new().await;
         world.hub.raise_level(4);
@@ -218,7 +216,7 @@ async fn an_acknowledgement_for_an_earlier_connection_completes_no_other_command
     assert_eq!(world.view("a").commands, 1);
 }
 
-/// The first connection is lost, so the later ones record their deliveries in advance.
+/// The first connection is lost, so the later connections record their deliveries in advance.
 #[tokio::test(start_paused = true)]
 async fn normal_disconnects_do_not_count_as_deliveries() {
     let world = World::new().await;

@@ -19,7 +19,7 @@ fn connect_bytes() -> Vec<u8> {
     out
 }
 
-/// Sends what is no CONNECT; gives what came back until the front closed.
+/// Sends bytes that aren't a CONNECT, and returns the responses until the front end closes the connection.
 async fn refused(world: &World, bytes: &[u8]) -> Vec<u8> {
     let mut client = world.open();
     client.send(bytes).await;
@@ -28,10 +28,10 @@ async fn refused(world: &World, bytes: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// [MQTT-3.1.0-1]: what isn't CONNECT closes the connection at once, whatever its length claims, and is
-/// counted. Nothing is answered. Reserved types, wrong flags and a length of five bytes too.
+/// [MQTT-3.1.0-1]: any first packet but CONNECT closes the connection at once, whatever length it claims. The refusal
+/// is counted, and no response is sent. This includes reserved types, wrong flags and a length of five bytes.
 #[tokio::test(start_paused = true)]
-async fn first_packets_that_are_no_connect() {
+async fn a_first_packet_other_than_connect_closes_the_connection() {
     let counts = Counts::default();
     let _guard = metrics::set_default_local_recorder(&counts);
     let world = World::new().await;
@@ -51,18 +51,18 @@ async fn first_packets_that_are_no_connect() {
         ("text", b"GET / HTTP/1.1\r\n\r\n"),
         ("a connect that ends early", &[0x10, 4, 0, 4, b'M', b'Q']),
     ];
-    for (place, (what, bytes)) in rows.into_iter().enumerate() {
+    for (index, (what, bytes)) in rows.into_iter().enumerate() {
         assert_eq!(refused(&world, bytes).await, [0; 0], "{what}");
-        assert_eq!(counts.refused("malformed_connect"), place as u64 + 1, "{what}");
+        assert_eq!(counts.refused("malformed_connect"), index as u64 + 1, "{what}");
     }
-    // No time had to pass, nothing is left.
+    // No timeout was needed, and no connection is left.
     assert!(started.elapsed() < Duration::from_secs(1));
     assert_eq!((world.context.connections(), world.records().len()), (0, 0));
 }
 
 /// [MQTT-3.1.2-2]: an unknown level of the protocol is answered with return code 1.
 #[tokio::test(start_paused = true)]
-async fn unknown_levels() {
+async fn an_unknown_protocol_level_is_refused() {
     let world = World::new().await;
     for level in [0, 3, 6, 255] {
         let mut bytes = connect_bytes();
@@ -71,7 +71,7 @@ async fn unknown_levels() {
     }
 }
 
-/// A CONNECT over a slow link is waited for; one byte a minute isn't.
+/// The front end waits for a CONNECT over a slow link, but not for one byte a minute.
 #[tokio::test(start_paused = true)]
 async fn connects_take_thirty_seconds_at_the_most() {
     let counts = Counts::default();
@@ -85,7 +85,7 @@ async fn connects_take_thirty_seconds_at_the_most() {
     assert_eq!((slow.next().await, mute.next().await), ("end".to_owned(), "end".to_owned()));
     assert_eq!(started.elapsed().as_secs(), 30);
     assert_eq!(counts.refused("connect_timeout"), 2);
-    // Bytes that keep coming don't make it longer.
+    // Further bytes don't extend the timeout.
     let started = Instant::now();
     let mut dripping = world.open();
     for byte in &bytes[..5] {
@@ -100,7 +100,7 @@ async fn connects_take_thirty_seconds_at_the_most() {
 /// A slow client may finish its CONNECT while permits are left. Peers that take all permits don't hold their sockets any
 /// longer, and don't block clients that send their CONNECT in time.
 #[tokio::test(start_paused = true)]
-async fn few_are_waited_for_long() {
+async fn slow_connects_are_limited_by_permits() {
     let limits = MqttLimits { late_connects_max: 1, ..MqttLimits::default() };
     let world = World::with(limits, IngestOptions::default()).await;
     let started = Instant::now();
@@ -116,7 +116,7 @@ async fn few_are_waited_for_long() {
     assert!(world.login_on(slow, "a", Version::V311, |_| {}).await.1.starts_with("connack 0x00"));
 }
 
-/// Beyond the limit on connections a peer is closed unread; room that becomes free is given again.
+/// Beyond the connection limit, a new connection is closed without being read. A freed slot is reused.
 #[tokio::test(start_paused = true)]
 async fn connections_are_bounded() {
     let counts = Counts::default();
@@ -131,7 +131,7 @@ async fn connections_are_bounded() {
     world.connect("a").await;
 }
 
-/// Logs in with these; gives the return code.
+/// Logs in with these credentials, and returns the CONNACK return code.
 async fn code(world: &World, version: Version, id: &str, username: &str, password: &str) -> String {
     let mut client = world.open();
     let mut connect = Connect::new(version, id);
@@ -144,10 +144,10 @@ async fn code(world: &World, version: Version, id: &str, username: &str, passwor
     answer.split(' ').nth(1).unwrap().to_owned()
 }
 
-/// Tokens: expired, of another device, of a common prefix, escaped twice, of another key, without the
-/// right. All get the same answer, and none opens a session.
+/// Invalid tokens: expired, for another device, for a common prefix, escaped twice, signed with another key, or without
+/// the permission. All get the same response, and none opens a session.
 #[tokio::test(start_paused = true)]
-async fn tokens() {
+async fn invalid_tokens_are_refused() {
     let world = World::new().await;
     world.add("ab");
     let own = "hub.example/devices/a";
@@ -188,9 +188,9 @@ async fn tokens() {
     }
 }
 
-/// Client id and user name must speak of the same identity and of this hub.
+/// The client ID and the user name must name the same identity, and this hub.
 #[tokio::test(start_paused = true)]
-async fn logins() {
+async fn client_id_and_user_name_must_agree() {
     let world = World::new().await;
     world.add("A");
     let token = world.token("hub.example/devices/a", 60);
@@ -234,7 +234,7 @@ async fn logins() {
 
 /// A request that is too long is refused permanently, because a retry doesn't make it shorter.
 #[tokio::test(start_paused = true)]
-async fn what_is_too_long_for_the_leader() {
+async fn an_oversized_login_is_refused_permanently() {
     let world = World::new().await;
     let token = world.token("hub.example/devices/a", 60);
     for (len, v311, v5) in [(1024, "0x00", "0x00"), (1025, "0x04", "0x86")] {
@@ -246,7 +246,7 @@ async fn what_is_too_long_for_the_leader() {
 
 /// The codes 4 and 5 make SDKs give up for good, so a hub that can't answer now always uses code 3.
 #[tokio::test(start_paused = true)]
-async fn no_leader_is_no_refusal() {
+async fn a_login_without_a_leader_gets_a_retryable_code() {
     let world = World::new().await;
     for error in [
         HubError::Unavailable("partition 0".into()),
@@ -266,8 +266,8 @@ async fn no_leader_is_no_refusal() {
     world.connect("a").await;
 }
 
-/// [MQTT5-3.2.2-12], [MQTT5-3.2.2-13]: a will that needs what the server doesn't have is refused with
-/// CONNECT, and so is one that isn't the device's own telemetry.
+/// [MQTT5-3.2.2-12], [MQTT5-3.2.2-13]: a CONNECT is refused if its will needs an unsupported feature, or isn't the
+/// device's own telemetry.
 #[tokio::test(start_paused = true)]
 async fn wills_are_validated_at_once() {
     let world = World::new().await;
@@ -304,7 +304,7 @@ async fn authentication_methods() {
     assert_eq!(client.next().await, "end");
 }
 
-/// CONNACK of MQTT 5 says what the front doesn't have, and how long silence may be.
+/// The MQTT 5 CONNACK lists the unsupported features and the server's keep-alive.
 #[tokio::test(start_paused = true)]
 async fn connack_properties() {
     use fleetline_mqtt::{Limits, Packet, decode};
@@ -342,9 +342,9 @@ async fn connack_properties() {
     }
 }
 
-/// A client may send on before CONNACK; nothing of it is lost, nothing is answered before CONNACK.
+/// A client may send more packets before CONNACK. None of them is lost, and none is answered before CONNACK.
 #[tokio::test(start_paused = true)]
-async fn packets_behind_connect() {
+async fn packets_sent_before_connack_are_handled_after_it() {
     let world = World::new().await;
     let token = world.token("hub.example/devices/a", 3600);
     let mut connect = Connect::new(Version::V311, "a");

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
 
-/// Keeps what is counted on the thread that has it as its recorder.
+/// A metrics recorder that keeps the counters of the thread on which it is installed.
 #[derive(Debug, Default)]
 pub struct Counts(Mutex<BTreeMap<String, Arc<AtomicU64>>>);
 
 impl Counts {
-    /// Refusals of the front by this reason.
+    /// The number of the front end's refusals with this reason.
     pub fn refused(&self, reason: &str) -> u64 {
         self.of(&format!("fleetline_mqtt_refused_total {reason}"))
     }

@@ -54,7 +54,7 @@ async fn receive(client: &mut Client, copy: &mut Value) {
     }
 }
 
-/// Connects a device that knows `first`. Its node hears of each burst only when the burst is over.
+/// Connects a device that knows `first`. Its node is notified of each burst only after the burst.
 async fn run(first: &Value, bursts: &[Vec<Step>]) {
     let world = World::new().await;
     world.hub.raise_level(4);
@@ -110,7 +110,7 @@ async fn run(first: &Value, bursts: &[Vec<Step>]) {
     }
 }
 
-/// Documents with few names, so that changes often meet.
+/// Documents with few names, so that changes often overlap.
 fn document() -> impl Strategy<Value = Value> {
     fn object(member: impl Strategy<Value = Value>) -> impl Strategy<Value = Value> {
         btree_map("[a-e]", member, 0..4).prop_map(|members| Value::Object(members.into_iter().collect()))

@@ -20,7 +20,7 @@ use crate::integration::world::{DEVICE_KEY, World};
 struct Play {
     world: World,
     client: Client,
-    /// Whom the client speaks for.
+    /// The identity of the client.
     key: DeviceKey,
     calls: VecDeque<JoinHandle<MethodAnswer>>,
     /// The request IDs of all method calls so far.
@@ -37,7 +37,7 @@ fn key_of(id: &str) -> DeviceKey {
 }
 
 /// Whether `text` is `pattern`, in which `…` stands for anything.
-fn fits(pattern: &str, text: &str) -> bool {
+fn matches_pattern(pattern: &str, text: &str) -> bool {
     let parts: Vec<&str> = pattern.split('…').collect();
     let [first, middle @ .., last] = parts.as_slice() else { return pattern == text };
     let Some(mut rest) = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last)) else {
@@ -202,11 +202,14 @@ impl Play {
             }
             "=" => self.serve(what, argument).await,
             "<" => {
-                let came = self.client.next().await;
-                let came = self.renumbered(came);
-                assert!(fits(&rest.replace("{rid}", "…"), &came), "expected: {rest}\n    came: {came}");
+                let received = self.client.next().await;
+                let received = self.renumbered(received);
+                assert!(
+                    matches_pattern(&rest.replace("{rid}", "…"), &received),
+                    "expected: {rest}\n    came: {received}"
+                );
                 if let Some((before, _)) = rest.split_once("{rid}") {
-                    let rid: i32 = came[before.len()..].split(' ').next().unwrap().parse().unwrap();
+                    let rid: i32 = received[before.len()..].split(' ').next().unwrap().parse().unwrap();
                     assert!(!self.rids.contains(&rid), "the request ID {rid} is used twice");
                     self.rids.push(rid);
                 }
@@ -221,7 +224,7 @@ async fn play(text: &str) {
     for line in text.lines() {
         play.line(line).await;
     }
-    // Nothing more comes, and nothing is left of it.
+    // No further packet arrives, and no connection is left.
     settle().await;
     assert!(play.calls.is_empty());
     assert_eq!(play.world.hub.view(&DeviceKey::device("a")).commands, 0);
@@ -243,9 +246,9 @@ async fn go() {
     play(include_str!("../exchanges/go.txt")).await;
 }
 
-/// The pattern of the comparison refuses what it should.
+/// The pattern matcher rejects texts that don't match.
 #[test]
-fn patterns() {
+fn the_pattern_matcher_rejects_other_texts() {
     for (pattern, text, fit) in [
         ("a", "a", true),
         ("a", "ab", false),
@@ -254,6 +257,6 @@ fn patterns() {
         ("a…c…e", "abde", false),
         ("a…e", "abcd", false),
     ] {
-        assert_eq!(fits(pattern, text), fit, "{pattern} {text}");
+        assert_eq!(matches_pattern(pattern, text), fit, "{pattern} {text}");
     }
 }

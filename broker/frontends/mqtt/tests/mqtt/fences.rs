@@ -1,4 +1,4 @@
-//! Fences: what a session sent that is over is taken out, and nothing else.
+//! Fencing: the records of an ended session are removed from their batches, and all other records are kept.
 
 use std::sync::atomic::Ordering;
 
@@ -9,16 +9,16 @@ use fleetline_mqtt::Version;
 use crate::integration::client::{Client, settle};
 use crate::integration::world::World;
 
-/// A batch with records of several devices is refused for one of them: it is rebuilt without that
-/// one's records, and the others' are acknowledged in order.
+/// A batch with records of several devices is refused because one device is fenced. The batch is rebuilt without that
+/// device's records, and the other records are acknowledged in order.
 #[tokio::test(start_paused = true)]
-async fn batches_are_formed_anew() {
+async fn a_batch_is_rebuilt_without_the_fenced_device() {
     let world = World::new().await;
     world.add("c");
     let mut a = world.connect("a").await;
     let mut b = world.connect("b").await;
     let mut c = world.connected("c", Version::V5, |_| {}).await;
-    // The first is held, so that what follows comes into batches of several devices.
+    // The first appends are held, so that later records of several devices share batches.
     let first = world.hub.appends.hold(Fate::done());
     let second = world.hub.appends.hold(Fate::done());
     let others: Vec<_> = (0..2).map(|_| world.hub.appends.hold(Fate::done())).collect();
@@ -31,7 +31,7 @@ async fn batches_are_formed_anew() {
             settle().await;
         }
     }
-    // Four are in flight, the rest fills the fifth.
+    // Four batches are in flight, and the remaining records fill the fifth.
     assert_eq!(world.hub.counts.appends.lock().len() - before, 4);
     world.hub.silent.store(true, Ordering::SeqCst);
     world.disable("c");
@@ -42,7 +42,7 @@ async fn batches_are_formed_anew() {
     assert_eq!((a.take(30).await, b.take(30).await), (acks.clone(), acks));
     let last = c.until_end().await;
     assert_eq!(last.last().unwrap(), "disconnect 0x87");
-    // Nothing of c is stored, so nothing of it was acknowledged.
+    // No record of `c` is stored, so none was acknowledged.
     assert_eq!(last.len(), 1, "{last:?}");
     let records = world.records();
     for device in ["a", "b"] {
@@ -57,10 +57,10 @@ async fn batches_are_formed_anew() {
     assert_eq!(records.len(), 60);
 }
 
-/// A batch that is stored, whose answer is lost, and which a fence then refuses: its other records
-/// aren't stored a second time, and what follows is.
+/// A batch is stored, its response is lost, and a fence then refuses the retry. The records of other devices aren't
+/// stored twice, and their later records are stored.
 #[tokio::test(start_paused = true)]
-async fn fence_behind_a_lost_answer() {
+async fn a_fence_after_a_lost_response_duplicates_no_record() {
     let world = World::new().await;
     let mut a = world.connect("a").await;
     let mut b = world.connect("b").await;
@@ -74,7 +74,7 @@ async fn fence_behind_a_lost_answer() {
     b.telemetry("b", "1", 11).await;
     settle().await;
     let last = world.hub.appends.hold(Fate::done());
-    // One batch of both: it comes while the window is full.
+    // Both devices share a batch, because their records arrive while the window is full.
     a.telemetry("a", "2", 2).await;
     settle().await;
     b.telemetry("b", "2", 12).await;
@@ -92,13 +92,13 @@ async fn fence_behind_a_lost_answer() {
     let records = world.records();
     let of_b: Vec<&String> = records.iter().filter(|line| line.starts_with("b ")).collect();
     assert_eq!(of_b, ["b 0", "b 1", "b 2", "b 3"]);
-    // Stored before the fence, and nothing after it.
+    // Only the record from before the fence is stored.
     assert_eq!(records.iter().filter(|line| line.starts_with("a ")).count(), 1);
 }
 
-/// Records of both devices in one batch that is stored although nobody heard of it, then a fence.
+/// A batch with records of both devices is stored, its response is lost, and then one device is fenced.
 #[tokio::test(start_paused = true)]
-async fn mixed_batch_behind_a_lost_answer() {
+async fn a_fence_after_a_lost_response_keeps_a_mixed_batch() {
     let world = World::new().await;
     let mut a = world.connect("a").await;
     let mut b = world.connect("b").await;
@@ -127,9 +127,9 @@ async fn mixed_batch_behind_a_lost_answer() {
     assert_eq!(records, ["a 5", "a 6", "b 1", "b 2", "b 3", "b 4", "b 5", "b 6"]);
 }
 
-/// Only records of a session that is over are in a batch: nothing is left of it, what follows goes on.
+/// A batch that has only records of an ended session is dropped. Later batches are stored.
 #[tokio::test(start_paused = true)]
-async fn batches_that_vanish() {
+async fn a_batch_of_only_fenced_records_is_dropped() {
     for unknown in [false, true] {
         let world = World::new().await;
         let mut a = world.connect("a").await;
@@ -191,7 +191,7 @@ fn unavailable() -> Fate {
     Fate::refused(HubError::Unavailable("partition 0".into()))
 }
 
-async fn all_once(world: &World, a: &mut Client, b: &mut Client, of_c: &[&str]) {
+async fn assert_all_stored_once(world: &World, a: &mut Client, b: &mut Client, of_c: &[&str]) {
     assert_eq!(a.next().await, "puback 1");
     assert_eq!(b.take(5).await.last().unwrap(), "puback 5");
     while world.hub.appends.deliver_stray(0) {}
@@ -207,25 +207,25 @@ async fn all_once(world: &World, a: &mut Client, b: &mut Client, of_c: &[&str]) 
     assert_eq!(records, expected);
 }
 
-/// Both were stored and nobody heard of it; then the first is refused for a fence. What it holds is known
-/// to be there, and so is what is behind it: it isn't stored again under another number.
+/// Both batches were stored, and both responses were lost. A fence then refuses the retry of the first batch. Both
+/// batches are known to be stored, so neither is stored again under another sequence number.
 #[tokio::test(start_paused = true)]
 async fn two_lost_answers_and_a_fence() {
     let (world, mut a, mut b) = two_behind_a_fence(Fate::unheard(), Fate::unheard()).await;
-    all_once(&world, &mut a, &mut b, &["1"]).await;
+    assert_all_stored_once(&world, &mut a, &mut b, &["1"]).await;
 }
 
-/// The first was never stored, and shrinks; the second is given up, gets another number, and arrives
-/// late under its old one. It isn't stored twice, nor is the next one mistaken for it.
+/// The first batch was never stored, and shrinks. The second batch gets a new sequence number, and its first attempt
+/// arrives late with the old number. It isn't stored twice, and the next batch isn't mistaken for it.
 #[tokio::test(start_paused = true)]
-async fn late_arrivals_behind_a_fence() {
+async fn a_late_batch_after_a_fence_is_stored_once() {
     let (world, mut a, mut b) = two_behind_a_fence(unavailable(), Fate::stray()).await;
-    all_once(&world, &mut a, &mut b, &[]).await;
+    assert_all_stored_once(&world, &mut a, &mut b, &[]).await;
 }
 
-/// Neither was stored, both may arrive late.
+/// Neither batch was stored, and both may arrive late.
 #[tokio::test(start_paused = true)]
 async fn two_late_arrivals_and_a_fence() {
     let (world, mut a, mut b) = two_behind_a_fence(Fate::stray(), Fate::stray()).await;
-    all_once(&world, &mut a, &mut b, &[]).await;
+    assert_all_stored_once(&world, &mut a, &mut b, &[]).await;
 }

@@ -1,4 +1,4 @@
-//! A stream that keeps what is written until it is flushed, and takes its time for that, as TLS may.
+//! A stream that buffers writes until it is flushed, and flushes slowly, as TLS may.
 
 use std::io;
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use crate::integration::world::World;
 
-/// Passes on what was written only when it is flushed twice.
+/// Forwards the written bytes only on the second flush.
 struct Held {
     io: DuplexStream,
     held: Vec<u8>,
@@ -56,9 +56,9 @@ impl AsyncWrite for Held {
     }
 }
 
-/// The last answer arrives although nothing is written behind it.
+/// The last response arrives although no later write flushes it.
 #[tokio::test(start_paused = true)]
-async fn flushes_that_take_their_time() {
+async fn a_slow_flush_delivers_the_last_response() {
     let world = World::new().await;
     let client = world.open_through(256 << 10, |io| Held { io, held: Vec::new(), asked: false });
     let (mut client, answer) = world.login_on(client, "a", Version::V311, |_| {}).await;

@@ -1,4 +1,4 @@
-//! Packets that may not come once the session is open.
+//! Packets that are forbidden once the session is open.
 
 use fleetline_mqtt::{Auth, Connect, PublishProperties, QoS, UserProperties, Version, encode};
 
@@ -15,7 +15,7 @@ async fn answer(world: &World, version: Version, bytes: &[u8]) -> Vec<String> {
     client.until_end().await
 }
 
-/// Packets that both versions forbid. MQTT 5 is told why, 3.1.1 is closed.
+/// Packets that both versions forbid. An MQTT 5 client gets a reason code, and a 3.1.1 connection is just closed.
 #[tokio::test(start_paused = true)]
 async fn forbidden_in_both_versions() {
     let counts = Counts::default();
@@ -70,9 +70,9 @@ async fn forbidden_in_both_versions() {
     assert_eq!(world.records(), [""; 0]);
 }
 
-/// [MQTT-3.1.0-2]: a second CONNECT is a violation, a good one too.
+/// [MQTT-3.1.0-2]: a second CONNECT is a protocol violation, even if it is well-formed.
 #[tokio::test(start_paused = true)]
-async fn second_connects() {
+async fn a_second_connect_is_a_protocol_violation() {
     let world = World::new().await;
     for (version, expected) in [(Version::V311, vec![]), (Version::V5, vec!["disconnect 0x82"])] {
         let mut bytes = Vec::new();
@@ -81,7 +81,7 @@ async fn second_connects() {
     }
 }
 
-/// [MQTT-3.14.4-1]: what follows DISCONNECT isn't looked at.
+/// [MQTT-3.14.4-1]: packets after DISCONNECT are ignored.
 #[tokio::test(start_paused = true)]
 async fn packets_after_disconnect() {
     let world = World::new().await;
@@ -113,7 +113,7 @@ async fn forbidden_in_version_5() {
             PublishProperties { user_properties: UserProperties::from(many), ..packet.properties };
     });
     let rows: [(&str, &[u8], &str); 13] = [
-        // [MQTT5-3.15]: nobody has begun to authenticate.
+        // [MQTT5-3.15]: no authentication exchange has started.
         ("auth", &auth, "0x82"),
         ("an empty auth", &[0xf0, 0], "0x82"),
         // [MQTT5-3.3.2-8], [MQTT5-3.3.2-9]: aliases are above the maximum, which is 0.
@@ -129,7 +129,7 @@ async fn forbidden_in_version_5() {
         ("an unknown property", &[0x30, 6, 0, 1, b'a', 2, 0x7f, 0], "0x81"),
         ("a property twice", &[0x30, 8, 0, 1, b'a', 4, 1, 0, 1, 0], "0x82"),
         ("properties beyond the packet", &[0x30, 5, 0, 1, b'a', 0x7f, 1], "0x81"),
-        // [MQTT5-3.3.4-6]: a client has no subscription ids to tell.
+        // [MQTT5-3.3.4-6]: a client must not send subscription identifiers.
         ("a subscription id", &[0x30, 6, 0, 1, b'a', 2, 0x0b, 1], "0x81"),
     ];
     for (what, bytes, reason) in rows {
@@ -141,9 +141,9 @@ async fn forbidden_in_version_5() {
     assert_eq!(world.records(), [""; 0]);
 }
 
-/// QoS 2 with one id, sent again and again and never released, leaves nothing behind.
+/// A QoS 2 message that is resent with one packet ID and never released leaves no state behind.
 #[tokio::test(start_paused = true)]
-async fn qos_2_without_end() {
+async fn unreleased_qos_2_messages_leave_no_state() {
     let world = World::new().await;
     for dup in [false, true, true] {
         let packet = publish_with(Version::V5, &events("a"), b"x", 9, |packet| {
@@ -154,9 +154,9 @@ async fn qos_2_without_end() {
     assert_eq!((world.records().len(), world.connections.len()), (0, 0));
 }
 
-/// A packet that comes a byte at a time is one packet; two that come at once are two.
+/// Framing doesn't depend on reads: a packet may arrive byte by byte, and two packets may arrive in one read.
 #[tokio::test(start_paused = true)]
-async fn bytes_and_packets() {
+async fn framing_does_not_depend_on_read_boundaries() {
     let world = World::new().await;
     let mut client: Client = world.connect("a").await;
     let first = publish(Version::V311, &events("a"), b"1", 1);
@@ -172,7 +172,7 @@ async fn bytes_and_packets() {
     lines.sort();
     assert_eq!(lines, ["pingresp", "puback 1", "puback 2", "puback 3"]);
     assert_eq!(world.records(), ["a 1", "a 2", "a 3"]);
-    // An acknowledgement of what was never sent is nothing.
+    // An acknowledgement with an unknown packet ID is ignored.
     client.puback(id(500).get()).await;
     assert_eq!(client.ping().await, "pingresp");
 }

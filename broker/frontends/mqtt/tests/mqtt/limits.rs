@@ -27,7 +27,7 @@ async fn world() -> (World, Arc<Topics>) {
     (world, topics)
 }
 
-fn hello(version: Version, client_id: &str) -> Connect<'_> {
+fn connect_packet(version: Version, client_id: &str) -> Connect<'_> {
     Connect { username: Some("plant"), password: Some(b"secret"), ..Connect::new(version, client_id) }
 }
 
@@ -38,14 +38,14 @@ async fn answer(world: &World, connect: &Connect<'_>) -> (Client, String) {
     (client, answer)
 }
 
-async fn enter(world: &World, connect: &Connect<'_>) -> Client {
+async fn connect_accepted(world: &World, connect: &Connect<'_>) -> Client {
     let (client, answer) = answer(world, connect).await;
     assert_eq!(answer, ACCEPTED);
     client
 }
 
 async fn subscriber(world: &World, client_id: &str, filter: &str) -> Client {
-    let mut client = enter(world, &hello(Version::V5, client_id)).await;
+    let mut client = connect_accepted(world, &connect_packet(Version::V5, client_id)).await;
     assert_eq!(client.subscribe(1, &[(filter, ONE)]).await, "suback 1 [01]");
     client
 }
@@ -70,7 +70,7 @@ async fn assert_refusal(topics: &Topics, parts: &[&str]) {
 #[tokio::test(start_paused = true)]
 async fn many_filters_in_one_packet() {
     let (world, _) = world().await;
-    let mut client = enter(&world, &hello(Version::V5, "home")).await;
+    let mut client = connect_accepted(&world, &connect_packet(Version::V5, "home")).await;
     let names: Vec<String> = (0..500).map(|number| format!("site/1/{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let filters: Vec<_> = names.iter().map(|name| (*name, ONE)).collect();
@@ -86,7 +86,7 @@ async fn large_messages_take_every_path() {
         let topic = format!("site/1/{number}");
         let mut live = subscriber(&world, "live", &topic).await;
         let mut member = subscriber(&world, "member", &format!("$share/all/{topic}")).await;
-        let mut writer = enter(&world, &hello(Version::V5, "writer")).await;
+        let mut writer = connect_accepted(&world, &connect_packet(Version::V5, "writer")).await;
         send(&mut writer, Publish { topic: &topic, payload: b"small", qos: ONE, ..Publish::default() }).await;
         assert_eq!(writer.next().await, "puback 1");
         send(
@@ -111,7 +111,7 @@ async fn the_packet_limit_follows_the_setting_and_the_feature_level() {
         let (world, topics) = world_with_topics().await;
         world.hub.release.lock().level = level;
         world.hub.put(MQTT.name, format!(r#"{{"maxPacketBytes": {setting}}}"#));
-        let mut client = enter(&world, &hello(Version::V5, "camera")).await;
+        let mut client = connect_accepted(&world, &connect_packet(Version::V5, "camera")).await;
         let of_size = |bytes: usize| publish(Version::V5, "picture", &vec![0; bytes], 1);
         let fitting = limit - (of_size(limit).len() - limit);
         client.send(&of_size(fitting)).await;
@@ -127,12 +127,12 @@ async fn the_largest_will() {
     let (world, topics) = world_with_topics().await;
     let payload = vec![b'x'; 65_535];
     let will = Some(Will { topic: "site/1/a", payload: &payload, qos: ONE, ..Will::default() });
-    let connect = Connect { will, ..hello(Version::V5, "pump") };
+    let connect = Connect { will, ..connect_packet(Version::V5, "pump") };
     assert_eq!(answer(&world, &connect).await.1, "connack 0x95 present=false");
     assert_refusal(&topics, &["will refused", "site/1/a", "feature level 3"]).await;
     world.hub.release.lock().level = 3;
     let mut reader = subscriber(&world, "reader", "site/1/a").await;
-    drop(enter(&world, &connect).await);
+    drop(connect_accepted(&world, &connect).await);
     assert_eq!(payload_len(&mut reader).await, payload.len());
 }
 
@@ -152,7 +152,7 @@ async fn a_connect_that_is_too_large_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_stored_gets_its_code() {
+async fn an_unstorable_message_gets_its_reason_code() {
     let (world, topics) = world().await;
     let mut reader = subscriber(&world, "reader", "site/1/a").await;
     let properties = [("name", "value"); 256];
@@ -166,7 +166,7 @@ async fn what_cannot_be_stored_gets_its_code() {
     for (message, code, reason) in
         [(with(256), 0x97, "255 user"), (Publish { topic: &long, ..with(0) }, 0x90, "448 bytes")]
     {
-        let mut writer = enter(&world, &hello(Version::V5, "writer")).await;
+        let mut writer = connect_accepted(&world, &connect_packet(Version::V5, "writer")).await;
         send(&mut writer, message).await;
         assert!(writer.next().await.contains(&format!("reason: {code}")));
         assert_refusal(&topics, &["publish refused", "writer", reason]).await;
@@ -174,7 +174,7 @@ async fn what_cannot_be_stored_gets_its_code() {
         assert_eq!(writer.until_end().await, [format!("disconnect {code:#04x}")]);
     }
     assert_eq!(reader.now().await, None);
-    let mut writer = enter(&world, &hello(Version::V5, "writer")).await;
+    let mut writer = connect_accepted(&world, &connect_packet(Version::V5, "writer")).await;
     send(&mut writer, with(255)).await;
     assert_eq!(reader.next().await, "publish 1 site/1/a x");
 }
@@ -187,7 +187,8 @@ async fn long_topics_work_in_messages_filters_and_wills() {
     let line = |payload: &str| format!("publish 1 {topic} {payload}");
     let mut member = subscriber(&world, "member", &format!("$share/all/{topic}/#")).await;
     let will = Some(Will { topic: &topic, payload: b"gone", qos: ONE, retain: true, ..Will::default() });
-    let mut writer = enter(&world, &Connect { will, ..hello(Version::V5, "writer") }).await;
+    let mut writer =
+        connect_accepted(&world, &Connect { will, ..connect_packet(Version::V5, "writer") }).await;
     send(
         &mut writer,
         Publish { topic: &topic, payload: b"on", qos: ONE, retain: true, ..Publish::default() },
@@ -195,8 +196,8 @@ async fn long_topics_work_in_messages_filters_and_wills() {
     .await;
     assert_eq!(member.next().await, line("on"));
 
-    let persistent = Connect { clean_start: false, ..hello(Version::V311, "reader") };
-    let mut reader = enter(&world, &persistent).await;
+    let persistent = Connect { clean_start: false, ..connect_packet(Version::V311, "reader") };
+    let mut reader = connect_accepted(&world, &persistent).await;
     assert_eq!(reader.subscribe(1, &[(topic.as_str(), ONE)]).await, "suback 1 [01]");
     assert_eq!(reader.next().await, line("on"));
     reader.puback(1).await;
@@ -213,11 +214,11 @@ async fn a_topic_with_a_control_character_is_refused_but_a_stored_message_is_del
     let (world, topics) = world().await;
     let mut reader = subscriber(&world, "reader", "site/1/#").await;
     let odd = "site/1/a\r";
-    let mut writer = enter(&world, &hello(Version::V5, "writer")).await;
+    let mut writer = connect_accepted(&world, &connect_packet(Version::V5, "writer")).await;
     send(&mut writer, Publish { topic: odd, ..Publish::default() }).await;
     assert_eq!(writer.until_end().await, ["disconnect 0x90"]);
     let will = Some(Will { topic: odd, ..Will::default() });
-    let refused = answer(&world, &Connect { will, ..hello(Version::V5, "writer") }).await.1;
+    let refused = answer(&world, &Connect { will, ..connect_packet(Version::V5, "writer") }).await.1;
     assert_eq!(refused, "connack 0x90 present=false");
     let message = Outgoing { topic: odd, qos: 1, payload: b"x", ..Outgoing::default() };
     assert!(topics.publish("", &message).await.is_err());
@@ -239,7 +240,8 @@ async fn the_setting_allows_control_characters_in_topics_and_properties() {
     let mut reader = subscriber(&world, "reader", "site/1/#").await;
     let odd = "site/1/a\r";
     let will = Some(Will { topic: odd, ..Will::default() });
-    let mut writer = enter(&world, &Connect { will, ..hello(Version::V5, "writer") }).await;
+    let mut writer =
+        connect_accepted(&world, &Connect { will, ..connect_packet(Version::V5, "writer") }).await;
     let mut message = Publish { topic: odd, payload: b"x", qos: ONE, ..Publish::default() };
     let properties = [("trace", "a\nb")];
     message.properties.user_properties = properties.as_slice().into();
@@ -259,13 +261,14 @@ async fn the_setting_allows_control_characters_in_topics_and_properties() {
 #[tokio::test(start_paused = true)]
 async fn any_keep_alive_unless_the_setting_limits_it() {
     let (world, topics) = world().await;
-    let mut without = enter(&world, &hello(Version::V311, "without")).await;
+    let mut without = connect_accepted(&world, &connect_packet(Version::V311, "without")).await;
     for (longest, keep_alive, seconds) in [(0, 3600, 5400), (60, 3600, 90), (60, 0, 90), (60, 10, 15)] {
         world.hub.put(MQTT.name, format!(r#"{{"maxKeepAliveSeconds": {longest}}}"#));
-        let mut client = enter(&world, &Connect { keep_alive, ..hello(Version::V311, "meter") }).await;
-        let begun = Instant::now();
+        let mut client =
+            connect_accepted(&world, &Connect { keep_alive, ..connect_packet(Version::V311, "meter") }).await;
+        let started = Instant::now();
         assert_eq!(client.next().await, "end");
-        assert_eq!(begun.elapsed().as_secs(), seconds);
+        assert_eq!(started.elapsed().as_secs(), seconds);
         assert_refusal(&topics, &["meter", "keep-alive"]).await;
     }
     assert_eq!(without.ping().await, "pingresp");
@@ -275,8 +278,8 @@ async fn any_keep_alive_unless_the_setting_limits_it() {
 async fn sessions_of_3_1_1_expire_by_the_setting() {
     let (world, _) = world().await;
     world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 100}"#);
-    let connect = Connect { clean_start: false, ..hello(Version::V311, "logger") };
-    drop(enter(&world, &connect).await);
+    let connect = Connect { clean_start: false, ..connect_packet(Version::V311, "logger") };
+    drop(connect_accepted(&world, &connect).await);
     for (away, present) in [(90, true), (110, false)] {
         sleep(Duration::from_secs(away)).await;
         assert_eq!(answer(&world, &connect).await.1, format!("connack 0x00 present={present}"));
@@ -290,8 +293,8 @@ async fn a_session_never_gets_an_outdated_expiry() {
     world.node.fall_behind();
     world.node.set_lease(LeaseState::Expired);
     world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 100}"#);
-    let connect = Connect { clean_start: false, ..hello(Version::V311, "logger") };
-    drop(enter(&world, &connect).await);
+    let connect = Connect { clean_start: false, ..connect_packet(Version::V311, "logger") };
+    drop(connect_accepted(&world, &connect).await);
     sleep(Duration::from_secs(90)).await;
     assert_eq!(answer(&world, &connect).await.1, "connack 0x00 present=true");
 }
@@ -308,7 +311,7 @@ async fn a_local_client_keeps_its_session_without_the_lease() {
     world.node.set_lease(LeaseState::Lost);
     world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 100}"#);
     let connect = Connect { clean_start: false, ..Connect::new(Version::V311, "local") };
-    drop(enter(&world, &connect).await);
+    drop(connect_accepted(&world, &connect).await);
     sleep(Duration::from_secs(90)).await;
     assert_eq!(answer(&world, &connect).await.1, "connack 0x00 present=true");
 }
@@ -317,7 +320,7 @@ async fn a_local_client_keeps_its_session_without_the_lease() {
 async fn receive_maximum_and_hidden_reasons() {
     let (world, topics) = world().await;
     world.hub.put(MQTT.name, r#"{"receiveMaximum": 2, "hideReasons": true}"#);
-    let mut client = enter(&world, &hello(Version::V5, "eager")).await;
+    let mut client = connect_accepted(&world, &connect_packet(Version::V5, "eager")).await;
     assert_eq!(client.subscribe(1, &[("site/2/#", ONE)]).await, "suback 1 [80]");
     assert_refusal(&topics, &["subscription refused", "eager", "site/2/#", "permission"]).await;
     let _held = world.hub.appends.hold(Fate::done());
@@ -332,9 +335,10 @@ async fn receive_maximum_and_hidden_reasons() {
 async fn refused_logins_and_publishes_are_remembered() {
     let (world, topics) = world().await;
     assert_eq!(topics.last_refusal("plant").await, None);
-    answer(&world, &Connect { password: Some(b"wrong"), ..hello(Version::V311, "line\nbreak") }).await;
+    answer(&world, &Connect { password: Some(b"wrong"), ..connect_packet(Version::V311, "line\nbreak") })
+        .await;
     assert_refusal(&topics, &["connection refused", r"line\nbreak", "password"]).await;
-    let mut client = enter(&world, &hello(Version::V311, "pump")).await;
+    let mut client = connect_accepted(&world, &connect_packet(Version::V311, "pump")).await;
     client.publish("$SYS/mine", b"x", 1).await;
     assert_eq!(client.next().await, "puback 1");
     drop(client);
@@ -346,15 +350,16 @@ async fn refused_logins_and_publishes_are_remembered() {
 async fn a_refusal_names_the_error_of_the_cluster() {
     let (world, topics) = world().await;
     *world.hub.asks.failing.lock() = Some(HubError::Unavailable("partition 77".into()));
-    assert_eq!(answer(&world, &hello(Version::V5, "pump")).await.1, "connack 0x88 present=false");
+    assert_eq!(answer(&world, &connect_packet(Version::V5, "pump")).await.1, "connack 0x88 present=false");
     *world.hub.asks.failing.lock() = None;
     assert_refusal(&topics, &["connection refused", "partition 77"]).await;
 }
 
 /// Logs in with MQTT 3.1 and a persistent session.
-async fn enter_v31(world: &World, level: u8) -> Client {
+async fn connect_v31(world: &World, level: u8) -> Client {
     let mut standard = Vec::new();
-    encode::connect(&mut standard, &Connect { clean_start: false, ..hello(Version::V311, "old") }).unwrap();
+    encode::connect(&mut standard, &Connect { clean_start: false, ..connect_packet(Version::V311, "old") })
+        .unwrap();
     let mut client = world.open();
     client.send(&[&[0x10, standard[1] + 2, 0, 6][..], b"MQIsdp", &[level], &standard[9..]].concat()).await;
     assert_eq!(client.next().await, ACCEPTED);
@@ -364,18 +369,18 @@ async fn enter_v31(world: &World, level: u8) -> Client {
 #[tokio::test(start_paused = true)]
 async fn mqtt_3_1() {
     let (world, topics) = world().await;
-    let mut old = enter_v31(&world, 3).await;
+    let mut old = connect_v31(&world, 3).await;
     assert_eq!(old.subscribe(1, &[("site/1/a", ONE), ("site/2/a", ONE)]).await, "suback 1 [01, 01]");
     assert_refusal(&topics, &["subscription refused", "site/2/a"]).await;
     old.disconnect(0).await;
     assert_eq!(old.next().await, "end");
-    let mut writer = enter(&world, &hello(Version::V311, "writer")).await;
+    let mut writer = connect_accepted(&world, &connect_packet(Version::V311, "writer")).await;
     for topic in ["site/2/a", "site/1/a"] {
         writer.publish(topic, b"x", 1).await;
         assert_eq!(writer.next().await, "puback 1");
     }
     // The session is there, although CONNACK can't say so.
-    let mut old = enter_v31(&world, 3).await;
+    let mut old = connect_v31(&world, 3).await;
     assert_eq!(old.next().await, "publish 1 site/1/a x");
     let repeated_pubrel = [0x6a, 2, 0, 9];
     old.send(&repeated_pubrel).await;
@@ -386,11 +391,11 @@ async fn mqtt_3_1() {
 #[tokio::test(start_paused = true)]
 async fn a_bridge_of_mqtt_3_1_gets_no_echo() {
     let (world, _) = world().await;
-    let mut bridge = enter_v31(&world, 0x83).await;
+    let mut bridge = connect_v31(&world, 0x83).await;
     bridge.subscribe(1, &[("site/1/#", ONE)]).await;
     bridge.publish("site/1/own", b"x", 1).await;
     assert_eq!(bridge.next().await, "puback 1");
-    let mut writer = enter(&world, &hello(Version::V311, "writer")).await;
+    let mut writer = connect_accepted(&world, &connect_packet(Version::V311, "writer")).await;
     writer.publish("site/1/other", b"x", 1).await;
     assert_eq!(bridge.next().await, "publish 1 site/1/other x");
 }
@@ -399,7 +404,7 @@ async fn a_bridge_of_mqtt_3_1_gets_no_echo() {
 #[tokio::test(start_paused = true)]
 async fn a_subscribe_does_not_overtake_a_publish() {
     let (world, _) = world().await;
-    let mut client = enter(&world, &hello(Version::V311, "panel")).await;
+    let mut client = connect_accepted(&world, &connect_packet(Version::V311, "panel")).await;
     let retained =
         Publish { topic: "site/1/a", payload: b"old", qos: ONE, retain: true, ..Publish::default() };
     send(&mut client, retained).await;

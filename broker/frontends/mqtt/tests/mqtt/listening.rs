@@ -1,4 +1,4 @@
-//! The listener before the front: real sockets and TLS, so time is real here.
+//! The listener together with the front end: real sockets and TLS, so time is real here.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 use crate::integration::counts::Counts;
 use crate::integration::world::World;
 
-/// A client's side that trusts this certificate.
+/// A TLS connector that trusts this certificate.
 fn connector(certificate: CertificateDer<'static>) -> TlsConnector {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate).unwrap();
@@ -29,7 +29,7 @@ fn connector(certificate: CertificateDer<'static>) -> TlsConnector {
 
 /// Silent peers don't block other clients: at the limit, the oldest silent peer is dropped at once.
 #[tokio::test]
-async fn silent_peers_keep_nobody_out() {
+async fn silent_peers_do_not_block_other_clients() {
     let counts = Counts::default();
     let _guard = metrics::set_default_local_recorder(&counts);
     let world = World::new().await;
@@ -64,7 +64,7 @@ async fn silent_peers_keep_nobody_out() {
     let mut answer = [0; 4];
     client.read_exact(&mut answer).await.unwrap();
     assert_eq!(answer, [0x20, 2, 0, 0]);
-    // Two gave way: one to the third silent peer, one to the client. The third stays.
+    // Two silent peers were dropped: one for the third silent peer, and one for the client. The third stays.
     for gone in &mut silent[..2] {
         assert_eq!(gone.read(&mut [0; 16]).await.unwrap_or(0), 0);
     }

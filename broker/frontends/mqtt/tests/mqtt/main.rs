@@ -1,4 +1,4 @@
-//! The MQTT front over streams in memory, against a hub whose partitions apply commands for real.
+//! Tests the MQTT front end over in-memory streams, against a hub whose partitions apply commands for real.
 //!
 //! Time is virtual: it moves only when nothing else can, so a test that waits a minute takes none.
 #![allow(clippy::unwrap_used)]

@@ -1,4 +1,4 @@
-//! Records are stored once and acknowledged in order, whatever becomes of the appends.
+//! Records are stored once and acknowledged in order, whatever the outcomes of the appends are.
 
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
@@ -7,13 +7,13 @@ use fleetline_mqtt::Version;
 use crate::integration::client::{Client, settle};
 use crate::integration::world::World;
 
-/// Sends a record of its own batch: the front has handed on all that came before.
-async fn one(client: &mut Client, device: &str, number: u16) {
+/// Sends a record, and waits until the front end has handled it, so that the next record starts a new batch.
+async fn send_in_own_batch(client: &mut Client, device: &str, number: u16) {
     client.telemetry(device, &number.to_string(), number).await;
     settle().await;
 }
 
-/// Records that were stored of these numbers.
+/// The expected stored records with these numbers.
 fn stored(device: &str, numbers: impl IntoIterator<Item = u16>) -> Vec<String> {
     numbers.into_iter().map(|number| format!("{device} {number}")).collect()
 }
@@ -22,40 +22,40 @@ fn acks(numbers: impl IntoIterator<Item = u16>) -> Vec<String> {
     numbers.into_iter().map(|number| format!("puback {number}")).collect()
 }
 
-/// [MQTT-4.6.0-2]: PUBACKs come in the order of the PUBLISHes, each after its record is stored, though
-/// later batches are done first.
+/// [MQTT-4.6.0-2]: PUBACKs are sent in the order of the PUBLISH packets, even if later batches finish first. Each
+/// PUBACK is sent after its record is stored.
 #[tokio::test(start_paused = true)]
-async fn late_batches() {
+async fn pubacks_keep_their_order_when_later_batches_finish_first() {
     let world = World::new().await;
     let first = world.hub.appends.hold_answer(Fate::done());
     let second = world.hub.appends.hold_answer(Fate::done());
     let mut a = world.connect("a").await;
     let mut b = world.connect("b").await;
-    one(&mut a, "a", 1).await;
-    one(&mut b, "b", 1).await;
-    one(&mut a, "a", 2).await;
-    one(&mut b, "b", 2).await;
+    send_in_own_batch(&mut a, "a", 1).await;
+    send_in_own_batch(&mut b, "b", 1).await;
+    send_in_own_batch(&mut a, "a", 2).await;
+    send_in_own_batch(&mut b, "b", 2).await;
     assert_eq!(world.hub.counts.appends.lock().len(), 4);
     assert_eq!(world.records(), ["a 1", "b 1", "a 2", "b 2"]);
-    // The third and fourth are answered, the second too: nothing may leave before the first.
+    // Batches 2 to 4 are answered, but no PUBACK may be sent before batch 1 is answered.
     second.send(()).unwrap();
     assert_eq!((a.now().await, b.now().await), (None, None));
     first.send(()).unwrap();
     assert_eq!((a.take(2).await, b.take(2).await), (acks(1..=2), acks(1..=2)));
 }
 
-/// A batch that overtakes an earlier one is refused by the stream and sent again behind it.
+/// The stream refuses a batch that overtakes an earlier batch. The refused batch is resent after the earlier batch.
 #[tokio::test(start_paused = true)]
-async fn overtaking_batches() {
+async fn a_batch_that_overtakes_is_resent() {
     let world = World::new().await;
     let first = world.hub.appends.hold(Fate::done());
     let mut a = world.connect("a").await;
     for number in 1..=4 {
-        one(&mut a, "a", number).await;
+        send_in_own_batch(&mut a, "a", number).await;
     }
-    // Two and three were before one, and refused.
+    // The later batches have overtaken batch 1, and were refused.
     assert_eq!((world.hub.counts.appends.lock().len(), world.records().len()), (4, 0));
-    one(&mut a, "a", 5).await;
+    send_in_own_batch(&mut a, "a", 5).await;
     assert_eq!(a.now().await, None);
     first.send(()).unwrap();
     assert_eq!(a.take(5).await, acks(1..=5));
@@ -66,7 +66,7 @@ async fn overtaking_batches() {
 
 /// After any failure of an append, its records are stored once, in order, and acknowledged.
 #[tokio::test(start_paused = true)]
-async fn failures() {
+async fn records_are_stored_once_after_any_append_failure() {
     let errors = [
         HubError::Unavailable("partition 0".into()),
         HubError::NotLeader { what: "partition 0".into(), leader: None },
@@ -76,10 +76,10 @@ async fn failures() {
         HubError::Internal("broken".into()),
     ];
     for error in errors {
-        for place in 0..3 {
+        for first_failure in 0..3 {
             let world = World::new().await;
             let mut a = world.connect("a").await;
-            for _ in 0..place {
+            for _ in 0..first_failure {
                 world.hub.appends.next(Fate::done());
             }
             for _ in 0..3 {
@@ -89,15 +89,15 @@ async fn failures() {
                 a.telemetry("a", &number.to_string(), number).await;
                 tokio::task::yield_now().await;
             }
-            assert_eq!(a.take(4).await, acks(1..=4), "{error} at {place}");
-            assert_eq!(world.records(), stored("a", 1..=4), "{error} at {place}");
+            assert_eq!(a.take(4).await, acks(1..=4), "{error} at {first_failure}");
+            assert_eq!(world.records(), stored("a", 1..=4), "{error} at {first_failure}");
         }
     }
 }
 
-/// Answers that are lost: the batches are sent again and stored once, each alone and several in a row.
+/// Batches whose responses are lost are resent and stored once, whether one response is lost or several in a row.
 #[tokio::test(start_paused = true)]
-async fn unknown_outcomes() {
+async fn records_are_stored_once_after_lost_responses() {
     for lost in 1..=4 {
         let world = World::new().await;
         let mut a = world.connect("a").await;
@@ -106,8 +106,8 @@ async fn unknown_outcomes() {
             world.hub.appends.next(Fate::unheard());
         }
         for number in 1..=4 {
-            one(&mut a, "a", number).await;
-            one(&mut b, "b", number).await;
+            send_in_own_batch(&mut a, "a", number).await;
+            send_in_own_batch(&mut b, "b", number).await;
         }
         assert_eq!((a.take(4).await, b.take(4).await), (acks(1..=4), acks(1..=4)), "{lost}");
         let mut records = world.records();
@@ -117,39 +117,39 @@ async fn unknown_outcomes() {
     }
 }
 
-/// A partition that has forgotten this gateway's producer learns of it again: nothing is lost, nothing
-/// stays unacknowledged.
+/// If a partition has forgotten this gateway's producer, the producer starts again. No record is lost or stays
+/// unacknowledged.
 #[tokio::test(start_paused = true)]
-async fn forgotten_producers() {
+async fn a_forgotten_producer_loses_no_record() {
     let world = World::new().await;
     let mut a = world.connect("a").await;
     for number in 1..=3 {
-        one(&mut a, "a", number).await;
+        send_in_own_batch(&mut a, "a", number).await;
     }
     world.hub.forget_producers();
     let late = world.hub.appends.hold(Fate::done());
     for number in 4..=7 {
-        one(&mut a, "a", number).await;
+        send_in_own_batch(&mut a, "a", number).await;
     }
     late.send(()).unwrap();
     assert_eq!(a.take(7).await, acks(1..=7));
     assert_eq!(world.records(), stored("a", 1..=7));
-    // It goes on with the numbers of the new beginning.
+    // The producer continues with its new sequence numbers.
     let before = world.hub.counts.appends.lock().len();
-    one(&mut a, "a", 8).await;
+    send_in_own_batch(&mut a, "a", 8).await;
     assert_eq!((a.next().await, world.hub.counts.appends.lock().len()), ("puback 8".to_owned(), before + 1));
 }
 
-/// Answers of other kinds keep their place between acknowledgements of records.
+/// The PUBACKs of twin requests and method responses stay in order with the PUBACKs of telemetry.
 #[tokio::test(start_paused = true)]
 async fn twin_requests_between_records() {
     let world = World::new().await;
     let mut a = world.connected("a", Version::V5, |_| {}).await;
     let late = world.hub.appends.hold_answer(Fate::done());
-    one(&mut a, "a", 1).await;
+    send_in_own_batch(&mut a, "a", 1).await;
     a.publish("$iothub/twin/PATCH/properties/reported/?$rid=1", b"{\"x\":1}", 2).await;
     a.publish("$iothub/methods/res/200/?$rid=99", b"{}", 3).await;
-    one(&mut a, "a", 4).await;
+    send_in_own_batch(&mut a, "a", 4).await;
     assert_eq!(a.now().await, None);
     late.send(()).unwrap();
     assert_eq!(a.take(4).await, acks(1..=4));

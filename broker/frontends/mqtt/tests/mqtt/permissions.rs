@@ -43,15 +43,15 @@ fn login<'a>(name: &'a str, client_id: &'a str) -> Connect<'a> {
 }
 
 /// A connection, and the code of its CONNACK.
-async fn knock(world: &World, connect: &Connect<'_>) -> (Client, String) {
+async fn try_connect(world: &World, connect: &Connect<'_>) -> (Client, String) {
     let mut client = world.open();
     client.connect(connect).await;
     let code = client.next().await.split(' ').nth(1).unwrap().to_owned();
     (client, code)
 }
 
-async fn come(world: &World, connect: &Connect<'_>, filter: Option<&str>) -> Client {
-    let (mut client, code) = knock(world, connect).await;
+async fn connect_accepted(world: &World, connect: &Connect<'_>, filter: Option<&str>) -> Client {
+    let (mut client, code) = try_connect(world, connect).await;
     assert_eq!(code, "0x00");
     if let Some(filter) = filter {
         assert_eq!(client.subscribe(1, &[(filter, QoS::AtLeastOnce)]).await, "suback 1 [01]");
@@ -87,26 +87,30 @@ async fn a_node_that_may_have_missed_the_first_group_serves_only_devices() {
     world.node.fall_behind();
     world.node.set_lease(LeaseState::Lost);
     deny_guests(&world, "#");
-    assert_eq!(knock(&world, &login("guest", "guest")).await.1, "0x03");
+    assert_eq!(try_connect(&world, &login("guest", "guest")).await.1, "0x03");
     world.connect("a").await;
     world.node.set_lease(LeaseState::Expired);
-    assert_eq!(knock(&world, &login("guest", "guest")).await.1, "0x00");
+    assert_eq!(try_connect(&world, &login("guest", "guest")).await.1, "0x00");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_denied_topic_is_never_delivered() {
     let (world, _) = world().await;
     // This session subscribed before the rule existed.
-    let earlier = come(&world, &login("guest", "away"), Some("home/#")).await;
+    let earlier = connect_accepted(&world, &login("guest", "away"), Some("home/#")).await;
     deny_guests(&world, "home/a/lock");
     drop(earlier);
-    let mut live = come(&world, &login("guest", "live"), Some("#")).await;
+    let mut live = connect_accepted(&world, &login("guest", "live"), Some("#")).await;
     let filters =
         ["home/a/lock", "$share/g/home/#", "$share/g/office/#"].map(|filter| (filter, QoS::AtLeastOnce));
     assert_eq!(live.subscribe(2, &filters).await, "suback 2 [80, 80, 01]");
-    retain(&mut come(&world, &login("owner", "owner"), None).await, &["home/a/lock", "home/a/mirror"]).await;
-    let backlog = come(&world, &login("guest", "away"), None).await;
-    let retained = come(&world, &login("guest", "late"), Some("home/a/+")).await;
+    retain(
+        &mut connect_accepted(&world, &login("owner", "owner"), None).await,
+        &["home/a/lock", "home/a/mirror"],
+    )
+    .await;
+    let backlog = connect_accepted(&world, &login("guest", "away"), None).await;
+    let retained = connect_accepted(&world, &login("guest", "late"), Some("home/a/+")).await;
     for mut reader in [live, backlog, retained] {
         assert_eq!(topic(&mut reader).await, "home/a/mirror");
         assert_eq!(reader.now().await, None);
@@ -118,7 +122,7 @@ async fn return_after(world: &World, mut guest: Client, denied: &str) -> Client 
     deny_guests(world, denied);
     assert_eq!(guest.until_end().await, [""; 0]);
     settle().await;
-    come(world, &login("guest", "guest"), None).await
+    connect_accepted(world, &login("guest", "guest"), None).await
 }
 
 /// The topic of the next message, which is acknowledged.
@@ -133,8 +137,8 @@ async fn finish(client: &mut Client) -> String {
 async fn a_forbidden_subscription_is_suspended_with_its_backlog() {
     let (world, _) = world().await;
     world.hub.raise_level(Feature::SuspendedSubscriptions.level());
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    let mut guest = come(&world, &login("guest", "guest"), Some("orders/#")).await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     guest.subscribe(2, &[("news/#", QoS::AtLeastOnce)]).await;
     retain(&mut owner, &["orders/done", "orders/unacknowledged"]).await;
     assert_eq!(finish(&mut guest).await, "orders/done");
@@ -156,8 +160,8 @@ async fn a_forbidden_subscription_is_suspended_with_its_backlog() {
 async fn the_forbidden_part_of_a_filter_waits_for_its_permission() {
     let (world, _) = world().await;
     world.hub.raise_level(Feature::SuspendedSubscriptions.level());
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    let mut guest = come(&world, &login("guest", "guest"), Some("orders/#")).await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     retain(&mut owner, &["orders/pump/unacknowledged"]).await;
     assert_eq!(topic(&mut guest).await, "orders/pump/unacknowledged");
 
@@ -165,7 +169,7 @@ async fn the_forbidden_part_of_a_filter_waits_for_its_permission() {
     assert_eq!(guest.until_end().await, [""; 0]);
     settle().await;
     retain(&mut owner, &["orders/pump/offline", "orders/valve/1"]).await;
-    let mut guest = come(&world, &login("guest", "guest"), None).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), None).await;
     assert_eq!(finish(&mut guest).await, "orders/valve/1");
     retain(&mut owner, &["orders/pump/live", "orders/valve/2"]).await;
     assert_eq!(finish(&mut guest).await, "orders/valve/2");
@@ -186,8 +190,8 @@ async fn a_message_waits_once_for_a_suspended_and_a_partly_forbidden_filter() {
     for unsubscribes in [false, true] {
         let (world, _) = world().await;
         world.hub.raise_level(Feature::SuspendedSubscriptions.level());
-        let mut owner = come(&world, &login("owner", "owner"), None).await;
-        let mut guest = come(&world, &login("guest", "guest"), Some("orders/#")).await;
+        let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+        let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
         guest.subscribe(2, &[("orders/pump/#", QoS::AtLeastOnce)]).await;
 
         let mut guest = return_after(&world, guest, "orders/pump/#").await;
@@ -212,8 +216,8 @@ async fn a_message_that_only_a_suspended_filter_has_room_for_is_counted() {
     let (world, _) = world().await;
     world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     world.hub.put("mqtt", json!({ "maxQueuedMessages": 1 }).to_string());
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    let mut guest = come(&world, &login("guest", "guest"), Some("orders/#")).await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     guest.subscribe(2, &[("orders/pump/#", QoS::AtLeastOnce)]).await;
 
     let mut guest = return_after(&world, guest, "orders/pump/#").await;
@@ -226,14 +230,14 @@ async fn a_message_that_only_a_suspended_filter_has_room_for_is_counted() {
 #[tokio::test(start_paused = true)]
 async fn a_session_from_before_level_4_withholds_what_becomes_forbidden() {
     let (world, _) = world().await;
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    drop(come(&world, &login("guest", "guest"), Some("orders/#")).await);
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    drop(connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await);
     settle().await;
     world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     deny_guests(&world, "orders/pump/#");
     settle().await;
     retain(&mut owner, &["orders/pump/1", "orders/valve/1"]).await;
-    let mut guest = come(&world, &login("guest", "guest"), None).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), None).await;
     assert_eq!(finish(&mut guest).await, "orders/valve/1");
     settle().await;
     assert_eq!(finish(&mut return_after(&world, guest, "other").await).await, "orders/pump/1");
@@ -255,8 +259,8 @@ async fn return_and_subscribe(world: &World, mut guest: Client, filter: &str) ->
 async fn a_withheld_message_precedes_the_newer_retained_message() {
     let (world, _) = world().await;
     world.hub.raise_level(Feature::SuspendedSubscriptions.level());
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    let guest = come(&world, &login("guest", "guest"), Some("orders/#")).await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    let guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     let mut guest = return_after(&world, guest, "orders/pump").await;
     retain(&mut owner, &["orders/pump"]).await;
     // A message with QoS 0 isn't withheld.
@@ -274,8 +278,8 @@ async fn a_withheld_message_precedes_the_newer_retained_message() {
 async fn a_repeated_subscription_gets_its_retained_messages_while_another_resumes() {
     let (world, _) = world().await;
     world.hub.raise_level(Feature::SuspendedSubscriptions.level());
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    let mut guest = come(&world, &login("guest", "guest"), Some("orders/#")).await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     guest.subscribe(2, &[("news/#", QoS::AtLeastOnce)]).await;
     let mut guest = return_after(&world, guest, "orders/#").await;
     retain(&mut owner, &["news/1"]).await;
@@ -288,8 +292,8 @@ async fn a_repeated_subscription_gets_its_retained_messages_while_another_resume
 #[tokio::test(start_paused = true)]
 async fn a_repeated_subscription_gets_a_retained_message_that_was_not_queued() {
     let (world, _) = world().await;
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    drop(come(&world, &login("guest", "guest"), Some("news/#")).await);
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    drop(connect_accepted(&world, &login("guest", "guest"), Some("news/#")).await);
     settle().await;
     owner.send(&publish_with(Version::V311, "news/1", b"new", 0, |publish| publish.retain = true)).await;
     settle().await;
@@ -307,8 +311,8 @@ async fn nothing_waits_for_a_topic_that_was_never_permitted() {
     world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     deny_guests(&world, "orders/pump/#");
     settle().await;
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    let mut guest = come(&world, &login("guest", "guest"), Some("orders/#")).await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     retain(&mut owner, &["orders/pump/1", "orders/valve/1"]).await;
     assert_eq!(finish(&mut guest).await, "orders/valve/1");
     settle().await;
@@ -318,8 +322,8 @@ async fn nothing_waits_for_a_topic_that_was_never_permitted() {
 #[tokio::test(start_paused = true)]
 async fn a_group_keeps_its_messages_for_a_suspended_member() {
     let (world, _) = world().await;
-    let mut owner = come(&world, &login("owner", "owner"), None).await;
-    let guest = come(&world, &login("guest", "guest"), Some("$share/workers/jobs/#")).await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    let guest = connect_accepted(&world, &login("guest", "guest"), Some("$share/workers/jobs/#")).await;
     let mut guest = return_after(&world, guest, "jobs/secret/#").await;
     retain(&mut owner, &["jobs/secret/1", "jobs/print/1"]).await;
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
@@ -333,8 +337,8 @@ async fn the_copy_of_a_denied_birth_is_not_delivered() {
     let (world, _) = world().await;
     deny_guests(&world, "spBv1.0/hidden/#");
     let births = ["spBv1.0/hidden/NBIRTH/edge", "spBv1.0/open/NBIRTH/edge"];
-    retain(&mut come(&world, &login("owner", "owner"), None).await, &births).await;
-    let mut reader = come(&world, &login("guest", "guest"), Some("$sparkplug/#")).await;
+    retain(&mut connect_accepted(&world, &login("owner", "owner"), None).await, &births).await;
+    let mut reader = connect_accepted(&world, &login("guest", "guest"), Some("$sparkplug/#")).await;
     assert_eq!(topic(&mut reader).await, "$sparkplug/certificates/spBv1.0/open/NBIRTH/edge");
     assert_eq!(reader.now().await, None);
 }
@@ -343,12 +347,16 @@ async fn the_copy_of_a_denied_birth_is_not_delivered() {
 async fn a_denied_topic_takes_no_message_and_no_will() {
     let (world, _) = world().await;
     let will = Some(Will { topic: "home/a/lock", payload: b"open", ..Will::default() });
-    let mut reader = come(&world, &login("owner", "owner"), Some("home/#")).await;
-    let mut earlier = come(&world, &Connect { will, ..login("guest", "earlier") }, None).await;
+    let mut reader = connect_accepted(&world, &login("owner", "owner"), Some("home/#")).await;
+    let mut earlier = connect_accepted(&world, &Connect { will, ..login("guest", "earlier") }, None).await;
     deny_guests(&world, "home/a/lock");
     assert_eq!(earlier.next().await, "end");
-    assert_eq!(knock(&world, &Connect { will, ..login("guest", "guest") }).await.1, "0x05");
-    retain(&mut come(&world, &login("guest", "guest"), None).await, &["home/a/lock", "home/a/lamp"]).await;
+    assert_eq!(try_connect(&world, &Connect { will, ..login("guest", "guest") }).await.1, "0x05");
+    retain(
+        &mut connect_accepted(&world, &login("guest", "guest"), None).await,
+        &["home/a/lock", "home/a/lamp"],
+    )
+    .await;
     assert_eq!(topic(&mut reader).await, "home/a/lamp");
 }
 
@@ -367,15 +375,15 @@ async fn anonymous_clients_follow_their_setting() {
     };
     let anonymous = |client_id| Connect::new(Version::V311, client_id);
     allow("192.168.0.0/16");
-    assert_eq!(knock(&world, &anonymous("a")).await.1, "0x04");
+    assert_eq!(try_connect(&world, &anonymous("a")).await.1, "0x04");
     allow("10.0.0.0/8");
-    let mut reader = come(&world, &anonymous("a"), Some("#")).await;
-    assert_eq!(knock(&world, &login("nobody", "b")).await.1, "0x04");
-    retain(&mut come(&world, &anonymous("b"), None).await, &["open/a", "open/b"]).await;
+    let mut reader = connect_accepted(&world, &anonymous("a"), Some("#")).await;
+    assert_eq!(try_connect(&world, &login("nobody", "b")).await.1, "0x04");
+    retain(&mut connect_accepted(&world, &anonymous("b"), None).await, &["open/a", "open/b"]).await;
     assert_eq!(topic(&mut reader).await, "open/b");
     world.hub.put("mqtt-anonymous", "{}");
     assert_eq!(reader.next().await, "end");
-    assert_eq!(knock(&world, &anonymous("a")).await.1, "0x04");
+    assert_eq!(try_connect(&world, &anonymous("a")).await.1, "0x04");
 }
 
 /// Logs in from 10.1.2.3, and returns whether the connection may move to 10.1.9.9, 10.66.0.1 and 192.0.2.1.
@@ -433,7 +441,7 @@ async fn the_delayed_will_of_an_anonymous_client_needs_its_rule() {
         };
         let mut connect = Connect { will: Some(will), ..Connect::new(Version::V5, name) };
         connect.properties.session_expiry = 60;
-        drop(come(&world, &connect, None).await);
+        drop(connect_accepted(&world, &connect, None).await);
     }
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     allow("allowed");
@@ -447,22 +455,23 @@ async fn a_name_may_contain_a_slash() {
     let (world, _) = world().await;
     // With the client ID 7, the name has the shape of a device's login.
     for client_id in ["pump", "7"] {
-        assert_eq!(knock(&world, &login("site/7", client_id)).await.1, "0x00");
+        assert_eq!(try_connect(&world, &login("site/7", client_id)).await.1, "0x00");
     }
-    assert_eq!(knock(&world, &login("site/8", "pump")).await.1, "0x02");
+    assert_eq!(try_connect(&world, &login("site/8", "pump")).await.1, "0x02");
     world.connect("a").await;
 }
 
-/// Node 1 has the connections. It neither hears of the deletion nor reaches a partition until the call has returned.
+/// Node 1 has the connections. It is neither notified of the deletion nor able to reach a partition until the call has returned.
 #[tokio::test(start_paused = true)]
 async fn a_silent_node_serves_no_client_after_its_deletion() {
     let (world, _) = world().await;
     world.hub.start(2);
     let other = Topics::new(world.hub.node(2), Connections::new(2), TopicsOptions::default());
     let will = Some(Will { topic: "a/will", payload: b"x", ..Will::default() });
-    let mut reader = come(&world, &login("owner", "reader"), Some("a/#")).await;
-    let mut writer = come(&world, &login("owner", "writer"), None).await;
-    let mut deleted = come(&world, &Connect { will, ..login("guest", "guest") }, Some("a/#")).await;
+    let mut reader = connect_accepted(&world, &login("owner", "reader"), Some("a/#")).await;
+    let mut writer = connect_accepted(&world, &login("owner", "writer"), None).await;
+    let mut deleted =
+        connect_accepted(&world, &Connect { will, ..login("guest", "guest") }, Some("a/#")).await;
     world.hub.stall(1);
     world.hub.reach(1, false);
     assert!(other.delete_client("guest").await.unwrap());
@@ -482,7 +491,7 @@ async fn a_silent_node_serves_no_client_after_its_deletion() {
 async fn a_node_that_cannot_confirm_permissions_says_that_it_is_busy() {
     let (world, _) = world().await;
     let connect = Connect { version: Version::V5, ..login("owner", "writer") };
-    let mut writer = come(&world, &connect, None).await;
+    let mut writer = connect_accepted(&world, &connect, None).await;
     world.hub.stall(1);
     world.hub.reach(1, false);
     tokio::time::sleep(std::time::Duration::from_secs(20)).await;

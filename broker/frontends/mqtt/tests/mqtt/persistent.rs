@@ -76,11 +76,11 @@ impl Hub {
         (client, answer.ends_with("true"))
     }
 
-    async fn come(&self) -> Client {
+    async fn connect_accepted(&self) -> Client {
         self.connect("home", None).await.0
     }
 
-    async fn come_with_will(&self) -> (Client, bool) {
+    async fn connect_with_will(&self) -> (Client, bool) {
         let will = Will { topic: "status", payload: b"offline", qos: QoS::AtLeastOnce, ..Will::default() };
         self.connect("home", Some(will)).await
     }
@@ -115,12 +115,12 @@ impl Hub {
 #[tokio::test(start_paused = true)]
 async fn twenty_thousand_subscriptions_are_saved_once() {
     let hub = Hub::at_level(3).await;
-    let mut home = hub.come().await;
+    let mut home = hub.connect_accepted().await;
     assert_eq!(subscribe(&mut home, &lamps(0..19_999)).await, 19_999);
     drop(home);
     hub.publish("site/1/lamp 7/state", 2, false).await;
     hub.publish("site/1/other", 2, false).await;
-    let mut home = hub.come().await;
+    let mut home = hub.connect_accepted().await;
     complete(&mut home).await;
     let one_more =
         async { assert_eq!(subscribe(&mut home, &lamps(19_999..20_001)).await, 1, "up to the limit") };
@@ -133,7 +133,7 @@ async fn twenty_thousand_subscriptions_are_saved_once() {
 #[tokio::test(start_paused = true)]
 async fn the_setting_limits_subscriptions_and_so_does_level_2() {
     let hub = Hub::at_level(2).await;
-    let mut home = hub.come().await;
+    let mut home = hub.connect_accepted().await;
     let granted = subscribe(&mut home, &lamps(0..1000)).await;
     assert!((600..1000).contains(&granted) && hub.documents("mqtt/subscriptions/").is_empty(), "{granted}");
     hub.world.hub.release.lock().level = 3;
@@ -141,14 +141,14 @@ async fn the_setting_limits_subscriptions_and_so_does_level_2() {
     assert_eq!(subscribe(&mut home, &lamps(0..1500)).await, 1200);
     drop(home);
     hub.publish("site/1/lamp 0/state", 1, false).await;
-    assert_eq!(hub.come().await.next().await, "publish 1 site/1/lamp 0/state x");
+    assert_eq!(hub.connect_accepted().await.next().await, "publish 1 site/1/lamp 0/state x");
 }
 
 /// Each connection replaces a third of the subscriptions, so the journal is rewritten now and then.
 #[tokio::test(start_paused = true)]
 async fn changes_of_subscriptions_survive_and_leave_no_growing_journal() {
     let hub = Hub::at_level(3).await;
-    let mut home = hub.come().await;
+    let mut home = hub.connect_accepted().await;
     subscribe(&mut home, &lamps(0..90)).await;
     let size = || hub.documents("mqtt/subscriptions/").iter().map(|(_, size)| size).sum::<usize>();
     let first_size = size();
@@ -164,7 +164,7 @@ async fn changes_of_subscriptions_survive_and_leave_no_growing_journal() {
         for topic in lamps(0..end) {
             hub.publish(&topic, 1, false).await;
         }
-        home = hub.come().await;
+        home = hub.connect_accepted().await;
         for (packet, topic) in (1..).zip(lamps(first..end)) {
             assert_eq!(home.next().await, format!("publish {packet} {topic} x"));
             home.puback(packet).await;
@@ -180,13 +180,13 @@ async fn retained_messages_of_many_filters_are_looked_up_together() {
     for topic in &retained {
         hub.publish(topic, 0, true).await;
     }
-    let mut home = hub.come().await;
+    let mut home = hub.connect_accepted().await;
     let round_trip = Duration::from_millis(100);
     *hub.world.hub.questions.delay_max.lock() = round_trip;
-    let begun = Instant::now();
+    let started = Instant::now();
     subscribe(&mut home, &lamps(0..500)).await;
     let mut got = home.take(retained.len()).await;
-    assert!(begun.elapsed() < 50 * round_trip, "{:?} of virtual time", begun.elapsed());
+    assert!(started.elapsed() < 50 * round_trip, "{:?} of virtual time", started.elapsed());
     retained.iter_mut().for_each(|topic| *topic = format!("publish 0 {topic} x"));
     retained.sort();
     got.sort();
@@ -194,9 +194,9 @@ async fn retained_messages_of_many_filters_are_looked_up_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn completed_messages_behind_a_held_one_do_not_come_again() {
+async fn completed_messages_after_an_unacknowledged_message_are_not_resent() {
     let hub = Hub::at_level(3).await;
-    let mut home = hub.come().await;
+    let mut home = hub.connect_accepted().await;
     subscribe(&mut home, &["site/1/#".to_owned()]).await;
     hub.publish("site/1/job", 1, false).await;
     assert_eq!(home.next().await, "publish 1 site/1/job x");
@@ -207,7 +207,7 @@ async fn completed_messages_behind_a_held_one_do_not_come_again() {
         }
         drop(home);
         settle().await;
-        home = hub.come().await;
+        home = hub.connect_accepted().await;
         assert_eq!(home.next().await, "publish 1 site/1/job x again");
         assert_eq!(home.now().await, None);
     }
@@ -217,7 +217,7 @@ async fn completed_messages_behind_a_held_one_do_not_come_again() {
 #[tokio::test(start_paused = true)]
 async fn a_cursor_of_level_2_continues_at_level_3() {
     let hub = Hub::at_level(2).await;
-    let mut home = hub.come().await;
+    let mut home = hub.connect_accepted().await;
     subscribe(&mut home, &["site/1/#".to_owned()]).await;
     hub.publish("site/1/job", 1, false).await;
     home.next().await;
@@ -227,25 +227,25 @@ async fn a_cursor_of_level_2_continues_at_level_3() {
     for _ in 0..2 {
         drop(home);
         settle().await;
-        home = hub.come().await;
+        home = hub.connect_accepted().await;
         assert_eq!(home.next().await, "publish 1 site/1/job x again");
         assert_eq!(home.now().await, None);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retained_message_that_is_older_than_the_log_comes_again() {
+async fn a_retained_message_that_is_older_than_the_log_is_resent() {
     let hub = Hub::at_level(3).await;
     hub.publish("site/1/mode", 1, true).await;
     hub.publish("other", 1, false).await;
     hub.world.hub.trim(hub.world.hub.node(1).partitions(), 1);
-    let mut home = hub.come().await;
+    let mut home = hub.connect_accepted().await;
     subscribe(&mut home, &["site/1/+".to_owned()]).await;
     assert_eq!(home.next().await, "publish 1 site/1/mode x");
     for _ in 0..2 {
         drop(home);
         settle().await;
-        home = hub.come().await;
+        home = hub.connect_accepted().await;
         assert_eq!(home.next().await, "publish 1 site/1/mode x again");
     }
 }
@@ -268,7 +268,7 @@ async fn an_unfinished_publish_of_qos_2_is_remembered_as_long_as_its_session() {
         tokio::time::sleep(Duration::from_secs(30)).await;
     };
     for _ in 0..2 {
-        let mut home = hub.come().await;
+        let mut home = hub.connect_accepted().await;
         home.send(&packet).await;
         assert!(home.next().await.starts_with("PubRec"));
         drop(home);
@@ -283,21 +283,21 @@ async fn an_unfinished_publish_of_qos_2_is_remembered_as_long_as_its_session() {
 async fn an_operator_disconnects_a_client_and_deletes_its_session() {
     let hub = Hub::at_level(3).await;
     let sessions = &hub.topics.opened().unwrap().sessions;
-    let (mut home, _) = hub.come_with_will().await;
+    let (mut home, _) = hub.connect_with_will().await;
     assert!(sessions.disconnect("home").await.unwrap());
     assert_eq!((home.until_end().await, hub.stored()), (vec!["disconnect 0x98".to_owned()], 1));
     assert!(!sessions.disconnect("home").await.unwrap());
-    let (mut home, present) = hub.come_with_will().await;
+    let (mut home, present) = hub.connect_with_will().await;
     assert!(present && sessions.delete("home").await.unwrap());
     assert_eq!((home.until_end().await, hub.stored()), (vec!["disconnect 0x98".to_owned()], 2));
-    assert!(!sessions.delete("home").await.unwrap() && !hub.come_with_will().await.1);
+    assert!(!sessions.delete("home").await.unwrap() && !hub.connect_with_will().await.1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_loses_its_permissions_leaves_no_will() {
     let hub = Hub::at_level(3).await;
     let clients = &hub.topics.opened().unwrap().clients;
-    let (mut home, _) = hub.come_with_will().await;
+    let (mut home, _) = hub.connect_with_will().await;
     let mut login = clients.find("plant").await.unwrap().unwrap();
     login.publish.clear();
     clients.put("plant", Some(&login)).await.unwrap();
@@ -312,7 +312,7 @@ async fn a_will_waits_while_its_changed_login_cannot_be_read() {
     for (level, has_new_password, published) in [(4, false, 1), (4, true, 0), (3, false, 1), (3, true, 0)] {
         let hub = Hub::at_level(level).await;
         let clients = &hub.topics.opened().unwrap().clients;
-        let (mut home, _) = hub.come_with_will().await;
+        let (mut home, _) = hub.connect_with_will().await;
         let mut login = clients.find("plant").await.unwrap().unwrap();
         login.subscribe.clear();
         if has_new_password {
@@ -334,7 +334,7 @@ async fn a_will_waits_while_its_changed_login_cannot_be_read() {
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_will_stays_cancelled_after_a_long_outage() {
     let hub = Hub::at_level(3).await;
-    let (mut home, _) = hub.come_with_will().await;
+    let (mut home, _) = hub.connect_with_will().await;
     settle().await;
     *hub.world.hub.asks.failing.lock() = Some(HubError::Unavailable("the partition".to_owned()));
     home.disconnect(0).await;
@@ -352,7 +352,7 @@ async fn a_withdrawn_will_is_not_published_before_the_save() {
         for end in ["takeover", "disconnect", "delete"] {
             let hub = Hub::at_level(3).await;
             let broker = hub.topics.opened().unwrap();
-            let (mut home, _) = hub.come_with_will().await;
+            let (mut home, _) = hub.connect_with_will().await;
             settle().await;
             let login = broker.clients.find("plant").await.unwrap().unwrap();
             if is_revoked {
@@ -367,7 +367,7 @@ async fn a_withdrawn_will_is_not_published_before_the_save() {
             settle().await;
             broker.clients.put("plant", Some(&login)).await.unwrap();
             match end {
-                "takeover" => drop(hub.come().await),
+                "takeover" => drop(hub.connect_accepted().await),
                 "disconnect" => assert!(broker.sessions.disconnect("home").await.unwrap()),
                 _ => assert!(broker.sessions.delete("home").await.unwrap()),
             }
@@ -388,7 +388,7 @@ async fn a_will_outlasts_changes_that_keep_its_credential_and_its_topic() {
         clients.review("plant").await.unwrap();
         settle().await;
     };
-    let (mut home, _) = hub.come_with_will().await;
+    let (mut home, _) = hub.connect_with_will().await;
     login.attributes = r#"{"site":17}"#.to_owned();
     change(&login).await;
     assert_eq!(home.ping().await, "pingresp");
@@ -397,7 +397,7 @@ async fn a_will_outlasts_changes_that_keep_its_credential_and_its_topic() {
     change(&login).await;
     assert_eq!((home.until_end().await, hub.stored()), (vec!["disconnect 0x87".to_owned()], 1));
 
-    let (mut home, _) = hub.come_with_will().await;
+    let (mut home, _) = hub.connect_with_will().await;
     login.password = clients.hash(b"another");
     change(&login).await;
     assert_eq!((home.until_end().await, hub.stored()), (vec!["disconnect 0x87".to_owned()], 1));

@@ -1,4 +1,4 @@
-//! Settings of the hub that let a device in, and are gone.
+//! Revocation: a connection ends when the hub setting that authorized it is removed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,17 +28,17 @@ async fn login(client: &mut Client, device: &str, password: Option<&str>) {
     assert!(answer.starts_with("connack 0x00"), "{answer}");
 }
 
-/// Ends within the time that is promised, and is told why.
-async fn ends(client: &mut Client) {
-    let begun = Instant::now();
+/// Asserts that the connection ends within the guaranteed time, with the reason "not authorized".
+async fn assert_revoked(client: &mut Client) {
+    let started = Instant::now();
     assert_eq!(client.until_end().await, ["disconnect 0x87"]);
-    assert!(begun.elapsed() < REVOCATION_DELAY_MAX, "{:?}", begun.elapsed());
+    assert!(started.elapsed() < REVOCATION_DELAY_MAX, "{:?}", started.elapsed());
 }
 
 /// A session ends when the policy's key, the CA or the address rule that allowed it is removed. Sessions that depend on
 /// something else continue.
 #[tokio::test(start_paused = true)]
-async fn what_let_them_in_is_gone() {
+async fn a_connection_ends_when_its_key_ca_or_ip_rule_is_revoked() {
     let world = World::new().await;
     tokio::spawn(revocation::follow(world.hub.node(1), world.connections.clone()));
     let token = world.signed("hub.example/devices/a", POLICY_KEY, 100_000_000, Some("device"));
@@ -53,8 +53,8 @@ async fn what_let_them_in_is_gone() {
     let put = PutDevice { key: key.clone(), spec, condition: Condition::absent(), ..PutDevice::default() };
     world.hub.apply_to(&key, Op::PutDevice(put));
     let (near, far) = tokio::io::duplex(1 << 16);
-    let vouched = Arc::new(AtomicBool::new(true));
-    let asked = vouched.clone();
+    let is_trusted = Arc::new(AtomicBool::new(true));
+    let asked = is_trusted.clone();
     let proof = CertificateProof { common_name: "c".into(), ..CertificateProof::default() };
     let peer = PeerInfo {
         address: "10.1.2.3:4568".parse().unwrap(),
@@ -65,7 +65,7 @@ async fn what_let_them_in_is_gone() {
     let mut by_authority = Client::new(near, Version::V5);
     login(&mut by_authority, "c", None).await;
 
-    // One of two keys may go: who has signed with the other isn't touched.
+    // Replacing one of the two keys doesn't affect a client that has signed with the other key.
     world.hub.set(|settings| {
         settings.policies.get_mut("device").unwrap().primary_key = DEVICE_KEY.to_owned();
     });
@@ -74,19 +74,23 @@ async fn what_let_them_in_is_gone() {
     world.hub.set(|settings| {
         settings.policies.get_mut("device").unwrap().secondary_key = DEVICE_KEY.to_owned();
     });
-    ends(&mut by_policy).await;
+    assert_revoked(&mut by_policy).await;
 
-    vouched.store(false, Ordering::Relaxed);
-    assert_eq!(by_authority.ping().await, "pingresp", "nobody has looked");
+    is_trusted.store(false, Ordering::Relaxed);
+    assert_eq!(
+        by_authority.ping().await,
+        "pingresp",
+        "the certificate isn't checked again until the settings change"
+    );
     world.hub.set(|settings| {
         let other = DeviceAuthority { pem: "other".into(), verified: true, ..DeviceAuthority::default() };
         settings.authorities.insert("other".into(), other);
     });
-    ends(&mut by_authority).await;
+    assert_revoked(&mut by_authority).await;
     assert_eq!(by_key.ping().await, "pingresp");
 
     world.hub.set(|settings| {
         settings.access.ip_rules = vec![IpRule { mask: "10.0.0.0/8".into(), allow: false }];
     });
-    ends(&mut by_key).await;
+    assert_revoked(&mut by_key).await;
 }

@@ -17,7 +17,7 @@ fn will() -> Will<'static> {
     Will { topic: "devices/a/messages/events/k=v", payload: b"gone", ..Will::default() }
 }
 
-/// [MQTT-3.1.2-8]: the will is sent when the connection ends without DISCONNECT, whatever ends it; once.
+/// [MQTT-3.1.2-8]: the will is published once when the connection ends without DISCONNECT, whatever the cause.
 #[tokio::test(start_paused = true)]
 async fn wills_of_broken_connections() {
     for how in ["socket", "violation", "silence", "takeover", "disconnect with will"] {
@@ -44,9 +44,9 @@ async fn wills_of_broken_connections() {
     }
 }
 
-/// [MQTT-3.14.4-3]: DISCONNECT discards it. Who is disabled sends none either.
+/// [MQTT-3.14.4-3]: DISCONNECT discards the will. The will of a disabled device isn't published either.
 #[tokio::test(start_paused = true)]
-async fn wills_that_are_not_sent() {
+async fn a_disconnect_or_a_disabled_device_discards_the_will() {
     for version in [Version::V311, Version::V5] {
         let world = World::new().await;
         let mut client = world.connected("a", version, |connect| connect.will = Some(will())).await;
@@ -63,7 +63,7 @@ async fn wills_that_are_not_sent() {
     }
 }
 
-/// The will comes behind the last record of its connection.
+/// The will is stored after the last record of its connection.
 #[tokio::test(start_paused = true)]
 async fn wills_wait_for_records() {
     let world = World::new().await;
@@ -78,8 +78,8 @@ async fn wills_wait_for_records() {
     assert_eq!((world.records().len(), world.wills().len()), (1, 1));
 }
 
-/// [MQTT-3.2.2-1..3], [MQTT-3.1.2-4..6]: a session that is kept is there again with its subscriptions;
-/// who asks for a fresh one, or had a clean one, begins with nothing.
+/// [MQTT-3.2.2-1..3], [MQTT-3.1.2-4..6]: a persistent session resumes with its subscriptions. A client that asks for a
+/// clean start, or whose previous session was clean, starts without subscriptions.
 #[tokio::test(start_paused = true)]
 async fn session_present() {
     let world = World::new().await;
@@ -101,14 +101,14 @@ async fn session_present() {
     let (_client, answer) = world.login("a", Version::V5, |_| {}).await;
     assert_eq!(answer, kept);
     assert_eq!(world.view("a").session.unwrap().subscriptions.len(), 2);
-    // A fresh one that is kept.
+    // A clean start that begins a new persistent session.
     let (_client, answer) = world.login("a", Version::V5, |connect| connect.clean_start = true).await;
     assert_eq!(answer, fresh);
     assert_eq!(world.view("a").session.unwrap().subscriptions.len(), 0);
     let (mut client, answer) = world.login("a", Version::V5, |_| {}).await;
     assert_eq!(answer, kept);
     client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
-    // One that goes on with it and isn't kept: it ends with its connection.
+    // A client resumes the session with an expiry interval of 0, so the session ends with the connection.
     let (mut client, answer) =
         world.login("a", Version::V5, |connect| connect.properties.session_expiry = 0).await;
     assert_eq!(answer, kept);
@@ -124,10 +124,10 @@ async fn session_present() {
     assert_eq!(answer, fresh);
 }
 
-/// A partition has no leader for as long as you like while devices go: each session ends once it has one again, and
-/// the will comes then, not when the device is back.
+/// Devices disconnect while their partition has no leader for a long time. Each session ends when the partition has a
+/// leader again. The will is published then, and not only when the device reconnects.
 #[tokio::test(start_paused = true)]
-async fn ends_that_nobody_hears() {
+async fn sessions_that_end_without_a_leader_are_closed_later() {
     let world = World::new().await;
     let clients = [
         world.connected("a", Version::V5, |connect| connect.will = Some(will())).await,
@@ -145,9 +145,9 @@ async fn ends_that_nobody_hears() {
     assert_eq!(world.wills(), ["gone"]);
 }
 
-/// Whom the node stops is told so (0x8B), and its session is closed with its will.
+/// When the node shuts down, an MQTT 5 client gets DISCONNECT 0x8B, and its session is closed with its will.
 #[tokio::test(start_paused = true)]
-async fn shutdown() {
+async fn a_shutdown_disconnects_clients_and_closes_their_sessions() {
     use fleetline_hub::devices::connections::Link;
     let world = World::new().await;
     let mut client = world.connected("a", Version::V5, |connect| connect.will = Some(will())).await;
@@ -168,7 +168,7 @@ async fn session_expiry() {
     let expiry = |seconds: u32| {
         move |connect: &mut fleetline_mqtt::Connect<'_>| connect.properties.session_expiry = seconds
     };
-    let good_bye = |seconds| {
+    let disconnect_packet = |seconds| {
         let mut out = Vec::new();
         encode::disconnect_v5(
             &mut out,
@@ -188,19 +188,19 @@ async fn session_expiry() {
     drop(client);
     let (mut client, answer) = away(61).await;
     assert_eq!(answer, "connack 0x00 present=false");
-    client.send(&good_bye(120)).await;
+    client.send(&disconnect_packet(120)).await;
     let (mut client, answer) = away(118).await;
     assert_eq!(answer, "connack 0x00 present=true");
-    client.send(&good_bye(0)).await;
+    client.send(&disconnect_packet(0)).await;
     assert_eq!(away(1).await.1, "connack 0x00 present=false");
     // A session that was to end with its connection can't be made persistent afterwards.
     let mut client = world.connected("b", Version::V5, expiry(0)).await;
-    client.send(&good_bye(60)).await;
+    client.send(&disconnect_packet(60)).await;
     assert_eq!(client.until_end().await, ["disconnect 0x82"]);
 }
 
-/// A node that stops on purpose: what is in flight is acknowledged before the end, what comes behind it isn't taken, and
-/// who is just logging in hears "later" instead of meeting an end.
+/// In a planned shutdown, in-flight messages are acknowledged before the connection ends, and later messages aren't
+/// accepted. A client that is connecting gets a retryable error instead of a closed socket.
 #[tokio::test(start_paused = true)]
 async fn a_planned_restart() {
     let world = World::new().await;
@@ -241,8 +241,8 @@ async fn a_restart_waits_for_no_leader() {
     let _never = world.hub.appends.hold_answer(Fate::done());
     client.telemetry("a", "1", 1).await;
     settle().await;
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     world.connections.end(Duration::ZERO).await;
     assert_eq!(client.until_end().await, ["disconnect 0x8b"]);
-    assert!(begun.elapsed() <= Duration::from_secs(3));
+    assert!(started.elapsed() <= Duration::from_secs(3));
 }

@@ -1,4 +1,4 @@
-//! Shared subscriptions: who gets messages, and how long a member counts as one.
+//! Shared subscriptions: which member gets a message, and how long a membership lasts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -8,7 +8,7 @@ use crate::integration::broker_clients::world_with_topics;
 use crate::integration::client::{Client, id};
 use crate::integration::world::World;
 
-async fn enter(world: &World, version: Version, client_id: &str) -> Client {
+async fn connect_accepted(world: &World, version: Version, client_id: &str) -> Client {
     let mut client = world.open();
     let username = Some("plant");
     let password = Some(&b"secret"[..]);
@@ -35,8 +35,8 @@ async fn retain(client: &mut Client, qos: QoS, payload: &[u8]) {
 async fn mqtt_5_reports_that_a_message_has_no_room() {
     let (world, _) = world_with_topics().await;
     world.hub.put("mqtt", r#"{"maxRetainedBytes":1000}"#);
-    let mut pump = enter(&world, Version::V5, "pump").await;
-    let mut reader = enter(&world, Version::V5, "reader").await;
+    let mut pump = connect_accepted(&world, Version::V5, "pump").await;
+    let mut reader = connect_accepted(&world, Version::V5, "reader").await;
     reader.subscribe(1, &[("site/1/#", QoS::AtLeastOnce)]).await;
     retain(&mut pump, QoS::ExactlyOnce, &[b'x'; 1000]).await;
     let refusal = pump.next().await;
@@ -53,7 +53,7 @@ async fn mqtt_5_reports_that_a_message_has_no_room() {
 #[tokio::test(start_paused = true)]
 async fn a_publisher_waits_while_its_rule_changes() {
     let (world, _) = world_with_topics().await;
-    let mut pump = enter(&world, Version::V311, "pump").await;
+    let mut pump = connect_accepted(&world, Version::V311, "pump").await;
     world.hub.put("topic-placement", r#"{"change":{"prefix":"site/1","levels":3}}"#);
     tokio::time::sleep(Duration::from_secs(1)).await;
     pump.publish("site/1/a", b"x", 1).await;

@@ -1,4 +1,4 @@
-//! One connection an identity (P12): once the second has its CONNACK, nothing of the first is stored.
+//! One connection per identity (P12): once the second connection has its CONNACK, no record of the first is stored.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use tokio::io::AsyncWriteExt;
 use crate::integration::client::{events, publish, settle};
 use crate::integration::world::World;
 
-/// Sends on the first connection with its appends delayed, then opens the second. Whether the gateway
-/// is told or learns of it by a refusal, and wherever the append hangs.
+/// Sends on the first connection with its appends delayed, then opens the second. The gateway is either notified of the
+/// takeover or learns of it from a refusal. The append hangs either before or after it is stored.
 #[tokio::test(start_paused = true)]
-async fn nothing_of_the_first_behind_the_second_connack() {
+async fn no_record_of_the_old_connection_is_stored_after_a_takeover() {
     for (is_notified, stored_before) in [(true, false), (false, false), (true, true), (false, true)] {
         let world = World::new().await;
         world.hub.silent.store(!is_notified, Ordering::SeqCst);
@@ -46,7 +46,7 @@ async fn nothing_of_the_first_behind_the_second_connack() {
         assert_eq!(b.take(5).await, acks);
         let received = first.until_end().await;
         assert_eq!(received.last().unwrap(), "disconnect 0x8e", "notified: {is_notified}");
-        // Acknowledged to the first is at most what was stored before.
+        // The first connection gets PUBACKs only for records that were stored before the takeover.
         assert!(received.len() <= 1 + before.len(), "{received:?}");
         let after = &world.records()[before.len()..];
         assert_eq!(after.iter().filter(|line| line.contains("old")).count(), 0, "{after:?}");
@@ -55,10 +55,10 @@ async fn nothing_of_the_first_behind_the_second_connack() {
     }
 }
 
-/// The first disconnects, or its socket breaks, while its records are in flight: they come before
-/// those of the second, or never.
+/// The first connection ends, by DISCONNECT or a broken socket, while its records are in flight. These records are
+/// stored before the records of the second connection, or never.
 #[tokio::test(start_paused = true)]
-async fn connections_that_end_with_records_on_their_way() {
+async fn in_flight_records_never_follow_those_of_the_next_connection() {
     for graceful in [true, false] {
         for second_before_append in [true, false] {
             let world = World::new().await;
@@ -91,8 +91,8 @@ async fn connections_that_end_with_records_on_their_way() {
     }
 }
 
-/// A client has gone while its leader was asked for a session, before the leader looked or before it answered: the
-/// session of the one that came since stays, and none is left open.
+/// A client disconnects while the leader is asked for its session, either before the leader handles the request or
+/// before it answers. The session of the next connection stays, and no other session is left open.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_has_gone_takes_no_session() {
     for is_asked in [false, true] {
@@ -107,7 +107,7 @@ async fn a_client_that_has_gone_takes_no_session() {
         settle().await;
         assert!(world.view("a").session.is_none_or(|session| !session.connected));
         let mut second = world.connect("a").await;
-        assert!(held.send(()).is_err(), "nobody waits for it any more");
+        assert!(held.send(()).is_err(), "the first request is cancelled");
         settle().await;
         assert_eq!((second.ping().await.as_str(), world.connections.len()), ("pingresp", 1));
     }
@@ -133,10 +133,11 @@ async fn records_before_connack() {
     assert_eq!(world.records(), ["a early"]);
 }
 
-/// Two clients with one identity throw each other out a thousand times, and change subscriptions
-/// meanwhile: each is told, one is left, records stay in the order of the sessions, nothing leaks.
+/// Two clients with one identity take over from each other a thousand times, and change subscriptions meanwhile. Each
+/// replaced connection gets a DISCONNECT, and one connection remains. Records stay in the order of the sessions, and
+/// nothing leaks.
 #[tokio::test(start_paused = true)]
-async fn ping_pong() {
+async fn repeated_takeovers_keep_the_order_and_leak_nothing() {
     let world = World::new().await;
     let filters = ["devices/a/messages/devicebound/#", "$iothub/methods/POST/#", "$iothub/twin/res/#"];
     let mut last = world.connected("a", Version::V5, |_| {}).await;

@@ -1,4 +1,4 @@
-//! Time: silence, tokens that end.
+//! Timeouts: keep-alive and token expiry.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::integration::client::events;
 use crate::integration::counts::Counts;
 use crate::integration::world::World;
 
-/// [MQTT-3.1.2-24]: a client that is silent for one and a half times its keep-alive is closed, and told so on
-/// MQTT 5 (`[MQTT5-3.1.2-22]`, 0x8D). Each packet restarts the timer.
+/// [MQTT-3.1.2-24]: a client that is silent for one and a half times its keep-alive is disconnected. An MQTT 5 client
+/// gets the reason 0x8D (`[MQTT5-3.1.2-22]`). Each packet restarts the timer.
 #[tokio::test(start_paused = true)]
 async fn keep_alive() {
     let counts = Counts::default();
@@ -29,9 +29,9 @@ async fn keep_alive() {
     assert_eq!(counts.refused("keep_alive"), 2);
 }
 
-/// No keep-alive and the longest one mean what the front bears, which CONNACK has told.
+/// A keep-alive of 0 or 65,535 is replaced by the front end's maximum, which CONNACK announces.
 #[tokio::test(start_paused = true)]
-async fn longest_silence() {
+async fn the_keep_alive_is_limited_by_the_server() {
     let world = World::new().await;
     for keep_alive in [0, 65_535] {
         let mut client = world.connected("a", Version::V5, |connect| connect.keep_alive = keep_alive).await;
@@ -41,7 +41,7 @@ async fn longest_silence() {
     }
 }
 
-/// A connection ends with its token, however much it sends.
+/// A connection ends when its token expires, even if the client is active.
 #[tokio::test(start_paused = true)]
 async fn token_expiry() {
     let counts = Counts::default();
@@ -92,7 +92,8 @@ async fn token_expiry_follows_a_clock_step() {
     }
 }
 
-/// A token of years lasts: as a number of 32 bits its milliseconds would be over after 14 days.
+/// A token that is valid for years doesn't expire early. As a 32-bit number, its milliseconds would run out after 14
+/// days.
 #[tokio::test(start_paused = true)]
 async fn long_tokens() {
     let world = World::new().await;

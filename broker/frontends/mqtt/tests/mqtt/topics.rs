@@ -1,4 +1,4 @@
-//! Topics of others, and names that only look like one's own.
+//! The topics of other devices, and topics that only look like the device's own.
 
 use fleetline_mqtt::{QoS, SubscribeOptions, UserProperties, Version, encode};
 
@@ -7,7 +7,7 @@ use crate::integration::world::World;
 
 /// Publishing to any topic but the device's own closes the connection, and nothing is stored for any device.
 #[tokio::test(start_paused = true)]
-async fn publishing_as_somebody_else() {
+async fn publishing_to_a_foreign_topic_closes_the_connection() {
     let world = World::new().await;
     for device in ["A", "ab", "a-b"] {
         world.add(device);
@@ -56,10 +56,10 @@ async fn publishing_as_somebody_else() {
     assert_eq!(world.records(), [""; 0]);
 }
 
-/// MQTT 5's user properties have the rules of the names in a topic: what only the hub may say is dropped, and the first
-/// of equal names counts.
+/// MQTT 5 user properties follow the rules of the properties in a topic. Properties that only the hub may set are
+/// dropped, and the first of several equal names counts.
 #[tokio::test(start_paused = true)]
-async fn user_properties_as_somebody_else() {
+async fn user_properties_cannot_forge_system_properties() {
     let world = World::new().await;
     let mut client = world.connected("a", Version::V5, |_| {}).await;
     const PROPERTIES: &[(&str, &str)] = &[
@@ -100,10 +100,10 @@ async fn user_properties_as_somebody_else() {
     }
 }
 
-/// [MQTT-3.9.3-2], [MQTT5-3.9.3-2]: filters that match none of the device's topics are refused one
-/// by one; the connection goes on, and nothing of them reaches the session.
+/// [MQTT-3.9.3-2], [MQTT5-3.9.3-2]: filters that match none of the device's topics are refused individually. The
+/// connection stays open, and the session stores none of these filters.
 #[tokio::test(start_paused = true)]
-async fn subscribing_to_others() {
+async fn foreign_filters_are_refused() {
     let world = World::new().await;
     let filters = [
         "devices/b/messages/devicebound/#",
@@ -127,8 +127,8 @@ async fn subscribing_to_others() {
         world.command("b", b"not for a");
         assert_eq!(client.ping().await, "pingresp");
         let session = world.view("a").session.unwrap();
-        let known: Vec<&str> = session.subscriptions.iter().map(|row| row.filter.as_str()).collect();
-        assert_eq!(known, [own]);
+        let stored_filters: Vec<&str> = session.subscriptions.iter().map(|row| row.filter.as_str()).collect();
+        assert_eq!(stored_filters, [own]);
     }
 }
 
@@ -149,9 +149,9 @@ async fn wider_filters() {
     }
 }
 
-/// A filter that is none is malformed: the connection ends. [MQTT-4.7.1-2], [MQTT-4.7.3-1]
+/// An invalid filter makes the packet malformed, so the connection ends. [MQTT-4.7.1-2], [MQTT-4.7.3-1]
 #[tokio::test(start_paused = true)]
-async fn filters_that_are_none() {
+async fn an_invalid_filter_closes_the_connection() {
     let world = World::new().await;
     for filter in ["a#", "#/a", "a/+b", "", "$share/g", "$share//a", "$share/+/a"] {
         let mut client = world.connected("a", Version::V5, |_| {}).await;
@@ -163,10 +163,10 @@ async fn filters_that_are_none() {
     }
 }
 
-/// [MQTT-3.10.4-5], [MQTT5-3.11.3-2]: what isn't subscribed can be unsubscribed, as much as a packet
-/// holds; it changes nothing.
+/// [MQTT-3.10.4-5], [MQTT5-3.11.3-2]: a client may unsubscribe from filters that it hasn't subscribed to, as many as a
+/// packet holds. That changes nothing.
 #[tokio::test(start_paused = true)]
-async fn unsubscribing_from_others() {
+async fn unsubscribing_from_unknown_filters_changes_nothing() {
     let world = World::new().await;
     let own = "devices/a/messages/devicebound/#";
     let mut client = world.connected("a", Version::V5, |_| {}).await;
@@ -186,12 +186,12 @@ async fn unsubscribing_from_others() {
 /// A disabled device's subscription doesn't outlive its permission: the connection ends, its messages aren't stored,
 /// and its next login is refused.
 #[tokio::test(start_paused = true)]
-async fn rights_that_are_taken_away() {
+async fn a_disabled_device_loses_its_connection() {
     let world = World::new().await;
     let mut client = world.connected("a", Version::V5, |_| {}).await;
     let mut quiet = world.connected("b", Version::V5, |_| {}).await;
     client.subscribe(1, &[("$iothub/twin/PATCH/properties/desired/#", QoS::AtLeastOnce)]).await;
-    // Nobody tells the gateway: the log refuses the batch, and the gateway learns of it so.
+    // The gateway isn't notified. It learns of the change when the log refuses the batch.
     world.hub.silent.store(true, std::sync::atomic::Ordering::SeqCst);
     world.disable("a");
     world.desire("a", "{\"secret\":1}");

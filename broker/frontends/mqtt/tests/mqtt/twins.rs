@@ -1,4 +1,4 @@
-//! Twins: desired changes come once each and in order; requests of a session that is over do nothing.
+//! Twins: desired changes are delivered once and in order. Requests of an ended session have no effect.
 
 use std::sync::atomic::Ordering;
 
@@ -19,14 +19,14 @@ fn change(number: u64) -> String {
     )
 }
 
-/// Each change once, in order, though wakes come often or not at all.
+/// Each change is delivered once and in order, even if wake-ups are duplicated or lost.
 #[tokio::test(start_paused = true)]
-async fn desired_changes() {
+async fn desired_changes_are_delivered_once_and_in_order() {
     let world = World::new().await;
     let mut client = world.connect("a").await;
     client.subscribe(1, &[(DESIRED, QoS::AtMostOnce)]).await;
     let mut expected = Vec::new();
-    let mut came = Vec::new();
+    let mut received = Vec::new();
     for number in 1..=20 {
         world.hub.silent.store(number % 4 == 2, Ordering::SeqCst);
         world.desire("a", &format!("{{\"x\":{number}}}"));
@@ -36,14 +36,14 @@ async fn desired_changes() {
             tokio::task::yield_now().await;
             world.hub.wake_again("a", Wake::Desired);
             while let Some(line) = client.now().await {
-                came.push(line);
+                received.push(line);
             }
         }
     }
     while let Some(line) = client.now().await {
-        came.push(line);
+        received.push(line);
     }
-    assert_eq!(came, expected);
+    assert_eq!(received, expected);
     // Changes from before a connection aren't pushed to it, because it reads its twin.
     client.disconnect(0).await;
     settle().await;
@@ -55,9 +55,9 @@ async fn desired_changes() {
     assert_eq!(client.next().await, change(22));
 }
 
-/// Changes that the leader has forgotten come as one patch, and the connection goes on.
+/// Changes that the leader no longer keeps are delivered as one patch, and the connection stays open.
 #[tokio::test(start_paused = true)]
-async fn forgotten_changes() {
+async fn changes_that_the_leader_no_longer_keeps_arrive_as_one_patch() {
     for version in [Version::V311, Version::V5] {
         let world = World::new().await;
         let mut client = world.connected("a", version, |_| {}).await;
@@ -76,9 +76,9 @@ async fn forgotten_changes() {
     }
 }
 
-/// A session that is over changes nothing and reads nothing, also when its gateway hasn't heard.
+/// An ended session can neither change nor read the twin, even if its gateway hasn't been notified.
 #[tokio::test(start_paused = true)]
-async fn requests_of_a_session_that_is_over() {
+async fn twin_requests_of_an_ended_session_have_no_effect() {
     let world = World::new().await;
     let requests: [(&str, &[u8]); 2] =
         [("$iothub/twin/GET/?$rid=1", b""), ("$iothub/twin/PATCH/properties/reported/?$rid=1", b"{\"x\":1}")];
@@ -94,7 +94,7 @@ async fn requests_of_a_session_that_is_over() {
     assert!(fleetline_twins::Section::decode(&twin.reported).unwrap().device_json()["$version"] == 1);
 }
 
-/// Patches that are no patches are refused with 400 and the connection goes on; a flood of them too.
+/// Invalid patches are refused with a 4xx status, and the connection stays open, even after many of them.
 #[tokio::test(start_paused = true)]
 async fn hostile_patches() {
     let world = World::new().await;
@@ -125,7 +125,7 @@ async fn hostile_patches() {
         let line = client.next().await;
         let refused = line.starts_with("publish 0 $iothub/twin/res/4");
         reported += u64::from(!refused);
-        // A patch of nulls alone takes away what isn't there.
+        // A patch with only nulls is valid: it removes properties that don't exist.
         assert!(refused || patch == nulls, "{patch:.40}: {line:.100}");
     }
     client.publish("$iothub/twin/PATCH/properties/reported/?$rid=8&$version=99", b"{\"x\":1}", 0).await;
@@ -137,7 +137,7 @@ async fn hostile_patches() {
 
 /// C programs send their whole buffer, and read properties only up to `$version`.
 #[tokio::test(start_paused = true)]
-async fn padded_reports_and_the_place_of_the_version() {
+async fn padded_reports_are_accepted_and_the_version_comes_last() {
     let world = World::new().await;
     let mut client = world.connect("a").await;
     client.subscribe(1, &[("$iothub/twin/res/#", QoS::AtMostOnce)]).await;

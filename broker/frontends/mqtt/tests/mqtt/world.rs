@@ -1,4 +1,4 @@
-//! A hub, the front before it, and devices.
+//! The test fixture: a hub, its MQTT front end, and devices.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub const POLICY_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 /// The key of all devices.
 pub const DEVICE_KEY: &str = "BBECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-/// A hub with its front.
+/// A hub with its front end.
 pub struct World {
     pub hub: Arc<MemoryHub>,
     /// The node of the front end.
@@ -44,9 +44,9 @@ pub struct World {
 
 type Front = (Arc<MemoryNode>, Arc<MqttContext>, Arc<Connections>, JoinSet<()>);
 
-/// A node's front, as of a process that has just started.
+/// The front end of a node whose process has just started.
 fn front(hub: &Arc<MemoryHub>, incarnation: u64, limits: MqttLimits, ingest: IngestOptions) -> Front {
-    // Batches follow each other at once, whatever is in them: what becomes of several is what tests are about.
+    // Batches are sent without waiting, however small they are, because the tests need several batches in flight.
     let ingest = IngestOptions { follow_bytes: 0, ..ingest };
     let connections = Connections::new(incarnation);
     hub.connect(1, connections.clone());
@@ -80,8 +80,8 @@ impl World {
         world
     }
 
-    /// The node ends and starts again. As planned it brings its connections to their end; else it stops where it is, and
-    /// nobody hears of it.
+    /// Restarts the node. A planned restart first closes the connections. Otherwise the node stops abruptly, and the
+    /// hub isn't notified.
     pub async fn restart(&mut self, is_planned: bool) {
         if is_planned {
             self.connections.end(Duration::ZERO).await;
@@ -152,17 +152,17 @@ impl World {
         self.hub.apply_to(&key, Op::PatchTwin(patch));
     }
 
-    /// A new connection that says nothing yet.
+    /// A new connection that hasn't sent anything.
     pub fn open(&self) -> Client {
         self.open_with(256 << 10)
     }
 
-    /// The same; this many bytes fit into each direction of its stream.
+    /// Like [`World::open`], with a stream that buffers this many bytes in each direction.
     pub fn open_with(&self, bytes: usize) -> Client {
         self.open_through(bytes, |far| far)
     }
 
-    /// The same; the server has its end of the stream through something.
+    /// Like [`World::open_with`], but `through` wraps the server's end of the stream.
     pub fn open_through<IO>(&self, bytes: usize, through: impl FnOnce(DuplexStream) -> IO) -> Client
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -175,19 +175,19 @@ impl World {
         Client::new(near, Version::V311)
     }
 
-    /// A token of the device's own key, for a resource, that ends in so many seconds.
+    /// A token of the device's own key, for a resource, that expires in `seconds`.
     pub fn token(&self, resource: &str, seconds: i64) -> String {
         self.signed(resource, DEVICE_KEY, seconds, None)
     }
 
-    /// A token that the hub takes for so long: its own time may have been over for [`SAS_CLOCK_SKEW_SECS`].
+    /// A token that the hub accepts for `seconds`. Its stated expiry is [`SAS_CLOCK_SKEW_SECS`] earlier.
     pub fn signed(&self, resource: &str, key: &str, seconds: i64, policy: Option<&str>) -> String {
         let taken_until = (self.hub.now_ms() / 1000).saturating_add_signed(seconds);
         let expiry = taken_until - SAS_CLOCK_SKEW_SECS;
         generate_token(resource, &SasKey::from_base64(key).unwrap(), expiry, policy)
     }
 
-    /// Logs a device in on 3.1.1 with a session that is kept.
+    /// Logs a device in with MQTT 3.1.1 and a persistent session.
     pub async fn connect(&self, device: &str) -> Client {
         self.connected(device, Version::V311, |_| {}).await
     }
@@ -204,7 +204,7 @@ impl World {
         client
     }
 
-    /// Logs in and gives the answer.
+    /// Logs in and returns the CONNACK.
     pub async fn login(
         &self,
         device: &str,
@@ -215,7 +215,7 @@ impl World {
         self.login_on(client, device, version, change).await
     }
 
-    /// Logs in on an open connection and gives the answer.
+    /// Logs in on an open connection and returns the CONNACK.
     pub async fn login_on(
         &self,
         mut client: Client,
