@@ -54,9 +54,14 @@ add_machine 1
 paste_on node-1 "$(grep -v TOKEN <<<"${printed[node-1]}")"
 token=$(on node-1 fleetline cluster token)
 
-step "the second node follows all steps"
+step "the second node follows all steps, and gets no replicas while it can't connect to the first node"
 add_machine 2
-paste_on node-2 "${printed[node-2]}"
+on node-2 ip rule add ipproto tcp dport 4434 prohibit
+paste_on node-2 "${printed[node-2]/enable --now/enable --now --no-block}"
+# That takes four polls, and the planner runs once for each poll.
+wait_until "health reports the cut link" status_is 'any(.verdict[]; contains("node 2 is cut"))'
+status_is 'all(.partitions[]; .voters + .learners == [1])' || stop "replicas move to a node that can't connect to its peers"
+on node-2 ip rule delete ipproto tcp dport 4434 prohibit
 wait_until "node-2 is ready" is_ready node-2
 wait_until "node-2 holds replicas" status_is 'any(.partitions[]; .voters | index(2))'
 status_is '.partitions | length == 4' || stop "the steps have changed another option"

@@ -10,7 +10,7 @@ use std::time::Duration;
 use fleetline_cluster::placement::{Observations, PlacementChange, plan_observed};
 use fleetline_cluster::{ControlCommand, ControlState, Rising};
 use fleetline_raft_driver::Driver;
-use fleetline_types::{GroupId, NodeId};
+use fleetline_types::{Feature, GroupId, NodeId};
 use tokio::time::Instant;
 
 use crate::control_group::Control;
@@ -114,8 +114,8 @@ impl Planner {
         }
     }
 
-    /// The nodes that are unreachable, and those of them that have been so for too long. A new leader starts these
-    /// timers again, also for a node in maintenance.
+    /// The nodes that must get no replicas now, and the nodes that have been unreachable for too long. A new leader starts
+    /// these timers again, also for a node in maintenance.
     async fn down_and_lost_nodes(
         &self,
         state: &ControlState,
@@ -135,7 +135,12 @@ impl Planner {
         let away = |node: &&NodeId| {
             seen.get(*node).is_some_and(|last| now - *last > state.lost_after(**node, self.dead_after))
         };
-        let down = others.iter().copied().filter(|node| !alive.contains(node)).collect();
+        // A node behind a one-way firewall would accept replicas, and then couldn't lead them.
+        let is_mute = |node: &NodeId| {
+            state.nodes[node].feature_level >= Feature::FullMesh.level()
+                && !self.driver.transport().has_connection_from(*node)
+        };
+        let down = others.iter().copied().filter(|node| !alive.contains(node) || is_mute(node)).collect();
         (down, others.iter().filter(away).copied().collect())
     }
 
