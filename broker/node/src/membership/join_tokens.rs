@@ -188,6 +188,7 @@ impl JoinTokens {
                 "this cluster has its own CA: unset tls_authority, tls_certificate and tls_key on the new node".to_owned(),
             )),
         };
+        self.check_address_is_free(&state, &request)?;
         let id = id_of(&token);
         self.control.change_credentials(now, |state, list| claim(state, list, &id, &request.disk_id)).await?;
         let command = ControlCommand::AddNode {
@@ -218,6 +219,21 @@ impl JoinTokens {
             partitions: self.partitions,
             era: self.era,
         })
+    }
+
+    /// Refuses the address of a running member, as after its options were copied. A lost member's address may be reused.
+    fn check_address_is_free(&self, state: &ControlState, request: &JoinRequest) -> Result<(), HubError> {
+        let has_other_disk =
+            |node| state.nodes.get(&node).is_some_and(|member| member.disk_id != request.disk_id);
+        let mut running = self.control.node_infos().into_iter().filter(|info| info.alive);
+        match running.find(|info| info.peer_address == request.peer_address && has_other_disk(info.node)) {
+            Some(owner) => Err(HubError::Invalid(format!(
+                "node {} is running, and already has the address {}: set the option advertise on the new node to the name \
+                 of its own machine",
+                owner.node.0, owner.peer_address
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Revokes a join token.

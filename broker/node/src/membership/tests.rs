@@ -163,7 +163,7 @@ async fn a_node_leaves_and_learns_it() {
 }
 
 /// Two nodes race for the last use of a token at different members, and one gets in. It may repeat its request until its
-/// first start. The token expires within a day.
+/// first start. The token expires within a day. A node that is refused for its address doesn't use the token up.
 #[tokio::test]
 async fn the_last_use_of_a_token() {
     let network = MemNetwork::new(MemOptions::default());
@@ -198,6 +198,9 @@ async fn the_last_use_of_a_token() {
         disk_id: disk.to_owned(),
         feature_level: 1,
     };
+    let copied = fleetline_hub::stream::JoinRequest { peer_address: "a:2".to_owned(), ..join("e") };
+    let refusal = one.join_tokens.admit(copied).await.unwrap_err().to_string();
+    assert!(refusal.contains("node 1 is running, and already has the address a:2"), "{refusal}");
     let (here, there) = tokio::join!(one.join_tokens.admit(join("c")), two.join_tokens.admit(join("d")));
     assert!(here.is_ok() != there.is_ok(), "{here:?} {there:?}");
     let (joined, disk) = here.map(|reply| (reply, "c")).or(there.map(|reply| (reply, "d"))).unwrap();
