@@ -30,19 +30,20 @@ impl ClusterKeyCheck {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let (file, state) = (path.clone(), control.view());
             let compare = move || ClusterKey::read(&file).map(|key| key.differs_from(&state));
-            // A file can be unreadable for a moment while it is replaced.
-            let Ok(differs) = Blocking::Pool.run(compare).await else { continue };
-            let what = format!(
-                "cluster_key = {} doesn't hold this cluster's CA, so no node can join and no backup job can log in with it",
-                path.display()
-            );
+            let what = match Blocking::Pool.run(compare).await {
+                Ok(false) => {
+                    *self.0.lock() = None;
+                    continue;
+                }
+                Ok(true) => {
+                    "doesn't hold this cluster's CA, so no node can join and no backup job can log in with it"
+                }
+                Err(_) => "is missing or invalid, so this node couldn't start again",
+            };
+            let what = format!("cluster_key = {} {what}", path.display());
             let todo = "replace the file, or the secret that it comes from, with the output of `fleetline cluster key`";
-            let issue = differs.then(|| Finding {
-                node: Some(node),
-                ..Finding::new("cluster-key-differs", State::Notice, &what, todo)
-            });
-            let before = std::mem::replace(&mut *self.0.lock(), issue);
-            if differs && before.is_none() {
+            let issue = Finding::new("cluster-key-differs", State::Notice, &what, todo);
+            if self.0.lock().replace(Finding { node: Some(node), ..issue }).is_none() {
                 tracing::warn!("{what}: {todo}");
             }
         }

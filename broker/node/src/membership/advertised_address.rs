@@ -3,9 +3,10 @@
 //! Peers also find a node at its listen address, so a wrong `advertise` may go unnoticed among nodes. Clients still need that
 //! address. Only the peers can judge it, because a node behind NAT may not reach itself.
 //!
-//! A new address is reported within seconds. An address that the node had before gets time for DNS to follow the node, if peers
-//! connect to the node meanwhile.
+//! A changed address is reported within seconds. An unchanged address and the host name of a new node get time for DNS to follow
+//! the node, if peers connect to the node meanwhile.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest and the longest pause between two checks.
 const CHECK_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
-/// How long an unchanged address may fail without a report.
+/// How long an address may fail without a report, while DNS can be the cause.
 const DNS_WAIT: Duration = Duration::from_secs(60);
 const REMEDY: &str = "correct the options advertise and peer_listen, and restart the node; if they are right, check DNS and \
                       the firewall";
@@ -40,7 +41,7 @@ pub(crate) struct AdvertisedAddress {
 
 impl AdvertisedAddress {
     /// Asks the peers repeatedly, until all that answer reach this node at `address`.
-    pub(crate) async fn check(self: Arc<Self>, driver: Arc<Driver>, address: String, is_new: bool) {
+    pub(crate) async fn check(self: Arc<Self>, driver: Arc<Driver>, address: String, waits_for_dns: bool) {
         let begun = Instant::now();
         let (mut pause, mut has_failed) = (CHECK_BACKOFF.0, false);
         loop {
@@ -56,7 +57,7 @@ impl AdvertisedAddress {
             let (successes, failures) = (count(true), count(false));
             // A peer may fail once because it is busy, or because both nodes have just started.
             let is_wrong = std::mem::replace(&mut has_failed, failures > successes) && has_failed;
-            let is_wrong = is_wrong && (is_new || begun.elapsed() >= DNS_WAIT || !peers_connect);
+            let is_wrong = is_wrong && (!waits_for_dns || begun.elapsed() >= DNS_WAIT || !peers_connect);
             let problem =
                 is_wrong.then(|| format!("other nodes can't reach it at its advertised address {address}"));
             let before = std::mem::replace(&mut *self.problem.lock(), problem);
@@ -90,6 +91,12 @@ impl AdvertisedAddress {
     }
 }
 
+/// Whether a failure of `address` can be a delay of DNS. `previous` is the address at the last start. A new pod starts before DNS
+/// has its name.
+pub(crate) fn waits_for_dns(address: &str, previous: Option<&str>) -> bool {
+    previous.map_or_else(|| address.parse::<SocketAddr>().is_err(), |previous| previous == address)
+}
+
 /// `None` if the peer doesn't answer, or has a release that doesn't know the request.
 async fn ask(driver: &Driver, peer: NodeId) -> Option<bool> {
     let operation = peer_operation::CHECK_ADDRESS;
@@ -101,4 +108,18 @@ async fn ask(driver: &Driver, peer: NodeId) -> Option<bool> {
 pub(crate) async fn answer(driver: &Driver, from: NodeId) -> Bytes {
     driver.probe(from, CONNECT_TIMEOUT).await;
     vec![u8::from(driver.transport().reaches_advertised_address(from).await)].into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dns_gets_time_unless_the_address_was_changed_or_is_a_new_ip_address() {
+        assert!(
+            waits_for_dns("pod-3.hub:4434", None) && waits_for_dns("pod-3.hub:4434", Some("pod-3.hub:4434"))
+        );
+        assert!(!waits_for_dns("pod-3.hbu:4434", Some("pod-3.hub:4434")));
+        assert!(!waits_for_dns("10.0.0.3:4434", None) && !waits_for_dns("[fd00::3]:4434", None));
+    }
 }

@@ -14,7 +14,7 @@ use crate::hub::NodeHub;
 use crate::maintenance::supervisor::Supervisor;
 use crate::maintenance::{compaction, log_cache, log_checkpoints, retained_messages, retention};
 use crate::membership::peer_addresses::{self, SeedSearch};
-use crate::membership::removed_node;
+use crate::membership::{advertised_address, removed_node};
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates;
 use crate::placement::planner::Planner;
@@ -126,8 +126,9 @@ pub(super) fn start(
     };
     tasks.spawn(seeds.run());
     let address = peer_address(config);
-    let is_new = node.memory.starts() == 1 || identity.peers.get(&identity.node) != Some(&address);
-    tasks.spawn(admin.readiness.advertised.clone().check(driver.clone(), address, is_new));
+    let previous = identity.peers.get(&identity.node).filter(|_| node.memory.starts() > 1);
+    let waits_for_dns = advertised_address::waits_for_dns(&address, previous.map(String::as_str));
+    tasks.spawn(admin.readiness.advertised.clone().check(driver.clone(), address, waits_for_dns));
     tasks.spawn(register(node, admin.readiness.clone(), cluster, ports, operations));
 
     let history = node.memory.clone();

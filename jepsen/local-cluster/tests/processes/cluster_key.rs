@@ -34,4 +34,9 @@ fn a_wrong_key_is_reported_until_it_is_replaced() {
     std::fs::write(&key, differs.run(&mut cluster, "cluster key", &[])).unwrap();
     differs.wait_end(&mut cluster);
     log_in_with_key(&cluster).unwrap();
+
+    std::fs::write(&key, "").unwrap();
+    let emptied = Issue::in_cli(&mut cluster, "cluster-key-differs");
+    std::fs::write(&key, emptied.run(&mut cluster, "cluster key", &[])).unwrap();
+    emptied.wait_end(&mut cluster);
 }
