@@ -58,13 +58,14 @@ fn nodes_that_start_the_same_way() {
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
 
     // With the former key it waits and says why. SIGTERM ends the wait, and so does a new key in the file.
+    let advice = "`fleetline cluster key` prints the current key";
     first.start(&words).unwrap();
-    wait_for_log(first, "`fleetline cluster key`", 1);
+    wait_for_log(first, advice, 1);
     first.stop().unwrap();
     assert!(first.log().contains("stopped before the node had started"), "{}", first.log());
-    let earlier = first.log().matches("`fleetline cluster key`").count();
+    let earlier = first.log().matches(advice).count();
     first.start(&words).unwrap();
-    wait_for_log(first, "`fleetline cluster key`", earlier + 1);
+    wait_for_log(first, advice, earlier + 1);
     std::fs::write(key_file, key).unwrap();
 
     first.wait_ready().unwrap();
