@@ -229,7 +229,7 @@ impl JoinTokens {
         match running.find(|info| info.peer_address == request.peer_address && has_other_disk(info.node)) {
             Some(owner) => Err(HubError::Invalid(format!(
                 "node {} is running, and already has the address {}: set the option advertise on the new node to the name \
-                 of its own machine",
+                 of its own machine. If that node was lost just now, try again in a few seconds",
                 owner.node.0, owner.peer_address
             ))),
             None => Ok(()),
