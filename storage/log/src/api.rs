@@ -209,6 +209,13 @@ pub trait NodeLog: Send + Sync + Debug + 'static {
         LogIndex(0)
     }
 
+    /// About how many bytes the retained entries of `range` take in the log. It does no I/O. Damaged entries count as
+    /// nothing, and so may entries that are not yet durable. Zero when the log doesn't know its sizes.
+    fn bytes_in(&self, group: GroupId, range: Range<LogIndex>) -> u64 {
+        let _sizes_are_unknown = (group, range);
+        0
+    }
+
     /// The id of the entry at `index`, without reading its bytes. `None` when not in the log.
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId>;
 

@@ -78,6 +78,7 @@ impl DurableMark {
     /// Everything up to `seq` is synced.
     pub(crate) fn set(&self, seq: u64, now: Monotonic) {
         let mut state = self.state.lock();
+        debug_assert!(seq >= state.target.max(state.written), "the durable mark never moves back");
         match self.policy {
             MarkPolicy::Off => return,
             _ if mutant("the durable mark is never written") => return,

@@ -5,16 +5,23 @@
 //! position in that file, about 70 bytes for any number of entries. Readers load the locations from there
 //! (`sealed_locations.rs`).
 //!
-//! `index.rs` keeps the runs in step with the logical state. `retention.rs` asks which segments are needed and for
-//! how many bytes, which takes one step per run.
+//! `index.rs` keeps the runs in step with the logical state. Every change of a run is counted
+//! (`entry_locations/counted_runs.rs`), so the keeper learns the live bytes of the segments without a walk over the runs.
 //!
-//! Invariant: the runs cover the entries from the first to `next` without a hole or an overlap, and none is empty.
+//! Invariants:
+//! 1. The runs cover the entries from the first to `next` without a hole or an overlap, and none is empty.
+//! 2. A run on disk has at least a frame header's bytes for each entry. So a segment without live bytes has no run.
 //!
 //! Not here: locking, and the ids of entries.
+
+mod counted_runs;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use self::counted_runs::CountedRuns;
+#[cfg(test)]
+pub(crate) use self::counted_runs::STEPS;
 use crate::frame::HEADER_BYTES;
 
 /// Where the bytes of an entry are: segment, position of the frame, length of the payload.
@@ -77,7 +84,7 @@ pub(crate) struct Filed {
 }
 
 /// Consecutive entries that are in one segment, or that have no location for the same reason.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Run {
     first: u64,
     len: u64,
@@ -88,7 +95,7 @@ struct Run {
     spots: Spots,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 enum Spots {
     /// Not on disk.
     None,
@@ -110,6 +117,17 @@ impl Run {
 
     fn next(&self) -> u64 {
         self.first + self.len
+    }
+
+    /// Whether it has entries, and its places and bytes match their number.
+    fn is_consistent(&self) -> bool {
+        let has_headers = self.bytes / HEADER_BYTES as u64 >= self.len;
+        let is_complete = match &self.spots {
+            Spots::None => self.bytes == 0,
+            Spots::Known(spots) => has_headers && spots.len() as u64 == self.len,
+            Spots::Filed(_) => has_headers,
+        };
+        self.len > 0 && is_complete
     }
 
     fn takes(&self, loc: Loc) -> bool {
@@ -170,6 +188,7 @@ impl Run {
 
     /// Takes the entries of the run behind it in; gives it back when it can't.
     fn join(&mut self, next: Run) -> Option<Run> {
+        debug_assert_eq!(self.next(), next.first, "runs have no hole and no overlap between them");
         if self.segment != next.segment {
             return Some(next);
         }
@@ -188,9 +207,9 @@ impl Run {
 }
 
 /// The places of the entries of one group.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Places {
-    runs: VecDeque<Run>,
+    runs: CountedRuns,
     /// One behind the last entry.
     next: u64,
 }
@@ -198,16 +217,37 @@ pub(crate) struct Places {
 impl Places {
     /// Entries whose bytes are damaged or haven't come yet.
     pub(crate) fn missing(&self) -> u64 {
-        self.lost().map(|run| run.len).sum()
+        self.runs.missing()
     }
 
-    /// Bytes of frames that places point to, by segment.
+    /// One behind the last entry.
+    pub(crate) fn end(&self) -> u64 {
+        self.next
+    }
+
+    /// The live bytes that each segment has gained or lost since the last call.
+    pub(crate) fn take_changes(&mut self) -> BTreeMap<u32, i64> {
+        self.runs.take_changes()
+    }
+
+    /// Bytes of frames that places point to, by segment. Tests compare the counted changes with this walk.
+    #[cfg(test)]
     pub(crate) fn held(&self) -> BTreeMap<u32, u64> {
         let mut held = BTreeMap::new();
         for run in self.runs.iter().filter(|run| run.segment < Loc::MISSING.segment) {
             *held.entry(run.segment).or_default() += run.bytes;
         }
         held
+    }
+
+    /// The bytes on disk of the entries of `range`. The entries of a run count as equally large.
+    pub(crate) fn bytes_in(&self, range: Range<u64>) -> u64 {
+        let share = |run: &Run| {
+            let entries = run.next().min(range.end).saturating_sub(run.first.max(range.start));
+            run.bytes * entries / run.len
+        };
+        let runs = self.runs.iter_from(self.runs.position(range.start));
+        runs.take_while(|run| run.first < range.end).map(share).sum()
     }
 
     /// The entry with which the newest `bytes` on disk begin. Of a filed run only the sum is known, so it counts whole.
@@ -244,11 +284,8 @@ impl Places {
     /// The run of an entry.
     fn find(&self, index: u64) -> Option<usize> {
         // Appends, and most reads, are at the end.
-        let at = if index >= self.runs.back()?.first {
-            self.runs.len() - 1
-        } else {
-            self.runs.partition_point(|run| run.next() <= index)
-        };
+        let at =
+            if index >= self.runs.back()?.first { self.runs.len() - 1 } else { self.runs.position(index) };
         (self.runs[at].first <= index && index < self.next).then_some(at)
     }
 
@@ -264,9 +301,11 @@ impl Places {
             && at > 0
             && self.runs[at - 1].takes(loc)
         {
-            self.runs[at - 1].push(loc);
-            self.runs[at].first += 1;
-            self.runs[at].len -= 1;
+            self.runs.change(at - 1, |before| before.push(loc));
+            self.runs.change(at, |run| {
+                run.first += 1;
+                run.len -= 1;
+            });
         } else {
             self.put(Run::new(index, 1, loc));
         }
@@ -310,9 +349,11 @@ impl Places {
 
     /// The place of the next entry.
     pub(crate) fn push(&mut self, loc: Loc) {
-        match self.runs.back_mut() {
-            Some(run) if run.takes(loc) => run.push(loc),
-            _ => self.runs.push_back(Run::new(self.next, 1, loc)),
+        let count = self.runs.len();
+        if self.runs.back().is_some_and(|run| run.takes(loc)) {
+            self.runs.change(count - 1, |run| run.push(loc));
+        } else {
+            self.runs.insert(count, Run::new(self.next, 1, loc));
         }
         self.next += 1;
     }
@@ -322,33 +363,41 @@ impl Places {
         if count > 0 {
             let run = Run::new(self.next, count, Loc::MISSING);
             self.next += count;
-            self.runs.push_back(run);
-            self.join(self.runs.len() - 1);
+            let at = self.runs.len();
+            self.runs.insert(at, run);
+            self.join(at);
         }
     }
 
     /// Forgets all places.
     pub(crate) fn clear(&mut self) {
-        *self = Places::default();
+        self.runs.clear();
+        self.next = 0;
     }
 
     /// Covers `first..next` from now on; entries that are new here are missing.
     pub(crate) fn cover(&mut self, first: u64, next: u64) {
-        if self.runs.is_empty() || first >= self.next || next <= self.first() {
+        if self.runs.front().is_none() || first >= self.next || next <= self.first() {
             self.runs.clear();
             self.next = first;
         }
         let gone = self.cut(first);
-        self.runs.drain(..gone);
+        self.runs.remove_range(0..gone);
         let kept = self.cut(next);
-        self.runs.truncate(kept);
+        self.runs.remove_range(kept..self.runs.len());
         self.next = self.next.min(next);
         let known = self.first();
         if first < known {
-            self.runs.push_front(Run::new(first, known - first, Loc::MISSING));
+            self.runs.insert(0, Run::new(first, known - first, Loc::MISSING));
             self.join(1);
         }
         self.extend(next - self.next);
+        // Only a forged frame puts `first` behind `next`.
+        debug_assert_eq!(
+            self.first()..self.next,
+            first.min(next)..next,
+            "the places cover exactly the entries"
+        );
     }
 
     fn first(&self) -> u64 {
@@ -363,7 +412,7 @@ impl Places {
         if self.runs[at].first == index {
             return at;
         }
-        let rest = self.runs[at].split_off(index);
+        let rest = self.runs.change(at, |run| run.split_off(index));
         self.runs.insert(at + 1, rest);
         at + 1
     }
@@ -371,10 +420,11 @@ impl Places {
     /// Puts a run in the place of what was known of its entries, all of which are covered.
     fn put(&mut self, run: Run) {
         let next = run.next();
+        debug_assert!(self.first() <= run.first && next <= self.next, "only covered entries get a place");
         let from = self.cut(run.first);
         let to = self.cut(next);
-        self.runs.drain(from + 1..to);
-        self.runs[from] = run;
+        self.runs.remove_range(from + 1..to);
+        self.runs.replace(from, run);
         self.join(from + 1);
         self.join(from);
     }
@@ -383,22 +433,19 @@ impl Places {
     fn join(&mut self, at: usize) {
         if at > 0
             && let Some(run) = self.runs.remove(at)
-            && let Some(run) = self.runs[at - 1].join(run)
+            && let Some(run) = self.runs.change(at - 1, |before| before.join(run))
         {
             self.runs.insert(at, run);
         }
     }
 
-    fn lost(&self) -> impl Iterator<Item = &Run> + '_ {
-        self.runs.iter().filter(|run| run.segment == Loc::MISSING.segment)
-    }
-
-    /// The missing entries, in order.
+    /// The missing entries, in order. The walk ends at the last of them.
     pub(crate) fn damaged(&self) -> impl Iterator<Item = u64> + '_ {
-        self.lost().flat_map(|run| run.first..run.next())
+        let lost = self.runs.iter().filter(|run| run.segment == Loc::MISSING.segment);
+        lost.flat_map(|run| run.first..run.next()).take(self.missing() as usize)
     }
 
-    /// The entries that are stored in `segment`.
+    /// The entries that are stored in `segment`. Takes one step per run.
     pub(crate) fn in_segment(&self, segment: u32) -> Vec<Range<u64>> {
         let there = self.runs.iter().filter(|run| run.segment == segment);
         there.map(|run| run.first..run.next()).collect()
@@ -434,6 +481,24 @@ mod tests {
         assert_eq!(starts.map(|bytes| places.start_of_newest(bytes)), [19, 19, 18, 10, 0, 0]);
     }
 
+    /// Whole runs count exactly, parts of a run pro rata, and entries that are not on disk count as nothing.
+    #[test]
+    fn the_bytes_of_a_range() {
+        let mut places = Places::default();
+        let frame = HEADER_BYTES as u64 + 100;
+        (0..10).for_each(|pos| places.push(Loc { segment: 1, pos, len: 100 }));
+        places.file(0..10, 1, Filed { start: 0, number: 0 }, 10 * frame);
+        places.extend(2);
+        places.push(Loc { segment: 2, pos: 0, len: 0 });
+        places.push(Loc { segment: 2, pos: 1, len: 200 });
+        places.push(Loc::PENDING);
+        let ranges = [0..u64::MAX, 2..5, 9..13, 10..12, 14..15, 15..99, 4..4];
+        assert_eq!(
+            ranges.map(|range| places.bytes_in(range)),
+            [12 * frame, 3 * frame, 2 * frame, 0, 0, 0, 0]
+        );
+    }
+
     /// Whatever is done, each entry has the place that it was given last, and the sums are those of a walk over all.
     #[test]
     fn runs_are_what_a_list_would_be() {
@@ -447,6 +512,7 @@ mod tests {
         let mut places = Places::default();
         let mut first = 0u64;
         let mut model = VecDeque::<Loc>::new();
+        let mut counted = BTreeMap::<u32, u64>::new();
         for _ in 0..20_000 {
             let next = first + model.len() as u64;
             match below(14) {
@@ -474,6 +540,11 @@ mod tests {
                         model.get_mut(at as usize).into_iter().for_each(|slot| *slot = Loc::MISSING)
                     });
                 }
+                7 if below(200) == 0 => {
+                    places.clear();
+                    model.clear();
+                    first = 0;
+                }
                 _ => {
                     let loc = loc();
                     places.push(loc);
@@ -491,7 +562,16 @@ mod tests {
                 *held.entry(loc.segment).or_default() += loc.frame_bytes();
             }
             assert_eq!(places.held(), held);
-            assert_eq!(places.missing(), places.damaged().count() as u64);
+            for (segment, change) in places.take_changes() {
+                let sum = counted.entry(segment).or_default();
+                *sum = sum.checked_add_signed(change).unwrap();
+            }
+            counted.retain(|_, bytes| *bytes > 0);
+            assert_eq!(counted, held);
+            let lost: Vec<u64> =
+                (first..next).filter(|index| places.get(*index) == Some(Loc::MISSING)).collect();
+            assert_eq!(places.missing(), lost.len() as u64);
+            assert!(places.damaged().eq(lost));
             let there = (first..next).filter(|index| places.get(*index).unwrap().segment == 3);
             assert!(places.in_segment(3).into_iter().flatten().eq(there));
         }

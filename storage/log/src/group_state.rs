@@ -53,6 +53,12 @@ fn cost(entry: &LogEntry) -> u64 {
     entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES
 }
 
+/// Takes the cost of entries that have left a cache off the sum of all caches.
+fn release(cache_bytes: &AtomicU64, bytes: u64) {
+    let before = cache_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    debug_assert!(before >= bytes, "the size of the cache includes every cached entry");
+}
+
 impl CellState {
     /// A group as recovery found it.
     pub(crate) fn recovered(index: GroupIndex) -> CellState {
@@ -85,7 +91,19 @@ impl CellState {
     /// Applies a change of the logical state, as a caller asked for it.
     pub(crate) fn apply(&mut self, frame: &Frame, payload: &Bytes, cache_bytes: &AtomicU64) {
         let before = self.index.meta.last();
+        let retained = self.index.meta.first..self.index.meta.next;
+        // Recovery accepts a forged checkpoint that is inconsistent.
+        let was_consistent = cfg!(debug_assertions) && self.index.meta.is_consistent();
         self.index.apply_note(frame, payload);
+        debug_assert!(
+            !was_consistent || self.index.meta.is_consistent(),
+            "first <= purged + 1 <= next, and the terms cover the entries: {:?} after {frame:?}",
+            self.index.meta
+        );
+        debug_assert!(
+            frame.kind != FrameKind::Purge || retained.is_empty() || self.index.meta.first == retained.start,
+            "a purge deletes nothing"
+        );
         let removes = match frame.kind {
             FrameKind::Truncate => {
                 situation("entries are truncated");
@@ -127,7 +145,11 @@ impl CellState {
         if next != meta.next {
             bytes += self.cache.drain(..).map(|entry| cost(&entry)).sum::<u64>();
         }
-        cache_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        debug_assert!(
+            self.cache.front().is_none_or(|front| front.id.index.0 + self.cache.len() as u64 == meta.next),
+            "the cache holds a contiguous suffix of the log"
+        );
+        release(cache_bytes, bytes);
         self.overlay.retain(|_, entry| keep(entry));
         if self.index.meta.next == self.index.meta.first && self.index.meta.purged.is_none() {
             self.durable_next = 0;
@@ -186,6 +208,6 @@ impl CellState {
         while let Some(entry) = self.cache.pop_front_if(evictable) {
             bytes += cost(&entry);
         }
-        cache_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        release(cache_bytes, bytes);
     }
 }

@@ -61,6 +61,14 @@ impl GroupMeta {
         self.purged.map_or(0, |id| id.index.0 + 1)
     }
 
+    /// Whether `first <= purged + 1 <= next`, and the runs of terms cover exactly `first..next`.
+    pub(crate) fn is_consistent(&self) -> bool {
+        let starts = self.runs.iter().map(|run| run.first).chain([self.next]);
+        (self.first..=self.next).contains(&self.floor())
+            && self.runs.front().map_or(self.next, |run| run.first) == self.first
+            && starts.is_sorted_by(|before, after| before < after)
+    }
+
     pub(crate) fn last(&self) -> Option<LogId> {
         if self.next == self.floor() {
             return self.purged;
@@ -116,6 +124,7 @@ impl GroupMeta {
     }
 
     pub(crate) fn append(&mut self, id: LogId) {
+        debug_assert_eq!(id.index.0, self.next, "entries are appended without a hole");
         self.removed = false;
         self.push(id.term.0);
     }
@@ -269,6 +278,8 @@ impl GroupMeta {
 
     /// Where the entries of `range` have this term.
     fn of_term(&self, range: &Range<u64>, term: u64) -> Vec<Range<u64>> {
+        // The runs of a forged checkpoint may reach beyond its entries.
+        let range = range.start.max(self.first)..range.end.min(self.next);
         let ends = self.runs.iter().skip(1).map(|run| run.first).chain([self.next]);
         let there = self.runs.iter().zip(ends).filter(|(run, _)| run.term == term);
         let cut = there.map(|(run, end)| run.first.max(range.start)..end.min(range.end));
@@ -389,7 +400,7 @@ impl GroupMeta {
 }
 
 /// The logical state and the places.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct GroupIndex {
     pub(crate) meta: GroupMeta,
     places: Places,
@@ -411,7 +422,13 @@ impl GroupIndex {
         self.places.filed(index)
     }
 
+    /// As [`Places::take_changes`].
+    pub(crate) fn take_changes(&mut self) -> BTreeMap<u32, i64> {
+        self.places.take_changes()
+    }
+
     /// Bytes of the frames that hold these entries, by segment.
+    #[cfg(test)]
     pub(crate) fn held(&self) -> BTreeMap<u32, u64> {
         self.places.held()
     }
@@ -421,12 +438,18 @@ impl GroupIndex {
         self.places.start_of_newest(bytes)
     }
 
+    /// See [`crate::NodeLog::bytes_in`].
+    pub(crate) fn bytes_in(&self, range: Range<u64>) -> u64 {
+        self.places.bytes_in(range)
+    }
+
     /// The entries that are stored in `segment`.
     pub(crate) fn in_segment(&self, segment: u32) -> Vec<Range<u64>> {
         self.places.in_segment(segment)
     }
 
     pub(crate) fn append(&mut self, id: LogId, loc: Loc) {
+        debug_assert_eq!(self.places.end(), self.meta.next, "the places end where the entries end");
         self.meta.append(id);
         self.places.push(loc);
     }
@@ -634,6 +657,21 @@ mod tests {
         for len in 0..bytes.len() {
             assert_eq!(GroupMeta::decode(&bytes[..len]), None);
         }
+    }
+
+    /// A checkpoint whose terms begin before its first entry gives no place to the entries before that.
+    #[test]
+    fn a_forged_checkpoint_places_only_its_entries() {
+        let mut meta = filled(&[1; 6]).meta;
+        meta.first = 4;
+        assert!(!meta.is_consistent());
+        let group = fleetline_types::GroupId(1);
+        let mut index = GroupIndex::default();
+        index.apply_note(&crate::shared::note(FrameKind::GroupState, group, 0, 0), &meta.encode());
+        let at = Filed { start: 0, number: 0 };
+        let run = EntryRun { kind: FrameKind::Relocated, group, first: 0, term: 1, count: 6, bytes: 600, at };
+        index.replay_run(&run, 1, false);
+        assert_eq!((index.loc(3), index.take_changes()), (None, BTreeMap::from([(1, 200)])));
     }
 
     /// Terms that were lost can be filled in one by one, and runs stay merged.

@@ -27,6 +27,7 @@ mod failed_reads;
 mod frame;
 mod group_state;
 mod index;
+mod live_bytes;
 pub mod memory;
 mod open_files;
 mod options;

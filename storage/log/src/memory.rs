@@ -52,6 +52,13 @@ struct Slot {
     entry: Option<LogEntry>,
 }
 
+impl Slot {
+    /// The bytes that the entry would take in a segment.
+    fn bytes(&self) -> u64 {
+        self.entry.as_ref().map_or(0, |entry| (crate::frame::HEADER_BYTES + entry.payload.len()) as u64)
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 struct Group {
     vote: Option<VoteRecord>,
@@ -605,15 +612,18 @@ impl NodeLog for MemLog {
         let start = |group: &Group| {
             let mut sum = 0;
             let found = group.slots.iter().rev().find(|(_, slot)| {
-                sum += slot
-                    .entry
-                    .as_ref()
-                    .map_or(0, |entry| (crate::frame::HEADER_BYTES + entry.payload.len()) as u64);
+                sum += slot.bytes();
                 sum >= bytes
             });
             found.map_or(group.first, |(index, _)| *index)
         };
         LogIndex(self.with_group(group, start).unwrap_or(0))
+    }
+
+    fn bytes_in(&self, group: GroupId, range: Range<LogIndex>) -> u64 {
+        let range = range.start.0..range.end.0.max(range.start.0);
+        let sum = |group: &Group| group.slots.range(range).map(|(_, slot)| slot.bytes()).sum::<u64>();
+        self.with_group(group, sum).unwrap_or(0)
     }
 
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId> {

@@ -47,6 +47,13 @@ pub(crate) fn read(
 ) -> Result<Vec<LogEntry>, LogError> {
     loop {
         if let Some(entries) = read_planned(core, cell, range.clone(), max_bytes)? {
+            debug_assert!(
+                entries
+                    .iter()
+                    .zip(range.start.0..range.end.0)
+                    .all(|(entry, index)| entry.id.index.0 == index),
+                "a read returns the entries of its range in order and without a hole"
+            );
             return Ok(entries);
         }
         situation("an entry moves while it is read");

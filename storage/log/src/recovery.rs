@@ -465,6 +465,7 @@ impl<'a> Recovery<'a> {
             metas.insert(id, group.index.meta.clone());
             groups.insert(id, Arc::new(Cell::new(id, CellState::recovered(group.index))));
         }
+        debug_assert!(self.core.cells().is_empty(), "a running log never replaces a group's index");
         *self.core.groups.write() = groups;
         let amnesia_unknown = self.replay.amnesia_unknown;
         self.core.amnesia_unknown.store(amnesia_unknown, Ordering::Release);

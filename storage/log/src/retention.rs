@@ -3,7 +3,7 @@
 //!
 //! A segment is deleted when no group's index points into it: all its entries are before their group's retention
 //! point, truncated, or copied elsewhere. Votes and purge points do not keep it alive, because later segments repeat
-//! them.
+//! them. A pass finds these segments by their live bytes (`live_bytes.rs`), without a walk over the indexes.
 //!
 //! All groups share the segments, so a group with long retention would pin the bytes of all others. A segment is
 //! therefore compacted by copying its live entries to the end of the log:
@@ -20,7 +20,6 @@
 //!
 //! Called by the keeper's thread or by `pump`. Not here: choosing a group's retention point.
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -30,6 +29,7 @@ use fleetline_types::{GroupId, LogIndex, mutant, situation};
 
 use crate::frame::FrameKind;
 use crate::group_state::Cell;
+use crate::live_bytes::Usage;
 use crate::reader;
 use crate::segment::{Segment, segment_path, sidecar_path, write_file};
 use crate::segment_index::{EntryRun, Sidecar, decode_block};
@@ -50,6 +50,7 @@ const SPARE_SEGMENTS: u64 = 2;
 
 /// Does what waits. Failures here cost space or time, never data; so they are logged, not fatal.
 pub(crate) fn keep_house(core: &Arc<Core>) {
+    let begun = core.clock.monotonic();
     let (chores, lost) = {
         let mut waiting = core.chores.lock();
         let lost = if waiting.look { std::mem::take(&mut waiting.lost) } else { Vec::new() };
@@ -79,6 +80,7 @@ pub(crate) fn keep_house(core: &Arc<Core>) {
     if chores.stop {
         core.chores.lock().stop = true;
     }
+    core.meters.keeper_busy.add(core.clock.monotonic().since(begun));
 }
 
 /// Groups needn't remember the places that the sidecar of a segment has. They do so block by block: appends get at a
@@ -180,7 +182,11 @@ fn look(core: &Arc<Core>) {
     let sealed: Vec<Arc<Segment>> =
         core.segments.all().into_iter().filter(|segment| segment.id < active).collect();
     let previous = sealed.last().map_or(0, |segment| segment.id);
-    let live = live_bytes(core);
+    let Some(Usage { live, damaged }) = core.live_bytes.update(&core.cells()) else {
+        // Wrong sums could delete entries. A restart counts them again.
+        core.poison("count of the live bytes", &"the sum of a segment is negative");
+        return;
+    };
     let head_bytes = core.head_bytes.load(Ordering::Relaxed);
     let mut needed = Vec::new();
     let mut drops = 0;
@@ -188,10 +194,16 @@ fn look(core: &Arc<Core>) {
         match live.get(&segment.id).copied().unwrap_or(0) {
             0 if segment.dropping.load(Ordering::Acquire) => {}
             // It may hold entries that are marked as damaged only for a read error.
-            0 if core.failed_reads.has_failed(segment.id) && core.damaged() > 0 => {}
+            0 if core.failed_reads.has_failed(segment.id) && damaged > 0 => {}
             // The others go when the first have made room.
             0 if drops == DROPS_MAX => core.chores.lock().held = true,
             0 => {
+                // A damaged entry may return to a segment with read errors at any time (`reader::confirm_damage`).
+                debug_assert!(
+                    !has_runs_in(core, segment.id) || core.failed_reads.has_failed(segment.id),
+                    "no run points into a segment that is dropped: segment {}",
+                    segment.id
+                );
                 drops += 1;
                 drop_segment(core, &segment);
             }
@@ -264,15 +276,9 @@ fn strike_off(core: &Arc<Core>, lost: Vec<u32>) {
     lost.into_iter().for_each(|id| drop_id(core, id));
 }
 
-/// Bytes of entries that some index points to, with their frames, by segment.
-fn live_bytes(core: &Core) -> BTreeMap<u32, u64> {
-    let mut live = BTreeMap::new();
-    for cell in core.cells() {
-        for (segment, bytes) in cell.state.lock().index.held() {
-            *live.entry(segment).or_default() += bytes;
-        }
-    }
-    live
+/// Whether some index points into a segment. Walks over all runs, so it is only for assertions.
+fn has_runs_in(core: &Core, segment: u32) -> bool {
+    core.cells().iter().any(|cell| !cell.state.lock().index.in_segment(segment).is_empty())
 }
 
 fn drop_segment(core: &Arc<Core>, segment: &Segment) {
@@ -321,6 +327,9 @@ fn copy_forward(core: &Arc<Core>, segment: &Arc<Segment>) {
     let copies = Arc::new(copies);
     let mut left = COPY_STEP_BYTES;
     for cell in core.cells() {
+        if left == 0 {
+            break;
+        }
         let ranges = cell.state.lock().index.in_segment(segment.id);
         for range in ranges {
             let mut from = range.start;

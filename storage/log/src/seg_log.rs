@@ -231,7 +231,7 @@ impl SegLog {
     }
 
     #[cfg(test)]
-    pub(crate) fn core(&self) -> &Core {
+    pub(crate) fn core(&self) -> &Arc<Core> {
         &self.core
     }
 
@@ -414,6 +414,10 @@ impl NodeLog for SegLog {
 
     fn start_of_newest(&self, group: GroupId, bytes: u64) -> LogIndex {
         LogIndex(self.with_cell(group, |state| state.index.start_of_newest(bytes)).unwrap_or(0))
+    }
+
+    fn bytes_in(&self, group: GroupId, range: Range<LogIndex>) -> u64 {
+        self.with_cell(group, |state| state.index.bytes_in(range.start.0..range.end.0)).unwrap_or(0)
     }
 
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId> {

@@ -57,7 +57,11 @@ impl Segments {
     }
 
     pub(crate) fn remove(&self, id: u32) {
-        self.map.write().remove(&id);
+        let removed = self.map.write().remove(&id);
+        debug_assert!(
+            removed.is_none_or(|segment| segment.dropping.load(Ordering::Acquire)),
+            "a segment is deleted only after its deletion was announced"
+        );
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Segment>> {

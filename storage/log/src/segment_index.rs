@@ -29,7 +29,7 @@ use fleetline_env::DiskFile;
 use fleetline_types::GroupId;
 
 use crate::entry_locations::{Filed, Spot};
-use crate::frame::{Frame, FrameKind, SegmentSpan};
+use crate::frame::{Frame, FrameKind, HEADER_BYTES, SegmentSpan};
 use crate::segment::Found;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"FLI2");
@@ -297,6 +297,10 @@ fn take_record(rest: &mut Bytes, first_seq: u64, groups: &mut BTreeMap<GroupId, 
     if kind.is_entry() {
         // Users of the run compute its end, so that must not overflow.
         index.checked_add(number)?;
+        // Entries without bytes would not keep their segment from being deleted.
+        if other / (HEADER_BYTES as u64) < number {
+            return None;
+        }
         let next = groups.get_mut(&group)?;
         let at = *next;
         next.number = next.number.checked_add(u32::try_from(number).ok()?)?;
@@ -441,6 +445,16 @@ mod tests {
             let mut builder = SidecarBuilder::default();
             builder.add(&frame(FrameKind::Entry, 3, index, 5), 0, &[]);
             assert_eq!(Sidecar::decode(7, &builder.finish(7, 52).into()).is_some(), is_good, "{index}");
+        }
+    }
+
+    #[test]
+    fn a_run_has_at_least_the_bytes_of_its_headers() {
+        for (bytes, is_good) in [(HEADER_BYTES as u64, true), (HEADER_BYTES as u64 - 1, false)] {
+            let mut builder = SidecarBuilder::default();
+            builder.add(&frame(FrameKind::Entry, 3, 0, 5), 0, &[]);
+            builder.groups.get_mut(&GroupId(3)).unwrap().run.as_mut().unwrap().bytes = bytes;
+            assert_eq!(Sidecar::decode(7, &builder.finish(7, bytes).into()).is_some(), is_good, "{bytes}");
         }
     }
 

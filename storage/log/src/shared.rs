@@ -1,6 +1,6 @@
 //! The state that a running log shares between its callers, the writer, the durable mark and the keeper.
 //!
-//! Locks, in the order in which they may be taken: the map of groups, a group, the queue or the
+//! Locks, in the order in which they may be taken: the live bytes, the map of groups, a group, the queue or the
 //! map of segments. None is held across disk I/O or while a completion runs.
 
 use std::collections::BTreeMap;
@@ -20,6 +20,7 @@ use crate::durable_mark::DurableMark;
 use crate::failed_reads::FailedReads;
 use crate::frame::{Frame, FrameKind};
 use crate::group_state::{Cell, CellState};
+use crate::live_bytes::LiveBytes;
 use crate::open_files::OpenFiles;
 use crate::queue::ByteQueue;
 use crate::sealed_locations::Blocks;
@@ -109,6 +110,7 @@ pub(crate) struct Core {
     pub(crate) failed_reads: FailedReads,
     pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<Cell>>>,
     pub(crate) segments: Segments,
+    pub(crate) live_bytes: LiveBytes,
     pub(crate) files: OpenFiles,
     /// Places of entries in sealed segments.
     pub(crate) blocks: Blocks,
@@ -171,6 +173,7 @@ impl Core {
             failed_reads: FailedReads::default(),
             groups: RwLock::default(),
             segments: Segments::default(),
+            live_bytes: LiveBytes::default(),
             blocks: Blocks::default(),
             active: AtomicU32::new(0),
             head_bytes: AtomicU64::new(0),
@@ -315,6 +318,8 @@ pub(crate) struct Meters {
     pub(crate) free_bytes: Gauge,
     pub(crate) damaged: Counter,
     pub(crate) poisoned: Gauge,
+    pub(crate) writer_busy: BusyTime,
+    pub(crate) keeper_busy: BusyTime,
 }
 
 impl Meters {
@@ -331,6 +336,26 @@ impl Meters {
             free_bytes: gauge!("fleetline_log_free_bytes"),
             damaged: counter!("fleetline_log_damaged_entries_total"),
             poisoned: gauge!("fleetline_log_poisoned"),
+            writer_busy: BusyTime::new(counter!("fleetline_log_writer_busy_microseconds_total")),
+            keeper_busy: BusyTime::new(counter!("fleetline_log_keeper_busy_microseconds_total")),
         }
+    }
+}
+
+/// A counter of microseconds that carries fractions over to the next addition.
+pub(crate) struct BusyTime {
+    microseconds: Counter,
+    nanos: AtomicU64,
+}
+
+impl BusyTime {
+    fn new(microseconds: Counter) -> BusyTime {
+        BusyTime { microseconds, nanos: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn add(&self, time: Duration) {
+        let nanos = time.as_nanos() as u64;
+        let fraction = self.nanos.fetch_add(nanos, Ordering::Relaxed) % 1000;
+        self.microseconds.increment((fraction + nanos) / 1000);
     }
 }

@@ -10,6 +10,8 @@
 //!    therefore keeps its own copy of the logical state.
 //! 3. After the first failure, every queued or new request completes with `Poisoned`. Running out of file descriptors
 //!    is not such a failure: the segment grows beyond its size until the next segment can be opened.
+//! 4. The groups know the places of a segment's entries before the segment is sealed. The keeper deletes a sealed
+//!    segment that no place points into.
 //!
 //! Not here: what a request does to a group when it is asked for (`seg_log.rs`).
 
@@ -176,15 +178,19 @@ impl Writer {
         if count == 0 {
             return 0;
         }
+        let begun = self.core.clock.monotonic();
         self.core.round_edges.fetch_add(1, Ordering::Relaxed);
         let result = self.core.poisoned().and_then(|()| {
-            let written = self.write(&requests).and_then(|locs| self.checkpoint(&requests).map(|()| locs));
+            let written = self.write(&requests).and_then(|locs| {
+                // The checkpoint may seal the segment, so it comes second.
+                self.publish(&requests, &locs);
+                self.checkpoint(&requests)
+            });
             written.map_err(|error| self.core.poison("write or sync of the log", &error))
         });
         self.core.round_edges.fetch_add(1, Ordering::Relaxed);
         match result {
-            Ok(locs) => {
-                self.publish(&requests, &locs);
+            Ok(()) => {
                 requests.into_iter().for_each(|request| request.complete(Ok(())));
                 self.evict();
             }
@@ -192,6 +198,7 @@ impl Writer {
         }
         let (_, bytes) = self.core.queue.waiting();
         self.core.meters.queue_bytes.set(bytes as f64);
+        self.core.meters.writer_busy.add(self.core.clock.monotonic().since(begun));
         count
     }
 
@@ -201,6 +208,12 @@ impl Writer {
         if bytes == 0 {
             return Ok(Vec::new());
         }
+        // Otherwise recovery could take a hole before acknowledged frames for a torn tail, and cut them off.
+        assert_eq!(
+            self.active.segment.bytes.load(Ordering::Relaxed),
+            self.active.pos,
+            "a round is written only when everything before it is synced"
+        );
         let limit = self.core.options.segment_bytes.max(CHECKPOINTS_PER_SEGMENT_MIN * self.active.head_bytes);
         if self.active.pos + bytes > limit && self.active.pos > self.active.head_bytes {
             self.rotate(bytes)?;
@@ -239,6 +252,11 @@ impl Writer {
             }
         }
         let mut slices = gather(&scratch, &parts);
+        debug_assert_eq!(
+            slices.iter().map(|slice| slice.len() as u64).sum::<u64>(),
+            self.active.pos - start,
+            "a round writes exactly the bytes of its frames"
+        );
         self.active.make_room(&self.core, start, limit, &mut slices);
         let file = &self.active.file;
         let begun = self.core.clock.monotonic();
@@ -327,6 +345,11 @@ impl Writer {
     fn note_written(&mut self, frame: &Frame, payload: &Bytes) {
         match frame.kind {
             FrameKind::SegmentDrop => {
+                assert_ne!(
+                    frame.index,
+                    u64::from(self.active.segment.id),
+                    "the active segment is never dropped"
+                );
                 self.live.remove(&(frame.index as u32));
             }
             FrameKind::TrustUnknown => self.amnesia_unknown = false,
@@ -374,7 +397,13 @@ impl Writer {
             }
             opened => opened?,
         };
-        self.live.insert(old, self.active.sidecar.span(old));
+        let span = self.active.sidecar.span(old);
+        debug_assert_eq!(
+            span.last_seq + 1,
+            self.next_seq,
+            "frames are numbered consecutively across segments"
+        );
+        self.live.insert(old, span);
         let head = SegmentHead {
             groups: self.metas.len() as u32,
             amnesia_all: false,
@@ -400,6 +429,15 @@ impl Writer {
 
     /// Tells the groups what is on disk now.
     fn publish(&mut self, requests: &[Request], locs: &[Loc]) {
+        debug_assert_eq!(
+            requests.iter().map(|request| request.work.frames()).sum::<usize>(),
+            locs.len(),
+            "each frame of a round has one place"
+        );
+        debug_assert!(
+            locs.first().is_none_or(|loc| loc.segment == self.active.segment.id),
+            "the groups know their places before the segment is sealed"
+        );
         let mut locs = locs.iter().copied();
         for request in requests {
             match (&request.cell, &request.work) {
@@ -622,9 +660,12 @@ pub(crate) fn run_mark(core: &Core) {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_env::Disk;
+    use std::sync::Weak;
+
     use fleetline_env::memory::{ManualClock, MemDisk};
+    use fleetline_env::{Clock, Disk};
     use fleetline_types::{LogId, LogIndex, TimestampMs};
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::{LogOptions, NodeLog, Payload, SegLog, WriterMode};
@@ -661,6 +702,51 @@ mod tests {
         assert!((ROOM_BYTES / 4..2 * ROOM_BYTES).contains(&small), "{small}");
         let mixed = spare(&[1000, 100_000].repeat(50));
         assert!(mixed < 2 * ROOM_BYTES, "{mixed}");
+    }
+
+    /// Runs the keeper at each reading, as the keeper's thread may run at any moment of a round.
+    #[derive(Debug, Default)]
+    struct KeeperClock(Mutex<Weak<Core>>);
+
+    impl Clock for KeeperClock {
+        fn monotonic(&self) -> Monotonic {
+            // The keeper's own readings find no log here.
+            let log = std::mem::take(&mut *self.0.lock());
+            if let Some(core) = log.upgrade() {
+                crate::retention::keep_house(&core);
+            }
+            *self.0.lock() = log;
+            Monotonic::default()
+        }
+
+        fn wall(&self) -> TimestampMs {
+            TimestampMs(0)
+        }
+    }
+
+    /// A round writes the only live entry of a segment, and its checkpoint seals that segment.
+    #[test]
+    fn a_segment_that_a_checkpoint_seals_keeps_the_entries_of_that_round() {
+        let options = LogOptions {
+            segment_bytes: 600,
+            cache_bytes: 0,
+            reserve_bytes: 0,
+            writer: WriterMode::Manual,
+            ..LogOptions::new("/log")
+        };
+        let clock = Arc::new(KeeperClock::default());
+        let log = SegLog::open(Arc::new(MemDisk::new()), clock.clone(), options).unwrap().0;
+        *clock.0.lock() = Arc::downgrade(log.core());
+        let payload = Payload { head: Bytes::new(), body: Bytes::from(vec![7; 1000]) };
+        let entry = LogEntry { id: LogId::new(1, 0), kind: 0, payload };
+        log.append(GroupId(1), vec![entry.clone()], Box::new(|_| ())).unwrap();
+        log.checkpoint(Box::new(|_| ()));
+        assert_eq!(log.pump(), 2);
+        while log.has_pending() {
+            log.pump();
+        }
+        assert_eq!(log.stats().segments, 2);
+        assert_eq!(log.read(GroupId(1), LogIndex(0)..LogIndex(1), 1).unwrap(), [entry]);
     }
 
     /// An entry is read to be copied forward, then truncated and replaced, and only then its copy is written. The

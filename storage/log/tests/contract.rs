@@ -180,6 +180,37 @@ fn reads_keep_to_their_limit() {
     });
 }
 
+/// The bytes of a range are those of its retained entries, with their frames. Equal entries make the estimate exact.
+#[test]
+fn bytes_of_a_range() {
+    on_every_log(|subject| {
+        let log = &subject.log;
+        let frame = 48 + 500 + subject.extra;
+        let bytes = |log: &dyn NodeLog, from, to| log.bytes_in(G, LogIndex(from)..LogIndex(to));
+        assert_eq!(bytes(&**log, 0, u64::MAX), 0);
+        for index in 0..60 {
+            for group in [G, GroupId(2)] {
+                append_all(&**log, group, &[entry_sized(1, index, 500)]);
+            }
+            (subject.settle)();
+        }
+        for (from, to, entries) in
+            [(0, u64::MAX, 60), (7, 8, 1), (5, 47, 42), (9, 9, 0), (10, 9, 0), (60, 99, 0)]
+        {
+            assert_eq!(bytes(&**log, from, to), entries * frame, "{from}..{to}");
+        }
+        log.purge(G, LogId::new(1, 29), nobody()).unwrap();
+        assert_eq!(bytes(&**log, 0, 30), 30 * frame, "a purge frees nothing");
+        log.retain_from(G, LogIndex(20)).unwrap();
+        log.truncate_after(G, Some(LogIndex(49)), nobody()).unwrap();
+        (subject.settle)();
+        assert_eq!((bytes(&**log, 0, 20), bytes(&**log, 0, 99)), (0, 30 * frame));
+        let Subject { log, settle, reopen: Some(reopen), .. } = subject else { return };
+        drop((log, settle));
+        assert_eq!(bytes(&*reopen(), 0, 45), 25 * frame);
+    });
+}
+
 /// A replica that is shown to have forgotten remembers that, keeps what it has, and goes on.
 #[test]
 fn distrusted_replicas() {

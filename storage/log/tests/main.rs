@@ -1,6 +1,7 @@
 //! Tests of the crate through its public interface.
 #![allow(clippy::unwrap_used)]
 
+mod busy_time;
 mod common;
 mod contract;
 mod crash;

@@ -221,6 +221,10 @@ impl NodeLog for SealedLog {
         self.log.start_of_newest(group, bytes)
     }
 
+    fn bytes_in(&self, group: GroupId, range: Range<LogIndex>) -> u64 {
+        self.log.bytes_in(group, range)
+    }
+
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId> {
         self.log.log_id(group, index)
     }

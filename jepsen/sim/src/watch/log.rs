@@ -292,6 +292,10 @@ impl NodeLog for WatchedLog {
         self.inner.start_of_newest(group, bytes)
     }
 
+    fn bytes_in(&self, group: GroupId, range: Range<LogIndex>) -> u64 {
+        self.inner.bytes_in(group, range)
+    }
+
     fn log_id(&self, group: GroupId, index: LogIndex) -> Option<LogId> {
         self.inner.log_id(group, index)
     }
