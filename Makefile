@@ -62,7 +62,7 @@ deny: ## Checks licenses, bans, sources and advisories of all dependencies.
 	@.ci/deny
 
 loom: setup ## Checks the thread interleavings of hand-written synchronization with loom.
-	@.ci/run-tests.py -p fleetline-log loom
+	@.ci/run-tests.py -p fleetline-log -p fleetline-state loom
 
 sim: setup ## Simulates a cluster from a seed: make sim SEED=7
 	@.ci/cargo build --quiet -p fleetline-sim --bin fleetline-sim
@@ -85,7 +85,7 @@ interop: binary ## Runs all cases of the public SDKs and clients (Python, Node, 
 	@jepsen/interop/setup.sh
 	@.ci/supervise.py jepsen/interop/run.py --no-setup
 
-bench: optimized ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|health|kafka|workflows|scale|catch-up SECONDS=5 PEERS=1; JSON lines on standard output.
+bench: optimized ## Runs benchmarks: make bench WHAT=core|mqtt|topics|live|amqp|fair|operations|fleet|routes|health|kafka|workflows|scale|catch-up|cores SECONDS=5 PEERS=1; JSON lines on standard output.
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 
 package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.

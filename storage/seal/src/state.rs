@@ -166,6 +166,11 @@ impl StateStore for SealedState {
         self.rows.write(StateBatch { ops: batch.ops.into_iter().map(|op| self.seal(op)).collect() })
     }
 
+    fn try_write(&self, batch: &mut StateBatch) -> Result<bool, StateError> {
+        self.rows
+            .try_write(&mut StateBatch { ops: batch.ops.iter().map(|op| self.seal(op.clone())).collect() })
+    }
+
     fn flush(&self) -> Result<(), StateError> {
         self.rows.flush()
     }
@@ -187,6 +192,10 @@ impl StateStore for SealedState {
         self.rows.fall_back_to_spare(group)
     }
 
+    fn stored_bytes(&self, group: GroupId) -> Option<u64> {
+        self.rows.stored_bytes(group)
+    }
+
     fn stats(&self) -> StateStats {
         self.rows.stats()
     }
@@ -206,6 +215,10 @@ impl StateSnapshot for OpenedRows {
             *value = open(&self.sealer, self.group, *kind, key, std::mem::take(value))?;
         }
         Ok(rows)
+    }
+
+    fn seek(&mut self, after: Option<(KeyKind, Bytes)>) -> Result<(), StateError> {
+        self.rows.seek(after)
     }
 }
 

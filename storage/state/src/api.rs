@@ -110,6 +110,14 @@ pub trait StateSnapshot: Send {
     /// The next rows in order of (kind, key), at least one and up to about `max_bytes`; empty at
     /// the end.
     fn next_rows(&mut self, max_bytes: usize) -> Result<Vec<(KeyKind, Bytes, Bytes)>, StateError>;
+
+    /// Continues with the row after this kind and key, or with the first row.
+    ///
+    /// # Errors
+    /// The default fails, because such a view can be read only once.
+    fn seek(&mut self, _after: Option<(KeyKind, Bytes)>) -> Result<(), StateError> {
+        Err(StateError::Store("this view can be read only once".to_owned()))
+    }
 }
 
 /// Keyed state of all groups of one node.
@@ -165,13 +173,19 @@ pub trait StateStore: Send + Sync + Debug + 'static {
     /// The last row of (group, kind) with key at or below `key`.
     fn last_at_or_below(&self, group: GroupId, kind: KeyKind, key: &[u8]) -> Result<Option<Row>, StateError>;
 
-    /// Applies a batch; visible when this returns, durable after a flush.
+    /// Applies a batch; visible when this returns, durable after a flush. Blocks while the store is stalled.
     fn write(&self, batch: StateBatch) -> Result<(), StateError>;
+
+    /// Like [`StateStore::write`], but returns `false` instead of waiting for a stalled store. The batch is then unchanged.
+    /// Otherwise its changes may have been taken out of it.
+    fn try_write(&self, batch: &mut StateBatch) -> Result<bool, StateError> {
+        self.write(std::mem::take(batch)).map(|()| true)
+    }
 
     /// Makes everything written before the call durable, as one.
     fn flush(&self) -> Result<(), StateError>;
 
-    /// A view of all rows of `group` as they are now.
+    /// A view of all rows of `group` as they are now. While it is open, replaced rows of all groups stay on disk.
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn StateSnapshot>, StateError>;
 
     /// The groups in which a read has found damaged rows. Deleting all rows of a group clears its entry.
@@ -192,6 +206,11 @@ pub trait StateStore: Send + Sync + Debug + 'static {
     /// `Damaged` if the node must stop for this.
     fn fall_back_to_spare(&self, _group: GroupId) -> Result<(), StateError> {
         Ok(())
+    }
+
+    /// About how much disk space the flushed rows of `group` take, if the store knows. Blocks.
+    fn stored_bytes(&self, _group: GroupId) -> Option<u64> {
+        None
     }
 
     /// Figures of the moment.

@@ -34,6 +34,7 @@ struct Inner {
     later: Vec<StateBatch>,
     /// Why every write and flush fails from now on.
     failure: Option<String>,
+    is_stalled: bool,
 }
 
 impl MemState {
@@ -65,6 +66,11 @@ impl MemState {
     /// Every write and flush fails from now on, as when the disk underneath is gone.
     pub fn fail_from_now(&self, reason: &str) {
         self.inner.lock().failure = Some(reason.to_owned());
+    }
+
+    /// While this is set, [`StateStore::try_write`] takes no batch.
+    pub fn set_stalled(&self, stalled: bool) {
+        self.inner.lock().is_stalled = stalled;
     }
 
     /// All rows of all groups, in order.
@@ -133,6 +139,13 @@ impl StateStore for MemState {
         Ok(())
     }
 
+    fn try_write(&self, batch: &mut StateBatch) -> Result<bool, StateError> {
+        if self.inner.lock().is_stalled {
+            return Ok(false);
+        }
+        self.write(std::mem::take(batch)).map(|()| true)
+    }
+
     fn flush(&self) -> Result<(), StateError> {
         let mut inner = self.inner.lock();
         inner.check()?;
@@ -148,7 +161,7 @@ impl StateStore for MemState {
         // Rows are shared slices: the copy is of handles, not of bytes.
         let rows: Vec<_> =
             of_group(&inner.rows, group).map(|(row, value)| (row.clone(), value.clone())).collect();
-        Ok(Box::new(MemSnapshot { rows: rows.into_iter() }))
+        Ok(Box::new(MemSnapshot { rows, next: 0 }))
     }
 
     fn stats(&self) -> StateStats {
@@ -160,21 +173,28 @@ impl StateStore for MemState {
 
 #[derive(Debug)]
 struct MemSnapshot {
-    rows: std::vec::IntoIter<(RowKey, Bytes)>,
+    rows: Vec<(RowKey, Bytes)>,
+    next: usize,
 }
 
 impl StateSnapshot for MemSnapshot {
     fn next_rows(&mut self, max_bytes: usize) -> Result<Vec<(KeyKind, Bytes, Bytes)>, StateError> {
         let mut found = Vec::new();
         let mut bytes = 0;
-        for (row, value) in self.rows.by_ref() {
+        for (row, value) in &self.rows[self.next..] {
             bytes += row.key.len() + value.len();
-            found.push((row.kind, row.key, value));
+            found.push((row.kind, row.key.clone(), value.clone()));
             if bytes >= max_bytes {
                 break;
             }
         }
+        self.next += found.len();
         Ok(found)
+    }
+
+    fn seek(&mut self, after: Option<(KeyKind, Bytes)>) -> Result<(), StateError> {
+        self.next = self.rows.partition_point(|(row, _)| Some((row.kind, row.key.clone())) <= after);
+        Ok(())
     }
 }
 

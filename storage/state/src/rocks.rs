@@ -16,44 +16,50 @@
 //!
 //! Invariants:
 //! 1. No write goes to a WAL; no two families are ever flushed apart.
-//! 2. Memory stays near `block_cache_bytes + memtable_bytes`: writers wait when memtables can't be
-//!    flushed as fast as they fill.
-//! 3. While there is a spare copy, a flush also updates it (`spare`).
+//! 2. Memory stays near `block_cache_bytes + memtable_bytes`: the store stalls when memtables can't be
+//!    flushed as fast as they fill (`writes`).
+//! 3. A flush includes every batch that was accepted before it began. While there is a spare copy, a flush also
+//!    updates it (`spare`).
 //!
 //! Not here: what rows mean, when to flush (`raft/group`), backup.
 
 use std::fmt;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use fleetline_types::GroupId;
-use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ChecksumType, ColumnFamily,
     ColumnFamilyDescriptor, CompactOptions, DB, DBCompressionType, DBRawIterator, Error, ErrorKind,
-    FlushOptions, LruCacheOptions, Options, ReadOptions, WriteBatch,
+    FlushOptions, LruCacheOptions, Options, Range, ReadOptions, WriteBatch,
 };
 
-use crate::{
-    KeyKind, Row, RowKey, StateBatch, StateError, StateOp, StateSnapshot, StateStats, StateStore, Visitor,
-};
+use crate::{KeyKind, Row, StateBatch, StateError, StateSnapshot, StateStats, StateStore, Visitor};
 
 mod damage;
 mod empty_queues;
+#[cfg(test)]
+mod loom_models;
 mod manifest;
+mod merge;
+mod shard;
 mod spare;
 mod spare_files;
 #[cfg(test)]
 mod spare_tests;
+mod sync;
 mod view;
 mod write_coalescing;
+mod writes;
 
 use damage::{Damage, During};
 use empty_queues::EmptyQueues;
 pub use spare::SpareCopy;
 use write_coalescing::{Held, is_held};
+use writes::Writes;
 
 /// The layout that this program reads and writes.
 const FORMAT: u32 = 1;
@@ -62,9 +68,9 @@ const FORMAT_KEY: &[u8] = b"format";
 const FAMILIES: [&str; 3] = ["default", STATE, INDEX];
 const STATE: &str = "state";
 const INDEX: &str = "index";
-/// The cache has four shards. A file's index and filter are one block each, and have to fit into a shard, or each row that is
-/// read unpacks all of them; RocksDB's own shards have a MiB.
-const CACHE_SHARD_BITS: i32 = 2;
+/// The cache gets more than four shards only while each keeps this size. A file's index and filter are one block each, and have
+/// to fit into a shard, or each row that is read unpacks all of them; RocksDB's own shards have a MiB.
+const CACHE_SHARD_BYTES: usize = 32 << 20;
 /// The form of RocksDB's tables. Its own default changes with its releases, and what is written must open in our
 /// release before, too: a later form belongs to a feature level.
 const TABLE_FORMAT: i32 = 7;
@@ -99,12 +105,10 @@ impl RocksOptions {
 /// Keyed state in RocksDB. See the module.
 pub struct RocksState {
     db: Arc<DB>,
-    held: Mutex<Held>,
+    writes: Writes,
     empty_queues: EmptyQueues,
     /// Bytes written since the last flush that was asked for.
     unflushed_bytes: AtomicU64,
-    /// Views that are open, for their bound.
-    views: Arc<AtomicUsize>,
     damage: Arc<Damage>,
     spare: Option<SpareCopy>,
 }
@@ -146,10 +150,9 @@ impl RocksState {
         })?;
         let state = RocksState {
             db: Arc::new(db),
-            held: Mutex::default(),
+            writes: Writes::new(),
             empty_queues: EmptyQueues::default(),
             unflushed_bytes: AtomicU64::new(0),
-            views: Arc::new(AtomicUsize::new(0)),
             damage: Arc::new(Damage::new(dir)),
             spare: None,
         };
@@ -191,7 +194,7 @@ impl RocksState {
     /// # Errors
     /// If the rows can't be read.
     pub fn groups(&self) -> Result<Vec<GroupId>, StateError> {
-        self.release(&mut self.held.lock())?;
+        self.release_all()?;
         let mut groups = Vec::new();
         let mut rows = self.db.raw_iterator_cf(family(&self.db, STATE));
         rows.seek_to_first();
@@ -300,52 +303,62 @@ impl RocksState {
         Ok(true)
     }
 
-    /// Gives RocksDB what is held.
-    fn release(&self, held: &mut Held) -> Result<(), StateError> {
-        held.release(|rows| {
-            let mut writes = WriteBatch::default();
-            rows.iter().for_each(|(row, value)| put(&self.db, &mut writes, row, value));
-            self.db.write_without_wal(writes).map_err(|error| self.damage.in_store(error))
-        })
-    }
-
-    /// An iterator over exactly the rows of (group, kind).
-    fn rows_of(&self, group: GroupId, kind: KeyKind) -> Result<DBRawIterator<'_>, StateError> {
-        self.rows_below(group, kind, stored_key(group, kind as u8 + 1, b""), ReadOptions::default())
-    }
-
-    /// The same, up to before a stored key.
-    fn rows_below(
+    /// An iterator over the rows of (group, kind) before `to`, and what `pick` takes from the held rows at that moment.
+    fn rows_below<T: Default>(
         &self,
-        group: GroupId,
-        kind: KeyKind,
-        end: Vec<u8>,
+        (group, kind): (GroupId, KeyKind),
+        to: Option<&[u8]>,
         mut bounds: ReadOptions,
-    ) -> Result<DBRawIterator<'_>, StateError> {
-        if is_held(kind) {
-            self.release(&mut self.held.lock())?;
-        }
+        pick: impl FnOnce(&Held) -> T,
+    ) -> (DBRawIterator<'_>, T) {
         bounds.set_iterate_lower_bound(stored_key(group, kind as u8, b""));
-        bounds.set_iterate_upper_bound(end);
-        Ok(self.db.raw_iterator_cf_opt(family_of(&self.db, kind), bounds))
+        bounds.set_iterate_upper_bound(match to {
+            Some(to) => stored_key(group, kind as u8, to),
+            None => stored_key(group, kind as u8 + 1, b""),
+        });
+        let rows = || self.db.raw_iterator_cf_opt(family_of(&self.db, kind), bounds);
+        if is_held(kind) {
+            self.writes.shard(group).read(|held| (rows(), pick(held)))
+        } else {
+            (rows(), T::default())
+        }
     }
 
-    /// At most `limit` rows from a stored key on.
-    fn read_from(
+    /// Passes the rows of (group, kind) with `from <= key < to` to `visitor`.
+    fn visit_rows(
         &self,
-        group: GroupId,
-        mut rows: DBRawIterator<'_>,
-        from: &[u8],
+        (group, kind): (GroupId, KeyKind),
+        (from, to): (&[u8], Option<&[u8]>),
+        options: ReadOptions,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), StateError> {
+        if to.is_some_and(|to| from >= to) {
+            return Ok(());
+        }
+        let (mut rows, held): (_, Vec<_>) = self.rows_below((group, kind), to, options, |held| {
+            let rows = held.starting_at(group, kind, from);
+            let rows = rows.take_while(|(row, _)| to.is_none_or(|to| row.key[..] < *to));
+            rows.map(|(row, value)| (row.clone(), value.clone())).collect()
+        });
+        rows.seek(stored_key(group, kind as u8, from));
+        merge::visit(std::slice::from_mut(&mut rows), &held, |_, key, value| visitor(key, value))?;
+        rows.status().map_err(|error| self.damage.in_rows(group, error))
+    }
+
+    /// At most `limit` rows of (group, kind) with `from <= key < to`.
+    fn read_rows(
+        &self,
+        owner: (GroupId, KeyKind),
+        range: (&[u8], Option<&[u8]>),
         limit: usize,
     ) -> Result<Vec<Row>, StateError> {
         let mut found = Vec::new();
-        rows.seek(from);
-        while found.len() < limit {
-            let Some((key, value)) = rows.item() else { break };
-            found.push((own_key(key)?, Bytes::copy_from_slice(value)));
-            rows.next();
+        if limit > 0 {
+            self.visit_rows(owner, range, ReadOptions::default(), &mut |key, value| {
+                found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                Ok(if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            })?;
         }
-        rows.status().map_err(|error| self.damage.in_rows(group, error))?;
         Ok(found)
     }
 
@@ -358,7 +371,7 @@ impl RocksState {
 impl Drop for RocksState {
     /// RocksDB flushes when it is closed.
     fn drop(&mut self) {
-        if let Err(error) = self.release(&mut self.held.lock()) {
+        if let Err(error) = self.release_all() {
             tracing::debug!(%error, "could not write the last rounds; they are applied again at the next start");
         }
     }
@@ -367,7 +380,7 @@ impl Drop for RocksState {
 impl StateStore for RocksState {
     fn get(&self, group: GroupId, kind: KeyKind, key: &[u8]) -> Result<Option<Bytes>, StateError> {
         if is_held(kind)
-            && let Some(value) = self.held.lock().get(group, kind, key)
+            && let Some(value) = self.writes.shard(group).read(|held| held.get(group, kind, key))
         {
             return Ok(Some(value));
         }
@@ -376,8 +389,7 @@ impl StateStore for RocksState {
     }
 
     fn scan(&self, group: GroupId, kind: KeyKind, from: &[u8], limit: usize) -> Result<Vec<Row>, StateError> {
-        let read =
-            || self.read_from(group, self.rows_of(group, kind)?, &stored_key(group, kind as u8, from), limit);
+        let read = || self.read_rows((group, kind), (from, None), limit);
         if kind == KeyKind::CommandQueue && from.is_empty() && limit > 0 {
             self.empty_queues.scan(group, read)
         } else {
@@ -393,11 +405,7 @@ impl StateStore for RocksState {
         to: &[u8],
         limit: usize,
     ) -> Result<Vec<Row>, StateError> {
-        if from >= to {
-            return Ok(Vec::new());
-        }
-        let rows = self.rows_below(group, kind, stored_key(group, kind as u8, to), ReadOptions::default())?;
-        self.read_from(group, rows, &stored_key(group, kind as u8, from), limit)
+        self.read_rows((group, kind), (from, Some(to)), limit)
     }
 
     fn visit(
@@ -408,56 +416,36 @@ impl StateStore for RocksState {
         to: &[u8],
         visitor: &mut Visitor<'_>,
     ) -> Result<(), StateError> {
-        if from >= to {
-            return Ok(());
-        }
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        let mut rows = self.rows_below(group, kind, stored_key(group, kind as u8, to), options)?;
-        rows.seek(stored_key(group, kind as u8, from));
-        while let Some((key, value)) = rows.item() {
-            if visitor(split_key(key)?.1, value)?.is_break() {
-                break;
-            }
-            rows.next();
-        }
-        rows.status().map_err(|error| self.damage.in_rows(group, error))
+        self.visit_rows((group, kind), (from, Some(to)), options, visitor)
     }
 
     fn last_at_or_below(&self, group: GroupId, kind: KeyKind, key: &[u8]) -> Result<Option<Row>, StateError> {
-        let mut rows = self.rows_of(group, kind)?;
+        let (mut rows, held) = self.rows_below((group, kind), None, ReadOptions::default(), |held| {
+            held.at_or_below(group, kind, key).map(|(row, value)| (row.key.clone(), value.clone()))
+        });
         rows.seek_for_prev(stored_key(group, kind as u8, key));
         rows.status().map_err(|error| self.damage.in_rows(group, error))?;
-        let Some((key, value)) = rows.item() else { return Ok(None) };
-        Ok(Some((own_key(key)?, Bytes::copy_from_slice(value))))
+        let Some((key, value)) = rows.item() else { return Ok(held) };
+        let key = split_key(key)?.1;
+        let held = held.filter(|(held_key, _)| held_key[..] >= *key);
+        Ok(held.or_else(|| Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))))
     }
 
-    fn write(&self, batch: StateBatch) -> Result<(), StateError> {
-        self.unflushed_bytes.fetch_add(batch.bytes(), Ordering::Relaxed);
-        let batch = {
-            let mut held = self.held.lock();
-            let Some(batch) = held.take(batch) else { return Ok(()) };
-            self.release(&mut held)?;
-            batch
-        };
-        let mut writes = WriteBatch::default();
-        for op in &batch.ops {
-            add_op(&self.db, &mut writes, op);
-        }
-        let written = self.db.write_without_wal(writes);
-        self.empty_queues.note_written(&batch);
-        written.map_err(|error| self.damage.in_store(error))?;
-        for op in &batch.ops {
-            if let StateOp::DeleteGroup(group) = op {
-                self.damage.forget(*group);
-            }
-        }
+    fn write(&self, mut batch: StateBatch) -> Result<(), StateError> {
+        let is_written = self.write_batch(&mut batch, true)?;
+        assert!(is_written, "invariant: a write that may wait is never refused");
         Ok(())
+    }
+
+    fn try_write(&self, batch: &mut StateBatch) -> Result<bool, StateError> {
+        self.write_batch(batch, false)
     }
 
     fn flush(&self) -> Result<(), StateError> {
         let written = self.unflushed_bytes.load(Ordering::Relaxed);
-        self.release(&mut self.held.lock())?;
+        self.release_all()?;
         let families = FAMILIES.map(|name| family(&self.db, name));
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -472,8 +460,7 @@ impl StateStore for RocksState {
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn StateSnapshot>, StateError> {
-        self.release(&mut self.held.lock())?;
-        Ok(Box::new(view::RocksView::open(&self.db, &self.views, &self.damage, group)?))
+        Ok(Box::new(view::RocksView::open(self, group)))
     }
 
     fn damaged(&self) -> Vec<GroupId> {
@@ -498,6 +485,12 @@ impl StateStore for RocksState {
         Ok(())
     }
 
+    fn stored_bytes(&self, group: GroupId) -> Option<u64> {
+        let (from, to) = (first_key(group), end_key(group));
+        let size = |name| self.db.get_approximate_sizes_cf(family(&self.db, name), &[Range::new(&from, &to)]);
+        Some([STATE, INDEX].into_iter().flat_map(size).sum())
+    }
+
     fn stats(&self) -> StateStats {
         let on_disk = self.property("rocksdb.total-sst-files-size");
         let in_memory = self.property("rocksdb.cur-size-all-mem-tables");
@@ -520,7 +513,9 @@ fn database_options(options: &RocksOptions) -> Result<Options, Error> {
     database.set_paranoid_checks(true);
     database.set_db_write_buffer_size(options.memtable_bytes);
     database.set_max_open_files(options.files_open_max);
-    database.set_max_background_jobs(2);
+    database.set_max_background_jobs(background_jobs(
+        std::thread::available_parallelism().map_or(1, usize::from),
+    ));
     database.set_avoid_unnecessary_blocking_io(true);
     // One large sync at the end would delay the log's syncs.
     database.set_bytes_per_sync(1 << 20);
@@ -536,7 +531,7 @@ fn family_options(options: &RocksOptions) -> Result<Options, Error> {
     blocks.set_index_type(BlockBasedIndexType::BinarySearch);
     let mut cache = LruCacheOptions::default();
     cache.set_capacity(options.block_cache_bytes);
-    cache.set_num_shard_bits(CACHE_SHARD_BITS);
+    cache.set_num_shard_bits(cache_shard_bits(options.block_cache_bytes));
     blocks.set_block_cache(&Cache::new_lru_cache_opts(&cache));
     blocks.set_bloom_filter(10.0, false);
     blocks.set_cache_index_and_filter_blocks(true);
@@ -557,6 +552,15 @@ fn family_options(options: &RocksOptions) -> Result<Options, Error> {
     Ok(family)
 }
 
+/// A job for every four cores. Flushes and compactions need at least one job each.
+fn background_jobs(cores: usize) -> i32 {
+    (cores / 4).clamp(2, 8) as i32
+}
+
+fn cache_shard_bits(cache_bytes: usize) -> i32 {
+    (cache_bytes / CACHE_SHARD_BYTES).clamp(4, 64).ilog2() as i32
+}
+
 /// Two families fill memtables; with the one being flushed that is the budget.
 fn write_buffer_bytes(options: &RocksOptions) -> usize {
     (options.memtable_bytes / 4).max(64 << 10)
@@ -566,30 +570,6 @@ fn write_buffer_bytes(options: &RocksOptions) -> usize {
 fn is_lock_error(error: &Error) -> bool {
     let text = error.to_string();
     error.kind() == ErrorKind::IOError && (text.contains("lock hold by") || text.contains("While lock file"))
-}
-
-fn put(db: &DB, writes: &mut WriteBatch, row: &RowKey, value: &[u8]) {
-    writes.put_cf(family_of(db, row.kind), stored_key(row.group, row.kind as u8, &row.key), value);
-}
-
-fn add_op(db: &DB, writes: &mut WriteBatch, op: &StateOp) {
-    match op {
-        StateOp::Put(row, value) => put(db, writes, row, value),
-        StateOp::Delete(row) => {
-            writes.delete_cf(family_of(db, row.kind), stored_key(row.group, row.kind as u8, &row.key));
-        }
-        StateOp::DeleteRange { group, kind, from, to } if from < to => {
-            let from = stored_key(*group, *kind as u8, from);
-            let to = stored_key(*group, *kind as u8, to);
-            writes.delete_range_cf(family_of(db, *kind), from, to);
-        }
-        StateOp::DeleteRange { .. } => {}
-        StateOp::DeleteGroup(group) => {
-            for name in [STATE, INDEX] {
-                writes.delete_range_cf(family(db, name), first_key(*group), end_key(*group));
-            }
-        }
-    }
 }
 
 fn family_of(db: &DB, kind: KeyKind) -> &ColumnFamily {
@@ -627,10 +607,6 @@ fn split_key(stored: &[u8]) -> Result<(u8, &[u8]), StateError> {
     }
 }
 
-fn own_key(stored: &[u8]) -> Result<Bytes, StateError> {
-    split_key(stored).map(|(_, key)| Bytes::copy_from_slice(key))
-}
-
 fn store(error: Error) -> StateError {
     damage::sorted(error, During::Open)
 }
@@ -657,6 +633,23 @@ mod tests {
             batch.put(GroupId(number % 10), kind, number.to_be_bytes().to_vec(), vec![7; 10]);
         }
         state.write(batch).unwrap();
+    }
+
+    #[test]
+    fn jobs_and_cache_shards_grow_with_the_machine() {
+        assert_eq!([1, 8, 16, 128].map(background_jobs), [2, 2, 4, 8]);
+        assert_eq!([4, 255, 256, 1 << 20].map(|mib| 1 << cache_shard_bits(mib << 20)), [4, 4, 8, 64]);
+    }
+
+    #[test]
+    fn each_group_has_its_own_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = RocksState::open(&RocksOptions::new(dir.path())).unwrap();
+        write_rows(&state, KeyKind::Twin, 0..100_000);
+        state.flush().unwrap();
+        let all = state.property("rocksdb.total-sst-files-size");
+        let [fifth, absent] = [5, 20].map(|group| state.stored_bytes(GroupId(group)).unwrap());
+        assert!((all / 20..all / 5).contains(&fifth) && absent == 0, "{fifth} and {absent} of {all}");
     }
 
     #[test]

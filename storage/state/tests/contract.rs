@@ -326,6 +326,49 @@ fn views_stand_still() {
     });
 }
 
+#[test]
+fn a_view_continues_after_any_row() {
+    on_every_store(|subject| {
+        let store = subject.store();
+        put(&*store, INDEX, &["a", "c"]);
+        put(&*store, KeyKind::Twin, &["", "t"]);
+        store.flush().unwrap();
+        put(&*store, INDEX, &["b", "c", "d"]);
+        let mut view = store.snapshot(G).unwrap();
+        let rows = drain(&mut *view, 1);
+        assert_eq!(rows.len(), 6);
+        store.write(batch(|b| b.delete_group(G))).unwrap();
+        for (at, (kind, key, _)) in rows.iter().enumerate().rev() {
+            view.seek(Some((*kind, key.clone()))).unwrap();
+            assert_eq!(drain(&mut *view, 3), rows[at + 1..]);
+        }
+        view.seek(None).unwrap();
+        assert_eq!(drain(&mut *view, 3), rows);
+    });
+}
+
+/// There are more groups than shards of held rows.
+#[test]
+fn a_flush_covers_every_group() {
+    on_every_store(|subject| {
+        let groups = || (0..200).map(GroupId);
+        let store = subject.store();
+        for group in groups() {
+            assert!(store.try_write(&mut batch(|b| b.put(group, KeyKind::Applied, "", "1"))).unwrap());
+        }
+        store.flush().unwrap();
+        drop(store);
+        subject.restart();
+        for group in groups() {
+            assert_eq!(
+                subject.store().get(group, KeyKind::Applied, b"").unwrap(),
+                Some(bytes("1")),
+                "{group}"
+            );
+        }
+    });
+}
+
 /// After a kill the store holds what it held after some batch, and none older than the last flush.
 #[test]
 fn restart_keeps_what_was_flushed() {
@@ -435,16 +478,6 @@ mod rocks_only {
         }
     }
 
-    /// Views are bounded, and a closed one makes room.
-    #[test]
-    fn views_are_bounded() {
-        let rocks = super::rocks::new();
-        let mut views: Vec<_> = (0..16).map(|_| rocks.store().snapshot(G).unwrap()).collect();
-        assert!(rocks.store().snapshot(G).is_err());
-        views.pop();
-        rocks.store().snapshot(G).unwrap();
-    }
-
     /// A damaged table file is reported, not read around.
     #[test]
     fn damage_is_reported() {
@@ -528,7 +561,13 @@ mod rocks_only {
 
     fn step() -> impl Strategy<Value = Step> {
         let op = (0..12u8, 0..3u8, 0..3u8, 0..24u8, 0..24u8);
-        prop_oneof![6 => prop::collection::vec(op, 1..6).prop_map(Step::Write), 1 => Just(Step::Flush)]
+        // RocksDB's store holds such a batch in memory.
+        let put = (0..1u8, 0..3u8, 0..3u8, 0..24u8, 0..24u8);
+        prop_oneof![
+            6 => prop::collection::vec(op, 1..6).prop_map(Step::Write),
+            6 => put.prop_map(|put| Step::Write(vec![put])),
+            1 => Just(Step::Flush),
+        ]
     }
 
     fn to_batch(ops: &[(u8, u8, u8, u8, u8)]) -> StateBatch {
@@ -576,7 +615,13 @@ mod rocks_only {
             {
                 let [one, two] = both.map(|s| {
                     let last = s.last_at_or_below(group, kind, &[key]).unwrap();
-                    (s.get(group, kind, &[key]).unwrap(), last, s.scan(group, kind, &[key], 3).unwrap())
+                    let range = s.scan_to(group, kind, &[key], &[key + 4], 9).unwrap();
+                    (
+                        s.get(group, kind, &[key]).unwrap(),
+                        last,
+                        s.scan(group, kind, &[key], 3).unwrap(),
+                        range,
+                    )
                 });
                 prop_assert_eq!(one, two);
             }

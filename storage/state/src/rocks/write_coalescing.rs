@@ -4,8 +4,8 @@
 //! all the rest of such a round. These batches are therefore held in memory, and only the last value of each row is
 //! written. That loses nothing, because rows become durable only by a flush.
 //!
-//! Called by `rocks`. Invariant: held rows are newer than everything in RocksDB. They are written before any other
-//! batch, a scan of their kinds, a view or a flush. The files therefore always hold the state after some batch.
+//! Each `shard` has its own held rows. Invariant: held rows are newer than everything in RocksDB. They are written before
+//! any other batch of their shard, and before a flush. For each group, the files therefore hold the state after some batch.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,17 @@ use fleetline_types::GroupId;
 
 use crate::{KeyKind, RowKey, StateBatch, StateOp};
 
-/// Held rows are written once there are this many. They fit in the CPU cache, and writing them delays the caller only
-/// briefly.
+/// Held rows are written once a shard has this many. Writing them delays the caller only briefly.
 const ROWS_MAX: usize = 256;
+/// They are also written once their keys and values have this size.
+const BYTES_MAX: usize = 32 << 10;
 
 /// Rows that RocksDB doesn't have yet.
 #[derive(Default)]
-pub(super) struct Held(BTreeMap<RowKey, Bytes>);
+pub(super) struct Held {
+    rows: BTreeMap<RowKey, Bytes>,
+    bytes: usize,
+}
 
 /// Whether rows of this kind may be held. They are small.
 pub(super) fn is_held(kind: KeyKind) -> bool {
@@ -28,35 +32,51 @@ pub(super) fn is_held(kind: KeyKind) -> bool {
 }
 
 impl Held {
-    /// Takes a batch; gives it back when it has to be written now.
-    pub(super) fn take(&mut self, batch: StateBatch) -> Option<StateBatch> {
+    /// Takes the changes out of a batch. Returns `false`, and takes nothing, if the batch has to be written now.
+    pub(super) fn take(&mut self, batch: &mut StateBatch) -> bool {
         let may_wait = |op: &StateOp| matches!(op, StateOp::Put(row, _) if is_held(row.kind));
-        if self.0.len() + batch.ops.len() > ROWS_MAX || !batch.ops.iter().all(may_wait) {
-            return Some(batch);
+        let is_full = self.rows.len() + batch.ops.len() > ROWS_MAX || self.bytes >= BYTES_MAX;
+        if is_full || !batch.ops.iter().all(may_wait) {
+            return false;
         }
-        for op in batch.ops {
+        for op in batch.ops.drain(..) {
             if let StateOp::Put(row, value) = op {
-                self.0.insert(row, value);
+                let key_bytes = row.key.len();
+                self.bytes += key_bytes + value.len();
+                self.bytes -= self.rows.insert(row, value).map_or(0, |old| key_bytes + old.len());
             }
         }
-        None
+        true
+    }
+
+    /// All rows, in order.
+    pub(super) fn rows(&self) -> &BTreeMap<RowKey, Bytes> {
+        &self.rows
+    }
+
+    /// The rows of (group, kind) with `from <= key`, in order.
+    pub(super) fn starting_at(
+        &self,
+        group: GroupId,
+        kind: KeyKind,
+        from: &[u8],
+    ) -> impl Iterator<Item = (&RowKey, &Bytes)> {
+        let rows = self.rows.range(row_key(group, kind, from)..);
+        rows.take_while(move |(row, _)| (row.group, row.kind) == (group, kind))
+    }
+
+    /// The last row of (group, kind) with a key at or below `key`.
+    pub(super) fn at_or_below(&self, group: GroupId, kind: KeyKind, key: &[u8]) -> Option<(&RowKey, &Bytes)> {
+        self.rows.range(row_key(group, kind, b"")..=row_key(group, kind, key)).next_back()
     }
 
     pub(super) fn get(&self, group: GroupId, kind: KeyKind, key: &[u8]) -> Option<Bytes> {
-        self.0.get(&RowKey { group, kind, key: Bytes::copy_from_slice(key) }).cloned()
+        self.rows.get(&row_key(group, kind, key)).cloned()
     }
+}
 
-    /// Has `write` store all of them, if there are any. They stay when that fails.
-    pub(super) fn release<E>(
-        &mut self,
-        write: impl FnOnce(&BTreeMap<RowKey, Bytes>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        if !self.0.is_empty() {
-            write(&self.0)?;
-            self.0.clear();
-        }
-        Ok(())
-    }
+fn row_key(group: GroupId, kind: KeyKind, key: &[u8]) -> RowKey {
+    RowKey { group, kind, key: Bytes::copy_from_slice(key) }
 }
 
 #[cfg(test)]
@@ -73,17 +93,24 @@ mod tests {
         batch
     }
 
-    /// Rounds are taken up to the limit, and only the last value of a row is left of them, also after a write that
-    /// failed.
+    /// Rounds are taken up to the limit, and only the last value of a row is left of them.
     #[test]
     fn rounds_are_held_up_to_a_bound() {
         let mut held = Held::default();
-        let taken = (0..1000).take_while(|number| held.take(round(*number)).is_none()).count();
-        assert_eq!(taken, ROWS_MAX - 2);
-        assert_eq!(held.release(|rows| Err(rows.len())), Err(taken + 1));
+        let taken = (0..1000).take_while(|number| held.take(&mut round(*number))).count();
+        assert_eq!((taken, held.rows().len()), (ROWS_MAX - 2, taken + 1));
         assert_eq!(held.get(G, KeyKind::Applied, b""), Some((taken - 1).to_string().into()));
-        assert_eq!(held.release(|_| Ok::<_, ()>(())), Ok(()));
-        assert_eq!(held.get(G, KeyKind::Applied, b""), None);
+    }
+
+    #[test]
+    fn a_replaced_row_counts_once_toward_the_size_limit() {
+        let mut held = Held::default();
+        let mut take = |key: u8| {
+            let mut batch = StateBatch::default();
+            batch.put(G, KeyKind::StreamIndex, vec![key], vec![0; BYTES_MAX / 2]);
+            held.take(&mut batch)
+        };
+        assert_eq!([take(1), take(1), take(1), take(2), take(3)], [true, true, true, true, false]);
     }
 
     /// Nothing is held of a batch that does anything else.
@@ -95,7 +122,9 @@ mod tests {
         twin.put(G, KeyKind::Twin, Bytes::new(), Bytes::new());
         removal.delete(G, KeyKind::Producer, Bytes::new());
         for batch in [twin, removal] {
-            assert_eq!(held.take(batch.clone()), Some(batch));
+            let mut offered = batch.clone();
+            assert!(!held.take(&mut offered));
+            assert_eq!(offered, batch);
         }
         assert_eq!(held.get(G, KeyKind::Applied, b""), None);
     }
