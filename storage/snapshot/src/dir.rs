@@ -1,7 +1,6 @@
-//! A node's snapshot directory. Each group has at most three files, and a file's name shows its state.
+//! A node's snapshot directory. Each group has at most two files, and a file's name shows its state.
 //!
 //! ```text
-//!   g7.state      rows of a snapshot made here, complete     write_state → source
 //!   g7.staging    a transfer that is under way               begin → write → finish
 //!   g7.install    a complete snapshot that must be installed install
 //!                 (with its progress in the name: `pending`)
@@ -13,27 +12,22 @@
 pub(crate) mod install_steps;
 pub(crate) mod pending;
 pub(crate) mod space;
+mod state_file;
 
-use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fleetline_env::incremental_sync::sync_some;
 use fleetline_env::{Disk, DiskFile, OpenMode};
 use fleetline_log::NodeLog;
-use fleetline_state::{StateSnapshot, StateStore};
+use fleetline_state::StateStore;
 use fleetline_types::GroupId;
 use parking_lot::Mutex;
-use ring::digest::{Context, SHA256};
 
 use crate::dir::pending::{Cut, PendingFile, parse_name};
 use crate::dir::space::Ledger;
-use crate::format::{
-    CHUNK_BYTES, FRAME_HEAD_BYTES, FrameKind, ROW_BYTES_MAX, SnapshotMeta, Trailer, frame_head, prelude,
-    put_row,
-};
+use crate::format::SnapshotMeta;
 use crate::verify::{Part, SnapshotReader};
-use crate::{SnapshotError, SnapshotSource, Staging};
+use crate::{SnapshotError, Staging};
 
 /// Where snapshots are kept, and what must be left free beside them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,51 +83,6 @@ impl SnapshotDir {
         SnapshotDir::create(self.disk.clone(), options)
     }
 
-    /// The folder for the temporary files of backups. They may use most of the reserve, so that a full node can still be backed
-    /// up. A third stays free, which is more than the log needs for revocations.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn for_backups(&self) -> Result<SnapshotDir, SnapshotError> {
-        let mut dir = self.beside("backup")?;
-        dir.options.reserve_bytes /= 3;
-        Ok(dir)
-    }
-
-    /// Writes the state part of a new snapshot, replacing the group's older snapshot. `rows` must be a view as of
-    /// `meta.last`. `meta.first_retained` fixes the log range that is sent with it. Running transfers of the older
-    /// snapshot continue.
-    ///
-    /// # Errors
-    /// `OverLimit`, `DiskFull`, `State`, `Io`. The older state part is then still there.
-    pub fn write_state(
-        &self,
-        meta: &SnapshotMeta,
-        rows: &mut dyn StateSnapshot,
-    ) -> Result<(), SnapshotError> {
-        let path = self.path(meta.group, "state");
-        meta.check().map_err(|error| SnapshotError::decode(&path, 0, &error))?;
-        self.remove(meta.group, "state.tmp")?;
-        let mut write = || {
-            let mut writer = StateWriter::begin(self, self.path(meta.group, "state.tmp"))?;
-            writer.raw(&prelude())?;
-            writer.frame(FrameKind::Meta, &meta.encode())?;
-            writer.all_rows(rows)?;
-            writer.end()?;
-            self.give_name(&writer.path, &path)
-        };
-        // The half-written file may be what fills the disk.
-        write().or_else(|error| self.remove(meta.group, "state.tmp").and(Err(error)))
-    }
-
-    /// Deletes the state part of `group`, if there is one. Running transfers of it continue.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn discard_kept(&self, group: GroupId) -> Result<(), SnapshotError> {
-        self.remove(group, "state")
-    }
-
     /// The size of the group's staging file; 0 if there is none, or it can't be read.
     pub fn staged_bytes(&self, group: GroupId) -> u64 {
         let file = self.disk.open(&self.path(group, "staging"), OpenMode::Read);
@@ -160,37 +109,6 @@ impl SnapshotDir {
     /// The bytes that are kept free for the log.
     pub fn reserve_bytes(&self) -> u64 {
         self.options.reserve_bytes
-    }
-
-    /// The metadata of the state part of `group`, or `None` if there is none. [`SnapshotDir::source`] verifies its
-    /// rows.
-    ///
-    /// # Errors
-    /// `Damaged`, `NewerFormat`, `Io`.
-    pub fn kept(&self, group: GroupId) -> Result<Option<SnapshotMeta>, SnapshotError> {
-        let path = self.path(group, "state");
-        let file = optional(self.open_file(&path, OpenMode::Read))?;
-        let reader = file.map(|file| SnapshotReader::begin(&path, &file, Part::State)).transpose()?;
-        Ok(reader.map(|reader| reader.meta().clone()))
-    }
-
-    /// The state part of `group`, verified; `None` when there is none.
-    ///
-    /// # Errors
-    /// `Damaged`, `NewerFormat`, `Io`.
-    pub fn state(&self, group: GroupId) -> Result<Option<SnapshotReader>, SnapshotError> {
-        optional(self.verified(group, "state", Part::State))
-    }
-
-    /// The byte stream of the snapshot whose state part is stored for `group`. Reads and verifies
-    /// the state part once; entries come from `log` while the stream is read.
-    ///
-    /// # Errors
-    /// `Missing`, `Damaged`, `NewerFormat`, `Gone`, `Io`.
-    pub fn source(&self, group: GroupId, log: Arc<dyn NodeLog>) -> Result<SnapshotSource, SnapshotError> {
-        let path = self.path(group, "state");
-        let file = self.open_file(&path, OpenMode::Read)?;
-        SnapshotSource::open(&path, file, log)
     }
 
     /// Begins or resumes to receive the snapshot that `meta` describes. Bytes of another snapshot of
@@ -335,12 +253,6 @@ impl SnapshotDir {
         Ok(())
     }
 
-    fn verified(&self, group: GroupId, kind: &str, part: Part) -> Result<SnapshotReader, SnapshotError> {
-        let path = self.path(group, kind);
-        let file = self.open_file(&path, OpenMode::Read)?;
-        SnapshotReader::verified(&path, &file, part)
-    }
-
     fn remove(&self, group: GroupId, kind: &str) -> Result<(), SnapshotError> {
         self.remove_path(&self.path(group, kind))
     }
@@ -361,81 +273,5 @@ fn optional<T>(found: Result<T, SnapshotError>) -> Result<Option<T>, SnapshotErr
         Ok(found) => Ok(Some(found)),
         Err(SnapshotError::Missing { .. }) => Ok(None),
         Err(error) => Err(error),
-    }
-}
-
-/// Writes a state part, frame by frame.
-struct StateWriter<'a> {
-    dir: &'a SnapshotDir,
-    path: PathBuf,
-    file: Arc<dyn DiskFile>,
-    at: u64,
-    hash: Context,
-    rows: u64,
-}
-
-impl<'a> StateWriter<'a> {
-    fn begin(dir: &'a SnapshotDir, path: PathBuf) -> Result<StateWriter<'a>, SnapshotError> {
-        let file = dir.open_file(&path, OpenMode::OpenOrCreate)?;
-        Ok(StateWriter { dir, path, file, at: 0, hash: Context::new(&SHA256), rows: 0 })
-    }
-
-    fn raw(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        self.write(bytes, &[])
-    }
-
-    fn frame(&mut self, kind: FrameKind, payload: &[u8]) -> Result<(), SnapshotError> {
-        self.dir.admit((FRAME_HEAD_BYTES + payload.len()) as u64)?;
-        self.write(&frame_head(kind, payload), payload)
-    }
-
-    fn all_rows(&mut self, rows: &mut dyn StateSnapshot) -> Result<(), SnapshotError> {
-        let mut payload = Vec::with_capacity(CHUNK_BYTES + (CHUNK_BYTES >> 3));
-        loop {
-            let some = rows.next_rows(CHUNK_BYTES)?;
-            if some.is_empty() {
-                return self.flush_rows(&mut payload);
-            }
-            for row in &some {
-                let bytes = row.1.len() + row.2.len();
-                if bytes > ROW_BYTES_MAX {
-                    let value = bytes as u64;
-                    let limit = ROW_BYTES_MAX as u64;
-                    return Err(SnapshotError::OverLimit { what: "row", value, limit });
-                }
-                put_row(&mut payload, row);
-                self.rows += 1;
-                if payload.len() >= CHUNK_BYTES {
-                    self.flush_rows(&mut payload)?;
-                }
-            }
-        }
-    }
-
-    fn flush_rows(&mut self, payload: &mut Vec<u8>) -> Result<(), SnapshotError> {
-        if !payload.is_empty() {
-            self.frame(FrameKind::Rows, payload)?;
-            payload.clear();
-        }
-        Ok(())
-    }
-
-    /// Writes the trailer and makes the file durable.
-    fn end(&mut self) -> Result<(), SnapshotError> {
-        let mut hash = [0; 32];
-        hash.copy_from_slice(self.hash.clone().finish().as_ref());
-        let trailer = Trailer { rows: self.rows, entries: 0, hash };
-        self.raw(&trailer.frame())?;
-        self.file.sync_data().map_err(|error| SnapshotError::io(&self.path, &error))
-    }
-
-    fn write(&mut self, head: &[u8], payload: &[u8]) -> Result<(), SnapshotError> {
-        let parts = [IoSlice::new(head), IoSlice::new(payload)];
-        self.file.write_at(self.at, &parts).map_err(|error| SnapshotError::io(&self.path, &error))?;
-        self.hash.update(head);
-        self.hash.update(payload);
-        let from = self.at;
-        self.at += (head.len() + payload.len()) as u64;
-        sync_some(self.file.as_ref(), from, self.at).map_err(|error| SnapshotError::io(&self.path, &error))
     }
 }

@@ -10,8 +10,7 @@
 //!   trailer:  rows u64 | entries u64 | sha-256 of all bytes before the trailer frame
 //! ```
 //!
-//! The state part on the sender's disk has the same form without entries frames, and a trailer of
-//! its own; the bytes before that trailer are the first bytes of the stream.
+//! A state file (`state_file`) has the same form without entries frames, and a trailer of its own.
 //!
 //! Why two checksums: the crc finds damage as soon as a frame is there, which tells a resumed
 //! transfer how far its bytes are good; the hash covers the order and number of frames too.
@@ -183,6 +182,12 @@ pub(crate) fn prelude() -> [u8; PRELUDE_BYTES] {
     bytes[..6].copy_from_slice(&MAGIC);
     bytes[6..].copy_from_slice(&VERSION.to_le_bytes());
     bytes
+}
+
+/// The bytes of a snapshot before its rows.
+pub(crate) fn header(meta: &SnapshotMeta) -> Vec<u8> {
+    let payload = meta.encode();
+    [&prelude()[..], &frame_head(FrameKind::Meta, &payload), &payload].concat()
 }
 
 pub(crate) fn check_prelude(bytes: &[u8; PRELUDE_BYTES]) -> Result<(), DecodeError> {

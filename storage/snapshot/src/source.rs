@@ -1,33 +1,33 @@
 //! The sender's side: the bytes of a snapshot at any offset.
 //!
-//! Rows come from the state file as they are. Entries are encoded frame by frame as the stream is
-//! read, so a snapshot of any size costs one frame of memory. Reading on is cheap; going back
-//! begins at the last mark before the offset, and a source that was just opened reads the log from
-//! `first_retained` to get to a later offset. Marks are [`MARK_BYTES`] apart at first; whenever there
-//! are [`MARKS_MAX`] of them every second one goes and the distance doubles.
+//! Rows come from a view of the state store, and entries from the log. Both are encoded as the stream is read, so a snapshot
+//! of any size needs no file, and about a MiB of memory. Reading on is cheap. Any other read begins at the last mark before
+//! its offset, and a new source has marks only for its rows. Marks are [`MARK_BYTES`] apart at first; whenever there are
+//! [`MARKS_MAX`] of them every second one goes and the distance doubles.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_env::DiskFile;
 use fleetline_log::{LogEntry, LogError, NodeLog, Payload};
+use fleetline_state::StateSnapshot;
 use fleetline_types::{LogId, LogIndex, Term};
-use ring::digest::Context;
+use parking_lot::Mutex;
+use ring::digest::{Context, SHA256};
 
 use crate::format::{
-    CHUNK_BYTES, ENTRY_BYTES_MAX, FRAME_HEAD_BYTES, FrameKind, LOST, Trailer, frame_head, put_entry,
+    CHUNK_BYTES, ENTRY_BYTES_MAX, FRAME_HEAD_BYTES, FrameKind, LOST, Trailer, frame_head, header, put_entry,
 };
 use crate::log_size::bytes_from;
-use crate::verify::{Chunk, Part, SnapshotReader};
+use crate::row_frames::{RowFrames, RowPosition};
 use crate::{SnapshotError, SnapshotMeta};
 
 /// First distance of the places that a source can go back to without reading the log from the start.
 const MARK_BYTES: u64 = 4 << 20;
 /// Marks kept.
 const MARKS_MAX: usize = 256;
-/// Bytes asked of the log at a time.
+/// Bytes asked of the log or the view at a time.
 const READ_BYTES: u64 = 1 << 20;
 
 /// Some bytes of a snapshot.
@@ -41,15 +41,14 @@ pub struct Piece {
 
 /// The byte stream of one snapshot.
 pub struct SnapshotSource {
-    path: PathBuf,
-    file: Arc<dyn DiskFile>,
+    /// Shared with the forks of this source.
+    rows: Arc<Mutex<(Box<dyn StateSnapshot>, RowFrames)>>,
     log: Arc<dyn NodeLog>,
     meta: SnapshotMeta,
-    rows: u64,
-    /// The stream up to here is the beginning of the file.
+    /// Where the rows end in the stream. `u64::MAX` until they have been read once.
     state_bytes: u64,
     tail: Tail,
-    /// Ascending; the first is where the rows end.
+    /// Ascending; the first is the start of the stream.
     marks: Vec<Mark>,
     /// Their distance, at the least.
     mark_bytes: u64,
@@ -57,21 +56,22 @@ pub struct SnapshotSource {
     lost: BTreeSet<LogIndex>,
 }
 
-/// A place between two frames behind the rows.
+/// A place between two frames.
 #[derive(Clone)]
 struct Mark {
     offset: u64,
+    row: RowPosition,
     /// The first entry behind it.
     next: LogIndex,
     /// Hash of everything before it.
     hash: Context,
 }
 
-/// The position in the stream of entries and trailer.
+/// The position in the stream.
 struct Tail {
     /// Behind `piece`.
     mark: Mark,
-    /// The last frame made; ends at `mark.offset`.
+    /// The last frames made; they end at `mark.offset`.
     piece: Bytes,
     /// Entries read from the log but not yet encoded.
     ready: VecDeque<LogEntry>,
@@ -93,32 +93,51 @@ impl Tail {
 fleetline_types::debug_without_secrets!(SnapshotSource { meta });
 
 impl SnapshotSource {
-    pub(crate) fn open(
-        path: &Path,
-        file: Arc<dyn DiskFile>,
+    /// The snapshot that `meta` describes. `rows` must be an unread view as of `meta.last` that can seek. Reads all rows once,
+    /// to learn their size.
+    ///
+    /// # Errors
+    /// `OverLimit`, `State`, `Gone`.
+    pub fn of_view(
+        meta: SnapshotMeta,
+        rows: Box<dyn StateSnapshot>,
         log: Arc<dyn NodeLog>,
     ) -> Result<SnapshotSource, SnapshotError> {
-        let mut reader = SnapshotReader::begin(path, &file, Part::State)?;
-        let mut state_bytes = reader.position();
-        while reader.next_chunk()? != Chunk::End {
-            state_bytes = reader.position();
-        }
-        let meta = reader.meta().clone();
-        let mark = Mark { offset: state_bytes, next: meta.first_retained, hash: reader.hash().clone() };
-        let source = SnapshotSource {
-            path: path.to_path_buf(),
-            file,
-            rows: reader.row_count(),
-            state_bytes,
-            tail: Tail::at(mark.clone()),
-            marks: vec![mark],
+        meta.check().map_err(|error| SnapshotError::decode(Path::new(&meta.id), 0, &error))?;
+        let start = Mark {
+            offset: 0,
+            row: RowPosition::default(),
+            next: meta.first_retained,
+            hash: Context::new(&SHA256),
+        };
+        let mut source = SnapshotSource {
+            rows: Arc::new(Mutex::new((rows, RowFrames::default()))),
+            state_bytes: u64::MAX,
+            tail: Tail::at(start.clone()),
+            marks: vec![start],
             mark_bytes: MARK_BYTES,
             lost: BTreeSet::new(),
             log,
             meta,
         };
         source.check_retained()?;
-        Ok(source)
+        while source.state_bytes == u64::MAX {
+            source.advance()?;
+        }
+        Ok(source.fork())
+    }
+
+    /// Another reader of the same bytes, with its own position.
+    pub fn fork(&self) -> SnapshotSource {
+        SnapshotSource {
+            rows: self.rows.clone(),
+            log: self.log.clone(),
+            meta: self.meta.clone(),
+            tail: Tail::at(self.marks[0].clone()),
+            marks: self.marks.clone(),
+            lost: self.lost.clone(),
+            ..*self
+        }
     }
 
     /// The snapshot's metadata.
@@ -143,15 +162,12 @@ impl SnapshotSource {
     ///
     /// # Errors
     /// `WrongOffset` behind the end; `Gone` and `Unavailable` when the log can't give what the
-    /// header promises; `Log`, `Io`.
+    /// header promises; `Log`, `State`.
     pub fn stream_chunk(&mut self, offset: u64, max_bytes: usize) -> Result<Piece, SnapshotError> {
         let max_bytes = max_bytes.max(1);
-        if offset < self.state_bytes {
-            return self.read_state(offset, max_bytes);
-        }
-        if offset < self.tail.piece_start() {
-            let place = self.marks.partition_point(|mark| mark.offset <= offset);
-            let mark = place.checked_sub(1).map_or(&self.marks[0], |before| &self.marks[before]);
+        let place = self.marks.partition_point(|mark| mark.offset <= offset);
+        let mark = &self.marks[place - 1];
+        if offset < self.tail.piece_start() || mark.offset > self.tail.mark.offset {
             self.tail = Tail::at(mark.clone());
         }
         while offset >= self.tail.mark.offset && !self.tail.ended {
@@ -166,34 +182,37 @@ impl SnapshotSource {
         Ok(Piece { bytes: self.tail.piece.slice(from..to), last })
     }
 
-    fn read_state(&self, offset: u64, max_bytes: usize) -> Result<Piece, SnapshotError> {
-        let left = self.state_bytes - offset;
-        // More would be memory at the caller's whim.
-        let len = left.min(max_bytes as u64).min(READ_BYTES) as usize;
-        let mut bytes = vec![0; len];
-        let found = self
-            .file
-            .read_at(offset, &mut bytes)
-            .map_err(|error| SnapshotError::read(&self.path, offset, &error))?;
-        if found < len {
-            return Err(SnapshotError::damaged(&self.path, offset, "the file became shorter"));
-        }
-        Ok(Piece { bytes: Bytes::from(bytes), last: false })
-    }
-
-    /// Makes the next frame.
+    /// Makes the next piece.
     fn advance(&mut self) -> Result<(), SnapshotError> {
         self.keep_mark();
-        let frame = if self.tail.mark.next > self.meta.last.index {
+        let piece = if self.tail.mark.offset < self.state_bytes {
+            self.rows_frames()?
+        } else if self.tail.mark.next > self.meta.last.index {
             self.tail.ended = true;
             self.trailer()
         } else {
             self.entries_frame()?
         };
-        self.tail.mark.hash.update(&frame);
-        self.tail.mark.offset += frame.len() as u64;
-        self.tail.piece = Bytes::from(frame);
+        self.tail.mark.hash.update(&piece);
+        self.tail.mark.offset += piece.len() as u64;
+        self.tail.piece = Bytes::from(piece);
         Ok(())
+    }
+
+    /// Encodes about [`READ_BYTES`] of rows, after the header if the stream begins here.
+    fn rows_frames(&mut self) -> Result<Vec<u8>, SnapshotError> {
+        let mark = &mut self.tail.mark;
+        let mut piece = if mark.offset == 0 { header(&self.meta) } else { Vec::new() };
+        let mut row = mark.row.clone();
+        let (view, frames) = &mut *self.rows.lock();
+        while (piece.len() as u64) < READ_BYTES {
+            if !frames.append(view.as_mut(), &mut row, &mut piece)? {
+                self.state_bytes = mark.offset + piece.len() as u64;
+                break;
+            }
+        }
+        mark.row = row;
+        Ok(piece)
     }
 
     fn keep_mark(&mut self) {
@@ -274,7 +293,7 @@ impl SnapshotSource {
     fn trailer(&self) -> Vec<u8> {
         let mut hash = [0; 32];
         hash.copy_from_slice(self.tail.mark.hash.clone().finish().as_ref());
-        Trailer { rows: self.rows, entries: self.meta.entry_count(), hash }.frame()
+        Trailer { rows: self.tail.mark.row.count, entries: self.meta.entry_count(), hash }.frame()
     }
 
     /// Fails at once when the range is already gone, not after the rows were sent.

@@ -26,7 +26,7 @@ use crate::format::{
 /// Which part of a snapshot a file must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The rows alone, as the sender keeps them.
+    /// The rows alone.
     State,
     /// Rows and all entries of the range that the header names.
     Whole,
@@ -128,11 +128,6 @@ impl SnapshotReader {
     /// Rows read so far.
     pub fn row_count(&self) -> u64 {
         self.rows
-    }
-
-    /// The hash of everything before [`SnapshotReader::position`] (before the trailer at the end).
-    pub(crate) fn hash(&self) -> &Context {
-        &self.hash
     }
 
     /// The next chunk; `End` again and again at the end.

@@ -397,7 +397,8 @@ pub fn expected(
 }
 
 pub fn source(sender: &Node) -> SnapshotSource {
-    sender.dir().source(G, Arc::new(sender.log.clone())).unwrap()
+    let meta = sender.dir().kept(G).unwrap().unwrap();
+    SnapshotSource::of_view(meta, sender.state.snapshot(G).unwrap(), Arc::new(sender.log.clone())).unwrap()
 }
 
 /// The whole stream, asked in pieces of `max_bytes`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fleetline_snapshot::{Part, SnapshotDir, SnapshotError, SnapshotMeta, SnapshotReader};
-use fleetline_state::StateStore;
+use fleetline_state::{StateBatch, StateStore};
 use fleetline_types::LogIndex;
 use proptest::prelude::*;
 
@@ -194,6 +194,28 @@ fn begins_anew_for_another_snapshot() {
         assert!(matches!(found, SnapshotError::Unexpected { .. }), "{found}");
         assert_eq!(receiver.dir().pending_installs().unwrap(), []);
     }
+}
+
+/// The rows span several marks, and change while they are sent.
+#[test]
+fn forks_read_the_same_bytes_in_any_order() {
+    let (sender, meta) = sender(Sizes { rows: 100, row_bytes: 100_000, ..SMALL });
+    let mut first = source(&sender);
+    let mut deletion = StateBatch::default();
+    deletion.delete_group(G);
+    sender.state.write(deletion).unwrap();
+    let whole = stream(&mut sender.dir().source(G, Arc::new(sender.log.clone())).unwrap(), usize::MAX);
+    let mut second = first.fork();
+    for offset in [9_000_000, 5, 4_300_000, whole.len() - 1, 0, 8_000_000] {
+        for (source, offset) in [(&mut first, offset), (&mut second, whole.len() - 1 - offset)] {
+            let piece = source.stream_chunk(offset as u64, 1000).unwrap().bytes;
+            assert!(!piece.is_empty() && whole[offset..].starts_with(&piece), "at {offset}");
+        }
+    }
+    let receiver = receiver();
+    let mut staging = receiver.dir().begin(&meta).unwrap();
+    send(&mut second, &mut staging, 100_000).unwrap();
+    assert_eq!(staging.finish(), Ok(meta));
 }
 
 /// When retention has taken a part of the range, the source says so at once or when it gets there.
