@@ -65,6 +65,7 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_mqtt_refused_total", &[("reason", MQTT_REASONS)]),
     ("fleetline_partition_elections_total", &[]),
     ("fleetline_peer_answers_overflow_total", &[]),
+    ("fleetline_peer_busy_microseconds_total", &[]),
     ("fleetline_peer_connect_failures_total", &[]),
     ("fleetline_peer_connects_total", &[]),
     ("fleetline_peer_received_bytes_total", &[]),

@@ -21,6 +21,7 @@
 #![deny(missing_docs)]
 
 mod api;
+mod busy_time;
 mod frame;
 pub mod memory;
 mod metric_definitions;

@@ -8,6 +8,7 @@
 //! | `fleetline_peer_sent_frames_total{lane}` | frames | requests and answers written |
 //! | `fleetline_peer_received_bytes_total{lane}` | bytes | plaintext read |
 //! | `fleetline_peer_received_frames_total{lane}` | frames | requests and answers read |
+//! | `fleetline_peer_busy_microseconds_total{lane}` | microseconds | the work of reading and writing tasks, over all connections |
 //! | `fleetline_peer_connects_total{lane}` | connections | connections made, the first one included |
 //! | `fleetline_peer_reconnects_total{lane}` | connections | those made where there had been one before |
 //! | `fleetline_peer_connect_failures_total{lane}` | attempts | attempts that failed |
@@ -30,6 +31,7 @@ pub(crate) struct LaneMetrics {
     pub sent_frames: Counter,
     pub received_bytes: Counter,
     pub received_frames: Counter,
+    pub busy_microseconds: Counter,
     pub connects: Counter,
     pub reconnects: Counter,
     pub connect_failures: Counter,
@@ -93,6 +95,7 @@ fn lane_metrics(lane: Lane, queue_bytes_max: usize) -> LaneMetrics {
         sent_frames: counter!("fleetline_peer_sent_frames_total", "lane" => lane),
         received_bytes: counter!("fleetline_peer_received_bytes_total", "lane" => lane),
         received_frames: counter!("fleetline_peer_received_frames_total", "lane" => lane),
+        busy_microseconds: counter!("fleetline_peer_busy_microseconds_total", "lane" => lane),
         connects: counter!("fleetline_peer_connects_total", "lane" => lane),
         reconnects: counter!("fleetline_peer_reconnects_total", "lane" => lane),
         connect_failures: counter!("fleetline_peer_connect_failures_total", "lane" => lane),

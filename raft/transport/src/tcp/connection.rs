@@ -33,6 +33,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, error, warn};
 
 use super::presence::Heard;
+use crate::busy_time::count_busy_time;
 use crate::frame::{Frame, FrameError, HEADER_BYTES, put_keep_alive, put_message, take_frame};
 use crate::metric_definitions::LaneMetrics;
 use crate::open_requests::{NotAdded, OpenRequests};
@@ -238,8 +239,9 @@ impl Connection {
     {
         let (read, write) = tokio::io::split(stream);
         let writer = tokio::spawn(self.clone().write_until_closed(write, queue));
+        let busy = &self.metrics.busy_microseconds;
         let ended = tokio::select! {
-            ended = self.read_frames(read, buf, &handler, &heard) => ended,
+            ended = count_busy_time(busy, self.read_frames(read, buf, &handler, &heard)) => ended,
             () = self.closed() => Ok(()),
         };
         match ended {
@@ -256,8 +258,9 @@ impl Connection {
     where
         W: AsyncWrite + Unpin,
     {
+        let busy = &self.metrics.busy_microseconds;
         let ended = tokio::select! {
-            ended = self.write_frames(write, &mut queue) => ended,
+            ended = count_busy_time(busy, self.write_frames(write, &mut queue)) => ended,
             () = self.closed() => Ok(()),
         };
         if let Err(error) = ended {
