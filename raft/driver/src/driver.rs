@@ -29,7 +29,7 @@ use fleetline_peer::MessageKind;
 use fleetline_peer::pb::{self, forward_response::Outcome};
 use fleetline_raft_group::{
     Command, Confirmed, Group, GroupConfig, GroupError, GroupOptions, Machine, ProposeError, Reply,
-    SharedRounds, SnapshotStore,
+    SharedRounds, SnapshotStore, StateWrites,
 };
 use fleetline_raft_transport::{Lane, PeerHandler, PeerMessage, PeerTransport};
 use fleetline_snapshot::Shortage;
@@ -115,6 +115,7 @@ pub struct Driver {
     /// When deferred appends are sent.
     moments: Moments,
     rounds: Arc<SharedRounds>,
+    state_writes: Arc<StateWrites>,
     fetcher: Arc<PeerFetcher>,
     groups: RwLock<BTreeMap<GroupId, Arc<GroupEntry>>>,
     service: std::sync::OnceLock<Arc<dyn PeerService>>,
@@ -158,6 +159,7 @@ impl Driver {
             heartbeats,
             moments: Moments::from_now(),
             rounds: Arc::default(),
+            state_writes: Arc::default(),
             fetcher: Arc::new(PeerFetcher::new(weak.clone())),
             groups: RwLock::new(BTreeMap::new()),
             service: std::sync::OnceLock::new(),
@@ -238,7 +240,7 @@ impl Driver {
         options: GroupOptions,
         network: NetworkFactory,
     ) -> BoxFuture<'static, Result<Group, GroupError>> {
-        Box::pin(Group::start_sharing(options, network, self.rounds.clone()))
+        Box::pin(Group::start_on_node(options, network, self.rounds.clone(), self.state_writes.clone()))
     }
 
     /// Snapshots that this node sends now.
@@ -309,6 +311,11 @@ impl Driver {
     /// The node's state store.
     pub fn store(&self) -> &Arc<dyn StateStore> {
         &self.options.store
+    }
+
+    /// The applied changes that wait for the state store.
+    pub fn state_writes(&self) -> &Arc<StateWrites> {
+        &self.state_writes
     }
 
     /// The links to peers.
@@ -540,7 +547,6 @@ impl Driver {
             resting.peer_died(self, node);
         }
         fast_failover::peer_died(self, node);
-        self.groups.read().values().for_each(|entry| entry.group.snapshots().holds().peer_is_down(node));
     }
 }
 

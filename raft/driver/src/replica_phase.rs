@@ -14,7 +14,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Phase {
-    /// The leader writes the rows of a snapshot, and the replica looks what it has of it.
+    /// The leader measures the rows of a snapshot, and the replica checks how much of it has arrived before.
     Preparing,
     /// The snapshot is being sent.
     Sending,

@@ -45,6 +45,7 @@ impl DurableMark {
     pub fn raise(&self, epoch: u64, last: LogIndex) {
         {
             let mut inner = self.inner.lock();
+            debug_assert!(epoch <= inner.epoch, "invariant: the epoch of the durable mark only rises");
             if inner.epoch != epoch {
                 situation("entries get durable that are truncated meanwhile");
                 return;

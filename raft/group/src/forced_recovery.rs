@@ -170,6 +170,7 @@ impl Remains {
         let whole = applied.max(log.state(group).purged);
         let Some(damaged) = damaged_after(log, group, whole).min() else { return Ok(all) };
         let last = damaged.0.checked_sub(1).and_then(|at| log.log_id(group, LogIndex(at))).or(whole);
+        debug_assert!(end_of(last) >= end_of(whole), "invariant: a recovery gives up no applied entry");
         let voters = last_voters(log, group, end_of(whole)..end_of(last))?;
         let voters = voters.unwrap_or_else(|| membership.membership().voter_ids().map(NodeId).collect());
         Ok(Remains { last, unusable: end_of(all.last).0.saturating_sub(end_of(last).0), voters, ..all })

@@ -40,6 +40,7 @@ use crate::shared_rounds::SharedRounds;
 use crate::shared_task::SharedTask;
 use crate::snapshots::SnapshotStore;
 use crate::state_machine::{Raft, StateMachine, read_applied};
+use crate::state_writes::StateWrites;
 use crate::types::{LogIdOf, Membership, SnapshotHandle, TypeConfig, Vote};
 
 pub use quiesce::Standing;
@@ -188,6 +189,23 @@ impl Group {
         N: RaftNetworkFactory<TypeConfig>,
         N::Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotHandle>,
     {
+        Group::start_on_node(options, network, rounds, Arc::default()).await
+    }
+
+    /// Like [`Group::start_sharing`], for a group that also shares the node's queue for a stalled state store.
+    ///
+    /// # Errors
+    /// Those of [`Group::start`].
+    pub async fn start_on_node<N>(
+        options: GroupOptions,
+        network: N,
+        rounds: Arc<SharedRounds>,
+        writes: Arc<StateWrites>,
+    ) -> Result<Group, GroupError>
+    where
+        N: RaftNetworkFactory<TypeConfig>,
+        N::Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotHandle>,
+    {
         let GroupOptions { group, node, config, log, store, snapshots, machine, fetcher } = options;
         if log.state(group).removed {
             // A removal that a crash cut short, or whose effects on the rows were not durable yet.
@@ -224,7 +242,8 @@ impl Group {
         log_store.durable = Arc::new(DurableMark::new(log.state(group).durable));
         let read = log_store.clone();
         let durable = log_store.durable.clone();
-        let machine = StateMachine::open(group, machine, store, durable, snapshots.clone(), published)?;
+        let machine =
+            StateMachine::open(group, machine, store, writes, durable, snapshots.clone(), published)?;
         let clock = GroupClock::new(&config);
         let config = config.to_openraft(group.to_string())?;
         let raft = async {

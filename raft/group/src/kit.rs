@@ -51,6 +51,6 @@ pub(crate) fn state_machine(log: Arc<dyn NodeLog>, machine: TestMachine) -> Stat
     let snapshots = Arc::new(SnapshotStore::new(GROUP, dir, log, store.clone(), Blocking::Inline));
     let durable = Arc::new(DurableMark::new(Some(LogIndex(u64::MAX - 1))));
     let (published, _) = watch::channel(None);
-    StateMachine::open(GROUP, Box::new(machine), store, durable, snapshots, published)
+    StateMachine::open(GROUP, Box::new(machine), store, Arc::default(), durable, snapshots, published)
         .expect("an empty store")
 }

@@ -45,6 +45,7 @@ mod shared_task;
 mod snapshots;
 mod spare_entries;
 mod state_machine;
+mod state_writes;
 #[cfg(test)]
 mod storage_suite;
 mod types;
@@ -60,7 +61,7 @@ pub use error::{GroupError, ProposeError};
 pub use first_entry::write_first_entry;
 pub use forced_recovery::{Installation, Remains, finish_installation, unapplied_damage};
 pub use group::{Confirmed, Group, GroupOptions, GroupStatus, ReplicaLag, Standing};
-pub use log_holds::{LogHold, LogHolds};
+pub use log_holds::{KeptLog, LogHold, LogHolds};
 pub use log_repair::{is_whole, stored_applied, stored_voters};
 pub use log_store::{EntryFetcher, Fetched};
 pub use machine::{Machine, MachineError, Spare};
@@ -71,6 +72,7 @@ pub use shared_rounds::SharedRounds;
 pub use snapshots::{SnapshotStore, raft_meta};
 pub use spare_entries::{GroupSpares, SpareEntries};
 pub use state_machine::Raft;
+pub use state_writes::StateWrites;
 pub use types::{
     AppendRequest, AppendResponse, Entry, LogIdOf, Membership, NetworkSnapshot, SnapshotHandle, SnapshotMeta,
     StoredMembership, TypeConfig, Vote,

@@ -26,7 +26,8 @@ use tokio::time::Instant;
 use crate::blocking::Blocking;
 use crate::clock::real_now;
 use crate::convert::{
-    entry_from_log, entry_to_log, log_id_from_raft, log_id_to_raft, vote_from_record, vote_to_record,
+    entry_from_log, entry_to_log, log_id_from_raft, log_id_to_raft, vote_from_record, vote_parts,
+    vote_to_record,
 };
 use crate::durable_index::DurableMark;
 use crate::types::{Entry, LogIdOf, TypeConfig, Vote};
@@ -349,6 +350,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        debug_assert!(
+            self.saved_vote.lock().is_none_or(|saved| vote_parts(&saved.vote).0 <= vote_parts(vote).0),
+            "invariant: the term of the stored vote never goes back"
+        );
         let begun = real_now();
         let (done, receiver) = completion();
         self.log.save_vote(self.group, vote_to_record(vote), done).map_err(io_error)?;

@@ -128,6 +128,15 @@ impl State {
     }
 
     fn is_due(&self) -> bool {
+        debug_assert!(
+            !self.waiting.is_empty()
+                || !(self.bytes > 0 || self.is_urgent || self.is_released || self.is_overdue),
+            "invariant: a round inherits nothing from the proposals that were sent before it"
+        );
+        debug_assert!(
+            self.open > 0 || !self.is_counted,
+            "invariant: only a round in flight makes other groups wait"
+        );
         let is_whole = self.expected.as_ref().is_none_or(|(count, _)| self.waiting.len() >= *count);
         !self.waiting.is_empty()
             && (self.open == 0 && is_whole || self.is_overdue || self.bytes >= FOLLOW_BYTES)

@@ -73,6 +73,10 @@ impl<T: Clone + Send + 'static> ReadRounds<T> {
         let (sender, receiver) = oneshot::channel();
         let first = {
             let mut state = self.state.lock();
+            debug_assert!(
+                state.running || state.waiting.is_empty(),
+                "invariant: a task serves every read that waits"
+            );
             state.waiting.push(sender);
             !std::mem::replace(&mut state.running, true)
         };
@@ -102,6 +106,7 @@ impl<T> Running<T> {
     /// Takes the readers for the next round. Returns `None` and ends the loop if no reader is waiting.
     fn begin(&mut self) -> Option<Vec<oneshot::Sender<T>>> {
         let mut state = self.rounds.state.lock();
+        debug_assert!(state.running, "invariant: one task at a time runs the read rounds");
         state.running = !state.waiting.is_empty();
         self.ended = !state.running;
         state.running.then(|| std::mem::take(&mut state.waiting))

@@ -204,6 +204,7 @@ impl Replay {
     fn add_to_round(&mut self, entries: Vec<LogEntry>, batch: &mut StateBatch) -> Result<(), GroupError> {
         for entry in entries {
             let (id, index) = (entry.id, entry.id.index);
+            debug_assert!(index >= self.next(), "invariant: a replay applies no entry twice");
             let entry =
                 entry_from_log(entry).map_err(|error| GroupError::Raft(format!("entry {index}: {error}")))?;
             match &entry.payload {

@@ -115,6 +115,10 @@ impl SharedRounds {
     /// Returns whether a small round must wait for [`Queue::release`].
     pub(crate) fn defer(self: &Arc<Self>, queue: Weak<dyn Queue>) -> bool {
         let mut state = self.0.lock();
+        debug_assert!(
+            state.is_sharing || state.waiting.is_empty(),
+            "invariant: a task releases every round that waits"
+        );
         if !state.is_sharing && !state.is_congested() {
             return false;
         }

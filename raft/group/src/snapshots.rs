@@ -1,24 +1,25 @@
 //! Creates, sends and installs the snapshots of one group.
 //!
-//! A snapshot is the group's rows as of an applied entry (a file), and the retained part of its log up to
-//! there (read while it is sent). See `storage/snapshot` for the bytes.
+//! A snapshot is the group's rows as of an applied entry, and the retained part of its log up to there. Both are read while
+//! they are sent. See `storage/snapshot` for the bytes.
 //!
-//! For openraft, the applied state itself is this node's snapshot, so purging the log writes no file. Retention
-//! therefore works on a full disk. The file is written only when a replica needs it. If that fails, the transfer
-//! fails and is retried, and the group keeps running.
+//! For openraft, the applied state itself is this node's snapshot. Neither a purge nor a transfer writes a file at the sender,
+//! so both work on a full disk. The view of the last transfer stays open for a while, so that the transfer can resume.
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader};
 use fleetline_log::{LogError, NodeLog};
 use fleetline_snapshot::{SnapshotDir, SnapshotError, SnapshotSource, Staging};
-use fleetline_state::{KeyKind, StateBatch, StateError, StateSnapshot, StateStore};
+use fleetline_state::{KeyKind, StateBatch, StateStore};
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, mutant, situation};
 use openraft::storage::RaftSnapshotBuilder;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::blocking::Blocking;
 use crate::clock::real_now;
@@ -34,6 +35,15 @@ use crate::types::{NetworkSnapshot, SnapshotHandle, SnapshotMeta, StoredMembersh
 const INSTALL_SPACE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The interval between two looks at the free space meanwhile.
 const INSTALL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a view stays open although no replica accepts its snapshot. It keeps replaced rows on disk.
+const UNUSED_VIEW_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The snapshot of the last transfer.
+#[derive(Debug)]
+struct Kept {
+    source: SnapshotSource,
+    until: Instant,
+}
 
 /// The snapshots of one group on this node.
 #[derive(Debug)]
@@ -43,9 +53,9 @@ pub struct SnapshotStore {
     log: Arc<dyn NodeLog>,
     store: Arc<dyn StateStore>,
     blocking: Blocking,
-    /// Held while the file is checked and written, because several replicas may need it at once.
-    file: Arc<Mutex<()>>,
-    holds: Arc<LogHolds>,
+    kept: Mutex<Option<Kept>>,
+    holds: LogHolds,
+    is_installing: AtomicBool,
     spares: Option<Arc<SpareEntries>>,
 }
 
@@ -75,8 +85,14 @@ impl SnapshotStore {
         store: Arc<dyn StateStore>,
         blocking: Blocking,
     ) -> SnapshotStore {
-        let (file, holds) = Default::default();
-        SnapshotStore { group, dir, log, store, blocking, file, holds, spares: None }
+        let (kept, holds, is_installing) = Default::default();
+        SnapshotStore { group, dir, log, store, blocking, kept, holds, is_installing, spares: None }
+    }
+
+    /// Limits the log that the leader keeps beyond the retention for an absent or slow follower. The default is 1 GiB.
+    pub fn with_catch_up_log(self, bytes: u64) -> SnapshotStore {
+        self.holds.limit_followers(bytes);
+        self
     }
 
     /// Makes the group keep spare copies of its changes while it has only one voter.
@@ -105,32 +121,45 @@ impl SnapshotStore {
         mutant("a hold on the log fills the disk") || self.dir.free_bytes().is_ok_and(|free| free >= wanted)
     }
 
+    /// See [`StateStore::stored_bytes`].
+    pub(crate) async fn rows_bytes(&self) -> Option<u64> {
+        let (store, group) = (self.store.clone(), self.group);
+        self.blocking.run(move || store.stored_bytes(group)).await
+    }
+
     /// Notes that `node` has installed the snapshot that ends at `last`. The log stays held while it catches up from
-    /// there. The file is deleted unless another transfer needs it.
+    /// there. The view is closed unless another transfer needs it.
     pub async fn transfer_ended(&self, node: NodeId, last: LogIndex) {
-        self.holds.transfer_ended(node, last.next());
-        self.discard_kept(self.holds.has_transfers()).await;
-    }
-
-    /// Deletes the existing file if retention has made it useless.
-    pub(crate) async fn discard_stale(&self) {
-        self.discard_kept(true).await;
-    }
-
-    async fn discard_kept(&self, only_if_stale: bool) {
-        let dir = self.dir.clone();
-        let group = self.group;
-        let file = self.file.clone();
-        let log = self.log.clone();
-        let discard = move || match file.try_lock() {
-            Some(_writing) if !only_if_stale || kept(&dir, group, log.as_ref()).is_none() => {
-                dir.discard_kept(group)
-            }
-            _ => Ok(()),
-        };
-        if let Err(error) = self.blocking.run(discard).await {
-            tracing::warn!(%group, %error, "could not delete a snapshot that is no longer needed");
+        let missing_bytes = self.log.bytes_in(self.group, last.next()..LogIndex(u64::MAX));
+        self.holds.transfer_ended(node, last.next(), missing_bytes);
+        if !self.holds.has_transfers() {
+            self.kept.lock().take();
         }
+    }
+
+    /// Closes the kept view if retention has made it useless, or no transfer has used it.
+    pub(crate) fn discard_stale(&self) {
+        let is_needed = |kept: &Kept| kept.until > real_now() || self.holds.has_transfers();
+        self.kept.lock().take_if(|kept| !is_needed(kept) || !self.can_send(kept.source.meta()));
+    }
+
+    /// Whether the log has all entries of a snapshot, and continues where the snapshot ends.
+    fn can_send(&self, meta: &fleetline_snapshot::SnapshotMeta) -> bool {
+        let log = self.log.state(self.group);
+        // A snapshot that was received since may have moved the purge point beyond the one made here.
+        let leaves_hole = log.purged.is_some_and(|purged| meta.last.index < purged.index);
+        meta.first_retained >= log.first_retained && !leaves_hole
+    }
+
+    /// The snapshot of the last transfer, if it can still be sent.
+    fn kept(&self) -> Option<SnapshotSource> {
+        let source = self.kept.lock().as_ref().map(|kept| kept.source.fork());
+        source.filter(|source| self.can_send(source.meta()))
+    }
+
+    /// Whether a received snapshot is being installed. Its entries count as damaged until that is done.
+    pub fn is_installing(&self) -> bool {
+        self.is_installing.load(Ordering::Relaxed)
     }
 
     /// How calls run that wait for the disk.
@@ -138,59 +167,31 @@ impl SnapshotStore {
         self.blocking
     }
 
-    /// The bytes of a snapshot that covers at least `covered`. Reuses the existing file if possible, so that an
-    /// interrupted transfer can resume, and otherwise writes a new file.
+    /// The bytes of a snapshot that covers at least `covered`. Reuses the snapshot of the last transfer if possible, so that
+    /// an interrupted transfer can resume.
     ///
     /// # Errors
-    /// `DiskFull`, when there is no room for a new file; those of the disk, the log and the state store.
+    /// Those of the log and the state store.
     pub async fn source(&self, covered: Option<LogId>) -> Result<SnapshotSource, SnapshotError> {
-        let dir = self.dir.clone();
-        let group = self.group;
-        let file = self.file.clone();
-        let log = self.log.clone();
-        let store = self.store.clone();
-        let holds = self.holds.clone();
-        let source = move || {
-            let _writing = file.lock();
-            if kept(&dir, group, log.as_ref()).is_some_and(|meta| Some(meta.last) >= covered) {
-                match dir.source(group, log.clone()) {
-                    Err(error) => {
-                        tracing::warn!(%group, %error, "the existing snapshot can't be read; creating a new snapshot")
-                    }
-                    source => {
-                        situation("a kept snapshot is sent again");
-                        return source;
-                    }
-                }
-            }
-            let _held = holds.hold(LogIndex(0));
-            write(&dir, group, log.as_ref(), store.as_ref(), holds.wanted(), None)?;
-            dir.source(group, log)
-        };
-        self.blocking.run(source).await
+        if let Some(source) = self.kept().filter(|source| Some(source.meta().last) >= covered) {
+            situation("a kept snapshot is sent again");
+            return Ok(source);
+        }
+        let source = self.archive(None).await?;
+        *self.kept.lock() = Some(Kept { source: source.fork(), until: real_now() + UNUSED_VIEW_TIMEOUT });
+        Ok(source)
     }
 
     /// The bytes of the state as it is now, with the entries behind `after`, or with all that are kept where the log
-    /// doesn't have that one. For a backup: no file stays, and replicas that are being filled notice nothing.
+    /// doesn't have that one. Replicas that are being filled notice nothing.
     ///
     /// # Errors
     /// As [`SnapshotStore::source`].
     pub async fn archive(&self, after: Option<LogId>) -> Result<SnapshotSource, SnapshotError> {
-        let dir = self.dir.for_backups()?;
-        let group = self.group;
-        let file = self.file.clone();
-        let log = self.log.clone();
-        let store = self.store.clone();
-        let holds = self.holds.clone();
-        let source = move || {
-            let _writing = file.lock();
-            write(&dir, group, log.as_ref(), store.as_ref(), holds.wanted(), after)?;
-            let source = dir.source(group, log);
-            // A transfer that has the file open can keep reading it.
-            dir.remove_group(group)?;
-            source
-        };
-        self.blocking.run(source).await
+        let _held = self.holds.hold(LogIndex(0));
+        let (group, wanted) = (self.group, self.holds.wanted());
+        let (log, store) = (self.log.clone(), self.store.clone());
+        self.blocking.run(move || open(group, log, store.as_ref(), wanted, after)).await
     }
 
     /// Begins or resumes to receive a snapshot.
@@ -219,6 +220,8 @@ impl SnapshotStore {
     /// One that [`GroupError::waits_for_space`] if the disk is too full; those of the disk, the log and the state store.
     pub(crate) async fn redo_install(&self) -> Result<Option<String>, GroupError> {
         let group = self.group;
+        // Releases up to 0.4.0 leave this file.
+        self.dir.discard_kept(group).map_err(failed)?;
         if !self.dir.pending_installs().map_err(failed)?.contains(&group) {
             return Ok(None);
         }
@@ -259,6 +262,7 @@ impl SnapshotStore {
         if !self.log.state(self.group).removed {
             return Err(GroupError::Snapshot(format!("group {} was not removed from this node", self.group)));
         }
+        self.kept.lock().take();
         let dir = self.dir.clone();
         let group = self.group;
         let store = self.store.clone();
@@ -289,6 +293,7 @@ impl SnapshotStore {
 
     /// Replaces rows and log by the received snapshot. Waits a while for space, which the log frees in the background.
     pub(crate) async fn install(&self) -> Result<(), GroupError> {
+        self.is_installing.store(true, Ordering::Relaxed);
         let mut given_up = None;
         loop {
             let dir = self.dir.clone();
@@ -303,13 +308,14 @@ impl SnapshotStore {
             let now = real_now();
             let is_full = matches!(result, Err(SnapshotError::DiskFull { .. }));
             if !is_full || now >= *given_up.get_or_insert(now + INSTALL_SPACE_TIMEOUT) {
+                self.is_installing.store(false, Ordering::Relaxed);
                 return result.map_err(failed);
             }
             tokio::time::sleep(INSTALL_RETRY_INTERVAL).await;
         }
     }
 
-    /// The snapshot that a replica would be sent now: the existing file if it is usable, and otherwise the applied
+    /// The snapshot that a replica would be sent now: that of the last transfer if it is usable, and otherwise the applied
     /// state.
     pub(crate) fn current(
         &self,
@@ -317,9 +323,9 @@ impl SnapshotStore {
         membership: &StoredMembership,
     ) -> Option<NetworkSnapshot> {
         let state = own(applied?, membership.clone());
-        let file = kept(&self.dir, self.group, self.log.as_ref());
-        let file = file.filter(|meta| Some(meta.last) <= applied).and_then(|meta| raft_meta(&meta).ok());
-        Some(file.map_or(state, |meta| NetworkSnapshot { meta, snapshot: SnapshotHandle::Own }))
+        let kept = self.kept().filter(|source| Some(source.meta().last) <= applied);
+        let kept = kept.and_then(|source| raft_meta(source.meta()).ok());
+        Some(kept.map_or(state, |meta| NetworkSnapshot { meta, snapshot: SnapshotHandle::Own }))
     }
 }
 
@@ -343,29 +349,15 @@ fn own(applied: LogId, membership: StoredMembership) -> NetworkSnapshot {
     NetworkSnapshot { meta, snapshot: SnapshotHandle::Own }
 }
 
-/// The position that the existing file covers, if it can still be sent completely and the log continues where it
-/// ends.
-fn kept(dir: &SnapshotDir, group: GroupId, log: &dyn NodeLog) -> Option<fleetline_snapshot::SnapshotMeta> {
-    let meta = dir.kept(group).unwrap_or_else(|error| {
-        tracing::warn!(%group, %error, "the existing snapshot can't be read");
-        None
-    })?;
-    let log = log.state(group);
-    // A snapshot that was received since may have moved the purge point beyond the one made here.
-    let leaves_hole = log.purged.is_some_and(|purged| meta.last.index < purged.index);
-    (meta.first_retained >= log.first_retained && !leaves_hole).then_some(meta)
-}
-
-/// Writes the file of a snapshot: the state as it is now, and how far that goes, from one view of the store. Entries up to
+/// Opens a snapshot: the state as it is now, and how far that goes, from one view of the store. Entries up to
 /// `after` are left out, if the log has that one. Otherwise those before `wanted` are, which the log has only because they are held.
-fn write(
-    dir: &SnapshotDir,
+fn open(
     group: GroupId,
-    log: &dyn NodeLog,
+    log: Arc<dyn NodeLog>,
     store: &dyn StateStore,
     wanted: LogIndex,
     after: Option<LogId>,
-) -> Result<(), SnapshotError> {
+) -> Result<SnapshotSource, SnapshotError> {
     let mut view = store.snapshot(group)?;
     // The applied row is the first of a group.
     let applied_row = view.next_rows(1)?;
@@ -390,25 +382,9 @@ fn write(
         first_retained,
         membership: membership_to_meta(&membership),
     };
-    dir.write_state(&meta, &mut Rows { first: applied_row, rest: view })?;
+    view.seek(None)?;
     tracing::debug!(%group, %last, "snapshot made");
-    Ok(())
-}
-
-/// A view of which the first rows were read already.
-struct Rows {
-    first: Vec<(KeyKind, Bytes, Bytes)>,
-    rest: Box<dyn StateSnapshot>,
-}
-
-impl StateSnapshot for Rows {
-    fn next_rows(&mut self, max_bytes: usize) -> Result<Vec<(KeyKind, Bytes, Bytes)>, StateError> {
-        if self.first.is_empty() {
-            self.rest.next_rows(max_bytes)
-        } else {
-            Ok(std::mem::take(&mut self.first))
-        }
-    }
+    SnapshotSource::of_view(meta, view, log)
 }
 
 /// openraft's form of what a snapshot covers.

@@ -315,6 +315,10 @@ impl GroupSpares {
             entries.push(entry.clone());
             last = entry.id;
         }
+        debug_assert!(
+            entries.is_sorted_by(|a, b| a.id.index.next() == b.id.index && a.id.term <= b.id.term),
+            "invariant: restored entries have no hole, and their terms never go back"
+        );
         let count = entries.len();
         if count > 0 {
             let (sender, result) = mpsc::channel();

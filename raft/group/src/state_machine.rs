@@ -34,6 +34,7 @@ use crate::error::GroupError;
 use crate::log_store::{entry_index, io_error};
 use crate::machine::{Machine, Spare};
 use crate::snapshots::{AppliedState, SnapshotStore};
+use crate::state_writes::StateWrites;
 use crate::types::{Entry, LogIdOf, SnapshotHandle, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// A round ends at the entry that reaches this size. Rows grow with entries, and no reply is sent before the round's
@@ -49,6 +50,7 @@ pub struct StateMachine {
     group: GroupId,
     machine: Box<dyn Machine>,
     store: Arc<dyn StateStore>,
+    writes: Arc<StateWrites>,
     durable: Arc<DurableMark>,
     snapshots: Arc<SnapshotStore>,
     applied: Option<LogId>,
@@ -72,6 +74,7 @@ impl StateMachine {
         group: GroupId,
         mut machine: Box<dyn Machine>,
         store: Arc<dyn StateStore>,
+        writes: Arc<StateWrites>,
         durable: Arc<DurableMark>,
         snapshots: Arc<SnapshotStore>,
         published: watch::Sender<Option<LogId>>,
@@ -87,6 +90,7 @@ impl StateMachine {
             group,
             machine,
             store,
+            writes,
             durable,
             snapshots,
             applied,
@@ -117,11 +121,11 @@ impl StateMachine {
         }
     }
 
-    /// Applies one round; nothing of it is visible before it is whole.
+    /// Applies one round. Nothing of it is visible before its batch is written.
     fn apply_round(
         &mut self,
         round: &[EntryResponder<TypeConfig>],
-    ) -> Result<(Vec<Reply>, SpareWork), GroupError> {
+    ) -> Result<(StateBatch, Vec<Reply>, SpareWork), GroupError> {
         let mut batch = StateBatch::default();
         let mut replies = Vec::with_capacity(round.len());
         let mut spare_work = SpareWork::Nothing;
@@ -146,8 +150,7 @@ impl StateMachine {
         if !mutant("a round is written without saying how far it goes") {
             batch.put(self.group, KeyKind::Applied, Bytes::new(), applied);
         }
-        self.store.write(batch)?;
-        Ok((replies, spare_work))
+        Ok((batch, replies, spare_work))
     }
 
     /// Applies a round that is durable in this node's log, and answers it.
@@ -158,10 +161,14 @@ impl StateMachine {
         if !mutant("entries are applied before they are on disk here") {
             self.durable.wait(last).await.map_err(io_error)?;
         }
-        let (replies, spare_work) = self.apply_round(&round).map_err(|error| {
-            tracing::error!(group = %self.group, %error, "replica stops");
+        let group = self.group;
+        let stops = |error: GroupError| {
+            tracing::error!(%group, %error, "replica stops");
             io_error(error)
-        })?;
+        };
+        let (batch, replies, spare_work) = self.apply_round(&round).map_err(stops)?;
+        let written = self.writes.write(group, &self.store, self.snapshots.blocking(), batch).await;
+        written.map_err(|error| stops(error.into()))?;
         self.publish();
         if let Some(spares) = self.snapshots.spares().filter(|_| spare_work != SpareWork::Nothing).cloned() {
             self.snapshots.blocking().run(move || spares.write(spare_work == SpareWork::Sync)).await;

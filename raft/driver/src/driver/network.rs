@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use fleetline_peer::MessageKind;
@@ -282,6 +283,19 @@ impl PeerClient {
     }
 }
 
+/// Ends `answers` with an error once `overtaken` completes, without waiting for the appends in flight.
+fn fail_when<T>(
+    overtaken: impl Future<Output = ()>,
+    answers: impl Stream<Item = RpcResult<T>>,
+) -> impl Stream<Item = RpcResult<T>> {
+    let mut answers = Box::pin(answers).take_until(Box::pin(overtaken));
+    futures::stream::poll_fn(move |context| {
+        let answer = std::task::ready!(answers.poll_next_unpin(context));
+        let failure = || Err(refused("retention deletes entries that the peer lacks".to_owned()));
+        Poll::Ready(answer.or_else(|| answers.take_result().map(|()| failure())))
+    })
+}
+
 /// The log ids before and at the end of an append, to which its response refers. Call it before the append is sent.
 fn append_range(request: &AppendRequest) -> AppendRange {
     let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
@@ -378,7 +392,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             });
             futures::future::ready(item)
         });
-        let stream: BoxStream<'s, _> = Box::pin(until_broken);
+        let overtaken = this.factory.snapshots.holds().overtaken(this.target);
+        let stream: BoxStream<'s, _> = Box::pin(fail_when(overtaken, until_broken));
         Box::pin(futures::future::ready(Ok(stream)))
     }
 

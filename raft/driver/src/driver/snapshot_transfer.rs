@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   leader                      follower
+//!   probe            ◄──────►   is running
 //!   BEGIN (meta)     ───────►   reserves space; opens or resumes its staging file
 //!                    ◄───────   resume at
 //!   CHUNK at offset  ───────►   appended             (some at a time, in order)
@@ -197,6 +198,10 @@ pub(crate) async fn send(
     let group = factory.group;
     let sender = Sender { transport: factory.transport.as_ref(), target, group };
     let covered = snapshot.meta.last_log_id.as_ref().map(log_id_from_raft);
+    // Opening a snapshot reads all rows of the group.
+    if !factory.heartbeats.probe(target, factory.config.reply_timeout()).await {
+        return Err(broken("follower is down, or about to stop"));
+    }
     let watched = factory.transfers.begin(group, target);
     let slot = factory.transfer_slots.take(group, target).await;
     let source = snapshots.source(covered).await.map_err(broken)?;

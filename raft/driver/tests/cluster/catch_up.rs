@@ -58,6 +58,73 @@ fn files(node: &TestNode) -> Vec<String> {
     node.disk.list(Path::new("snapshots")).unwrap()
 }
 
+/// Cuts off a learner that is up to date, and runs retention meanwhile. Returns the leader's first entry afterwards.
+async fn leave_behind(cluster: &TestCluster, seconds: u64) -> LogIndex {
+    add_learner(cluster, 0).await;
+    run_for(cluster, 20).await;
+    cluster.network.isolate(LEARNER);
+    let first = run_for(cluster, seconds).await;
+    cluster.network.break_connections(LEADER, LEARNER);
+    first
+}
+
+#[test]
+fn a_replica_returns_from_a_reboot_without_a_snapshot() {
+    on_virtual_time(async {
+        let cluster = leader_and_spare().await;
+        let held = leave_behind(&cluster, 900).await;
+        let (leader, learner) = (&cluster.nodes[&LEADER], &cluster.nodes[&LEARNER]);
+        let before = learner.log.state(GROUP);
+        assert!(held <= before.last.unwrap().index.next());
+        let kept = leader.group().snapshots().holds().kept();
+        assert!(matches!(kept[..], [kept] if kept.node == LEARNER && kept.bytes > 0), "{kept:?}");
+        cluster.network.heal_all();
+        assert!(run_for(&cluster, 60).await > held);
+        assert_eq!(learner.log.state(GROUP).last, leader.log.state(GROUP).last);
+        assert_eq!(learner.log.state(GROUP).purged, before.purged, "a snapshot moves the purge point");
+        assert_eq!(leader.group().snapshots().holds().kept(), []);
+    });
+}
+
+#[test]
+fn no_snapshot_is_prepared_for_a_replica_that_stays_away() {
+    on_virtual_time(async {
+        let cluster = leader_and_spare().await;
+        let first = leave_behind(&cluster, 2000).await;
+        let (leader, learner) = (&cluster.nodes[&LEADER], &cluster.nodes[&LEARNER]);
+        assert!(first > learner.log.state(GROUP).last.unwrap().index.next(), "the hold has ended");
+        for _ in 0..600 {
+            assert!(leader.driver.transfers().is_empty() && files(leader).is_empty());
+            sleep(Duration::from_millis(100)).await;
+        }
+        cluster.network.heal_all();
+        run_for(&cluster, 60).await;
+        assert_eq!(learner.log.state(GROUP).last, leader.log.state(GROUP).last);
+    });
+}
+
+#[test]
+fn a_leader_with_a_stalled_state_store_keeps_leading() {
+    on_virtual_time(async {
+        let cluster = TestCluster::start(3).await;
+        cluster.put("key", "old").await;
+        let leader = &cluster.nodes[&cluster.leader().await];
+        let led = leader.group().leader();
+        leader.store.set_stalled(true);
+        let group = leader.group();
+        let put =
+            tokio::spawn(
+                async move { group.propose(Command { head: "key".into(), body: "new".into() }).await },
+            );
+        sleep(Duration::from_secs(20)).await;
+        assert!(!put.is_finished() && leader.driver.state_writes().longest_wait() > Duration::from_secs(19));
+        assert!(cluster.nodes.values().all(|node| node.group().leader() == led));
+        leader.store.set_stalled(false);
+        put.await.unwrap().unwrap();
+        assert_eq!(leader.value("key").unwrap(), "new");
+    });
+}
+
 /// The transfer takes 20 minutes, and is interrupted in the middle.
 #[test]
 fn a_slow_transfer_outlasts_retention() {

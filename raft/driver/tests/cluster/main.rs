@@ -377,8 +377,7 @@ fn fills_a_replica_although_an_entry_is_lost() {
     });
 }
 
-/// A full disk stops no replica: the log can still be purged, which is the way out; a replica that needs a
-/// snapshot is filled as soon as there is room for one.
+/// A full disk stops no replica: the log can still be purged, which is the way out, and snapshots can still be sent.
 #[test]
 fn a_full_disk_stops_no_replica() {
     on_virtual_time(async {
@@ -399,8 +398,7 @@ fn a_full_disk_stops_no_replica() {
             cluster.put(&format!("k{i}"), "w").await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!((group.why_stopped(), cluster.nodes[&NodeId(2)].value("k0")), (None, None));
-        disk.set_capacity(None);
+        assert_eq!(group.why_stopped(), None);
         cluster.wait_value(NodeId(2), "k49", "w").await;
         assert_eq!(cluster.nodes[&NodeId(2)].value("k0").as_deref(), Some(b"w".as_slice()));
     });

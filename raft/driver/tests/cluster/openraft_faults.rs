@@ -8,6 +8,7 @@
 //! | An answer from before a follower's rollback counts | `network` discards it |
 //! | An old answer counts for a later commit-only append, and confirms a read | `Group` checks when the request left |
 //! | A purge doesn't wait for the stream to such a follower | The log store reads nothing, and `network` ends the stream |
+//! | A purge waits for the stream to a slow follower without a limit | `Group::release` has `network` end the stream |
 //!
 //! Most tests play one of the two nodes themselves, so that they decide the order of the messages.
 
@@ -366,6 +367,21 @@ fn a_purge_after_a_rollback_does_not_stop_the_leader() {
         pair.learner.send_held();
         sleep(MOMENT).await;
         assert_eq!(pair.leader.why_stopped(), None);
+    });
+}
+
+/// The learner has unanswered appends, which would time out only after minutes.
+#[test]
+fn retention_ends_the_stream_to_a_follower_whose_hold_has_ended() {
+    on_virtual_time(async {
+        let (pair, last) = Pair::with_a_waiting_stream().await;
+        let node = &pair.cluster.nodes[&REAL];
+        node.driver.flush_state().await.unwrap();
+        pair.leader.release(last.index, WAIT_LIMIT).await.unwrap();
+        assert_eq!(Some(pair.log().state(GROUP).first_retained), pair.matched().map(LogIndex::next));
+        node.disk.set_capacity(Some(0));
+        pair.leader.release(last.index, WAIT_LIMIT).await.unwrap();
+        assert_eq!((pair.log().state(GROUP).first_retained, pair.leader.why_stopped()), (last.index, None));
     });
 }
 
