@@ -234,6 +234,7 @@ impl ControlState {
 
     /// Applies one command; changed rows go to `out`.
     pub fn apply(&mut self, command: &ControlCommand, out: &mut StateBatch) -> ControlReply {
+        let (next_node, level, rows) = (self.settings.next_node, self.settings.feature_level, out.ops.len());
         let applied = match command {
             ControlCommand::Bootstrap { cluster, partitions, replicas, authority_pem, authority_key_pem } => {
                 let settings = Settings {
@@ -282,6 +283,16 @@ impl ControlState {
                 self.put_hub_setting(name, value, *expected_version, out)
             }
         };
+        debug_assert!(
+            applied.is_ok() || out.ops.len() == rows,
+            "invariant: a refused command changes no row"
+        );
+        // A bootstrap resets the settings, even if other commands came before it.
+        debug_assert!(
+            matches!(command, ControlCommand::Bootstrap { .. })
+                || (self.settings.next_node >= next_node && self.settings.feature_level >= level),
+            "invariant: node ids and the feature level never go back"
+        );
         applied.unwrap_or_else(ControlReply::Refused)
     }
 
@@ -390,6 +401,11 @@ impl ControlState {
             }
             let mut placement = before.with(replicas);
             placement.leaving.retain(|node| *node != id);
+            debug_assert!(!placement.holds(id), "invariant: a removed node holds no replica");
+            debug_assert!(
+                !placement.replicas.is_empty(),
+                "invariant: the only copy of a partition is never removed"
+            );
             self.put_placement(partition, placement, out);
         }
         self.nodes.remove(&id);
@@ -501,6 +517,16 @@ impl ControlState {
     }
 
     fn put_placement(&mut self, id: PartitionId, placement: Placement, out: &mut StateBatch) {
+        debug_assert!(placement.reached <= placement.epoch, "invariant: a placement reaches no future epoch");
+        debug_assert!(
+            placement.leaving.iter().all(|node| !placement.replicas.contains(node)),
+            "invariant: no node both stays and leaves"
+        );
+        debug_assert!(
+            self.placements.get(&id).is_none_or(|old| old.epoch < placement.epoch
+                || (old.epoch == placement.epoch && old.replicas == placement.replicas)),
+            "invariant: other replicas get a higher epoch"
+        );
         let key = u64::from(id.0).to_be_bytes().to_vec();
         out.put(GroupId::CONTROL, KeyKind::Placement, key, encode_placement(&placement));
         self.placements.insert(id, placement);

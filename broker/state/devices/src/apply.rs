@@ -1,7 +1,8 @@
 //! Applies device commands one at a time. A command and the state produce rows, effects and a reply,
 //! deterministically.
 //!
-//! A refused command changes nothing, because each command checks everything before its first write.
+//! A refused command changes nothing, because each command checks everything before its first write. The exception is a send
+//! to a queue that is longer than its limit: it ends the expired messages even if the queue stays full.
 
 mod after_loss;
 mod assignments;
@@ -99,7 +100,15 @@ impl DeviceState {
     }
 
     fn answered(&mut self, op: &Op, out: &mut StateBatch) -> Result<DeviceReply, StateError> {
+        let before = (self.head, self.effects.len(), out.ops.len());
         let result = if self.lost.any() { self.one_after_loss(op, out) } else { self.one(op, out) };
+        // A send ends expired messages first. An import and an arrival have several steps, and damaged rows can fail a later one.
+        debug_assert!(
+            !matches!(result, Err(Fail::Refused(_)))
+                || matches!(op, Op::SendCommand(_) | Op::ImportDevice(_) | Op::Arrive(_))
+                || before == (self.head, self.effects.len(), out.ops.len()),
+            "invariant: a refused command changes nothing"
+        );
         match result {
             Ok(reply) => Ok(reply),
             Err(Fail::Refused(error)) => Ok(error.reply()),

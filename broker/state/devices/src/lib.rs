@@ -10,8 +10,8 @@
 //!    compare-and-set of identity and twin, no traffic after disabling, at most one session, and ordering.
 //! 2. Every revocation raises a fence. Sessions with a lower epoch end unless their credential is still valid, and an
 //!    earlier batch from a gateway is refused if it names the device.
-//! 3. A refused command changes nothing. Apply uses no clock and no randomness: times, keys and tokens are part of
-//!    the command.
+//! 3. A refused command changes nothing, except that a send may end expired messages. Apply uses no clock and no
+//!    randomness: times, keys and tokens are part of the command.
 //! 4. An event becomes a record of the stream exactly once, in order (`apply/events.rs`).
 //!
 //! Not here: authenticating connections, sockets, and deciding when to propose.

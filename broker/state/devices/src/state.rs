@@ -161,6 +161,7 @@ impl DeviceState {
 
     /// The round is in the store. Gives what its leader has to do now.
     pub fn published(&mut self) -> Vec<Effect> {
+        debug_assert!(!self.head_changed, "invariant: a round stores its counters before it is published");
         self.overlay.clear();
         self.deleted_prefixes.clear();
         self.discards.clear();
@@ -168,7 +169,20 @@ impl DeviceState {
     }
 
     pub(crate) fn change_head(&mut self, change: impl FnOnce(&mut DeviceHead)) {
+        let before = self.head;
         change(&mut self.head);
+        debug_assert!(
+            self.head.outbox_next >= before.outbox_next,
+            "invariant: the number of an event is never reused"
+        );
+        debug_assert!(
+            self.head.outbox_done <= self.head.outbox_next || before.outbox_done > before.outbox_next,
+            "invariant: only existing events leave the outbox"
+        );
+        debug_assert!(
+            self.head.deleted_etag >= before.deleted_etag,
+            "invariant: the ETag of a deleted identity is never reused"
+        );
         self.head_changed = true;
     }
 
@@ -237,6 +251,10 @@ impl DeviceState {
         from: &[u8],
         limit: usize,
     ) -> Result<Vec<(Vec<u8>, M)>, StateError> {
+        debug_assert!(
+            self.deleted_prefixes.iter().all(|(of, _)| *of != kind),
+            "invariant: apply doesn't scan a kind of rows that it deletes by prefix"
+        );
         let changed = self.overlay.range((kind, from.to_vec())..);
         let changed = changed.take_while(|((found, key), _)| *found == kind && key.starts_with(prefix));
         // Nothing behind `limit` new rows can be among the first.

@@ -94,7 +94,12 @@ impl Compactor {
         };
         let mature = match policy.compaction.map_or(0, |compaction| compaction.min_lag_ms) {
             0 => Offset(u64::MAX),
-            lag_ms => partition.older_than(&self.ages, Duration::from_millis(lag_ms)).await?,
+            lag_ms => {
+                let lag = Duration::from_millis(lag_ms);
+                // The partition's ages are less exact, but include the time before the last restart.
+                let saved = partition.ages.lock().older_than(lag, partition.parts.clock.monotonic());
+                partition.older_than(&self.ages, lag).await?.max(saved)
+            }
         };
         let holds_log = policy.compaction.is_some() && self.holds_expired_entries(policy.retention);
         let term = partition.group().status().term;
@@ -117,12 +122,12 @@ impl Compactor {
         let can_shrink = policy.has_no_lag() || has_more != Ok(false);
         let counted = if can_shrink { head.compacted.bytes } else { head.stored_bytes() };
         let excess = if policy.keeps_all { 0 } else { counted.saturating_sub(policy.retention.bytes) };
-        let planned = self.with_rows(move |query| plan_sweep(query, &head, expired, excess)).await?;
+        let planned = partition.scan_stream(move |query| plan_sweep(query, &head, expired, excess)).await?;
         let mut removes_more = self.propose(planned, term, &is_current).await?;
         if let Some(compaction) = policy.compaction {
             let (head, now_ms) = (partition.head(), self.read_clock().ms);
             let planned =
-                self.with_rows(move |query| plan_tombstones(query, &head, compaction, now_ms)).await?;
+                partition.scan_stream(move |query| plan_tombstones(query, &head, compaction, now_ms)).await?;
             removes_more |= self.propose(planned, term, &is_current).await?;
         }
         Ok(has_more? || removes_more)
@@ -147,14 +152,6 @@ impl Compactor {
         let base = known.filter(|known| known.entry == stored.entry).unwrap_or(first);
         *known = Some(base);
         ClockReading { ms: base.ms + now.since(base.at).as_millis() as u64, at: now, ..base }
-    }
-
-    async fn with_rows<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(StreamQuery<'_>) -> T + Send + 'static,
-    ) -> T {
-        let partition = self.partition.clone();
-        self.partition.parts.blocking.run(move || work(partition.query())).await
     }
 
     /// Plans to move the log's oldest records before `mature` into rows, if they are due by size or by age.
@@ -216,7 +213,7 @@ impl Compactor {
             return Ok(None);
         }
         let has_more = survivors.is_full();
-        let (step, changes) = self.with_rows(move |query| survivors.finish(query)).await?;
+        let (step, changes) = partition.scan_stream(move |query| survivors.finish(query)).await?;
         Ok(Some(Planned { step, changes, has_more }))
     }
 

@@ -41,6 +41,7 @@ mod retention;
 mod retention_policy;
 mod runs;
 mod salvage;
+mod saved_ages;
 mod time;
 mod topics;
 
@@ -60,6 +61,7 @@ pub use retention::start_after_deletion;
 pub use retention_policy::RetentionPolicy;
 pub use runs::{run_entry, run_result};
 pub use salvage::{Replayed, Salvage};
+pub use saved_ages::SavedAges;
 pub use time::HubTime;
 
 #[doc(hidden)]

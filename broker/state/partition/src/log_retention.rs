@@ -6,8 +6,8 @@
 //!
 //! Called on every replica: by `retention` for a partition, and by `broker/node` for the control group.
 //!
-//! Invariant: only applied entries expire. Their age is measured by the monotonic clock, from the start of the process at
-//! the earliest. Not here: which entries the stream's records still need (`retention`).
+//! Invariant: only applied entries expire. Their age is measured by the monotonic clock, and a partition's node saves it
+//! across restarts (`saved_ages`). Not here: which entries the stream's records still need (`retention`).
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ use crate::retention_policy::RetentionPolicy;
 /// The newest bytes of a log never expire. So a quiet group isn't purged for a few entries, and its replicas need no
 /// snapshot after a long absence.
 const ALWAYS_KEPT_BYTES: u64 = 64 << 10;
-/// How long a purge may take before retention tries again later.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long each step of a purge may take. The purge then goes on in the background, and the next call frees the bytes.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Tracks which entries of one group's log have expired on this node.
 #[derive(Debug, Default)]
 pub struct LogRetention {
-    ages: Ages,
+    pub(crate) ages: Ages,
     expired_before: LogIndex,
     /// Where the records in the log began after the last deletion, and the first entry that this deletion kept.
     deleted_before: (Offset, LogIndex),

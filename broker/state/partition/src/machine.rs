@@ -358,6 +358,10 @@ impl PartitionMachine {
             return Ok(StreamReply::Refused(StreamError::OutOfSequence { expected, given: first }));
         }
         let reply = streams.append_unnumbered(id, &decoded, &header, command.body.len() as u32);
+        debug_assert!(
+            matches!(reply, StreamReply::Appended { duplicate: false, .. }),
+            "invariant: the next events of the outbox become new records"
+        );
         if matches!(reply, StreamReply::Appended { .. })
             && devices.outbox_appended(first, count, out).is_err()
         {
@@ -468,6 +472,7 @@ impl Machine for PartitionMachine {
             self.group_changes.fetch_add(1, Ordering::AcqRel);
         }
         let (streams, devices) = self.state();
+        debug_assert!(streams.stored_in_round().is_empty(), "invariant: readers see only whole rounds");
         let head = streams.head();
         let gaps = streams.gaps().clone();
         let devices_head = devices.head();

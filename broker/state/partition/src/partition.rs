@@ -94,6 +94,23 @@ impl Partition {
         StreamQuery::new(self.parts.store.as_ref(), self.parts.partition)
     }
 
+    /// Runs `scan` on a blocking thread. Use it for every read of rows whose number has no small limit.
+    pub(crate) async fn scan_rows<T: Send + 'static>(
+        &self,
+        scan: impl FnOnce(&dyn StateStore, PartitionId) -> T + Send + 'static,
+    ) -> T {
+        let (store, partition) = (self.parts.store.clone(), self.parts.partition);
+        self.parts.blocking.run(move || scan(store.as_ref(), partition)).await
+    }
+
+    /// [`Partition::scan_rows`] for the rows of the stream.
+    pub(crate) async fn scan_stream<T: Send + 'static>(
+        &self,
+        scan: impl FnOnce(StreamQuery<'_>) -> T + Send + 'static,
+    ) -> T {
+        self.scan_rows(|store, partition| scan(StreamQuery::new(store, partition))).await
+    }
+
     /// Appends one batch, and answers when a quorum has it on disk and it is applied here.
     ///
     /// # Errors
@@ -169,6 +186,7 @@ impl Partition {
             let last = status.last.map_or(0, |index| index.0 + 1);
             last.saturating_sub(matched.map_or(0, |index| index.0 + 1))
         };
+        let is_installing = self.parts.group.snapshots().is_installing();
         let voters = status.replicas.iter().filter(|lag| status.voters.contains(&lag.node));
         PartitionInfo {
             partition: self.parts.partition,
@@ -180,7 +198,7 @@ impl Partition {
             bytes: head.stored_bytes(),
             replication_lag: voters.map(|lag| behind(lag.matched)).max().unwrap_or(0),
             apply_lag: behind(status.applied),
-            damaged: self.parts.log.damaged(group, 10_000).len() as u64,
+            damaged: if is_installing { 0 } else { self.parts.log.damaged(group, 10_000).len() as u64 },
             voters: status.voters.into_iter().collect(),
             learners: status.learners.into_iter().collect(),
         }

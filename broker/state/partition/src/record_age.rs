@@ -2,17 +2,18 @@
 //!
 //! Retention uses only this bound, so a wrong wall clock cannot delete anything. While the process runs, it
 //! periodically samples the stream's end offset. Records that existed a day ago by the monotonic clock are at least a
-//! day old. For the time before its start, the process uses the stream's timestamps. Downtime cannot be distinguished
-//! from a clock jump, so a large gap between two timestamps counts for little:
+//! day old. The node saves these ages, and continues with them after a restart (`saved_ages`). Without saved ages, as on a
+//! new replica, the process uses the stream's timestamps. Downtime cannot be distinguished from a clock jump, so a large gap
+//! between two timestamps counts for little:
 //!
 //! ```text
 //!   stamps    ......................            ...............▌ start        now
 //!   counts    └──── as it is ──────┘└─ 2 steps ┘└─ as it is ──┘└── as it is ──┘
 //! ```
 //!
-//! Records can therefore be kept longer, by the time for which all replicas were down together. They are never
-//! deleted early, except by two steps (1/64 of the retention time) for each clock jump that the stream recorded
-//! before the process started.
+//! Records can therefore be kept longer, by the time for which the leader was down, or had no replica of a quiet stream. They
+//! are never deleted early, except by two steps (1/64 of the retention time) for each clock jump among the timestamps that
+//! were used.
 //!
 //! `retention` calls this module on every replica, because any replica may become leader. `log_retention` samples log
 //! indexes in the same way, without timestamps. Not here: retention by size.
@@ -39,6 +40,12 @@ struct Note {
     end: u64,
     age: Duration,
     noted: Monotonic,
+}
+
+impl Note {
+    fn age_at(&self, now: Monotonic) -> Duration {
+        self.age.saturating_add(now.since(self.noted))
+    }
 }
 
 /// The samples of a stream's age, oldest first.
@@ -84,8 +91,30 @@ impl Ages {
 
     /// Positions before this one are older than `time`.
     pub(crate) fn old_before(&self, time: Duration, now: Monotonic) -> u64 {
-        let is_old = |note: &&Note| note.age.saturating_add(now.since(note.noted)) >= time;
+        let is_old = |note: &&Note| note.age_at(now) >= time;
         self.notes.iter().rev().find(is_old).map_or(0, |note| note.end)
+    }
+
+    /// Each sample as a position, and the age in milliseconds that all earlier positions have at `now`.
+    pub(crate) fn samples(&self, now: Monotonic) -> Vec<(u64, u64)> {
+        self.notes.iter().map(|note| (note.end, note.age_at(now).as_millis() as u64)).collect()
+    }
+
+    /// The reverse of [`Ages::samples`].
+    pub(crate) fn of_samples(samples: &[(u64, u64)], now: Monotonic) -> Ages {
+        let note = |&(end, age_ms): &(u64, u64)| Note { end, age: Duration::from_millis(age_ms), noted: now };
+        Ages { notes: samples.iter().map(note).collect() }
+    }
+
+    /// Adds the samples of the same stream from another source. Each position gets the greater of its two ages.
+    pub(crate) fn merge(&mut self, other: Ages, now: Monotonic) {
+        let mut notes: Vec<Note> = self.notes.drain(..).chain(other.notes).collect();
+        notes.sort_by_key(|note| (note.end, note.age_at(now)));
+        for note in notes.into_iter().rev() {
+            if self.notes.front().is_none_or(|later| later.age_at(now) < note.age_at(now)) {
+                self.notes.push_front(note);
+            }
+        }
     }
 
     /// Estimates ages at `now` from the stream's timestamps, for a retention time of `time`. Takes a few hundred
@@ -180,6 +209,13 @@ mod tests {
         let store = stream((0..60).map(|minute| minute * 60 + if minute < 30 { 0 } else { late }));
         assert_eq!((old(&store, 0), old(&store, 22 * HOUR)), (0, 0));
         assert_eq!(old(&store, 24 * HOUR), 60);
+    }
+
+    #[test]
+    fn merging_keeps_the_greater_age_of_each_position() {
+        let mut ages = Ages::of_samples(&[(10, 9000), (20, 1000), (30, 0)], at(5));
+        ages.merge(Ages::of_samples(&[(5, 8000), (20, 7000), (25, 500), (40, 0)], at(6)), at(6));
+        assert_eq!(ages.samples(at(7)), [(10, 11_000), (20, 8000), (30, 2000), (40, 1000)]);
     }
 
     /// While the process runs, stamps don't matter. Notes are as many as the time has steps.

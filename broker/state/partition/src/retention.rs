@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use fleetline_native::HubError;
-use fleetline_streams::{Head, StreamCommand, StreamQuery, TrimPoint};
+use fleetline_streams::{Head, StreamCommand, TrimPoint};
 use fleetline_types::{Gaps, Offset, mutant};
 use parking_lot::Mutex;
 
@@ -62,7 +62,13 @@ impl Partition {
         if !self.parts.group.is_leader() {
             return Ok(None);
         }
-        self.query().trim_point_with_log(old, policy.bytes, expired_before).map_err(state_error)
+        let head = self.head();
+        if old <= head.start && head.bytes <= policy.bytes && expired_before <= head.first_entry {
+            return Ok(None);
+        }
+        let scan =
+            self.scan_stream(move |query| query.trim_point_with_log(old, policy.bytes, expired_before));
+        scan.await.map_err(state_error)
     }
 
     /// The second step of [`Partition::trim`]: deletes the records, unless another trim has moved the start meanwhile.
@@ -92,9 +98,8 @@ impl Partition {
             if head.start >= start {
                 return Ok(head.start);
             }
-            let (store, partition) = (self.parts.store.clone(), self.parts.partition);
-            let plan = move || StreamQuery::new(store.as_ref(), partition).deletion(&head, start);
-            let command = self.parts.blocking.run(plan).await.map_err(state_error)?;
+            let command =
+                self.scan_stream(move |query| query.deletion(&head, start)).await.map_err(state_error)?;
             match self.command(&command).await {
                 Ok(_) => return Ok(start),
                 Err(HubError::Invalid(_)) => {}
@@ -110,11 +115,8 @@ impl Partition {
         let now = self.parts.clock.monotonic();
         let are_unknown = ages.lock().are_unknown(&head);
         if are_unknown {
-            let store = self.parts.store.clone();
-            let partition = self.parts.partition;
-            let read = move || Ages::of_stamps(StreamQuery::new(store.as_ref(), partition), time, now);
-            let found = self.parts.blocking.run(read).await.map_err(state_error)?;
-            *ages.lock() = found;
+            let found = self.scan_stream(move |query| Ages::of_stamps(query, time, now)).await;
+            ages.lock().merge(found.map_err(state_error)?, now);
         }
         if mutant("retention goes by the leader's wall clock") {
             let before = self.parts.clock.wall().minus_ms(time.as_millis() as u64);
@@ -131,8 +133,9 @@ impl Partition {
     /// # Errors
     /// When the purge fails; the next call tries again.
     pub async fn release(&self) -> Result<(), HubError> {
-        if let Some(sweep) = self.query().sweep().map_err(state_error)? {
-            self.parts.store.write(sweep).map_err(state_error)?;
+        if let Some(mut sweep) = self.query().sweep().map_err(state_error)? {
+            // If the store is stalled, a later call removes these rows.
+            self.parts.store.try_write(&mut sweep).map_err(state_error)?;
         }
         // In this order: expired entries are applied, so the head shows every batch among them.
         let expired_before = self.log_retention.lock().expired_before();

@@ -12,6 +12,7 @@ use fleetline_runs::{
     Committed, CursorMove, Question, Refusal, RunAnswer, RunCommit, RunQuery, RunReply, RunRequest, RunState,
     Turn,
 };
+use fleetline_state::StateStore;
 use fleetline_streams::{StreamReply, StreamState};
 use fleetline_types::{Feature, Offset};
 use prost::Message;
@@ -132,9 +133,9 @@ impl Partition {
             self.barrier().await?;
         }
         let is_short = matches!(question, Question::Head(_) | Question::Key(_));
-        let store = self.parts.store.clone();
-        let partition = self.id();
-        let read = move || RunQuery::new(store.as_ref(), partition).answer(&question).map_err(state_error);
-        if is_short { read() } else { self.parts.blocking.run(read).await }
+        let read = move |store: &dyn StateStore, partition| {
+            RunQuery::new(store, partition).answer(&question).map_err(state_error)
+        };
+        if is_short { read(self.parts.store.as_ref(), self.id()) } else { self.scan_rows(read).await }
     }
 }

@@ -193,6 +193,27 @@ async fn no_clock_deletes_the_stream() {
     }
 }
 
+/// The node restarts every eight hours, and gets one record in between. The clock is wrong in each of its runs.
+#[tokio::test(start_paused = true)]
+async fn saved_ages_outlast_restarts() {
+    for is_same_log in [true, false] {
+        let mut world = World::new().await;
+        let mut starts = Vec::new();
+        for _ in 0..5 {
+            world.append().await;
+            world.trim().await;
+            starts.push(world.pass(DAY / 3).await);
+            let mut saved = world.partition().saved_ages().unwrap();
+            saved.applied.term.0 += u64::from(!is_same_log);
+            world.jump(10 * DAY);
+            world.restart().await;
+            world.partition().resume_ages(&saved);
+            world.clock.advance(20 * MINUTE);
+        }
+        assert_eq!(starts, if is_same_log { [0, 0, 1, 2, 3] } else { [0; 5] });
+    }
+}
+
 /// Once the clock is right again, so are the stamps.
 #[tokio::test(start_paused = true)]
 async fn stamps_come_back() {

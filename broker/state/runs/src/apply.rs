@@ -172,6 +172,11 @@ impl RunState {
         out: &mut StateBatch,
     ) -> Result<Committed, StateError> {
         let Accepted { mut engine, before, dropped } = accepted;
+        debug_assert!(before.len() == commit.turns.len(), "invariant: every turn of the commit was checked");
+        debug_assert!(
+            dropped.iter().all(|head| head.status().has_ended()),
+            "invariant: only a run that has ended is deleted"
+        );
         let drops: BTreeSet<RunId> = commit.drops.into_iter().collect();
         let mut shared = Shared::default();
         // If the command was refused as a whole, each change gets that refusal.
@@ -248,6 +253,22 @@ impl RunState {
         shared: &mut Shared,
         out: &mut StateBatch,
     ) -> Result<(), StateError> {
+        debug_assert!(
+            old.is_none_or(|old| !old.status().has_ended()),
+            "invariant: a run that has ended never changes"
+        );
+        debug_assert!(
+            old.is_none_or(|old| old.workflow == new.workflow && old.plan == new.plan && old.key == new.key),
+            "invariant: a run keeps its workflow, plan and key"
+        );
+        debug_assert!(
+            new.turns == old.map_or(0, |old| old.turns) + 1,
+            "invariant: the turns of a run have no hole"
+        );
+        debug_assert!(
+            new.status().has_ended() == (new.end_number > 0),
+            "invariant: exactly the ended runs have an end number"
+        );
         let workflow = shared.workflow(self, &new.workflow)?;
         workflow.count(new, u64::saturating_add);
         if let Some(old) = old {
@@ -322,6 +343,10 @@ impl RunState {
     ) -> Result<(), StateError> {
         let before = self.plan_users(hash)?;
         let users = before.saturating_add_signed(change);
+        debug_assert!(
+            users == 0 || before > 0 || content.is_some(),
+            "invariant: a plan is stored with its first user"
+        );
         if users == 0 {
             out.delete(self.group(), ROW_KIND, keys::in_table(keys::PLAN, hash));
         } else if let Some(content) = content.filter(|_| before == 0) {

@@ -39,6 +39,7 @@ impl StreamState {
         if let Err(error) = command.check() {
             return Ok(StreamReply::Refused(error));
         }
+        let (before, level, rows) = (self.head, self.level, out.ops.len());
         let reply = match command {
             StreamCommand::Append { time } => match BatchHeader::parse(body) {
                 Ok(header) => self.append(id.index, *time, &header, body.len() as u32),
@@ -75,6 +76,30 @@ impl StreamState {
             StreamCommand::Compact(step) => self.compact(id.index, step, body, out),
             StreamCommand::StartAt { first } => self.start_at(*first, out),
         };
+        debug_assert!(
+            reply.is_ok() || (self.head, self.level, out.ops.len()) == (before, level, rows),
+            "invariant: a refused command changes nothing"
+        );
+        debug_assert!(
+            self.head.start >= before.start
+                && self.head.log_start() >= before.log_start()
+                && self.head.next >= before.next,
+            "invariant: the ends of a stream never go back"
+        );
+        debug_assert!(
+            self.head.log_start() <= self.head.next || before.log_start() > before.next,
+            "invariant: the start of a stream doesn't pass its end"
+        );
+        debug_assert!(
+            self.head.next == before.next
+                || matches!(reply, Ok(StreamReply::Appended { duplicate: false, .. })),
+            "invariant: only a new batch takes offsets"
+        );
+        debug_assert!(self.level >= level, "invariant: the feature level never goes back");
+        debug_assert!(
+            self.round.head || (self.head, self.level) == (before, level),
+            "invariant: the round stores a changed head"
+        );
         Ok(reply.unwrap_or_else(StreamReply::Refused))
     }
 
@@ -300,6 +325,10 @@ impl StreamState {
             .ok_or_else(|| StreamError::NotFound(format!("consumer group {name}")))?;
         let before = group.clone();
         let reply = change(group);
+        debug_assert!(
+            matches!(group.generation().checked_sub(before.generation()), Some(0 | 1)),
+            "invariant: an entry adds at most one generation, and removes none"
+        );
         if *group != before {
             out.put(self.group, KeyKind::ConsumerGroup, name.as_bytes().to_vec(), group.encode());
         }

@@ -185,6 +185,14 @@ impl ConsumerGroup {
             }
             self.owners.entry(*partition).or_insert(grant);
         }
+        debug_assert!(
+            self.owners.values().all(|grant| self.members.contains_key(&grant.member)),
+            "invariant: every owner is a member"
+        );
+        debug_assert!(
+            self.owners.values().all(|grant| grant.epoch <= self.generation),
+            "invariant: no epoch is above the generation"
+        );
     }
 
     /// Computes the target owner of each partition. Shares differ by at most one, and members keep their partitions
@@ -226,6 +234,7 @@ impl ConsumerGroup {
         for (id, count) in wanting {
             targets.extend(free.by_ref().take(count).map(|partition| (partition, id)));
         }
+        debug_assert!(targets.len() == count, "invariant: every partition has a target owner");
         targets
     }
 

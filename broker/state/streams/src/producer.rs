@@ -113,6 +113,10 @@ impl Producers {
             state.window.pop_front();
         }
         state.window.push_back(stored);
+        debug_assert!(
+            self.by_id.len() == self.by_silence.len(),
+            "invariant: every producer has one place in the order of eviction"
+        );
         self.forget(stored.time, limits)
     }
 

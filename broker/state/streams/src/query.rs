@@ -1,5 +1,7 @@
 //! Reads of a partition's rows. Each read sees one consistent state of the store.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use fleetline_codec::DecodeError;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
@@ -106,6 +108,23 @@ impl<'a> StreamQuery<'a> {
             }
         }
         Ok(places)
+    }
+
+    /// Passes the batches to `goes_on`, from the batch that holds `from` to before `end`, until it returns `false`. This is one
+    /// scan of the index, which has a row for each batch of a quiet stream.
+    fn visit_batches(
+        &self,
+        from: Offset,
+        end: Offset,
+        mut goes_on: impl FnMut(&BatchPlace) -> bool,
+    ) -> Result<(), StateError> {
+        let first = self.store.last_at_or_below(self.group, KeyKind::StreamIndex, &Run::key(from))?;
+        let Some((first, _)) = first.filter(|_| from < end) else { return Ok(()) };
+        self.store.visit(self.group, KeyKind::StreamIndex, &first, &Run::key(end), &mut |key, row| {
+            let run = Self::run(key, row)?.0;
+            let mut places = run.iter().filter(|place| place.end() > from && place.base_offset < end);
+            Ok(if places.all(&mut goes_on) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })
     }
 
     /// The first record enqueued at or after `time`; the end of the stream when there is none.
@@ -225,31 +244,20 @@ impl<'a> StreamQuery<'a> {
             first_kept_entry: head.first_entry,
             freed_bytes: 0,
         };
-        'stream: while point.first_kept < head.next {
-            let places = self.locate(gaps.skip(point.first_kept))?;
-            if places.is_empty() {
-                break;
-            }
-            for place in places {
-                let too_old = is_old(&place);
-                // This is independent of the bytes that an earlier trim has reported as freed.
-                let too_much = head.bytes.saturating_sub(point.freed_bytes) > bytes_max;
-                point.first_kept_entry = place.entry;
-                let is_newest = place.end() == head.next;
-                let is_expired = place.entry < expired_before;
-                let goes =
-                    if is_newest { is_expired && may_empty } else { is_expired || too_old || too_much };
-                if !goes {
-                    break 'stream;
-                }
+        self.visit_batches(gaps.skip(head.start), head.next, |place| {
+            // This is independent of the bytes that an earlier trim has reported as freed.
+            let too_much = head.bytes.saturating_sub(point.freed_bytes) > bytes_max;
+            let is_newest = place.end() == head.next;
+            let is_expired = place.entry < expired_before;
+            let goes =
+                if is_newest { is_expired && may_empty } else { is_expired || is_old(place) || too_much };
+            point.first_kept_entry = if goes && is_newest { place.entry.next() } else { place.entry };
+            if goes {
                 point.freed_bytes += u64::from(place.bytes);
                 point.first_kept = place.end();
-                if is_newest {
-                    point.first_kept_entry = place.entry.next();
-                    break 'stream;
-                }
             }
-        }
+            goes
+        })?;
         Ok((point.first_kept > head.start).then_some(point))
     }
 

@@ -187,6 +187,10 @@ impl StreamState {
     /// Writes the rows that the round has changed and that no command wrote itself.
     pub fn end_of_round(&mut self, out: &mut StateBatch) {
         let round = std::mem::take(&mut self.round);
+        debug_assert!(
+            round.run.0.last().is_none_or(|last| round.head && last.end() == self.head.next),
+            "invariant: the index and the head are stored together, and end at the same offset"
+        );
         for places in round.run.0.chunks(RUN_BATCHES_MAX) {
             out.put(self.group, KeyKind::StreamIndex, Run::key(places[0].base_offset), Run::encode(places));
         }

@@ -48,6 +48,10 @@ impl Run {
 
     /// The row of these batches.
     pub(crate) fn encode(places: &[BatchPlace]) -> Bytes {
+        debug_assert!(
+            places.is_sorted_by(|a, b| a.end() == b.base_offset),
+            "invariant: the batches of an index row have no hole between them"
+        );
         let mut out = Vec::with_capacity(8 + places.len() * 10);
         let mut w = Writer::new(&mut out);
         w.u8(1).varint(places.len() as u64);

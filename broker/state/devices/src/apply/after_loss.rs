@@ -121,7 +121,11 @@ impl DeviceState {
             auth_version: 0,
             ..put
         };
-        self.put_device(&held, out)?;
+        let reply = self.put_device(&held, out)?;
+        debug_assert!(
+            reply.device.is_some_and(|row| row.spec.disabled),
+            "invariant: a refused revocation disables its identity"
+        );
         Ok(DeviceReply::default())
     }
 

@@ -22,6 +22,11 @@ impl DeviceState {
             require("reported version", old.reported_version(), configure.if_reported_version)?;
         }
         let assignments = changed(old.assignments.clone(), &configure.assignments, self.now)?;
+        debug_assert!(
+            assignments.is_sorted_by_key(|one| one.number)
+                || !old.assignments.is_sorted_by_key(|one| one.number),
+            "invariant: assignments stay sorted by number"
+        );
         let installed = configure.installed.clone().or_else(|| old.installed.clone());
         let mut twin = TwinRow { assignments, installed, ..old.clone() };
         if !configure.desired.is_empty() {

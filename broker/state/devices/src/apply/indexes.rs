@@ -24,6 +24,10 @@ impl DeviceState {
         new: Option<&DeviceRow>,
         out: &mut StateBatch,
     ) {
+        debug_assert!(
+            old.zip(new).is_none_or(|(old, new)| old.etag < new.etag && old.generation == new.generation),
+            "invariant: a change of an identity raises its ETag, and keeps its generation"
+        );
         let row_key = key.row_key();
         if self.has_fleet_level() {
             let [old, new] = [old, new].map(|row| row.map(identity_entries).unwrap_or_default());
@@ -43,6 +47,10 @@ impl DeviceState {
         new: Option<&TwinRow>,
         out: &mut StateBatch,
     ) -> Result<(), StateError> {
+        debug_assert!(
+            old.zip(new).is_none_or(|(old, new)| old.version <= new.version),
+            "invariant: the version of a twin never goes back"
+        );
         twin_history::record(self, key, old, new, out)?;
         let row_key = key.row_key();
         if self.has_fleet_level() {

@@ -77,6 +77,10 @@ impl DeviceState {
             let twin = TwinRow { arrival: arrival.take(), ..portable(moved.twin.clone()) };
             if let Some(stored) = self.device(&key)? {
                 let spec = merged_spec(&stored.spec, &spec);
+                debug_assert!(
+                    spec.disabled || !stored.spec.disabled,
+                    "invariant: an arrival never enables an identity"
+                );
                 if spec != stored.spec {
                     self.change_device(stored, spec, out)?;
                 }
