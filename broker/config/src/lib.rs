@@ -119,6 +119,8 @@ pub struct NodeConfig {
     pub tls_record_max: ByteSize,
     /// The number of partitions of a new hub. It can't be changed later.
     pub partitions: u32,
+    /// The number of topic partitions, if the hub has none yet. 0: as many as `partitions`, and at most 16.
+    pub topic_partitions: u32,
     /// Replicas that a partition should have once there are enough nodes: 1, 3 or 5.
     pub replicas: u32,
     /// How often the timers of Raft groups are checked, and heartbeats are sent if they are due. A shorter interval costs CPU.
@@ -136,6 +138,9 @@ pub struct NodeConfig {
     pub upgrade_after: Period,
     /// Space that user data never uses, so that votes and clean-up always can.
     pub disk_reserve: ByteSize,
+    /// The most log that a leader keeps beyond the retention, for each partition, so that an absent or slow replica needs no
+    /// snapshot. 0: none.
+    pub catch_up_log: ByteSize,
     /// Whether the node indexes its records by device and topic.
     pub history_index: bool,
     /// The memory that the node may use. 0: the limit of its container or control group, if there is one.
@@ -244,6 +249,7 @@ impl Default for NodeConfig {
             ca_export: PathBuf::new(),
             tls_record_max: ByteSize(16 << 10),
             partitions: 32,
+            topic_partitions: 0,
             replicas: 3,
             heartbeat: Period::from_millis(150),
             election_min: Period::from_millis(400),
@@ -252,6 +258,7 @@ impl Default for NodeConfig {
             stop_spread: Period::from_millis(10_000),
             upgrade_after: Period::from_millis(24 * 60 * 60 * 1000),
             disk_reserve: ByteSize(256 * MIB),
+            catch_up_log: ByteSize(1 << 30),
             history_index: true,
             memory_limit: ByteSize(0),
             log_segment: ByteSize(64 * MIB),

@@ -148,6 +148,13 @@ fn errors_name_key_and_fix() {
 }
 
 #[test]
+fn a_hub_has_at_most_64_topic_partitions() {
+    let validate = |topic_partitions| NodeConfig { topic_partitions, ..NodeConfig::default() }.validate();
+    assert_eq!(validate(64), Ok(()));
+    assert_eq!(validate(65).unwrap_err().0, ["topic_partitions = 65: use 1 to 64, or 0 for the default"]);
+}
+
+#[test]
 fn a_list_may_be_an_array() {
     let load = |text| NodeConfig::load(Some(file(text).path()), env(&[]));
     assert_eq!(load("seeds = [\"a\", \"b:1\"]").unwrap().seeds, "a,b:1");

@@ -32,6 +32,10 @@ impl NodeConfig {
             format!("partitions = {}: a hub has 1 to 4096", self.partitions),
         );
         check(
+            self.topic_partitions <= 64,
+            format!("topic_partitions = {}: use 1 to 64, or 0 for the default", self.topic_partitions),
+        );
+        check(
             matches!(self.replicas, 1 | 3 | 5),
             format!("replicas = {}: use 1, 3 or 5 (an even number adds cost and no safety)", self.replicas),
         );

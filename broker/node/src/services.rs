@@ -97,6 +97,7 @@ impl NodeServices {
         let feed = console_feed::Feed::new(realtime.clone());
         let options = TopicsOptions { open: config.mqtt_open || !config.mqtt_open_networks.is_empty() };
         let topics = Topics::new(cluster.clone(), connections.clone(), options);
+        topics.request_partitions(config.topic_partitions);
         functions.publish_to(Arc::new(mqtt_output::Out(topics.clone())));
         let validate_chain = fleetline_listener::tls::validate_chain;
         let trouble = fleetline_runtime::trouble::TroubleService::new(cluster.clone(), connections.clone());

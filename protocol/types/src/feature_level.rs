@@ -200,6 +200,8 @@ pub enum Feature {
     CompatibilityOptions,
     /// A cluster of five or more nodes has five control voters.
     FiveControlVoters,
+    /// A hub can have more than 16 topic partitions.
+    ManyTopicPartitions,
 }
 
 impl Feature {
@@ -291,7 +293,7 @@ impl Feature {
             | Feature::WebhookTemplates
             | Feature::WorkflowSources
             | Feature::WorkflowStreams => 4,
-            Feature::CompatibilityOptions | Feature::FiveControlVoters => 5,
+            Feature::CompatibilityOptions | Feature::FiveControlVoters | Feature::ManyTopicPartitions => 5,
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_batch::limits::BATCH_BYTES_DEFAULT;
@@ -23,7 +24,7 @@ use fleetline_topics::message::{ONCE, Outgoing};
 use fleetline_topics::names::InvalidTopic;
 use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::backlog::forecast::run_forecasts;
 use crate::backlog::keep;
@@ -41,7 +42,7 @@ use crate::control_characters;
 use crate::delivery::slow_subscribers::{SLOW_CLIENTS, SlowClients};
 use crate::error::{TopicsError, no_partitions};
 use crate::limits::{LISTENERS_MAX, MessageSizeLimit};
-use crate::partition_creation::{Creation, create_partitions};
+use crate::partition_creation::Creation;
 use crate::qos0::fast_path::PendingWakeups;
 use crate::qos0::forwarding::FORWARD;
 use crate::qos0::stored_filters::StoredFilters;
@@ -55,6 +56,9 @@ use crate::sys_counters::{COUNTERS, Counts, SysCounters, Traffic};
 use crate::topic_rule_change::{RULE_CHANGE, confirm_rules_version};
 use crate::topic_rules::placement::{RulesVersion, changing};
 use crate::topic_streams::run_topic_streams;
+
+/// The pause after the control group has failed to create the topic partitions.
+const CREATION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The options of this node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -118,6 +122,12 @@ impl Topics {
         topics
     }
 
+    /// Makes [`Topics::run`] create this many topic partitions, at most 64, unless the hub has some. With 0, the hub gets the default
+    /// number on first use. Call it before the service runs.
+    pub fn request_partitions(&self, count: u32) {
+        self.creation.request(count);
+    }
+
     /// Stores QoS 0 messages that match `filters`, for a service that reads them from the log. Only the first call counts.
     pub fn store_matching(&self, filters: watch::Receiver<Arc<[String]>>) {
         self.stored_filters.get_or_init(|| filters);
@@ -131,6 +141,7 @@ impl Topics {
     /// Runs the background work: cleanup, the review of backlogs, bridges and `topic-streams`.
     pub async fn run(self: Arc<Self>) {
         let Some(broker) = self.wait_for_partitions().await else { return };
+        self.creation.warn_if_ignored(&*self.cluster);
         let bridges = self.bridge_context(broker);
         let streams = run_topic_streams(self.cluster.clone(), broker.partitions().collect());
         let reviews = run_reviews(&broker.backlogs, &self.backlog_issues);
@@ -260,7 +271,8 @@ impl Topics {
         ready
     }
 
-    /// Waits until the hub has topic partitions, and creates them for its first bridge. `None`: the node is stopping.
+    /// Waits until the hub has topic partitions. Creates them if they were requested, or for the hub's first bridge. `None`: the
+    /// node is stopping.
     async fn wait_for_partitions(&self) -> Option<&Broker> {
         let mut settings = self.cluster.changes();
         let mut leaders = self.devices.leaders();
@@ -270,15 +282,18 @@ impl Topics {
             if let Some(broker) = self.replicated().await {
                 return Some(broker);
             }
-            if !enabled_bridges(&*self.cluster).is_empty()
-                && let Ok(broker) = self.ensure().await
-            {
-                return Some(broker);
+            let mut may_retry = false;
+            if self.creation.requested().is_some() || !enabled_bridges(&*self.cluster).is_empty() {
+                match self.ensure().await {
+                    Ok(broker) => return Some(broker),
+                    Err(error) => may_retry = matches!(error, TopicsError::Hub(_)),
+                }
             }
             tokio::select! {
                 biased;
                 changed = settings.changed() => changed.ok()?,
                 changed = leaders.changed() => changed.ok()?,
+                () = sleep(CREATION_RETRY_DELAY), if may_retry => {}
             }
         }
     }
@@ -331,7 +346,7 @@ impl Topics {
         if let Some(broker) = self.replicated().await {
             return Ok(broker);
         }
-        let created = create_partitions(&*self.cluster).await;
+        let created = self.creation.create_partitions(&*self.cluster).await;
         match self.replicated().await {
             // Another node may have been faster, so an error doesn't matter.
             Some(broker) => Ok(broker),
