@@ -26,6 +26,7 @@ pub struct Node {
     pub(crate) driver: Arc<Driver>,
     pub(crate) segments: Arc<fleetline_log::SegLog>,
     pub(crate) spare_keeper: crate::storage::spare_keeper::SpareKeeper,
+    pub(crate) record_ages: Arc<crate::maintenance::record_ages::RecordAges>,
     pub(crate) control: Control,
     pub(crate) history: Arc<crate::storage::incarnation::HistoryFiles>,
     pub(crate) readiness: Arc<Readiness>,

@@ -50,6 +50,7 @@ pub(crate) struct LocalReplicas {
     spares: Arc<SpareEntries>,
     clock: Arc<dyn Clock>,
     partitions: u32,
+    catch_up_log_bytes: u64,
     hosted: RwLock<BTreeMap<PartitionId, Arc<Partition>>>,
     /// Replicas that were stopped because their rows are damaged or have diverged.
     unreadable: RwLock<BTreeSet<PartitionId>>,
@@ -65,6 +66,7 @@ impl LocalReplicas {
         spares: Arc<SpareEntries>,
         clock: Arc<dyn Clock>,
         partitions: u32,
+        catch_up_log_bytes: u64,
     ) -> Arc<LocalReplicas> {
         let (hosted, unreadable, differing, remote_leaders) = Default::default();
         Arc::new(LocalReplicas {
@@ -73,6 +75,7 @@ impl LocalReplicas {
             spares,
             clock,
             partitions,
+            catch_up_log_bytes,
             hosted,
             unreadable,
             differing,
@@ -100,7 +103,7 @@ impl LocalReplicas {
         let log = self.driver.log().clone();
         let store = self.driver.store().clone();
         let snapshots = SnapshotStore::new(group, self.snapshots.clone(), log, store, Blocking::Pool);
-        Arc::new(snapshots.with_spares(self.spares.clone()))
+        Arc::new(snapshots.with_spares(self.spares.clone()).with_catch_up_log(self.catch_up_log_bytes))
     }
 
     /// Deletes the spare copies of flushed changes. A replica that waits for a recovery keeps its spares.

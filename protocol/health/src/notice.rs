@@ -8,7 +8,7 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 16] = [
+const NOTICES: [&str; 17] = [
     // Advice about the configuration.
     "called-by-other-cluster",
     "cluster-key-differs",
@@ -24,7 +24,8 @@ const NOTICES: [&str; 16] = [
     // An operator has asked for this state.
     "endpoint-paused",
     "node-in-maintenance",
-    // The hub moves the replicas by itself.
+    // The hub moves or fills the replicas by itself.
+    "replica-behind",
     "zone-majority",
     // These forecasts assume that the client stays away for the whole retention time.
     "mqtt-backlog-bytes",

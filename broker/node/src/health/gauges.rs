@@ -49,6 +49,7 @@ impl Health {
         last_backup::record_metrics(&self.control, self.clock.as_ref());
         self.certificates.record_expiries();
         crate::health::quorum::record(&self.driver);
+        crate::health::kept_log::record(&self.driver);
         metrics::gauge!("fleetline_device_connections").set(self.connections.len() as f64);
         let state = self.state_size.last();
         metrics::gauge!("fleetline_state_bytes").set(state.bytes as f64);

@@ -252,6 +252,7 @@ impl Health {
         found.extend(fleetline_health::node(&node));
         found.extend(crate::health::quorum::finding(&self.driver));
         found.extend(crate::health::snapshot_space::finding(&self.driver));
+        found.extend(crate::health::kept_log::findings(&self.driver));
         found.extend(crate::memory::health_issue(self.sizes, this, partitions.len()));
         found.extend(self.pool.is_under_pressure().then(|| fleetline_health::memory_pressure(this)));
         found.extend(DEFERRED_LOGINS.issues_of_node(this));
@@ -276,6 +277,7 @@ impl Health {
             &voters,
         );
         crate::health::leadership::add_slow_disk(&mut found, this, nodes.disk.persistent_delay());
+        crate::health::leadership::add_state_stall(&mut found, this, nodes.disk.state_stall());
         let observed = nodes.observations(&state, self.dead_after);
         found.extend(crate::health::rebuild_space::findings(&state, &observed));
         fleetline_health::correct_rebuild_promises(&mut found);

@@ -37,6 +37,19 @@ pub(crate) fn add_slow_disk(found: &mut Vec<Finding>, this: NodeId, delay: Optio
     }
 }
 
+/// Reports a state store that has kept a write waiting. This replaces the description of a slow sync, and keeps its state.
+pub(crate) fn add_state_stall(found: &mut Vec<Finding>, this: NodeId, wait: Option<Duration>) {
+    let Some(wait) = wait else { return };
+    let is_own = |finding: &mut Finding| finding.id == "disk-stalled" && finding.node == Some(this.0);
+    let state = found.extract_if(.., is_own).last().map_or(State::Degraded, |finding| finding.state);
+    let what = format!(
+        "its state store is stalled: it can't write its tables fast enough, and changes waited {} s for it",
+        wait.as_secs()
+    );
+    let todo = "check the disk and its load, or write less to compacted streams and twins; a larger `state_memtable` absorbs bursts";
+    found.push(Finding { node: Some(this.0), ..Finding::new("disk-stalled", state, what, todo) });
+}
+
 /// Why the node's disk makes it unready.
 pub(crate) fn not_ready(conditions: &Conditions, this: NodeId, members: &[NodeId]) -> Option<String> {
     let disk = conditions.disks.get(&this)?;

@@ -27,6 +27,7 @@ use fleetline_streams::TrimPoint;
 use fleetline_topics_service::Topics;
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, Offset, PartitionId};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::control_group::Control;
@@ -205,7 +206,8 @@ fn log_failed_trim(partition: &Partition, error: &HubError) {
     tracing::warn!(partition = %partition.id(), %error, "stream was not trimmed");
 }
 
-async fn release(partition: &Partition) {
+/// Each partition has its own task for this, so that no purge waits for another.
+async fn release(partition: Arc<Partition>) {
     if let Err(error) = partition.release().await {
         tracing::warn!(partition = %partition.id(), %error, "log was not released");
     }
@@ -253,12 +255,9 @@ impl Retention {
             round
                 .trim_after(self.cluster.as_ref(), &self.topics, due, self.topics.before_trim(&ranges))
                 .await;
-            for partition in partitions {
-                // Its replica may have moved away meanwhile.
-                if self.hosting.partition(partition.id()).is_some() {
-                    release(&partition).await;
-                }
-            }
+            // A replica may have moved away meanwhile.
+            partitions.retain(|partition| self.hosting.partition(partition.id()).is_some());
+            JoinSet::from_iter(partitions.into_iter().map(release)).join_all().await;
         }
     }
 
@@ -307,6 +306,7 @@ impl Retention {
         loop {
             ticks.tick().await;
             let mut round = self.round().await;
+            let mut releases = JoinSet::new();
             for partition in hosting.all() {
                 // Its stream may have been deleted during this round.
                 if partition.id().number_of_topics().is_some() || hosting.partition(partition.id()).is_none()
@@ -316,16 +316,20 @@ impl Retention {
                 if let Err(error) = round.trim(cluster.as_ref(), topics, &partition).await {
                     log_failed_trim(&partition, &error);
                 }
-                release(&partition).await;
+                releases.spawn(release(partition));
             }
             hosting.discard_spares().await;
-            let Some(RetentionSettings { hub, .. }) = round.settings() else { continue };
-            let Some(group) = driver.group(GroupId::CONTROL) else { continue };
-            let policy = RetentionPolicy { bytes: hub.bytes.min(CONTROL_LOG_BYTES), ..hub };
-            let first = control_log.look(&group, driver.log().as_ref(), policy, Monotonic(begun.elapsed()));
-            if let Err(error) = LogRetention::release(&group, first).await {
-                tracing::warn!(%error, "log of the control group was not released");
+            if let Some(RetentionSettings { hub, .. }) = round.settings()
+                && let Some(group) = driver.group(GroupId::CONTROL)
+            {
+                let policy = RetentionPolicy { bytes: hub.bytes.min(CONTROL_LOG_BYTES), ..hub };
+                let first =
+                    control_log.look(&group, driver.log().as_ref(), policy, Monotonic(begun.elapsed()));
+                if let Err(error) = LogRetention::release(&group, first).await {
+                    tracing::warn!(%error, "log of the control group was not released");
+                }
             }
+            releases.join_all().await;
         }
     }
 }

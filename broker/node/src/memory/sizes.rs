@@ -1,8 +1,9 @@
 //! Derives the size of every cache, queue and window from the memory limit.
 //! `docs/reference/deployment.md#sizes-that-follow-the-memory-limit` lists the results.
 //!
-//! A size is a fraction of the limit, and never more than its default. The fractions add up to more than the limit, because no
-//! workload fills everything. `pressure` handles the rest. After a change, run `packaging/prove/memory.py`.
+//! A size is a fraction of the limit, and never more than its default. Only the state store's cache and memtables grow further,
+//! with a limit above 4 GiB. The fractions add up to more than the limit, because no workload fills everything. `pressure` handles
+//! the rest. After a change, run `packaging/prove/memory.py`.
 //!
 //! Invariants:
 //! 1. Without a limit, every size is its default.
@@ -17,6 +18,7 @@ use fleetline_raft_group::GroupConfig;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
 
 /// A node refuses to start with less. With the smallest sizes, a burst takes over 110 MiB besides the program's code.
 pub(super) const LIMIT_MIN: u64 = 192 * MIB;
@@ -30,10 +32,23 @@ const CONNECTION_BYTES: u64 = 64 * KIB;
 const REPLICA_BYTES: u64 = MIB;
 /// The memory that a function worker must leave to the node, or half of the limit if that is less.
 const WORKER_LEAVES_BYTES: u64 = 512 * MIB;
+/// Above this limit, the state store's cache and memtables each get one part in [`STATE_PARTS`]. At this limit, that is their
+/// default.
+const LARGE_LIMIT: u64 = 4 * GIB;
+const STATE_PARTS: u64 = 128;
+/// The kernel's page cache holds the state's files too, and in compressed form.
+const STATE_CACHE_MAX: u64 = GIB;
+/// A flush must fit into the default `disk_reserve`, because retention on a full disk waits for it.
+const STATE_MEMTABLE_MAX: u64 = 128 * MIB;
 
 /// The most runtime threads. The allocator keeps free memory for each thread.
 pub(super) fn threads(limit: u64) -> usize {
     (limit / (96 * MIB)).max(2) as usize
+}
+
+/// The options for caches and queues.
+fn cache_options(config: &NodeConfig) -> [u64; 4] {
+    [config.log_cache.0, config.log_queue.0, config.state_cache.0, config.state_memtable.0]
 }
 
 /// The sizes for one node.
@@ -41,17 +56,16 @@ pub(super) fn threads(limit: u64) -> usize {
 pub(crate) struct Sizes {
     /// `u64::MAX` if there is none.
     limit: u64,
-    /// The sum of the options for caches and queues.
-    option_bytes: u64,
+    /// The node's [`cache_options`].
+    options: [u64; 4],
     connections_max: u32,
 }
 
 impl Sizes {
     pub(crate) fn of(config: &NodeConfig) -> Sizes {
-        let options = [config.log_cache, config.log_queue, config.state_cache, config.state_memtable];
         Sizes {
             limit: if config.memory_limit.0 == 0 { u64::MAX } else { config.memory_limit.0 },
-            option_bytes: options.iter().fold(0, |sum, size| sum.saturating_add(size.0)),
+            options: cache_options(config),
             connections_max: config.connections_max,
         }
     }
@@ -77,9 +91,30 @@ impl Sizes {
         default
     }
 
-    /// The limit below which the node is reported as tight.
+    /// The node is tight if its limit is below this size. The size then also covers the growth of the caches, so that a node with
+    /// the recommended limit is no longer tight.
     pub(super) fn recommended(self, replicas: usize) -> u64 {
-        self.option_bytes.saturating_add(BASE_BYTES + replicas as u64 * REPLICA_BYTES).max(LIMIT_RECOMMENDED)
+        let mut limit = self.limit;
+        loop {
+            let needed = self.needed_at(limit, replicas);
+            if needed <= limit {
+                return needed;
+            }
+            limit = needed.div_ceil(MIB).saturating_mul(MIB);
+        }
+    }
+
+    /// The memory that the node would need with this limit. An option follows the limit if it has its derived value now.
+    fn needed_at(self, limit: u64, replicas: usize) -> u64 {
+        let derived = |limit| {
+            let mut config = NodeConfig::default();
+            Sizes { limit, ..self }.fit_options(&mut config, &Given::default());
+            cache_options(&config)
+        };
+        let (now, then) = (derived(self.limit), derived(limit));
+        let options = self.options.into_iter().enumerate();
+        let options = options.map(|(at, size)| if size == now[at] { then[at] } else { size });
+        options.fold(BASE_BYTES + replicas as u64 * REPLICA_BYTES, u64::saturating_add).max(LIMIT_RECOMMENDED)
     }
 
     pub(super) fn fit_options(self, config: &mut NodeConfig, given: &Given) {
@@ -93,6 +128,15 @@ impl Sizes {
         ] {
             if !given.has(name) {
                 self.fit(&mut size.0, at_minimum);
+            }
+        }
+        let Some(limit) = self.limit().filter(|limit| *limit > LARGE_LIMIT) else { return };
+        for (name, size, max) in [
+            ("state_cache", &mut config.state_cache, STATE_CACHE_MAX),
+            ("state_memtable", &mut config.state_memtable, STATE_MEMTABLE_MAX),
+        ] {
+            if !given.has(name) {
+                size.0 = (limit / STATE_PARTS / MIB * MIB).min(max);
             }
         }
     }
@@ -196,12 +240,60 @@ mod tests {
         Sizes::of(&NodeConfig { memory_limit: ByteSize(mib * MIB), ..NodeConfig::default() })
     }
 
+    /// The configuration of a node with this limit. The `given` options have the values of `config`.
+    fn fitted(mib: u64, config: &NodeConfig, given: &[&str]) -> NodeConfig {
+        let mut config = NodeConfig { memory_limit: ByteSize(mib * MIB), ..config.clone() };
+        let given: Given = given.iter().map(|name| (*name).to_owned()).collect();
+        Sizes::of(&config).fit_options(&mut config, &given);
+        config
+    }
+
     #[test]
-    fn defaults_stay_without_a_limit_and_with_a_large_limit() {
+    fn only_the_state_store_grows_with_a_limit_above_4_gib() {
+        let defaults = NodeConfig::default();
+        for (mib, cache, memtable) in [
+            (0, 32, 32),
+            (4096, 32, 32),
+            (4097, 32, 32),
+            (6000, 46, 46),
+            (64 << 10, 512, 128),
+            (1 << 20, 1024, 128),
+        ] {
+            let expected = NodeConfig {
+                memory_limit: ByteSize(mib * MIB),
+                state_cache: ByteSize(cache * MIB),
+                state_memtable: ByteSize(memtable * MIB),
+                ..NodeConfig::default()
+            };
+            assert_eq!(fitted(mib, &defaults, &[]), expected);
+        }
+    }
+
+    #[test]
+    fn a_given_option_does_not_grow() {
+        let config = fitted(8 << 10, &NodeConfig::default(), &["state_cache"]);
+        assert_eq!([config.state_cache.0, config.state_memtable.0], [32 * MIB, 64 * MIB]);
+    }
+
+    #[test]
+    fn a_node_with_the_recommended_limit_is_not_tight() {
+        let large_cache = NodeConfig { log_cache: ByteSize(8 * GIB), ..NodeConfig::default() };
+        for (mib, config, given, replicas) in [
+            (192, NodeConfig::default(), &[][..], 33),
+            (256, NodeConfig::default(), &[][..], 300),
+            (5000, large_cache, &["log_cache"][..], 33),
+        ] {
+            let recommended =
+                |mib| Sizes::of(&fitted(mib, &config, given)).recommended(replicas).div_ceil(MIB);
+            let advice = recommended(mib);
+            assert!(advice > mib, "{mib} MiB must be tight");
+            assert_eq!(recommended(advice), advice);
+        }
+    }
+
+    #[test]
+    fn other_defaults_stay_without_a_limit_and_with_a_large_limit() {
         for sizes in [sizes(0), sizes(16 << 10)] {
-            let mut config = NodeConfig::default();
-            sizes.fit_options(&mut config, &Given::default());
-            assert_eq!(config, NodeConfig::default());
             assert_eq!(sizes.native(), QuicLimits::default());
             assert_eq!(sizes.group(GroupConfig::default()), GroupConfig::default());
             assert_eq!(sizes.socket_buffer(), None);

@@ -1,8 +1,10 @@
 //! Measures the condition of this node's disk: how long syncs take, and how much space it has. `conditions` shares the result.
 //!
+//! A write that waits for the stalled state store counts like a pending sync, because it delays the same requests.
+//!
 //! Invariants:
 //! 1. The measurement of syncs takes no lock that a writer holds, and needs no answer from the disk.
-//! 2. Time is counted in ticks. A process that was paused or starved therefore doesn't blame its disk.
+//! 2. The time of syncs is counted in ticks. A process that was paused or starved therefore doesn't blame its disk.
 //! 3. A healthy disk gets no extra writes. A slow disk gets test writes, so that it doesn't seem to recover by being idle.
 
 use std::collections::VecDeque;
@@ -15,10 +17,12 @@ use std::time::Duration;
 use fleetline_cluster::leadership::{DiskCondition, SYNC_OVERDUE};
 use fleetline_hub::periodic;
 use fleetline_log::SegLog;
+use fleetline_raft_group::StateWrites;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use crate::health::runtime_delay::RuntimeDelay;
 use crate::placement::space::{SpaceMeter, SpaceReport};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -38,8 +42,10 @@ struct SyncAges {
     /// The log's pending round, and its age.
     round: Option<(u64, Duration)>,
     test_write: Option<Duration>,
-    /// The ages of the round and of the test write. The newest come first.
-    history: VecDeque<[Duration; 2]>,
+    /// How long the oldest write has waited for the state store.
+    state_write: Duration,
+    /// The ages of the round, the test write and the state write. The newest come first.
+    history: VecDeque<[Duration; 3]>,
 }
 
 impl SyncAges {
@@ -48,8 +54,8 @@ impl SyncAges {
         self.round = round.map(|round| (round, same.map_or(Duration::ZERO, |(_, age)| age + TICK)));
         self.test_write = is_testing.then(|| self.test_write.map_or(Duration::ZERO, |age| age + TICK));
         self.history.truncate(RECOVERY_TICKS - 1);
-        self.history
-            .push_front([self.round.map(|(_, age)| age), self.test_write].map(Option::unwrap_or_default));
+        let ages = [self.round.map(|(_, age)| age), self.test_write, Some(self.state_write)];
+        self.history.push_front(ages.map(Option::unwrap_or_default));
     }
 
     fn longest(&self, ticks: usize) -> Duration {
@@ -97,11 +103,22 @@ impl DiskMonitor {
         syncs.is_persistently_slow().then(|| syncs.longest(RECOVERY_TICKS) + TICK)
     }
 
+    /// The longest recent wait for the state store, if it was overdue.
+    pub(crate) fn state_stall(&self) -> Option<Duration> {
+        self.syncs.lock().history.iter().map(|[.., state]| *state).max().filter(|wait| *wait >= SYNC_OVERDUE)
+    }
+
     /// Measures until the node stops. `test_file` is on the log's disk, and exists only during a test write.
-    pub(crate) async fn run(self: Arc<Self>, log: Arc<SegLog>, meter: SpaceMeter, test_file: PathBuf) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        log: Arc<SegLog>,
+        state: Arc<StateWrites>,
+        meter: SpaceMeter,
+        test_file: PathBuf,
+    ) {
         let is_testing = AtomicBool::new(false);
         tokio::join!(
-            self.watch_syncs(&log, &is_testing),
+            self.watch_syncs(&log, &state, &is_testing),
             self.watch_space(Arc::new(meter)),
             self.test_while_slow(&test_file, &is_testing),
         );
@@ -111,12 +128,17 @@ impl DiskMonitor {
         self.syncs.lock().longest(RECOVERY_TICKS) >= SYNC_OVERDUE
     }
 
-    async fn watch_syncs(&self, log: &SegLog, is_testing: &AtomicBool) {
+    async fn watch_syncs(&self, log: &SegLog, state: &StateWrites, is_testing: &AtomicBool) {
+        let mut runtime_delay = RuntimeDelay::default();
         loop {
-            sleep(TICK).await;
+            runtime_delay.sleep(TICK).await;
             let was_slow = self.is_slow();
+            self.syncs.lock().state_write = state.longest_wait();
             self.syncs.lock().tick(log.pending_round(), is_testing.load(Ordering::Relaxed));
             match (was_slow, self.is_slow()) {
+                (false, true) if self.state_stall().is_some() => tracing::warn!(
+                    "the state store is stalled, because it can't write its tables fast enough; nodes with faster disks take over this node's leaderships"
+                ),
                 (false, true) => tracing::warn!(
                     seconds = SYNC_OVERDUE.as_secs(),
                     "a sync of this node's disk is overdue; nodes with faster disks take over its leaderships"
@@ -224,6 +246,20 @@ mod tests {
                 assert!(tick < 80 || ages.is_persistently_slow(), "{ticks_per_sync} ticks each, at {tick}");
             }
         }
+    }
+
+    #[test]
+    fn a_stalled_state_store_counts_as_a_slow_disk_until_it_has_recovered() {
+        let monitor = DiskMonitor::default();
+        let tick = |wait: Duration| {
+            let mut ages = monitor.syncs.lock();
+            ages.state_write = wait;
+            ages.tick(None, false);
+            drop(ages);
+            (monitor.is_slow(), monitor.state_stall())
+        };
+        assert_eq!([TICK, SYNC_OVERDUE].map(tick), [(false, None), (true, Some(SYNC_OVERDUE))]);
+        assert_eq!((0..1000).take_while(|_| tick(Duration::ZERO).0).count(), RECOVERY_TICKS - 1);
     }
 
     #[test]

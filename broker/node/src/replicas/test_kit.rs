@@ -43,7 +43,7 @@ pub(crate) async fn start(network: &MemNetwork, id: u64) -> (Arc<LocalReplicas>,
     let options = SnapshotOptions::new(Path::new("snapshots"));
     let snapshots = SnapshotDir::open(Arc::new(MemDisk::new()), options).unwrap();
     let spares = fleetline_raft_group::SpareEntries::new(Arc::new(MemDisk::new()), "spares".into(), None);
-    (LocalReplicas::new(driver, snapshots, Arc::new(spares), Arc::new(RealClock::new()), 2), log)
+    (LocalReplicas::new(driver, snapshots, Arc::new(spares), Arc::new(RealClock::new()), 2, 1 << 30), log)
 }
 
 /// The partition of [`three_voters`].

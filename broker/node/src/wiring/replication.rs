@@ -23,6 +23,7 @@ use crate::addresses::{certificate_hosts, host_of, local_client_address, peer_ad
 use crate::control_group::Control;
 use crate::error::NodeError;
 use crate::health::lost_data;
+use crate::maintenance::record_ages::RecordAges;
 use crate::membership::cloned_data_dir::{self, RejectingPeers};
 use crate::membership::peer_addresses;
 use crate::memory::sizes::Sizes;
@@ -61,6 +62,7 @@ pub(super) struct Replication {
     pub(super) two_hubs: Arc<TwoHubs>,
     pub(super) segments: Arc<SegLog>,
     pub(super) spare_keeper: SpareKeeper,
+    pub(super) record_ages: Arc<RecordAges>,
     pub(super) driver: Arc<Driver>,
     pub(super) control: Control,
     pub(super) lease: Arc<SettingsLease>,
@@ -117,6 +119,7 @@ impl Replication {
             storage.spares,
             clock.clone(),
             identity.partitions,
+            config.catch_up_log.0,
         );
         recovery::finish::hold_changes(&driver, &data);
         let started = Control::start(driver.clone(), &hosting).await;
@@ -149,6 +152,7 @@ impl Replication {
         let spare_keeper = SpareKeeper::new(storage.tables, &data, &identity);
         Ok(Replication {
             pool: Sizes::of(&config).pool(),
+            record_ages: RecordAges::load(data.clone(), hosting.clone()),
             config,
             data,
             identity,

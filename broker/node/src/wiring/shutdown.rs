@@ -30,7 +30,17 @@ impl Node {
         let has_others = transport.peers().into_iter().any(|peer| transport.is_up(peer));
         let spread = if has_others { self.stop_spread } else { Duration::ZERO };
         let Node {
-            driver, segments, spare_keeper, mut tasks, frontends, services, _kinds, front, ops, ..
+            driver,
+            segments,
+            spare_keeper,
+            record_ages,
+            mut tasks,
+            frontends,
+            services,
+            _kinds,
+            front,
+            ops,
+            ..
         } = self;
         tokio::join!(frontends.shutdown(spread), services.drain(), front.shutdown(DRAIN_TIMEOUT));
         services.stop();
@@ -47,6 +57,7 @@ impl Node {
             tracing::warn!(error, "state was not flushed; the log is replayed at the next start");
         }
         driver.shutdown().await;
+        drop(tokio::time::timeout(CHECKPOINT_TIMEOUT, record_ages.save()).await);
         drop(tokio::time::timeout(CHECKPOINT_TIMEOUT, log_checkpoints::write_last(&segments)).await);
         drop(tokio::time::timeout(FLUSH_TIMEOUT, spare_keeper.finish()).await);
         tracing::info!("node has stopped");

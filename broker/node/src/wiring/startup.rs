@@ -150,11 +150,12 @@ impl Node {
         let stop_spread = config.stop_spread.duration();
         let failed = node.failed.subscribe();
         let readiness = hub.admin.readiness.clone();
-        let Replication { driver, control, segments, spare_keeper, memory, .. } = node;
+        let Replication { driver, control, segments, spare_keeper, record_ages, memory, .. } = node;
         Ok(Node {
             driver,
             segments,
             spare_keeper,
+            record_ages,
             control,
             history: memory,
             readiness,

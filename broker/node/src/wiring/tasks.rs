@@ -61,6 +61,7 @@ pub(super) fn start(
         reserve_bytes: reserve,
     };
     tasks.spawn(retention.run());
+    tasks.spawn(node.record_ages.clone().run());
     tasks.spawn(compaction::run(control.clone(), node.lease.clone(), hosting.clone()));
     tasks.spawn(log_cache::run(node.segments.clone(), hosting.clone()));
     tasks.spawn(log_checkpoints::run(node.segments.clone(), config.flush_every.duration()));
@@ -75,7 +76,12 @@ pub(super) fn start(
         state_bytes: Box::new(move || state_size.last().bytes),
         reserve_bytes: reserve,
     };
-    tasks.spawn(conditions.disk.clone().run(node.segments.clone(), meter, test_file));
+    tasks.spawn(conditions.disk.clone().run(
+        node.segments.clone(),
+        driver.state_writes().clone(),
+        meter,
+        test_file,
+    ));
     tasks.spawn(conditions.clone().run());
     tasks.spawn(step_down::run(driver.clone(), control.clone(), conditions.clone()));
     let reconciler = Arc::new(Reconciler::new(

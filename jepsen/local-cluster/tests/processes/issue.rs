@@ -143,12 +143,13 @@ impl Drop for Issue {
 }
 
 /// The product's files with the health issues about nodes, disks and replicas.
-const SOURCES: [&str; 11] = [
+const SOURCES: [&str; 12] = [
     "protocol/health/src/cluster.rs",
     "protocol/health/src/leadership.rs",
     "protocol/health/src/majority.rs",
     "protocol/health/src/node.rs",
     "protocol/health/src/redundancy.rs",
+    "broker/node/src/health/kept_log.rs",
     "broker/node/src/health/leadership.rs",
     "broker/node/src/health/lost_data.rs",
     "broker/node/src/health/readiness.rs",

@@ -8,6 +8,7 @@ mod audit;
 mod backup;
 mod backup_cut;
 mod backup_model;
+mod busy_time;
 mod cluster_key;
 mod consumer_groups;
 mod damage;

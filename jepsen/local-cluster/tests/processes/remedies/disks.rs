@@ -106,6 +106,44 @@ fn a_filling_disk() {
     });
 }
 
+#[test]
+fn a_replica_that_is_away_while_retention_runs() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(root.path(), 3, |_| small_sizes());
+    cluster.node(2).stop().unwrap();
+    cluster.fleetline(&["cluster", "retention", "7d", "1MiB"]).unwrap();
+    cluster.fleetline(&["stream", "produce", "--size", "65536", "--count", "24"]).unwrap();
+    let leader = super::status(&cluster)["partitions"][0]["leader"].as_u64().unwrap();
+    let issue = Issue::on_node(&mut cluster, leader as usize - 1, "replica-behind");
+    issue.advises("start it again");
+    cluster.node(2).start(&[]).unwrap();
+    cluster.node(2).wait_ready().unwrap();
+    issue.wait_end(&mut cluster);
+    assert!(!cluster.node(2).log().contains("snapshot installed"));
+}
+
+/// The test lets a day pass by changing the saved age of the first record.
+#[test]
+fn retention_counts_the_time_before_a_restart() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = start(root.path(), 1, |_| small_sizes());
+    cluster.fleetline(&["cluster", "retention", "1d", "1GiB"]).unwrap();
+    cluster.fleetline(&["stream", "produce", "--count", "1"]).unwrap();
+    restart(&mut cluster, 0, &[]);
+    cluster.fleetline(&["stream", "produce", "--count", "1"]).unwrap();
+    let file = root.path().join("n1/state/record-ages.json");
+    let saved = || serde_json::from_slice::<serde_json::Value>(&fs::read(&file).unwrap()).unwrap();
+    while saved()["0"]["records"][0].is_null() {
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    }
+    cluster.node(0).stop().unwrap();
+    let mut ages = saved();
+    ages["0"]["records"] = serde_json::json!([[1, 24 * 3_600_000]]);
+    fs::write(&file, ages.to_string()).unwrap();
+    cluster.node(0).start(&[]).unwrap();
+    cluster.wait_status(|status| status["partitions"][0]["start"] == 1).unwrap();
+}
+
 /// Node 3 needs a snapshot, because retention has deleted the entries that it has missed.
 #[test]
 fn replicas_that_need_space_and_time() {
