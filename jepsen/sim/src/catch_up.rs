@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::Cluster;
 use crate::ledger::{self, LedgerClients};
 use crate::node::{RESERVE_BYTES, SNAPSHOTS, SimNode, text};
-use crate::options::{CatchUp, Options};
+use crate::options::{CatchUp, LARGE_CATCH_UP_LOG, Options};
 use crate::report::Report;
 use crate::rng::Rng;
 use crate::stream::REQUEST_TIMEOUT;
@@ -123,6 +123,12 @@ impl Run<'_> {
 
     async fn slow_transfer(&self, rng: &mut Rng) -> Result<(), String> {
         self.fall_behind(rng).await?;
+        // After its transfer, the node needs the log that was written meanwhile. So its peers restart with a higher limit.
+        self.cluster.catch_up_log_bytes.set(LARGE_CATCH_UP_LOG);
+        for other in (0..self.cluster.count()).filter(|other| *other != self.node_index) {
+            self.cluster.shut_down(other);
+            self.cluster.start(other).await?;
+        }
         self.cluster.start(self.node_index).await?;
         self.catches_up(self.clients.len()).await
     }

@@ -45,6 +45,8 @@ pub(crate) struct Cluster {
     pub(crate) stop: Cell<bool>,
     /// While this is set, retention keeps as few records as possible.
     pub(crate) minimal_retention: Cell<bool>,
+    /// The limit of the log that is kept for followers, in processes that start from now on.
+    pub(crate) catch_up_log_bytes: Cell<u64>,
     pub(crate) begun: Instant,
     /// A hash of all recorded events and their virtual times.
     trace: RefCell<DefaultHasher>,
@@ -68,6 +70,7 @@ impl Cluster {
             decommissioned: RefCell::default(),
             stop: Cell::new(false),
             minimal_retention: Cell::new(false),
+            catch_up_log_bytes: Cell::new(options.catch_up_log_bytes),
             begun: Instant::now(),
             trace: RefCell::new(DefaultHasher::new()),
             options,
@@ -102,6 +105,11 @@ impl Cluster {
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         partitions(&self.options)
+    }
+
+    /// The indexes of the nodes on which a partition is placed.
+    pub(crate) fn members(&self, partition: PartitionId) -> Vec<u64> {
+        self.placement.borrow()[&partition].iter().map(|node| node.0 - 1).collect()
     }
 
     /// How many nodes there are.

@@ -2,7 +2,9 @@
 //!
 //! Only a minority of the disks has files corrupted, emptied or replaced by an older copy. That minority stays the same
 //! throughout a run. So an intact copy of every committed entry remains, and all guarantees apply. Other faults may hit
-//! any node, or all nodes.
+//! any node, or all nodes. Stalls of the state stores overlap with these faults (`faults/state_stalls.rs`).
+
+mod state_stalls;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -39,15 +41,23 @@ const SLOW_NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 /// More than the size of one batch.
 const SMALL_BYTES: u64 = 1000;
 
-/// Injects faults until the safety phase ends. Returns their number.
+/// Injects faults and stalls until the safety phase ends. Returns the number of faults.
 pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
-    run_with(cluster, async |rng: &mut Rng, aim: (Fault, u64), downtime: Duration| {
+    let end = Instant::now() + Duration::from_secs(cluster.options.seconds);
+    let faults = run_with(cluster, async |rng: &mut Rng, aim: (Fault, u64), downtime: Duration| {
         inject(cluster, rng, aim, downtime).await
-    })
-    .await
+    });
+    let stalls = async {
+        state_stalls::run(cluster, end).await;
+        Ok::<(), String>(())
+    };
+    // Boxed, because this future is large.
+    let (done, ()) = tokio::try_join!(Box::pin(faults), stalls)?;
+    Ok(done)
 }
 
-/// Like [`run`], but `inject_fault` injects each fault. It receives the index of the target node and a downtime.
+/// Like [`run`] without stalls, but `inject_fault` injects each fault. It receives the index of the target node and a
+/// downtime.
 ///
 /// Each fault has a number and its own random stream. So omitting one fault leaves the others unchanged, as far as the
 /// cluster's state allows.

@@ -2,7 +2,8 @@
 //!
 //! Real parts: openraft, `raft/driver`, `raft/group`, the segment log and snapshots on an in-memory disk, and the
 //! partitions' state machines and reads. Simulated parts: the network (delays, cuts, killed nodes), the disk (page
-//! cache, power cuts, corruption, bad blocks, errors, lack of space), time, and the scheduling of the log's writer.
+//! cache, power cuts, corruption, bad blocks, errors, lack of space), stalls of the state store, time, and the
+//! scheduling of the log's writer.
 //!
 //! A run uses one thread, and all randomness comes from the seed, so a run repeats exactly. [`run`] returns a hash of
 //! all events, and a test compares the hashes of two runs. Exact repetition needs `--cfg tokio_unstable`
@@ -24,7 +25,8 @@
 //!
 //! MQTT topics have runs of their own ([`Options::of_topics`], `topics.rs`): real gateways and services over partitions
 //! in memory. So do the services of fleet management ([`Options::of_fleet_services`], `fleet.rs`), and routes
-//! ([`Options::of_routes`], `routes.rs`).
+//! ([`Options::of_routes`], `routes.rs`). A compacted stream has its own runs on a replicated cluster
+//! ([`Options::of_compaction`], `compaction.rs`).
 //!
 //! A hub of one node has its own runs too ([`Options::of_one_node`], `one_node.rs`), and so have replicas and backups
 //! that retention overtakes ([`CatchUp`], `catch_up.rs`). Both may end in a recovery (`recovery.rs`), so `ledger.rs`
@@ -45,6 +47,8 @@
 mod account;
 mod catch_up;
 mod cluster;
+mod compaction;
+mod convergence;
 mod devices;
 mod disk_faults;
 mod fault_record;
@@ -63,6 +67,7 @@ mod one_node;
 mod operator;
 mod options;
 mod owners;
+mod panics;
 mod placement;
 mod quiet;
 mod recovery;

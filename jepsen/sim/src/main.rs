@@ -56,6 +56,9 @@ struct Arguments {
     /// Routes to named streams and a Kafka consumer group in place of everything else.
     #[arg(long)]
     routes: bool,
+    /// A compacted stream in place of everything else.
+    #[arg(long)]
+    compaction: bool,
     /// A hub of one node, with damage and recoveries, in place of everything else.
     #[arg(long)]
     one_node: bool,
@@ -174,6 +177,7 @@ fn options(arguments: &Arguments, seed: u64, mutant: Option<&'static str>) -> Re
         false if arguments.fleet_state => Options::of_fleet_state(seed, arguments.seconds),
         false if arguments.fleet_services => Options::of_fleet_services(seed, arguments.seconds),
         false if arguments.routes => Options::of_routes(seed, arguments.seconds),
+        false if arguments.compaction => Options::of_compaction(seed, arguments.seconds),
         false if arguments.one_node => Options::of_one_node(seed, arguments.seconds),
         false if arguments.catch_up => Options::of_catch_up(seed),
         false if arguments.impaired => Options::of_impairment(seed),

@@ -71,6 +71,7 @@ pub(crate) struct Running {
     pub(crate) log: Arc<WatchedLog>,
     pub(crate) store: Arc<SimState>,
     snapshots: SnapshotDir,
+    catch_up_log_bytes: u64,
     pub(crate) clock: Arc<HubTime>,
     partitions: RefCell<BTreeMap<PartitionId, Arc<Partition>>>,
     /// Why a replica doesn't start.
@@ -131,7 +132,8 @@ impl Running {
     pub(crate) fn snapshots(&self, group: GroupId) -> Arc<SnapshotStore> {
         let log = self.log.clone();
         let store = self.store.clone();
-        Arc::new(SnapshotStore::new(group, self.snapshots.clone(), log, store, Blocking::Inline))
+        let snapshots = SnapshotStore::new(group, self.snapshots.clone(), log, store, Blocking::Inline);
+        Arc::new(snapshots.with_catch_up_log(self.catch_up_log_bytes))
     }
 
     /// Whether a replica could start without its peers if its state lost everything since the last flush.
@@ -398,7 +400,17 @@ impl SimNode {
         if clocks::may_step(cluster) {
             clocks::compare(cluster, &clock);
         }
-        let running = Rc::new(Running { driver, log, store, snapshots, clock, partitions, refused, pump });
+        let running = Rc::new(Running {
+            driver,
+            log,
+            store,
+            snapshots,
+            catch_up_log_bytes: cluster.catch_up_log_bytes.get(),
+            clock,
+            partitions,
+            refused,
+            pump,
+        });
         let started = self.start_replicas(cluster, &running).await;
         *self.running.borrow_mut() = Some(running);
         started

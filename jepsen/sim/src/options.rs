@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::rng::Rng;
-use crate::zoo::{OF_FLEET_SERVICES, OF_FLEET_STATE, OF_FULL_SHARE, OF_ONE_NODE, OF_ROUTES, OF_TOPICS};
+use crate::zoo::{
+    OF_FLEET_SERVICES, OF_FLEET_STATE, OF_FULL_SHARE, OF_ONE_NODE, OF_ROUTES, OF_STATE_STALLS, OF_TOPICS,
+};
 
 mod catch_up;
 mod impairment;
@@ -17,6 +19,9 @@ pub use catch_up::CatchUp;
 pub use impairment::Impairment;
 pub use scenario::Scenario;
 pub use staleness::Staleness;
+
+/// A value of [`Options::catch_up_log_bytes`] that no run reaches.
+pub(crate) const LARGE_CATCH_UP_LOG: u64 = 1 << 30;
 
 /// A fault of nodes, disks or links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,6 +135,8 @@ pub struct Options {
     pub large_twin: bool,
     /// The retention limit of a stream, in bytes; 0 for no limit.
     pub retention_bytes: u64,
+    /// How much log a leader keeps against retention for an absent or slow follower, in bytes.
+    pub catch_up_log_bytes: u64,
     /// How many of every eight received commands a device abandons.
     pub given_back: u64,
     /// The mean interval between faults, in virtual milliseconds; 0 for a run without faults.
@@ -138,6 +145,8 @@ pub struct Options {
     pub faults: Vec<Fault>,
     /// Only the faults with these numbers are injected, at their usual times; `None` for all.
     pub only: Option<BTreeSet<u64>>,
+    /// Whether state stores stall for up to ten seconds. Only clusters under random faults have stalls.
+    pub state_stalls: bool,
     /// Whether the run ends with an unrecoverable loss, which the partition must report (P18).
     pub no_copy: bool,
     /// Whether a backup is made during the run, and restored at its end.
@@ -164,6 +173,8 @@ pub struct Options {
     pub fleet_services: bool,
     /// Routes to named streams and a Kafka consumer group, in place of everything else.
     pub routes: bool,
+    /// A compacted stream and its producers, in place of everything else.
+    pub compaction: bool,
     /// A hub of one node with a producer and a consumer, in place of everything else.
     pub one_node: bool,
     /// A directed run in which retention overtakes a replica or a backup, in place of everything else.
@@ -213,10 +224,12 @@ impl Options {
             operator: false,
             large_twin: Rng::new(seed, 55).below(8) == 0,
             retention_bytes: if rng.below(2) == 0 { 0 } else { 2000 + rng.below(8000) },
+            catch_up_log_bytes: catch_up_log_bytes(seed),
             given_back: if rng.below(4) == 0 { 7 } else { 2 },
             fault_every_ms: if rng.below(4) == 0 { 0 } else { 500 + rng.below(4000) },
             faults,
             only: None,
+            state_stalls: false,
             no_copy: Rng::new(seed, 5).below(16) == 0,
             restore: false,
             quiet: Rng::new(seed, 73).below(8) == 0,
@@ -230,6 +243,7 @@ impl Options {
             fleet_state: false,
             fleet_services: false,
             routes: false,
+            compaction: false,
             one_node: false,
             catch_up: None,
             impairment: None,
@@ -242,7 +256,8 @@ impl Options {
         let options =
             if !moves && Rng::new(seed, 40).below(8) == 0 { options.with_operator() } else { options };
         let restore = !options.no_copy && !options.operator && Rng::new(seed, 72).below(8) == 0;
-        Options { restore, ..options }
+        let state_stalls = options.fault_every_ms > 0 && Rng::new(seed, 120).below(3) == 0;
+        Options { restore, state_stalls, ..options }
     }
 
     /// The options of a seed for a run with MQTT topics. In these runs, partitions never fail, but calls to them do
@@ -306,11 +321,37 @@ impl Options {
             faults,
             fault_every_ms: 200 + rng.below(2000),
             retention_bytes: if rng.below(2) == 0 { 0 } else { 5000 + rng.below(30_000) },
+            // Directed runs inherit this limit, and wait until retention has passed a stopped node.
+            catch_up_log_bytes: 0,
+            state_stalls: false,
             operator: false,
             moves: false,
             jumps: false,
             clocks_ms: 0,
             ..Options::from_seed(seed, seconds)
+        }
+    }
+
+    /// The options of a seed for a run with a compacted stream.
+    pub fn of_compaction(seed: u64, seconds: u64) -> Options {
+        use Fault::{AllPowerCut, Emptied, HandOver, Isolate, Kill, OneWay, PowerCut, TransferCrash};
+        let mut rng = Rng::new(seed, 140);
+        let some = [Kill, PowerCut, AllPowerCut, Isolate, OneWay, HandOver, Emptied, TransferCrash];
+        let faults: Vec<Fault> = some.into_iter().filter(|_| rng.below(3) > 0).collect();
+        let options = Options::from_seed(seed, seconds);
+        Options {
+            compaction: true,
+            nodes: options.voters,
+            partitions: 1,
+            retention_bytes: 0,
+            faults,
+            fault_every_ms: 500 + rng.below(3000),
+            state_stalls: rng.below(3) > 0,
+            check_flushes: true,
+            operator: false,
+            moves: false,
+            jumps: false,
+            ..options
         }
     }
 
@@ -332,6 +373,14 @@ impl Options {
     /// Some bugs appear only under a combination of conditions, which `mutant` enables. Without the bug, a run with the
     /// same options must pass like any other.
     pub fn hunting(seed: u64, seconds: u64, mutant: Option<&'static str>) -> Options {
+        let options = Options::for_bug(seed, seconds, mutant);
+        let Some(bug) = mutant else { return options };
+        // Many bugs need snapshots, which a log for followers prevents. Stalls would only slow the other bugs' clients.
+        Options { catch_up_log_bytes: 0, state_stalls: OF_STATE_STALLS.contains(&bug), ..options }
+    }
+
+    /// The kind of run that finds a planted bug.
+    fn for_bug(seed: u64, seconds: u64, mutant: Option<&'static str>) -> Options {
         if let Some(scenario) = mutant.and_then(Scenario::for_bug) {
             return Options { mutant, scenario: Some(scenario), ..Options::of_topics(seed, seconds) };
         }
@@ -419,6 +468,15 @@ impl Options {
             "the log goes before the state that came of it is flushed" => {
                 Options { faults: crashes, fault_every_ms: often, retention_bytes: 500, ..self }
             }
+            // A replay or a snapshot could restore the dropped rows.
+            "a round is dropped when the state store stalls" => Options {
+                moves: false,
+                operator: false,
+                nodes: self.voters,
+                faults: Vec::new(),
+                retention_bytes: 0,
+                ..self
+            },
             "records may be committed again" | "a refused commit changes devices all the same" => {
                 Options { functions: true, ..self }
             }
@@ -473,6 +531,16 @@ impl Options {
             }
             _ => self,
         }
+    }
+}
+
+/// Mostly 0, because a follower whose log is kept needs no snapshot.
+fn catch_up_log_bytes(seed: u64) -> u64 {
+    let mut rng = Rng::new(seed, 110);
+    match rng.below(16) {
+        0 => LARGE_CATCH_UP_LOG,
+        1..=4 => 1000 + rng.below(15_000),
+        _ => 0,
     }
 }
 

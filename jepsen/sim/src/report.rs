@@ -15,6 +15,8 @@ pub struct Report {
     pub device_records: u64,
     /// Devices that jobs have changed.
     pub job_changes: u64,
+    /// Records that compaction had processed when the faults ended.
+    pub compacted: u64,
     /// Injected faults.
     pub faults: u64,
     /// The duration of the run, in virtual milliseconds.

@@ -177,7 +177,8 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
         if self.smallest.options.catch_up.is_some() {
             return false;
         }
-        let steps: [fn(&mut Options); 19] = [
+        let steps: [fn(&mut Options); 21] = [
+            |options| options.state_stalls = false,
             |options| options.restore = false,
             |options| options.devices = 0,
             |options| options.large_twin = false,
@@ -190,6 +191,7 @@ impl<R: FnMut(&Options) -> Option<Run>, S: FnMut(&Failure)> Shrinking<R, S> {
             |options| (options.partitions, options.members) = (1, 0),
             |options| options.producers = 1,
             |options| options.retention_bytes = 0,
+            |options| options.catch_up_log_bytes = 0,
             |options| {
                 let voters = options.voters.min(3);
                 (options.voters, options.nodes) = (voters, voters + options.nodes - options.voters);

@@ -32,6 +32,7 @@ pub(crate) fn dies(cluster: &Cluster, node: &SimNode) {
     let any = |end: &str| files.iter().any(|name| name.ends_with(end));
     note(any(".staging"), "a node dies while it receives a snapshot");
     note(any(".install"), "a node dies while it installs a snapshot");
+    note(running.store.is_stalled(), "a node dies while its state store is stalled");
     let down = cluster.nodes.iter().filter(|node| node.running().is_none()).count();
     note(down > 0, "a node dies while another is down");
     note(2 * (down + 1) > cluster.nodes.len(), "less than a majority is left");
@@ -141,6 +142,7 @@ pub const SITUATIONS: &[&str] = &[
     "a node dies while it installs a snapshot",
     "a node dies while it receives a snapshot",
     "a node dies while it writes entries",
+    "a node dies while its state store is stalled",
     "a node is frozen for long",
     "a node is taken away for good",
     "a node may not be taken away now",
@@ -149,6 +151,7 @@ pub const SITUATIONS: &[&str] = &[
     "a partition takes records although an old one is lost",
     "a peer has seen a start that a directory lacks",
     "a peer has what is damaged here",
+    "a purge ends a follower's stream",
     "a read is answered: offset beyond the end",
     "a read is answered: unavailable",
     "a reader finds a damaged entry",
@@ -208,6 +211,7 @@ pub const SITUATIONS: &[&str] = &[
     "an owner is answered: unavailable",
     "an owner is answered: unknown",
     "applied entries are damaged at a start",
+    "apply waits for a stalled state store",
     "campaigning to replace a dead leader",
     "devices refuse: DeviceConnectionClosedRemotely",
     "devices refuse: DeviceDisabled",

@@ -1,11 +1,12 @@
 //! A node's state store, with rows in memory. A fault can damage the rows of a group. Reads of that group then fail
-//! until all its rows are deleted.
+//! until all its rows are deleted. A store can also stall, so that apply has to wait.
 //!
 //! Not here: the node's reaction to the damage (`node.rs`, which follows `broker/node`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use fleetline_env::Disk;
@@ -24,12 +25,23 @@ pub(crate) struct SimState {
     damaged: Arc<Mutex<BTreeSet<GroupId>>>,
     /// The disk whose power is about to fail. This store fails together with it.
     power: Arc<Mutex<Option<MemDisk>>>,
+    /// Shared with the stores that crashes leave, because a restart doesn't remove the cause of a stall.
+    stalled: Arc<AtomicBool>,
 }
 
 impl SimState {
     /// Makes the rows of a group unreadable.
     pub(crate) fn damage(&self, group: GroupId) {
         self.damaged.lock().insert(group);
+    }
+
+    /// While this is set, [`StateStore::try_write`] takes no batch. Blocking writes go on, because a run has one thread.
+    pub(crate) fn set_stalled(&self, stalled: bool) {
+        self.stalled.store(stalled, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Relaxed)
     }
 
     /// The store as the next start finds it, see [`MemState::crash`]. Damaged groups stay damaged.
@@ -39,6 +51,7 @@ impl SimState {
             rows: self.rows.crash(seed),
             damaged: Arc::new(Mutex::new(damaged)),
             power: Arc::default(),
+            stalled: self.stalled.clone(),
         }
     }
 
@@ -105,6 +118,13 @@ impl StateStore for SimState {
             }
         }
         self.rows.write(batch)
+    }
+
+    fn try_write(&self, batch: &mut StateBatch) -> Result<bool, StateError> {
+        if self.is_stalled() {
+            return Ok(false);
+        }
+        self.write(std::mem::take(batch)).map(|()| true)
     }
 
     fn flush(&self) -> Result<(), StateError> {

@@ -1,14 +1,10 @@
 //! The run and its two phases.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use fleetline_log::NodeLog;
-use fleetline_state::KeyKind;
-use fleetline_types::{GroupId, PartitionId, situation};
-use tokio::time::{Instant, sleep};
+use fleetline_types::{PartitionId, situation};
 
 use crate::cluster::Cluster;
 use crate::devices::Clients;
@@ -20,12 +16,9 @@ use crate::restore::Backups;
 use crate::stream::StreamClients;
 use crate::watch::Watch;
 use crate::{
-    catch_up, faults, fleet, impaired, loss, members, one_node, operator, placement, quiet, restore, routes,
-    stale, topics, upkeep,
+    catch_up, compaction, convergence, faults, fleet, impaired, loss, members, one_node, operator, placement,
+    quiet, restore, routes, stale, topics, upkeep,
 };
-
-/// All replicas must converge within this time.
-const CONVERGENCE: Duration = Duration::from_secs(120);
 
 /// Situations that a run has reached, and how often. Empty without the feature `zoo`.
 pub type Situations = BTreeMap<String, u64>;
@@ -83,6 +76,9 @@ pub fn run_noting(options: &Options) -> Run {
             if let Some(kind) = options.staleness {
                 return Box::pin(stale::run(options, &watch, kind)).await;
             }
+            if options.compaction {
+                return Box::pin(compaction::run(options, &watch)).await;
+            }
             match options.catch_up {
                 Some(scenario) => catch_up::run(options, &watch, scenario).await,
                 None if options.one_node => one_node::run(options, &watch).await,
@@ -95,7 +91,7 @@ pub fn run_noting(options: &Options) -> Run {
             report = Box::pin(nodes) => watch.violation().map_or(report, Err),
         }
     };
-    let report = tokio::task::LocalSet::new().block_on(&runtime, world);
+    let report = crate::panics::fail_on_panic(|| tokio::task::LocalSet::new().block_on(&runtime, world));
     drop(runtime);
     plant(None);
     fleetline_raft_group::seed_this_thread(None);
@@ -150,7 +146,7 @@ impl World {
             task.await.map_err(|error| error.to_string())?;
         }
         world.check_healthy_majority().await?;
-        world.converge().await?;
+        convergence::wait(&world.cluster).await?;
         world.check().await?;
         if world.cluster.options.no_copy {
             loss::run(&world.cluster, &world.streams).await?;
@@ -159,7 +155,7 @@ impl World {
         if world.cluster.options.restore {
             restore::run(&world.cluster, &world.streams, backups).await?;
         } else if world.cluster.options.quiet && !world.cluster.options.no_copy {
-            quiet::run(&world.cluster, PartitionId(0), &world.members(PartitionId(0))).await?;
+            quiet::run(&world.cluster, PartitionId(0), &world.cluster.members(PartitionId(0))).await?;
         }
         if clocks::may_step(&world.cluster) {
             clocks::check_lasting_step(&world.cluster).await?;
@@ -220,71 +216,11 @@ impl World {
         Ok(())
     }
 
-    /// Waits until all replicas of each partition have the same contents, and none has amnesia.
-    async fn converge(&self) -> Result<(), String> {
-        let deadline = Instant::now() + CONVERGENCE;
-        for partition in self.cluster.partitions() {
-            while let Err(divergence) = self.check_converged(partition) {
-                if Instant::now() > deadline {
-                    return Err(format!("liveness: two minutes after the last fault {divergence}"));
-                }
-                sleep(Duration::from_millis(100)).await;
-            }
-        }
-        Ok(())
-    }
-
-    fn members(&self, partition: PartitionId) -> Vec<u64> {
-        self.cluster.placement.borrow()[&partition].iter().map(|node| node.0 - 1).collect()
-    }
-
-    /// Returns an error unless the replicas end at the same entry. If they do, different rows are a violation.
-    fn check_converged(&self, partition: PartitionId) -> Result<(), String> {
-        let mut ends = BTreeMap::new();
-        let group = GroupId::of_partition(partition);
-        for node_index in self.members(partition) {
-            let running = self.cluster.node(node_index).running().ok_or("a node doesn't run")?;
-            let replica = running.partition(partition).ok_or("a node has no replica")?;
-            if running.log.state(group).amnesia {
-                return Err(format!("{partition} on node {} isn't refilled", node_index + 1));
-            }
-            ends.insert(node_index, (replica.head(), replica.group().status().applied));
-        }
-        let first = ends.values().next();
-        if ends.values().any(|end| Some(end) != first) {
-            return Err(format!("replicas of {partition} end at {ends:?}"));
-        }
-        let mut node_indexes = ends.keys().copied();
-        let one = node_indexes.next().unwrap_or_default();
-        for other in node_indexes {
-            if let Some(row) = self.difference(group, one, other) {
-                let text = format!("P3: nodes {} and {} differ in {row}", one + 1, other + 1);
-                self.cluster.watch.fail(text);
-            }
-        }
-        Ok(())
-    }
-
-    /// The first row of a group that differs between two nodes. The stream's index is skipped, because its rows depend
-    /// on each replica's batching.
-    fn difference(&self, group: GroupId, one: u64, other: u64) -> Option<String> {
-        let rows = |node_index: u64| -> BTreeMap<_, _> {
-            let rows = self.cluster.node(node_index).running().map(|running| running.store.rows());
-            let own = rows.unwrap_or_default().into_iter();
-            own.filter(|(row, _)| row.group == group && row.kind != KeyKind::StreamIndex).collect()
-        };
-        let one = rows(one);
-        let other = rows(other);
-        let keys: BTreeSet<_> = one.keys().chain(other.keys()).collect();
-        let differs = keys.into_iter().find(|key| one.get(*key) != other.get(*key));
-        differs.map(|key| format!("{key:?}: {:?}, {:?}", one.get(key), other.get(key)))
-    }
-
     /// Everything that was acknowledged must be readable on every replica, in order, once.
     async fn check(&self) -> Result<(), String> {
         for (stream, devices) in self.streams.iter().zip(&self.devices) {
             let mut held = Vec::new();
-            for node_index in self.members(stream.partition) {
+            for node_index in self.cluster.members(stream.partition) {
                 held.push((node_index, stream.read_all(node_index).await?));
                 self.cluster.note(("read", node_index, held.last().map(|(_, all)| all.len())));
             }

@@ -51,6 +51,7 @@ const MUTANTS: &[&str] = &[
     "the rows of a snapshot are later than it says",
     "a change of members isn't kept with the state",
     "a round is written without saying how far it goes",
+    "a round is dropped when the state store stalls",
     "entries are applied before they are on disk here",
     "the machine goes on as before when a snapshot is installed",
     "a damaged state is opened as empty",
@@ -113,6 +114,9 @@ const MUTANTS: &[&str] = &[
     "a living node may be given up",
     "a node may be given up although a majority needs it",
 ];
+
+/// The bugs that show only when a state store stalls.
+pub(crate) const OF_STATE_STALLS: &[&str] = &["a round is dropped when the state store stalls"];
 
 /// The bugs in the replicated state of fleet management.
 pub(crate) const OF_FLEET_STATE: &[&str] = &[

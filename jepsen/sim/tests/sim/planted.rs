@@ -57,6 +57,7 @@ tests! {
     // Consensus, streams, devices and MQTT topics.
     entries_are_acknowledged_before_they_are_on_disk: "entries are acknowledged before they are on disk",
     a_vote_counts_before_it_is_on_disk: "a vote counts before it is on disk",
+    a_round_is_dropped_when_the_state_store_stalls: "a round is dropped when the state store stalls",
     a_checkpoint_may_go_back: "a checkpoint may go back",
     a_takeover_doesnt_fence_the_last_connection: "a takeover doesn't fence the last connection",
     a_living_node_may_be_given_up: "a living node may be given up",

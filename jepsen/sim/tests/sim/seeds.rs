@@ -1,10 +1,11 @@
 //! Runs fixed seeds and regression seeds, and checks that a seed repeats exactly.
 #![allow(clippy::unwrap_used)]
 
-use fleetline_sim::{CatchUp, Fault, Impairment, Options, Report, run, run_noting};
+use fleetline_sim::{CatchUp, Fault, Impairment, Options, Report, Situations, run, run_noting};
 
 /// Seeds up to this number run twice.
 const REPEATED: u64 = 4;
+const STALLED_APPLY: &str = "apply waits for a stalled state store";
 
 /// Runs a seed. The same seed must give the same trace, including each acknowledgement and its virtual time. Tokio's
 /// random generator is seeded only with the flag `tokio_unstable`, which `.cargo/config.toml` sets.
@@ -110,6 +111,40 @@ fn routes_hold() {
     if cfg!(tokio_unstable) {
         assert_eq!(run_seed(1), reports[0], "seed 1 doesn't repeat");
     }
+}
+
+/// Every replica keeps the latest value of each key. Compaction runs under faults, and makes replicas need snapshots.
+#[test]
+fn compaction_holds() {
+    let run_seed = |seed: u64| {
+        let run = run_noting(&Options::of_compaction(seed, 20));
+        let again = format!("again: make sim SEED={seed} ARGS=--compaction");
+        (run.report.unwrap_or_else(|error| panic!("{error}; {again}")), run.situations)
+    };
+    let (reports, situations): (Vec<Report>, Vec<Situations>) = (2..=7).map(run_seed).unzip();
+    let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
+    assert!(sum(|report| report.compacted) > 600 && sum(|report| report.faults) > 10, "vacuous: {reports:?}");
+    if cfg!(feature = "zoo") {
+        for wanted in ["a snapshot is installed", STALLED_APPLY] {
+            assert!(situations.iter().any(|reached| reached.contains_key(wanted)), "not reached: {wanted}");
+        }
+    }
+    if cfg!(tokio_unstable) {
+        assert_eq!(run_seed(2).0, reports[0], "seed 2 doesn't repeat");
+    }
+}
+
+/// The first seeds that choose stalls pass, and their stalls reach apply.
+#[test]
+#[cfg_attr(not(feature = "zoo"), ignore = "needs the feature `zoo`")]
+fn state_stalls_hold() {
+    let stalling = (1..=16).map(|seed| Options::from_seed(seed, 10)).filter(|options| options.state_stalls);
+    let waits = stalling.take(2).map(|options| {
+        let run = run_noting(&options);
+        run.report.unwrap_or_else(|error| panic!("{options:?}: {error}"));
+        run.situations.get(STALLED_APPLY).copied().unwrap_or(0)
+    });
+    assert!(waits.sum::<u64>() > 0, "apply has never waited");
 }
 
 /// A single node loses only its damaged records, and a seed repeats exactly.

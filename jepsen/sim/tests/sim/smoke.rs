@@ -20,6 +20,11 @@ fn one_node() {
 }
 
 #[test]
+fn compaction() {
+    assert!(passes(&Options::of_compaction(1, 20)).compacted > 0);
+}
+
+#[test]
 fn topics() {
     passes(&Options::of_topics(1, 20));
 }
