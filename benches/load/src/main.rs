@@ -7,6 +7,7 @@
 
 mod amqp;
 mod catch_up;
+mod cores;
 mod disk;
 mod etcd;
 mod fair;
@@ -79,6 +80,8 @@ enum What {
     Scale,
     /// Consumer groups and plain consumers that read a large backlog.
     CatchUp,
+    /// Four loads with more and more runtime threads, and the rates that a node's serial parts would permit.
+    Cores,
     /// Not a group: a process of ours that holds idle connections.
     #[value(hide = true)]
     Hold,
@@ -332,6 +335,7 @@ async fn run(arguments: &Arguments) -> Outcome<()> {
         What::Workflows => workflows::run(arguments, &mut report).await?,
         What::Scale => scale::run(arguments, &mut report).await?,
         What::CatchUp => catch_up::run(arguments, &mut report).await?,
+        What::Cores => cores::run(arguments, &mut report).await?,
         What::ReadBacklog => return catch_up::reader::serve(&arguments.child_arguments).await,
         What::MinimalNode => return mqtt::minimal::serve(&arguments.child_arguments),
         What::Hold => return mqtt::hold::serve().await,

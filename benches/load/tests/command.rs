@@ -11,9 +11,10 @@ fn run(arguments: &[&str]) -> Output {
 /// Every group is there; a case that isn't starts nothing and is an error.
 #[test]
 fn groups_are_known() {
-    for group in
-        ["core", "mqtt", "live", "amqp", "fair", "fleet", "routes", "health", "kafka", "scale", "catch-up"]
-    {
+    for group in [
+        "core", "mqtt", "live", "amqp", "fair", "fleet", "routes", "health", "kafka", "scale", "catch-up",
+        "cores",
+    ] {
         let output = run(&[group, "--seconds", "1", "--peers", "1", "--only", "no such case"]);
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success() && output.stdout.is_empty(), "{group}: {text}");

@@ -33,7 +33,8 @@ impl Brokers {
         Ok(brokers)
     }
 
-    async fn wait_accepted(&mut self, address: SocketAddr, connect: &[u8]) -> Outcome<Box<dyn Stream>> {
+    /// Connects with this CONNECT, and tries again while the server refuses.
+    pub async fn wait_accepted(&mut self, address: SocketAddr, connect: &[u8]) -> Outcome<Box<dyn Stream>> {
         let tls = self.tls()?;
         let mut last = None;
         for _ in 0..300 {

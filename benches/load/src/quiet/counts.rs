@@ -28,14 +28,7 @@ pub struct Counts {
 
 impl Counts {
     pub fn read(servers: &Servers) -> Outcome<Counts> {
-        let mut metrics = String::new();
-        for address in &servers.metrics_addresses {
-            match http_get(*address, "/metrics")? {
-                (200, text) => metrics += &text,
-                (status, _) => return Err(format!("{address}/metrics answered with {status}").into()),
-            }
-        }
-        Ok(Counts { metrics, switches: servers.context_switches()? })
+        Ok(Counts { metrics: metrics_of_each(servers)?.concat(), switches: servers.context_switches()? })
     }
 
     /// The growth since an earlier sample as a JSON object. The switches of threads that have ended meanwhile are missing.
@@ -55,12 +48,28 @@ impl Counts {
 
     /// The sum of a metric over all servers, and over all labels unless `metric` ends with its labels.
     pub fn total(&self, metric: &str) -> f64 {
-        let series = self
-            .metrics
-            .lines()
-            .filter(|line| line.strip_prefix(metric).is_some_and(|rest| rest.starts_with(['{', ' '])));
-        series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        total_in(&self.metrics, metric)
     }
+}
+
+/// The metrics of each server, as Prometheus text.
+pub fn metrics_of_each(servers: &Servers) -> Outcome<Vec<String>> {
+    let mut metrics = Vec::new();
+    for address in &servers.metrics_addresses {
+        match http_get(*address, "/metrics")? {
+            (200, text) => metrics.push(text),
+            (status, _) => return Err(format!("{address}/metrics answered with {status}").into()),
+        }
+    }
+    Ok(metrics)
+}
+
+/// The sum of a metric in Prometheus text, over all labels unless `metric` ends with its labels.
+pub fn total_in(text: &str, metric: &str) -> f64 {
+    let series = text
+        .lines()
+        .filter(|line| line.strip_prefix(metric).is_some_and(|rest| rest.starts_with(['{', ' '])));
+    series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
 }
 
 #[cfg(test)]
