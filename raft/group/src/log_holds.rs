@@ -29,8 +29,9 @@ use crate::clock::real_now;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The default of the size limit.
 const FOLLOWER_BYTES_MAX: u64 = 1 << 30;
-/// Sending and installing a stored byte of rows costs about as much as this many bytes of log, because rows are stored compressed.
-const ROWS_COST: u64 = 4;
+/// Sending and installing a stored byte of rows can cost as much as this many bytes of log. Rows are stored compressed and sent
+/// uncompressed, and similar JSON documents shrink to a twentieth.
+const ROWS_COST: u64 = 32;
 /// The smallest snapshot costs about as much as this much log.
 const SNAPSHOT_COST_MIN: u64 = 1 << 20;
 
@@ -259,7 +260,7 @@ mod tests {
         };
         assert_eq!([is_held(1000, 0), is_held(1100, 0)], [true, false]);
         assert_eq!(
-            [is_held(39_000, 10_000), is_held(41_000, 10_000), is_held(2 << 20, 9 << 20)],
+            [is_held(31_000, 1000), is_held(33_000, 1000), is_held(2 << 20, 9 << 20)],
             [true, false, false]
         );
     }
