@@ -214,10 +214,22 @@ fn main() -> ExitCode {
     });
     // A read of standard input may still block a thread, and must not delay the exit.
     runtime.shutdown_background();
+    if is_node {
+        force_exit_soon(done.as_ref().map_or_else(CliError::exit_code, |()| exit_code));
+    }
     match done {
         Ok(()) => ExitCode::from(exit_code),
         Err(error) => report(&error),
     }
+}
+
+/// RocksDB's exit handler waits for its threads, which can take minutes on a stalled disk. The log has all their data.
+fn force_exit_soon(exit_code: u8) {
+    const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+    drop(std::thread::Builder::new().spawn(move || {
+        std::thread::sleep(EXIT_TIMEOUT);
+        signal_hook::low_level::exit(exit_code.into())
+    }));
 }
 
 fn report(error: &CliError) -> ExitCode {
