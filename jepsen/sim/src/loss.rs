@@ -76,7 +76,7 @@ async fn lose_entry(
     cluster: &Cluster,
     rng: &mut Rng,
     stream: &StreamClients,
-    others: impl Iterator<Item = &StreamClients>,
+    others: impl Iterator<Item = &StreamClients> + Clone,
 ) -> Result<(), String> {
     let members = members(cluster, stream.partition);
     // The restart opens a new segment in each log, so that no vote is next to the entry that will be corrupted.
@@ -88,6 +88,11 @@ async fn lose_entry(
     let all_records = stream.read_when_caught_up(first).await?;
     let (lost, body) = choose_record(cluster, rng, stream, first, &all_records).await?;
     cluster.note(("lost", lost.start, lost.end));
+    // Damage to a log's last frame looks like a lost tail, which rightly stops the other partitions too.
+    for other in others.clone() {
+        other.check_accepts_record(4).await?;
+        wait_until_durable(cluster, &self::members(cluster, other.partition), other.partition).await?;
+    }
     stop_all(cluster, rng);
     for node in &members {
         let node = cluster.node(node.0 - 1);
