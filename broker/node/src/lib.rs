@@ -48,6 +48,7 @@ mod placement;
 mod recovery;
 mod repair;
 mod replicas;
+mod runtime_delay;
 mod services;
 mod settings_lease;
 mod storage;

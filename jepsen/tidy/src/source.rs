@@ -23,10 +23,8 @@ const DETERMINISTIC: &[&str] = &[
 ];
 
 /// Where a thread is the point, and which.
-const THREADS: &[(&str, &str)] = &[
-    ("storage/log/src/seg_log.rs", "starts the log's writer, mark and keeper; tests pump it by hand"),
-    ("storage/state/src/rocks/view.rs", "holds a RocksDB snapshot, which can't leave its thread"),
-];
+const THREADS: &[(&str, &str)] =
+    &[("storage/log/src/seg_log.rs", "starts the log's writer, mark and keeper; tests pump it by hand")];
 
 /// Names that deterministic code may not use, and the alternatives.
 const BANNED: &[(&str, &str)] = &[

@@ -42,6 +42,7 @@ use crate::{KeyKind, Row, StateBatch, StateError, StateSnapshot, StateStats, Sta
 mod damage;
 mod empty_queues;
 #[cfg(test)]
+#[path = "rocks/tests/loom_models.rs"]
 mod loom_models;
 mod manifest;
 mod merge;

@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::health::runtime_delay::RuntimeDelay;
 use crate::placement::space::{SpaceMeter, SpaceReport};
+use crate::runtime_delay::RuntimeDelay;
 
 const TICK: Duration = Duration::from_millis(250);
 /// A sync counts as current for this many ticks, so that a poll doesn't miss it.

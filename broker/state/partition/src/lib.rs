@@ -41,7 +41,6 @@ mod retention;
 mod retention_policy;
 mod runs;
 mod salvage;
-mod saved_ages;
 mod time;
 mod topics;
 
@@ -56,12 +55,12 @@ pub use partition::{Partition, PartitionParts, stream_error};
 pub use published::{Effects, Published};
 pub use read::read_compacted;
 pub use recent_batches::Recent;
+pub use record_age::SavedAges;
 pub use replica_digest::{Marks, RowsDigest};
 pub use retention::start_after_deletion;
 pub use retention_policy::RetentionPolicy;
 pub use runs::{run_entry, run_result};
 pub use salvage::{Replayed, Salvage};
-pub use saved_ages::SavedAges;
 pub use time::HubTime;
 
 #[doc(hidden)]

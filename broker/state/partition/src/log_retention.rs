@@ -7,7 +7,7 @@
 //! Called on every replica: by `retention` for a partition, and by `broker/node` for the control group.
 //!
 //! Invariant: only applied entries expire. Their age is measured by the monotonic clock, and a partition's node saves it
-//! across restarts (`saved_ages`). Not here: which entries the stream's records still need (`retention`).
+//! across restarts. Not here: which entries the stream's records still need (`retention`).
 
 use std::time::Duration;
 

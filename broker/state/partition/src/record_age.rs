@@ -2,7 +2,7 @@
 //!
 //! Retention uses only this bound, so a wrong wall clock cannot delete anything. While the process runs, it
 //! periodically samples the stream's end offset. Records that existed a day ago by the monotonic clock are at least a
-//! day old. The node saves these ages, and continues with them after a restart (`saved_ages`). Without saved ages, as on a
+//! day old. The node saves these ages, and continues with them after a restart ([`SavedAges`]). Without saved ages, as on a
 //! new replica, the process uses the stream's timestamps. Downtime cannot be distinguished from a clock jump, so a large gap
 //! between two timestamps counts for little:
 //!
@@ -25,7 +25,7 @@ use std::time::Duration;
 use fleetline_env::Monotonic;
 use fleetline_state::StateError;
 use fleetline_streams::{Head, StreamQuery};
-use fleetline_types::Offset;
+use fleetline_types::{LogId, Offset};
 
 /// Parts of the time that records are kept, and so how exactly it is kept.
 const STEPS: u32 = 128;
@@ -46,6 +46,18 @@ impl Note {
     fn age_at(&self, now: Monotonic) -> Duration {
         self.age.saturating_add(now.since(self.noted))
     }
+}
+
+/// How long a replica has had its data. Each sample is a position, and the age in milliseconds of everything before it.
+/// The ages are lower bounds, so losing them only delays retention.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SavedAges {
+    /// The last applied entry.
+    pub applied: LogId,
+    /// The samples of offsets.
+    pub records: Vec<(u64, u64)>,
+    /// The samples of log indexes.
+    pub entries: Vec<(u64, u64)>,
 }
 
 /// The samples of a stream's age, oldest first.
@@ -156,7 +168,7 @@ mod tests {
     use fleetline_state::memory::MemState;
     use fleetline_state::{StateBatch, StateStore};
     use fleetline_streams::{StreamCommand, StreamLimits, StreamState};
-    use fleetline_types::{LogId, PartitionId, TimestampMs};
+    use fleetline_types::{PartitionId, TimestampMs};
 
     use super::*;
 

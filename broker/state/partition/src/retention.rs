@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::log_retention::LogRetention;
 use crate::partition::{Partition, state_error};
-use crate::record_age::Ages;
+use crate::record_age::{Ages, SavedAges};
 use crate::retention_policy::RetentionPolicy;
 
 /// How often a deletion is planned. Each conflict means that a trim or a compaction was faster.
@@ -107,6 +107,30 @@ impl Partition {
             }
         }
         Err(HubError::Busy { reason: "the stream is being compacted".to_owned(), retry_after_ms: 100 })
+    }
+
+    /// The current ages. `None` if the replica has applied nothing.
+    pub fn saved_ages(&self) -> Option<SavedAges> {
+        let now = self.parts.clock.monotonic();
+        let records = self.ages.lock().samples(now);
+        let entries = self.log_retention.lock().ages.samples(now);
+        let applied = (*self.parts.group.applied().borrow())?;
+        Some(SavedAges { applied, records, entries })
+    }
+
+    /// Continues with the ages from before a restart, unless the log has been replaced since. The ID of the last applied
+    /// entry identifies the log that they were measured on.
+    pub fn resume_ages(&self, saved: &SavedAges) {
+        let (log, group) = (&self.parts.log, self.parts.group.id());
+        let is_same_log = match log.log_id(group, saved.applied.index) {
+            Some(id) => id == saved.applied,
+            None => log.state(group).purged.is_some_and(|purged| purged.index >= saved.applied.index),
+        };
+        if is_same_log {
+            let now = self.parts.clock.monotonic();
+            self.ages.lock().merge(Ages::of_samples(&saved.records, now), now);
+            self.log_retention.lock().ages.merge(Ages::of_samples(&saved.entries, now), now);
+        }
     }
 
     /// Records before this offset have been here for so long.

@@ -126,7 +126,7 @@ impl RocksState {
 
     fn submit(&self, writes: WriteBatch, may_wait: bool) -> Result<bool, StateError> {
         let options = if may_wait { &self.writes.waiting } else { &self.writes.not_waiting };
-        let begun = Instant::now();
+        let begun = Instant::now(); // tidy: only for a metric, and the simulator never runs RocksDB
         let written = self.db.write_opt(writes, options);
         // Rounded, because many writes take only a few microseconds.
         self.writes.busy_microseconds.increment((begun.elapsed().as_nanos() as u64 + 500) / 1000);

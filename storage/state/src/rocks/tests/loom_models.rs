@@ -1,7 +1,7 @@
 //! Checks every thread interleaving of a shard, by compiling its source against loom's mutex.
 
 #[allow(clippy::duplicate_mod)]
-#[path = "shard.rs"]
+#[path = "../shard.rs"]
 mod shard;
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use loom::sync::{Arc, Mutex};
 use loom::thread;
 
 use self::shard::{Shard, Turn};
-use super::write_coalescing;
+use crate::rocks::write_coalescing;
 use crate::{KeyKind, StateBatch};
 
 /// The calls of `rocks::sync`, on loom's types.
