@@ -30,7 +30,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The default of the size limit.
 const FOLLOWER_BYTES_MAX: u64 = 1 << 30;
 /// Sending and installing a stored byte of rows can cost as much as this many bytes of log. Rows are stored compressed and sent
-/// uncompressed, and similar JSON documents shrink to a twentieth.
+/// uncompressed, and similar JSON documents compress very well.
 const ROWS_COST: u64 = 32;
 /// The smallest snapshot costs about as much as this much log.
 const SNAPSHOT_COST_MIN: u64 = 1 << 20;

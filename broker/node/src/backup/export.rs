@@ -53,7 +53,7 @@ pub(crate) struct Exports {
     holds: BackupHolds,
 }
 
-/// Closes an export once its client has given up, so that it no longer holds the log and its file.
+/// Closes an export once its client has given up, so that it no longer holds the log and its view.
 async fn close_when_idle(open: Weak<Mutex<Vec<Export>>>, source: Weak<Mutex<SnapshotSource>>) {
     while source.strong_count() > 0 {
         tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
