@@ -45,6 +45,15 @@ pub struct MethodJob {
     pub answer: oneshot::Sender<MethodAnswer>,
 }
 
+/// What is known about the records that the ingest has dropped because their session ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dropped {
+    /// They are not stored.
+    NotStored = 1,
+    /// They were in an append whose outcome is unknown.
+    MaybeStored = 2,
+}
+
 /// The handle through which other tasks reach a connection.
 #[derive(Debug)]
 pub struct Link {
@@ -66,6 +75,8 @@ pub struct Link {
     end_reason: AtomicU8,
     /// Its records up to this number are stored.
     acked: AtomicU64,
+    /// The number of a [`Dropped`], or 0 if no record was dropped.
+    dropped: AtomicU8,
     /// Bits of [`Link::DESIRED`] and its like.
     bits: AtomicU32,
     /// Which of [`Link::DESIRED`] and [`Link::COMMANDS`] had nothing to fetch when the session opened.
@@ -126,6 +137,7 @@ impl Link {
             is_will_in_doubt: AtomicBool::new(false),
             end_reason: AtomicU8::new(0),
             acked: AtomicU64::new(0),
+            dropped: AtomicU8::new(0),
             bits: AtomicU32::new(0),
             opened_empty: AtomicU8::new(0),
             notified: AtomicU8::new(0),
@@ -260,6 +272,29 @@ impl Link {
     pub(crate) fn ack(&self, up_to: u64) {
         self.acked.fetch_max(up_to, Ordering::AcqRel);
         self.waker.wake();
+    }
+
+    pub(crate) fn report_dropped(&self, dropped: Dropped) {
+        self.dropped.fetch_max(dropped as u8, Ordering::AcqRel);
+        self.waker.wake();
+    }
+
+    /// Waits until its records up to `number` are stored, or a record is dropped. The end of its session decides neither,
+    /// because an append may be in flight.
+    ///
+    /// # Errors
+    /// What is known about the dropped records.
+    pub async fn stored(&self, number: u64) -> Result<(), Dropped> {
+        std::future::poll_fn(|cx| {
+            self.waker.register(cx.waker());
+            match self.dropped.load(Ordering::Acquire) {
+                _ if self.acked() >= number => Poll::Ready(Ok(())),
+                0 => Poll::Pending,
+                dropped if dropped == Dropped::NotStored as u8 => Poll::Ready(Err(Dropped::NotStored)),
+                _ => Poll::Ready(Err(Dropped::MaybeStored)),
+            }
+        })
+        .await
     }
 
     /// How long its device must wait before the next message, because it has reached a rate limit.

@@ -4,13 +4,12 @@
 //! disabled or gets a new key, therefore stops a body that arrives later, and records that are still in flight. The connection
 //! stays registered until its records are stored or dropped, even if the client disconnects.
 
-use std::future::poll_fn;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_batch::RecordRef;
 use fleetline_devices::{DeviceKey, Verified, endpoints};
-use fleetline_hub::devices::connections::{Link, Registered};
+use fleetline_hub::devices::connections::{Dropped, Link, Registered};
 use fleetline_hub::devices::ingest::Pushed;
 use fleetline_hub::http::rest::RestError;
 use fleetline_iothub::bag::SystemProperty;
@@ -49,7 +48,7 @@ pub(super) async fn send(call: &mut Call) -> Answer {
 }
 
 /// Stores the messages in order. If the session ends meanwhile, for example because the device connects over MQTT, the
-/// credential is verified again and the unacknowledged messages are sent again.
+/// credential is verified again and the messages that aren't stored are sent again.
 async fn store(
     call: &Call,
     key: &DeviceKey,
@@ -102,19 +101,14 @@ async fn push_and_wait(
             Ok(Pushed::Full) => return Err(RestError::internal("the batch was full")),
         }
     }
-    match timeout_at(deadline, wait(&link, under_way.pushed)).await {
+    match timeout_at(deadline, link.stored(under_way.pushed)).await {
         Err(_) => Err(unknown()),
-        Ok(()) => Ok(link.acked().min(under_way.pushed) as usize),
-    }
-}
-
-/// Waits until the link's records up to `number` are stored, or its session is over.
-async fn wait(link: &Link, number: u64) {
-    while link.acked() < number && !link.is_over() {
-        let acked = link.acked();
-        poll_fn(|cx| link.poll_changed(cx, acked)).await;
-        // No other task reads this link's flags.
-        link.take();
+        // A new login could be refused, which would tell the device that nothing is stored.
+        Ok(Err(Dropped::MaybeStored)) => {
+            let text = "the device's session has ended: the outcome is unknown, the message may be stored";
+            Err(RestError::unavailable(text))
+        }
+        Ok(Ok(()) | Err(Dropped::NotStored)) => Ok(link.acked().min(under_way.pushed) as usize),
     }
 }
 
@@ -165,6 +159,6 @@ impl Drop for UnderWay {
             return;
         }
         // The request has ended before its records. The open and in-flight batches limit the number of such connections.
-        tokio::spawn(async move { wait(&registered.link, pushed).await });
+        tokio::spawn(async move { registered.link.stored(pushed).await });
     }
 }

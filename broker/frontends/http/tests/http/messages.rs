@@ -1,5 +1,8 @@
 //! Telemetry, commands and feedback.
 
+use std::time::Duration;
+
+use fleetline_hub::memory::Fate;
 use fleetline_iothub::bag::SystemProperty;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
@@ -223,6 +226,26 @@ async fn what_is_on_its_way_is_stopped() {
     }
 }
 
+/// P2: the device is disabled while the answer to its append is on the way.
+#[tokio::test(start_paused = true)]
+async fn a_message_that_may_be_stored_is_not_refused() {
+    for (fate, status, stored) in [(Fate::done(), 204, 1), (Fate::lost(), 503, 0)] {
+        let world = World::new();
+        world.add_device("d").await;
+        let answer = world.hub.appends.hold_answer(fate);
+        let revoke = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            world.disable("d").await;
+            // The leader's notification overtakes the answer.
+            world.connections.matching(|_| true).iter().for_each(|link| link.end_up_to(link.epoch()));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            drop(answer);
+        };
+        let (reply, ()) = tokio::join!(world.device("d", "POST", EVENTS, &[], b"x"), revoke);
+        assert_eq!((reply.status, world.hub.records().len()), (status, stored));
+    }
+}
+
 /// Without a quorum the outcome is unknown, and called so.
 #[tokio::test(start_paused = true)]
 async fn no_quorum() {
@@ -397,7 +420,7 @@ async fn limits() {
         (settings.limits.device.messages, settings.limits.device.operations) = (1, 1);
     });
     // A node without limits looks for some now and then.
-    tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
     let send = async |device: &str| {
         world.device(device, "POST", &format!("/devices/{device}/messages/events"), &[], b"x").await
     };
@@ -408,7 +431,7 @@ async fn limits() {
     assert!(matches!(late.header("retry-after"), Some("1" | "2")), "{late:?}");
     assert_eq!(send("e").await.status, 204);
     assert_eq!([begin().await.status, begin().await.status, begin().await.status], [200, 200, 429]);
-    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!((send("d").await.status, begin().await.status), (204, 200));
     let loudest = world.request(&world.policy("service"), "GET", "/hub/loudest", &[], b"").await;
     assert_eq!((loudest.status, loudest.json()), (200, serde_json::json!([])));

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::rebuild::{Run, rebuild};
 use super::{IngestOptions, Pushed};
-use crate::devices::connections::{Connections, Link};
+use crate::devices::connections::{Connections, Dropped, Link};
 use crate::devices::fair_queue::{DeviceShare, FairQueue};
 use crate::devices::hub::{DeviceHub, answered};
 use crate::memory_pool::Purpose;
@@ -473,7 +473,8 @@ impl<'a> Sender<'a> {
     fn without_ended_sessions(&mut self, sent: Sent, later: &mut VecDeque<Sent>) -> Option<Sent> {
         let mut builder = new_builder(self.pipeline.partition, self.pipeline.options);
         builder.set_fence(self.fence);
-        let runs = rebuild(&sent.batch, &sent.runs, &mut builder);
+        let dropped = if sent.unknown { Dropped::MaybeStored } else { Dropped::NotStored };
+        let runs = rebuild(&sent.batch, &sent.runs, &mut builder, dropped);
         let count = builder.count();
         let producer = Producer { first_sequence: sent.sequence, ..self.producer };
         let sequence = sent.sequence;
@@ -555,7 +556,7 @@ impl<'a> Sender<'a> {
             let batch = open.builder.finish(Producer::default(), Compression::None);
             let runs = std::mem::take(&mut open.runs);
             if let Some(batch) = batch {
-                open.runs = rebuild(&batch, &runs, &mut open.builder);
+                open.runs = rebuild(&batch, &runs, &mut open.builder, Dropped::NotStored);
             }
         }
         open.builder.set_fence(number);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, BatchReader, RecordRef, RecordView};
 
-use crate::devices::connections::Link;
+use crate::devices::connections::{Dropped, Link};
 
 /// Consecutive records of one connection in a batch.
 #[derive(Clone, Debug)]
@@ -18,17 +18,21 @@ pub(super) struct Run {
     pub(super) begins: usize,
 }
 
-/// Copies the records of open sessions from `batch` into the empty `builder`, and returns their runs.
+/// Copies the records of open sessions from `batch` into the empty `builder`, and returns their runs. The other links
+/// learn that their records are `dropped`.
 ///
 /// If a record is lost here, its session ends, because no later record may be acknowledged. The device resends it in
 /// its next session. The records of that run that were already copied stay, as a run that acknowledges nothing.
-pub(super) fn rebuild(batch: &Bytes, runs: &[Run], builder: &mut BatchBuilder) -> Vec<Run> {
+pub(super) fn rebuild(batch: &Bytes, runs: &[Run], builder: &mut BatchBuilder, dropped: Dropped) -> Vec<Run> {
     let mut kept = Vec::with_capacity(runs.len());
     let mut records = match BatchReader::new(batch.clone()) {
         Ok(records) => records.map(Some).chain(std::iter::repeat_with(|| None)),
         Err(error) => {
             tracing::error!(%error, "an ingest batch is unreadable; closing the sessions of its records");
-            runs.iter().for_each(end);
+            for run in runs {
+                end(run);
+                run.link.report_dropped(dropped);
+            }
             return kept;
         }
     };
@@ -44,8 +48,11 @@ pub(super) fn rebuild(batch: &Bytes, runs: &[Run], builder: &mut BatchBuilder) -
         }
         match (over, builder.count() - before) {
             (false, _) => kept.push(Run { begins, ..run.clone() }),
-            (true, 0) => {}
-            (true, count) => kept.push(Run { count, up_to: 0, begins, ..run.clone() }),
+            (true, 0) => run.link.report_dropped(dropped),
+            (true, count) => {
+                run.link.report_dropped(Dropped::MaybeStored);
+                kept.push(Run { count, up_to: 0, begins, ..run.clone() });
+            }
         }
     }
     kept
@@ -124,7 +131,7 @@ mod tests {
         let (devices, batch, runs) = world([10; 6]);
         devices[1].link.end_up_to(7);
         let mut builder = BatchBuilder::new(64 << 10);
-        let kept = rebuild(&batch, &runs, &mut builder);
+        let kept = rebuild(&batch, &runs, &mut builder, Dropped::NotStored);
         let expected = vec![("a".into(), 2, 2), ("c".into(), 2, 2)];
         assert_eq!(outcome(&kept, &devices), (expected, vec![false, true, false]));
         assert_eq!(builder.count(), 4);
@@ -135,12 +142,12 @@ mod tests {
     fn a_record_that_does_not_fit() {
         let (devices, batch, runs) = world([10, 10, 10, 2000, 10, 10]);
         let mut builder = BatchBuilder::new(1000);
-        let kept = rebuild(&batch, &runs, &mut builder);
+        let kept = rebuild(&batch, &runs, &mut builder, Dropped::NotStored);
         let expected = vec![("a".into(), 2, 2), ("b".into(), 1, 0), ("c".into(), 2, 2)];
         assert_eq!(outcome(&kept, &devices), (expected, vec![false, true, false]));
         // The counts match the records, so the batch can be rebuilt again.
         let batch = builder.finish(Producer::default(), Compression::None).unwrap();
-        let again = rebuild(&batch, &kept, &mut builder);
+        let again = rebuild(&batch, &kept, &mut builder, Dropped::NotStored);
         let expected = vec![("a".into(), 2, 2), ("c".into(), 2, 2)];
         assert_eq!(outcome(&again, &devices).0, expected);
         assert_eq!(builder.count(), 4);
@@ -152,7 +159,7 @@ mod tests {
     fn a_batch_that_can_not_be_read() {
         let (devices, batch, mut runs) = world([10; 6]);
         let mut builder = BatchBuilder::new(64 << 10);
-        let kept = rebuild(&batch.slice(..batch.len() - 1), &runs, &mut builder);
+        let kept = rebuild(&batch.slice(..batch.len() - 1), &runs, &mut builder, Dropped::NotStored);
         assert_eq!(outcome(&kept, &devices), (vec![], vec![true; 3]));
         assert!(builder.is_empty());
         let (devices, batch, _) = world([10; 6]);
@@ -160,7 +167,7 @@ mod tests {
             run.link = registered.link.clone();
         }
         runs[2].count = 3;
-        let kept = rebuild(&batch, &runs, &mut builder);
+        let kept = rebuild(&batch, &runs, &mut builder, Dropped::NotStored);
         let expected = vec![("a".into(), 2, 2), ("b".into(), 2, 2), ("c".into(), 2, 0)];
         assert_eq!(outcome(&kept, &devices), (expected, vec![false, false, true]));
     }
