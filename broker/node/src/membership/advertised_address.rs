@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::peer_operation;
+use crate::placement::conditions::NodeConditions;
 
 /// How long a peer tries to connect to the asking node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,8 +41,15 @@ pub(crate) struct AdvertisedAddress {
 }
 
 impl AdvertisedAddress {
-    /// Asks the peers repeatedly, until all that answer reach this node at `address`.
-    pub(crate) async fn check(self: Arc<Self>, driver: Arc<Driver>, address: String, waits_for_dns: bool) {
+    /// Asks the peers repeatedly, until all that answer reach this node at `address`. While the address is wrong, `conditions`
+    /// lets other nodes lead.
+    pub(crate) async fn check(
+        self: Arc<Self>,
+        driver: Arc<Driver>,
+        conditions: Arc<NodeConditions>,
+        address: String,
+        waits_for_dns: bool,
+    ) {
         let begun = Instant::now();
         let (mut pause, mut has_failed) = (CHECK_BACKOFF.0, false);
         loop {
@@ -58,6 +66,7 @@ impl AdvertisedAddress {
             // A peer may fail once because it is busy, or because both nodes have just started.
             let is_wrong = std::mem::replace(&mut has_failed, failures > successes) && has_failed;
             let is_wrong = is_wrong && (!waits_for_dns || begun.elapsed() >= DNS_WAIT || !peers_connect);
+            conditions.set_wrong_address(is_wrong);
             let problem =
                 is_wrong.then(|| format!("other nodes can't reach it at its advertised address {address}"));
             let before = std::mem::replace(&mut *self.problem.lock(), problem);

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -52,6 +53,9 @@ struct Report {
     /// Release 0.4.0 neither sends nor reads this.
     #[prost(message, optional, tag = "6")]
     space: Option<SpaceReport>,
+    /// Most peers don't reach the node at its advertised address. Release 0.4.0 neither sends nor reads this.
+    #[prost(bool, tag = "7")]
+    has_wrong_address: bool,
 }
 
 impl Report {
@@ -114,13 +118,20 @@ pub(crate) struct NodeConditions {
     polled: Mutex<Conditions>,
     /// The peers to which the last poll couldn't be sent.
     not_sent: Mutex<BTreeSet<NodeId>>,
+    has_wrong_address: AtomicBool,
     spaces: SpaceReports,
 }
 
 impl NodeConditions {
     pub(crate) fn new(driver: Arc<Driver>, control: Control) -> Arc<NodeConditions> {
-        let (disk, polled, not_sent) = Default::default();
-        Arc::new(NodeConditions { driver, control, disk, polled, not_sent, spaces: SpaceReports::new() })
+        let (disk, polled, not_sent, has_wrong_address) = Default::default();
+        let spaces = SpaceReports::new();
+        Arc::new(NodeConditions { driver, control, disk, polled, not_sent, has_wrong_address, spaces })
+    }
+
+    /// Sets whether most peers fail to reach this node at its advertised address.
+    pub(crate) fn set_wrong_address(&self, is_wrong: bool) {
+        self.has_wrong_address.store(is_wrong, Ordering::Relaxed);
     }
 
     pub(crate) fn node(&self) -> NodeId {
@@ -179,6 +190,7 @@ impl NodeConditions {
             reached,
             unreached,
             space: Some(self.disk.space()),
+            has_wrong_address: self.has_wrong_address.load(Ordering::Relaxed),
         })
     }
 
@@ -215,7 +227,10 @@ impl NodeConditions {
         }
         let reported = reports.iter().map(|(node, report)| (*node, report.disk()));
         let disks = reported.chain(old.iter().map(|node| (*node, DiskCondition::default()))).collect();
-        let polled = Conditions { disks, cut_links: links.update(&reports), ..Conditions::default() };
+        let wrong_addresses =
+            reports.iter().filter(|(_, report)| report.has_wrong_address).map(|(node, _)| *node).collect();
+        let polled =
+            Conditions { disks, cut_links: links.update(&reports), wrong_addresses, ..Conditions::default() };
 
         let members = self.members();
         old.retain(|peer| matches!(polled.compare(*peer, this, &members), Comparison::Worse(_)));
@@ -309,9 +324,10 @@ mod tests {
             is_full: true,
             reached: vec![4],
             unreached: vec![5],
-            space: None,
+            ..Report::default()
         };
         assert_eq!(report.encode_to_vec(), [8, 1, 16, 2, 24, 1, 34, 1, 4, 42, 1, 5]);
+        assert_eq!(Report { has_wrong_address: true, ..Report::default() }.encode_to_vec(), [56, 1]);
         let space =
             SpaceReport { free_bytes: 1, reserve_bytes: 2, state_bytes: 3, log_bytes: [(4, 5)].into() };
         let report = Report { space: Some(space), ..Report::default() };

@@ -134,7 +134,8 @@ pub(super) fn start(
     let address = peer_address(config);
     let previous = identity.peers.get(&identity.node).filter(|_| node.memory.starts() > 1);
     let waits_for_dns = advertised_address::waits_for_dns(&address, previous.map(String::as_str));
-    tasks.spawn(admin.readiness.advertised.clone().check(driver.clone(), address, waits_for_dns));
+    let (advertised, conditions) = (admin.readiness.advertised.clone(), admin.readiness.conditions.clone());
+    tasks.spawn(advertised.check(driver.clone(), conditions, address, waits_for_dns));
     tasks.spawn(register(node, admin.readiness.clone(), cluster, ports, operations));
 
     let history = node.memory.clone();

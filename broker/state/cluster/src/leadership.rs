@@ -36,7 +36,7 @@ pub enum Handicap {
     SlowDisk,
     /// Its disk is full.
     FullDisk,
-    /// Some running nodes can't reach it.
+    /// Some running nodes can't reach it, or its advertised address doesn't lead to it.
     CutLink,
     /// An operator has put it into maintenance.
     Maintenance,
@@ -62,6 +62,8 @@ pub struct Conditions {
     pub disks: BTreeMap<NodeId, DiskCondition>,
     /// The pairs of running nodes that can't reach each other. The lower id comes first.
     pub cut_links: BTreeSet<(NodeId, NodeId)>,
+    /// The nodes whose advertised address doesn't lead to them. That counts as a cut link, because clients need the address.
+    pub wrong_addresses: BTreeSet<NodeId>,
     /// The nodes in maintenance.
     pub maintenance: BTreeSet<NodeId>,
 }
@@ -129,7 +131,8 @@ impl Conditions {
     }
 
     fn cut_links_of(&self, node: NodeId) -> usize {
-        self.cut_links.iter().filter(|(one, other)| *one == node || *other == node).count()
+        let to_peers = self.cut_links.iter().filter(|(one, other)| *one == node || *other == node).count();
+        to_peers + usize::from(self.wrong_addresses.contains(&node))
     }
 }
 
@@ -194,6 +197,16 @@ mod tests {
         let cut = Conditions { cut_links: [(NodeId(2), NodeId(3))].into(), ..in_maintenance([FINE; 3]) };
         assert!(successors_of_1(&cut).is_empty());
         assert_eq!(cut.successors(NodeId(2), &VOTERS), [(NodeId(1), Handicap::CutLink)]);
+    }
+
+    #[test]
+    fn a_node_with_a_wrong_address_leads_only_if_all_addresses_are_wrong() {
+        let wrong = |nodes: &[NodeId]| Conditions {
+            wrong_addresses: nodes.iter().copied().collect(),
+            ..with([FINE; 3])
+        };
+        assert_eq!(successors_of_1(&wrong(&VOTERS[..2])), [3]);
+        assert!(successors_of_1(&wrong(&VOTERS)).is_empty());
     }
 
     fn any_disk() -> impl Strategy<Value = DiskCondition> {

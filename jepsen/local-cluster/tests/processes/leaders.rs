@@ -1,4 +1,4 @@
-//! Leaders leave a node that is in maintenance or whose disk is full, and stay where an operator has put them.
+//! Leaders leave a node that is in maintenance, or has a full disk or a wrong address. They stay where an operator has put them.
 
 use std::time::Duration;
 
@@ -44,6 +44,23 @@ fn maintenance_lasts_across_a_restart_until_it_is_ended() {
     issue.run(&mut cluster, "--end", &[]);
     issue.wait_end(&mut cluster);
     cluster.wait_status(|status| status["nodes"][0]["maintenance"] == false && is_balanced(status)).unwrap();
+}
+
+#[test]
+fn a_node_with_a_wrong_address_leads_nothing_until_the_address_is_corrected() {
+    let mut cluster = LocalCluster::start(&THREE).unwrap();
+    cluster.wait_status(is_balanced).unwrap();
+    cluster.node(2).stop().unwrap();
+    cluster.node(2).start(&["--advertise", "127.0.0.99"]).unwrap();
+    cluster.wait_status(|status| status["verdict"].to_string().contains("advertised address")).unwrap();
+    cluster.node(2).wait_ready().unwrap();
+    // Balancing would return a partition to the node within this time.
+    std::thread::sleep(Duration::from_secs(8));
+    cluster.wait_status(|status| others_lead_all(status, 3)).unwrap();
+
+    cluster.node(2).stop().unwrap();
+    cluster.node(2).start(&[]).unwrap();
+    cluster.wait_status(is_balanced).unwrap();
 }
 
 #[test]
