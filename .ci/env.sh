@@ -6,3 +6,7 @@ if rocksdb=$(.ci/rocksdb.sh --where 2>/dev/null); then
   if [ -e "$rocksdb/librocksdb.a" ]; then export ROCKSDB_STATIC=1; else unset ROCKSDB_STATIC; fi
 fi
 unset rocksdb
+# Huge pages make the compiler a few percent faster. Its allocator reads this variable.
+export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
+# Without forced inlining, LZ4 and Zstandard compile several times faster.
+export CFLAGS=${CFLAGS:--DLZ4_FORCE_INLINE=static -DZSTD_NO_INLINE}
