@@ -184,7 +184,7 @@ impl Backup {
 
     /// Release 0.2.0 wrote no origin, but a hub below the level of `Feature::HubOrigin` can only have the empty one.
     fn known_origin(&self) -> Option<&str> {
-        self.origin.as_deref().or((self.level < Feature::HubOrigin.level()).then_some(""))
+        self.origin.as_deref().or((!Feature::HubOrigin.is_enabled_at(self.level)).then_some(""))
     }
 
     /// Whether this is a later backup of the same hub as `earlier`.

@@ -26,7 +26,7 @@ const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Waits until the hub can store enrollments and alarms. Only a data directory of an earlier release needs this time.
 pub(crate) async fn wait_for_level(client: &Client) -> Result<(), CliError> {
     let risen = async {
-        while client.admin().metadata().await?.release.level < Feature::Alarms.level() {
+        while !Feature::Alarms.is_enabled_at(client.admin().metadata().await?.release.level) {
             sleep(LEVEL_POLL_INTERVAL).await;
         }
         Ok(())

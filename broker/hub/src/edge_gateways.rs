@@ -85,7 +85,7 @@ pub(crate) async fn admit(
     let unauthorized = |reason: &str| {
         refused(ErrorCode::IotHubUnauthorized, format!("the gateway {gateway} is refused: {reason}"))
     };
-    if hub.feature_level() < Feature::EdgeGateways.level() {
+    if !hub.supports(Feature::EdgeGateways) {
         return Err(unauthorized("upgrade all nodes, and then run `fleetline cluster upgrade finish`"));
     }
     // This kind of proof makes the leader raise its partition to the level at which revocations are recorded.
@@ -227,7 +227,7 @@ pub async fn follow(hub: Arc<dyn DeviceHub>) {
     let own = Some(NodeId(hub.place().node));
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if hub.feature_level() < Feature::EdgeGateways.level() {
+        if !hub.supports(Feature::EdgeGateways) {
             continue;
         }
         let leaders = hub.leaders().borrow().clone();

@@ -164,11 +164,7 @@ pub enum ChangeError {
 }
 
 fn check_level(cluster: &dyn Cluster) -> Result<(), ChangeError> {
-    if cluster.devices().feature_level() < Feature::NamedStreams.level() {
-        Err(ChangeError::NeedsUpgrade)
-    } else {
-        Ok(())
-    }
+    if !cluster.devices().supports(Feature::NamedStreams) { Err(ChangeError::NeedsUpgrade) } else { Ok(()) }
 }
 
 /// Turns the compaction of a stream with these configs on or off.
@@ -180,7 +176,7 @@ pub fn set_compacted(
     configs: &mut StreamConfigs,
     is_compacted: bool,
 ) -> Result<(), StreamError> {
-    if is_compacted && cluster.devices().feature_level() < Feature::Compaction.level() {
+    if is_compacted && !cluster.devices().supports(Feature::Compaction) {
         let text = "compaction needs feature level 4: upgrade all nodes, and then run `fleetline cluster upgrade finish`";
         return Err(StreamError::InvalidConfig(text.to_owned()));
     }

@@ -31,11 +31,10 @@ pub const HANDOVER_ANNOUNCEMENT: &str = "this hub supports handovers";
 /// # Errors
 /// As [`DeviceHub::sync_settings`].
 pub async fn supports_handovers(hub: &dyn DeviceHub) -> Result<bool, HubError> {
-    let has_level = || hub.feature_level() >= Feature::DeviceMoves.level();
-    if !has_level() {
+    if !hub.supports(Feature::DeviceMoves) {
         hub.sync_settings().await?;
     }
-    Ok(has_level())
+    Ok(hub.supports(Feature::DeviceMoves))
 }
 
 /// A device that wants to register. Nothing about it has been verified.

@@ -252,7 +252,7 @@ impl Recovery {
                  from both (`fleetline recover --survey`)"
             )));
         }
-        let may_raise_level = self.level_known_by_all >= Feature::CompatibilityOptions.level();
+        let may_raise_level = Feature::CompatibilityOptions.is_enabled_at(self.level_known_by_all);
         Ok(Recovery { others_continue: true, others: BTreeMap::new(), may_raise_level, ..self })
     }
 
@@ -266,13 +266,13 @@ impl Recovery {
     /// The hub's feature level after the recovery. A survivor without the control group leaves raising it to another survivor.
     fn level_afterward(&self) -> u32 {
         let rises = self.may_raise_level && (self.needs_higher_level() || !self.others_continue);
-        let is_low = self.cluster_level < Feature::StreamOrigins.level();
+        let is_low = !Feature::StreamOrigins.is_enabled_at(self.cluster_level);
         if rises && is_low { Feature::CompatibilityOptions.level() } else { self.cluster_level }
     }
 
     /// Whether streams may be lost, and the level is too low to start their successors above their offsets.
     fn needs_higher_level(&self) -> bool {
-        self.cluster_level < Feature::StreamOrigins.level()
+        !Feature::StreamOrigins.is_enabled_at(self.cluster_level)
             && self.groups.iter().any(|replica| replica.group() == GroupId::CONTROL)
     }
 

@@ -205,7 +205,8 @@ impl SettingsLease {
     fn grantor(&self) -> Grantor {
         let state = self.control.view();
         let has_earlier_release = !state.nodes.is_empty()
-            && state.level_known_by_all().max(state.settings.feature_level) < Feature::SettingsLease.level();
+            && !Feature::SettingsLease
+                .is_enabled_at(state.level_known_by_all().max(state.settings.feature_level));
         match (self.control.is_alone(), has_earlier_release) {
             (true, _) => Grantor::Nobody,
             (false, true) => Grantor::Leader,

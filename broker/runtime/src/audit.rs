@@ -81,7 +81,7 @@ impl Service for AuditReplication {
 }
 
 fn is_replicated(cluster: &dyn Cluster) -> bool {
-    cluster.devices().feature_level() >= Feature::AuditReplication.level()
+    cluster.devices().supports(Feature::AuditReplication)
 }
 
 /// Whether a response should wait for the copy of its line. That is useless without another node.

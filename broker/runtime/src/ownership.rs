@@ -98,7 +98,7 @@ pub async fn delete(devices: &dyn DeviceHub, section: &str, key: &str) -> Result
 ///
 /// A failure is only logged, because revoking access must not depend on a further partition.
 pub async fn release(devices: &dyn DeviceHub, section: &str, key: &str) {
-    if devices.feature_level() < Feature::HubFile.level() {
+    if !devices.supports(Feature::HubFile) {
         return;
     }
     if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, delete(devices, section, key)).await, Ok(Ok(()))) {

@@ -124,7 +124,7 @@ impl TrimsRow {
         for (topic, end) in topics.iter().zip(&searched.ends) {
             row.deleted.extend(self.deleted_end(topic, range.start).map(|end| (topic.clone(), end)));
             row.planned.extend(end.map(|end| (topic.clone(), end)));
-            if level >= Feature::StableOffsets.level() {
+            if Feature::StableOffsets.is_enabled_at(level) {
                 let bound = self.bound(topic, range.start);
                 let without_record = if searched.from > range.start.0 { searched.from } else { bound };
                 row.bounds.insert(topic.clone(), bound);
@@ -161,7 +161,7 @@ pub async fn before_trim(cluster: &dyn Cluster, partition: PartitionId, range: R
         };
         attempt(partition, WRITE_TIMEOUT, TRIMS.update(devices.as_ref(), partition, FIRST_KEY, change)).await;
     }
-    if !partition.is_of_devices() || level < Feature::NamedStreams.level() {
+    if !partition.is_of_devices() || !Feature::NamedStreams.is_enabled_at(level) {
         return;
     }
     let mut topics: Vec<String> = devices.settings().topic_streams.keys().cloned().collect();
@@ -278,8 +278,7 @@ pub async fn topic_start(
     event_hub: Option<&str>,
     start: Offset,
 ) -> Result<Offset, HubError> {
-    if !partition.is_of_devices() || start.0 == 0 || devices.feature_level() < Feature::StableOffsets.level()
-    {
+    if !partition.is_of_devices() || start.0 == 0 || !devices.supports(Feature::StableOffsets) {
         return Ok(start);
     }
     Ok(Offset(read(devices, partition, KEY).await?.topic_start(event_hub.unwrap_or(HUB_TOPIC), start)))

@@ -79,7 +79,7 @@ impl Startup {
         while !api.is_working() {
             sleep(START_POLL_INTERVAL).await;
         }
-        if api.feature_level() < Feature::HubFile.level() {
+        if !Feature::HubFile.is_enabled_at(api.feature_level()) {
             tracing::warn!(
                 "the hub file will be applied when the cluster reaches feature level {needed}",
                 needed = Feature::HubFile.level()
@@ -87,7 +87,7 @@ impl Startup {
             api.release_readiness();
             self.is_first_start = false;
             self.file = None;
-            while api.feature_level() < Feature::HubFile.level() {
+            while !Feature::HubFile.is_enabled_at(api.feature_level()) {
                 sleep(LEVEL_POLL_INTERVAL).await;
             }
         }

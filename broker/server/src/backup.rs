@@ -325,7 +325,7 @@ async fn create_one(
         }
         Err(error) => return Err(failed(error)),
     };
-    if made.backup.level >= Feature::HubOrigin.level() {
+    if Feature::HubOrigin.is_enabled_at(made.backup.level) {
         let change =
             ClusterChange::BackupMade { took: begun.elapsed(), warn_after: args.schedule().age_limit() };
         if let Err(error) = nodes.admin.change(change).await {
@@ -342,8 +342,8 @@ async fn create_one(
 async fn has_nodes_without_backups(admin: &Admin) -> bool {
     admin.metadata().await.is_ok_and(|metadata| {
         let known = &metadata.release.known;
-        metadata.release.level < Feature::Backups.level()
-            && (known.is_empty() || known.iter().any(|(_, level)| *level < Feature::Backups.level()))
+        !Feature::Backups.is_enabled_at(metadata.release.level)
+            && (known.is_empty() || known.iter().any(|(_, level)| !Feature::Backups.is_enabled_at(*level)))
     })
 }
 

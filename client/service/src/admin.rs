@@ -84,8 +84,9 @@ impl Admin {
     pub(crate) async fn catalog(&self) -> Result<StreamCatalog, ClientError> {
         // A node of an earlier release would close the connection. A cluster with such a node has no streams.
         let Release { level, known, .. } = self.metadata().await?.release;
-        if level < Feature::NamedStreams.level()
-            && (known.is_empty() || known.iter().any(|(_, known)| *known < Feature::NamedStreams.level()))
+        if !Feature::NamedStreams.is_enabled_at(level)
+            && (known.is_empty()
+                || known.iter().any(|(_, known)| !Feature::NamedStreams.is_enabled_at(*known)))
         {
             return Ok(StreamCatalog::default());
         }

@@ -42,6 +42,6 @@ impl RecordCounter {
 
     /// A node of an earlier release would close the connection if it were asked.
     async fn may_have_gaps(&self) -> Result<bool, ClientError> {
-        Ok(self.admin.metadata().await?.release.level >= Feature::StableOffsets.level())
+        Ok(Feature::StableOffsets.is_enabled_at(self.admin.metadata().await?.release.level))
     }
 }

@@ -53,7 +53,8 @@ impl PlacementAdmin {
     ) -> Result<u32, ClientError> {
         // A node of an earlier release would close the connection.
         let known = self.admin.metadata().await?.release.known;
-        if known.iter().map(|(_, level)| *level).min().unwrap_or(0) < Feature::ReplicationFactor.level() {
+        if !Feature::ReplicationFactor.is_enabled_at(known.iter().map(|(_, level)| *level).min().unwrap_or(0))
+        {
             let text =
                 "showing or changing the replication factor needs feature level 4: upgrade all nodes first";
             return Err(HubError::Invalid(text.to_owned()).into());
@@ -72,7 +73,7 @@ impl PlacementAdmin {
     /// # Errors
     /// [`ClientError`]. The call can be repeated safely.
     pub async fn drain(&self, node: NodeId, fewer_replicas: bool) -> Result<(), ClientError> {
-        if self.admin.metadata().await?.release.level < Feature::CheckedDrains.level() {
+        if !Feature::CheckedDrains.is_enabled_at(self.admin.metadata().await?.release.level) {
             return self.admin.change(ClusterChange::Drain(node)).await;
         }
         let request = Request::DrainNode { node, fewer_replicas };

@@ -54,7 +54,7 @@ pub fn check_length(text: &str, level: impl FnOnce() -> u32) -> Result<(), Inval
         0 => Err(InvalidTopic::Empty),
         1..=TOPIC_BYTES_MAX => Ok(()),
         bytes => {
-            if level() < Feature::LongMqttTopics.level() {
+            if !Feature::LongMqttTopics.is_enabled_at(level()) {
                 return Err(InvalidTopic::NeedsLevel);
             }
             if bytes > LONG_TOPIC_BYTES_MAX { Err(InvalidTopic::TooLong) } else { Ok(()) }

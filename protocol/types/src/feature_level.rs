@@ -1,7 +1,8 @@
 //! The feature levels, and the [`Feature`]s that each level adds.
 //!
 //! A cluster uses a feature only when all its nodes know it, so that the previous release can read everything until the level
-//! rises. Write `level >= Feature::Routes.level()`, and never compare a level with a number.
+//! rises. Ask [`Feature::is_enabled_at`], and never compare a level with a number. Services and front ends ask through
+//! `DeviceHub::supports` and `DeviceHub::require` in `fleetline-hub`.
 //!
 //! Invariant: the level of a released feature never changes, because replicas must apply old entries in the same way.
 //!
@@ -27,6 +28,8 @@ pub enum Feature {
     HealthReports,
     /// Hub settings of more than the original size limit, which have their own kind of command.
     LargeSettings,
+    /// The command that marks the log position at which replicas compare their state.
+    ReplicaMarks,
     /// MQTT topics and their partitions.
     Topics,
 
@@ -205,6 +208,12 @@ pub enum Feature {
 }
 
 impl Feature {
+    /// Whether a cluster, a partition or a node at `level` has this feature.
+    #[inline]
+    pub const fn is_enabled_at(self, level: u32) -> bool {
+        level >= self.level()
+    }
+
     /// The first feature level with this feature.
     pub const fn level(self) -> u32 {
         match self {
@@ -213,6 +222,7 @@ impl Feature {
             | Feature::FullMesh
             | Feature::HealthReports
             | Feature::LargeSettings
+            | Feature::ReplicaMarks
             | Feature::Topics => 2,
             Feature::BridgeFilters
             | Feature::DurableFunctions
@@ -295,5 +305,15 @@ impl Feature {
             | Feature::WorkflowStreams => 4,
             Feature::CompatibilityOptions | Feature::FiveControlVoters | Feature::ManyTopicPartitions => 5,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_feature_is_enabled_from_its_level_on() {
+        assert_eq!([2, 3, 4].map(|level| Feature::Routes.is_enabled_at(level)), [false, true, true]);
     }
 }

@@ -112,7 +112,7 @@ impl HubFileApi {
         let file = File::read(&mut request).await?;
         let mut context = self.context(&request, file.allows_short_keys).await?;
         context.principal = context.current_caller().await?;
-        if context.devices.feature_level() < Feature::HubFile.level() {
+        if !context.devices.supports(Feature::HubFile) {
             return respond(&Report { needs_upgrade: true, ..Report::default() }, &[]);
         }
         let mut planned = planning::plan(&context, file).await?;

@@ -295,7 +295,7 @@ impl Service for StreamsApi {
 
     fn health_issues(&self) -> Vec<Finding> {
         let (devices, level) = (self.cluster.devices(), Feature::KafkaExtensions.level());
-        if devices.feature_level() >= level {
+        if devices.supports(Feature::KafkaExtensions) {
             return Vec::new();
         }
         let policies = devices.settings().json(&POLICIES);

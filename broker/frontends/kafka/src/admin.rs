@@ -32,7 +32,7 @@ const DEFAULT_COUNT: i32 = -1;
 /// A policy that is restricted to streams manages them only from feature level 4 on. Until then, a notice names the policy.
 fn level_allows_changes(client: Client<'_>) -> bool {
     client.login.principal.may(Action::WriteStreams, Resource::Hub)
-        || client.front.devices.feature_level() >= Feature::KafkaExtensions.level()
+        || client.front.devices.supports(Feature::KafkaExtensions)
 }
 
 /// Authorizes a change of a stream, runs it, and writes its line in the audit log.

@@ -78,7 +78,7 @@ pub(crate) fn of_new_topic(
 /// Below feature level 4, the catalog can't store configs. A topic with the policy `compact` then keeps all records.
 fn fit_to_level(client: Client<'_>, configs: &mut StreamConfigs) -> Result<(), StreamError> {
     let needed = Feature::KafkaExtensions.level();
-    if client.front.devices.feature_level() >= needed {
+    if client.front.devices.supports(Feature::KafkaExtensions) {
         return Ok(());
     }
     if !RecordRules::of(Some(&*configs)).keeps_time {

@@ -59,7 +59,7 @@ async fn delete_in_topic(
     if !matches!(&topic.content, Content::Named(stream) if !stream.retention.keep_all) {
         return refuse("records can be deleted only from a named stream whose cleanup.policy has delete");
     }
-    if client.front.devices.feature_level() < Feature::Compaction.level() {
+    if !client.front.devices.supports(Feature::Compaction) {
         return refuse("deleting records needs feature level 4; run `fleetline cluster upgrade finish`");
     }
     for chunk in asked.partitions.chunks(CONCURRENCY) {

@@ -560,7 +560,7 @@ impl Cursor<'_> {
         }
         let found = if self.topic.is_named() {
             front.after_first_gap(self.partition, Offset(start)).await
-        } else if front.devices.feature_level() >= Feature::StableOffsets.level() {
+        } else if front.devices.supports(Feature::StableOffsets) {
             let event_hub = self.topic.event_hub_name();
             let end = empty_topic_end(front.devices.as_ref(), self.partition, event_hub, Offset(start)).await;
             end.map(|end| end.min(Offset(start)))

@@ -165,7 +165,7 @@ impl KafkaGroupStatus {
     }
 
     fn has_groups(&self) -> bool {
-        self.front.devices.feature_level() >= Feature::Kafka.level()
+        self.front.devices.supports(Feature::Kafka)
     }
 }
 

@@ -94,7 +94,7 @@ impl Groups {
         let _leadership = self.coordinators.leadership(partition, term);
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
-            if self.devices.feature_level() >= Feature::Kafka.level()
+            if self.devices.supports(Feature::Kafka)
                 && let Err(error) = self.delete_expired(partition).await
             {
                 tracing::debug!(%partition, %error, "can't look for expired Kafka groups");

@@ -107,7 +107,7 @@ impl Login {
         if !actions.into_iter().any(|action| principal.may(action, Resource::AnyStream)) {
             return Err(format!("the policy {policy:?} may not read or send events"));
         }
-        if front.devices.feature_level() < Feature::Kafka.level() {
+        if !front.devices.supports(Feature::Kafka) {
             return Err(format!(
                 "Kafka clients need feature level {needed}: upgrade all nodes, and then run `fleetline cluster \
                  upgrade finish`",

@@ -155,7 +155,7 @@ impl Producing {
         }
         let batch = size.decode(version, sent)?;
         let now = TimestampMs(client.front.devices.now_ms());
-        let has_extensions = client.front.devices.feature_level() >= Feature::KafkaExtensions.level();
+        let has_extensions = client.front.devices.supports(Feature::KafkaExtensions);
         let intake = Intake {
             now,
             keeps_stamps: topic.is_named(),

@@ -10,7 +10,7 @@ use fleetline_devices::{
     ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, DeviceReply, ErrorReply, Op, Request, Wake,
 };
 use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
-use fleetline_types::{NodeId, PartitionId, Term};
+use fleetline_types::{Feature, NodeId, PartitionId, Term};
 use tokio::sync::watch;
 
 use super::refusals::DeviceRefusal;
@@ -73,6 +73,24 @@ pub trait DeviceHub: Send + Sync + 'static {
     /// The cluster's feature level as this node knows it.
     fn feature_level(&self) -> u32 {
         1
+    }
+
+    /// Whether the cluster's feature level allows a feature.
+    fn supports(&self, feature: Feature) -> bool {
+        feature.is_enabled_at(self.feature_level())
+    }
+
+    /// Refuses a request for a feature that the cluster doesn't support yet. `what_needs` begins the message, as in
+    /// "routes need".
+    ///
+    /// # Errors
+    /// The feature level is too low.
+    fn require(&self, feature: Feature, what_needs: &str) -> Result<(), LevelTooLow> {
+        let current = self.feature_level();
+        if feature.is_enabled_at(current) {
+            return Ok(());
+        }
+        Err(LevelTooLow { what_needs: what_needs.to_owned(), needed: feature.level(), current })
     }
 
     /// Changes a hub setting if it still has the expected version. If the setting holds credentials, this returns only when no
@@ -151,6 +169,20 @@ pub enum LeaseState {
     Expired,
     /// A renewal has failed. Connections that rest on such credentials must close too.
     Lost,
+}
+
+/// The refusal of [`DeviceHub::require`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{what_needs} feature level {needed}: upgrade all nodes, then run `fleetline cluster upgrade finish`"
+)]
+pub struct LevelTooLow {
+    /// The subject and the verb of the message.
+    pub what_needs: String,
+    /// The level of the feature.
+    pub needed: u32,
+    /// The level of the cluster.
+    pub current: u32,
 }
 
 /// Why a request to a leader failed.

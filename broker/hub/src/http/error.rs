@@ -9,7 +9,7 @@ use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode, http_body};
 use http::{Response, StatusCode};
 use serde_json::Value;
 
-use crate::devices::hub::AskError;
+use crate::devices::hub::{AskError, LevelTooLow};
 use crate::devices::identities::InvalidField;
 use crate::devices::methods::MethodError;
 use crate::http::body::BodyError;
@@ -182,6 +182,12 @@ impl From<AskError> for RestError {
     }
 }
 
+impl From<LevelTooLow> for RestError {
+    fn from(error: LevelTooLow) -> RestError {
+        RestError::coded(ErrorCode::InvalidOperation, error.to_string())
+    }
+}
+
 impl From<MethodError> for RestError {
     fn from(error: MethodError) -> RestError {
         match error {
@@ -222,5 +228,21 @@ impl From<BodyError> for RestError {
             BodyError::Unreadable(_) => RestError::invalid(text),
             BodyError::TimedOut => RestError::new(StatusCode::REQUEST_TIMEOUT, text),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_low_feature_level_keeps_its_released_status_and_text() {
+        let error =
+            RestError::from(LevelTooLow { what_needs: "routes need".to_owned(), needed: 3, current: 2 });
+        assert_eq!(error.status, StatusCode::BAD_REQUEST);
+        assert_eq!(
+            error.text,
+            "routes need feature level 3: upgrade all nodes, then run `fleetline cluster upgrade finish`"
+        );
     }
 }

@@ -131,11 +131,11 @@ impl Partition {
     /// Changes devices; a refusal is in the reply.
     pub(super) fn change(&self, command: DeviceCommand, now_ms: u64) -> Result<DeviceReply, HubError> {
         let mut command = DeviceCommand { now_ms, ..command };
-        if self.streams().level().map_err(broken)? < Feature::UniqueEtags.level() {
+        if !Feature::UniqueEtags.is_enabled_at(self.streams().level().map_err(broken)?) {
             command.leave_out_level_4();
         }
         // Fields of level 2 are applied even at level 1, so that tests of sessions don't need to raise the level.
-        if command.level() >= Feature::Fleet.level()
+        if Feature::Fleet.is_enabled_at(command.level())
             && let Err(error) = command.fit_level(self.streams().level().map_err(broken)?)
         {
             return Ok(error.reply());

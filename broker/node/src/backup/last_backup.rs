@@ -82,7 +82,7 @@ pub(crate) async fn record(
     took: Duration,
     limit: Option<Duration>,
 ) -> Result<(), HubError> {
-    if control.view().settings.feature_level < Feature::HubOrigin.level() {
+    if !Feature::HubOrigin.is_enabled_at(control.view().settings.feature_level) {
         let text = "backups are recorded once the upgrade is finished: `fleetline cluster upgrade finish`";
         return Err(HubError::Invalid(text.to_owned()));
     }

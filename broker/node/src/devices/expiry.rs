@@ -139,7 +139,7 @@ impl NodeDevices {
             return Ok(());
         }
         let level = members.settings.feature_level;
-        let fence = level >= Feature::SessionFences.level();
+        let fence = Feature::SessionFences.is_enabled_at(level);
         if fence {
             Box::pin(partition.follow_level(level)).await?;
         }

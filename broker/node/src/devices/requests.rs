@@ -113,7 +113,7 @@ impl NodeDevices {
             Request::GuardedAppend(_) => Feature::GuardedAppend.level(),
             _ => 1,
         };
-        if needed < Feature::Fleet.level() {
+        if !Feature::Fleet.is_enabled_at(needed) {
             return Ok(());
         }
         // A node admits an IoT Edge gateway only after the cluster has reached that level, which this node may not know yet.

@@ -105,8 +105,7 @@ impl NodeDevices {
             Request::Commands(_) | Request::Desired(_) => &self.batches.reads,
             _ => return Ok(None),
         };
-        if request.encoded_len() > REQUEST_BYTES_MAX || self.feature_level() < Feature::SessionBatches.level()
-        {
+        if request.encoded_len() > REQUEST_BYTES_MAX || !self.supports(Feature::SessionBatches) {
             return Ok(None);
         }
         let batched = queues.ask((partition, node), DeviceRequest { request: Some(request.clone()) }).await?;

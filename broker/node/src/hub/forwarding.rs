@@ -247,7 +247,8 @@ impl ForwardingHub {
     /// The gaps of a partition, unless its leader must be asked.
     fn known_gaps(&self, partition: PartitionId) -> Option<Gaps> {
         // A leader of an earlier release doesn't know the request.
-        let may_have_gaps = self.hub.control.view().settings.feature_level >= Feature::StableOffsets.level();
+        let may_have_gaps =
+            Feature::StableOffsets.is_enabled_at(self.hub.control.view().settings.feature_level);
         if !may_have_gaps {
             return Some(Gaps::default());
         }

@@ -161,7 +161,9 @@ pub(crate) async fn greet_all(driver: &Driver, state: &ControlState, listen: Soc
             continue;
         } else if !reached.contains(node) {
             format!("node {} is running, but can't be reached at {}", node.0, member.peer_address)
-        } else if member.feature_level >= Feature::FullMesh.level() && !transport.has_connection_from(*node) {
+        } else if Feature::FullMesh.is_enabled_at(member.feature_level)
+            && !transport.has_connection_from(*node)
+        {
             format!("node {} is running, but has not connected to this node yet", node.0)
         } else {
             links.linked += 1;

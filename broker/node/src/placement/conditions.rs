@@ -260,7 +260,7 @@ impl NodeConditions {
         if !self.driver.transport().is_up(peer) {
             return Answer::Silence;
         }
-        if member.feature_level < Feature::MaintenanceMode.level() {
+        if !Feature::MaintenanceMode.is_enabled_at(member.feature_level) {
             return Answer::OldRelease;
         }
         let operation = peer_operation::CONDITION;

@@ -62,7 +62,7 @@ fn maintenance(state: &ControlState, node: NodeId, is_on: bool) -> Result<Bytes,
     if !state.nodes.contains_key(&node) {
         return Err(HubError::NotFound(format!("node {}", node.0)));
     }
-    if is_on && state.settings.feature_level < Feature::MaintenanceMode.level() {
+    if is_on && !Feature::MaintenanceMode.is_enabled_at(state.settings.feature_level) {
         return Err(HubError::Invalid(format!(
             "maintenance mode needs feature level {needed}: see `fleetline cluster upgrade`",
             needed = Feature::MaintenanceMode.level()

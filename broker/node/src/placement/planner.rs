@@ -137,7 +137,7 @@ impl Planner {
         };
         // A node behind a one-way firewall would accept replicas, and then couldn't lead them.
         let is_mute = |node: &NodeId| {
-            state.nodes[node].feature_level >= Feature::FullMesh.level()
+            Feature::FullMesh.is_enabled_at(state.nodes[node].feature_level)
                 && !self.driver.transport().has_connection_from(*node)
         };
         let down = others.iter().copied().filter(|node| !alive.contains(node) || is_mute(node)).collect();

@@ -158,7 +158,7 @@ async fn retire_stream_numbers(driver: &Driver, control: &Control, data: &DataDi
         catalog.skip_to(highest + 1);
     }
     catalog.skip_to(number_after_loss(catalog.next_number(), now_ms()));
-    if recovery.raises_level || state.settings.feature_level >= Feature::StreamOrigins.level() {
+    if recovery.raises_level || Feature::StreamOrigins.is_enabled_at(state.settings.feature_level) {
         catalog.begin_origin(now_ms());
     }
     let name = CATALOG_SETTING.to_owned();
@@ -179,7 +179,7 @@ async fn retire_stream_numbers(driver: &Driver, control: &Control, data: &DataDi
 /// each survivor has run `recover` with this release, and lost nodes can't return.
 async fn raise_level(control: &Control) -> Result<(), String> {
     let (state, to) = (control.view(), Feature::CompatibilityOptions.level());
-    if state.settings.feature_level >= Feature::StreamOrigins.level() {
+    if Feature::StreamOrigins.is_enabled_at(state.settings.feature_level) {
         return Ok(());
     }
     for member in state.nodes.values().filter(|member| member.feature_level < to) {

@@ -144,7 +144,8 @@ impl Registration {
         // node creates the cluster, or the leader may run release 0.1.0 and can't answer.
         let is_founder = this == NodeId(1) && !state.settings.cluster.is_empty() && state.nodes.is_empty();
         let mut others = state.nodes.iter().filter(|(node, _)| **node != this);
-        let has_first_release = others.any(|(_, member)| member.feature_level < Feature::FullMesh.level());
+        let has_first_release =
+            others.any(|(_, member)| !Feature::FullMesh.is_enabled_at(member.feature_level));
         match self.membership.is_member().await {
             Some(true) => {}
             Some(false) => return Err("the cluster has removed this node".to_owned()),

@@ -38,7 +38,7 @@ impl Nodes for Cluster<'_> {
 
     async fn origin(&self) -> Result<Option<String>, Refusal> {
         // Below that level the hub has no origin, and its nodes may not support the request.
-        if self.metadata().await?.release.level < Feature::HubOrigin.level() {
+        if !Feature::HubOrigin.is_enabled_at(self.metadata().await?.release.level) {
             return Ok(Some(String::new()));
         }
         let text = self.admin.report(Report::Origin).await.map_err(refusal)?;
@@ -47,7 +47,7 @@ impl Nodes for Cluster<'_> {
 
     async fn time_ms(&self) -> Result<Option<u64>, Refusal> {
         // The report was introduced together with the origin, and its time only after release 0.3.0.
-        if self.metadata().await?.release.level < Feature::HubOrigin.level() {
+        if !Feature::HubOrigin.is_enabled_at(self.metadata().await?.release.level) {
             return Ok(None);
         }
         let text = self.admin.report(Report::Readiness).await.map_err(refusal)?;

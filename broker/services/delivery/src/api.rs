@@ -15,7 +15,6 @@ use fleetline_access::route::Route;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest};
-use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::Service;
 use fleetline_types::Feature;
 use fleetline_types::utc::format_time;
@@ -207,26 +206,10 @@ impl RestApi for ResourceManager {
     }
 }
 
-/// The refusal of a request that needs a higher feature level. `what_needs` begins the sentence.
-fn needs_upgrade(what_needs: &str, feature: Feature) -> RestError {
-    let text = format!(
-        "{what_needs} feature level {}: upgrade all nodes, then run `fleetline cluster upgrade finish`",
-        feature.level()
-    );
-    RestError::coded(ErrorCode::InvalidOperation, text)
-}
-
 impl Delivery {
-    fn require_level(&self) -> Result<(), RestError> {
-        if self.devices.feature_level() >= Feature::Routes.level() {
-            return Ok(());
-        }
-        Err(needs_upgrade("routes need", Feature::Routes))
-    }
-
     /// The endpoint or other owner that a request's path names. Another node may have just created it.
     async fn named_outbox(&self, name: &str) -> Result<Arc<Outbox>, RestError> {
-        self.require_level()?;
+        self.devices.require(Feature::Routes, "routes need")?;
         if let Ok(outbox) = self.outbox(name) {
             return Ok(outbox);
         }

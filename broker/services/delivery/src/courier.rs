@@ -354,8 +354,7 @@ impl Courier {
 
     /// Returns whether a sender can wait apart from the others, and fences earlier couriers if that matters.
     async fn prepare_isolation(&self, outlet: &Outlet) -> Result<bool, HubError> {
-        let isolates = !outlet.limits.is_ordered
-            && self.outbox.devices.feature_level() >= Feature::WaitingSenders.level();
+        let isolates = !outlet.limits.is_ordered && self.outbox.devices.supports(Feature::WaitingSenders);
         if isolates && (outlet.limits.stores_positions || self.owner.needs_fencing()) {
             self.parking.claim(self.term).await?;
         }

@@ -14,7 +14,7 @@ pub(crate) fn split_name(owner: &str) -> Option<(&str, &str)> {
 
 /// Whether an owner may store waiting messages and dead letters. Release 0.3.0 knows only those of endpoints, and deletes others.
 pub(crate) fn may_park(owner: &str, devices: &dyn DeviceHub) -> bool {
-    split_name(owner).is_none() || devices.feature_level() >= Feature::WaitingSenders.level()
+    split_name(owner).is_none() || devices.supports(Feature::WaitingSenders)
 }
 
 /// The failure of an output that is retried, because its owner [may not park](may_park) it.

@@ -376,7 +376,7 @@ impl Twins<'_> {
         firsts.retain(|key, offset| !self.covers(key, Offset(*offset)));
         let mut wanted: Vec<(DeviceKey, u64)> = firsts.into_iter().collect();
         while !wanted.is_empty() {
-            let found = if self.devices.feature_level() >= Feature::RouteHistory.level() {
+            let found = if self.devices.supports(Feature::RouteHistory) {
                 self.ask(FleetAsk::twins_at(wanted.clone())).await?.twins_at
             } else {
                 self.current(&wanted).await?

@@ -240,8 +240,7 @@ impl Delivery {
         for endpoint in &endpoints {
             tasks.insert(TaskKey::Prepare(endpoint.name.clone()), Task::Prepare(endpoint.clone()));
         }
-        let has_history =
-            settings.version(&ROUTING) > 0 && self.devices.feature_level() >= Feature::RouteHistory.level();
+        let has_history = settings.version(&ROUTING) > 0 && self.devices.supports(Feature::RouteHistory);
         let mut histories = self.histories.lock();
         let mut previous = std::mem::take(&mut *histories);
         for (partition, origin) in partitions::all(&*self.cluster) {

@@ -10,7 +10,6 @@ use fleetline_hub::cluster::{Cluster, ServiceId};
 use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
 use fleetline_hub::http::rest::RestError;
 pub(crate) use fleetline_hub::search::Selected;
-use fleetline_iothub::errors::ErrorCode;
 use fleetline_query::{Filter, Table, UPDATE_FIELDS};
 use fleetline_runtime::Codec;
 use fleetline_runtime::leader::leading_term;
@@ -99,39 +98,17 @@ impl Fleet {
 
     /// Whether the cluster's feature level allows fleet management.
     pub(crate) fn is_enabled(&self) -> bool {
-        self.has(Feature::Fleet)
-    }
-
-    /// Refuses a request below that level. `feature` is a plural, such as "jobs".
-    pub(crate) fn require_level(&self, feature: &str) -> Result<(), RestError> {
-        self.require(Feature::Fleet, feature)
-    }
-
-    /// Whether the cluster's feature level allows this feature.
-    pub(crate) fn has(&self, feature: Feature) -> bool {
-        self.devices.feature_level() >= feature.level()
+        self.devices.supports(Feature::Fleet)
     }
 
     /// Refuses to store a condition with a field that some node may not know.
     pub(crate) fn require_fields(&self, filter: &Filter) -> Result<(), RestError> {
         for path in filter.paths() {
             if let Some(root) = path.0.first().filter(|name| UPDATE_FIELDS.contains(&name.as_str())) {
-                self.require(Feature::RolloutOperations, &format!("conditions on {root}"))?;
+                self.devices.require(Feature::RolloutOperations, &format!("conditions on {root} need"))?;
             }
         }
         Ok(())
-    }
-
-    /// Like [`Fleet::require_level`], for any feature.
-    pub(crate) fn require(&self, needed: Feature, feature: &str) -> Result<(), RestError> {
-        if self.has(needed) {
-            return Ok(());
-        }
-        let text = format!(
-            "{feature} need feature level {needed}: upgrade all nodes, then run `fleetline cluster upgrade finish`",
-            needed = needed.level()
-        );
-        Err(RestError::coded(ErrorCode::InvalidOperation, text))
     }
 
     /// The identities of a partition that match a filter, in key order. A page can be empty and still have a next key.

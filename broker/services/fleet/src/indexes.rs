@@ -20,7 +20,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_runtime::Service;
 use fleetline_runtime::leader::{leading_term, supervise};
 use fleetline_settings::definitions::fleet::FLEET;
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -45,7 +45,7 @@ impl Indexes {
 
     async fn list(self: Arc<Self>) -> RestResult {
         let fleet = &self.fleet;
-        fleet.require_level("indexes")?;
+        fleet.devices.require(Feature::Fleet, "indexes need")?;
         let rows = fleet.in_all_partitions(|partition| read(fleet, partition)).await?;
         let entry = |path: &str, is_built_in: bool, complete: usize| json!({ "path": path, "builtIn": is_built_in, "completePartitions": complete, "partitions": rows.len() });
         let built_in = rows.iter().filter(|row| row.built_in_complete).count();
@@ -142,7 +142,6 @@ mod tests {
     use fleetline_devices::DeviceKey;
     use fleetline_hub::devices::hub::LeaseState;
     use fleetline_hub::memory::Fate;
-    use fleetline_types::Feature;
 
     use super::*;
     use crate::testkit::{World, create, hub_before_upgrade, memory_hub, until};

@@ -34,10 +34,10 @@ pub(crate) fn value<'a>(
     before: Option<&StoredApp>,
     level: u32,
 ) -> Result<&'a str, FunctionsError> {
-    let needed = Feature::FunctionRules.level();
+    let (has_rules, needed) = (Feature::FunctionRules.is_enabled_at(level), Feature::FunctionRules.level());
     match settings.get(SETTING).map(String::as_str) {
-        None => Ok(before.map_or(if level >= needed { AZURE } else { INHERITED }, of_version)),
-        Some(AZURE) if level < needed => Err(FunctionsError::Invalid(format!(
+        None => Ok(before.map_or(if has_rules { AZURE } else { INHERITED }, of_version)),
+        Some(AZURE) if !has_rules => Err(FunctionsError::Invalid(format!(
             "{SETTING}={AZURE} needs feature level {needed}; see `fleetline cluster upgrade`"
         ))),
         Some(known @ (AZURE | CLASSIC | INHERITED)) => Ok(known),

@@ -142,7 +142,7 @@ pub(crate) fn partition_of(devices: &dyn DeviceHub, device: &str) -> PartitionId
 
 /// Whether the cluster's feature level allows monitors.
 pub(crate) fn has_monitors(devices: &dyn DeviceHub) -> bool {
-    devices.feature_level() >= Feature::Alarms.level()
+    devices.supports(Feature::Alarms)
 }
 
 /// Asks the monitor of a partition.

@@ -47,7 +47,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use data_encoding::HEXLOWER;
-use fleetline_dps::DpsError;
 use fleetline_hub::cluster::{Cluster, ServiceId};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::DeviceHub;
@@ -58,7 +57,6 @@ use fleetline_runtime::Service;
 use fleetline_runtime::health::Finding;
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::Router;
-use fleetline_types::Feature;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -107,19 +105,6 @@ impl Provisioning {
             })
             .serve(&*service.cluster);
         service
-    }
-
-    /// Nodes of earlier releases neither serve enrollments nor treat them correctly after a restore.
-    fn require_level(&self) -> Result<(), DpsError> {
-        let level = self.devices.feature_level();
-        if level >= Feature::Provisioning.level() {
-            return Ok(());
-        }
-        Err(DpsError::invalid(format!(
-            "provisioning needs feature level {needed}, and this cluster is at level {level}: upgrade all nodes, and \
-             run `fleetline cluster upgrade finish`",
-            needed = Feature::Provisioning.level()
-        )))
     }
 
     fn random<const N: usize>(&self) -> [u8; N] {

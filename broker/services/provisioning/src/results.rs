@@ -43,7 +43,7 @@ fn is_same_result(stored: &RegistrationState, new: &RegistrationState) -> bool {
 
 impl Provisioning {
     pub(crate) fn stores_results(&self) -> bool {
-        self.devices.feature_level() >= Feature::RegistrationResults.level()
+        self.devices.supports(Feature::RegistrationResults)
     }
 
     /// Makes a result available to polls. Returns it with the operation ID for which the device can poll.

@@ -34,7 +34,7 @@ impl MessageSizeLimit {
     pub(crate) fn has_large_messages(&self) -> bool {
         // The level never falls, and the cluster's metadata are too costly to build for each connection.
         if !self.has_large_messages.load(Ordering::Relaxed)
-            && self.cluster.hub().metadata().release.level >= Feature::LargeMqttMessages.level()
+            && Feature::LargeMqttMessages.is_enabled_at(self.cluster.hub().metadata().release.level)
         {
             self.has_large_messages.store(true, Ordering::Relaxed);
         }

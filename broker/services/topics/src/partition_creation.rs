@@ -86,16 +86,14 @@ impl Creation {
     pub(crate) async fn create_partitions(&self, cluster: &dyn Cluster) -> Result<(), TopicsError> {
         let devices = cluster.devices();
         let count = self.requested().unwrap_or_else(|| devices.partitions().clamp(1, DEFAULT_MAX));
-        let (subject, needed) = if count > DEFAULT_MAX {
-            (
-                format!("{count} topic partitions (the option topic_partitions)"),
-                Feature::ManyTopicPartitions.level(),
-            )
+        let (subject, feature) = if count > DEFAULT_MAX {
+            (format!("{count} topic partitions (the option topic_partitions)"), Feature::ManyTopicPartitions)
         } else {
-            ("MQTT topics".to_owned(), Feature::Topics.level())
+            ("MQTT topics".to_owned(), Feature::Topics)
         };
         let level = cluster.hub().metadata().release.level;
-        if level < needed {
+        if !feature.is_enabled_at(level) {
+            let needed = feature.level();
             return Err(TopicsError::Refused(format!(
                 "{subject} need feature level {needed}, and this cluster is at {level}: `fleetline cluster upgrade` says when it rises"
             )));

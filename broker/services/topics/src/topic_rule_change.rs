@@ -61,7 +61,7 @@ fn in_use(reason: &str) -> TopicsError {
 /// Fails if not all nodes know topic rules.
 pub(crate) fn check_rules_level(cluster: &dyn Cluster) -> Result<(), TopicsError> {
     let level = cluster.hub().metadata().release.level;
-    if level < Feature::TopicRules.level() {
+    if !Feature::TopicRules.is_enabled_at(level) {
         return Err(TopicsError::Refused(format!(
             "topic rules need feature level {needed}, and this cluster is at {level}: see `fleetline cluster upgrade`",
             needed = Feature::TopicRules.level()

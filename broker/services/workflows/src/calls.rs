@@ -95,7 +95,7 @@ impl Connectors {
     }
 
     fn tracks_recipients(&self) -> bool {
-        self.cluster.devices().feature_level() >= Feature::MailRecipients.level()
+        self.cluster.devices().supports(Feature::MailRecipients)
     }
 
     fn try_prepare(self: Arc<Self>, context: &CallContext, call: &Call) -> Result<Prepared, Failure> {

@@ -217,7 +217,8 @@ impl ControlCommand {
     pub fn encode_entry(&self, feature_level: u32) -> Result<(Bytes, Bytes), ControlError> {
         match self {
             ControlCommand::PutHubSetting { name, value, .. }
-                if value.len() > HUB_SETTING_BYTES_MAX && feature_level < Feature::LargeSettings.level() =>
+                if value.len() > HUB_SETTING_BYTES_MAX
+                    && !Feature::LargeSettings.is_enabled_at(feature_level) =>
             {
                 Err(ControlError::Refused(format!(
                     "hub setting {name:?} has {} bytes, but at most {HUB_SETTING_BYTES_MAX} are \
@@ -232,14 +233,16 @@ impl ControlCommand {
                 Writer::new(&mut out).text(name).varint(*expected_version);
                 Ok((out.into(), value.clone()))
             }
-            ControlCommand::SetReplicas { .. } if feature_level < Feature::ReplicationFactor.level() => {
+            ControlCommand::SetReplicas { .. }
+                if !Feature::ReplicationFactor.is_enabled_at(feature_level) =>
+            {
                 Err(ControlError::Refused(
                     "changing the replication factor needs feature level 4: upgrade all nodes, and then run \
                      `fleetline cluster upgrade finish`"
                         .to_owned(),
                 ))
             }
-            ControlCommand::Drain { .. } if feature_level < Feature::CheckedDrains.level() => {
+            ControlCommand::Drain { .. } if !Feature::CheckedDrains.is_enabled_at(feature_level) => {
                 Err(ControlError::Refused(
                     "a drain that the cluster checks needs feature level 4: upgrade all nodes, and then run \
                      `fleetline cluster upgrade finish`"

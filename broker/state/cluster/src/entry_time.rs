@@ -14,7 +14,7 @@ const VERSION: u8 = 2;
 
 /// Adds the time to the head of an entry, if all nodes of a cluster at this feature level can read it.
 pub fn add(head: Bytes, time: TimestampMs, feature_level: u32) -> Bytes {
-    if feature_level < Feature::EntryTimes.level() {
+    if !Feature::EntryTimes.is_enabled_at(feature_level) {
         return head;
     }
     let mut out = vec![VERSION];

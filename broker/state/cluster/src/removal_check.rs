@@ -129,7 +129,7 @@ pub fn drains_to_cancel(state: &ControlState, removed: NodeId) -> Vec<NodeId> {
 pub fn check_earlier_releases(state: &ControlState, removed: NodeId) -> Result<(), String> {
     let others = state.nodes.iter().filter(|(id, _)| **id != removed);
     let old: BTreeSet<NodeId> = others
-        .filter(|(_, member)| member.feature_level < Feature::ReplicationFactor.level())
+        .filter(|(_, member)| !Feature::ReplicationFactor.is_enabled_at(member.feature_level))
         .map(|(id, _)| *id)
         .collect();
     if old.is_empty() || !leaves_too_few(state, removed) {

@@ -34,5 +34,5 @@ const PREFIXES: &[&str] = &[
 
 /// Whether a partition at this feature level creates the document even if it is full.
 pub(crate) fn always_has_room(level: u32, name: &str) -> bool {
-    level >= Feature::DocumentRoom.level() && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    Feature::DocumentRoom.is_enabled_at(level) && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }

@@ -726,7 +726,7 @@ impl DeviceCommand {
         if level == 1 {
             self.leave_out_level_2();
         }
-        if level < Feature::UniqueEtags.level() {
+        if !Feature::UniqueEtags.is_enabled_at(level) {
             self.leave_out_level_4();
         }
         check_level(self.level(), level)

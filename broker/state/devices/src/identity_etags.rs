@@ -29,7 +29,7 @@ pub(crate) struct EtagRules {
 
 impl EtagRules {
     pub(crate) fn at(level: u32) -> EtagRules {
-        EtagRules { are_unique: level >= Feature::UniqueEtags.level() }
+        EtagRules { are_unique: Feature::UniqueEtags.is_enabled_at(level) }
     }
 
     /// The ETag of an identity that is created at this time.

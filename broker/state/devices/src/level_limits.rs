@@ -103,9 +103,10 @@ impl DeviceLimits {
     /// The limits of a level.
     pub fn at(level: u32) -> DeviceLimits {
         // Each provisioned device can have an enrollment and a registration record.
-        let documents_max = if level >= Feature::Provisioning.level() { 20_000_000 } else { DOCUMENTS_MAX };
+        let documents_max =
+            if Feature::Provisioning.is_enabled_at(level) { 20_000_000 } else { DOCUMENTS_MAX };
         DeviceLimits {
-            forgets_fences: level >= Feature::ForgottenFences.level(),
+            forgets_fences: Feature::ForgottenFences.is_enabled_at(level),
             documents_max,
             ..DeviceLimits::default()
         }

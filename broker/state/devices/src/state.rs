@@ -134,7 +134,7 @@ impl DeviceState {
     }
 
     pub(crate) fn has_fleet_level(&self) -> bool {
-        self.level >= Feature::Fleet.level()
+        Feature::Fleet.is_enabled_at(self.level)
     }
 
     /// The limits that currently apply to commands.

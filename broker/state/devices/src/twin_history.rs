@@ -215,7 +215,7 @@ pub fn set_stream(state: &mut DeviceState, start: Offset, next: Offset) {
 /// # Errors
 /// When rows can't be read.
 pub fn trim(state: &mut DeviceState, start: Offset, out: &mut StateBatch) -> Result<(), StateError> {
-    if state.level < Feature::RouteHistory.level() {
+    if !Feature::RouteHistory.is_enabled_at(state.level) {
         return Ok(());
     }
     for index in 0..PARTS.len() {
@@ -234,7 +234,7 @@ pub(crate) fn record(
     new: Option<&TwinRow>,
     out: &mut StateBatch,
 ) -> Result<(), StateError> {
-    if state.level < Feature::RouteHistory.level() {
+    if !Feature::RouteHistory.is_enabled_at(state.level) {
         return Ok(());
     }
     if state.twin_history.paths.is_none() {

@@ -104,7 +104,7 @@ impl Compactor {
         let holds_log = policy.compaction.is_some() && self.holds_expired_entries(policy.retention);
         let term = partition.group().status().term;
         if !partition.group().is_leader()
-            || partition.query().level().map_err(state_error)? < Feature::Compaction.level()
+            || !Feature::Compaction.is_enabled_at(partition.query().level().map_err(state_error)?)
         {
             return Ok(false);
         }

@@ -47,7 +47,7 @@ pub(crate) fn apply(
 /// `Invalid` for a malformed request, and `Unavailable` while the level is too low.
 pub fn guarded_entry(append: GuardedAppend, level: u32) -> Result<Command, HubError> {
     append.check().map_err(|error| HubError::Invalid(error.to_string()))?;
-    if level < Feature::GuardedAppend.level() {
+    if !Feature::GuardedAppend.is_enabled_at(level) {
         return Err(HubError::Unavailable(
             "this partition, whose feature level has not been raised yet,".to_owned(),
         ));

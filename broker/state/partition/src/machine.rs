@@ -156,7 +156,9 @@ impl PartitionMachine {
     /// The counters of a partition of topics whose level has them.
     fn take_quota(&mut self) -> Result<Option<Quota>, StateError> {
         let partition = self.partition;
-        if partition.number_of_topics().is_none() || self.state().0.level() < Feature::TopicQuotas.level() {
+        if partition.number_of_topics().is_none()
+            || !Feature::TopicQuotas.is_enabled_at(self.state().0.level())
+        {
             return Ok(None);
         }
         self.quota.take().map_or_else(|| Quota::load(partition, &self.state().1), Ok).map(Some)
@@ -183,7 +185,7 @@ impl PartitionMachine {
             1
         };
         // The additions of level 2 are applied at any level.
-        let to = self.level_after_loss.max(if needed >= Feature::Fleet.level() { needed } else { 1 });
+        let to = self.level_after_loss.max(if Feature::Fleet.is_enabled_at(needed) { needed } else { 1 });
         if to > self.state().0.level() {
             let raise =
                 Command { head: StreamCommand::RaiseLevel { to }.encode(), body: bytes::Bytes::new() };
@@ -276,7 +278,7 @@ impl PartitionMachine {
         let commit = Commit::decode_entry(&command.head, &command.body).map_err(|error| unknown(&error))?;
         let (streams, devices) = self.state();
         // Earlier releases count all documents against the limit of a commit, even retained messages.
-        let quota = quota.filter(|_| streams.level() >= Feature::DocumentRoom.level());
+        let quota = quota.filter(|_| Feature::DocumentRoom.is_enabled_at(streams.level()));
         let first = Offset(commit.first);
         let next = Offset(commit.next);
         let stream = if commit.forget {
@@ -310,8 +312,8 @@ impl PartitionMachine {
             let reply =
                 self.state().0.apply(id, &decoded, &command.body, out).map_err(|error| unknown(&error))?;
             self.follow_level().map_err(|error| unknown(&error))?;
-            if before < Feature::Fleet.level()
-                && to >= Feature::Fleet.level()
+            if !Feature::Fleet.is_enabled_at(before)
+                && Feature::Fleet.is_enabled_at(to)
                 && self.partition.number_of_topics().is_none()
             {
                 self.state().1.reindex(0, out)?;

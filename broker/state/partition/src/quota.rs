@@ -392,7 +392,7 @@ impl Partition {
     /// When rows can't be read.
     pub fn retained_usage(&self) -> Result<Option<Usage>, HubError> {
         if self.id().number_of_topics().is_none()
-            || self.query().level().map_err(state_error)? < Feature::TopicQuotas.level()
+            || !Feature::TopicQuotas.is_enabled_at(self.query().level().map_err(state_error)?)
         {
             return Ok(None);
         }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use fleetline_native::HubError;
 use fleetline_state::{KeyKind, StateError, StateSnapshot};
 use fleetline_streams::StreamCommand;
-use fleetline_types::LogId;
+use fleetline_types::{Feature, LogId};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 
@@ -74,7 +74,7 @@ impl Partition {
     /// # Errors
     /// Those of a proposal.
     pub async fn mark(&self) -> Result<Option<LogId>, HubError> {
-        if self.query().level().map_err(state_error)? < 2 {
+        if !Feature::ReplicaMarks.is_enabled_at(self.query().level().map_err(state_error)?) {
             return Ok(None);
         }
         self.command(&StreamCommand::Mark).await?;

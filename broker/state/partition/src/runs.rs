@@ -31,7 +31,7 @@ pub(crate) fn apply(
 ) -> Result<RunReply, MachineError> {
     let commit = RunCommit::decode_entry(&command.head, &command.body)
         .map_err(|error| MachineError::UnknownEntry { id: documents.id, reason: error.to_string() })?;
-    if streams.level() < Feature::Workflows.level() {
+    if !Feature::Workflows.is_enabled_at(streams.level()) {
         return Ok(Refusal::Conflict(format!(
             "workflow runs need feature level {needed}",
             needed = Feature::Workflows.level()
@@ -65,7 +65,7 @@ pub(crate) fn apply(
 /// `Invalid` for a commit that exceeds a limit, and `Unavailable` while the level is too low.
 pub fn run_entry(commit: &RunCommit, level: u32, now_ms: u64) -> Result<Command, HubError> {
     commit.check().map_err(|error| HubError::Invalid(error.to_string()))?;
-    if level < Feature::Workflows.level() {
+    if !Feature::Workflows.is_enabled_at(level) {
         return Err(HubError::Unavailable(format!(
             "this partition, which needs feature level {needed} for workflows,",
             needed = Feature::Workflows.level()

@@ -35,7 +35,7 @@ const LATE_MS: u64 = 10 * 60 * 1000;
 ///
 /// Release 0.2.0 allows 1 MiB. Replicas of both releases agree, because nodes accept larger messages only from feature level 3 on.
 pub(crate) fn limits_of(partition: PartitionId, level: u32, limits: DeviceLimits) -> DeviceLimits {
-    let has_long_topics = level >= Feature::LongMqttTopics.level();
+    let has_long_topics = Feature::LongMqttTopics.is_enabled_at(level);
     match partition.number_of_topics() {
         Some(_) => DeviceLimits {
             document_name_max: if has_long_topics {
@@ -209,7 +209,7 @@ impl Partition {
     }
 
     fn require(&self, feature: Feature) -> Result<(), HubError> {
-        if self.query().level().map_err(state_error)? < feature.level() {
+        if !feature.is_enabled_at(self.query().level().map_err(state_error)?) {
             return Err(HubError::Unavailable(
                 "this partition, whose feature level has not been raised yet,".to_owned(),
             ));

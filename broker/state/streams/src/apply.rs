@@ -219,7 +219,7 @@ impl StreamState {
         bytes: u32,
     ) -> Result<StreamReply, StreamError> {
         let mut header = *header;
-        let resumes = self.level >= Feature::KafkaExtensions.level()
+        let resumes = Feature::KafkaExtensions.is_enabled_at(self.level)
             && header.producer.first_sequence & Producer::RESUME != 0;
         if resumes {
             header.producer.first_sequence &= !Producer::RESUME;
@@ -418,7 +418,7 @@ impl StreamState {
     }
 
     fn start_at(&mut self, first: Offset, out: &mut StateBatch) -> Result<StreamReply, StreamError> {
-        if self.level < Feature::StableOffsets.level() {
+        if !Feature::StableOffsets.is_enabled_at(self.level) {
             return Err(StreamError::Invalid(format!(
                 "a stream has no gaps at feature level {}",
                 self.level
@@ -453,7 +453,7 @@ impl StreamState {
             ));
         }
         let keeps_some = first_kept < self.head.next && freed_bytes < self.head.bytes;
-        let empties = self.level >= Feature::EmptyTrim.level()
+        let empties = Feature::EmptyTrim.is_enabled_at(self.level)
             && first_kept == self.head.next
             && freed_bytes == self.head.bytes;
         if first_kept <= self.head.start || !(keeps_some || empties) {
@@ -482,7 +482,7 @@ impl StreamState {
             ));
         }
         let leaves_log = step.end > head.log_start();
-        let is_valid = self.level >= Feature::Compaction.level()
+        let is_valid = Feature::Compaction.is_enabled_at(self.level)
             && (head.start..=head.start.max(step.end)).contains(&step.start)
             && if leaves_log {
                 step.end <= head.next && step.freed_bytes <= head.bytes

@@ -18,7 +18,7 @@ fn is_of_hub(name: &str) -> bool {
 /// Whether two groups count toward the same limit.
 pub(crate) fn share_room(level: u32, one: &str, other: &str) -> bool {
     let room = |name: &str| (is_of_hub(name), group_of_start_marker(name).is_some());
-    level < Feature::SeparateGroupRoom.level() || room(one) == room(other)
+    !Feature::SeparateGroupRoom.is_enabled_at(level) || room(one) == room(other)
 }
 
 /// The refusal of a new group in a partition that has `limit` checkpoints. It is final for an application, because only an

@@ -237,7 +237,7 @@ impl<'a> StreamQuery<'a> {
             return Ok(None);
         }
         let gaps = self.gaps()?;
-        let may_empty = self.level()? >= Feature::EmptyTrim.level();
+        let may_empty = Feature::EmptyTrim.is_enabled_at(self.level()?);
         let mut point = TrimPoint {
             expected_start: head.start,
             first_kept: head.start,

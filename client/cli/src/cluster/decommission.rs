@@ -61,7 +61,7 @@ fn check_earlier_releases(metadata: &Metadata, node: NodeId) -> Result<(), CliEr
     let fullest = most_replicas(metadata);
     let known = &metadata.release.known;
     let is_old = |other: &NodeId| {
-        !known.iter().any(|(id, level)| id == other && *level >= Feature::ReplicationFactor.level())
+        !known.iter().any(|(id, level)| id == other && Feature::ReplicationFactor.is_enabled_at(*level))
     };
     let others = metadata.nodes.iter().map(|info| info.node).filter(|other| *other != node);
     let old: Vec<String> = others.filter(is_old).map(|other| format!("node {}", other.0)).collect();

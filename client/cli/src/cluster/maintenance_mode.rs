@@ -77,7 +77,7 @@ impl LeaderChoices {
     /// Asks the node that gave `metadata`. The result is empty if that node is too old or doesn't answer.
     pub(super) async fn fetch(admin: &Admin, metadata: &Metadata) -> LeaderChoices {
         let knows = |(node, level): &(NodeId, u32)| {
-            *node == metadata.node && *level >= Feature::MaintenanceMode.level()
+            *node == metadata.node && Feature::MaintenanceMode.is_enabled_at(*level)
         };
         let info = metadata.nodes.iter().find(|info| info.node == metadata.node);
         let Some(info) = info.filter(|_| metadata.release.known.iter().any(knows)) else {
@@ -91,7 +91,7 @@ impl LeaderChoices {
 /// Fails in a cluster with an older node, which would close the connection without an explanation.
 async fn change(admin: &Admin, change: LeaderChange) -> Result<Metadata, CliError> {
     let metadata = admin.metadata().await?;
-    if metadata.release.known.iter().any(|(_, level)| *level < Feature::MaintenanceMode.level()) {
+    if metadata.release.known.iter().any(|(_, level)| !Feature::MaintenanceMode.is_enabled_at(*level)) {
         let text = "some nodes have a release without this command\nhint: see `fleetline cluster upgrade`";
         return Err(CliError::Failed(text.to_owned()));
     }

@@ -84,7 +84,7 @@ pub(super) fn no_removal(status: &Status) -> Option<String> {
 /// Why replicas don't move, with the remedy, if they wait for disk space.
 pub(super) async fn waiting_for_space(admin: &Admin) -> Option<String> {
     let known = admin.metadata().await.ok()?.release.known;
-    if known.is_empty() || known.iter().any(|(_, level)| *level < Feature::HealthReports.level()) {
+    if known.is_empty() || known.iter().any(|(_, level)| !Feature::HealthReports.is_enabled_at(*level)) {
         return None;
     }
     let findings: Vec<Finding> = serde_json::from_str(&admin.report(Report::Findings).await.ok()?).ok()?;
@@ -155,7 +155,7 @@ impl Verdict {
             .release
             .known
             .iter()
-            .any(|(other, level)| *other == node && *level >= Feature::HealthReports.level())
+            .any(|(other, level)| *other == node && Feature::HealthReports.is_enabled_at(*level))
         {
             let what = format!("node {} gave no health report", metadata.label(node));
             let todo = "try again; if this lasts, check the node's load, its disk and its log";

@@ -307,7 +307,7 @@ pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
 
 /// Removes the `dataRules` that all endpoints have below feature level 4, from a value that is about to be stored at `level`.
 pub fn remove_implied_data_rules(routing: &mut Value, level: u32) {
-    if level >= Feature::WaitingSenders.level() {
+    if Feature::WaitingSenders.is_enabled_at(level) {
         return;
     }
     let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
@@ -326,7 +326,7 @@ pub fn stamp_created(routing: &mut Value, current: &Value, current_version: u64,
         let Some(endpoint) = endpoint.as_object_mut() else { continue };
         let created = match current["endpoints"].get(name) {
             Some(known) => known["createdVersion"].as_u64(),
-            None => (level >= Feature::WaitingSenders.level()).then_some(current_version + 1),
+            None => Feature::WaitingSenders.is_enabled_at(level).then_some(current_version + 1),
         };
         match created {
             Some(version) => endpoint.insert("createdVersion".to_owned(), version.into()),

@@ -67,15 +67,15 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
     let body: BeginBody = from_object(&body).map_err(|error| errors::malformed("request", &error))?;
     let blob = blob_name(key, &body.blob_name)?;
     let level = call.hub().feature_level();
-    if level < Feature::LongUploadNames.level() {
+    if !Feature::LongUploadNames.is_enabled_at(level) {
         objects(call)?.check_unsplit_name(&blob).map_err(RestError::invalid)?;
     }
     let prefix =
-        if level >= Feature::UploadDocuments.level() { TRACKED_BY_ID.to_string() } else { String::new() };
+        if Feature::UploadDocuments.is_enabled_at(level) { TRACKED_BY_ID.to_string() } else { String::new() };
     let correlation_id = format!("{prefix}{}.{}", call.guid(), URL_SAFE_NO_PAD.encode(&blob));
     let upload_id = upload_id_of(&correlation_id);
     let expires_ms = call.hub().now_ms() + UPLOAD_MS;
-    let auth_version = (level >= Feature::SignedUrlVersions.level()).then_some(verified.auth_version);
+    let auth_version = Feature::SignedUrlVersions.is_enabled_at(level).then_some(verified.auth_version);
     let expiry_secs = call.now_secs() + UPLOAD_MS / 1000;
     let token = signed_url::token(&call.settings, &blob, expiry_secs, auth_version, upload_id)?;
     let begin = |auth_version| {

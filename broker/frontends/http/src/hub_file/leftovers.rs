@@ -111,7 +111,7 @@ impl Subject {
 impl Tracker<'_> {
     pub(super) async fn run(mut self, context: &Context, claims: &Claims) -> Result<(), RestError> {
         let level = Feature::HubFileListings.level();
-        let has_listings = context.devices.feature_level() >= level;
+        let has_listings = context.devices.supports(Feature::HubFileListings);
         if !has_listings && self.mode.prunes {
             self.tracking.warnings.push(format!(
                 "entries and values that apply didn't create stay, and the hub can name them only from feature level {level} on"

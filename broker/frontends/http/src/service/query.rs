@@ -62,7 +62,7 @@ pub(super) async fn run(call: &mut Call) -> Answer {
             "a query of registry credentials or firmware URLs needs the action devices/read or twins/write";
         return Err(RestError::coded(ErrorCode::IotHubUnauthorized, text));
     }
-    let (mut page, item_type) = if call.hub().feature_level() < Feature::Fleet.level() {
+    let (mut page, item_type) = if !call.hub().supports(Feature::Fleet) {
         (before_upgrade::page(call, &body.query, &options).await?, "Twin")
     } else {
         let statement =

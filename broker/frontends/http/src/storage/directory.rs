@@ -123,7 +123,7 @@ impl Directory {
 
     /// Whether all nodes keep the directory current. Until then, each node serves only its own files.
     pub(super) fn is_active(&self) -> bool {
-        self.devices.feature_level() >= Feature::UploadDocuments.level()
+        self.devices.supports(Feature::UploadDocuments)
     }
 
     /// This node.

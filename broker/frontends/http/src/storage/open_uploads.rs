@@ -47,7 +47,7 @@ pub(super) async fn is_open(devices: &dyn DeviceHub, blob: &str, id: &str) -> Re
 
 /// Whether any upload of a file is in progress.
 pub(crate) async fn is_any_open(devices: &dyn DeviceHub, blob: &str) -> Result<bool, AskError> {
-    if devices.feature_level() < Feature::UploadDocuments.level() {
+    if !devices.supports(Feature::UploadDocuments) {
         return Ok(false);
     }
     let uploads = read(devices, blob).await?;
@@ -56,7 +56,7 @@ pub(crate) async fn is_any_open(devices: &dyn DeviceHub, blob: &str) -> Result<b
 
 /// Whether any upload of a file may write. That includes expired uploads, because a request can outlast its URL.
 pub(super) async fn can_any_write(devices: &dyn DeviceHub, blob: &str) -> Result<bool, AskError> {
-    if devices.feature_level() < Feature::UploadDocuments.level() {
+    if !devices.supports(Feature::UploadDocuments) {
         return Ok(false);
     }
     Ok(!read(devices, blob).await?.is_empty())

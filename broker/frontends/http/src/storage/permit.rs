@@ -38,7 +38,7 @@ impl Permit<'_> {
 
     /// Whether all nodes change files through `fenced_store`.
     pub(super) fn are_all_nodes_fenced(&self) -> bool {
-        self.devices.feature_level() >= Feature::UploadDocuments.level()
+        self.devices.supports(Feature::UploadDocuments)
     }
 }
 

@@ -84,7 +84,7 @@ impl UploadService {
         let devices = self.cluster.devices();
         loop {
             sleep(SWEEP_INTERVAL).await;
-            if devices.feature_level() < Feature::UploadDocuments.level() {
+            if !devices.supports(Feature::UploadDocuments) {
                 continue;
             }
             for number in 0..devices.partitions() {

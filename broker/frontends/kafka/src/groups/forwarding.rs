@@ -104,7 +104,7 @@ impl Groups {
 
     /// Nodes of release 0.3.0 know no flexible version. The fields that only those versions have are all optional.
     fn forwarded_version(&self, header: &RequestHeader) -> i16 {
-        let may_have_old_nodes = self.devices.feature_level() < Feature::KafkaExtensions.level();
+        let may_have_old_nodes = !self.devices.supports(Feature::KafkaExtensions);
         let first_unknown = header.api_key.first_flexible_version().filter(|_| may_have_old_nodes);
         first_unknown.map_or(header.version, |first| header.version.min(first - 1))
     }

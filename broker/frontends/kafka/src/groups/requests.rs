@@ -110,7 +110,7 @@ impl Groups {
             (ErrorCode::GROUP_AUTHORIZATION_FAILED, "the policy may not read events")
         } else if !(1..=GROUP_NAME_BYTES_MAX).contains(&group.len()) {
             (ErrorCode::INVALID_GROUP_ID, "the name of a group must have 1 to 256 bytes")
-        } else if self.devices.feature_level() < Feature::Kafka.level() {
+        } else if !self.devices.supports(Feature::Kafka) {
             (
                 ErrorCode::COORDINATOR_NOT_AVAILABLE,
                 "groups need feature level 3: run `fleetline cluster upgrade finish`",

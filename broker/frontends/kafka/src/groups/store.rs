@@ -145,7 +145,7 @@ impl Store {
     /// Below feature level 4, a bulk can't require room. The members that a full partition cuts off then join again.
     fn room_for_members(&self, row: &GroupRow) -> u32 {
         let new_parts = row.member_parts.saturating_sub(self.row.member_parts);
-        if new_parts == 0 || self.devices.feature_level() < Feature::DocumentRoom.level() {
+        if new_parts == 0 || !self.devices.supports(Feature::DocumentRoom) {
             return 0;
         }
         new_parts + u32::from(!self.exists())

@@ -160,7 +160,7 @@ impl Offsets for Conversion<'_> {
 
     fn loss(&self, partition: u32) -> Option<RangeInclusive<u64>> {
         // Losses are stored only for the decoders of routes, in a document that earlier releases don't convert.
-        if self.recovered.level < Feature::RouteDecoders.level() {
+        if !Feature::RouteDecoders.is_enabled_at(self.recovered.level) {
             return None;
         }
         let next = *self.shifts.loss(partition)?.end();

@@ -23,7 +23,7 @@ pub(crate) fn renew_streams(
     let mut notes = Vec::new();
     let (old_level, level) = (state.settings.feature_level, Feature::CompatibilityOptions.level());
     let mut rows = Vec::new();
-    if old_level < Feature::StableOffsets.level() {
+    if !Feature::StableOffsets.is_enabled_at(old_level) {
         rows = upgrade_to(state, level);
         notes.push(format!(
             "the feature level rises from {old_level} to {level}, so that consumers keep their positions. Release 0.4.0 and \

@@ -16,10 +16,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::status::Reports;
-use super::{CALL_TIMEOUT, needs_upgrade, read_json};
+use super::{CALL_TIMEOUT, read_json};
 use crate::active::{ActiveEndpoint, Pipeline, Target};
 use crate::endpoints::webhook::handshake::validate_manually;
-use crate::owner_name::{may_park, split_name};
+use crate::owner_name::split_name;
 use crate::pause::{RESUMED_SETTING, Resumed};
 use crate::service::{Delivery, SKIP};
 use crate::{issues, partitions};
@@ -117,9 +117,7 @@ async fn store(delivery: &Delivery, name: &str, value: &Value, version: u64) -> 
 pub(super) async fn pause(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
     delivery.cluster.refresh_settings().await?;
-    if delivery.devices.feature_level() < Feature::RouteHistory.level() {
-        return Err(needs_upgrade("pausing needs", Feature::RouteHistory));
-    }
+    delivery.devices.require(Feature::RouteHistory, "pausing needs")?;
     set_paused(&delivery, &endpoint.name, true).await?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
@@ -177,8 +175,8 @@ pub(super) async fn validate(delivery: Arc<Delivery>, request: RestRequest) -> R
 /// `POST /routing/endpoints/{name}/skip`.
 pub(super) async fn skip(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let name = delivery.named_outbox(request.params.get("name")).await?.name().to_owned();
-    if !may_park(&name, &*delivery.devices) {
-        return Err(needs_upgrade("skipping needs", Feature::WaitingSenders));
+    if split_name(&name).is_some() {
+        delivery.devices.require(Feature::WaitingSenders, "skipping needs")?;
     }
     let has_own_follower = |endpoint: Arc<ActiveEndpoint>| {
         matches!(endpoint.plan().pipeline, Ok(Pipeline { target: Target::Own(_), .. }))

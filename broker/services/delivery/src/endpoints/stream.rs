@@ -46,7 +46,7 @@ impl StreamDestination {
     }
 
     fn keeps_mqtt(&self) -> bool {
-        self.context.cluster.devices().feature_level() >= Feature::MqttCopies.level()
+        self.context.cluster.devices().supports(Feature::MqttCopies)
     }
 
     /// Finds the stream. Only the stream of the built-in endpoint is created if it is missing.

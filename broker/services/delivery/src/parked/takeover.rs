@@ -38,7 +38,7 @@ pub(crate) async fn take_over(
     created_version: u64,
     is_current: impl Future<Output = bool>,
 ) -> Result<(), HubError> {
-    if created_version == 0 && devices.feature_level() < Feature::WaitingSenders.level() {
+    if created_version == 0 && !devices.supports(Feature::WaitingSenders) {
         return Ok(());
     }
     let Versioned { mut version, value } =

@@ -114,7 +114,7 @@ impl Leader {
     /// The changes that these devices need, each with the index of its device.
     async fn changes(&self, cause: Cause, views: &[DeviceView]) -> Vec<(usize, Op)> {
         let Context { fleet, rollouts, .. } = &*self.context;
-        let records_installed = fleet.has(Feature::RolloutOperations);
+        let records_installed = fleet.devices.supports(Feature::RolloutOperations);
         let rules = Rules {
             rollouts: rollouts.current(),
             era: fleet.era(),

@@ -176,7 +176,7 @@ impl Rollouts {
     }
 
     async fn start(self: Arc<Self>, mut request: RestRequest) -> RestResult {
-        self.context.fleet.require_level("rollouts")?;
+        self.context.fleet.devices.require(Feature::Fleet, "rollouts need")?;
         let body = request.read_body(PLAN_BYTES_MAX).await?;
         let name = request.params.get("name");
         check_name("rollout name", name).map_err(RestError::invalid)?;
@@ -189,7 +189,7 @@ impl Rollouts {
             fleet.require_fields(condition.filter())?;
         }
         if plan.reinstall {
-            fleet.require(Feature::RolloutOperations, "plans with reinstall")?;
+            fleet.devices.require(Feature::RolloutOperations, "plans with reinstall need")?;
         }
         let new = self.new_rollout(name, plan).await?;
         let stored = self.context.rollouts.update(name, |old, all| match old {
@@ -319,7 +319,7 @@ impl Rollouts {
 
     /// Stops a rollout, and has the leaders take the offer from the devices that have started.
     async fn cancel(self: Arc<Self>, request: RestRequest) -> RestResult {
-        self.context.fleet.require(Feature::RolloutOperations, "cancellations")?;
+        self.context.fleet.devices.require(Feature::RolloutOperations, "cancellations need")?;
         let cancelled = self.modify(request.params.get("name"), |rollout| {
             if rollout.is_cancelled || rollout.status == Status::Removing {
                 return Ok(rollout.clone());
@@ -331,7 +331,7 @@ impl Rollouts {
 
     async fn cancel_device(self: Arc<Self>, request: RestRequest) -> RestResult {
         let fleet = &self.context.fleet;
-        fleet.require(Feature::RolloutOperations, "cancellations")?;
+        fleet.devices.require(Feature::RolloutOperations, "cancellations need")?;
         let rollout = self.find(request.params.get("name")).await?;
         let id = request.params.get("id");
         check_device_id(id).map_err(|error| RestError::invalid(error.to_string()))?;
@@ -357,7 +357,7 @@ impl Rollouts {
     /// Pauses a rollout until the leaders have reset its failed devices. It then runs with a new ID for its offers.
     async fn retry(self: Arc<Self>, request: RestRequest) -> RestResult {
         let fleet = &self.context.fleet;
-        fleet.require(Feature::RolloutOperations, "retries")?;
+        fleet.devices.require(Feature::RolloutOperations, "retries need")?;
         let seen = self.find(request.params.get("name")).await?;
         // The keys may have changed since the rollout has stopped.
         check_manifest(&*fleet.devices, &seen.update)?;

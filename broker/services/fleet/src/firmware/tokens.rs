@@ -72,7 +72,7 @@ impl Tokens {
     /// An invalid entry refuses the whole request. Devices that don't exist are left out, and named in the response.
     async fn import(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         let fleet = &self.0;
-        fleet.require(Feature::RolloutOperations, "imported tokens")?;
+        fleet.devices.require(Feature::RolloutOperations, "imported tokens need")?;
         let changes = parse(&request.read_body(BODY_BYTES_MAX).await?)?;
         let mut by_partition = BTreeMap::<PartitionId, Vec<SetUpdateToken>>::new();
         for change in changes {
@@ -99,7 +99,7 @@ impl Tokens {
     /// A device without such a token is no error, so that the request can be repeated.
     async fn revoke(self: Arc<Self>, request: RestRequest) -> RestResult {
         let fleet = &self.0;
-        fleet.require(Feature::RolloutOperations, "imported tokens")?;
+        fleet.devices.require(Feature::RolloutOperations, "imported tokens need")?;
         let device = request.params.get("device");
         let removal = SetUpdateToken { key: DeviceKey::device(device), hash: Bytes::new() };
         fleet.devices.change(fleet.partition_of(device), Op::SetUpdateToken(removal)).await?;

@@ -135,7 +135,7 @@ impl Job {
         }
         let allow_short_keys = request.allow_short_keys.unwrap_or_default();
         if allow_short_keys {
-            fleet.require(Feature::CompatibilityOptions, "jobs with allowShortKeys")?;
+            fleet.devices.require(Feature::CompatibilityOptions, "jobs with allowShortKeys need")?;
         }
         let input = || {
             location(fleet, "input", request.input_blob_container_uri, request.input_blob_name, DEVICES_BLOB)

@@ -23,7 +23,7 @@ pub(super) fn choose(core: &Core, app: &AppFolder) -> Result<Arc<dyn WorkerKind>
 
 fn check_level(kind: &str, level: u32) -> Result<(), FunctionsError> {
     let is_new = matches!(kind, "java" | "custom") || kind.starts_with("dotnet");
-    if is_new && level < Feature::MoreWorkerLanguages.level() {
+    if is_new && !Feature::MoreWorkerLanguages.is_enabled_at(level) {
         return Err(FunctionsError::Invalid(format!(
             "{kind} workers need feature level {needed}, but the cluster is at level {level}: finish \
              the upgrade of all nodes first",

@@ -40,7 +40,7 @@ pub struct Schedule {
     kind: Kind,
     zone: TimeZone,
     /// Earlier releases refuse it, because of a Windows name of the zone or a step that exceeds its field.
-    pub(crate) needs_level_4: bool,
+    pub(crate) has_later_syntax: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ impl Schedule {
         let name = if zone.trim().is_empty() { "UTC" } else { zone.trim() };
         let zone = fleetline_expression::time::zone(name).map_err(|error| failed(error.to_string()))?;
         let fields: Vec<&str> = text.split_whitespace().collect();
-        let needs_level_4 = TimeZone::get(name).is_err() || has_long_step(&fields);
+        let has_later_syntax = TimeZone::get(name).is_err() || has_long_step(&fields);
         let kind = match fields.as_slice() {
             [span] if span.contains(':') => {
                 let span = parse_time_span(span).map_err(|_| failed("not hh:mm:ss".into()))?;
@@ -87,7 +87,7 @@ impl Schedule {
             )),
             found => return Err(failed(format!("{} fields instead of 5 or 6", found.len()))),
         };
-        Ok(Schedule { kind, zone, needs_level_4 })
+        Ok(Schedule { kind, zone, has_later_syntax })
     }
 
     /// The first occurrence after `after`, in milliseconds since 1970; `None` if there is none.
@@ -393,7 +393,7 @@ mod tests {
         for (zone, expected) in
             [("W. Europe Standard Time", true), ("Europe/Berlin", false), ("Etc/UTC", false), ("", false)]
         {
-            assert_eq!(Schedule::parse("0 */59 9 * * *", zone).unwrap().needs_level_4, expected, "{zone}");
+            assert_eq!(Schedule::parse("0 */59 9 * * *", zone).unwrap().has_later_syntax, expected, "{zone}");
         }
     }
 

@@ -50,8 +50,8 @@ pub(super) async fn private_groups(
     let mut others = manifest::all(core.cluster.as_ref());
     others.remove(app);
     let wanted = groups(app, stored, settings);
-    let checks_generated = core.devices.feature_level() >= Feature::FunctionRules.level();
-    let reserves = core.devices.feature_level() >= Feature::GroupReservations.level();
+    let checks_generated = core.devices.supports(Feature::FunctionRules);
+    let reserves = core.devices.supports(Feature::GroupReservations);
     let may_be_taken = |names: &GroupNames| {
         names.is_named
             || (checks_generated && (is_ambiguous(app, names) || can_collide(core, app, &names.plain)))
@@ -60,7 +60,8 @@ pub(super) async fn private_groups(
     let reserves_all = reserves && app.contains('-');
     let to_check: Vec<&GroupNames> =
         wanted.iter().filter(|names| reserves_all || may_be_taken(names)).collect();
-    if to_check.is_empty() || core.hub.metadata().release.level < Feature::PrivateFunctionGroups.level() {
+    if to_check.is_empty() || !Feature::PrivateFunctionGroups.is_enabled_at(core.hub.metadata().release.level)
+    {
         return Ok(before.private_groups);
     }
     let mut earlier = Vec::new();

@@ -199,10 +199,7 @@ impl Deployer {
     ) -> Result<Manifest, FunctionsError> {
         let with_groups = move |base: u64, before: Option<Manifest>| async move {
             let mut after = change(before.clone())?;
-            if before.is_none()
-                && base > 0
-                && self.core.devices.feature_level() >= Feature::FunctionRules.level()
-            {
+            if before.is_none() && base > 0 && self.core.devices.supports(Feature::FunctionRules) {
                 after.incarnation = Some(base);
             }
             let before = (base, before.unwrap_or_default());

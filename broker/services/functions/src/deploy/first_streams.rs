@@ -24,7 +24,7 @@ pub(super) async fn note_first_streams(
     stored: &mut StoredApp,
     settings: &BTreeMap<String, String>,
 ) -> Result<(), FunctionsError> {
-    if stored.named_streams.is_empty() || core.devices.feature_level() < Feature::FirstStreams.level() {
+    if stored.named_streams.is_empty() || !core.devices.supports(Feature::FirstStreams) {
         return Ok(());
     }
     let apps = manifest::all(core.cluster.as_ref());

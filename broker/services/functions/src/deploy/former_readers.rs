@@ -30,7 +30,7 @@ pub(super) async fn after_change(
     stored: &StoredApp,
     settings: &Settings,
 ) -> Result<BTreeMap<String, u64>, FunctionsError> {
-    let is_allowed = core.devices.feature_level() >= Feature::WaitingSenders.level();
+    let is_allowed = core.devices.supports(Feature::WaitingSenders);
     let Some(active) = manifest.active().filter(|_| is_allowed) else { return Ok(BTreeMap::new()) };
     let before = store.stored(app, active).await?.unwrap_or_default();
     let now_ms = core.now_ms();

@@ -97,7 +97,7 @@ pub(super) async fn reserve(
 
 /// Deletes the app's reservations that have ended. A failure is only logged, because those reservations block nobody.
 pub(super) async fn release(core: &Core, store: &AppStore, app: &str) {
-    if core.devices.feature_level() >= Feature::GroupReservations.level()
+    if core.devices.supports(Feature::GroupReservations)
         && let Err(error) = try_release(core, store, app).await
     {
         tracing::debug!(app, %error, "some unused reservations of consumer groups stay until the app's next change");

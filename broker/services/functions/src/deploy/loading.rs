@@ -78,7 +78,7 @@ pub(super) async fn load_deployment(
     let Candidate { settings, change, previous, .. } = candidate;
     let level = core.devices.feature_level();
     if change != Change::ForcedDeployment
-        || level < Feature::FunctionRules.level()
+        || !Feature::FunctionRules.is_enabled_at(level)
         || app_rules::value(settings, previous.map(|(before, _)| before), level)? != INHERITED
     {
         return Ok((load(core, candidate, hubs).await?, false));
@@ -165,7 +165,7 @@ pub(super) async fn load(
     stored.is_held = is_held;
     stored.has_azure_rules = has_azure_rules;
     stored.has_later_triggers = !has_azure_rules
-        && level >= Feature::CompatibilityOptions.level()
+        && Feature::CompatibilityOptions.is_enabled_at(level)
         && same_version.is_none_or(StoredApp::runs_later_triggers);
     stored.is_validated = same_version.is_none_or(|same| same.is_validated);
     stored.setting_changes = same_version.map(|same| same.setting_changes.clone()).unwrap_or_default();

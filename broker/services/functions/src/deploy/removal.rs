@@ -199,7 +199,7 @@ impl Remover {
     }
 
     async fn forget_dead_letters(&self, app: &str) -> Result<(), HubError> {
-        if self.core.devices.feature_level() < Feature::WaitingSenders.level() {
+        if !self.core.devices.supports(Feature::WaitingSenders) {
             return Ok(());
         }
         let prefix = dead_letter_owner(app, "");

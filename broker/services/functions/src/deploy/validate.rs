@@ -60,7 +60,7 @@ pub(crate) fn admit_external(stored: &mut StoredApp, level: u32) {
         let Some(binding) = function.bindings.iter().find(|binding| service_of(binding).is_some()) else {
             continue;
         };
-        if level >= Feature::ExternalBindings.level() {
+        if Feature::ExternalBindings.is_enabled_at(level) {
             stored.has_external_bindings = true;
         } else {
             let reason = format!(
@@ -115,7 +115,7 @@ pub(crate) fn admit_durable(stored: &mut StoredApp, worker: &str, level: u32) ->
     functions.retain(|(function, error)| error.is_none() && function.bindings.iter().any(is_durable));
     let reason = if !matches!(worker, "python" | "node") {
         format!("Durable Functions are supported only for Python and Node, not for {worker} workers")
-    } else if level < Feature::DurableFunctions.level() {
+    } else if !Feature::DurableFunctions.is_enabled_at(level) {
         format!(
             "Durable Functions need feature level {needed}; deploy the app again after the cluster's upgrade",
             needed = Feature::DurableFunctions.level()

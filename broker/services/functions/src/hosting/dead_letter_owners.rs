@@ -33,7 +33,7 @@ pub(crate) fn dead_letter_owners(
             owners.version += 1;
             owners.kept_prefixes.push(dead_letter_owner(&name, ""));
         }
-        let is_allowed = cluster.devices().feature_level() >= Feature::WaitingSenders.level();
+        let is_allowed = cluster.devices().supports(Feature::WaitingSenders);
         for app in apps.upgrade().filter(|_| is_allowed).map(|apps| apps.all()).unwrap_or_default() {
             owners.names.extend(app.dead_letter_owners.iter().map(|name| dead_letter_owner(&app.name, name)));
         }

@@ -43,7 +43,7 @@ pub(crate) fn keep_old_timers_inactive(stored: &mut StoredApp, settings: &BTreeM
         return;
     }
     for spec in FunctionSpec::all(stored.functions(), settings, &BTreeSet::new()) {
-        if matches!(&spec.trigger, Ok(Trigger::Timer(timer)) if timer.schedule.needs_level_4) {
+        if matches!(&spec.trigger, Ok(Trigger::Timer(timer)) if timer.schedule.has_later_syntax) {
             let reason = format!("a Windows time zone or a step that exceeds its field {LATER_TRIGGER}");
             stored.leave_out(&spec.name, reason);
         }

@@ -57,7 +57,7 @@ impl Limits {
 
     /// The limits for a new archive in a cluster at this feature level.
     pub(crate) fn at(self, level: u32) -> Limits {
-        if level >= Feature::FunctionArchives.level() {
+        if Feature::FunctionArchives.is_enabled_at(level) {
             return self;
         }
         Limits {

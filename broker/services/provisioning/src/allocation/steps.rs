@@ -118,12 +118,12 @@ pub(crate) struct StepReply {
 }
 
 pub(crate) fn is_supported(devices: &dyn DeviceHub) -> bool {
-    devices.feature_level() >= Feature::DeviceMoves.level()
+    devices.supports(Feature::DeviceMoves)
 }
 
 /// Whether this hub's feature level permits a step. A deletion stores no ticket, so it works before handovers do.
 pub(super) fn can_take(devices: &dyn DeviceHub, step: StepKind) -> bool {
-    is_supported(devices) || (step == StepKind::Delete && devices.feature_level() >= Feature::Fleet.level())
+    is_supported(devices) || (step == StepKind::Delete && devices.supports(Feature::Fleet))
 }
 
 /// Whether a response to a step shows a Fleetline hub that has the route, and doesn't let the caller use it.

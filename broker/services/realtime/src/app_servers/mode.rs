@@ -20,7 +20,7 @@ impl AppServers {
         let cluster = &self.parts.peers.cluster;
         let devices = cluster.devices();
         let level = devices.feature_level();
-        if level < Feature::SignalrDefaultMode.level() {
+        if !Feature::SignalrDefaultMode.is_enabled_at(level) {
             return Err(format!(
                 "app servers need feature level {needed}, and the cluster is at level {level}: finish its upgrade",
                 needed = Feature::SignalrDefaultMode.level()

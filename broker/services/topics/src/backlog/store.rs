@@ -53,7 +53,7 @@ impl Backlogs {
 
     /// Whether all nodes read backlogs. Readers don't ask, because their node may learn of the level after the writer's node.
     pub(crate) fn are_enabled(&self) -> bool {
-        self.devices.feature_level() >= Feature::MqttBacklogs.level()
+        self.devices.supports(Feature::MqttBacklogs)
     }
 
     /// The owner's next messages among the offsets that the log no longer has, and whether it may have lost messages there.

@@ -76,7 +76,7 @@ async fn record_subscription(backlogs: &Backlogs, partition: PartitionId) -> Res
 
 /// Whether a record before `end` may wait for somebody. On the partition's leader, this is one local read.
 pub(crate) async fn may_wait(devices: &dyn DeviceHub, partition: PartitionId, end: Offset) -> bool {
-    if devices.feature_level() < Feature::MqttBacklogs.level() {
+    if !devices.supports(Feature::MqttBacklogs) {
         return false;
     }
     // The document precedes its subscriber's records in the log. So a replica that has those records also has the document.

@@ -81,7 +81,7 @@ impl<'a> RemoteSession<'a> {
         row.copied = setting.from.iter().filter(is_copied).map(RouteRow::from).collect();
         if row.default_client_id.is_empty() {
             row.default_client_id = format!("fleetline-{name}");
-            if level >= Feature::BridgeState.level() && version == 0 && !is_old {
+            if Feature::BridgeState.is_enabled_at(level) && version == 0 && !is_old {
                 // Other hubs may have a bridge of the same name to the same broker.
                 let mut random = [0; 8];
                 documents.devices.random(&mut random[..6]);
@@ -146,13 +146,13 @@ impl<'a> RemoteSession<'a> {
     }
 
     fn has_numbers(&self) -> bool {
-        self.level >= Feature::BridgeState.level()
+        Feature::BridgeState.is_enabled_at(self.level)
     }
 
     async fn save(&mut self) -> Result<(), BridgeError> {
         let row = if self.has_numbers() {
             self.row.clone()
-        } else if self.level >= Feature::BridgeFilters.level() {
+        } else if Feature::BridgeFilters.is_enabled_at(self.level) {
             RemoteSessionRow { filters: self.row.filters.clone(), ..RemoteSessionRow::default() }
         } else {
             return Ok(());

@@ -148,8 +148,8 @@ async fn open_cursor(
     let devices = cluster.devices();
     let settings = devices.settings();
     let version = settings.mqtt_bridges_version;
-    let sets_filters = devices.feature_level() >= Feature::BridgeState.level()
-        && settings.mqtt_bridges.get(name) == Some(setting);
+    let sets_filters =
+        devices.supports(Feature::BridgeState) && settings.mqtt_bridges.get(name) == Some(setting);
     let filters: BTreeSet<&str> = setting
         .to
         .iter()

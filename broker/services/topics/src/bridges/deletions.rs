@@ -105,7 +105,7 @@ pub(crate) async fn keep(
     due: &Range<Offset>,
 ) -> Result<(), HubError> {
     let devices = &*context.documents.devices;
-    if partition.number_of_topics().is_none() || devices.feature_level() < Feature::BridgeState.level() {
+    if partition.number_of_topics().is_none() || !devices.supports(Feature::BridgeState) {
         return Ok(());
     }
     let settings = devices.settings();

@@ -100,7 +100,7 @@ pub(crate) async fn run_bridges(context: Arc<BridgeContext>) {
         let devices = &context.documents.devices;
         // The settings are read before the level, so a bridge that is newer than the level never counts as old.
         let settings = devices.settings();
-        let has_state = devices.feature_level() >= Feature::BridgeState.level();
+        let has_state = devices.supports(Feature::BridgeState);
         if !has_state {
             old = settings.mqtt_bridges.keys().cloned().collect();
         }

@@ -111,7 +111,7 @@ impl Change {
             (Some(password), None) => Ok(Some(hash(password.as_bytes()))),
             (None, Some(given)) => {
                 PasswordHash::parse(given).map_err(|cause| format!("passwordHash: {cause}"))?;
-                if hash::needs_level(given) && level < Feature::MqttAccessRules.level() {
+                if hash::needs_level(given) && !Feature::MqttAccessRules.is_enabled_at(level) {
                     return Err(needs_level("password hashes of this format", level));
                 }
                 Ok(Some(given.clone()))
@@ -154,7 +154,7 @@ impl Change {
             return Err("a new client needs a password, a certificate, or byToken".to_owned());
         }
         let rules = client.rules();
-        if rules.denies() && level < Feature::MqttAccessRules.level() {
+        if rules.denies() && !Feature::MqttAccessRules.is_enabled_at(level) {
             return Err(needs_level("deny rules", level));
         }
         for text in rules.filters() {
@@ -206,7 +206,7 @@ impl Clients {
         if silent.is_empty() {
             return Ok(());
         }
-        if self.documents.devices.feature_level() < Feature::MqttAccessRules.level() {
+        if !self.documents.devices.supports(Feature::MqttAccessRules) {
             tracing::warn!(client = ?name, nodes = ?silent, "connections of a changed client may last five minutes at these nodes");
             return Ok(());
         }

@@ -98,7 +98,7 @@ impl Sessions {
         place: &ConnectionPlace,
         is_there: impl Fn() -> bool,
     ) -> Result<Opened, TopicsError> {
-        self.take(opening, identity, None, self.has_level_3(), place, is_there).await
+        self.take(opening, identity, None, self.supports_journals(), place, is_there).await
     }
 
     /// Like [`Sessions::open_as`], for the login that got these rights. From feature level 4, its will is discarded if the
@@ -121,9 +121,9 @@ impl Sessions {
             grant: grant.as_deref(),
             may_subscribe: &may_subscribe,
         };
-        let has_level_4 = self.devices.feature_level() >= Feature::MqttAuthService.level();
-        let credentials = rights.credentials_digest().filter(|_| has_level_4 && opening.will.is_some());
-        self.take(opening, identity, credentials, self.has_level_3(), place, is_there).await
+        let stores_digest = self.devices.supports(Feature::MqttAuthService);
+        let credentials = rights.credentials_digest().filter(|_| stores_digest && opening.will.is_some());
+        self.take(opening, identity, credentials, self.supports_journals(), place, is_there).await
     }
 
     /// Adapts a session that was just opened to the permissions of its connection. If it returns `true`, the next save has to
@@ -137,7 +137,7 @@ impl Sessions {
         opening: &OpenRequest,
         identity: Identity<'_>,
         credentials: Option<u64>,
-        has_level_3: bool,
+        has_journal: bool,
         place: &ConnectionPlace,
         is_there: impl Fn() -> bool,
     ) -> Result<Opened, TopicsError> {
@@ -160,8 +160,8 @@ impl Sessions {
             });
             self.discard_revoked_wills(&opening.client, &mut before, &extension).await?;
             // This node may not have heard yet of the feature level that the session was stored at.
-            let has_level_3 = has_level_3 || extension != Extension::default() || identity.grant.is_some();
-            let login = if has_level_3 { identity.name } else { &opening.login };
+            let has_journal = has_journal || extension != Extension::default() || identity.grant.is_some();
+            let login = if has_journal { identity.name } else { &opening.login };
             let anonymous_from =
                 identity.anonymous_from.map(|address| address.to_string()).unwrap_or_default();
             // These fields decide whether a due will may be published, so they must not change while it waits.
@@ -185,7 +185,7 @@ impl Sessions {
             let extension = if present { extension } else { Extension::default() };
             let grant = identity.grant.cloned().map(Box::new);
             let extension = Extension {
-                login_is_identity: has_level_3,
+                login_is_identity: has_journal,
                 anonymous_from,
                 grant,
                 will_credentials,
@@ -221,7 +221,7 @@ impl Sessions {
             let mut session = Session { client, row, version, number: version };
             let extension = Extension { will_credentials: credentials, ..extension };
             self.replace_due_wills(&mut session, &extension, will).await?;
-            let mut journal = Journal::new(extension, has_level_3);
+            let mut journal = Journal::new(extension, has_journal);
             self.load(&mut session, &mut journal).await?;
             return Ok(Opened { session, journal, present });
         }

@@ -87,14 +87,14 @@ impl Sessions {
         Sessions { devices: cluster.devices(), cluster, documents, is_sweep_requested: Arc::default() }
     }
 
-    /// Whether all nodes know the stored forms of feature level 3.
-    pub(super) fn has_level_3(&self) -> bool {
-        self.devices.feature_level() >= Feature::MqttSessionState.level()
+    /// Whether all nodes know sessions with a subscription journal, whose login is the authenticated identity.
+    pub(super) fn supports_journals(&self) -> bool {
+        self.devices.supports(Feature::MqttSessionState)
     }
 
     /// Whether all nodes know the stored forms with which messages wait for a permission.
     pub fn keeps_forbidden_messages(&self) -> bool {
-        self.devices.feature_level() >= Feature::SuspendedSubscriptions.level()
+        self.devices.supports(Feature::SuspendedSubscriptions)
     }
 
     /// Reads the session of a client ID.

@@ -81,7 +81,7 @@ impl Journal {
 
     /// Enables the journal if the cluster's feature level has risen since the session was opened.
     pub fn follow_level(&mut self, sessions: &Sessions) {
-        self.is_enabled = self.is_enabled || sessions.has_level_3();
+        self.is_enabled = self.is_enabled || sessions.supports_journals();
     }
 
     /// How many of the subscriptions that the session was opened with are in segments. They come first. The others have to be in

@@ -111,7 +111,7 @@ pub(crate) struct Progress {
 pub(crate) struct Dispatcher {
     pub(crate) mode: ShareMode,
     /// Enables parked topics, whose messages an earlier release would skip, and [`BOUND_MAX`].
-    pub(crate) has_level_3: bool,
+    pub(crate) has_session_state: bool,
     parked: Parked,
     /// Before these offsets, an earlier coordinator has dispatched messages whose topics this coordinator doesn't know.
     inherited: BTreeMap<PartitionId, Offset>,
@@ -208,7 +208,11 @@ impl Dispatcher {
     fn member_limits(&self) -> MemberLimits {
         MemberLimits {
             held: if self.in_flight.len() < IN_FLIGHT_MAX { HELD_MAX } else { HELD_MIN },
-            bound: if self.has_level_3 && self.bound.len() < ALL_BOUND_MAX { BOUND_MAX } else { BOUND_MIN },
+            bound: if self.has_session_state && self.bound.len() < ALL_BOUND_MAX {
+                BOUND_MAX
+            } else {
+                BOUND_MIN
+            },
         }
     }
 
@@ -503,7 +507,7 @@ impl Dispatcher {
         }
         let fill_queue = blocked.len() >= QUEUE_MAX
             || blocked.iter().map(SharedMessage::size).sum::<usize>() >= QUEUE_BYTES;
-        let parks = fill_queue && self.has_level_3 && !mutant("a slow member stops its whole share");
+        let parks = fill_queue && self.has_session_state && !mutant("a slow member stops its whole share");
         let topics = parks.then(|| blocked.iter().map(SharedMessage::topic).collect());
         blocked.into_iter().rev().for_each(|next| self.queue.push_front(next));
         if let Some(topics) = topics {

@@ -67,7 +67,7 @@ pub(super) fn full() -> String {
 impl ShareState {
     pub(super) fn follow_settings(&mut self, devices: &dyn DeviceHub) {
         self.dispatcher.mode = devices.settings().get(&MQTT).shared_subscriptions;
-        self.dispatcher.has_level_3 = devices.feature_level() >= Feature::MqttSessionState.level();
+        self.dispatcher.has_session_state = devices.supports(Feature::MqttSessionState);
     }
 
     /// Whether this client is or can become a member. In a full share, the absent member whose session ends first becomes part of
@@ -207,7 +207,7 @@ impl ShareState {
                 if bound.is_empty() { ((0, 0), 0) } else { (member.newest, member.joined) };
             let client = client.clone();
             let until_ms = member.until_ms;
-            let session = if self.dispatcher.has_level_3 { member.session } else { 0 };
+            let session = if self.dispatcher.has_session_state { member.session } else { 0 };
             row.members.push(MemberRow { client, until_ms, bound, number, subscription, joined, session });
         }
         row

@@ -117,7 +117,7 @@ pub(super) fn warnings(project: &Project, level: u32) -> Vec<Problem> {
     for file in project.workflows.iter().filter(|file| !file.definition[ACCESS_CONTROL].is_null()) {
         let mut messages = Vec::new();
         AccessControl::read(&file.definition, &mut messages);
-        if level < Feature::CompatibilityOptions.level() {
+        if !Feature::CompatibilityOptions.is_enabled_at(level) {
             messages
                 .push(format!("{ACCESS_CONTROL} has no effect on nodes that run release 0.4.0 or earlier"));
         }

@@ -23,7 +23,7 @@ pub(super) fn check(project: &Project, hub: &dyn DeviceHub, checked: &mut Checke
             step,
             message,
         };
-        if level < needed && uses_alarms(workflow) {
+        if !Feature::AlarmEvents.is_enabled_at(level) && uses_alarms(workflow) {
             let message = format!(
                 "alarms need feature level {needed}, and this cluster is at level {level}: run `fleetline cluster upgrade`"
             );

@@ -71,7 +71,7 @@ impl<'a> Edit<'a> {
         let turn = apps.editing.lock().await;
         apps.cluster.refresh_settings().await?;
         let level = apps.cluster.devices().feature_level();
-        if level < Feature::Workflows.level() {
+        if !Feature::Workflows.is_enabled_at(level) {
             return Err(RestError::invalid(format!(
                 "workflows need feature level {}, and this cluster is at level {level}: run `fleetline cluster upgrade`",
                 Feature::Workflows.level()
@@ -116,7 +116,7 @@ impl<'a> Edit<'a> {
     ///
     /// Release 0.4.0 starts with such a file only while the stored app lacks the rules, and a rollback must stay possible.
     pub(crate) fn postpones_access_rules(&self, before: &serde_json::Value) -> bool {
-        let is_early = self.apps.cluster.devices().feature_level() < Feature::CompatibilityOptions.level();
+        let is_early = !self.apps.cluster.devices().supports(Feature::CompatibilityOptions);
         let Some(project) = self.draft.as_ref().filter(|_| is_early) else { return false };
         let mut manifest = self.manifest.clone();
         let mut package = Package::split(project, &mut manifest);
@@ -241,7 +241,9 @@ impl<'a> Edit<'a> {
         let connection = Connection::from_json(json).map_err(invalid)?;
         connections::check(&connection, &self.apps.cluster.address_rule()).map_err(invalid)?;
         let needed = Feature::WorkflowStreams.level();
-        if receives_from_stream(&connection) && self.apps.cluster.devices().feature_level() < needed {
+        if receives_from_stream(&connection)
+            && !self.apps.cluster.devices().supports(Feature::WorkflowStreams)
+        {
             return Err(invalid(format!("receiveFrom needs feature level {needed}")));
         }
         self.disconnect(name);
@@ -372,7 +374,7 @@ impl<'a> Edit<'a> {
         let Some((before, after)) = before.zip(after) else {
             // Any source may be an old one, and this choice skips no records.
             let level = self.apps.cluster.devices().feature_level();
-            let may_add_source = !self.is_new() && level < Feature::WorkflowSources.level();
+            let may_add_source = !self.is_new() && !Feature::WorkflowSources.is_enabled_at(level);
             for state in self.manifest.workflows.values_mut() {
                 state.begin_no_later_than(self.from_ms);
                 if may_add_source {
@@ -455,8 +457,7 @@ impl<'a> Edit<'a> {
     fn shows_responses(&self) -> bool {
         let chosen = self.draft.as_ref().and_then(|project| shown_responses::choice(project).ok()?);
         let inherited = self.manifest.active().is_none_or(|version| version.shows_responses);
-        self.apps.cluster.devices().feature_level() >= Feature::ShownResponses.level()
-            && chosen.unwrap_or(inherited)
+        self.apps.cluster.devices().supports(Feature::ShownResponses) && chosen.unwrap_or(inherited)
     }
 
     async fn active_project(&self) -> Result<Project, RestError> {
@@ -502,7 +503,7 @@ impl<'a> Edit<'a> {
     /// Gives each workflow of the project a state, and drops the other states. A disabled workflow stays disabled.
     async fn follow_workflows(&mut self, project: &Project) {
         let stored = self.stored_project().await.unwrap_or_default();
-        let can_move = self.apps.cluster.devices().feature_level() >= Feature::MovedSchedules.level();
+        let can_move = self.apps.cluster.devices().supports(Feature::MovedSchedules);
         let now_ms = self.apps.cluster.devices().now_ms();
         let mut before = std::mem::take(&mut self.manifest.workflows);
         for file in &project.workflows {
@@ -553,7 +554,7 @@ async fn starts_for(
     after: &[Reading],
 ) -> Result<Starts, RestError> {
     let devices = apps.cluster.devices();
-    if devices.feature_level() >= Feature::WorkflowSources.level() {
+    if devices.supports(Feature::WorkflowSources) {
         return Ok(Starts::Own);
     }
     let was_read = |source: &Source| before.iter().any(|reading| reading.source == *source);

@@ -376,7 +376,7 @@ impl Handle {
     /// The partitions that can hold runs: those of devices and those of MQTT topics.
     pub(super) fn partitions(&self) -> Vec<PartitionId> {
         let devices = self.cluster.devices();
-        if devices.feature_level() < Feature::Workflows.level() {
+        if !devices.supports(Feature::Workflows) {
             return Vec::new();
         }
         crate::trigger_state::partitions(&*devices)
@@ -423,7 +423,7 @@ impl Handle {
         start: StartRequest,
         wait: Duration,
     ) -> Result<Started, EngineError> {
-        if self.cluster.devices().feature_level() < Feature::Workflows.level() {
+        if !self.cluster.devices().supports(Feature::Workflows) {
             let reason = format!("runs need feature level {}; upgrade all nodes", Feature::Workflows.level());
             return Err(EngineError::Unavailable(reason));
         }

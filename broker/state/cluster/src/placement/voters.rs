@@ -11,7 +11,8 @@ use crate::state::ControlState;
 fn target(state: &ControlState) -> u32 {
     let staying = staying(state);
     // A leader of an earlier release would go back to three voters.
-    let has_five_nodes = staying >= 5 && state.settings.feature_level >= Feature::FiveControlVoters.level();
+    let has_five_nodes =
+        staying >= 5 && Feature::FiveControlVoters.is_enabled_at(state.settings.feature_level);
     // With three of five nodes in one zone, only three voters can survive the loss of that zone.
     let zones_allow_five = zones::can_survive_any_zone(state, 5) || !zones::can_survive_any_zone(state, 3);
     if staying >= 7 || state.settings.replicas == 5 || (has_five_nodes && zones_allow_five) { 5 } else { 3 }

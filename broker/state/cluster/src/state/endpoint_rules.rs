@@ -17,12 +17,12 @@ pub(crate) const ROUTING_SETTING: &str = "routing";
 
 /// The value that the setting `routing` must get when the level rises to `to`, if it changes.
 pub(crate) fn routing_after_rise(state: &ControlState, to: u32) -> Option<Bytes> {
-    if to >= Feature::CompatibilityOptions.level() { lenient_routing(state) } else { None }
+    if Feature::CompatibilityOptions.is_enabled_at(to) { lenient_routing(state) } else { None }
 }
 
 /// The setting `routing` with the option added. `None` if nothing changes, or if the setting has no room for the option.
 pub(super) fn lenient_routing(state: &ControlState) -> Option<Bytes> {
-    if state.settings.feature_level >= Feature::WaitingSenders.level() {
+    if Feature::WaitingSenders.is_enabled_at(state.settings.feature_level) {
         return None;
     }
     let mut routing: Value = serde_json::from_slice(&state.hub_value(ROUTING_SETTING)).ok()?;

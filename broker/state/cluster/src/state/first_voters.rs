@@ -40,7 +40,7 @@ impl ControlState {
         voters: BTreeSet<NodeId>,
         out: &mut StateBatch,
     ) {
-        if self.settings.feature_level < Feature::FirstVoters.level() || voters.len() < 2 {
+        if !Feature::FirstVoters.is_enabled_at(self.settings.feature_level) || voters.len() < 2 {
             return;
         }
         let mut row = vec![1];

@@ -52,7 +52,7 @@ impl ControlState {
 
     /// The size limit of one hub setting at the current feature level.
     pub fn hub_setting_bytes_max(&self) -> usize {
-        if self.settings.feature_level < Feature::LargeSettings.level() {
+        if !Feature::LargeSettings.is_enabled_at(self.settings.feature_level) {
             HUB_SETTING_BYTES_MAX
         } else {
             LARGE_SETTING_BYTES_MAX
@@ -87,7 +87,7 @@ impl ControlState {
             }
         }
         let is_catalog =
-            name == CATALOG_SETTING && self.settings.feature_level >= Feature::NamedStreams.level();
+            name == CATALOG_SETTING && Feature::NamedStreams.is_enabled_at(self.settings.feature_level);
         if is_catalog {
             self.check_catalog(value)?;
         }

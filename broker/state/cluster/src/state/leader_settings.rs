@@ -45,7 +45,7 @@ impl ControlState {
     /// Whether all nodes know pins. An earlier release transfers a leader without replacing the partition's pin, and the planner
     /// would reverse each such transfer.
     pub fn supports_pins(&self) -> bool {
-        self.level_known_by_all().max(self.settings.feature_level) >= Feature::MaintenanceMode.level()
+        Feature::MaintenanceMode.is_enabled_at(self.level_known_by_all().max(self.settings.feature_level))
     }
 
     /// The leaders that an operator has chosen. A pin ends when its node no longer holds a replica of the partition. There are

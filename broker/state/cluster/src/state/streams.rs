@@ -24,8 +24,8 @@ impl ControlState {
 
     /// Refuses a new catalog that would reuse a stream's number or change a stream's partitions.
     pub(super) fn check_catalog(&self, value: &Bytes) -> Result<(), ControlError> {
-        let knows_origins = self.settings.feature_level >= Feature::StreamOrigins.level();
-        let knows_configs = self.settings.feature_level >= Feature::KafkaExtensions.level();
+        let knows_origins = Feature::StreamOrigins.is_enabled_at(self.settings.feature_level);
+        let knows_configs = Feature::KafkaExtensions.is_enabled_at(self.settings.feature_level);
         let decoded = StreamCatalog::decode(value).filter(|catalog| knows_configs || !catalog.has_configs());
         match decoded.filter(|catalog| knows_origins || !catalog.has_origins()) {
             Some(catalog) if catalog.may_follow(&self.streams()) => Ok(()),

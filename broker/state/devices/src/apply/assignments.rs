@@ -32,7 +32,7 @@ impl DeviceState {
         if !configure.desired.is_empty() {
             let patch =
                 PatchTwin { key: key.clone(), desired: configure.desired.clone(), ..PatchTwin::default() };
-            twin.copied_changes += u64::from(self.level >= Feature::DeviceMoves.level());
+            twin.copied_changes += u64::from(Feature::DeviceMoves.is_enabled_at(self.level));
             twin = self.write_patch(&patch, &old, twin, out)?;
         } else if twin.assignments != old.assignments || twin.installed != old.installed {
             self.put_twin(key, Some(&old), Some(&twin), out)?;

@@ -24,7 +24,7 @@ impl DeviceState {
     /// How many messages at the front of a queue a command sees. A recovery can leave more than the limit. Release 0.3.0 sees
     /// those only as they move up, and replicas must agree with it. No other replica applies the entries of a recovery.
     pub(super) fn queue_window(&self) -> usize {
-        if self.level >= Feature::LongQueues.level() || self.lost.any() {
+        if Feature::LongQueues.is_enabled_at(self.level) || self.lost.any() {
             usize::MAX
         } else {
             self.limits.queue_max as usize
@@ -216,7 +216,7 @@ impl DeviceState {
         epoch: u64,
         out: &mut StateBatch,
     ) -> Result<(), StateError> {
-        if self.level < Feature::DeliveryCounts.level() || self.queue(key)?.count == 0 {
+        if !Feature::DeliveryCounts.is_enabled_at(self.level) || self.queue(key)?.count == 0 {
             return Ok(());
         }
         let first = self.scan::<CommandRow>(KeyKind::Command, &key.numbered_prefix(), 1)?.pop();
@@ -235,7 +235,7 @@ impl DeviceState {
         locked_until_ms: u64,
         out: &mut StateBatch,
     ) -> Result<Option<CommandRow>, StateError> {
-        if self.level >= Feature::DeliveryCounts.level() {
+        if Feature::DeliveryCounts.is_enabled_at(self.level) {
             row.deliveries = row.deliveries.saturating_add(u32::from(!row.lock_token.is_empty()));
             if row.deliveries >= self.limits.deliveries_max {
                 self.dead_letter(key, &row, out)?;

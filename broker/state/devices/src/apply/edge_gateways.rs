@@ -16,7 +16,7 @@ pub(super) struct GatewayRules {
 
 impl GatewayRules {
     pub(super) fn at(level: u32) -> GatewayRules {
-        GatewayRules { grant_access: level >= Feature::EdgeGateways.level() }
+        GatewayRules { grant_access: Feature::EdgeGateways.is_enabled_at(level) }
     }
 
     /// Whether the change of an identity revokes the sessions that its device may hold as a gateway.

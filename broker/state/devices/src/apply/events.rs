@@ -108,7 +108,7 @@ impl DeviceState {
         if !session.address.is_empty() {
             add(ADDRESS_PROPERTY, &session.address);
         }
-        if !session.connected && self.level >= Feature::DeviceActivity.level() {
+        if !session.connected && Feature::DeviceActivity.is_enabled_at(self.level) {
             add(DisconnectReason::PROPERTY, session.reason().name());
         }
         self.emit(&event, out);

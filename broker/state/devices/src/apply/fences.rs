@@ -210,7 +210,7 @@ impl DeviceState {
             changed_ms: self.now,
             will: None,
             subscriptions,
-            reason: if self.level >= Feature::DeviceActivity.level() { reason as i32 } else { 0 },
+            reason: if Feature::DeviceActivity.is_enabled_at(self.level) { reason as i32 } else { 0 },
             ..session
         };
         self.put(out, KeyKind::Session, key.row_key(), &ended);

@@ -50,7 +50,8 @@ impl DeviceState {
         let reply = self.put_device(&import.update(), out)?;
         if twin != old || !patch.tags.is_empty() || !patch.desired.is_empty() {
             let is_exported_twin = !put.desired.is_empty() && !import.reported.is_empty();
-            twin.copied_changes += u64::from(is_exported_twin && self.level >= Feature::DeviceMoves.level());
+            twin.copied_changes +=
+                u64::from(is_exported_twin && Feature::DeviceMoves.is_enabled_at(self.level));
             self.write_patch(&patch, &old, twin, out)?;
         }
         Ok(reply)

@@ -108,7 +108,7 @@ impl DeviceState {
             Op::SetUpdateToken(set) => (&set.key, Condition::ANY),
             _ => return Ok(()),
         };
-        if self.level < Feature::DeviceMoves.level()
+        if !Feature::DeviceMoves.is_enabled_at(self.level)
             || self.device(&DeviceKey::device(&key.device))?.is_some()
         {
             return Ok(());

@@ -63,7 +63,7 @@ impl DeviceState {
         let row = match old {
             Some(old) => {
                 let is_arriving = [&old.spec, &spec].iter().all(|spec| spec.status_reason == ARRIVING_REASON);
-                if is_arriving && !put.keeps_status && self.level >= Feature::DeviceMoves.level() {
+                if is_arriving && !put.keeps_status && Feature::DeviceMoves.is_enabled_at(self.level) {
                     spec.status_reason.clear();
                 }
                 // After lost entries, nobody knows whether a conditional change was accepted. So it must not grant access.
@@ -203,7 +203,7 @@ impl DeviceState {
     /// The body of the event for a created or deleted identity.
     fn lifecycle_body(&self, key: &DeviceKey, twin: &TwinRow, spec: &DeviceSpec) -> Result<Value, Fail> {
         let mut body = twin_body(key, twin)?;
-        if self.level >= Feature::LifecycleStatus.level() && !key.is_module() {
+        if Feature::LifecycleStatus.is_enabled_at(self.level) && !key.is_module() {
             body["status"] = json!(if spec.disabled { "disabled" } else { "enabled" });
         }
         Ok(body)
@@ -293,7 +293,7 @@ impl DeviceState {
         for kind in [KeyKind::Session, KeyKind::CommandQueue] {
             self.delete(out, kind, key.row_key());
         }
-        if self.level >= Feature::DeviceActivity.level() {
+        if Feature::DeviceActivity.is_enabled_at(self.level) {
             self.delete(out, KeyKind::Activity, key.row_key());
         }
         let most = self.queue_window();

@@ -76,7 +76,7 @@ impl DeviceState {
             self.put_twin(key, Some(&twin), Some(&announced), out)?;
         }
         self.emit_connection(key, &session, out);
-        let names = if self.level >= Feature::ExactTwins.level() {
+        let names = if Feature::ExactTwins.is_enabled_at(self.level) {
             PropertyNames::of(&desired.document)
         } else {
             PropertyNames::default()

@@ -41,7 +41,7 @@ impl DeviceState {
         let mut changes = Map::new();
         if !patch.desired.is_empty() {
             let mut section = section(&twin.desired)?;
-            let replaced = (patch.replace && self.level >= Feature::ExactTwins.level())
+            let replaced = (patch.replace && Feature::ExactTwins.is_enabled_at(self.level))
                 .then(|| section.document.clone());
             self.change_desired(&mut section, &patch.desired, patch.replace)?;
             twin.desired = section.encode().into();
@@ -112,7 +112,7 @@ impl DeviceState {
         let limits = self.limits.reported;
         let change = parse_patch(patch, &limits).map_err(refused)?;
         section.merge(&change, self.now, &limits, false).map_err(refused)?;
-        let reports = old.reports + u64::from(self.level >= Feature::ExactTwins.level());
+        let reports = old.reports + u64::from(Feature::ExactTwins.is_enabled_at(self.level));
         let twin = TwinRow { reported: section.encode().into(), reports, ..old.clone() };
         let reported = with_metadata(&own_members(patch)?, &section);
         let body = json!({ "version": twin.shown_version(), "properties": { "reported": reported } });

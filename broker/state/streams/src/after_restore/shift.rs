@@ -55,9 +55,9 @@ impl MovingRecords {
         let query = StreamQuery::new(store, partition);
         let head = query.head()?;
         // A compacted stream has had the level, even if the control group has lost it. Its rows never move.
-        let has_level =
-            cluster_level >= Feature::StableOffsets.level() || head.compacted != Compacted::default();
-        if !has_level || partition.number_of_topics().is_some() {
+        let has_stable_offsets =
+            Feature::StableOffsets.is_enabled_at(cluster_level) || head.compacted != Compacted::default();
+        if !has_stable_offsets || partition.number_of_topics().is_some() {
             return Ok(MovingRecords { offsets: head.start..head.next, leaves_gap: false });
         }
         // A leader deletes and compacts only records of committed batches.

@@ -72,7 +72,7 @@ pub(super) fn make(
         client.by_authority |= args.by_authority && user.secret == Secret::Missing;
         let write = write(user, &client, before, report)?;
         let has_new_hash = matches!(&user.secret, Secret::Hash(text) if hash::needs_level(text));
-        if level < Feature::MqttAccessRules.level() && (has_new_hash || client.rules.denies()) {
+        if !Feature::MqttAccessRules.is_enabled_at(level) && (has_new_hash || client.rules.denies()) {
             report.error(
                 "the hub",
                 needs_level("deny rules, and hashes other than $7$ and EMQX's SHA,", level),
@@ -153,7 +153,7 @@ fn anonymous(acl: &Acl, args: &ImportArgs, level: u32, report: &mut Report) -> O
         }
         return None;
     }
-    if level < Feature::MqttAccessRules.level() {
+    if !Feature::MqttAccessRules.is_enabled_at(level) {
         report.error("the hub", needs_level("anonymous clients", level));
         return None;
     }

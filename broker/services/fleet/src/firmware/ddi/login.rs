@@ -10,6 +10,7 @@ use fleetline_access::{Action, Principal, Resource};
 use fleetline_devices::{AuthKind, DeviceRow, DeviceView, check_proof};
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::rest::{RestError, RestRequest};
+use fleetline_types::Feature;
 use fleetline_updates::token;
 
 use crate::firmware::context::Context;
@@ -19,7 +20,7 @@ use crate::firmware::downloads::{count_operation, refused};
 pub(super) async fn authenticate(context: &Context, request: &RestRequest) -> Result<DeviceView, RestError> {
     let view = verify(context, request).await?;
     count_operation(context, request.params.get("device"))?;
-    context.fleet.require_level("hawkBit clients")?;
+    context.fleet.devices.require(Feature::Fleet, "hawkBit clients need")?;
     Ok(view)
 }
 

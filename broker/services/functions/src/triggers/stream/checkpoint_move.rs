@@ -31,7 +31,7 @@ impl StreamFunction {
         }
         // Nodes of release 0.3.0 don't know the copies, and would skip the backlog after an interrupted move.
         let level = Feature::FunctionRules.level();
-        if self.app.host.initial != Initial::Start && self.core.devices.feature_level() < level {
+        if self.app.host.initial != Initial::Start && !self.core.devices.supports(Feature::FunctionRules) {
             let text = format!(
                 "moving the checkpoints of an app with fromEnd or fromEnqueuedTime needs feature level {level}"
             );

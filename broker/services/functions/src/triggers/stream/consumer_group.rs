@@ -110,8 +110,8 @@ impl StreamFunction {
         let all_upgraded = release
             .known
             .iter()
-            .all(|(node, level)| *node == this || *level >= Feature::PrivateFunctionGroups.level());
-        release.level >= Feature::PrivateFunctionGroups.level() || is_shared && all_upgraded
+            .all(|(node, level)| *node == this || Feature::PrivateFunctionGroups.is_enabled_at(*level));
+        Feature::PrivateFunctionGroups.is_enabled_at(release.level) || is_shared && all_upgraded
     }
 
     /// Whether a run that has just claimed `partition` must give it up, because the function has left this group.

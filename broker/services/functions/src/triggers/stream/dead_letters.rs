@@ -71,7 +71,7 @@ impl DeadLetters {
             // The previous run may add dead letters until it has stopped.
             let loading_again = async {
                 tokio::time::sleep(handover).await;
-                if devices.feature_level() >= Feature::WaitingSenders.level() {
+                if devices.supports(Feature::WaitingSenders) {
                     load(&courier, partition, backoff).await;
                 }
             };

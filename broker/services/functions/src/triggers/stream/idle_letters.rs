@@ -27,7 +27,7 @@ pub(crate) async fn count_idle_letters(app: Arc<App>, name: String, mut stop: St
     let idle = || {
         let current = running.as_ref().map(|function| function.rebound().unwrap_or_else(|| function.clone()));
         let read = current.map(|function| function.partitions()).unwrap_or_default();
-        let is_allowed = core.devices.feature_level() >= Feature::WaitingSenders.level();
+        let is_allowed = core.devices.supports(Feature::WaitingSenders);
         let mut partitions = core.all_partitions();
         partitions.retain(|partition| is_allowed && !read.contains(partition));
         partitions

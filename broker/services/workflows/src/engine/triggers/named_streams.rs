@@ -88,7 +88,7 @@ pub(in crate::engine) async fn run(resources: &Arc<Resources>) {
 fn wanted(resources: &Resources) -> BTreeMap<Task, Term> {
     let devices = &*resources.devices;
     // A deleted app leaves an empty setting, so its groups are still deleted.
-    if devices.feature_level() < Feature::WorkflowStreams.level()
+    if !devices.supports(Feature::WorkflowStreams)
         || resources.cluster.settings_with(APP_SETTING_PREFIX).is_empty()
     {
         return BTreeMap::new();
