@@ -11,7 +11,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use fleetline_types::utc::date_of_day;
+use jiff::{SignedDuration, civil};
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use crate::error::ValueError;
@@ -216,18 +216,9 @@ fn timestamp(bytes: &[u8]) -> Result<String, ValueError> {
 
 /// `2026-11-24T06:15:38.123Z`; `None` for years that don't have four digits.
 fn iso_8601(secs: i64, nanos: u64) -> Option<String> {
-    let days = secs.div_euclid(86_400);
-    let of_day = secs.rem_euclid(86_400);
-    let (year, month, day) = date_of_day(days);
-    let hour = of_day / 3_600;
-    let minute = of_day / 60 % 60;
-    let second = of_day % 60;
-    let fraction = match nanos {
-        0 => String::new(),
-        nanos => format!(".{}", format!("{nanos:09}").trim_end_matches('0')),
-    };
-    let is_year = (0..=9_999).contains(&year);
-    is_year.then(|| format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}Z"))
+    let since_1970 = SignedDuration::new(secs, i32::try_from(nanos).ok()?);
+    let time = civil::date(1970, 1, 1).at(0, 0, 0, 0).checked_add(since_1970).ok()?;
+    (time.year() >= 0).then(|| format!("{time}Z"))
 }
 
 impl From<UnpackError> for ValueError {

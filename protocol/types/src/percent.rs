@@ -7,6 +7,13 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use percent_encoding::{
+    AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode_byte, utf8_percent_encode,
+};
+
+/// Everything but the unreserved characters.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
 /// The text has an invalid percent escape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PercentError {
@@ -35,53 +42,37 @@ impl std::error::Error for PercentError {}
 /// # Errors
 /// An escape is broken, or the escapes don't make UTF-8.
 pub fn decode(text: &str) -> Result<Cow<'_, str>, PercentError> {
-    let mut broken = None;
-    let Some(bytes) = decoded(text, |at| broken = broken.or(Some(at))) else {
-        return Ok(Cow::Borrowed(text));
-    };
-    match broken {
-        Some(at) => Err(PercentError::BadEscape { at }),
-        None => String::from_utf8(bytes).map(Cow::Owned).map_err(|_| PercentError::NotUtf8),
+    // `percent_encoding` reports no invalid escape, and allocates several times. This runs for the properties of each message.
+    let Some(mut at) = text.find('%') else { return Ok(Cow::Borrowed(text)) };
+    let bytes = text.as_bytes();
+    let mut out = Vec::with_capacity(bytes.len());
+    out.extend_from_slice(&bytes[..at]);
+    while let Some(&byte) = bytes.get(at) {
+        if byte == b'%' {
+            out.push(escaped(&bytes[at + 1..]).ok_or(PercentError::BadEscape { at })?);
+            at += 3;
+        } else {
+            out.push(byte);
+            at += 1;
+        }
     }
+    String::from_utf8(out).map(Cow::Owned).map_err(|_| PercentError::NotUtf8)
 }
 
 /// Decodes to bytes. A `%` that starts no valid escape is kept, as in browsers and ASP.NET Core.
 pub fn decode_lenient(text: &str) -> Cow<'_, [u8]> {
-    decoded(text, |_| {}).map_or(Cow::Borrowed(text.as_bytes()), Cow::Owned)
+    percent_decode_str(text).into()
 }
 
 /// Like [`decode_lenient`], to text. Bytes that aren't UTF-8 become U+FFFD.
 pub fn decode_lossy(text: &str) -> Cow<'_, str> {
-    decoded(text, |_| {})
-        .map_or(Cow::Borrowed(text), |bytes| String::from_utf8_lossy(&bytes).into_owned().into())
+    percent_decode_str(text).decode_utf8_lossy()
 }
 
 /// The byte that the two digits after a `%` encode.
 pub fn escaped(digits: &[u8]) -> Option<u8> {
     let hex = |at: usize| char::from(*digits.get(at)?).to_digit(16);
     Some((hex(0)? << 4 | hex(1)?) as u8)
-}
-
-/// The decoded bytes, if the text has a `%`. Reports the position of each invalid escape to `broken`.
-fn decoded(text: &str, mut broken: impl FnMut(usize)) -> Option<Vec<u8>> {
-    let first = text.find('%')?;
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    out.extend_from_slice(&bytes[..first]);
-    let mut at = first;
-    while let Some(&byte) = bytes.get(at) {
-        at += 1;
-        if byte != b'%' {
-            out.push(byte);
-        } else if let Some(byte) = escaped(&bytes[at..]) {
-            out.push(byte);
-            at += 2;
-        } else {
-            broken(at - 1);
-            out.push(b'%');
-        }
-    }
-    Some(out)
 }
 
 /// Whether RFC 3986 §2.3 calls the character unreserved.
@@ -91,18 +82,15 @@ pub fn is_unreserved(byte: u8) -> bool {
 
 /// Appends `text` with everything escaped that isn't unreserved.
 pub fn encode_into(out: &mut String, text: &str) {
-    text.bytes().for_each(|byte| push(out, byte));
+    out.extend(utf8_percent_encode(text, ESCAPED));
 }
 
 /// Appends one byte, escaped if it isn't unreserved.
 pub fn push(out: &mut String, byte: u8) {
-    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     if is_unreserved(byte) {
         out.push(char::from(byte));
     } else {
-        out.push('%');
-        out.push(char::from(DIGITS[usize::from(byte >> 4)]));
-        out.push(char::from(DIGITS[usize::from(byte & 15)]));
+        out.push_str(percent_encode_byte(byte));
     }
 }
 
@@ -136,6 +124,18 @@ mod tests {
             assert_eq!(decode_lenient(text), text.as_bytes());
         }
         assert_eq!(*decode_lenient("%ff%41%"), *b"\xffA%");
+    }
+
+    #[test]
+    fn only_unreserved_characters_stay() {
+        for byte in 0..128_u8 {
+            let text = char::from(byte).to_string();
+            let expected = if is_unreserved(byte) { text.clone() } else { format!("%{byte:02X}") };
+            let (mut encoded, mut pushed) = (String::new(), String::new());
+            encode_into(&mut encoded, &text);
+            push(&mut pushed, byte);
+            assert_eq!((&encoded, &pushed), (&expected, &expected));
+        }
     }
 
     proptest! {

@@ -1,62 +1,47 @@
 //! Formats UTC timestamps in the Gregorian calendar. No clock is read here.
 
+use jiff::SignedDuration;
+use jiff::civil::{self, Date, DateTime};
+
 pub use crate::compat::parse_time;
 
-const DAY_MS: u64 = 86_400_000;
+const EPOCH: Date = civil::date(1970, 1, 1);
 /// 9999-12-31T23:59:59.999: later moments have no form with four digits of a year.
 const LAST_MS: u64 = 253_402_300_799_999;
+/// The calendar repeats after 400 years, which have this many days.
+const ERA_DAYS: i64 = 146_097;
+/// [`date_of_day`] saturates at this day.
+const LAST_DAY: i64 = i64::MAX - 719_468;
 
 /// Writes milliseconds since 1970 as `2026-11-24T06:15:38.1230000Z` (ISO 8601, always seven fractional
 /// digits). Moments beyond the year 9999 are written as its end.
 pub fn format_time(ms_since_epoch: u64) -> String {
-    let ms = ms_since_epoch.min(LAST_MS);
-    let (year, month, day) = date_of_day((ms / DAY_MS) as i64);
-    let of_day = ms % DAY_MS;
-    let hour = of_day / 3_600_000;
-    let minute = of_day / 60_000 % 60;
-    let second = of_day / 1_000 % 60;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}0000Z", of_day % 1_000)
+    format!("{}.{:03}0000Z", whole_second(ms_since_epoch), ms_since_epoch.min(LAST_MS) % 1_000)
 }
 
 /// Writes milliseconds since 1970 as `Tue, 24 Nov 2026 06:15:38 GMT` (RFC 9110 §5.6.7).
 pub fn format_http_date(ms_since_epoch: u64) -> String {
-    const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let days = ms_since_epoch.min(LAST_MS) / DAY_MS;
-    let (year, month, day) = date_of_day(days as i64);
-    let (weekday, month) = (DAYS[(days % 7) as usize], MONTHS[month as usize - 1]);
-    format!("{weekday}, {day:02} {month} {year:04} {} GMT", &format_time(ms_since_epoch)[11..19])
+    whole_second(ms_since_epoch).strftime("%a, %d %b %Y %H:%M:%S GMT").to_string()
 }
 
-/// Year, month and day of a day, counted from 1970-01-01.
-///
-/// Counts eras of 400 years (146,097 days) from 0000-03-01, so that the leap day is a year's last.
+/// The time without its milliseconds. A `jiff::Timestamp` would end a day before the year 9999 does.
+fn whole_second(ms_since_epoch: u64) -> DateTime {
+    let seconds = ms_since_epoch.min(LAST_MS) / 1_000;
+    DateTime::from(EPOCH).saturating_add(SignedDuration::from_secs(seconds.cast_signed()))
+}
+
+/// Year, month and day of a day, counted from 1970-01-01. The year may have more than four digits.
 pub fn date_of_day(days: i64) -> (i64, u64, u64) {
-    let shifted = days.saturating_add(719_468);
-    let era = shifted.div_euclid(146_097);
-    let of_era = shifted.rem_euclid(146_097) as u64;
-    let year_of_era = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    (era * 400 + year_of_era as i64 + i64::from(month <= 2), month, day)
+    let days = days.min(LAST_DAY);
+    let date = EPOCH.saturating_add(SignedDuration::from_hours(days.rem_euclid(ERA_DAYS) * 24));
+    (days.div_euclid(ERA_DAYS) * 400 + i64::from(date.year()), date.month() as u64, date.day() as u64)
 }
 
 /// The inverse of [`date_of_day`] for years of four digits; `None` for days that the calendar doesn't have.
 pub fn day_of_date(year: i64, month: u64, day: u64) -> Option<i64> {
-    if !(0..=9999).contains(&year) || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
-    let from_march = year - i64::from(month <= 2);
-    let era = from_march.div_euclid(400);
-    let year_of_era = from_march.rem_euclid(400) as u64;
-    let month_from_march = (month + 9) % 12;
-    let of_year = (153 * month_from_march + 2) / 5 + day - 1;
-    let of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + of_year;
-    let days = era * 146_097 + of_era as i64 - 719_468;
-    (date_of_day(days) == (year, month, day)).then_some(days)
+    let year = i16::try_from(year).ok().filter(|year| *year >= 0)?;
+    let date = Date::new(year, i8::try_from(month).ok()?, i8::try_from(day).ok()?).ok()?;
+    Some(date.duration_since(EPOCH).as_hours() / 24)
 }
 
 #[cfg(test)]
@@ -78,6 +63,20 @@ mod tests {
         }
         assert_eq!(format_http_date(1_795_500_938_123), "Tue, 24 Nov 2026 06:15:38 GMT");
         assert_eq!(format_time(u64::MAX), "9999-12-31T23:59:59.9990000Z");
+    }
+
+    #[test]
+    fn extreme_dates() {
+        assert_eq!(format_http_date(0), "Thu, 01 Jan 1970 00:00:00 GMT");
+        assert_eq!(format_http_date(u64::MAX), "Fri, 31 Dec 9999 23:59:59 GMT");
+        assert_eq!((date_of_day(-719_529), date_of_day(2_932_897)), ((-1, 12, 31), (10_000, 1, 1)));
+        assert_eq!(date_of_day(i64::MIN), (-25_252_734_927_764_585, 6, 7));
+        assert_eq!(date_of_day(i64::MAX), (25_252_734_927_766_554, 9, 25));
+        assert_eq!((day_of_date(0, 1, 1), day_of_date(9999, 12, 31)), (Some(-719_528), Some(2_932_896)));
+        for (year, month, day) in [(-1, 12, 31), (10_000, 1, 1), (2100, 2, 29), (2026, 257, 1), (2026, 1, 0)]
+        {
+            assert_eq!(day_of_date(year, month, day), None);
+        }
     }
 
     /// Days follow each other without a gap, for 800 years on both sides of 1970, and lead back.

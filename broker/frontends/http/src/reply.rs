@@ -1,6 +1,7 @@
 //! Builds responses.
 
 use fleetline_hub::http::rest::RestError;
+use fleetline_types::percent;
 use http::{HeaderName, Response, StatusCode, header};
 use serde::Serialize;
 
@@ -47,9 +48,11 @@ pub(super) fn add_spelled(response: &mut Response<Body>, name: String, value: &s
 /// A property's name as part of a header's name. Characters that are not allowed there are percent-encoded.
 pub(super) fn header_name_part(name: &str) -> String {
     let token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$&'*+-.^_`|~".contains(&byte);
-    name.bytes()
-        .map(|byte| if token(byte) { (byte as char).to_string() } else { format!("%{byte:02X}") })
-        .collect()
+    let mut part = String::with_capacity(name.len());
+    for byte in name.bytes() {
+        if token(byte) { part.push(char::from(byte)) } else { percent::push(&mut part, byte) }
+    }
+    part
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::bag::format_time;
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::percent;
 use fleetline_values::parse_time;
 use ring::hmac;
 
@@ -39,7 +40,11 @@ pub(crate) fn token(
     });
     let signature = STANDARD.encode(hmac::sign(&key, signed(blob, &expiry, scope.as_deref()).as_bytes()));
     let scope = scope.map(|scope| format!("&si={scope}")).unwrap_or_default();
-    Ok(format!("?sv=2021-12-02&sr=b&sp=rcw{scope}&se={}&sig={}", escape(&expiry), escape(&signature)))
+    let mut query = format!("?sv=2021-12-02&sr=b&sp=rcw{scope}&se=");
+    percent::encode_into(&mut query, &expiry);
+    query.push_str("&sig=");
+    percent::encode_into(&mut query, &signature);
+    Ok(query)
 }
 
 /// Whether a request's parameters are such a token for this file, and not expired.
@@ -96,10 +101,6 @@ fn signed(blob: &str, expiry: &str, scope: Option<&str>) -> String {
 fn expiry_text(secs: u64) -> String {
     let text = format_time(secs.saturating_mul(1000));
     format!("{}Z", text.get(..19).unwrap_or(&text))
-}
-
-fn escape(text: &str) -> String {
-    text.replace('%', "%25").replace('+', "%2B").replace('/', "%2F").replace('=', "%3D").replace(':', "%3A")
 }
 
 #[cfg(test)]
