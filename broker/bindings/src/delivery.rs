@@ -14,8 +14,8 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::documents::hub_error;
-use fleetline_runtime::retry::is_transient;
-use fleetline_types::{Backoff, PartitionId, ProducerId, TimestampMs};
+use fleetline_runtime::retry::Retry;
+use fleetline_types::{PartitionId, ProducerId, TimestampMs};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ use crate::placement::Outside;
 use crate::signalr_api::{GroupAction, RealtimeError, RealtimeOut};
 
 /// The delays between attempts.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(2));
 /// The attempts to send to a busy SignalR hub.
 const REALTIME_TRIES: u32 = 5;
 /// The size of a batch: its bodies, their properties and the framing.
@@ -233,14 +233,14 @@ impl Delivery<'_> {
         F: FnMut() -> Fut,
         Fut: Future<Output = Result<(), HubError>>,
     {
-        let mut backoff = BACKOFF;
+        let mut retry = RETRY.idempotent();
         loop {
             match ask().await {
-                Err(error) if is_transient(&error) => {
+                Err(error) if retry.may_repeat(&error) => {
                     if (self.must_stop)() {
                         return Err(DeliveryError::Stopped(error.to_string()));
                     }
-                    tokio::time::sleep(backoff.pause()).await;
+                    retry.wait().await;
                 }
                 answer => return Ok(answer),
             }
@@ -252,12 +252,12 @@ impl Delivery<'_> {
         F: FnMut() -> Fut,
         Fut: Future<Output = Result<(), RealtimeError>>,
     {
-        let mut backoff = BACKOFF;
+        let mut retry = RETRY;
         for attempt in 1..=REALTIME_TRIES {
             match ask().await {
                 Ok(()) => return,
                 Err(RealtimeError::Busy(_)) if attempt < REALTIME_TRIES && !(self.must_stop)() => {
-                    tokio::time::sleep(backoff.pause()).await;
+                    retry.wait().await;
                 }
                 Err(error) => return self.refused(&error.to_string()),
             }

@@ -25,6 +25,7 @@
 //! | [`twin_secrets`] | hides registry passwords and signed URLs from callers who may only look |
 //! | [`memory_pool`] | how much memory front ends and services may use |
 //! | [`periodic`] | timers for background loops, which share their wake-ups |
+//! | [`retry`] | the policy of retry loops |
 //! | `memory` | an in-memory hub for tests (feature `testkit`) |
 //!
 //! Invariant: this crate has no durable state. Everything durable is behind the traits, which `broker/node` implements.
@@ -52,6 +53,7 @@ pub mod named_streams;
 pub mod outbound;
 pub mod periodic;
 pub mod provisioning;
+pub mod retry;
 pub mod search;
 pub mod session;
 pub mod settings;

@@ -15,6 +15,7 @@ use fleetline_types::{Backoff, Offset, PartitionId};
 
 use crate::cursor::{Cursor, CursorStore, Start};
 use crate::page::Page;
+use crate::retry::Retry;
 
 /// The longest time that a read waits for new records.
 const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,7 +129,7 @@ impl Follower {
         handler: &mut impl Stage<S>,
     ) {
         let mut is_loaded = false;
-        let mut backoff = self.backoff;
+        let mut retry = Retry::new(self.backoff);
         loop {
             let outcome = if is_loaded {
                 self.advance(cluster, cursor, handler).await
@@ -136,13 +137,13 @@ impl Follower {
                 self.load(cluster, cursor, handler).await
             };
             match outcome {
-                Ok(()) if is_loaded => backoff.reset(),
+                Ok(()) if is_loaded => retry.reset(),
                 Ok(()) => is_loaded = true,
                 Err(error) => {
                     is_loaded &= !matches!(error, HubError::Fenced { .. });
                     let partition = cursor.partition();
                     tracing::debug!(follower = self.name, %partition, %error, "following failed, and will be retried");
-                    tokio::time::sleep(backoff.pause()).await;
+                    retry.wait().await;
                 }
             }
         }

@@ -10,6 +10,7 @@
 //! | [`documents`] | keep small replicated values, with compare-and-set |
 //! | [`consumer_groups`] | list, reset and delete the consumer groups of applications |
 //! | [`rpc`] | call the same service on other nodes |
+//! | [`retry`] | repeat a failed request, with backoff and a deadline |
 //! | [`settings`] | follow a hub setting |
 //! | [`resources`] | offer a section of the hub file, whose entries [`ownership`] tracks |
 //! | [`scheme`] | write links with the scheme that an HTTP client has used |

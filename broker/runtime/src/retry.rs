@@ -1,17 +1,15 @@
-//! Repeats an idempotent request while the cluster can't answer, for example during a leader election.
+//! Repeats requests while the cluster can't answer, for example during a leader election.
+//!
+//! [`Retry`] is the policy for a loop of your own. [`retry()`] is a complete loop for a few repetitions of an idempotent request.
 
 use std::time::Duration;
 
 use fleetline_hub::devices::hub::AskError;
+pub use fleetline_hub::retry::{Retry, is_transient};
 use fleetline_hub::stream::HubError;
 
-/// The delay between two attempts.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
-
-/// Whether the same request may succeed later, because nothing was wrong with the request itself.
-pub fn is_transient(error: &HubError) -> bool {
-    error.is_retryable() || !error.is_definite()
-}
+/// The policy of [`retry()`].
+const RETRY: Retry = Retry::every(Duration::from_millis(250)).idempotent();
 
 /// An error that may come from the cluster.
 pub trait ClusterError {
@@ -43,12 +41,13 @@ pub async fn retry<T, E: ClusterError, F>(retries: u32, mut request: impl FnMut(
 where
     F: Future<Output = Result<T, E>>,
 {
+    let mut policy = RETRY;
     for _ in 0..retries {
         match request().await {
-            Err(error) if error.hub_error().is_some_and(is_transient) => {}
+            Err(error) if error.hub_error().is_some_and(|error| policy.may_repeat(error)) => {}
             outcome => return outcome,
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        policy.wait().await;
     }
     request().await
 }

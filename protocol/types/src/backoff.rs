@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Pauses between attempts, which double, from the first up to the longest.
 ///
-/// It only computes the delay. The caller does the waiting and adds any jitter.
+/// It only computes the delay. The broker's retry loops use it through `fleetline_runtime::retry::Retry`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,

@@ -10,15 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_devices::{CloseSession, Op, level_limits};
-use fleetline_types::{Backoff, PartitionId};
+use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 
 use super::hub::{AskError, DeviceHub};
+use crate::retry::Retry;
 
 /// The maximum number of queued sessions per partition.
 const PENDING_MAX: usize = 10_000;
 /// The delays between retries.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
+const RETRY: Retry = Retry::backoff(Duration::from_secs(1), Duration::from_secs(20));
 
 /// Close commands by connection number.
 type Closes = BTreeMap<u64, CloseSession>;
@@ -69,20 +70,20 @@ impl PendingDisconnects {
     }
 
     async fn send_all(self: Arc<Self>, hub: Arc<dyn DeviceHub>, partition: PartitionId) {
-        let mut backoff = RETRY_BACKOFF;
+        let mut retry = RETRY;
         while let Some(closes) = self.next(partition) {
             let bulk = Op::bulk(closes.values().cloned().map(Op::CloseSession));
             match hub.change(partition, bulk).await {
                 Err(AskError::Hub(error)) => {
                     tracing::debug!(%partition, count = closes.len(), %error, "closing sessions failed, retrying");
-                    tokio::time::sleep(backoff.pause()).await;
+                    retry.wait().await;
                 }
                 // The leader refuses to close a session that has already ended.
                 Ok(_) | Err(AskError::Refused(_)) => {
                     if let Some(waiting) = self.waiting.lock().get_mut(&partition) {
                         waiting.retain(|connection, _| !closes.contains_key(connection));
                     }
-                    backoff = RETRY_BACKOFF;
+                    retry.reset();
                 }
             }
         }

@@ -11,20 +11,21 @@ use fleetline_devices::{
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_twins::{PropertyNames, Section};
-use fleetline_types::{Backoff, PartitionId};
+use fleetline_types::PartitionId;
 use futures::future::BoxFuture;
 
 use super::{Work, perform};
 use crate::devices::connections::Link;
 use crate::devices::hub::{AskError, DeviceHub, answered};
 use crate::edge_gateways;
+use crate::retry::Retry;
 
 /// The number of attempts when an identity changes during its login.
 const LOGIN_ATTEMPTS: usize = 4;
 /// The time limit for each step of closing a session.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delays between attempts to close a session.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Why a session wasn't opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,13 +148,13 @@ pub async fn reauthenticate(
     link.may_ask().await;
     link.has_asked();
     let request = OpenSession { key: link.key.clone(), continues: link.epoch(), ..OpenSession::default() };
-    let mut backoff = RETRY_BACKOFF;
+    let mut retry = RETRY;
     loop {
         match log_in(hub, partition, &request, &proof).await.map(drop) {
             Err(OpenError::Unavailable) if !link.is_over() => {}
             result => return result,
         }
-        tokio::time::sleep(backoff.pause()).await;
+        retry.wait().await;
     }
 }
 
@@ -221,11 +222,11 @@ pub async fn close_keeping<T, S, C>(
     let graceful = ending.graceful;
     let close = CloseSession { key, epoch, graceful, expiry_secs, fence: false, reason: link.end_reason() };
     let closing = async {
-        let mut backoff = RETRY_BACKOFF;
+        let mut retry = RETRY;
         // A refusal means that the session has already ended.
         while let Err(AskError::Hub(error)) = hub.change(partition, Op::CloseSession(close.clone())).await {
             tracing::debug!(device = link.key.text(), %error, "closing a session failed, retrying");
-            tokio::time::sleep(backoff.pause()).await;
+            retry.wait().await;
         }
     };
     if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {

@@ -13,15 +13,16 @@ use fleetline_iothub::model::json_text;
 use fleetline_iothub::time::format_time;
 use fleetline_iothub::topics::error_body;
 use fleetline_twins::Section;
-use fleetline_types::{Backoff, PartitionId};
+use fleetline_types::PartitionId;
 use serde_json::Value;
 
 use super::{Done, End, TwinAnswer, Work, deliveries, with_version_last};
 use crate::devices::connections::Link;
 use crate::devices::hub::{AskError, DeviceHub, answered};
+use crate::retry::Retry;
 
 /// The delays between retries.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(50), Duration::from_secs(1));
 
 /// Performs one request for the session of `link`.
 ///
@@ -139,7 +140,7 @@ async fn ask_until_answered(
     partition: PartitionId,
     request: Request,
 ) -> (Result<DeviceAnswer, ErrorReply>, bool) {
-    let mut backoff = RETRY_BACKOFF;
+    let mut retry = RETRY;
     let mut may_be_done = false;
     loop {
         match hub.ask(partition, request.clone()).await {
@@ -151,7 +152,7 @@ async fn ask_until_answered(
             Err(error) => tracing::debug!(%error, "a request to the leader failed, retrying"),
         }
         may_be_done = true;
-        tokio::time::sleep(backoff.pause()).await;
+        retry.wait().await;
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use fleetline_cluster::Placement;
 use fleetline_hub::stream::HubError;
+use fleetline_runtime::retry::Retry;
 use fleetline_types::NodeId;
 use tokio::time::Instant;
 
@@ -15,8 +16,9 @@ use tokio::time::Instant;
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same while slow peers stretch those timers. One round of an election can then take six seconds.
 const SLOW_SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
-/// The shortest and the longest wait between attempts.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// The delays between attempts.
+const RETRY: Retry = Retry::backoff(Duration::from_millis(10), DELAY_MAX);
+const DELAY_MAX: Duration = Duration::from_millis(250);
 /// How often a waiting search looks at the clock. A gap of more than twice this time is a pause of this process.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -68,7 +70,7 @@ where
     let mut next = known(round);
     // The nodes that were asked since the last wait. Bounded by the size of the cluster.
     let mut asked = Vec::new();
-    let mut wait = BACKOFF.0;
+    let mut retry = if once { RETRY } else { RETRY.idempotent() };
     loop {
         let last = match next.take() {
             None => HubError::Unavailable(what.to_owned()),
@@ -81,7 +83,7 @@ where
                         HubError::NotLeader { leader, what }
                     }
                     Err(error @ (HubError::Unavailable(_) | HubError::Busy { .. })) => error,
-                    Err(error @ HubError::Unknown(_)) if !once => error,
+                    Err(error @ HubError::Unknown(_)) if retry.may_repeat(&error) => error,
                     Err(error) => return Err(error),
                 }
             }
@@ -89,11 +91,11 @@ where
         // The limit never shrinks, because a replica's timers return to full speed before its new leader serves.
         limit = stretch(LEADER_SEARCH_TIMEOUT).clamp(limit, SLOW_SEARCH_TIMEOUT);
         if next.is_none() {
+            let wait = retry.next_delay();
             if spent + wait >= limit {
                 return Err(last);
             }
             timed(pin!(tokio::time::sleep(wait)), &mut spent).await;
-            wait = (wait * 2).min(BACKOFF.1);
             asked.clear();
             round += 1;
             next = known(round);
@@ -173,7 +175,7 @@ mod tests {
                 },
             );
             assert_eq!(found.await, Ok(()));
-            assert!(started.elapsed() < BACKOFF.1);
+            assert!(started.elapsed() < DELAY_MAX);
         }
         assert_eq!(other_replica(&moved, NodeId(1), 1, |_| true), None);
         assert_eq!(other_replica(&moved, NodeId(3), 1, |_| false), None);

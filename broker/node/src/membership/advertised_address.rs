@@ -14,6 +14,7 @@ use bytes::Bytes;
 use fleetline_health::{Finding, State};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_transport::Lane;
+use fleetline_runtime::retry::Retry;
 use fleetline_types::{GroupId, NodeId};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -26,8 +27,8 @@ use crate::placement::conditions::NodeConditions;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an answer may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The shortest and the longest pause between two checks.
-const CHECK_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+/// The delays before the checks.
+const CHECK_RETRY: Retry = Retry::backoff(Duration::from_millis(250), Duration::from_secs(4));
 /// How long an address may fail without a report, while DNS can be the cause.
 const DNS_WAIT: Duration = Duration::from_secs(60);
 const REMEDY: &str = "correct the options advertise and peer_listen, and restart the node; if they are right, check DNS and \
@@ -51,10 +52,9 @@ impl AdvertisedAddress {
         waits_for_dns: bool,
     ) {
         let begun = Instant::now();
-        let (mut pause, mut has_failed) = (CHECK_BACKOFF.0, false);
+        let (mut retry, mut has_failed) = (CHECK_RETRY, false);
         loop {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(CHECK_BACKOFF.1);
+            retry.wait().await;
             let transport = driver.transport();
             let peers: Vec<NodeId> =
                 transport.peers().into_iter().filter(|peer| transport.is_up(*peer)).collect();

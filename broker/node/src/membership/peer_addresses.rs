@@ -15,9 +15,10 @@ use fleetline_native_frontend::remote_metadata;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::Blocking;
 use fleetline_raft_transport::PeerAddress;
+use fleetline_runtime::retry::Retry;
 use fleetline_types::NodeId;
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::staggered::{at_any_address, resolve};
 use crate::addresses::{host_of, name_in_logs};
@@ -28,8 +29,8 @@ use crate::storage::data_dir::{DataDir, Identity};
 const FILE: &str = "addresses.json";
 /// How long a seed may take to answer.
 const SEED_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest and the longest pause between two rounds of requests to the seeds.
-const SEED_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
+/// The delays between the rounds of requests to the seeds.
+const SEED_RETRY: Retry = Retry::backoff(Duration::from_secs(1), Duration::from_secs(8));
 
 fn read(data: &DataDir) -> BTreeMap<u64, SocketAddr> {
     let read =
@@ -85,11 +86,11 @@ impl SeedSearch {
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
         let (seeds, transport) = (self.config.seeds(), self.driver.transport());
-        let mut pause = SEED_BACKOFF.0;
+        let mut retry = SEED_RETRY;
         while !seeds.is_empty() {
-            sleep(pause).await;
+            retry.wait().await;
             if transport.peers().into_iter().all(|peer| transport.is_up(peer)) {
-                pause = SEED_BACKOFF.0;
+                retry.reset();
                 continue;
             }
             let answers = join_all(seeds.iter().map(|seed| timeout(SEED_TIMEOUT, self.ask(seed)))).await;
@@ -98,7 +99,6 @@ impl SeedSearch {
                     tracing::debug!(seed, reason, "no peer was found at a seed");
                 }
             }
-            pause = (pause * 2).min(SEED_BACKOFF.1);
         }
     }
 

@@ -15,6 +15,7 @@ use fleetline_env::real::RealEntropy;
 use fleetline_env::{Clock, Entropy};
 use fleetline_hub::cluster::Cluster;
 use fleetline_raft_group::Blocking;
+use fleetline_runtime::retry::Retry;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_types::{FEATURE_LEVEL, Feature, NodeId, PartitionId};
 
@@ -30,8 +31,8 @@ use crate::storage::incarnation::HistoryFiles;
 use crate::wiring::client_context::ClientContext;
 use crate::wiring::development_setup;
 
-/// The shortest and the longest pause between registration attempts.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(300));
+/// The delays between registration attempts.
+const RETRY: Retry = Retry::backoff(Duration::from_millis(20), Duration::from_millis(300));
 
 /// Registers this node with the cluster.
 pub(super) struct Registration {
@@ -50,7 +51,7 @@ pub(super) struct Registration {
 impl Registration {
     /// Retries until the node is registered, and then keeps the files for local clients up to date.
     pub(super) async fn run(self, files: ClientContext) {
-        let (mut pause, mut is_registered, mut has_files) = (RETRY_BACKOFF.0, false, false);
+        let (mut retry, mut is_registered, mut has_files) = (RETRY, false, false);
         let written = loop {
             match self.announce(&files, &mut is_registered).await {
                 Ok(written) => break written,
@@ -60,8 +61,7 @@ impl Registration {
             if !has_files && self.memory.starts() > 1 && self.control.view().hub.contains_key(POLICIES.name) {
                 has_files = files.write_all().await.is_ok();
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_BACKOFF.1);
+            retry.wait().await;
         };
         self.readiness.set_registered();
         files.follow(written).await;

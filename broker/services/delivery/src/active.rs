@@ -295,7 +295,7 @@ impl ActiveEndpoint {
             Err(reason) => return self.progress.set_up(&Err(Failure::endpoint(reason))),
         };
         let mut wakeups = self.outbox.wakeups.subscribe();
-        let mut backoff = gate::BACKOFF;
+        let mut retry = gate::RETRY;
         loop {
             let outcome = outlet.destination.prepare().await;
             self.progress.set_up(&outcome);
@@ -303,7 +303,7 @@ impl ActiveEndpoint {
             tokio::select! {
                 biased;
                 _ = wakeups.changed() => {}
-                () = sleep(gate::pause(&mut backoff, failure.retry_after())) => {}
+                () = sleep(gate::pause(&mut retry, failure.retry_after())) => {}
             }
         }
     }

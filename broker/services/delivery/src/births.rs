@@ -25,11 +25,12 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Birth, Message};
 use fleetline_runtime::health::Outages;
+use fleetline_runtime::retry::Retry;
 use fleetline_topics::sparkplug::birth_topic;
-use fleetline_types::{Backoff, Offset, PartitionId, Term};
+use fleetline_types::{Offset, PartitionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use self::losses::Losses;
 use self::recorder::{Recorder, has_route, wait_until_needed};
@@ -40,7 +41,7 @@ pub(crate) use self::trial::TrialBirths;
 const WAIT: Duration = Duration::from_secs(5);
 /// The stored size of the birth messages that a [`Cache`] keeps.
 const CACHE_BYTES_MAX: usize = 2 << 20;
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Where a selection gets its birth messages.
 #[derive(Clone, Copy)]
@@ -112,12 +113,12 @@ impl Births {
         let mut recorder = None;
         loop {
             let mut attempts = outages.attempts(self.partition);
-            let mut backoff = BACKOFF;
+            let mut retry = RETRY;
             while let Err(error) = self.step(&mut recorder).await {
                 if has_route(self) {
                     attempts.failed(error);
                 }
-                sleep(backoff.pause()).await;
+                retry.wait().await;
             }
             drop(attempts);
             if recorder.is_none() {

@@ -14,7 +14,6 @@ use fleetline_runtime::cursor::{Checkpoint, CursorStore};
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, Term};
-use tokio::time::sleep;
 
 use crate::documents::DOCUMENTS;
 use crate::gate;
@@ -29,10 +28,10 @@ pub(crate) async fn run(
     partition: PartitionId,
     term: Term,
 ) {
-    let mut backoff = gate::BACKOFF;
+    let mut retry = gate::RETRY;
     while let Err(error) = clean(&*cluster, &kinds, partition, term).await {
         tracing::debug!(%partition, %error, "removing the state of deleted endpoints failed, and will be retried");
-        sleep(backoff.pause()).await;
+        retry.wait().await;
     }
 }
 

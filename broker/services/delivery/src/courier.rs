@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Position};
-use fleetline_types::{Backoff, Feature, Offset, PartitionId, Term, mutant};
+use fleetline_runtime::retry::Retry;
+use fleetline_types::{Feature, Offset, PartitionId, Term, mutant};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -54,7 +55,7 @@ struct Streak {
     stuck: BTreeMap<Position, String>,
     /// Whether a witness was found after that failure.
     has_witness: bool,
-    backoff: Backoff,
+    retry: Retry,
     probes: Probes,
 }
 
@@ -63,7 +64,7 @@ impl Streak {
         failed_ms: None,
         stuck: BTreeMap::new(),
         has_witness: false,
-        backoff: gate::BACKOFF,
+        retry: gate::RETRY,
         probes: Probes::NONE,
     };
 
@@ -336,13 +337,13 @@ impl Courier {
 
     /// Sends one output until it is accepted or can be parked. Returns whether it is left for [`Parking::enqueue`].
     async fn retry_apart(&self, outlet: &Outlet, output: &Output) -> bool {
-        let mut backoff = gate::BACKOFF;
+        let mut retry = gate::RETRY;
         while let Err(failure) = self.send_apart(outlet, std::slice::from_ref(output)).await {
             if self.parking.may_park() || outlet.inspect(output) == Err(Unfit::Empty) {
                 return true;
             }
             self.progress.failed(&needs_level(&failure.reason()));
-            sleep(backoff.pause()).await;
+            retry.wait().await;
         }
         false
     }
@@ -579,7 +580,7 @@ impl Courier {
                 return Wait::Nothing;
             }
         }
-        let pause = gate::pause(&mut self.streak.backoff, failure.retry_after());
+        let pause = gate::pause(&mut self.streak.retry, failure.retry_after());
         // Other partitions keep opening the gate if only this partition fails. It then needs pauses of its own.
         if self.outbox.gate.close(failure.retry_after()) { Wait::Time(pause) } else { Wait::Nothing }
     }

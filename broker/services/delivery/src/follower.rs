@@ -12,7 +12,8 @@ use fleetline_hub::stream::{Hub, HubError};
 use fleetline_routes::Output;
 use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
 use fleetline_runtime::page::Page;
-use fleetline_types::{Backoff, Offset, PartitionId, Term};
+use fleetline_runtime::retry::Retry;
+use fleetline_types::{Offset, PartitionId, Term};
 use tokio::time::sleep;
 
 use crate::active::{ActiveEndpoint, Pipeline, Plan, Target};
@@ -38,7 +39,7 @@ const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a follower that waits for its start time reads the hub's clock, which can jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The pauses after errors of the hub itself.
-const HUB_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+const HUB_RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(10));
 /// After this many attempts to load the checkpoint, the endpoint counts as failing. A change of leader causes fewer.
 const FAILED_STARTS_MAX: u32 = 8;
 
@@ -85,13 +86,13 @@ struct Follower {
 impl Follower {
     async fn run(mut self) {
         let mut cursor = None;
-        let mut backoff = HUB_BACKOFF;
+        let mut retry = HUB_RETRY;
         let mut failed_starts = 0;
         let mut turn = Turn::default();
         loop {
             let wait = match self.advance(&mut cursor, turn).await {
                 Ok(wait) => {
-                    backoff.reset();
+                    retry.reset();
                     failed_starts = 0;
                     wait
                 }
@@ -108,7 +109,7 @@ impl Follower {
                         self.progress.failed(&Failure::endpoint(reason));
                     }
                     tracing::debug!(endpoint, partition, %error, "following failed, and will be retried");
-                    Wait::Time(backoff.pause())
+                    Wait::Time(retry.next_delay())
                 }
             };
             turn = self.courier.wait(wait).await;

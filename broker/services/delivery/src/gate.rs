@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::memory_pool::{Account, Reservation};
-use fleetline_types::Backoff;
+use fleetline_runtime::retry::Retry;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep_until};
 
 /// The pauses between attempts at a failing endpoint.
-pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+pub(crate) const RETRY: Retry = Retry::backoff(Duration::from_millis(250), Duration::from_secs(60));
 /// The longest pause that an endpoint can ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
 /// The memory for the deliveries of all endpoints on one node.
@@ -21,8 +21,8 @@ pub(crate) const NODE_BYTES_MAX: usize = 64 << 20;
 const ENDPOINT_BYTES_MAX: usize = 16 << 20;
 
 /// The pause before the next attempt.
-pub(crate) fn pause(backoff: &mut Backoff, retry_after: Option<Duration>) -> Duration {
-    backoff.pause().max(allowed(retry_after))
+pub(crate) fn pause(retry: &mut Retry, retry_after: Option<Duration>) -> Duration {
+    retry.next_delay().max(allowed(retry_after))
 }
 
 /// The pause that an endpoint has asked for, within its limit.
@@ -33,7 +33,7 @@ pub(crate) fn allowed(retry_after: Option<Duration>) -> Duration {
 #[derive(Clone, Copy)]
 struct Closed {
     next_probe: Instant,
-    backoff: Backoff,
+    retry: Retry,
 }
 
 /// The gate of one endpoint on one node.
@@ -122,10 +122,10 @@ impl Gate {
         let mut was_open = false;
         self.closed.send_modify(|closed| {
             was_open = closed.is_none();
-            let closed = closed.get_or_insert(Closed { next_probe: now, backoff: BACKOFF });
+            let closed = closed.get_or_insert(Closed { next_probe: now, retry: RETRY });
             // Attempts that were in flight together count as one failure.
             if closed.next_probe <= now || retry_after.is_some() {
-                closed.next_probe = closed.next_probe.max(now + pause(&mut closed.backoff, retry_after));
+                closed.next_probe = closed.next_probe.max(now + pause(&mut closed.retry, retry_after));
             }
         });
         was_open

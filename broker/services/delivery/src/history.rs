@@ -28,8 +28,9 @@ use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::health::Outages;
 use fleetline_runtime::leader::{leading_term, wait_for};
 use fleetline_runtime::page::Page;
+use fleetline_runtime::retry::Retry;
 use fleetline_runtime::settings::are_confirmed;
-use fleetline_types::{Backoff, Offset, PartitionId, Term};
+use fleetline_types::{Offset, PartitionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -46,7 +47,7 @@ const UNCONFIRMED_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often versions are compared with the start of the stream.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(2));
 
 #[derive(Default)]
 struct State {
@@ -103,10 +104,10 @@ impl History {
         let mut pruned_at = Instant::now();
         loop {
             let mut attempts = outages.attempts(self.partition);
-            let mut backoff = BACKOFF;
+            let mut retry = RETRY;
             while let Err(error) = self.step(&mut pruned_at).await {
                 attempts.failed(error);
-                sleep(backoff.pause()).await;
+                retry.wait().await;
             }
         }
     }

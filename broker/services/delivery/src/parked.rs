@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::index::{PARKED_MAX, Queue, Room, Sendable};
 pub(crate) use self::store::{Change, Parking, Sorted, WhenFull, delete_all};
 use crate::failure::printable;
-use crate::gate::BACKOFF;
+use crate::gate::RETRY;
 
 const CODEC: Codec<Parked> = Codec::json();
 /// The key is `<owner>/<offset>-<index>`, with leading zeros.
@@ -143,8 +143,8 @@ impl Parked {
 
     /// The pause after its next failure.
     pub(crate) fn pause(&self) -> Duration {
-        let mut backoff = BACKOFF;
-        (0..=self.retries.min(GROWING_RETRIES)).map(|_| backoff.pause()).max().unwrap_or_default()
+        let mut retry = RETRY;
+        (0..=self.retries.min(GROWING_RETRIES)).map(|_| retry.next_delay()).max().unwrap_or_default()
     }
 
     /// Records a failed attempt, and schedules the next attempt.

@@ -131,11 +131,11 @@ impl Search {
     /// Repeats the outputs that have failed, in turn and with growing pauses, because an outage may have ended.
     async fn try_again(&self, failed: &Mutex<VecDeque<Candidate>>) -> Witness {
         let mut wakeups = self.wakeups.clone();
-        let mut backoff = gate::BACKOFF;
+        let mut retry = gate::RETRY;
         let mut retry_after = None;
         loop {
-            if pause_for(gate::pause(&mut backoff, retry_after.take()), &mut wakeups).await {
-                backoff.reset();
+            if pause_for(gate::pause(&mut retry, retry_after.take()), &mut wakeups).await {
+                retry.reset();
             }
             let Some(Candidate { position, is_long }) = failed.lock().pop_front() else { continue };
             let read = self.owner.outputs_from(Offset(position.offset), Duration::ZERO).await;

@@ -108,14 +108,14 @@ async fn read(fleet: &Fleet, partition: PartitionId) -> Result<IndexesRow, AskEr
 
 /// Brings a partition's indexes in line with the declared paths.
 async fn maintain(fleet: Arc<Fleet>, partition: PartitionId, paths: Vec<IndexPath>) {
-    let mut backoff = RETRY;
+    let mut retry = RETRY;
     loop {
         match build(&fleet, partition, &paths).await {
             Ok(()) if paths.is_empty() => return,
             Ok(()) => sleep(RECHECK_INTERVAL).await,
             Err(error) => {
                 log_retry("an index build", partition, &error);
-                sleep(backoff.pause()).await;
+                retry.wait().await;
             }
         }
     }

@@ -16,9 +16,10 @@ use fleetline_hub::devices::hub::{AskError, answered};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_runtime::retry::Retry;
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::{Backoff, PartitionId};
-use tokio::time::{Instant, sleep, sleep_until};
+use fleetline_types::PartitionId;
+use tokio::time::{Instant, sleep_until};
 
 use crate::fleet::Fleet;
 
@@ -40,7 +41,7 @@ const STEP_SECS: f64 = 0.5;
 /// The longest delay that a rate causes.
 const DELAY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The delays after errors, and during a pause.
-pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+pub(crate) const RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Identifies a pass, and says how it runs.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -217,7 +218,7 @@ pub(crate) async fn run_steps(
     steps: &mut impl Steps,
 ) -> End {
     let mut pace = Pace::new(fleet, partition, spec.rate);
-    let mut backoff = RETRY;
+    let mut retry = RETRY;
     let mut is_first = true;
     loop {
         steps.ready().await;
@@ -233,12 +234,12 @@ pub(crate) async fn run_steps(
         match outcome {
             Ok(Some(end)) => return end,
             Ok(None) => {
-                backoff.reset();
+                retry.reset();
                 pace.wait().await;
             }
             Err(error) => {
                 log_retry("a pass over the devices", partition, &error);
-                sleep(backoff.pause()).await;
+                retry.wait().await;
             }
         }
     }

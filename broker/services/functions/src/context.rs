@@ -12,7 +12,8 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::Hub;
-use fleetline_types::{Backoff, PartitionId};
+use fleetline_runtime::retry::Retry;
+use fleetline_types::PartitionId;
 use fleetline_worker::{LogLevel, LogLine};
 use fleetline_workers::WorkerKind;
 use parking_lot::Mutex;
@@ -219,7 +220,7 @@ impl Core {
         self.say(app, function, LogLevel::Warning, text);
     }
 
-    pub(crate) fn backoff(&self) -> Backoff {
-        Backoff::new(self.options.backoff.0, self.options.backoff.1)
+    pub(crate) fn retry(&self) -> Retry {
+        Retry::backoff(self.options.backoff.0, self.options.backoff.1)
     }
 }

@@ -9,6 +9,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::names::check_device_id;
 use fleetline_runtime::Codec;
+use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::{Method, ServiceId};
 use fleetline_settings::checks;
 use fleetline_settings::definitions::alarm_rules::{Severity, check_text};
@@ -159,11 +160,11 @@ pub(crate) async fn call(
         return Err(HubError::Invalid(text));
     }
     let request = (partition.0, request);
-    let started = tokio::time::Instant::now();
+    let mut retry = Retry::every(RETRY_DELAY).within(RETRY_TIME);
     loop {
         let answer = CALL.call_leader(cluster, partition, &request, TIMEOUT).await;
         match answer.and_then(|answer| answer.map_err(HubError::from)) {
-            Err(HubError::Unavailable(_) | HubError::Busy { .. }) if started.elapsed() < RETRY_TIME => {}
+            Err(HubError::Unavailable(_) | HubError::Busy { .. }) if !retry.is_expired() => {}
             Err(HubError::Unknown(_)) if !request.1.is_change() => {
                 return Err(Failure::Busy(format!(
                     "the monitor of partition {} has not answered",
@@ -173,6 +174,6 @@ pub(crate) async fn call(
             }
             other => return other,
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        retry.wait().await;
     }
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_runtime::retry::Retry;
 use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
-use fleetline_types::{Backoff, Offset, PartitionId, TimestampMs};
-use tokio::time::sleep;
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 
 use crate::calls::has_monitors;
 
@@ -20,7 +20,7 @@ use crate::calls::has_monitors;
 pub const START_SETTING: &str = "monitor-start";
 /// Reading starts this much earlier, for recent activity and because the clocks of nodes differ.
 const LOOKBACK_MS: u64 = 600_000;
-const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(3));
 
 pub(crate) struct Start {
     pub(crate) offset: Offset,
@@ -49,7 +49,7 @@ pub(crate) async fn start(
 
 /// Waits for the feature level, and stores the setting unless it or a rule exists. Each node runs this once.
 pub(crate) async fn store_start(cluster: &dyn Cluster) {
-    let (devices, mut changes, mut backoff) = (cluster.devices(), cluster.changes(), RETRY);
+    let (devices, mut changes, mut retry) = (cluster.devices(), cluster.changes(), RETRY);
     while !has_monitors(&*devices) {
         if changes.changed().await.is_err() {
             return;
@@ -61,7 +61,7 @@ pub(crate) async fn store_start(cluster: &dyn Cluster) {
         if matches!(error, HubError::Invalid(_)) {
             return;
         }
-        sleep(backoff.pause()).await;
+        retry.wait().await;
     }
 }
 

@@ -16,14 +16,15 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Description, Finding, Outages, issue};
 use fleetline_runtime::leader::while_leading;
+use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::settings::WatchSetting;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
-use fleetline_types::{Backoff, PartitionId};
+use fleetline_types::PartitionId;
 use futures::future::join;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::calls::{Answer, CALL, Failure, Request, has_monitors};
 use crate::evaluator::INCIDENTS_MAX;
@@ -34,7 +35,7 @@ use crate::monitor::{Handover, Monitor, Status};
 const REQUESTS_MAX: usize = 256;
 /// The waiting requests that are answered before the next page.
 const REQUESTS_PER_PAGE: usize = 32;
-const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(3));
 /// After a partition has refused new documents, no incident is opened for this time.
 const FULL_TIME: Duration = Duration::from_secs(30);
 /// A longer lag is a health issue.
@@ -107,11 +108,11 @@ impl Monitors {
         mut mailbox: mpsc::Receiver<Envelope>,
         status: Arc<Mutex<Status>>,
     ) {
-        let (mut handover, mut backoff, mut attempts) = (Handover::default(), RETRY, None);
+        let (mut handover, mut retry, mut attempts) = (Handover::default(), RETRY, None);
         loop {
             let mut has_worked = || {
                 attempts = None;
-                backoff.reset();
+                retry.reset();
             };
             let error =
                 match self.drive(partition, &mut handover, &mut mailbox, &status, &mut has_worked).await {
@@ -127,7 +128,7 @@ impl Monitors {
                 }
             }
             attempts.get_or_insert_with(|| self.failures.attempts("monitors")).failed(&error);
-            sleep(backoff.pause()).await;
+            retry.wait().await;
         }
     }
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 use fleetline_batch::{BatchBuilder, Compression, Producer};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
-use fleetline_types::{Backoff, PartitionId, ProducerId};
+use fleetline_runtime::retry::Retry;
+use fleetline_types::{PartitionId, ProducerId};
 use futures::future::join_all;
-use tokio::time::sleep;
 
 /// The delays between attempts.
-pub(crate) const APPEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+pub(crate) const APPEND_RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Appends batches to partitions, in order within each partition.
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl BatchWriter {
             async move {
                 let mut producer = producer;
                 let mut batch = builder.finish(producer, Compression::None).unwrap_or_default();
-                let mut backoff = APPEND_BACKOFF;
+                let mut retry = APPEND_RETRY;
                 loop {
                     match devices.append(to, batch.clone()).await {
                         Ok(_) => break,
@@ -45,7 +45,7 @@ impl BatchWriter {
                             batch = fleetline_batch::restamp(&batch, producer)
                                 .map_err(|error| HubError::Internal(error.to_string()))?;
                         }
-                        Err(error) if error.is_retryable() => sleep(backoff.pause()).await,
+                        Err(error) if error.is_retryable() => retry.wait().await,
                         Err(error) => return Err(error),
                     }
                 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, PushError, RecordRef, restamp};
 use fleetline_devices::{Ask, ConnectionPlace, DeviceKey, GatewaySync, Request, missed_fences};
 use fleetline_types::batch_delay::Gather;
-use fleetline_types::{Backoff, PartitionId, ProducerId};
+use fleetline_types::{PartitionId, ProducerId};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
@@ -16,7 +16,7 @@ use metrics::Counter;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::rebuild::{Run, rebuild};
 use super::{IngestOptions, Pushed};
@@ -24,12 +24,13 @@ use crate::devices::connections::{Connections, Dropped, Link};
 use crate::devices::fair_queue::{DeviceShare, FairQueue};
 use crate::devices::hub::{DeviceHub, answered};
 use crate::memory_pool::Purpose;
+use crate::retry::Retry;
 use crate::stream::{Appended, HubError};
 
 /// The number of fences per request.
 const FENCES_PAGE: u32 = 4096;
 /// The delays between retries.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(20), Duration::from_secs(1));
 /// The smallest size at which a memory limit makes a batch count as full.
 const FULL_BYTES_MIN: usize = 16 << 10;
 /// The number of partitions that [`Purpose::Ingest`] is sized for.
@@ -275,7 +276,7 @@ impl<'a> Sender<'a> {
     /// checked against all fences.
     async fn sync(&mut self) {
         let place = ConnectionPlace { connection: 0, ..self.pipeline.hub.place() };
-        let mut wait = RETRY_BACKOFF;
+        let mut retry = RETRY;
         loop {
             let request = Request::Sync(GatewaySync { place: place.clone() });
             match self.pipeline.hub.ask(self.pipeline.partition, request).await.map(answered) {
@@ -292,7 +293,7 @@ impl<'a> Sender<'a> {
                     tracing::debug!(partition = %self.pipeline.partition, ?other, "the gateway can't register with the leader yet")
                 }
             }
-            sleep(wait.pause()).await;
+            retry.wait().await;
         }
     }
 
@@ -410,16 +411,16 @@ impl<'a> Sender<'a> {
                 failed.push_front(rebuilt);
             }
         }
-        let mut wait = RETRY_BACKOFF;
+        let mut retry = RETRY;
         while let Some(sent) = failed.pop_front() {
-            self.resend(sent, &mut failed, &mut wait).await;
+            self.resend(sent, &mut failed, &mut retry).await;
         }
         // New batches continue after the last stored batch.
     }
 
     /// Resends one batch until it is stored or empty. If it shrinks, the `later` batches can't be stored, and are
     /// renumbered.
-    async fn resend(&mut self, mut sent: Sent, later: &mut VecDeque<Sent>, wait: &mut Backoff) {
+    async fn resend(&mut self, mut sent: Sent, later: &mut VecDeque<Sent>, retry: &mut Retry) {
         loop {
             let outcome = self.pipeline.hub.append(self.pipeline.partition, sent.batch.clone()).await;
             match outcome {
@@ -429,7 +430,7 @@ impl<'a> Sender<'a> {
                     if missed_fences(self.fence, fence) > 0 {
                         self.catch_up().await;
                     }
-                    *wait = RETRY_BACKOFF;
+                    retry.reset();
                     return;
                 }
                 Err(HubError::Fenced { .. }) => {
@@ -461,7 +462,7 @@ impl<'a> Sender<'a> {
                 Err(error) => {
                     self.note(&error);
                     sent.unknown |= !error.is_definite();
-                    sleep(wait.pause()).await;
+                    retry.wait().await;
                 }
             }
         }
@@ -513,7 +514,7 @@ impl<'a> Sender<'a> {
     /// Fetches the new fences, ends the sessions that they apply to, and removes their records from the open batch.
     /// Only then may batches carry the new fence number.
     async fn catch_up(&mut self) {
-        let mut wait = RETRY_BACKOFF;
+        let mut retry = RETRY;
         loop {
             let ask =
                 Ask { key: DeviceKey::default(), epoch: 0, after: u64::from(self.fence), limit: FENCES_PAGE };
@@ -533,7 +534,7 @@ impl<'a> Sender<'a> {
                 }
                 other => {
                     tracing::debug!(partition = %self.pipeline.partition, ?other, "fences can't be read yet");
-                    sleep(wait.pause()).await;
+                    retry.wait().await;
                 }
             }
         }

@@ -32,10 +32,10 @@ const MATCHING: u8 = 1;
 /// Never returns. `is_active` says whether a configuration exists that isn't deleted; the task is replaced when it changes.
 pub(super) async fn lead(service: Arc<Configurations>, partition: PartitionId, term: Term, is_active: bool) {
     // This also brings the node's copy of the catalog up to date, which may be behind that of the previous leader.
-    let mut backoff = pass::RETRY;
+    let mut retry = pass::RETRY;
     while let Err(error) = drop_unknown_assignments(&service, partition).await {
         pass::log_retry("reading the configurations", partition, &error);
-        tokio::time::sleep(backoff.pause()).await;
+        retry.wait().await;
     }
     // If the copy was behind, this task is about to be replaced, and must leave the checkpoint alone.
     drop(service.catalog.watch().wait_for(|snapshot| has_active(snapshot) == is_active).await);

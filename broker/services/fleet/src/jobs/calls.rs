@@ -29,7 +29,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use super::job::{Job, Work};
 use crate::connections::Connections;
@@ -76,14 +76,14 @@ pub(super) async fn run(fleet: &Arc<Fleet>, partition: PartitionId, job: &Job) {
         open_calls: Arc::new(Semaphore::new(CALLS_MAX)),
         pace: Pace::new(fleet, partition, job.rate),
     };
-    let mut backoff = RETRY;
+    let mut retry = RETRY;
     loop {
         match caller.round(&mut connections).await {
             Ok(0) => return,
-            Ok(_) => backoff.reset(),
+            Ok(_) => retry.reset(),
             Err(error) => {
                 log_retry("calling the devices of a job", partition, &error);
-                sleep(backoff.pause()).await;
+                retry.wait().await;
             }
         }
     }
@@ -252,7 +252,7 @@ impl Batch {
     }
 
     async fn store(&self, mut notes: Vec<NoteResult>) {
-        let mut backoff = RETRY;
+        let mut retry = RETRY;
         for _ in 0..OUTCOME_ATTEMPTS {
             let Err(error) = write(&self.fleet, self.partition, notes.clone()).await else { return };
             log_retry("storing the results of a job", self.partition, &error);
@@ -260,7 +260,7 @@ impl Batch {
                 // Of two copies of such a note, the later copy could undo the next claim, and cause a second call.
                 notes.retain(|note| note.result.state != job_state::WAITING);
             }
-            sleep(backoff.pause()).await;
+            retry.wait().await;
         }
     }
 }

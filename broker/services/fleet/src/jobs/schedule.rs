@@ -60,14 +60,14 @@ pub(super) fn require_room(all: &Snapshot<Job>, new: &Job) -> Result<(), RestErr
 pub(super) async fn run(jobs: Arc<Jobs>) {
     let mut changes = jobs.catalog.watch();
     let mut idle_changes = jobs.idle.subscribe();
-    let mut backoff = RETRY;
+    let mut retry = RETRY;
     let _gauges = ResetGauges;
     loop {
         let snapshot = changes.borrow_and_update().clone();
         set_gauges(running(&snapshot), unfinished(&snapshot).count());
         match act(&jobs, &snapshot).await {
             Ok(wait) => {
-                backoff.reset();
+                retry.reset();
                 tokio::select! {
                     biased;
                     _ = changes.changed() => {}
@@ -77,7 +77,7 @@ pub(super) async fn run(jobs: Arc<Jobs>) {
             }
             Err(error) => {
                 log_retry("scheduling jobs", jobs.fleet.catalog_partition(), &error);
-                sleep(backoff.pause()).await;
+                retry.wait().await;
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use fleetline_devices::{DeviceKey, PatchTwin};
 use fleetline_hub::memory::{Fate, MemoryHub};
+use tokio::time::sleep;
 
 use super::*;
 use crate::testkit::{create, memory_hub, until};

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use fleetline_types::Backoff;
+use fleetline_runtime::retry::Retry;
 use fleetline_worker::LogLevel;
 use fleetline_workers::{Worker, WorkerError};
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ pub(super) struct WorkerSlot {
 
 struct Slot {
     up: Option<Arc<RunningWorker>>,
-    backoff: Backoff,
+    retry: Retry,
     not_before: Option<Instant>,
     /// The installation of the runtime to which the worker and the failures belong.
     installation: Option<u64>,
@@ -56,7 +56,7 @@ struct Slot {
 
 /// The start of a replacement for a worker that failed to load a function.
 struct Replacement {
-    backoff: Backoff,
+    retry: Retry,
     is_running: bool,
 }
 
@@ -118,14 +118,14 @@ impl WorkerSlot {
         Arc::new(WorkerSlot {
             slot: tokio::sync::Mutex::new(Slot {
                 up: None,
-                backoff: core.backoff(),
+                retry: core.retry(),
                 not_before: None,
                 installation: None,
             }),
             turns: Arc::new(Semaphore::new(turns)),
             turns_max: turns,
             last_used: Mutex::new(Instant::now()),
-            renewal: Mutex::new(Replacement { backoff: core.backoff(), is_running: false }),
+            renewal: Mutex::new(Replacement { retry: core.retry(), is_running: false }),
             state: Mutex::new("stopped".to_owned()),
         })
     }
@@ -144,7 +144,7 @@ impl WorkerSlot {
 
     /// Records a failure, which delays the next start.
     fn set_failed(&self, slot: &mut Slot, reason: &str) {
-        slot.not_before = Some(Instant::now() + slot.backoff.pause());
+        slot.not_before = Some(Instant::now() + slot.retry.next_delay());
         let reason: String = reason.chars().take(300).collect();
         self.set_state(&format!("failed: {reason}"));
     }
@@ -238,7 +238,7 @@ impl App {
         match self.start_up(has_debugger).await {
             Ok(up) => {
                 slot.up = Some(up.clone());
-                slot.backoff.reset();
+                slot.retry.reset();
                 slot.not_before = None;
                 place.set_state(RUNNING);
                 Ok(up)
@@ -300,7 +300,7 @@ impl App {
             if std::mem::replace(&mut renewal.is_running, true) {
                 return;
             }
-            renewal.backoff.pause()
+            renewal.retry.next_delay()
         };
         let app = self.clone();
         let place = place.clone();
@@ -311,7 +311,7 @@ impl App {
             let mut renewal = place.renewal.lock();
             renewal.is_running = false;
             if is_better {
-                renewal.backoff.reset();
+                renewal.retry.reset();
             }
         });
     }
@@ -348,7 +348,7 @@ impl App {
             return;
         }
         slot.installation = current;
-        slot.backoff.reset();
+        slot.retry.reset();
         slot.not_before = None;
         self.failed_starts.lock().clear();
         place.set_state("stopped");

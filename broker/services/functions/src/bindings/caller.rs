@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use fleetline_types::Backoff;
+use fleetline_runtime::retry::Retry;
 use fleetline_worker::{Binding, LogLevel};
 use parking_lot::RwLock;
 
@@ -13,7 +13,7 @@ use crate::external::queues::Encoding;
 use crate::storage::manifest::Keys;
 
 /// The delays between attempts during an outage.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), PAUSE_MAX);
+const RETRY: Retry = Retry::backoff(Duration::from_millis(100), PAUSE_MAX);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The function whose bindings are read or written.
@@ -70,13 +70,14 @@ impl Caller<'_> {
         must_stop: &(dyn Fn() -> bool + Send + Sync),
         operation: impl Fn() -> F,
     ) -> Result<T, ExternalError> {
-        let mut backoff = BACKOFF;
+        let mut retry = RETRY;
         loop {
             match self.observed(binding, Instant::now(), PAUSE_MAX, operation().await) {
                 Err(ExternalError::Unavailable(_)) if !must_stop() => {}
                 result => return result,
             }
-            tokio::time::sleep(backoff.pause()).await;
+            // All invocations that use the service fail together.
+            retry.wait_with_jitter(self.core.random_number()).await;
         }
     }
 }

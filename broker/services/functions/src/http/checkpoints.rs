@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use fleetline_hub::http::rest::RestError;
 use fleetline_runtime::consumer_groups::ChangeError;
+use fleetline_runtime::retry::Retry;
 use http::StatusCode;
 use serde_json::Value as Json;
-use tokio::time::{Instant, sleep};
 
 use crate::context::Core;
 use crate::hosting::HostedApps;
@@ -29,7 +29,8 @@ pub(super) async fn move_checkpoints(
     request: &[u8],
 ) -> Result<Json, RestError> {
     core.devices.sync_settings().await?;
-    let give_up = Instant::now() + LOAD_TIMEOUT + core.options.revoke_grace + core.options.session_timeout;
+    let timeout = LOAD_TIMEOUT + core.options.revoke_grace + core.options.session_timeout;
+    let mut retry = Retry::every(POLL_INTERVAL).within(timeout);
     loop {
         store.manifest(app)?;
         let obstacle = match apps.get(app).filter(|hosted| !hosted.is_replaced()) {
@@ -52,9 +53,9 @@ pub(super) async fn move_checkpoints(
                 }
             }
         };
-        if Instant::now() >= give_up {
+        if retry.is_expired() {
             return Err(obstacle);
         }
-        sleep(POLL_INTERVAL).await;
+        retry.wait().await;
     }
 }

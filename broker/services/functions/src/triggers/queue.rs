@@ -197,7 +197,7 @@ impl Listener {
     }
 
     async fn process(&self, message: &QueueMessage, mut stop: Stop) -> Processed {
-        let mut backoff = self.app.core.backoff();
+        let mut retry = self.app.core.retry();
         let mut apart = false;
         loop {
             let prepared = match self.spec.active() {
@@ -222,7 +222,7 @@ impl Listener {
                 }
                 Err(ExternalError::Unavailable(_)) => {}
             }
-            if self.app.is_unable(&self.spec.name) || !stop.sleep(backoff.pause()).await {
+            if self.app.is_unable(&self.spec.name) || !stop.sleep(retry.next_delay()).await {
                 return Processed::Returned;
             }
         }

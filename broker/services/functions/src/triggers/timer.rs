@@ -108,16 +108,16 @@ pub(crate) async fn run(app: Arc<App>, spec: Arc<FunctionSpec>, trigger: TimerTr
     let since_ms = app.core.now_ms();
     let mut timer =
         Timer { app, spec, trigger, key, document, partition, since_ms, ended: None, ahead: None };
-    let mut backoff = timer.app.core.backoff();
+    let mut delays = timer.app.core.retry();
     while !stop.is_set() {
         let wait = match timer.look(&mut stop).await {
             Ok(wait) => {
-                backoff.reset();
+                delays.reset();
                 wait
             }
             Err(error) => {
                 tracing::debug!(timer = timer.document, %error, "timer");
-                backoff.pause()
+                delays.next_delay()
             }
         };
         if !stop.sleep(wait.min(SLEEP_MAX)).await {
@@ -322,7 +322,7 @@ impl Timer {
         let mut count = 0;
         let mut crashes = 0;
         let mut apart = false;
-        let mut backoff = core.backoff();
+        let mut delays = core.retry();
         let mut last: Option<FunctionError> = None;
         loop {
             let retry = policy.map(|policy| RetryContext {
@@ -335,14 +335,14 @@ impl Timer {
             let wait = match call(&self.app, &self.spec, tick).await {
                 Ok(_) => return Ended::Done,
                 Err(CallError::NotRun(_)) if self.is_unable() => return Ended::Unable,
-                Err(CallError::NotRun(_)) => backoff.pause(),
+                Err(CallError::NotRun(_)) => delays.next_delay(),
                 Err(CallError::Crashed { reason, was_alone }) => {
                     apart = true;
                     crashes += u32::from(was_alone);
                     if crashes >= core.options.crashes_max {
                         return self.give_up(&reason);
                     }
-                    backoff.pause()
+                    delays.next_delay()
                 }
                 Err(error) => {
                     let error = error.into_failure();

@@ -8,10 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_realtime_protocol::app_server::ServiceMessage;
 use fleetline_realtime_protocol::token::Claim;
+use fleetline_runtime::retry::Retry;
 use fleetline_types::NodeId;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::{AppServers, SERVER_LOST};
 use crate::member::Member;
@@ -134,12 +135,12 @@ impl AppServers {
     }
 
     async fn offer(&self, route: Route, item: impl Fn() -> Item) -> Result<(), &'static str> {
-        let deadline = Instant::now() + BUSY_WAIT;
+        let mut retry = Retry::every(BUSY_PAUSE).within(BUSY_WAIT);
         loop {
             self.links.room(route.node).await;
             match self.ask(route.node, item()).await {
                 Ok(outcome::DONE) => return Ok(()),
-                Ok(outcome::FULL) if Instant::now() < deadline => sleep(BUSY_PAUSE).await,
+                Ok(outcome::FULL) if !retry.is_expired() => retry.wait().await,
                 Ok(outcome::FULL) => return Err("the app server is overloaded"),
                 _ => return Err(SERVER_LOST),
             }

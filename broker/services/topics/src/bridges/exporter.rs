@@ -13,11 +13,11 @@ use fleetline_delivery::owners::{
 };
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::page::Page;
+use fleetline_runtime::retry::Retry;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::Message;
-use fleetline_types::{Backoff, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
 
 use super::context::{BridgeContext, READ_BYTES, route};
 use super::cursors::BridgeCursorRow;
@@ -26,7 +26,7 @@ use super::link::output_of;
 use crate::delivery::records::messages;
 
 /// The pauses after errors of the hub itself.
-const HUB_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+const HUB_RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(10));
 
 /// Whether a message of the log is exported, if a current filter matches it. A deletion from before its filter is exported too,
 /// because nothing else would bring it to the remote broker.
@@ -169,7 +169,7 @@ impl Exporter {
 
     /// Returns when the bridge has stopped.
     async fn work(mut self) -> Option<()> {
-        let mut backoff = HUB_BACKOFF;
+        let mut retry = HUB_RETRY;
         let mut wait = Wait::Nothing;
         loop {
             let mut turn = Turn::default();
@@ -188,13 +188,13 @@ impl Exporter {
                 Some(job) => job,
                 None => self.jobs.recv().await?,
             };
-            wait = self.execute(job, turn, &mut backoff).await;
+            wait = self.execute(job, turn, &mut retry).await;
             let done = Event::Done { next: self.courier.next(), waits: wait != Wait::Nothing };
             self.events.send((self.feed, done)).await.ok()?;
         }
     }
 
-    async fn execute(&mut self, job: Job, turn: Turn, backoff: &mut Backoff) -> Wait {
+    async fn execute(&mut self, job: Job, turn: Turn, retry: &mut Retry) -> Wait {
         match job {
             Job::Page { first, skipped, exports } => {
                 if skipped > 0 {
@@ -203,12 +203,12 @@ impl Exporter {
                 self.courier.move_to(first);
                 match self.courier.deliver(&self.outlet, exports, turn).await {
                     Ok(wait) => {
-                        backoff.reset();
+                        retry.reset();
                         wait
                     }
                     Err(error) => {
                         self.courier.report(&error.into());
-                        Wait::Time(backoff.pause())
+                        Wait::Time(retry.next_delay())
                     }
                 }
             }
@@ -216,7 +216,7 @@ impl Exporter {
                 drop(turn);
                 while let Err(error) = self.courier.deliver_apart(&self.outlet, &outputs).await {
                     self.courier.report(&error.into());
-                    sleep(backoff.pause()).await;
+                    retry.wait().await;
                 }
                 Wait::Nothing
             }
@@ -233,9 +233,9 @@ pub(super) async fn resend_only(courier: Courier) {
 }
 
 async fn load(courier: &Courier) {
-    let mut backoff = HUB_BACKOFF;
+    let mut retry = HUB_RETRY;
     while let Err(error) = courier.load().await {
         tracing::debug!(%error, "the parked messages of a bridge can't be read yet");
-        sleep(backoff.pause()).await;
+        retry.wait().await;
     }
 }

@@ -18,11 +18,10 @@ use fleetline_runtime::{Codec, Table};
 use fleetline_types::PartitionId;
 use futures::future::join_all;
 use prost::Message;
-use tokio::time::sleep;
 
 use super::context::BridgeError;
 use super::inbound::Batches;
-use crate::batch_writer::{APPEND_BACKOFF, BatchWriter};
+use crate::batch_writer::{APPEND_RETRY, BatchWriter};
 use crate::error::hub_error;
 
 /// The prefix of these documents. The bridge's name follows.
@@ -91,12 +90,12 @@ struct Append<'a> {
 impl Append<'_> {
     /// Returns the document's new version. `known` is its current version, if that is known.
     async fn run(self, mut known: Option<u64>) -> Result<(PartitionId, u64), BridgeError> {
-        let mut backoff = APPEND_BACKOFF;
+        let mut retry = APPEND_RETRY;
         loop {
             match self.attempt(known.take()).await {
                 Ok(Some(version)) => return Ok((self.partition, version)),
                 Ok(None) => return Err(BridgeError::Replaced),
-                Err(error) if error.is_retryable() => sleep(backoff.pause()).await,
+                Err(error) if error.is_retryable() => retry.wait().await,
                 Err(error) => return Err(error.into()),
             }
         }

@@ -11,8 +11,9 @@ use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{QoS, reason};
 use fleetline_runtime::cursor::Start;
 use fleetline_runtime::leader::{leading_term, supervise};
+use fleetline_runtime::retry::Retry;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
-use fleetline_types::{Backoff, Feature, Term};
+use fleetline_types::{Feature, Term};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -26,7 +27,7 @@ use super::health::BridgeOutages;
 use crate::first_cursors::FirstCursors;
 
 /// The delays between connection attempts. A bridge is back within a minute after its remote broker.
-const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const RECONNECT_RETRY: Retry = Retry::backoff(Duration::from_secs(1), Duration::from_secs(30));
 /// The delay after a connection that an export may have ended. The exporter's own pauses limit how often that repeats.
 const QUICK_RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// A connection that has lasted this long resets the backoff.
@@ -155,7 +156,7 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
     // The outage ends when a connection has lasted for a moment (`forwarding`).
     context.outages.down.expect_success(name, "it hasn't connected yet");
     let mut exports = open_exports(context, name, plan, start).await;
-    let mut backoff = RECONNECT_BACKOFF;
+    let mut retry = RECONNECT_RETRY;
     let mut takeovers = Takeovers::default();
     let mut pause = Duration::ZERO;
     // Whether an export may have ended the last connection, and the remote broker has been reachable since.
@@ -172,7 +173,7 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
             }
             takeovers = Takeovers::default();
             is_provoked = false;
-            sleep(backoff.pause()).await;
+            retry.wait().await;
         };
         running.connected.set(1.0);
         running.outbox.set_unreachable(None);
@@ -190,7 +191,7 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
         running.connected.set(0.0);
         context.outages.down.failed(name, &error);
         if started.elapsed() >= STABLE_CONNECTION_AGE {
-            backoff.reset();
+            retry.reset();
             takeovers = Takeovers::default();
         }
         if takeovers.note(&error, has_session && !has_unacknowledged) {
@@ -206,7 +207,7 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
                 false
             }
         };
-        pause = if is_provoked { QUICK_RECONNECT_DELAY } else { backoff.pause() };
+        pause = if is_provoked { QUICK_RECONNECT_DELAY } else { retry.next_delay() };
     }
 }
 

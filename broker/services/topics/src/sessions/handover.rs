@@ -13,9 +13,9 @@ use fleetline_devices::ConnectionPlace;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::{Connections, Link};
 use fleetline_runtime::Codec;
+use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::Method;
 use fleetline_types::{NodeId, situation};
-use tokio::time::{Instant, sleep};
 
 use crate::rpc::{CallNumber, NUMBERS};
 
@@ -57,10 +57,8 @@ pub(crate) async fn on_call(connections: &Connections, request: &[u64], is_disco
     let Some(link) = connections.find(connection) else { return };
     situation("a connection hands its session over");
     link.set(if is_disconnect { Link::DISCONNECT } else { Link::HAND_OVER });
-    let begun = Instant::now();
-    let mut wait = FIRST_CHECK_DELAY;
-    while connections.find(connection).is_some() && begun.elapsed() < HANDOVER_TIMEOUT {
-        sleep(wait).await;
-        wait *= 2;
+    let mut retry = Retry::backoff(FIRST_CHECK_DELAY, HANDOVER_TIMEOUT).within(HANDOVER_TIMEOUT);
+    while connections.find(connection).is_some() && !retry.is_expired() {
+        retry.wait().await;
     }
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_runtime::Codec;
+use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::Method;
 use fleetline_topics::{Message as Stored, message};
 use fleetline_types::PartitionId;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 
 use super::active_share::{
     ANSWER_GRACE, ActiveShare, FETCH_WAIT, RETRY_DELAY, ShareContext, not_coordinator,
@@ -51,15 +51,15 @@ impl SharedSubscriptions {
     /// # Errors
     /// When the share is full, or no leader answers in time.
     pub async fn join(&self, call: &ShareCall) -> Result<(), TopicsError> {
-        let give_up = Instant::now() + JOIN_TIMEOUT;
+        let mut retry = Retry::every(RETRY_DELAY).within(JOIN_TIMEOUT);
         let call = ShareCall { joins: true, ..call.clone() };
         loop {
             let Err(error) = self.call(&call).await else { return Ok(()) };
             // Between nodes a refusal is only a text.
-            if error.to_string().contains(&full()) || Instant::now() >= give_up {
+            if error.to_string().contains(&full()) || retry.is_expired() {
                 return Err(error);
             }
-            sleep(RETRY_DELAY).await;
+            retry.wait().await;
         }
     }
 

@@ -19,8 +19,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_runs::{
     CHANGES_MAX, Committed, CursorMove, DROPS_MAX, Plan, RunCommit, RunId, TriggerState, Turn,
 };
-use fleetline_runtime::retry::is_transient;
-use fleetline_types::Backoff;
+use fleetline_runtime::retry::Retry;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use parking_lot::Mutex;
@@ -209,7 +208,7 @@ impl Committer {
 
     /// Sends commits one at a time, until all are applied.
     async fn resend(&mut self, runs: &Runs, mut open: VecDeque<Batch>) -> Result<(), HubError> {
-        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+        let mut retry = Retry::backoff(Duration::from_millis(20), Duration::from_secs(1)).idempotent();
         while let Some(batch) = open.pop_front() {
             let (batch, error) = match batch.send(runs).await {
                 (batch, Ok(committed)) => {
@@ -226,10 +225,10 @@ impl Committer {
             if matches!(error, HubError::DiskFull(_)) {
                 self.is_disk_full.store(true, Ordering::Relaxed);
                 self.put_urgent_first(&mut open);
-            } else if !is_transient(&error) {
+            } else if !retry.may_repeat(&error) {
                 return Err(error);
             }
-            tokio::time::sleep(backoff.pause()).await;
+            retry.wait().await;
         }
         self.is_disk_full.store(false, Ordering::Relaxed);
         Ok(())

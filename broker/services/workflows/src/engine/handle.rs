@@ -15,11 +15,12 @@ use fleetline_hub::devices::runs::Runs;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::{RunFilter, RunHead, RunId};
 use fleetline_runtime::leader::leading_term;
-use fleetline_types::{Backoff, Feature, PartitionId, partition_of_key};
+use fleetline_runtime::retry::Retry;
+use fleetline_types::{Feature, PartitionId, partition_of_key};
 use fleetline_workflow::{Plan, StepId};
 use futures::future::join_all;
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::messages::{Answer, EngineError, Operation, REQUEST, Request, StartRequest, TriggerReport};
 use super::stored::{self, Detail};
@@ -27,6 +28,8 @@ use crate::apps::{App, Workflow, reads_stream};
 
 /// How long a request waits for a partition to have a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The delays between the attempts to reach a leader.
+const LEADER_RETRY: Retry = Retry::backoff(Duration::from_millis(10), Duration::from_millis(250));
 /// How long a leader may take, in addition to the wait for a response.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY_BYTES_MAX: usize = 1024;
@@ -456,9 +459,8 @@ impl Handle {
             _ => false,
         };
         let mut request = Request { partition: partition.0, run, wait_ms: 0, operation: Some(operation) };
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
         let began = Instant::now();
-        let mut failing_since = None;
+        let mut retry: Option<Retry> = None;
         let mut unknown = None;
         loop {
             let wait = wait.saturating_sub(began.elapsed());
@@ -474,11 +476,12 @@ impl Handle {
             if matches!(error, EngineError::Unknown(_)) {
                 unknown = Some(error.clone());
             }
-            let has_timed_out = failing_since.get_or_insert_with(Instant::now).elapsed() >= LEADER_TIMEOUT;
-            if has_timed_out || (unknown.is_some() && !is_idempotent) {
+            // The deadline counts from the first failure.
+            let retry = retry.get_or_insert_with(|| LEADER_RETRY.within(LEADER_TIMEOUT));
+            if retry.is_expired() || (unknown.is_some() && !is_idempotent) {
                 return Err(unknown.unwrap_or(error));
             }
-            sleep(backoff.pause()).await;
+            retry.wait().await;
         }
     }
 }

@@ -10,12 +10,12 @@ use std::time::Duration;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::HubError;
-use fleetline_runtime::retry::is_transient;
-use fleetline_types::{Backoff, PartitionId, Term};
+use fleetline_runtime::retry::{Retry, is_transient};
+use fleetline_types::{PartitionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::handle::ANSWER_TIMEOUT;
 use super::limits::Memory;
@@ -28,7 +28,7 @@ use super::{deletion, requests, retention, timers, triggers};
 const REQUEST_OVERHEAD_BYTES: usize = 8 << 10;
 /// How long a request waits for the claim, before its caller looks for the leader again.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(50), Duration::from_secs(5));
 /// An epoch that lasts this long ends a series of restarts.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
@@ -113,14 +113,14 @@ impl Leaders {
             () = self.has_triggers(id) => {}
             () = self.has_rows(id) => {}
         }
-        let mut backoff = BACKOFF;
+        let mut retry = RETRY;
         let mut restarts = self.resources.failures.partitions.attempts(id);
         loop {
             let mut epoch = Box::pin(self.run_epoch(id, term, &publish));
             let error = match timeout(STABLE_AFTER, &mut epoch).await {
                 Ok(error) => error,
                 Err(_) => {
-                    backoff.reset();
+                    retry.reset();
                     restarts = self.resources.failures.partitions.attempts(id);
                     epoch.await
                 }
@@ -132,7 +132,7 @@ impl Leaders {
                 tracing::warn!(partition = %id, %error, "the workflow engine restarts from the stored runs");
             }
             restarts.failed(format_args!("the engine keeps restarting: {error}"));
-            sleep(backoff.pause()).await;
+            retry.wait().await;
         }
     }
 
@@ -147,7 +147,7 @@ impl Leaders {
     /// Returns only if an earlier leader has left runs or trigger state.
     async fn has_rows(&self, id: PartitionId) {
         let runs = self.resources.handle.runs(id);
-        let mut backoff = BACKOFF;
+        let mut retry = RETRY;
         let mut failure = self.resources.failures.partitions.attempts(id);
         loop {
             match runs.summary("").await {
@@ -157,7 +157,7 @@ impl Leaders {
                 Err(error) if error.is_retryable() && !matches!(error, HubError::Damaged(_)) => {}
                 Err(error) => failure.failed(format_args!("the stored runs can't be read: {error}")),
             }
-            sleep(backoff.pause()).await;
+            retry.wait().await;
         }
         drop(failure);
         std::future::pending().await

@@ -21,7 +21,8 @@ use bytes::Bytes;
 use fleetline_hub::devices::runs::Runs;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::{PAGE_MAX, RunFilter, RunId, RunStatus, TriggerState};
-use fleetline_types::{Backoff, Offset, PartitionId, Term};
+use fleetline_runtime::retry::Retry;
+use fleetline_types::{Offset, PartitionId, Term};
 use futures::future::BoxFuture;
 use metrics::Gauge;
 use parking_lot::Mutex;
@@ -232,14 +233,14 @@ impl Partition {
         &self,
         mut read: impl FnMut() -> F,
     ) -> T {
-        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+        let mut retry = Retry::backoff(Duration::from_millis(50), Duration::from_secs(2));
         let mut failure = self.resources.failures.partitions.attempts(self.id);
         loop {
             match read().await {
                 Ok(value) => return value,
                 Err(error) => failure.failed(format_args!("a read keeps failing: {error}")),
             }
-            tokio::time::sleep(backoff.pause()).await;
+            retry.wait().await;
         }
     }
 

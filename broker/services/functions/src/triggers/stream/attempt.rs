@@ -74,7 +74,7 @@ async fn attempt_with(
     stop: &mut Stop,
 ) -> Attempted {
     let StreamFunction { core, app, spec, stats, .. } = function;
-    let mut backoff = core.backoff();
+    let mut delays = core.retry();
     let mut count = 0u32;
     let mut crashes = 0u32;
     let mut apart = false;
@@ -111,11 +111,11 @@ async fn attempt_with(
                     stats.failed(core.now_ms(), &reason);
                     return Attempted::Poison(format!("the worker ended {crashes} times: {reason}"));
                 }
-                backoff.pause()
+                delays.next_delay()
             }
             Err(CallError::NotRun(reason)) => {
                 stats.note_error(core.now_ms(), &reason);
-                backoff.pause()
+                delays.next_delay()
             }
             Err(CallError::Refused(reason)) => {
                 stats.failed(core.now_ms(), &reason);

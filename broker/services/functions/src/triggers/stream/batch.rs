@@ -67,7 +67,7 @@ impl Cursor {
     pub(crate) async fn fill(&mut self, function: &StreamFunction, most: usize, stop: &mut Stop) -> Filled {
         let host = &function.app.host;
         let least = if function.trigger.many { host.event_batch_min.min(most) } else { 1 };
-        let mut backoff = function.core.backoff();
+        let mut retry = function.core.retry();
         let mut since: Option<Instant> = None;
         loop {
             if stop.is_set() {
@@ -104,13 +104,13 @@ impl Cursor {
             };
             match read.and_then(|page| self.take(function, page)) {
                 Ok(()) => {
-                    backoff.reset();
+                    retry.reset();
                     function.report_progress(self.partition.0);
                 }
                 Err(error) => {
                     function.report_if_permanent(self.partition.0, &error);
                     tracing::debug!(partition = %self.partition, %error, "reading for a function failed");
-                    if !stop.sleep(backoff.pause()).await {
+                    if !stop.sleep(retry.next_delay()).await {
                         return Filled::Stopped;
                     }
                 }

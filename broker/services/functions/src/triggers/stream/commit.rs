@@ -48,7 +48,7 @@ impl Owner<'_> {
     /// Sends a commit until its outcome is known.
     pub(crate) async fn commit(&self, commit: Commit, stop: &mut Stop) -> Committed {
         let devices = &self.function.core.devices;
-        let mut backoff = self.function.core.backoff();
+        let mut retry = self.function.core.retry();
         let mut maybe_applied = false;
         loop {
             let answer = devices.ask(self.partition, Request::Commit(commit.clone())).await;
@@ -79,7 +79,7 @@ impl Owner<'_> {
                 error if is_transient(&error) => {}
                 error => return Committed::Refused(error.to_string()),
             }
-            if !stop.sleep(backoff.pause()).await {
+            if !stop.sleep(retry.next_delay()).await {
                 return Committed::Stopped;
             }
         }
@@ -113,7 +113,7 @@ impl Owner<'_> {
 
     /// Reads the checkpoint until there is an answer. `None` means that the commit was not applied.
     async fn outcome(&self, commit: &Commit, stop: &mut Stop) -> Option<Committed> {
-        let mut backoff = self.function.core.backoff();
+        let mut retry = self.function.core.retry();
         loop {
             match self.function.core.hub.checkpoint_read(self.partition, &self.function.group).await {
                 Ok(found) if found.epoch != self.epoch => return Some(Committed::Fenced),
@@ -125,7 +125,7 @@ impl Owner<'_> {
                     tracing::debug!(%error, partition = %self.partition, "outcome of a commit is unknown")
                 }
             }
-            if !stop.sleep(backoff.pause()).await {
+            if !stop.sleep(retry.next_delay()).await {
                 return Some(Committed::Stopped);
             }
         }

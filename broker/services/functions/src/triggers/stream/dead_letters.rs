@@ -17,8 +17,8 @@ use fleetline_delivery::owners::{
 };
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::page::{Page, Record};
-use fleetline_runtime::retry::is_transient;
-use fleetline_types::{Backoff, Feature, Offset, PartitionId, Term, TimestampMs};
+use fleetline_runtime::retry::{Retry, is_transient};
+use fleetline_types::{Feature, Offset, PartitionId, Term, TimestampMs};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
@@ -40,7 +40,7 @@ pub(super) struct DeadLetters {
     log: Arc<Log>,
     outbox: Arc<Outbox>,
     parked: ParkedMessages,
-    backoff: Backoff,
+    retry: Retry,
 }
 
 impl DeadLetters {
@@ -61,18 +61,18 @@ impl DeadLetters {
             outlet: outbox.outlet(Arc::new(ToRun { app: function.app.clone(), run: sender })),
         });
         let courier = Courier::new(outbox.clone(), log.clone(), partition, Term(epoch));
-        let letters = DeadLetters { log, outbox, parked: courier.parked(), backoff: core.backoff() };
+        let letters = DeadLetters { log, outbox, parked: courier.parked(), retry: core.retry() };
         let resending = courier.resending();
         let (devices, handover) =
             (core.devices.clone(), core.options.revoke_grace + core.options.session_timeout);
-        let backoff = core.backoff();
+        let retry = core.retry();
         let task = async move {
-            load(&courier, partition, backoff).await;
+            load(&courier, partition, retry).await;
             // The previous run may add dead letters until it has stopped.
             let loading_again = async {
                 tokio::time::sleep(handover).await;
                 if devices.supports(Feature::WaitingSenders) {
-                    load(&courier, partition, backoff).await;
+                    load(&courier, partition, retry).await;
                 }
             };
             futures::future::join(loading_again, resending).await;
@@ -87,7 +87,7 @@ impl DeadLetters {
             self.log.output(Record { offset, enqueued, view: record.view.clone() })
         };
         let outputs: Vec<Output> = records.iter().map(output).collect();
-        let mut backoff = self.backoff;
+        let mut retry = self.retry;
         loop {
             match self.parked.add_dead_letters(&outputs, reason).await {
                 Ok(()) => return true,
@@ -98,7 +98,7 @@ impl DeadLetters {
                     return true;
                 }
             }
-            if !stop.sleep(backoff.pause()).await {
+            if !stop.sleep(retry.next_delay()).await {
                 return false;
             }
         }
@@ -106,10 +106,10 @@ impl DeadLetters {
 }
 
 /// Reads the stored dead letters, and retries until the partition answers.
-pub(super) async fn load(courier: &Courier, partition: PartitionId, mut backoff: Backoff) {
+pub(super) async fn load(courier: &Courier, partition: PartitionId, mut retry: Retry) {
     while let Err(error) = courier.load().await {
         tracing::debug!(%partition, %error, "reading the dead letters of a function failed, and will be retried");
-        tokio::time::sleep(backoff.pause()).await;
+        retry.wait().await;
     }
 }
 

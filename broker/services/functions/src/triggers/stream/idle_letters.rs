@@ -49,7 +49,7 @@ async fn count(core: Arc<Core>, owner: String, partition: PartitionId) {
         // The previous revision may add dead letters until it has stopped on all nodes.
         for pause in [Duration::ZERO, core.options.revoke_grace + core.options.session_timeout] {
             sleep(pause).await;
-            load(&courier, partition, core.backoff()).await;
+            load(&courier, partition, core.retry()).await;
         }
         if !parked.is_empty() {
             std::future::pending::<()>().await;

@@ -63,8 +63,8 @@ pub(crate) async fn member(function: Arc<StreamFunction>, mut stop: Stop) {
 
 impl Member {
     async fn work(&mut self, stop: &mut Stop) {
-        let mut backoff = self.function.core.backoff();
-        let mut restarts = self.function.core.backoff();
+        let mut retry = self.function.core.retry();
+        let mut restarts = self.function.core.retry();
         while !stop.is_set() {
             let answered = match self.member {
                 None => self.join().await,
@@ -72,7 +72,7 @@ impl Member {
             };
             match answered {
                 Ok(()) => {
-                    backoff.reset();
+                    retry.reset();
                     self.function.report_progress(report::GROUP);
                 }
                 Err(error) => {
@@ -83,7 +83,7 @@ impl Member {
                         self.member = None;
                     }
                     // Retry soon, so that the coordinator hears from this member before it expires the member.
-                    let wait = backoff.pause().min(self.session_timeout / HEARTBEATS_PER_SESSION);
+                    let wait = retry.next_delay().min(self.session_timeout / HEARTBEATS_PER_SESSION);
                     if !stop.sleep(wait).await {
                         return;
                     }
@@ -99,7 +99,7 @@ impl Member {
                     Some(ended) = self.runs.join_next_with_id() => {
                         if self.on_end(ended) {
                             // The next assignment restarts the run. Wait a little, to avoid a busy loop.
-                            deadline = deadline.min(Instant::now() + restarts.pause());
+                            deadline = deadline.min(Instant::now() + restarts.next_delay());
                         }
                     }
                 }

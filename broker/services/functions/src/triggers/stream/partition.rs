@@ -141,7 +141,7 @@ impl Run {
 
     /// Claims the partition, and finds out where to go on.
     async fn take(&mut self, member: MemberId) -> Result<(), Ended> {
-        let mut backoff = self.function.core.backoff();
+        let mut retry = self.function.core.retry();
         loop {
             match self.try_take(member).await {
                 Ok(true) => return Ok(()),
@@ -151,7 +151,7 @@ impl Run {
                     tracing::debug!(partition = %self.partition, group = self.function.group, %error, "claim failed");
                 }
             }
-            if !self.stop.sleep(backoff.pause()).await {
+            if !self.stop.sleep(retry.next_delay()).await {
                 return Err(Ended::Released);
             }
         }

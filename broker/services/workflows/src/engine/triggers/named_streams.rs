@@ -18,7 +18,8 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_runtime::cursor::{Checkpoint, Cursor, CursorStore, Start as FirstRecord};
 use fleetline_runtime::leader::{leading_term, supervise_on};
 use fleetline_runtime::page::Page;
-use fleetline_types::{Backoff, Feature, PartitionId, Term, TimestampMs};
+use fleetline_runtime::retry::Retry;
+use fleetline_types::{Feature, PartitionId, Term, TimestampMs};
 use fleetline_workflow::Trigger;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -33,7 +34,7 @@ use crate::engine::stream_progress::Progress;
 const GROUP_PREFIX: &str = "$workflow/";
 const READ_BYTES: u64 = 64 << 10;
 const READ_WAIT: Duration = Duration::from_secs(5);
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+const RETRY: Retry = Retry::backoff(Duration::from_millis(50), Duration::from_secs(5));
 /// How often a missing stream is reported. Health forgets a stall after a minute.
 const REPORT_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -117,7 +118,7 @@ fn wanted(resources: &Resources) -> BTreeMap<Task, Term> {
 }
 
 async fn work(resources: Arc<Resources>, task: Task, term: Term) {
-    let mut backoff = BACKOFF;
+    let mut retry = RETRY;
     match task {
         Task::Read(subscription, partition) => {
             resources.unpaused().await;
@@ -125,7 +126,7 @@ async fn work(resources: Arc<Resources>, task: Task, term: Term) {
             let reader = Reader { resources: &resources, subscription: &subscription, partition, progress };
             while let Err(error) = reader.read(term).await {
                 reader.report(&error);
-                sleep(backoff.pause()).await;
+                retry.wait().await;
             }
         }
         Task::ReportMissingStream(Subscription { workflow, stream, .. }) => loop {
@@ -135,7 +136,7 @@ async fn work(resources: Arc<Resources>, task: Task, term: Term) {
         Task::DeleteUnusedGroups { stream, partition, used } => {
             while let Err(error) = delete_unused_groups(&resources, &stream, partition, term, &used).await {
                 tracing::debug!(%partition, %error, "deleting the checkpoints of workflows failed, and will be retried");
-                sleep(backoff.pause()).await;
+                retry.wait().await;
             }
         }
     }
@@ -196,7 +197,7 @@ impl Reader<'_> {
             for event in &events {
                 cursor.next = event.message.offset;
                 self.progress.lock().position = Some(cursor.next);
-                let mut backoff = BACKOFF;
+                let mut retry = RETRY;
                 while let Err(error) = self.start_runs(event).await {
                     // A limit of the workflow is no fault, and has its own health issue.
                     if !matches!(error, EngineError::Busy(_)) {
@@ -206,7 +207,7 @@ impl Reader<'_> {
                     if !cursor.is_saved() {
                         cursor.save().await?;
                     }
-                    sleep(backoff.pause()).await;
+                    retry.wait().await;
                 }
             }
             cursor.next = page.next;
