@@ -14,7 +14,6 @@ const FILES_MAX: usize = 8;
 /// Types that exceed the limit and must not grow: the crate, the type, and its number of files.
 const EXCEPTIONS: &[(&str, &str, usize)] = &[
     ("broker/config", "NodeConfig", 12),
-    ("broker/frontends/amqp", "Front", 10),
     ("broker/node", "NodeDevices", 9),
     ("broker/services/provisioning", "Provisioning", 16),
     ("broker/services/topics", "Sessions", 10),

@@ -5,7 +5,7 @@ use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind, Of
 use fleetline_types::PartitionId;
 
 use crate::epoch_receivers::OWNERS;
-use crate::file_notifications::queue::{CHECKPOINT, Checkpoint};
+use crate::links::file_notifications::queue::{CHECKPOINT, Checkpoint};
 
 /// All kinds of documents that this crate writes.
 pub const DOCUMENTS: &[DocumentKind] = &[

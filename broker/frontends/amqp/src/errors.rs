@@ -52,6 +52,11 @@ pub(crate) fn unconfirmed() -> Error {
     of_code(ErrorCode::ServiceUnavailable, "this node can't confirm that the credential is still valid")
 }
 
+/// The error for a link whose direction its node does not support.
+pub(crate) fn wrong_direction() -> Error {
+    Error::new(condition::NOT_ALLOWED, "the node does not support links in this direction")
+}
+
 /// There is no such node. To .NET and Java these words mean that there is none; with any others they take
 /// `amqp:not-found` for a trouble that passes, and try again.
 pub(crate) fn no_entity(address: &str) -> Error {

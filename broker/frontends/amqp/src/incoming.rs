@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use fleetline_amqp::DecodeError;
 use fleetline_amqp::message::{Body, Message, id_text};
 use fleetline_amqp::value::Value;
+use fleetline_amqp::{DecodeError, Error, condition};
 use fleetline_batch::limits::{PROPERTIES_MAX as RECORD_PROPERTIES_MAX, PROPERTY_BYTES_MAX};
 use fleetline_devices::{AckMode, CommandRow, Property, SystemPropertyRow};
 use fleetline_iothub::bag::{SystemProperty, format_time, is_stamped_name};
@@ -15,16 +15,16 @@ use fleetline_values::parse_time;
 use crate::original_message::{self, StampNames, Texts};
 use crate::value_text;
 
-/// Why a message isn't taken.
+/// Why a message is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MessageError {
     /// Its bytes aren't a message.
     #[error("message can't be read: {0}")]
     Decode(#[from] DecodeError),
-    /// Something in it can't be.
+    /// A part of it is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Larger than it may be.
+    /// It exceeds the size limit.
     #[error("message has {bytes} bytes, at most {limit} are allowed")]
     TooLarge {
         /// The received size.
@@ -34,7 +34,17 @@ pub(crate) enum MessageError {
     },
 }
 
-/// A message, taken apart.
+/// The error with which an invalid message is rejected.
+pub(crate) fn invalid(error: &MessageError) -> Error {
+    let condition = match error {
+        MessageError::Decode(_) => condition::DECODE_ERROR,
+        MessageError::Invalid(_) => condition::ARGUMENT_ERROR,
+        MessageError::TooLarge { .. } => condition::MESSAGE_SIZE_EXCEEDED,
+    };
+    Error::new(condition, error.to_string())
+}
+
+/// A parsed message.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Incoming<'a> {
     /// The system properties, except those that only the hub may set.

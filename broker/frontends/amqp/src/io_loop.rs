@@ -20,8 +20,8 @@ use tokio::time::{Instant, Sleep};
 use crate::AmqpContext;
 use crate::connection::{CONFIRM_WITHIN, Front};
 
-/// Ends of requests in a row before the socket gets its turn.
-const DONES_MAX: usize = 64;
+/// The maximum number of results that are handled before the socket gets its turn.
+const RESULTS_MAX: usize = 64;
 /// How long a node that stops waits for the answers to the requests that it has accepted. The node ends soon after.
 const LAST_ANSWERS: Duration = Duration::from_secs(2);
 
@@ -44,14 +44,14 @@ pub(crate) struct IoLoop<IO> {
     started: Instant,
     /// Resolves when the node starts to shut down.
     stopping: BoxFuture<'static, ()>,
-    /// Until when the last answers are waited for.
+    /// The deadline for the last answers.
     stop_at: Option<Instant>,
     /// Resolves when the hub's settings have changed and this connection should recheck them.
     review: BoxFuture<'static, ()>,
     /// The limit that paused reading when the loop last went to sleep.
-    stopped_by: Option<&'static str>,
-    /// Until when the peer's `close` is waited for.
-    goodbye: Option<Instant>,
+    paused_by: Option<&'static str>,
+    /// The deadline for the peer's `close`.
+    close_deadline: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -82,8 +82,8 @@ impl<IO: Stream> IoLoop<IO> {
             stopping,
             stop_at: None,
             review,
-            stopped_by: None,
-            goodbye: None,
+            paused_by: None,
+            close_deadline: None,
             timer,
         }
     }
@@ -92,33 +92,33 @@ impl<IO: Stream> IoLoop<IO> {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Does all that can be done now; ready when the connection ends, with the reason.
+    /// Does all possible work. Returns the reason when the connection ends.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         self.poll_all(cx).err().map_or(Poll::Pending, Poll::Ready)
     }
 
     fn poll_all(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        self.front.ready.register(cx.waker());
+        self.front.shared.wake_queue.register(cx.waker());
         loop {
             self.poll_stopping(cx);
             self.poll_review(cx);
             self.poll_timer(cx)?;
-            let looked = self.front.look();
+            let woken = self.front.poll_woken();
             let worked = self.poll_requests(cx);
             let resumed = self.front.poll_parked(cx);
-            let taken = self.take_in();
+            let taken = self.handle_buffered();
             let read = socket_io::poll_read(self, cx)?;
-            let sent = self.front.pump();
-            let leaves = self.advance_stop();
-            self.front.log_errors();
-            let stopped = self.front.is_stopped();
-            self.wire.poll_write(self.front.engine.output(), cx)?;
+            let sent = self.front.send_pending();
+            let is_timer_stale = self.advance_stop();
+            self.front.shared.log_errors();
+            let was_paused = self.front.is_paused();
+            self.wire.poll_write(self.front.shared.engine.output(), cx)?;
             if let Some(why) = self.front.ended {
                 return Err(CloseReason(why));
             }
-            let freed = stopped && !self.front.is_stopped();
-            if !(looked || worked || resumed || taken || read || sent || leaves || freed) {
-                self.count_stop();
+            let freed = was_paused && !self.front.is_paused();
+            if !(woken || worked || resumed || taken || read || sent || is_timer_stale || freed) {
+                self.count_pause();
                 return Ok(());
             }
         }
@@ -127,8 +127,8 @@ impl<IO: Stream> IoLoop<IO> {
     /// Notices that the node is stopping. A client that is still logging in may finish first, because it could not
     /// interpret a close before its `open`.
     fn poll_stopping(&mut self, cx: &mut Context<'_>) {
-        if !self.front.is_stopping()
-            && self.front.engine.is_open()
+        if !self.front.shared.is_stopping()
+            && self.front.shared.engine.is_open()
             && self.stopping.as_mut().poll(cx).is_ready()
         {
             self.front.begin_stop();
@@ -137,15 +137,15 @@ impl<IO: Stream> IoLoop<IO> {
 
     /// Closes the connection of a node that stops, once the last answers are sent. Returns whether the timer has to be set again.
     fn advance_stop(&mut self) -> bool {
-        if !self.front.is_stopping() || self.front.closes {
+        if !self.front.shared.is_stopping() || self.front.shared.has_sent_close() {
             return false;
         }
         let is_new = self.stop_at.is_none();
         self.stop_at.get_or_insert_with(|| Instant::now() + LAST_ANSWERS);
         if !self.front.owes_answers() {
-            self.front.finish_stop();
+            self.front.shared.finish_stop();
         }
-        is_new || self.front.closes
+        is_new || self.front.shared.has_sent_close()
     }
 
     fn poll_review(&mut self, cx: &mut Context<'_>) {
@@ -155,32 +155,33 @@ impl<IO: Stream> IoLoop<IO> {
         }
     }
 
-    /// Counts when it falls asleep with a socket that isn't read, once until it is read again.
-    fn count_stop(&mut self) {
-        let stopped_by = self.front.stopped_by();
-        if let Some(bound) = stopped_by.filter(|_| self.stopped_by.is_none()) {
-            metrics::counter!("fleetline_amqp_stopped_total", "bound" => bound).increment(1);
+    /// Counts each pause in reading once, when the loop goes to sleep.
+    fn count_pause(&mut self) {
+        let paused_by = self.front.paused_by();
+        if let Some(limit) = paused_by.filter(|_| self.paused_by.is_none()) {
+            metrics::counter!("fleetline_amqp_stopped_total", "bound" => limit).increment(1);
         }
-        self.stopped_by = stopped_by;
+        self.paused_by = paused_by;
     }
 
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> bool {
         let mut any = false;
-        for _ in 0..DONES_MAX {
-            let duty = self.front.duties.poll_next_unpin(cx);
-            let job = match duty {
-                Poll::Ready(Some(_)) => duty,
-                _ => self.front.jobs.poll_next_unpin(cx),
+        for _ in 0..RESULTS_MAX {
+            let requests = &mut self.front.shared.requests;
+            let first = requests.must_finish.poll_next_unpin(cx);
+            let polled = match first {
+                Poll::Ready(Some(_)) => first,
+                _ => requests.cancellable.poll_next_unpin(cx),
             };
-            let Poll::Ready(Some(done)) = job else { return any };
+            let Poll::Ready(Some(done)) = polled else { return any };
             self.front.on_done(done);
             any = true;
         }
         any
     }
 
-    /// Handles frames that are here, and events that requests have caused.
-    fn take_in(&mut self) -> bool {
+    /// Handles the buffered frames, and the events that requests have caused.
+    fn handle_buffered(&mut self) -> bool {
         let bytes = std::mem::take(&mut self.input);
         let left = self.handle(&bytes);
         let any = left < bytes.len();
@@ -195,8 +196,8 @@ impl<IO: Stream> IoLoop<IO> {
     fn handle(&mut self, bytes: &[u8]) -> usize {
         let now = self.now();
         let mut input = bytes;
-        while !self.front.is_stopped() && self.front.ended.is_none() {
-            match self.front.engine.next(now, &mut input) {
+        while !self.front.is_paused() && self.front.ended.is_none() {
+            match self.front.shared.engine.next(now, &mut input) {
                 Some(event) => self.front.on_event(event),
                 None => break,
             }
@@ -207,15 +208,15 @@ impl<IO: Stream> IoLoop<IO> {
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         loop {
             let now = Instant::now();
-            if self.front.closes && self.goodbye.is_none() {
+            if self.front.shared.has_sent_close() && self.close_deadline.is_none() {
                 // A peer that does not answer the close is disconnected after this time.
-                self.goodbye = Some(now + Front::CLOSE_TIMEOUT);
+                self.close_deadline = Some(now + Front::CLOSE_TIMEOUT);
             }
-            if !self.front.closes && self.stop_at.is_some_and(|until| until <= now) {
-                self.front.finish_stop();
+            if !self.front.shared.has_sent_close() && self.stop_at.is_some_and(|until| until <= now) {
+                self.front.shared.finish_stop();
                 continue;
             }
-            if self.goodbye.is_some_and(|until| until <= now) {
+            if self.close_deadline.is_some_and(|until| until <= now) {
                 return Err(CloseReason("stopped"));
             }
             if self.login_until().is_some_and(|until| until <= now) {
@@ -225,25 +226,25 @@ impl<IO: Stream> IoLoop<IO> {
                     Some(_) => "the device did not finish its registration in time",
                     None => "the client did not authenticate in time",
                 };
-                self.front.close(Error::new(condition::CONNECTION_FORCED, text));
+                self.front.shared.close(Error::new(condition::CONNECTION_FORCED, text));
                 return Err(CloseReason("login_timeout"));
             }
             let engine_now = self.now();
             if self.front.is_parked() {
                 // Reading is paused while received messages wait for a partition, so the peer's silence must not
                 // count as a timeout.
-                self.front.engine.not_listening(engine_now);
+                self.front.shared.engine.not_listening(engine_now);
             }
-            if self.front.engine.deadline().is_some_and(|deadline| deadline <= engine_now) {
-                let was_open = self.front.engine.is_open();
-                self.front.engine.tick(engine_now);
-                if was_open && !self.front.engine.is_open() {
-                    self.front.end_reason.get_or_insert(DisconnectReason::KeepAliveTimeout);
+            if self.front.shared.engine.deadline().is_some_and(|deadline| deadline <= engine_now) {
+                let was_open = self.front.shared.engine.is_open();
+                self.front.shared.engine.tick(engine_now);
+                if was_open && !self.front.shared.engine.is_open() {
+                    self.front.shared.end_reason.get_or_insert(DisconnectReason::KeepAliveTimeout);
                 }
             }
             let now_secs = self.context.gateway.hub.credential_time_ms() / 1000;
-            if self.front.next_expiry().is_some_and(|expiry| expiry < now_secs) {
-                self.front.expire();
+            if self.front.shared.tokens.next_expiry().is_some_and(|expiry| expiry < now_secs) {
+                self.front.expire_tokens();
             }
             let next = self.next_deadline(now);
             if self.timer.deadline() != next {
@@ -258,30 +259,32 @@ impl<IO: Stream> IoLoop<IO> {
     /// The login deadline, while the client has not authenticated.
     fn login_until(&self) -> Option<Instant> {
         let limits = &self.context.limits;
-        let time = if self.front.engine.is_open() { limits.token_timeout } else { limits.login_timeout };
-        self.front.is_unknown().then(|| self.started + self.front.registration_timeout().unwrap_or(time))
+        let time =
+            if self.front.shared.engine.is_open() { limits.token_timeout } else { limits.login_timeout };
+        (!self.front.shared.is_authenticated())
+            .then(|| self.started + self.front.registration_timeout().unwrap_or(time))
     }
 
-    /// When there is something to do next, whatever happens.
+    /// The next time at which the timer must fire.
     fn next_deadline(&self, now: Instant) -> Instant {
         let mut next = now + Duration::from_secs(3600);
-        if let Some(deadline) = self.front.engine.deadline() {
+        if let Some(deadline) = self.front.shared.engine.deadline() {
             next = next.min(self.started + Duration::from_millis(deadline));
         }
-        if let Some(expiry) = self.front.next_expiry() {
+        if let Some(expiry) = self.front.shared.tokens.next_expiry() {
             let left = (expiry + 1)
                 .saturating_mul(1000)
                 .saturating_sub(self.context.gateway.hub.credential_time_ms());
             next = next.min(now + Duration::from_millis(left.min(3_600_000)).max(Duration::from_millis(1)));
         }
         next = self.login_until().map_or(next, |until| next.min(until));
-        self.goodbye.or(self.stop_at).map_or(next, |until| next.min(until))
+        self.close_deadline.or(self.stop_at).map_or(next, |until| next.min(until))
     }
 
     /// Writes the last bytes, and finishes what must be finished. The answer to the client's `close` waits for that.
     pub(crate) async fn end(mut self: Box<Self>) {
-        self.front.log_errors();
-        if self.front.engine.is_close_unanswered() {
+        self.front.shared.log_errors();
+        if self.front.shared.engine.is_close_unanswered() {
             let finished = async {
                 poll_fn(|cx| {
                     while self.poll_requests(cx) {}
@@ -292,22 +295,22 @@ impl<IO: Stream> IoLoop<IO> {
             };
             // The remaining work is finished after the response.
             drop(tokio::time::timeout(CONFIRM_WITHIN, finished).await);
-            self.front.engine.confirm_close();
+            self.front.shared.engine.confirm_close();
         }
-        self.wire.finish(self.front.engine.output(), Front::CLOSE_TIMEOUT).await;
+        self.wire.finish(self.front.shared.engine.output(), Front::CLOSE_TIMEOUT).await;
         let IoLoop { mut front, .. } = *self;
         finish(&mut front).await;
     }
 }
 
-/// Cancels a connection's jobs and completes its duties.
+/// Cancels a connection's requests, except those that must finish, and waits for those.
 async fn finish(front: &mut Front) {
-    front.jobs.clear();
+    front.shared.requests.cancellable.clear();
     front.finish();
-    while let Some(done) = front.duties.next().await {
+    while let Some(done) = front.shared.requests.must_finish.next().await {
         front.on_done(done);
     }
-    debug_assert!(front.is_finished(), "invariant: each device was closed by a duty");
+    debug_assert!(front.is_finished(), "invariant: each device was closed by a request");
 }
 
 impl<IO: Stream> InputHandler for IoLoop<IO> {
@@ -319,22 +322,22 @@ impl<IO: Stream> InputHandler for IoLoop<IO> {
     }
 
     fn held_bytes(&self) -> usize {
-        self.input.len() + self.front.engine.partial_len()
+        self.input.len() + self.front.shared.engine.partial_len()
     }
 
     fn has_room(&self) -> bool {
-        !self.front.is_stopped() && self.front.ended.is_none()
+        !self.front.is_paused() && self.front.ended.is_none()
     }
 
     /// Handles received bytes, and buffers an incomplete frame.
     fn received(&mut self, bytes: &[u8], _: &mut Context<'_>) -> Result<(), CloseReason> {
-        self.front.arrived = None;
+        self.front.on_socket_read();
         if self.input.is_empty() {
             let left = self.handle(bytes);
             self.input.extend_from_slice(&bytes[bytes.len() - left..]);
         } else {
             self.input.extend_from_slice(bytes);
-            self.take_in();
+            self.handle_buffered();
         }
         Ok(())
     }

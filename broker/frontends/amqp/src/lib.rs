@@ -2,19 +2,21 @@
 //! TLS, WebSocket or a pipe.
 //!
 //! [`serve`] runs one connection in the calling task, with all its sessions and links. Thousands of devices may share
-//! it. `io_loop` moves the bytes, and the engine of `protocol/amqp` implements the protocol. `connection` handles
-//! each node's messages, and calls leaders through `DeviceHub` and `Hub`. No task is spawned per link, message or
-//! request. Requests are futures within the task, with at most one in flight per device, event receiver and sender.
+//! it. `io_loop` moves the bytes, and the engine of `protocol/amqp` implements the protocol. `connection` routes each
+//! message to its link. `links` has a module for each kind of link, which calls leaders through `DeviceHub` and `Hub`.
+//! No task is spawned per link, message or request. Requests are futures within the task, with at most one in flight
+//! per device, event receiver and sender.
 //!
 //! ```text
-//!  socket ─ shell ─ engine ─ front ─┬─ cbs          tokens
-//!                                   ├─ device       telemetry, commands, twin, methods
-//!                                   ├─ service      commands of services, feedback
-//!                                   ├─ files        file notifications
-//!                                   ├─ stream       partitions to consumers: credit, epochs
-//!                                   ├─ events       senders to the streams, also idempotent producers
-//!                                   ├─ provisioning registration of devices
-//!                                   └─ management   what the endpoint consists of
+//!  socket ─ io_loop ─ engine ─ connection ─ links ─┬─ cbs                 tokens
+//!                                                  ├─ management          properties of event hubs
+//!                                                  ├─ provisioning        registration of devices
+//!                                                  ├─ device              telemetry, commands, twin, methods
+//!                                                  ├─ cloud_to_device     commands from services
+//!                                                  ├─ feedback            feedback on commands
+//!                                                  ├─ file_notifications  completed uploads
+//!                                                  ├─ event_receiver      Event Hubs consumers
+//!                                                  └─ event_sender        Event Hubs producers
 //! ```
 //!
 //! Invariants:
@@ -34,26 +36,19 @@
 #![deny(missing_docs)]
 
 mod address;
-mod cbs;
-mod cloud_to_device;
 mod connection;
-mod device;
 mod documents;
 mod entity;
 mod epoch_receivers;
 mod errors;
-mod event_receiver;
-mod event_sender;
-mod file_notifications;
 mod idempotent;
 mod incoming;
 mod io_loop;
 mod limits;
-mod management;
+mod links;
 mod original_message;
 mod outgoing;
 mod permissions;
-mod provisioning;
 mod refusal_log;
 mod start_position;
 mod tokens;
@@ -103,7 +98,7 @@ pub struct AmqpContext {
     pub hub: Arc<dyn Hub>,
     /// The names and port that the endpoint reports to clients.
     pub identity: AmqpIdentity,
-    /// Bounds.
+    /// The limits.
     pub limits: AmqpLimits,
     owners: Arc<epoch_receivers::Local>,
     ends: Arc<LastEnqueuedCache>,
@@ -113,7 +108,7 @@ pub struct AmqpContext {
 }
 
 impl AmqpContext {
-    /// Over these.
+    /// Creates the context of a node.
     pub fn new(
         gateway: Arc<DeviceGateway>,
         hub: Arc<dyn Hub>,
@@ -142,7 +137,7 @@ impl AmqpContext {
         self.registrar.get_or_init(|| registrar);
     }
 
-    /// Connections now.
+    /// The number of open connections.
     pub fn connections(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
@@ -196,13 +191,13 @@ pub async fn serve<IO: Stream>(context: Arc<AmqpContext>, io: IO, peer: PeerInfo
     }
     metrics::gauge!("fleetline_amqp_connections").increment(1.0);
     let _counted = Counted(&context.count);
-    let mut shell = Box::new(io_loop::IoLoop::new(context.clone(), io, peer));
-    let io_loop::CloseReason(why) = poll_fn(|cx| shell.poll(cx)).await;
+    let mut connection = Box::new(io_loop::IoLoop::new(context.clone(), io, peer));
+    let io_loop::CloseReason(why) = poll_fn(|cx| connection.poll(cx)).await;
     refused(why);
-    shell.end().await;
+    connection.end().await;
 }
 
-/// Counts an end by its reason.
+/// Counts an ended connection by its reason.
 fn refused(reason: &'static str) {
     metrics::counter!("fleetline_amqp_ended_total", "reason" => reason).increment(1);
 }

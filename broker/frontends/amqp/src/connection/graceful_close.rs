@@ -4,35 +4,22 @@
 //! stored, its outcomes are recorded, its partition is free for the next receiver, and its device's leader has been
 //! notified. A stopping node first completes the requests that it has accepted.
 //!
-//! Each request that belongs to a link is counted from [`Front::request_begun`] to [`Front::request_ended`]. A detach is confirmed
-//! when that count is zero.
+//! A detach is confirmed when its link has no more requests in flight, which `links::requests` counts.
 
 use std::time::Duration;
 
-use fleetline_amqp::{Error, LinkId, Receipt, condition};
+use fleetline_amqp::{Error, LinkId};
 
-use super::{Front, Node};
+use super::{CLOSED_BY_PEER, Front};
+use crate::links::Node;
 
 /// How long an answer waits for a partition without a leader. The change still takes effect when the partition has one again.
 pub(crate) const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
 
-/// The requests of a link that haven't ended.
-#[derive(Debug, Default)]
-pub(super) struct Unfinished {
-    count: usize,
-    /// The client has detached the link and waits for the answer.
-    is_detached: bool,
-}
-
 impl Front {
-    pub(super) fn request_begun(&mut self, link: LinkId) {
-        self.unfinished.entry(link).or_default().count += 1;
-    }
-
-    pub(super) fn request_ended(&mut self, link: LinkId) {
-        let Some(unfinished) = self.unfinished.get_mut(&link) else { return };
-        unfinished.count -= 1;
-        if unfinished.count == 0 && self.unfinished.remove(&link).is_some_and(|ended| ended.is_detached) {
+    /// A request of this link has ended. Completes the link's detach if it has waited for that.
+    pub(super) fn end_request(&mut self, link: LinkId) {
+        if self.shared.requests.end(link) {
             self.on_peer_detached(link);
         }
     }
@@ -40,65 +27,97 @@ impl Front {
     /// The client has ended a link, or the engine has because of the client's error. Runs again when the link's requests end.
     pub(super) fn on_peer_detached(&mut self, link: LinkId) {
         match self.nodes.get(&link) {
-            // The link's queue is worked off first.
-            Some(Node::Commands(_) | Node::Events(_)) if self.unfinished.contains_key(&link) => {}
-            Some(&Node::Device(id)) => self.on_device_link_detached(id, link),
-            _ => self.on_detached(link),
+            // The link's queued messages are stored first.
+            Some(node) if node.queues_messages() && self.shared.requests.has_pending(link) => {}
+            Some(&Node::Device(id)) => {
+                self.devices.begin_detach(&mut self.shared, id, link);
+                self.remove_link(link);
+                self.devices.start_work(&mut self.shared, id);
+            }
+            _ => self.remove_link(link),
         }
-        match self.unfinished.get_mut(&link) {
-            Some(unfinished) => unfinished.is_detached = true,
-            None => self.engine.confirm_detach(link),
+        if !self.shared.requests.defer_detach(link) {
+            self.shared.engine.confirm_detach(link);
         }
     }
 
-    fn on_device_link_detached(&mut self, id: u64, link: LinkId) {
-        if self.devices.get_mut(&id).is_some_and(|device| device.begin_detach(link)) {
-            self.request_begun(link);
-        }
-        self.on_detached(link);
-        self.start_work(id);
+    /// Ends a link of a service or an Event Hubs client with an error.
+    pub(super) fn detach_service_link(&mut self, link: LinkId, error: &Error) {
+        self.shared.detach(link, error);
+        self.remove_link(link);
     }
 
-    /// Whether commands or events of a service have been received and have no outcome yet.
+    /// Removes the state of a link that has ended.
+    fn remove_link(&mut self, link: LinkId) {
+        let (shared, admission) = (&mut self.shared, &mut self.admission);
+        admission.remove_grant(link);
+        match self.nodes.remove(&link) {
+            Some(Node::Device(id)) => self.devices.on_detached(shared, id, link),
+            Some(Node::Replies(_)) => self.replies.on_detached(link),
+            Some(Node::FeedbackReceiver(_)) => admission.service_links -= 1,
+            Some(Node::NotificationReceiver(receiver)) => {
+                admission.service_links -= 1;
+                receiver.unlock_all(shared, link);
+            }
+            Some(Node::CommandSender(sender)) => {
+                admission.service_links -= 1;
+                shared.waiting_bytes -= sender.queued_bytes();
+            }
+            Some(Node::EventSender(sender)) => {
+                admission.service_links -= 1;
+                shared.waiting_bytes -= sender.queued_bytes();
+            }
+            // Its claim is released in `on_receiver_opened`.
+            Some(Node::OpeningEventReceiver(_)) => admission.event_receivers -= 1,
+            Some(Node::EventReceiver(receiver)) => {
+                admission.event_receivers -= 1;
+                receiver.release(shared, link);
+            }
+            _ => {}
+        }
+        // Its deliveries no longer count against the limit of unsettled deliveries.
+        shared.send_queue.unblock();
+    }
+
+    // ---- the connection ends
+
+    /// Whether cloud-to-device messages or events have been received and have no outcome yet.
     pub(crate) fn has_queued_messages(&self) -> bool {
-        let is_sender = |link| matches!(self.nodes.get(link), Some(Node::Commands(_) | Node::Events(_)));
-        self.unfinished.keys().any(is_sender)
+        self.shared.requests.links().any(|link| self.nodes.get(&link).is_some_and(Node::queues_messages))
+    }
+
+    /// Starts the cleanup after all links. Its requests are in `must_finish`.
+    pub(crate) fn finish(&mut self) {
+        for (link, node) in std::mem::take(&mut self.nodes) {
+            match node {
+                // A receiver that is still opening is released when its claim completes.
+                Node::EventReceiver(receiver) => receiver.release(&mut self.shared, link),
+                Node::NotificationReceiver(receiver) => receiver.unlock_all(&mut self.shared, link),
+                _ => {}
+            }
+        }
+        self.admission.clear_grants();
+        let may_be_crash = self.ended != Some(CLOSED_BY_PEER) && !self.shared.is_stopping();
+        self.devices.close_all(&mut self.shared, may_be_crash);
+    }
+
+    /// Whether the cleanup is complete.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.shared.requests.must_finish.is_empty() && self.devices.is_empty()
     }
 
     // ---- the node stops
 
     /// From now on the connection takes no new work.
     pub(crate) fn begin_stop(&mut self) {
-        // Devices with the Node SDK give up permanently after a forced connection close, but reconnect after a forced
-        // detach. All other clients reconnect after either.
-        let condition =
-            if self.devices.is_empty() { condition::CONNECTION_FORCED } else { condition::DETACH_FORCED };
-        self.farewell.get_or_insert_with(|| Error::new(condition, "the node is shutting down"));
-    }
-
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.farewell.is_some()
-    }
-
-    /// Whether a message is left without an outcome because the node is stopping. Its sender resends it on its next
-    /// connection. A pre-settled message is accepted, because it would not be resent.
-    pub(super) fn is_too_late(&self, receipt: Receipt) -> bool {
-        self.is_stopping() && !receipt.settled
+        self.shared.begin_stop(!self.devices.is_empty());
     }
 
     /// Whether an accepted request still waits for its answer.
     pub(crate) fn owes_answers(&self) -> bool {
-        let has_replies = |node: &Node| matches!(node, Node::Replies(replies) if !replies.queue.is_empty());
-        self.parked.is_some()
-            || !self.unfinished.is_empty()
-            || self.devices.values().any(|device| device.owes_answers())
-            || self.nodes.values().any(has_replies)
-    }
-
-    /// Closes the connection because the node stops.
-    pub(crate) fn finish_stop(&mut self) {
-        if let Some(farewell) = self.farewell.clone() {
-            self.close(farewell);
-        }
+        let has_responses = |node: &Node| matches!(node, Node::Replies(link) if link.has_responses());
+        self.shared.requests.links().next().is_some()
+            || self.devices.owes_answers()
+            || self.nodes.values().any(has_responses)
     }
 }

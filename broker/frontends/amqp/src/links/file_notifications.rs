@@ -14,19 +14,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_amqp::{PeerOutcome, SentId};
+use fleetline_amqp::{Error, LinkId, Outcome, PeerOutcome, SentId};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, ReadFrom};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::page::{Page, Record};
 use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
-use futures::future::{AbortHandle, BoxFuture};
+use futures::future::{AbortHandle, BoxFuture, abortable};
 use parking_lot::Mutex;
 
 use self::queue::{CHECKPOINT, Checkpoint, DELIVERIES_MAX, Queue};
+use super::Done;
+use super::admission::Admission;
+use super::feedback::service_message;
+use super::shared::Shared;
 use crate::AmqpContext;
-use crate::cloud_to_device::service_message;
+use crate::permissions::RECEIVE_FILE_NOTIFICATIONS;
 
 /// The media type that SDKs look for.
 const MEDIA_TYPE: &str = "application/vnd.microsoft.iothub.filenotification.json";
@@ -43,36 +47,50 @@ static STALL_LOG: LogLimit = LogLimit::new();
 
 /// A notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Note {
+pub(crate) struct Notification {
     partition: PartitionId,
     offset: u64,
-    pub(crate) tag: [u8; 16],
-    pub(crate) message: Vec<u8>,
+    tag: [u8; 16],
+    message: Vec<u8>,
 }
 
-/// A service's link for notifications.
+/// A link on which a service receives notifications.
 #[derive(Debug)]
-pub(crate) struct Files {
-    receiver: Arc<Receiver>,
-    ready: Option<Note>,
+pub(crate) struct NotificationReceiver {
+    scanner: Arc<Scanner>,
+    ready: Option<Notification>,
     /// The scan in flight, and whether it waits for new notifications.
-    pub(crate) fetching: Option<(AbortHandle, bool)>,
+    fetching: Option<(AbortHandle, bool)>,
     /// The partition and the offset of each unsettled delivery.
-    open: BTreeMap<SentId, (PartitionId, u64)>,
+    unsettled: BTreeMap<SentId, (PartitionId, u64)>,
 }
 
-impl Drop for Files {
+impl Drop for NotificationReceiver {
     fn drop(&mut self) {
         self.fetching.iter().for_each(|(fetching, _)| fetching.abort());
     }
 }
 
-impl Files {
-    pub(crate) fn new(context: &AmqpContext) -> Files {
+impl NotificationReceiver {
+    /// Authorizes and accepts a link.
+    pub(crate) fn attach(
+        shared: &mut Shared,
+        admission: &mut Admission,
+        link: LinkId,
+        path: String,
+    ) -> Result<NotificationReceiver, Error> {
+        admission.check_service_limit(shared)?;
+        let receiver = NotificationReceiver::new(&shared.context);
+        admission.authorize(shared, link, path, RECEIVE_FILE_NOTIFICATIONS, None)?;
+        shared.accept_outgoing(link, false, &[]);
+        Ok(receiver)
+    }
+
+    fn new(context: &AmqpContext) -> NotificationReceiver {
         let devices = context.gateway.hub.clone();
         let mut id = [0; 8];
         devices.random(&mut id);
-        let receiver = Receiver {
+        let scanner = Scanner {
             id: u64::from_le_bytes(id),
             hub: context.hub.clone(),
             devices,
@@ -80,54 +98,106 @@ impl Files {
             progress: Mutex::default(),
             private_queues: tokio::sync::Mutex::default(),
         };
-        Files { receiver: Arc::new(receiver), ready: None, fetching: None, open: BTreeMap::new() }
-    }
-
-    pub(crate) fn ready(&self) -> Option<&Note> {
-        self.ready.as_ref()
-    }
-
-    /// The ready notification was sent.
-    pub(crate) fn sent(&mut self, id: SentId) {
-        if let Some(note) = self.ready.take() {
-            self.open.insert(id, (note.partition, note.offset));
+        NotificationReceiver {
+            scanner: Arc::new(scanner),
+            ready: None,
+            fetching: None,
+            unsettled: BTreeMap::new(),
         }
     }
 
-    /// Looks for the next notification, and locks it. With an `interval`, this waits until there is a notification.
-    pub(crate) fn scan(&self, interval: Option<Duration>) -> BoxFuture<'static, Option<Note>> {
-        let receiver = self.receiver.clone();
-        Box::pin(async move { receiver.scan(interval).await })
+    /// Scans for the next notification and locks it, when the link has credit and none is buffered. A draining client gets the
+    /// current notifications without waiting.
+    pub(crate) fn fetch(&mut self, shared: &mut Shared, link: LinkId) {
+        if shared.engine.credit(link) == 0 || self.ready.is_some() {
+            return;
+        }
+        let drains = shared.engine.drains(link);
+        match &self.fetching {
+            Some((fetching, true)) if drains => fetching.abort(),
+            Some(_) => return,
+            None => {}
+        }
+        let scanner = self.scanner.clone();
+        let interval = (!drains).then_some(shared.context.limits.poll_interval);
+        let scan: BoxFuture<'static, Option<Notification>> =
+            Box::pin(async move { scanner.scan(interval).await });
+        let (scan, abort) = abortable(scan);
+        self.fetching = Some((abort, !drains));
+        shared.requests.cancellable.push(Box::pin(async move {
+            scan.await.map_or(Done::Aborted, |notification| Done::NotificationsScanned { link, notification })
+        }));
     }
 
-    /// A scan has ended.
-    pub(crate) fn on_scanned(&mut self, note: Option<Note>) {
+    pub(crate) fn on_scanned(
+        &mut self,
+        shared: &mut Shared,
+        link: LinkId,
+        notification: Option<Notification>,
+    ) {
+        if notification.is_none() {
+            shared.engine.drained(link);
+        }
         self.fetching = None;
-        self.ready = note;
+        self.ready = notification;
+        shared.send_queue.push(link);
     }
 
-    /// Returns the work that stores the client's outcome, unless the delivery is unknown.
-    pub(crate) fn on_outcome(&mut self, id: SentId, outcome: &PeerOutcome) -> Option<BoxFuture<'static, ()>> {
-        let (partition, offset) = self.open.remove(&id)?;
-        let is_back = matches!(outcome, PeerOutcome::Released | PeerOutcome::Modified { .. });
-        let receiver = self.receiver.clone();
-        Some(Box::pin(async move { receiver.settle(partition, offset, is_back).await }))
+    /// Sends the buffered notification. Returns whether it did.
+    pub(crate) fn send_next(&mut self, shared: &mut Shared, link: LinkId) -> bool {
+        let Some(notification) = &self.ready else { return false };
+        let send = fleetline_amqp::Send {
+            tag: &notification.tag,
+            format: 0,
+            settled: false,
+            parts: &[&notification.message],
+        };
+        let Ok(sent) = shared.engine.send(link, &send) else { return false };
+        self.unsettled.insert(sent, (notification.partition, notification.offset));
+        self.ready = None;
+        true
     }
 
-    /// Returns the work that unlocks all notifications of the link.
-    pub(crate) fn unlock_all(&self) -> BoxFuture<'static, ()> {
-        let receiver = self.receiver.clone();
-        Box::pin(async move {
-            let unlocked = tokio::time::timeout(UNLOCK_TIMEOUT, receiver.unlock_all()).await;
+    /// Starts to store the client's outcome for a notification.
+    pub(crate) fn on_outcome(
+        &mut self,
+        shared: &mut Shared,
+        link: LinkId,
+        sent: SentId,
+        outcome: &PeerOutcome,
+        settled: bool,
+    ) {
+        if let Some((partition, offset)) = self.unsettled.remove(&sent) {
+            let is_abandoned = matches!(outcome, PeerOutcome::Released | PeerOutcome::Modified { .. });
+            let scanner = self.scanner.clone();
+            shared.requests.begin(link);
+            shared.requests.must_finish.push(Box::pin(async move {
+                scanner.settle(partition, offset, is_abandoned).await;
+                let unsettled = (!settled).then_some(sent);
+                Done::OutcomeStored { link, unsettled, outcome: Outcome::Accepted }
+            }));
+        } else if !settled {
+            shared.settle_sent(sent, &Outcome::Accepted);
+        }
+        shared.send_queue.push(link);
+    }
+
+    /// Gives the unsettled notifications of an ended link to the other receivers.
+    pub(crate) fn unlock_all(&self, shared: &mut Shared, link: LinkId) {
+        let scanner = self.scanner.clone();
+        shared.requests.begin(link);
+        shared.requests.must_finish.push(Box::pin(async move {
+            let unlocked = tokio::time::timeout(UNLOCK_TIMEOUT, scanner.unlock_all()).await;
             if !matches!(unlocked, Ok(Ok(()))) {
                 tracing::debug!("file notifications stay locked until their locks expire");
             }
-        })
+            Done::CleanedUp(vec![link])
+        }));
     }
 }
 
-/// The part of a link that its requests share.
-struct Receiver {
+/// Finds, locks and settles the notifications of one link. The link's requests share it.
+struct Scanner {
     /// Identifies the link in its locks.
     id: u64,
     hub: Arc<dyn Hub>,
@@ -139,7 +209,7 @@ struct Receiver {
     private_queues: tokio::sync::Mutex<BTreeMap<PartitionId, Queue>>,
 }
 
-fleetline_types::debug_without_secrets!(Receiver { id });
+fleetline_types::debug_without_secrets!(Scanner { id });
 
 /// The state that a link keeps between its scans.
 #[derive(Default)]
@@ -163,23 +233,23 @@ struct Cursor {
     unsaved_bytes: u64,
 }
 
-impl Receiver {
+impl Scanner {
     fn is_shared(&self) -> bool {
-        self.devices.feature_level() >= Feature::SharedNotificationLocks.level()
+        self.devices.supports(Feature::SharedNotificationLocks)
     }
 
-    async fn scan(&self, interval: Option<Duration>) -> Option<Note> {
+    async fn scan(&self, interval: Option<Duration>) -> Option<Notification> {
         let partitions = self.devices.partitions();
         let first = self.progress.lock().first_partition;
         loop {
             for step in 0..partitions {
                 let partition = PartitionId((first + step) % partitions);
                 match self.take(partition).await {
-                    Ok(Some(note)) => {
+                    Ok(Some(notification)) => {
                         let mut progress = self.progress.lock();
                         progress.first_partition = partition.0 + 1;
-                        progress.unsettled.insert((partition, note.offset));
-                        return Some(note);
+                        progress.unsettled.insert((partition, notification.offset));
+                        return Some(notification);
                     }
                     Ok(None) => {}
                     Err(error) => {
@@ -192,17 +262,18 @@ impl Receiver {
     }
 
     /// Locks and returns a notification of a partition. Pending notifications come before new notifications.
-    async fn take(&self, partition: PartitionId) -> Result<Option<Note>, AskError> {
+    async fn take(&self, partition: PartitionId) -> Result<Option<Notification>, AskError> {
         let is_shared = self.is_shared();
         let (queue, cursor) = self.load(partition, is_shared).await?;
         let mut available = queue.available(self.id, self.devices.now_ms());
         available.retain(|offset| !self.progress.lock().unsettled.contains(&(partition, *offset)));
         for offset in available {
             let page = self.read(partition, offset).await?;
-            let note = self.first_note(&page).filter(|note| note.offset == offset);
-            if note.is_some() {
+            let notification =
+                self.first_notification(&page).filter(|notification| notification.offset == offset);
+            if notification.is_some() {
                 if self.lock(partition, is_shared, offset).await? {
-                    return Ok(note);
+                    return Ok(notification);
                 }
             } else if page.next.0 > offset && self.complete(partition, is_shared, offset).await? {
                 tracing::warn!(%partition, offset, "a file notification was deleted before a service completed it");
@@ -216,19 +287,26 @@ impl Receiver {
         if queue.is_full() { Ok(None) } else { self.take_new(partition, cursor).await }
     }
 
-    async fn take_new(&self, partition: PartitionId, mut cursor: Cursor) -> Result<Option<Note>, AskError> {
+    async fn take_new(
+        &self,
+        partition: PartitionId,
+        mut cursor: Cursor,
+    ) -> Result<Option<Notification>, AskError> {
         let is_shared = cursor.is_shared;
         loop {
             let page = self.read(partition, cursor.next).await?;
-            if let Some(note) = self.first_note(&page) {
+            if let Some(notification) = self.first_notification(&page) {
                 // The cursor stays at the notification until the queue has passed it.
-                self.progress.lock().cursors.insert(partition, Cursor { next: note.offset, ..cursor });
-                if self.lock(partition, is_shared, note.offset).await? {
-                    return Ok(Some(note));
+                self.progress
+                    .lock()
+                    .cursors
+                    .insert(partition, Cursor { next: notification.offset, ..cursor });
+                if self.lock(partition, is_shared, notification.offset).await? {
+                    return Ok(Some(notification));
                 }
                 // Another receiver was faster.
                 let (queue, after) = self.load(partition, is_shared).await?;
-                if queue.is_full() || after.next <= note.offset {
+                if queue.is_full() || after.next <= notification.offset {
                     return Ok(None);
                 }
                 cursor = after;
@@ -304,8 +382,8 @@ impl Receiver {
     }
 
     /// Stores the outcome of a delivery. After a failure, the notification is delivered again.
-    async fn settle(&self, partition: PartitionId, offset: u64, is_back: bool) {
-        let settled = if is_back {
+    async fn settle(&self, partition: PartitionId, offset: u64, is_abandoned: bool) {
+        let settled = if is_abandoned {
             self.give_back(partition, self.is_shared(), offset).await
         } else {
             self.complete(partition, self.is_shared(), offset).await
@@ -364,7 +442,7 @@ impl Receiver {
     }
 
     /// The first notification in a page.
-    fn first_note(&self, page: &Page) -> Option<Note> {
+    fn first_notification(&self, page: &Page) -> Option<Notification> {
         let source = SystemProperty::MessageSource.number();
         let is_note = |record: &Record| {
             record.view.system().any(|(id, value)| id == source && value.as_ref() == SOURCE)
@@ -375,6 +453,6 @@ impl Receiver {
         let token = fleetline_amqp::message::uuid_text(&tag);
         let host = self.devices.settings().host_name.clone();
         let message = service_message(MEDIA_TYPE, &host, record.enqueued.0, &token, &record.view.body);
-        Some(Note { partition: page.partition, offset: record.offset.0, tag, message })
+        Some(Notification { partition: page.partition, offset: record.offset.0, tag, message })
     }
 }

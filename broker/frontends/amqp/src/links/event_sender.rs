@@ -9,31 +9,35 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_amqp::message::{FORMAT_BATCH, Message, batch_messages};
-use fleetline_amqp::{Error, Outcome, Receipt, condition};
+use fleetline_amqp::performative::Attach;
+use fleetline_amqp::{Accept, Error, LinkId, Outcome, Receipt, condition};
 use fleetline_batch::limits::{BATCH_BYTES_MAX, PROPERTY_BYTES_MAX};
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::endpoints;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_iothub::bag::SystemProperty;
-use fleetline_settings::definitions::event_hubs::KeyHash;
+use fleetline_settings::definitions::event_hubs::{EVENT_HUBS, KeyHash};
 use fleetline_types::{PartitionId, TimestampMs};
 
-use crate::cloud_to_device::invalid;
+use super::Done;
+use super::admission::Admission;
+use super::shared::Shared;
 use crate::entity::Entity;
 use crate::idempotent::{self, Progress};
-use crate::incoming::{Incoming, MessageError};
+use crate::incoming::{Incoming, MessageError, invalid};
 use crate::original_message::{StampNames, Texts};
+use crate::permissions::SEND_EVENTS;
 use crate::{errors, original_message};
 
 /// The maximum bytes of a sender's message or batch, as announced in the attach.
-pub(crate) const EVENT_BYTES_MAX: u64 = 1 << 20;
+const EVENT_BYTES_MAX: u64 = 1 << 20;
 /// The maximum bytes of an append that combines several deliveries. A single delivery may be larger as a record,
 /// because small numbers have long text forms.
 const APPEND_BYTES: usize = 2 << 20;
-/// Characters of a partition key. A record has room for four bytes of each.
+/// The maximum characters of a partition key. A record has room for four bytes of each.
 const KEY_CHARS_MAX: usize = 128;
 
-/// A delivery that waits.
+/// A delivery that waits to be appended.
 #[derive(Debug)]
 struct Waiting {
     receipt: Receipt,
@@ -44,55 +48,128 @@ struct Waiting {
     producer: Producer,
 }
 
-/// A sender's link.
+/// A link on which a client sends events.
 #[derive(Debug)]
 pub(crate) struct EventSender {
     entity: Entity,
     partition: Option<PartitionId>,
     /// Set for an idempotent producer.
     progress: Option<Progress>,
-    /// Where the next delivery without a key goes.
-    turn: u32,
+    /// Chooses the partition of each delivery without a key.
+    round_robin: u32,
     queue: VecDeque<Waiting>,
-    pub(crate) sending: bool,
+    /// An append is in flight.
+    is_appending: bool,
 }
 
 /// An append, and the deliveries in it.
 #[derive(Debug)]
-pub(crate) struct Append {
-    pub(crate) partition: PartitionId,
-    pub(crate) batch: Bytes,
+struct Append {
+    partition: PartitionId,
+    batch: Bytes,
     /// Set for an idempotent producer.
-    pub(crate) sequenced: Option<(Progress, Producer)>,
-    pub(crate) receipts: Vec<Receipt>,
-    /// Bytes of the deliveries.
-    pub(crate) bytes: usize,
+    sequenced: Option<(Progress, Producer)>,
+    receipts: Vec<Receipt>,
+    /// The size of the deliveries.
+    bytes: usize,
 }
 
 /// A delivery that no append can hold.
 #[derive(Debug)]
-pub(crate) struct Refused {
-    pub(crate) receipt: Receipt,
-    pub(crate) bytes: usize,
-    pub(crate) error: Error,
+struct Refused {
+    receipt: Receipt,
+    bytes: usize,
+    error: Error,
 }
 
 impl EventSender {
-    pub(crate) fn new(
-        entity: Entity,
-        partition: Option<PartitionId>,
-        turn: u32,
-        is_idempotent: bool,
-    ) -> EventSender {
-        let progress = is_idempotent.then(Progress::default);
-        EventSender { entity, partition, progress, turn, queue: VecDeque::new(), sending: false }
+    /// Authorizes and accepts a link.
+    pub(crate) fn attach(
+        shared: &mut Shared,
+        admission: &mut Admission,
+        link: LinkId,
+        attach: &Attach<'_>,
+        hub: &str,
+        partition: Option<u32>,
+        path: String,
+    ) -> Result<EventSender, Error> {
+        let entity = Entity::to_send(&shared.context, hub)?;
+        let partition = partition.map(|partition| entity.partition(partition)).transpose()?;
+        admission.check_service_limit(shared)?;
+        admission.authorize(shared, link, path, SEND_EVENTS, entity.stream.as_deref())?;
+        let mut random = [0; 8];
+        shared.hub().random(&mut random);
+        let random = u64::from_le_bytes(random);
+        // Idempotent producers send only to partitions. They open a link without a partition just to learn the size limit.
+        let is_idempotent =
+            partition.is_some() && attach.desired_capabilities.contains(idempotent::CAPABILITY);
+        let capabilities: &[&str] = if is_idempotent { &[idempotent::CAPABILITY] } else { &[] };
+        let properties = if is_idempotent {
+            idempotent::link_properties(attach.properties.unwrap_or_default(), random)?
+        } else {
+            Vec::new()
+        };
+        let accept = Accept {
+            window: shared.context.limits.events_window,
+            message_bytes_max: EVENT_BYTES_MAX,
+            settled: false,
+            second: false,
+            capabilities,
+        };
+        shared.engine.accept_with_properties(link, &accept, &properties);
+        Ok(EventSender {
+            entity,
+            partition,
+            progress: is_idempotent.then(Progress::default),
+            round_robin: random as u32,
+            queue: VecDeque::new(),
+            is_appending: false,
+        })
     }
 
-    /// Takes a delivery. `key_hash` applies to the device stream.
+    pub(crate) fn on_received(&mut self, shared: &mut Shared, receipt: Receipt, format: u32, payload: &[u8]) {
+        let key_hash = shared.hub().settings().get(&EVENT_HUBS).partition_key_hash;
+        match self.enqueue(receipt, format, payload, key_hash) {
+            Ok(()) => {
+                shared.waiting_bytes += payload.len();
+                self.start_append(shared, receipt.link);
+            }
+            Err(error) => shared.reject(receipt, error),
+        }
+    }
+
+    /// The append in flight has its outcome.
+    pub(crate) fn on_appended(&mut self, shared: &mut Shared, link: LinkId) {
+        self.is_appending = false;
+        self.start_append(shared, link);
+    }
+
+    /// Starts the next append, if none is in flight.
+    fn start_append(&mut self, shared: &mut Shared, link: LinkId) {
+        let now = TimestampMs(shared.hub().now_ms());
+        while let Some(next) = self.next_append(now) {
+            match next {
+                Err(refused) => {
+                    shared.waiting_bytes -= refused.bytes;
+                    shared.engine.settle(refused.receipt, &Outcome::Rejected(refused.error));
+                }
+                Ok(Append { partition, batch, sequenced, receipts, bytes }) => {
+                    let hub = shared.hub().clone();
+                    shared.requests.begin(link);
+                    shared.requests.cancellable.push(Box::pin(async move {
+                        let outcome = append(hub, partition, batch, sequenced).await;
+                        Done::EventsAppended { link, receipts, bytes, outcome }
+                    }));
+                }
+            }
+        }
+    }
+
+    /// Validates and queues a delivery. `key_hash` applies to the device stream.
     ///
     /// # Errors
     /// The error with which the delivery is rejected.
-    pub(crate) fn take(
+    fn enqueue(
         &mut self,
         receipt: Receipt,
         format: u32,
@@ -111,23 +188,23 @@ impl EventSender {
             (Some(partition), _) => partition,
             (None, Some(key)) => self.entity.partition(key_hash.partition(&key, self.entity.partitions).0)?,
             (None, None) => {
-                self.turn = self.turn.wrapping_add(1);
-                self.entity.partition(self.turn % self.entity.partitions.max(1))?
+                self.round_robin = self.round_robin.wrapping_add(1);
+                self.entity.partition(self.round_robin % self.entity.partitions.max(1))?
             }
         };
         self.queue.push_back(Waiting { receipt, partition, format, payload: payload.to_vec(), producer });
         Ok(())
     }
 
-    /// Bytes of the deliveries that wait.
+    /// The size of the queued deliveries.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.queue.iter().map(|waiting| waiting.payload.len()).sum()
     }
 
     /// The next append, if none is in flight: the first delivery and the following deliveries for the same partition,
     /// as many as fit.
-    pub(crate) fn next(&mut self, now: TimestampMs) -> Option<Result<Append, Refused>> {
-        if self.sending {
+    fn next_append(&mut self, now: TimestampMs) -> Option<Result<Append, Refused>> {
+        if self.is_appending {
             return None;
         }
         let first = self.queue.pop_front()?;
@@ -159,15 +236,15 @@ impl EventSender {
         }
         let producer = sequenced.as_ref().map(|(_, producer)| *producer).unwrap_or_default();
         let batch = builder.finish(producer, Compression::None)?;
-        self.sending = true;
+        self.is_appending = true;
         let receipts = taken.iter().map(|waiting| waiting.receipt).collect();
         let bytes = taken.iter().map(|waiting| waiting.payload.len()).sum();
         Some(Ok(Append { partition, batch, sequenced, receipts, bytes }))
     }
 }
 
-/// The messages of a delivery.
-fn each(
+/// Calls `with` for each message of a delivery.
+fn for_each_message(
     format: u32,
     payload: &[u8],
     texts: Texts,
@@ -193,10 +270,10 @@ fn each(
     Ok(())
 }
 
-/// Checks a delivery; its partition key. Its messages may have several when its partition is known without them.
-fn check(format: u32, payload: &[u8], is_placed: bool) -> Result<Option<String>, Error> {
+/// Validates a delivery, and returns its partition key. Its messages may have different keys if the link has a partition.
+fn check(format: u32, payload: &[u8], has_partition: bool) -> Result<Option<String>, Error> {
     let mut key: Option<Option<String>> = None;
-    each(format, payload, Texts::Given, StampNames::Dropped, |incoming, _, _| {
+    for_each_message(format, payload, Texts::Given, StampNames::Dropped, |incoming, _, _| {
         let found = incoming.partition_key.map(str::to_owned);
         if found.as_ref().is_some_and(|key| key.chars().count() > KEY_CHARS_MAX) {
             let text = format!("a partition key has at most {KEY_CHARS_MAX} characters");
@@ -204,7 +281,7 @@ fn check(format: u32, payload: &[u8], is_placed: bool) -> Result<Option<String>,
         }
         match &key {
             None => key = Some(found),
-            Some(known) if is_placed || *known == found => {}
+            Some(known) if has_partition || *known == found => {}
             Some(_) => {
                 let text = "messages of a batch have different partition keys";
                 return Err(Error::new(condition::ARGUMENT_ERROR, text));
@@ -226,7 +303,7 @@ fn begin_batch(waiting: &Waiting, now: TimestampMs) -> Result<BatchBuilder, Erro
 
 fn push(builder: &mut BatchBuilder, waiting: &Waiting, now: TimestampMs, texts: Texts) -> Result<(), Error> {
     let stamps = if waiting.partition.is_of_devices() { StampNames::Dropped } else { StampNames::Kept };
-    each(waiting.format, &waiting.payload, texts, stamps, |incoming, payload, message| {
+    for_each_message(waiting.format, &waiting.payload, texts, stamps, |incoming, payload, message| {
         let original = original_message::keep(payload, message, texts, stamps)
             .map_err(|error| invalid(&error.into()))?;
         let original =
@@ -247,8 +324,8 @@ fn push(builder: &mut BatchBuilder, waiting: &Waiting, now: TimestampMs, texts: 
     })
 }
 
-/// Appends; the outcome of all deliveries in it.
-pub(crate) async fn append(
+/// Appends a batch. Returns the outcome of all deliveries in it.
+async fn append(
     hub: Arc<dyn DeviceHub>,
     partition: PartitionId,
     batch: Bytes,

@@ -3,15 +3,21 @@
 //! A token's kind is determined from its text, never from `type` or `name`, because clients fill those
 //! inconsistently. A device's own token is verified by its partition's leader before it is accepted, so bad
 //! credentials are refused at put-token (401), not at attach.
+//!
+//! Verifying a token is faster than opening a session. A gateway that reconnects would therefore attach all its devices at once,
+//! and most of them would be refused. So while many of its sessions are opening, the responses to the tokens of further devices
+//! wait. They hold the credit of the `$cbs` link, and no more responses wait than one link has credit.
+//!
+//! A valid token is not refused because of load: the Node SDK treats every status except 200 as a wrong key, and gives up.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fleetline_access::login::{LoginError, device_login};
 use fleetline_access::oidc;
-use fleetline_amqp::Writer;
 use fleetline_amqp::message::{Body, Message};
 use fleetline_amqp::value::Value;
+use fleetline_amqp::{Outcome, Receipt, Writer};
 use fleetline_devices::{DeviceKey, Request, Verify};
 use fleetline_hub::devices::hub::{AskError, answered};
 use fleetline_hub::devices::{DeviceGateway, settings_lease};
@@ -19,27 +25,160 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::sas::SasToken;
 use fleetline_types::partition_of_key;
 
-use crate::management::answer_head;
-use crate::refusal_log;
-use crate::tokens::{Signer, Verification, is_event_hubs, named_identity, verify_token};
+use super::device_sessions::DeviceSessions;
+use super::management::response_head;
+use super::replies::{Replies, ReplyKind};
+use super::shared::Shared;
+use super::{Done, Nodes};
+use crate::tokens::{Auth, Signer, Verification, is_event_hubs, named_identity, verify_token};
+use crate::{entity, refusal_log};
+
+/// Responses wait while this many sessions of the connection are opening.
+const OPENING_MAX: usize = 16;
+
+/// The `$cbs` node of one connection.
+#[derive(Default)]
+pub(crate) struct Cbs {
+    /// Tokens that are accepted and stored, but have no response yet.
+    delayed: Vec<(Receipt, PutToken)>,
+}
+
+/// A put-token request, and the result of verifying its token.
+pub(crate) struct VerifiedToken {
+    receipt: Receipt,
+    put: PutToken,
+    result: Result<Option<Signer>, Refusal>,
+}
+
+/// Starts to verify the token of a request.
+pub(crate) fn on_request(
+    shared: &mut Shared,
+    nodes: &mut Nodes,
+    replies: &mut Replies,
+    receipt: Receipt,
+    payload: &[u8],
+) {
+    let Some(message) = shared.parse_or_reject(receipt, payload) else { return };
+    let put = PutToken::of(&message);
+    if let Err(refusal) = check(&put) {
+        return respond(shared, nodes, replies, receipt, &put, Err(refusal));
+    }
+    let context = shared.context.clone();
+    let client = shared.peer.address;
+    let token = put.token.clone();
+    shared.requests.begin(receipt.link);
+    shared.requests.cancellable.push(Box::pin(async move {
+        let result = verify(context.gateway.clone(), client, token).await;
+        if matches!(result, Ok(None)) {
+            entity::learn_audience(&context, &put.audience).await;
+        }
+        Done::TokenVerified { link: receipt.link, token: VerifiedToken { receipt, put, result } }
+    }));
+}
+
+impl Cbs {
+    /// Stores a valid token, and responds now or later. Returns the OIDC token that it has replaced, whose links must be
+    /// authorized again.
+    pub(crate) fn on_verified(
+        &mut self,
+        shared: &mut Shared,
+        nodes: &mut Nodes,
+        replies: &mut Replies,
+        devices: &mut DeviceSessions,
+        token: VerifiedToken,
+    ) -> Option<Auth> {
+        let VerifiedToken { receipt, put, result } = token;
+        let must_wait =
+            matches!(&result, Ok(Some(signer)) if self.must_delay(shared, devices, &signer.identity));
+        let replaced = if result.is_ok() { shared.tokens.oidc_replaced_by(&put.token) } else { None };
+        let result = result.and_then(|signer| store(shared, devices, &put.token, signer.as_ref()));
+        if result.is_ok() {
+            shared.on_authenticated();
+            if must_wait {
+                shared.requests.begin(receipt.link);
+                self.delayed.push((receipt, put));
+                return None;
+            }
+        }
+        respond(shared, nodes, replies, receipt, &put, result);
+        replaced
+    }
+
+    /// Whether the response to this device's token must wait. A renewal waits only for credit.
+    fn must_delay(&self, shared: &Shared, devices: &DeviceSessions, signer: &DeviceKey) -> bool {
+        devices.opening() >= OPENING_MAX
+            && self.delayed.len() < shared.context.limits.requests_window as usize
+            && !devices.contains(signer)
+    }
+
+    /// The delayed requests that may be answered now. Each still counts as a request of its link.
+    pub(crate) fn take_delayed(&mut self, devices: &DeviceSessions) -> Vec<(Receipt, PutToken)> {
+        if devices.opening() < OPENING_MAX { std::mem::take(&mut self.delayed) } else { Vec::new() }
+    }
+}
+
+/// Stores a verified token.
+fn store(
+    shared: &mut Shared,
+    devices: &mut DeviceSessions,
+    token: &str,
+    signer: Option<&Signer>,
+) -> Result<(), Refusal> {
+    let changed = signer.filter(|signer| shared.tokens.changes_key(signer));
+    if !shared.tokens.put(token, signer) {
+        return Err(Refusal::TooMany);
+    }
+    if let Some(signer) = changed {
+        devices.on_key_changed(shared, &signer.identity);
+    }
+    Ok(())
+}
+
+/// Settles a request, and queues its response.
+pub(crate) fn respond(
+    shared: &mut Shared,
+    nodes: &mut Nodes,
+    replies: &mut Replies,
+    receipt: Receipt,
+    put: &PutToken,
+    result: Result<(), Refusal>,
+) {
+    // `verify` has logged the other refusals.
+    if let Err(refusal @ (Refusal::Bad(_) | Refusal::TooMany)) = result {
+        refusal_log::refused(shared.peer.address, "token", &refusal.status().1);
+    }
+    // The delivery is accepted even if its token is refused.
+    shared.engine.settle(receipt, &Outcome::Accepted);
+    replies.respond(
+        shared,
+        nodes,
+        receipt.link,
+        ReplyKind::Cbs,
+        put.reply_to.as_deref(),
+        response(put, result),
+    );
+    if matches!(result, Err(Refusal::Bad(_) | Refusal::Unauthorized(_))) {
+        shared.on_login_refused();
+    }
+}
 
 /// A parsed put-token request that owns its data.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct PutToken {
     /// The message id as it was written.
-    pub(crate) id: Vec<u8>,
-    pub(crate) reply_to: Option<String>,
+    id: Vec<u8>,
+    reply_to: Option<String>,
     operation: String,
     /// The address for which the client puts the token. It grants nothing.
-    pub(crate) audience: String,
+    audience: String,
     /// The token; empty when the body holds none.
-    pub(crate) token: String,
+    token: String,
 }
 
 fleetline_types::debug_without_secrets!(PutToken { id, reply_to, operation, audience });
 
 impl PutToken {
-    pub(crate) fn of(message: &Message<'_>) -> PutToken {
+    fn of(message: &Message<'_>) -> PutToken {
         let text = |name: &str| {
             let value = message.application_properties.get(name);
             value.and_then(|value| value.as_text()).unwrap_or_default().to_owned()
@@ -63,21 +202,21 @@ impl PutToken {
     }
 }
 
-/// Why a token isn't taken.
+/// Why a token is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The request isn't one.
+    /// The request is malformed.
     Bad(&'static str),
-    /// The token is refused.
+    /// The token is invalid.
     Unauthorized(&'static str),
     /// The token cannot be verified now.
     Later,
-    /// There are too many.
+    /// The connection has too many tokens.
     TooMany,
 }
 
 impl Refusal {
-    pub(crate) fn status(self) -> (i32, &'static str) {
+    fn status(self) -> (i32, &'static str) {
         match self {
             Refusal::Bad(text) => (400, text),
             Refusal::Unauthorized(text) => (401, text),
@@ -87,8 +226,8 @@ impl Refusal {
     }
 }
 
-/// Checks the request's own form.
-pub(crate) fn check(put: &PutToken) -> Result<(), Refusal> {
+/// Checks that a request is well-formed.
+fn check(put: &PutToken) -> Result<(), Refusal> {
     match put.operation.as_str() {
         "put-token" if !put.token.is_empty() => Ok(()),
         "put-token" => Err(Refusal::Bad("the body holds no token")),
@@ -181,11 +320,11 @@ pub(crate) async fn verify(
     Err(refused_because(&LoginError::Policy, &texts.join("; ")))
 }
 
-/// The answer. Clients of devices and services in Node need exactly 200, those of Event Hubs in Rust exactly 202.
-pub(crate) fn answer(put: &PutToken, outcome: Result<(), Refusal>) -> Vec<u8> {
-    let taken = if is_event_hubs(&put.token) { (202, "Accepted") } else { (200, "OK") };
-    let (status, text) = outcome.map_or_else(Refusal::status, |()| taken);
+/// Encodes a response. The Node SDKs for devices and services need exactly 200, and the Rust SDK for Event Hubs exactly 202.
+fn response(put: &PutToken, result: Result<(), Refusal>) -> Vec<u8> {
+    let accepted = if is_event_hubs(&put.token) { (202, "Accepted") } else { (200, "OK") };
+    let (status, text) = result.map_or_else(Refusal::status, |()| accepted);
     let mut out = Vec::new();
-    answer_head(&mut out, &put.id, status, text, None).value(|w| w.null());
+    response_head(&mut out, &put.id, status, text, None).value(|w| w.null());
     out
 }

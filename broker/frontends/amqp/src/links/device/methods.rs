@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use data_encoding::HEXLOWER_PERMISSIVE;
 use fleetline_amqp::message::{Message, MessageWriter, Properties, id_text};
 use fleetline_amqp::value::Value;
+use fleetline_amqp::{Engine, Error, LinkId, Outcome, Receipt, Send, condition};
 use fleetline_hub::devices::connections::MethodJob;
 use fleetline_hub::devices::hub::MethodAnswer;
 use tokio::sync::oneshot;
@@ -13,10 +14,10 @@ use super::{Device, pop_and_free, remove_and_free};
 use crate::address::DeviceNode;
 use crate::incoming::body_of;
 
-/// Method calls that wait for the device, or for its answer.
+/// The maximum number of calls that wait to be sent, or for their response.
 const METHODS_MAX: usize = 64;
 
-/// Method calls.
+/// A device's pending method calls.
 #[derive(Debug, Default)]
 pub(super) struct Methods {
     pub(super) waiting: VecDeque<MethodJob>,
@@ -24,7 +25,7 @@ pub(super) struct Methods {
 }
 
 impl Device {
-    /// Method calls have come for the device.
+    /// Queues calls for the device, or fails them if it is not listening or has too many.
     pub(crate) fn on_calls(&mut self, jobs: Vec<MethodJob>) {
         let listens = self.receiver(DeviceNode::Methods).is_some();
         let methods = self.methods.get_or_insert_default();
@@ -41,7 +42,7 @@ impl Device {
         }
     }
 
-    pub(crate) fn next_call(&mut self) -> Option<&MethodJob> {
+    pub(super) fn next_call(&mut self) -> Option<&MethodJob> {
         let methods = self.methods.as_mut()?;
         while methods.waiting.front().is_some_and(|job| job.answer.is_closed()) {
             methods.waiting.pop_front();
@@ -49,16 +50,42 @@ impl Device {
         methods.waiting.front()
     }
 
-    /// The first call was sent under this id.
-    pub(crate) fn call_sent(&mut self, id: [u8; 16]) {
+    /// Sends the first queued call, whose ID is made from the random bytes of `tag`. Returns whether it did.
+    pub(super) fn send_call(&mut self, engine: &mut Engine, link: LinkId, mut tag: [u8; 16]) -> bool {
+        let Some(job) = self.next_call() else { return false };
+        // A uuid of version 4, which some SDKs check.
+        tag[6] = tag[6] & 0x0f | 0x40;
+        tag[8] = tag[8] & 0x3f | 0x80;
+        let mut head = Vec::new();
+        call_head(&mut head, &tag, &job.call.name, job.call.payload.len());
+        let send = Send { tag: &tag, format: 0, settled: true, parts: &[&head, &job.call.payload] };
+        if engine.send(link, &send).is_err() {
+            return false;
+        }
+        self.call_sent(tag);
+        true
+    }
+
+    fn call_sent(&mut self, id: [u8; 16]) {
         let Some(methods) = &mut self.methods else { return };
         if let Some(job) = pop_and_free(&mut methods.waiting) {
             methods.open.insert(id, job.answer);
         }
     }
 
-    /// The device has answered a method. `false`: the message isn't an answer to anything open.
-    pub(crate) fn on_method_answer(&mut self, message: &Message<'_>) -> bool {
+    /// Handles and settles a delivery on the link for method responses.
+    pub(crate) fn on_method_response(&mut self, engine: &mut Engine, receipt: Receipt, payload: &[u8]) {
+        let outcome = if Message::parse(payload).is_ok_and(|message| self.complete_call(&message)) {
+            Outcome::Accepted
+        } else {
+            let text = "a method response needs a uuid as correlation id and a number as IoThub-status";
+            Outcome::Rejected(Error::new(condition::ARGUMENT_ERROR, text))
+        };
+        engine.settle(receipt, &outcome);
+    }
+
+    /// Passes a response to its caller. Returns `false` if the message is not a method response.
+    fn complete_call(&mut self, message: &Message<'_>) -> bool {
         let Ok(properties) = message.properties() else { return false };
         let id = match properties.correlation_id {
             Value::Uuid(id) => Some(id),
@@ -79,7 +106,7 @@ impl Device {
         true
     }
 
-    /// Calls end: those that were not sent were not called.
+    /// Ends all pending calls. Those that were not sent fail because the device is not online.
     pub(crate) fn drop_methods(&mut self) {
         let Some(methods) = self.methods.take() else { return };
         for job in methods.waiting {
@@ -88,14 +115,14 @@ impl Device {
     }
 }
 
-/// A uuid in its canonical text.
+/// Parses a uuid, with or without hyphens.
 fn uuid_of(text: &str) -> Option<[u8; 16]> {
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
     HEXLOWER_PERMISSIVE.decode(&digits).ok()?.try_into().ok()
 }
 
-/// The message of a method call; the payload follows it.
-pub(crate) fn call_head(out: &mut Vec<u8>, id: &[u8; 16], name: &str, len: usize) {
+/// Writes the sections of a method call before its payload.
+fn call_head(out: &mut Vec<u8>, id: &[u8; 16], name: &str, len: usize) {
     MessageWriter::new(out)
         .properties(&Properties { correlation_id: Value::Uuid(*id), ..Properties::default() })
         .application_properties(|w| {
@@ -109,7 +136,7 @@ pub(crate) fn call_head(out: &mut Vec<u8>, id: &[u8; 16], name: &str, len: usize
 mod tests {
     use super::*;
 
-    /// Texts of uuids lead back, others don't.
+    /// Only valid uuids are parsed.
     #[test]
     fn uuids() {
         let id = [0xab; 16];

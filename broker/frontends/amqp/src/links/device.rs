@@ -1,21 +1,23 @@
 //! A device or module on a connection: its session, its links, and its pending messages in both directions.
 //!
 //! ```text
-//!  first attach ─► Opening ─leader says yes─► Open ─last link gone, or session over─► closed behind its
-//!                                                                                     last record
+//!  first attach ─► opening ─leader accepts─► open ─last link detached, or session over─► closed after its
+//!                                                                                        last record is stored
 //! ```
 //!
-//! The device decides what is due, and `connection` performs it. A device has at most one request in flight to its
-//! leader.
+//! Each of its nodes has a module: `telemetry`, `commands`, `twin` and `methods`. The device decides which request is due, and
+//! `device_sessions` performs it. A device has at most one request in flight to its leader.
 
+mod commands;
 mod methods;
+mod telemetry;
 mod twin;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use fleetline_amqp::{LinkId, PeerOutcome, Receipt, SentId};
-use fleetline_devices::{CommandRow, DeviceKey, SessionOpened, Settle, SubscriptionRow};
+use fleetline_amqp::{LinkId, Receipt, SentId};
+use fleetline_devices::{DeviceKey, SessionOpened, SubscriptionRow};
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::devices::record_origin::Stamps;
 use fleetline_hub::session::{self, DeviceSession};
@@ -23,22 +25,26 @@ use fleetline_iothub::topics::METHODS_FILTER;
 use fleetline_types::PartitionId;
 use tokio::sync::oneshot;
 
+use super::REQUEST_BYTES_MAX;
+use super::shared::Shared;
 use crate::address::DeviceNode;
 use crate::tokens::Auth;
 use crate::wakers::Flag;
+use commands::Commands;
 use methods::Methods;
-pub(crate) use methods::call_head;
-use twin::Twin;
-pub(crate) use twin::{TwinAsk, TwinRequest};
+pub(crate) use telemetry::{Progress, Telemetry};
+use twin::{Twin, TwinRequest};
 
-/// Pieces of work that wait for the leader; links have windows that keep it below.
+/// The maximum size of a telemetry delivery. SDKs expect four times the logical limit.
+const TELEMETRY_BYTES_MAX: u64 = 1 << 20;
+/// The maximum number of requests that wait for the leader. The links' credit windows normally keep the number lower.
 const WORK_MAX: usize = 256;
 
 /// A request to a device's leader. The settlement of a cloud-to-device message gets a response unless it was
 /// pre-settled.
 pub(crate) type Work = session::Work<TwinRequest, LinkChange, Option<SentId>>;
 /// The result of such a request.
-pub(crate) type Worked = session::Done<TwinRequest, LinkChange, Option<SentId>>;
+pub(crate) type WorkResult = session::Done<TwinRequest, LinkChange, Option<SentId>>;
 
 /// A link of the device: its purpose, and whether the device receives on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +52,21 @@ pub(crate) struct DeviceLink {
     pub(crate) id: LinkId,
     pub(crate) node: DeviceNode,
     pub(crate) to_device: bool,
+}
+
+impl DeviceLink {
+    /// Answers the link's attach.
+    pub(crate) fn accept(self, shared: &mut Shared) {
+        let limits = &shared.context.limits;
+        let (telemetry, requests) = (limits.telemetry_window, limits.requests_window);
+        match (self.node, self.to_device) {
+            (DeviceNode::Events, false) => shared.accept_incoming(self.id, telemetry, TELEMETRY_BYTES_MAX),
+            (_, false) => shared.accept_incoming(self.id, requests, REQUEST_BYTES_MAX),
+            (DeviceNode::Commands, true) => shared.accept_outgoing(self.id, false, &[]),
+            // All other messages are sent pre-settled.
+            (_, true) => shared.accept_outgoing(self.id, true, &[]),
+        }
+    }
 }
 
 /// An attach or a detach that is confirmed once the device's leader has been notified.
@@ -78,27 +99,18 @@ pub(crate) struct Device {
     pub(crate) links: Vec<DeviceLink>,
     /// Links whose detach waits for the leader, or for the end of the session.
     pub(crate) detaching: Vec<LinkId>,
-    /// Records given to the ingest.
+    /// The number of records that were passed to the ingest.
     pub(crate) sent: u64,
-    /// Deliveries whose records aren't stored: the number of the last record of each.
+    /// The deliveries that are not stored yet, each with the number of its last record.
     acks: VecDeque<(u64, Receipt)>,
-    conversation: DeviceSession<TwinRequest, LinkChange, Option<SentId>>,
-    /// Ends with the request that is at the leader.
+    session: DeviceSession<TwinRequest, LinkChange, Option<SentId>>,
+    /// Set while a request is in flight. It resolves when that request ends.
     pub(crate) running: Option<oneshot::Receiver<()>>,
     /// Allocated at the first command.
     commands: Option<Box<Commands>>,
     twin: Twin,
     /// Allocated at the first method call.
     methods: Option<Box<Methods>>,
-}
-
-/// Commands that the device has, or gets next.
-#[derive(Debug, Default)]
-struct Commands {
-    /// Fetched and not sent.
-    fetched: VecDeque<CommandRow>,
-    /// Sent, without the device's word on them.
-    open: BTreeMap<SentId, u64>,
 }
 
 impl Device {
@@ -127,7 +139,7 @@ impl Device {
             detaching: Vec::new(),
             sent: 0,
             acks: VecDeque::new(),
-            conversation: DeviceSession::default(),
+            session: DeviceSession::default(),
             running: None,
             commands: None,
             twin: Twin::default(),
@@ -139,7 +151,7 @@ impl Device {
     pub(crate) fn opened(&mut self, opened: &SessionOpened, generation: String) {
         self.registered.link.opened(opened.session.epoch);
         self.stamps.generation = generation;
-        self.conversation.desired.start(opened, false);
+        self.session.desired.start(opened, false);
         self.is_open = true;
         self.records_credential = opened.session.credential != 0;
     }
@@ -152,8 +164,29 @@ impl Device {
         &self.registered.link.key
     }
 
+    /// The node of an attached link.
+    pub(crate) fn node_of(&self, id: LinkId) -> Option<DeviceNode> {
+        self.links.iter().find(|link| link.id == id).map(|link| link.node)
+    }
+
+    /// Sends the next message on a link. Returns whether it did.
+    pub(crate) fn send_next(&mut self, shared: &mut Shared, link: LinkId) -> bool {
+        let Some(node) = self.node_of(link) else { return false };
+        if !self.has_message_for(node) {
+            return false;
+        }
+        let mut tag = [0; 16];
+        shared.hub().random(&mut tag);
+        match node {
+            DeviceNode::Commands => self.send_command(&mut shared.engine, link, tag),
+            DeviceNode::Methods => self.send_call(&mut shared.engine, link, tag),
+            DeviceNode::Twin => self.send_twin_message(&mut shared.engine, link, tag),
+            DeviceNode::Events => false,
+        }
+    }
+
     /// Whether a message waits to be sent on the device's link for this node.
-    pub(crate) fn has_message_for(&mut self, node: DeviceNode) -> bool {
+    fn has_message_for(&mut self, node: DeviceNode) -> bool {
         match node {
             DeviceNode::Commands => self.next_command().is_some(),
             DeviceNode::Methods => self.next_call().is_some(),
@@ -162,7 +195,7 @@ impl Device {
         }
     }
 
-    /// The link towards the device for a node.
+    /// The link on which the device receives from a node.
     pub(crate) fn receiver(&self, node: DeviceNode) -> Option<LinkId> {
         self.links.iter().find(|link| link.to_device && link.node == node).map(|link| link.id)
     }
@@ -176,12 +209,12 @@ impl Device {
         self.links.reserve_exact(1);
         self.links.push(link);
         if link.to_device && link.node == DeviceNode::Commands {
-            self.conversation.commands.want(true);
+            self.session.commands.want(true);
         }
         former
     }
 
-    /// Tells the leader that the device listens for method calls on this link; `false` when there is too much work.
+    /// Tells the leader that the device listens for method calls on this link. Returns `false` if the queue is full.
     pub(crate) fn listen_for_methods(&mut self, link: DeviceLink) -> bool {
         let add = vec![SubscriptionRow { filter: METHODS_FILTER.to_owned(), qos: 0 }];
         self.push_work(Work::Subscribe { request: LinkChange::Attach(link), add, remove: Vec::new() })
@@ -211,7 +244,7 @@ impl Device {
         !self.is_open
             || !self.acks.is_empty()
             || self.running.is_some()
-            || self.conversation.waiting() > 0
+            || self.session.waiting() > 0
             || has_replies
             || self.methods.iter().flat_map(|methods| methods.open.values()).any(|caller| !caller.is_closed())
     }
@@ -235,128 +268,42 @@ impl Device {
         !self.links.is_empty() || !self.waiting.is_empty()
     }
 
-    /// Records up to `sent` were given to the ingest for this delivery.
-    pub(crate) fn given(&mut self, receipt: Receipt) {
-        // Most devices never have a second delivery in flight.
-        if self.acks.capacity() == 0 {
-            self.acks.reserve_exact(1);
-        }
-        self.acks.push_back((self.sent, receipt));
-    }
+    // ---- requests to the leader
 
-    /// The next delivery that is stored.
-    pub(crate) fn next_stored(&mut self, acked: u64) -> Option<Receipt> {
-        self.acks.pop_front_if(|(number, _)| *number <= acked).map(|(_, receipt)| receipt)
-    }
-
-    // ---- work
-
-    /// Queues work; `false` when there is too much.
-    pub(crate) fn push_work(&mut self, work: Work) -> bool {
-        let has_room = self.conversation.waiting() < WORK_MAX;
+    /// Queues a request. Returns `false` if the queue is full.
+    fn push_work(&mut self, work: Work) -> bool {
+        let has_room = self.session.waiting() < WORK_MAX;
         if has_room {
-            self.conversation.push(work);
+            self.session.push(work);
         }
         has_room
     }
 
-    /// The next piece of work, when none is running. `credit` is that of the commands' link.
+    /// The next request, if none is in flight. `credit` is that of the link for cloud-to-device messages.
     pub(crate) fn next_work(&mut self, credit: u32, deliveries_max: usize) -> Option<Work> {
         if !self.is_open || self.running.is_some() {
             return None;
         }
         let room = if self.next_command().is_none() {
-            deliveries_max.saturating_sub(self.conversation.commands.held()).min(credit as usize)
+            deliveries_max.saturating_sub(self.session.commands.held()).min(credit as usize)
         } else {
             0
         };
         let takes_changes = self.takes_changes();
-        let work = self.conversation.next(room, takes_changes);
+        let work = self.session.next(room, takes_changes);
         if work.is_none() {
-            self.conversation.give_back();
+            self.session.give_back();
         }
         work
     }
 
-    pub(crate) fn has_duties(&self) -> bool {
-        self.conversation.has_duties()
+    pub(crate) fn has_unsaved_outcomes(&self) -> bool {
+        self.session.has_duties()
     }
 
-    /// Outcomes that wait; the device's end must not lose them.
-    pub(crate) fn take_duties(&mut self) -> Vec<Work> {
-        self.conversation.take_duties()
-    }
-
-    // ---- commands
-
-    pub(crate) fn want_commands(&mut self) {
-        let listens = self.receiver(DeviceNode::Commands).is_some();
-        self.conversation.commands.want(listens);
-    }
-
-    pub(crate) fn is_fetching_commands(&self) -> bool {
-        self.is_open && self.conversation.commands.is_expected()
-    }
-
-    /// The link for commands has ended. The next link gets its messages again, except those that are being settled. If the
-    /// device may have crashed, the oldest unsettled message is abandoned, so that its delivery counts.
-    pub(crate) fn release_commands(&mut self, may_be_crash: bool) {
-        let Commands { fetched, open } = *self.commands.take().unwrap_or_default();
-        let oldest = open.values().copied().min().filter(|_| may_be_crash);
-        let others = open.into_values().filter(|sequence| Some(*sequence) != oldest);
-        self.conversation.commands.restart(fetched.into_iter().map(|row| row.sequence).chain(others));
-        if let Some(sequence) = oldest {
-            self.conversation.push(Work::Settle { request: None, sequence, settle: Settle::Abandon });
-        }
-    }
-
-    /// Commands were fetched. Returns the unsettled deliveries whose commands have left the queue.
-    pub(crate) fn on_commands(&mut self, rows: Vec<CommandRow>) -> Vec<SentId> {
-        let ended = self.conversation.commands.take_ended(&rows);
-        let mut obsolete = Vec::new();
-        if let Some(commands) = &mut self.commands {
-            commands.open.retain(|sent, sequence| {
-                let has_ended = ended.contains(sequence);
-                obsolete.extend(has_ended.then_some(*sent));
-                !has_ended
-            });
-        }
-        let listens = self.receiver(DeviceNode::Commands).is_some();
-        let rows = self.conversation.commands.take_new(rows, listens);
-        if !rows.is_empty() {
-            self.commands.get_or_insert_default().fetched.extend(rows);
-        }
-        obsolete
-    }
-
-    pub(crate) fn next_command(&self) -> Option<&CommandRow> {
-        self.commands.as_ref()?.fetched.front()
-    }
-
-    /// The first fetched command was sent.
-    pub(crate) fn command_sent(&mut self, sent: SentId) {
-        let Some(commands) = &mut self.commands else { return };
-        if let Some(row) = pop_and_free(&mut commands.fetched) {
-            commands.open.insert(sent, row.sequence);
-        }
-    }
-
-    /// The device has given its word on a command.
-    pub(crate) fn on_outcome(&mut self, sent: SentId, outcome: &PeerOutcome, settled: bool) {
-        let Some(commands) = &mut self.commands else { return };
-        let Some(sequence) = remove_and_free(&mut commands.open, &sent) else { return };
-        let settle = match outcome {
-            PeerOutcome::Modified { undeliverable_here: true, .. } => Settle::Reject,
-            outcome => crate::cloud_to_device::settle_of(outcome),
-        };
-        let request = (!settled).then_some(sent);
-        self.conversation.push(Work::Settle { request, sequence, settle });
-    }
-
-    /// The leader has spoken on a command.
-    pub(crate) fn on_settled(&mut self, sequence: u64, comes_again: bool) {
-        self.conversation.commands.settled(sequence, comes_again);
-        self.want_commands();
+    /// Takes the queued settlements, which must be stored before the session ends.
+    pub(crate) fn take_unsaved_outcomes(&mut self) -> Vec<Work> {
+        self.session.take_duties()
     }
 }
 
