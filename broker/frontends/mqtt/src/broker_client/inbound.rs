@@ -6,33 +6,32 @@
 //!
 //! Messages reach a partition's log on two [`Path`]s, each of which keeps its own order. Invariant: a client has messages
 //! on only one path to a partition at a time, so its messages are stored in the order in which it sent them.
+//!
+//! Two submodules serve QoS 2: `packet_ids` has the state of each packet ID, and `qos2_writer` writes the log entries.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+mod packet_ids;
+mod qos2_writer;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use fleetline_batch::{BatchBuilder, Compression, Producer};
-use fleetline_devices::level_limits::BULK_MAX;
 use fleetline_hub::devices::connections::Link;
 use fleetline_hub::devices::ingest::{Ingest, Pushed};
 use fleetline_mqtt::{PacketId, Publish, QoS, Version, encode, reason};
 use fleetline_topics_service::sessions::{Session, Sessions};
 use fleetline_topics_service::wire::IncomingMessage;
-use fleetline_topics_service::{EarlierMessages, FastPath, PendingWakeups, Topics, TopicsError};
+use fleetline_topics_service::{EarlierMessages, FastPath, PendingWakeups, Topics};
 use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
 
-use super::limits::ALIASES_MAX;
-use super::pending_calls::PendingCalls;
+use self::packet_ids::PacketIds;
+use self::qos2_writer::{EntryOutcome, Qos2Writer};
 use crate::close::Close;
 
 /// The most pending acknowledgements. Beyond them, the socket isn't read.
 const PENDING_ACKS_MAX: usize = 4096;
 /// The capacity for pending acknowledgements that an idle connection keeps.
 const IDLE_CAPACITY_MAX: usize = 64;
-/// The size limit of the QoS 2 messages that wait for earlier log entries.
-const QOS2_BYTES_MAX: usize = 1 << 20;
-/// The most deduplication names in one log entry.
-const NAMES_MAX: usize = 200;
 
 /// How a message gets into the log.
 #[derive(Clone, Copy)]
@@ -53,71 +52,19 @@ enum PendingAck {
     Refused { id: PacketId, qos: QoS, reason: u8 },
 }
 
-/// Messages of QoS 2 that share an entry.
-struct Qos2Batch {
-    builder: BatchBuilder,
-    names: Vec<(PacketId, String)>,
-    bytes: usize,
-}
-
-impl Default for Qos2Batch {
-    fn default() -> Qos2Batch {
-        Qos2Batch { builder: fleetline_topics::message::builder(), names: Vec::new(), bytes: 0 }
-    }
-}
-
-/// The QoS 2 messages and releases for one partition. One log entry is in flight at a time, which keeps them in order.
-#[derive(Default)]
-struct Qos2Queue {
-    published: VecDeque<Qos2Batch>,
-    released: Vec<(PacketId, String)>,
-    is_busy: bool,
-    /// The messages that are queued here or in flight.
-    unstored: usize,
-}
-
-/// The outcome of a log entry with these messages and releases.
-struct EntryOutcome {
-    partition: PartitionId,
-    published: Vec<PacketId>,
-    released: Vec<PacketId>,
-    outcome: Result<(), TopicsError>,
-}
-
-/// Whether one of these messages reuses a packet ID that is still being released. Some clients reuse an ID before they get
-/// its PUBCOMP.
-fn reuses_packet_id(names: &[(PacketId, String)], released: &[(PacketId, String)]) -> bool {
-    if names.is_empty() || released.is_empty() {
-        return false;
-    }
-    let released: HashSet<PacketId> = released.iter().map(|(id, _)| *id).collect();
-    names.iter().any(|(id, _)| released.contains(id))
-}
-
 /// The inbound half of a connection.
 #[derive(Default)]
 pub(super) struct Inbound {
-    aliases: BTreeMap<u16, Arc<str>>,
     branches: BTreeMap<PartitionId, (Arc<Link>, u64)>,
     /// The client's stored messages in each partition.
     earlier: BTreeMap<PartitionId, EarlierMessages>,
     /// The subscribers that have got unstored messages.
     woken: PendingWakeups,
     pending_acks: VecDeque<PendingAck>,
-    qos2: BTreeMap<PartitionId, Qos2Queue>,
-    qos2_bytes: usize,
-    /// Counts the connection's QoS 2 log entries.
-    entry_count: u64,
-    entries_in_flight: PendingCalls<EntryOutcome>,
-    /// The partition of each QoS 2 message that hasn't been released.
-    unreleased: HashMap<PacketId, PartitionId>,
-    /// Unreleased messages with the DUP flag. A topic rule may have put the first attempt into another partition.
-    repeated: HashSet<PacketId>,
-    /// Refused messages whose packet IDs are being released.
-    discarded: HashSet<PacketId>,
-    /// For each packet ID, the number of partitions that haven't confirmed its release.
-    releasing: HashMap<PacketId, usize>,
-    released: Vec<PacketId>,
+    /// The PUBCOMPs to send, in the order in which their releases ended.
+    pending_pubcomps: Vec<PacketId>,
+    packet_ids: PacketIds,
+    qos2: Qos2Writer,
     failed: Option<Close>,
     /// The messages that haven't been added to the node's counters.
     pub(super) count: u64,
@@ -126,7 +73,7 @@ pub(super) struct Inbound {
 impl Inbound {
     pub(super) fn has_room(&self) -> bool {
         // Unreleased QoS 2 messages don't count, because their PUBRELs may follow further messages in the input.
-        self.pending_acks.len() < PENDING_ACKS_MAX && self.qos2_bytes < QOS2_BYTES_MAX
+        self.pending_acks.len() < PENDING_ACKS_MAX && self.qos2.has_room()
     }
 
     /// Frees the memory that a burst has needed.
@@ -134,29 +81,16 @@ impl Inbound {
         if self.pending_acks.is_empty() && self.pending_acks.capacity() > IDLE_CAPACITY_MAX {
             self.pending_acks = VecDeque::new();
         }
+        self.packet_ids.release_memory();
     }
 
     /// Whether the client has at least this many unfinished messages.
     pub(super) fn has_in_flight(&self, count: usize) -> bool {
-        let qos2_count = self.unreleased.len() + self.releasing.len();
+        let qos2_count = self.packet_ids.in_flight();
         // A QoS 2 message may be in both counts. The exact count is slower, and few clients come near the limit.
         let is_stored = |ack: &&PendingAck| matches!(ack, PendingAck::Stored { .. });
         qos2_count + self.pending_acks.len() >= count
             && qos2_count + self.pending_acks.iter().filter(is_stored).count() >= count
-    }
-
-    /// The topic of a message that has only an alias.
-    pub(super) fn alias_of(&mut self, publish: &Publish<'_>) -> Result<Option<Arc<str>>, Close> {
-        let Some(alias) = publish.properties.topic_alias else { return Ok(None) };
-        if alias == 0 || alias > ALIASES_MAX {
-            // [MQTT5-3.3.2-8], [MQTT5-3.3.2-9]
-            return Err(Close::error(reason::TOPIC_ALIAS_INVALID, "topic_alias"));
-        }
-        if !publish.topic.is_empty() {
-            self.aliases.insert(alias, publish.topic.into());
-            return Ok(None);
-        }
-        self.aliases.get(&alias).cloned().map(Some).ok_or(Close::error(reason::PROTOCOL_ERROR, "topic_alias"))
     }
 
     /// Queues the negative acknowledgement of a refused message.
@@ -168,7 +102,7 @@ impl Inbound {
     /// Whether a message may take `path` now: no earlier message of the client is on the other path to the partition.
     pub(super) fn may_take(&self, partition: PartitionId, path: Path) -> bool {
         let is_clear = match path {
-            Path::Ingest => self.qos2.get(&partition).is_none_or(|queue| queue.unstored == 0),
+            Path::Ingest => self.qos2.is_stored(partition),
             Path::Qos2 => self.branches.get(&partition).is_none_or(|(branch, sent)| branch.acked() >= *sent),
         };
         is_clear || mutant("messages of different QoS don't wait for each other")
@@ -177,7 +111,7 @@ impl Inbound {
     /// A partition and a path that a message couldn't take now; `None` when all messages of the client are stored.
     pub(super) fn blocked(&self) -> Option<(PartitionId, Path)> {
         let behind_ingest = self.branches.keys().map(|partition| (*partition, Path::Qos2));
-        let behind_qos2 = self.qos2.keys().map(|partition| (*partition, Path::Ingest));
+        let behind_qos2 = self.qos2.unstored_partitions().map(|partition| (partition, Path::Ingest));
         behind_ingest.chain(behind_qos2).find(|(partition, path)| !self.may_take(*partition, *path))
     }
 
@@ -224,7 +158,7 @@ impl Inbound {
     fn has_unfinished(&self, partition: PartitionId) -> bool {
         !self.may_take(partition, Path::Qos2)
             || !self.may_take(partition, Path::Ingest)
-            || self.unreleased.values().any(|of| *of == partition)
+            || self.packet_ids.has_unreleased(partition)
     }
 
     /// Delivers a QoS 0 message at once. Returns `false` if it has to be stored.
@@ -299,31 +233,14 @@ impl Inbound {
         now: TimestampMs,
     ) -> Result<(), Close> {
         let Some(id) = publish.packet_id else { return Ok(()) };
-        if self.unreleased.contains_key(&id) {
+        if self.packet_ids.is_unreleased(id) {
             self.pending_acks.push_back(PendingAck::Qos2 { id, ready: true });
             return Ok(());
         }
         self.earlier.insert(partition, EarlierMessages::Since(now));
-        let queue = self.qos2.entry(partition).or_default();
-        let record = stored.outgoing().record(now);
-        let last = queue.published.back_mut().filter(|last| last.names.len() < NAMES_MAX);
-        let is_appended = last.is_some_and(|last| last.builder.push(&record).is_ok());
-        if !is_appended {
-            let mut next = Qos2Batch::default();
-            let pushed = next.builder.push(&record);
-            pushed.map_err(|_| Close::error(reason::PACKET_TOO_LARGE, "message_too_large"))?;
-            queue.published.push_back(next);
-        }
-        if let Some(last) = queue.published.back_mut() {
-            last.names.push((id, Sessions::name(session, id.get())));
-            last.bytes += stored.bytes();
-            self.qos2_bytes += stored.bytes();
-        }
-        queue.unstored += 1;
-        self.unreleased.insert(id, partition);
-        self.repeated.extend(publish.dup.then_some(id));
+        self.qos2.publish(sessions, session, id, partition, stored, now)?;
+        self.packet_ids.publish(id, partition, publish.dup);
         self.pending_acks.push_back(PendingAck::Qos2 { id, ready: false });
-        self.start_entry(sessions, session, partition);
         Ok(())
     }
 
@@ -335,15 +252,8 @@ impl Inbound {
         id: PacketId,
         all: Vec<PartitionId>,
     ) {
-        // After a reconnect, the message's partition is unknown.
-        let known_partition = self.unreleased.remove(&id).filter(|_| !self.repeated.remove(&id));
-        let partitions = known_partition.map_or(all, |partition| vec![partition]);
-        self.releasing.insert(id, partitions.len());
-        for partition in partitions {
-            let name = Sessions::name(session, id.get());
-            self.qos2.entry(partition).or_default().released.push((id, name));
-            self.start_entry(sessions, session, partition);
-        }
+        let partitions = self.packet_ids.release(id, all);
+        self.qos2.release(sessions, session, id, partitions);
     }
 
     /// Releases the packet ID of a resent QoS 2 message that was refused. Its first attempt may be stored, and an MQTT
@@ -355,36 +265,8 @@ impl Inbound {
         id: PacketId,
         all: Vec<PartitionId>,
     ) {
-        if !self.releasing.contains_key(&id) {
-            self.discarded.insert(id);
-            self.release(sessions, session, id, all);
-        }
-    }
-
-    /// Starts a partition's next log entry, unless an entry is in flight.
-    fn start_entry(&mut self, sessions: &Sessions, session: &Session, partition: PartitionId) {
-        let Some(queue) = self.qos2.get_mut(&partition).filter(|queue| !queue.is_busy) else { return };
-        let is_free =
-            queue.published.front().is_none_or(|next| !reuses_packet_id(&next.names, &queue.released));
-        let mut next_batch = queue.published.pop_front_if(|_| is_free).unwrap_or_default();
-        self.qos2_bytes -= next_batch.bytes;
-        let batch = next_batch.builder.finish(Producer::default(), Compression::None);
-        let (published, names): (Vec<PacketId>, Vec<String>) = next_batch.names.into_iter().unzip();
-        // Before feature level 3, a partition ignores the names of an entry with more changes. One change is the fence.
-        let release_count = queue.released.len().min(NAMES_MAX).min(BULK_MAX - 1 - names.len());
-        let (released, released_names): (Vec<PacketId>, Vec<String>) =
-            queue.released.drain(..release_count).unzip();
-        if published.is_empty() && released.is_empty() {
-            return;
-        }
-        queue.is_busy = true;
-        self.entry_count += 1;
-        let sessions = sessions.clone();
-        let named = Sessions::once(session, self.entry_count, names, released_names);
-        self.entries_in_flight.begin(async move {
-            let outcome = sessions.publish_once(partition, named, batch.unwrap_or_default()).await;
-            EntryOutcome { partition, published, released, outcome }
-        });
+        let partitions = self.packet_ids.discard(id, all);
+        self.qos2.release(sessions, session, id, partitions);
     }
 
     /// Ready when an acknowledgement may be due.
@@ -409,8 +291,8 @@ impl Inbound {
     /// Handles the outcomes of QoS 2 log entries. Returns whether there were any.
     fn handle_outcomes(&mut self, sessions: &Sessions, session: &Session, cx: &mut Context<'_>) -> bool {
         let mut any = false;
-        while let Some(event) = self.entries_in_flight.answered(cx) {
-            self.on_entry_outcome(sessions, session, event);
+        while let Some(entry) = self.qos2.next_outcome(sessions, session, cx) {
+            self.on_entry_outcome(entry);
             any = true;
         }
         any
@@ -424,7 +306,7 @@ impl Inbound {
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         self.handle_outcomes(sessions, session, cx);
-        if self.failed.is_none() && self.qos2.values().any(|queue| queue.unstored > 0) {
+        if self.failed.is_none() && self.qos2.unstored_partitions().next().is_some() {
             return Poll::Pending;
         }
         let mut branches = self.branches.values();
@@ -433,8 +315,8 @@ impl Inbound {
         if is_stored { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn on_entry_outcome(&mut self, sessions: &Sessions, session: &Session, event: EntryOutcome) {
-        let EntryOutcome { partition, published, released, outcome } = event;
+    fn on_entry_outcome(&mut self, entry: EntryOutcome) {
+        let EntryOutcome { published, released, outcome, .. } = entry;
         if let Err(error) = outcome {
             tracing::debug!(%error, "QoS 2 messages can't be stored now");
             // The client resends the messages after it reconnects.
@@ -449,22 +331,10 @@ impl Inbound {
             }
         }
         for id in released {
-            let remaining = self.releasing.get(&id).map_or(0, |remaining| remaining - 1);
-            match remaining {
-                0 => {
-                    self.releasing.remove(&id);
-                    if !self.discarded.remove(&id) {
-                        self.released.push(id);
-                    }
-                }
-                remaining => drop(self.releasing.insert(id, remaining)),
+            if self.packet_ids.confirm_release(id) {
+                self.pending_pubcomps.push(id);
             }
         }
-        if let Some(queue) = self.qos2.get_mut(&partition) {
-            queue.is_busy = false;
-            queue.unstored -= published.len();
-        }
-        self.start_entry(sessions, session, partition);
     }
 
     /// Fails if a QoS 2 log entry has failed.
@@ -485,7 +355,7 @@ impl Inbound {
                 }
                 PendingAck::Qos2 { id, ready: true } => encode::pubrec(output, version, id, reason::SUCCESS),
                 PendingAck::Qos2 { ready: false, .. } => break,
-                PendingAck::Refused { id, .. } if self.discarded.contains(&id) => break,
+                PendingAck::Refused { id, .. } if self.packet_ids.is_discarding(id) => break,
                 PendingAck::Refused { id, qos: QoS::ExactlyOnce, reason } => {
                     encode::pubrec(output, version, id, reason)
                 }
@@ -493,24 +363,8 @@ impl Inbound {
             }
             self.pending_acks.pop_front();
         }
-        for id in self.released.drain(..) {
+        for id in self.pending_pubcomps.drain(..) {
             encode::pubcomp(output, version, id, reason::SUCCESS);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A message whose packet ID is being released has to wait. Otherwise it would count as a duplicate.
-    #[test]
-    fn reuse_of_a_packet_id_during_its_release_is_detected() {
-        let named = |ids: &[u16]| -> Vec<(PacketId, String)> {
-            ids.iter().filter_map(|id| Some((PacketId::new(*id)?, id.to_string()))).collect()
-        };
-        assert!(reuses_packet_id(&named(&[1, 2]), &named(&[9, 2])));
-        assert!(!reuses_packet_id(&named(&[1, 2]), &named(&[9, 3])));
-        assert!(!reuses_packet_id(&named(&[]), &named(&[1])) && !reuses_packet_id(&named(&[1]), &named(&[])));
     }
 }

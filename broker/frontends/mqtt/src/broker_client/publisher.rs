@@ -4,7 +4,9 @@
 //!
 //! Not here: storing and acknowledging (`inbound`).
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_mqtt::{Publish, QoS, Version, reason};
@@ -20,7 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::client::Client;
 use super::inbound::{Inbound, Path};
 use super::lifetime::Lifetime;
-use super::limits::CLOSE_TIMEOUT;
+use super::limits::{ALIASES_MAX, CLOSE_TIMEOUT};
 use super::retained_quota::Admission;
 use crate::close::Close;
 use crate::refusal_log::Event;
@@ -51,6 +53,8 @@ pub(super) enum Blocker {
 #[derive(Default)]
 pub(super) struct Publisher {
     pub(super) inbound: Inbound,
+    /// The topic of each topic alias that the client has set.
+    aliases: BTreeMap<u16, Arc<str>>,
     /// The waiting message is a Sparkplug birth whose certificate is published already.
     has_certificate: bool,
     /// Whether the waiting message may be retained.
@@ -95,7 +99,7 @@ impl Publisher {
             // [MQTT5-3.3.4-9]
             return Err(Close::error(reason::RECEIVE_MAXIMUM_EXCEEDED, "receive_maximum"));
         }
-        let aliased = self.inbound.alias_of(publish)?;
+        let aliased = self.alias_of(publish)?;
         let topic = aliased.as_deref().unwrap_or(publish.topic);
         if self.refuses(client, publish, topic)? {
             let is_resent = client.version == Version::V5 && publish.qos == QoS::ExactlyOnce && publish.dup;
@@ -153,6 +157,20 @@ impl Publisher {
         let is_accepted =
             self.inbound.publish(&broker.ingest, link, publish.packet_id, partition, &stored, now)?;
         Ok((!is_accepted).then_some(Blocker::Room(partition)))
+    }
+
+    /// The topic of a message that has only an alias.
+    fn alias_of(&mut self, publish: &Publish<'_>) -> Result<Option<Arc<str>>, Close> {
+        let Some(alias) = publish.properties.topic_alias else { return Ok(None) };
+        if alias == 0 || alias > ALIASES_MAX {
+            // [MQTT5-3.3.2-8], [MQTT5-3.3.2-9]
+            return Err(Close::error(reason::TOPIC_ALIAS_INVALID, "topic_alias"));
+        }
+        if !publish.topic.is_empty() {
+            self.aliases.insert(alias, publish.topic.into());
+            return Ok(None);
+        }
+        self.aliases.get(&alias).cloned().map(Some).ok_or(Close::error(reason::PROTOCOL_ERROR, "topic_alias"))
     }
 
     /// Stores the retained certificate of a Sparkplug birth message. It goes before the birth message into the same
