@@ -1,8 +1,7 @@
 //! Measures the cost of a packet: `cargo run --release -p fleetline-mqtt --example packet_cost`.
 //!
-//! Prints nanoseconds of CPU for framing and decoding, and for encoding, of a PUBLISH of 256 bytes with
-//! QoS 1 in three forms, and of its PUBACK. Each figure is the best of several rounds, so that a busy
-//! machine shows less.
+//! Prints nanoseconds of CPU for framing and decoding, and for encoding, of a PUBLISH of 256 bytes with QoS 1 in three
+//! forms, and of its PUBACK. Each figure is the best of several rounds, which reduces the noise of a busy machine.
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -73,7 +72,7 @@ fn read(bytes: &[u8], version: Version, limits: &Limits) -> usize {
     }
 }
 
-/// Nanoseconds a call, in the best round.
+/// Nanoseconds per call, in the best round.
 fn best(mut call: impl FnMut() -> usize) -> f64 {
     let round = |_| {
         let start = Instant::now();

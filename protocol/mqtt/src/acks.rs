@@ -1,4 +1,4 @@
-//! PUBACK, PUBREC, PUBREL and PUBCOMP: four packets of one form.
+//! PUBACK, PUBREC, PUBREL and PUBCOMP: four packets with the same layout.
 
 use crate::context::Context;
 use crate::properties::PropertyReader;
@@ -8,7 +8,7 @@ use crate::{DecodeError, PacketId, reason};
 /// An acknowledgement of a PUBLISH. Its reason string and user properties are checked, not kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// The id of the PUBLISH.
+    /// The packet ID of the PUBLISH.
     pub packet_id: PacketId,
     /// The reason code; 0 on 3.1.1.
     pub reason: u8,
@@ -17,8 +17,8 @@ pub struct Ack {
 impl Ack {
     pub(crate) fn decode(context: Context<'_>, body: &mut Reader<'_>) -> Result<Ack, DecodeError> {
         let packet_id = context.packet_id(body)?;
-        // MQTT 5, sections 3.4.2.1 and 3.4.2.2.1: a success may leave out the code, and any may leave
-        // out the properties.
+        // MQTT 5, sections 3.4.2.1 and 3.4.2.2.1: the reason code is optional on success, and the properties are always
+        // optional.
         if !context.is_v5() || body.is_empty() {
             return Ok(Ack { packet_id, reason: reason::SUCCESS });
         }

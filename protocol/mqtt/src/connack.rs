@@ -1,4 +1,4 @@
-//! CONNACK: how a server answers CONNECT.
+//! CONNACK: the server's response to CONNECT.
 
 use crate::context::Context;
 use crate::properties::{Property, PropertyReader};
@@ -7,49 +7,49 @@ use crate::{DecodeError, PacketType, QoS, UserProperties, Version, reason};
 
 const SESSION_PRESENT: u8 = 0b0000_0001;
 
-/// The server's answer. Also what [`crate::encode::connack`] takes. All that is optional is absent on
-/// 3.1.1; on MQTT 5, absent means what its comment says.
+/// A CONNACK packet, decoded or for [`crate::encode::connack`]. The optional fields are MQTT 5 properties, and are
+/// absent on 3.1.1. A field's comment gives its default.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ConnAck<'a> {
     /// The version of the CONNECT.
     pub version: Version,
-    /// The server has kept the session; only with a success ([MQTT-3.2.2-4], [MQTT5-3.2.2-6]).
+    /// The server has resumed an existing session. Set only on success ([MQTT-3.2.2-4], [MQTT5-3.2.2-6]).
     pub session_present: bool,
     /// Reason code on MQTT 5, return code on 3.1.1 ([`reason::connack_v311`] translates).
     pub code: u8,
-    /// Seconds that the session will last; absent: as asked for.
+    /// The Session Expiry Interval in seconds. Default: the client's value.
     pub session_expiry: Option<u32>,
-    /// Messages with QoS 1 and 2 that may be in flight to the server; absent: 65,535.
+    /// The most QoS 1 and QoS 2 messages that may be in flight to the server. Default: 65,535.
     pub receive_maximum: Option<u16>,
-    /// The highest QoS to publish with, 0 or 1; absent: 2.
+    /// The highest QoS to publish with, 0 or 1. Default: 2.
     pub maximum_qos: Option<QoS>,
-    /// Whether messages can be retained; absent: yes.
+    /// Whether messages can be retained. Default: yes.
     pub retain_available: Option<bool>,
-    /// Bytes of a packet that the server takes; absent: no limit.
+    /// The size of the largest packet that the server accepts, in bytes. Default: no limit.
     pub maximum_packet_size: Option<u32>,
-    /// The client's name, if it came without one.
+    /// The client ID that the server has assigned, if the client sent an empty client ID.
     pub assigned_client_id: Option<&'a str>,
-    /// The highest topic alias that the server takes; absent: none.
+    /// The highest topic alias that the server accepts. Default: no aliases.
     pub topic_alias_maximum: Option<u16>,
-    /// Words for a person.
+    /// A human-readable explanation of the reason code.
     pub reason_string: Option<&'a str>,
-    /// Whether filters may have wildcards; absent: yes.
+    /// Whether filters may have wildcards. Default: yes.
     pub wildcard_available: Option<bool>,
-    /// Whether subscriptions may have identifiers; absent: yes.
+    /// Whether subscriptions may have identifiers. Default: yes.
     pub subscription_ids_available: Option<bool>,
-    /// Whether subscriptions may be shared; absent: yes.
+    /// Whether subscriptions may be shared. Default: yes.
     pub shared_available: Option<bool>,
-    /// Seconds, in place of the client's keep alive; absent: as asked for.
+    /// The Keep Alive that the client must use, in seconds. Default: the client's value.
     pub server_keep_alive: Option<u16>,
-    /// From which the client builds response topics.
+    /// The basis for the client's response topics.
     pub response_information: Option<&'a str>,
-    /// Another server to go to.
+    /// Another server that the client can use.
     pub server_reference: Option<&'a str>,
-    /// The method of an authentication with AUTH.
+    /// The method of enhanced authentication.
     pub authentication_method: Option<&'a str>,
     /// The final data of the authentication method.
     pub authentication_data: Option<&'a [u8]>,
-    /// The server's own.
+    /// Name-value pairs that the server defines.
     pub user_properties: UserProperties<'a>,
 }
 
@@ -68,7 +68,7 @@ impl std::fmt::Debug for ConnAck<'_> {
 }
 
 impl<'a> ConnAck<'a> {
-    /// An answer without properties and without a session from before.
+    /// A CONNACK without properties and without the Session Present flag.
     pub fn new(version: Version, code: u8) -> ConnAck<'a> {
         ConnAck {
             version,
@@ -118,14 +118,16 @@ impl<'a> ConnAck<'a> {
                 Property::SessionExpiry(seconds) => self.session_expiry = Some(seconds),
                 Property::ReceiveMaximum(count) => self.receive_maximum = Some(count),
                 Property::MaximumQoS(qos) => self.maximum_qos = Some(qos),
-                Property::RetainAvailable(is) => self.retain_available = Some(is),
+                Property::RetainAvailable(is_available) => self.retain_available = Some(is_available),
                 Property::MaximumPacketSize(bytes) => self.maximum_packet_size = Some(bytes),
                 Property::AssignedClientId(name) => self.assigned_client_id = Some(name),
                 Property::TopicAliasMaximum(alias) => self.topic_alias_maximum = Some(alias),
                 Property::ReasonString(text) => self.reason_string = Some(text),
-                Property::WildcardAvailable(is) => self.wildcard_available = Some(is),
-                Property::SubscriptionIdsAvailable(is) => self.subscription_ids_available = Some(is),
-                Property::SharedAvailable(is) => self.shared_available = Some(is),
+                Property::WildcardAvailable(is_available) => self.wildcard_available = Some(is_available),
+                Property::SubscriptionIdsAvailable(is_available) => {
+                    self.subscription_ids_available = Some(is_available)
+                }
+                Property::SharedAvailable(is_available) => self.shared_available = Some(is_available),
                 Property::ServerKeepAlive(seconds) => self.server_keep_alive = Some(seconds),
                 Property::ResponseInformation(text) => self.response_information = Some(text),
                 Property::ServerReference(name) => self.server_reference = Some(name),
@@ -141,7 +143,7 @@ impl<'a> ConnAck<'a> {
 
     /// The acknowledge flags byte.
     pub(crate) fn flags(&self) -> u8 {
-        // [MQTT-3.2.2-4], [MQTT5-3.2.2-6]: with a failure there is no session.
+        // [MQTT-3.2.2-4], [MQTT5-3.2.2-6]: Session Present is 0 on failure.
         if self.session_present && self.code == reason::SUCCESS { SESSION_PRESENT } else { 0 }
     }
 }
@@ -151,7 +153,7 @@ fn check_code(context: Context<'_>, code: u8) -> Result<(), DecodeError> {
         return reason::check(context.packet, context.limits.sender, code);
     }
     if code > reason::V311_NOT_AUTHORIZED {
-        // Table 3.1 of 3.1.1: the others are reserved.
+        // Table 3.1 of 3.1.1: higher return codes are reserved.
         return Err(DecodeError::BadReason { packet: PacketType::ConnAck, value: code });
     }
     Ok(())

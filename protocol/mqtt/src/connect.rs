@@ -1,6 +1,6 @@
-//! CONNECT: who opens a session, and how it is to be.
+//! CONNECT: the client's identity, credentials, will and session options.
 //!
-//! Debug output of these types leaves secrets out: they end up in logs.
+//! Debug output of these types omits secrets, because it may be logged.
 
 use std::fmt;
 
@@ -18,32 +18,31 @@ const WILL: u8 = 0b0000_0100;
 const CLEAN_START: u8 = 0b0000_0010;
 const RESERVED: u8 = 0b0000_0001;
 
-/// A session that lasts until it is discarded.
+/// The Session Expiry Interval of a session that never expires.
 const NEVER_EXPIRES: u32 = u32::MAX;
 
-/// The first packet of a client. Also what [`crate::encode::connect`] takes.
+/// A CONNECT packet, decoded or for [`crate::encode::connect`]. It is a client's first packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Connect<'a> {
-    /// The version that the connection speaks from here on.
+    /// The protocol version of the connection.
     pub version: Version,
-    /// The client's name; may be empty, then the server gives it one (not for a 3.1.1 session that
-    /// is to be kept).
+    /// The client ID. If it is empty, the server assigns an ID. A persistent session of 3.1.1 needs a client ID.
     pub client_id: &'a str,
-    /// A session from before is to be thrown away. On 3.1.1: clean session.
+    /// The server must discard any existing session. 3.1.1 calls this flag Clean Session.
     pub clean_start: bool,
-    /// Seconds; the client sends something at least this often. 0: no promise.
+    /// The longest interval between the client's packets, in seconds. 0 turns Keep Alive off.
     pub keep_alive: u16,
     /// User name.
     pub username: Option<&'a str>,
     /// Password: bytes, often text. On 3.1.1 only with a user name.
     pub password: Option<&'a [u8]>,
-    /// Published if the client leaves without DISCONNECT.
+    /// Published if the connection closes without DISCONNECT.
     pub will: Option<Will<'a>>,
     /// For 3.1.1, these are the equivalent MQTT 5 properties.
     pub properties: ConnectProperties<'a>,
 }
 
-/// The message that a client leaves behind.
+/// The Will Message, which the server publishes if the connection ends abnormally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Will<'a> {
     /// A valid topic name.
@@ -52,7 +51,7 @@ pub struct Will<'a> {
     pub payload: &'a [u8],
     /// QoS to publish with.
     pub qos: QoS,
-    /// To be kept for later subscribers.
+    /// Whether the will is published as a retained message.
     pub retain: bool,
     /// Seconds between the end of the connection and the publication. 0 on 3.1.1.
     pub delay: u32,
@@ -63,27 +62,27 @@ pub struct Will<'a> {
 /// The properties of an MQTT 5 CONNECT, with the standard's defaults filled in.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ConnectProperties<'a> {
-    /// Seconds that the session outlives the connection; `u32::MAX`: for ever. For 3.1.1 that is
-    /// `u32::MAX` if the session is to be kept and 0 if it is clean.
+    /// The Session Expiry Interval in seconds; `u32::MAX` means never. For 3.1.1 it is `u32::MAX` for a persistent
+    /// session, and 0 for a clean session.
     pub session_expiry: u32,
-    /// Messages with QoS 1 and 2 that may be in flight to the client, at least 1.
+    /// The most QoS 1 and QoS 2 messages that may be in flight to the client, at least 1.
     pub receive_maximum: u16,
-    /// Bytes of a packet that the client takes, at least 1.
+    /// The size of the largest packet that the client accepts, in bytes; at least 1.
     pub maximum_packet_size: Option<u32>,
-    /// The highest topic alias that the client takes; 0: none.
+    /// The highest topic alias that the client accepts; 0 means no aliases.
     pub topic_alias_maximum: u16,
-    /// Reason strings and user properties may come with any packet.
+    /// Reason strings and user properties may be sent in any packet.
     pub request_problem_information: bool,
     /// The client asks for response information in CONNACK.
     pub request_response_information: bool,
-    /// The client wants to authenticate with AUTH.
+    /// The method of enhanced authentication, if the client requests it.
     pub authentication_method: Option<&'a str>,
     /// The initial data of the authentication method; only with a method.
     pub authentication_data: Option<&'a [u8]>,
-    /// The application's own.
+    /// Name-value pairs that the application defines.
     pub user_properties: UserProperties<'a>,
-    /// It is another broker: what it has published itself isn't to come back, and messages keep their retain flag. Those of
-    /// MQTT 5 say so when they subscribe; on 3.1.1 brokers have agreed on the highest bit of the level.
+    /// The client is a bridge: it doesn't receive its own messages, and messages keep their RETAIN flag. On 3.1.1, a
+    /// bridge sets the highest bit of the protocol level by convention. On MQTT 5, it uses subscription options.
     pub is_bridge: bool,
 }
 
@@ -170,13 +169,12 @@ impl<'a> Connect<'a> {
             Version::V5 => ConnectProperties::decode(body, limits)?,
             Version::V311 => ConnectProperties { is_bridge, ..ConnectProperties::of_v311(clean_start) },
         };
-        // [MQTT-3.1.3-1], [MQTT5-3.1.3-1]: the order of the payload. [MQTT-3.1.3-3],
-        // [MQTT-3.1.3-4], [MQTT5-3.1.3-3], [MQTT5-3.1.3-4]: the client id is there, in UTF-8.
+        // [MQTT-3.1.3-1], [MQTT5-3.1.3-1]: the order of the payload. [MQTT-3.1.3-3], [MQTT-3.1.3-4], [MQTT5-3.1.3-3],
+        // [MQTT5-3.1.3-4]: the client ID is required, and is UTF-8.
         let client_id = body.string("client id")?;
-        // [MQTT-3.1.2-9], [MQTT5-3.1.2-9]: flag and fields of the will go together, as do those of
-        // the user name ([MQTT-3.1.2-18], [MQTT-3.1.2-19], [MQTT-3.1.3-11], [MQTT5-3.1.2-16],
-        // [MQTT5-3.1.2-17], [MQTT5-3.1.3-12]) and of the password ([MQTT-3.1.2-20],
-        // [MQTT-3.1.2-21], [MQTT5-3.1.2-18], [MQTT5-3.1.2-19]).
+        // [MQTT-3.1.2-9], [MQTT5-3.1.2-9]: a field is present exactly if its flag is set. This applies to the will, the
+        // user name ([MQTT-3.1.2-18], [MQTT-3.1.2-19], [MQTT-3.1.3-11], [MQTT5-3.1.2-16], [MQTT5-3.1.2-17],
+        // [MQTT5-3.1.3-12]) and the password ([MQTT-3.1.2-20], [MQTT-3.1.2-21], [MQTT5-3.1.2-18], [MQTT5-3.1.2-19]).
         let will = match flags & WILL {
             0 => None,
             _ => Some(Will::decode(body, version, limits)?),
@@ -207,7 +205,8 @@ impl<'a> Connect<'a> {
 /// The flag that a bridging broker adds to the protocol level of 3.1 or 3.1.1.
 pub(crate) const BRIDGE: u8 = 0x80;
 
-/// [MQTT-3.1.2-1], [MQTT-3.1.2-2], [MQTT5-3.1.2-1], [MQTT5-3.1.2-2]: protocol name and level; and whether it is a bridge.
+/// [MQTT-3.1.2-1], [MQTT-3.1.2-2], [MQTT5-3.1.2-1], [MQTT5-3.1.2-2]: reads the protocol name and level. Returns the
+/// version, and whether the client is a bridge.
 fn read_version(body: &mut Reader<'_>, dialect: Dialect) -> Result<(Version, bool), DecodeError> {
     let name = body.binary("protocol name")?;
     let level = body.u8("protocol level")?;
@@ -226,7 +225,7 @@ fn read_version(body: &mut Reader<'_>, dialect: Dialect) -> Result<(Version, boo
     }
 }
 
-/// Checks that the flags agree with each other; the result is the QoS of the will.
+/// Checks that the flags are consistent. Returns the Will QoS.
 fn check_flags(version: Version, flags: u8) -> Result<QoS, DecodeError> {
     let refused = |fault| Err(DecodeError::ConnectFlags { fault });
     if flags & RESERVED != 0 {
@@ -251,7 +250,7 @@ fn check_flags(version: Version, flags: u8) -> Result<QoS, DecodeError> {
 }
 
 impl<'a> Will<'a> {
-    /// The fields in the payload; QoS and retain are in the flags.
+    /// Decodes the will's fields in the payload. Will QoS and Will Retain are in the connect flags.
     fn decode(body: &mut Reader<'a>, version: Version, limits: &Limits) -> Result<Will<'a>, DecodeError> {
         let mut will = Will::default();
         if version == Version::V5 {
@@ -269,7 +268,7 @@ impl<'a> Will<'a> {
         while let Some(property) = reader.next()? {
             match property {
                 Property::WillDelay(seconds) => self.delay = seconds,
-                other => self.properties.take(other, "a will", limits)?,
+                other => self.properties.set(other, "a will", limits)?,
             }
         }
         self.properties.user_properties = UserProperties::of_block(block, reader.user_count());
@@ -285,28 +284,32 @@ impl<'a> ConnectProperties<'a> {
     }
 
     fn decode(body: &mut Reader<'a>, limits: &Limits) -> Result<ConnectProperties<'a>, DecodeError> {
-        let mut found = ConnectProperties::default();
+        let mut properties = ConnectProperties::default();
         let mut reader = PropertyReader::new(body, limits.user_properties_max)?;
         let block = reader.rest();
         while let Some(property) = reader.next()? {
             match property {
-                Property::SessionExpiry(seconds) => found.session_expiry = seconds,
-                Property::ReceiveMaximum(count) => found.receive_maximum = count,
-                Property::MaximumPacketSize(bytes) => found.maximum_packet_size = Some(bytes),
-                Property::TopicAliasMaximum(alias) => found.topic_alias_maximum = alias,
-                Property::RequestProblemInformation(wanted) => found.request_problem_information = wanted,
-                Property::RequestResponseInformation(wanted) => found.request_response_information = wanted,
-                Property::AuthenticationMethod(method) => found.authentication_method = Some(method),
-                Property::AuthenticationData(data) => found.authentication_data = Some(data),
+                Property::SessionExpiry(seconds) => properties.session_expiry = seconds,
+                Property::ReceiveMaximum(count) => properties.receive_maximum = count,
+                Property::MaximumPacketSize(bytes) => properties.maximum_packet_size = Some(bytes),
+                Property::TopicAliasMaximum(alias) => properties.topic_alias_maximum = alias,
+                Property::RequestProblemInformation(is_requested) => {
+                    properties.request_problem_information = is_requested
+                }
+                Property::RequestResponseInformation(is_requested) => {
+                    properties.request_response_information = is_requested
+                }
+                Property::AuthenticationMethod(method) => properties.authentication_method = Some(method),
+                Property::AuthenticationData(data) => properties.authentication_data = Some(data),
                 Property::User(..) => {}
                 other => return Err(other.refused("CONNECT")),
             }
         }
         // Section 3.1.2.11.10: data without a method is a protocol error.
-        if found.authentication_data.is_some() && found.authentication_method.is_none() {
+        if properties.authentication_data.is_some() && properties.authentication_method.is_none() {
             return Err(DecodeError::AuthMethodMissing { packet: PacketType::Connect });
         }
-        found.user_properties = UserProperties::of_block(block, reader.user_count());
-        Ok(found)
+        properties.user_properties = UserProperties::of_block(block, reader.user_count());
+        Ok(properties)
     }
 }

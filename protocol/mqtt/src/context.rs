@@ -16,13 +16,12 @@ impl Context<'_> {
         self.version == Version::V5
     }
 
-    /// The packet id, which every packet that has one needs ([MQTT-2.3.1-1], [MQTT5-2.2.1-3],
-    /// [MQTT5-2.2.1-4]).
+    /// Reads the packet ID, which must not be zero ([MQTT-2.3.1-1], [MQTT5-2.2.1-3], [MQTT5-2.2.1-4]).
     pub(crate) fn packet_id(&self, body: &mut Reader<'_>) -> Result<PacketId, DecodeError> {
         PacketId::new(body.u16("packet id")?).ok_or(DecodeError::PacketIdZero { packet: self.packet })
     }
 
-    /// Refuses bytes behind the last field.
+    /// Rejects bytes after the last field.
     pub(crate) fn end(&self, body: &Reader<'_>) -> Result<(), DecodeError> {
         match body.rest().len() {
             0 => Ok(()),

@@ -5,7 +5,8 @@
 //! - A repeated PUBREL, SUBSCRIBE or UNSUBSCRIBE has the DUP flag. Flags that a packet doesn't use are ignored.
 //! - CONNECT may announce a user name or a password and then leave it out.
 //!
-//! Not here: the differences in a server's answers. CONNACK has no session-present flag, and SUBACK has no failure code.
+//! Not here: the differences in a server's responses. CONNACK has no session-present flag, and SUBACK has no failure
+//! code.
 
 use crate::connect::BRIDGE;
 use crate::version::V31;

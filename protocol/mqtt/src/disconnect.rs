@@ -8,7 +8,7 @@ use crate::{DecodeError, Sender, UserProperties, reason};
 
 /// Decodes DISCONNECT. Reason string, server reference and user properties are checked, not kept.
 pub(crate) fn decode<'a>(context: Context<'_>, body: &mut Reader<'a>) -> Result<Packet<'a>, DecodeError> {
-    // MQTT 5, section 3.14.2.1: a normal disconnection may leave out code and properties.
+    // MQTT 5, section 3.14.2.1: a normal disconnection may omit the reason code and the properties.
     if !context.is_v5() || body.is_empty() {
         return Ok(Packet::Disconnect { reason: reason::SUCCESS, session_expiry: None });
     }
@@ -31,19 +31,19 @@ pub(crate) fn decode<'a>(context: Context<'_>, body: &mut Reader<'a>) -> Result<
     Ok(Packet::Disconnect { reason, session_expiry })
 }
 
-/// A step of an authentication that takes several (MQTT 5 section 4.12).
+/// An AUTH packet: one step of enhanced authentication (MQTT 5 section 4.12).
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Auth<'a> {
     /// [`reason::CONTINUE_AUTHENTICATION`], [`reason::RE_AUTHENTICATE`] or, from servers,
     /// [`reason::SUCCESS`].
     pub reason: u8,
-    /// The method, the one of CONNECT. Absent only in a success without properties.
+    /// The same method as in CONNECT. It is absent only in a successful AUTH without properties.
     pub authentication_method: Option<&'a str>,
     /// The next data of the authentication method.
     pub authentication_data: Option<&'a [u8]>,
-    /// Words for a person.
+    /// A human-readable explanation of the reason code.
     pub reason_string: Option<&'a str>,
-    /// The application's own.
+    /// Name-value pairs that the application defines.
     pub user_properties: UserProperties<'a>,
 }
 
@@ -59,7 +59,7 @@ impl std::fmt::Debug for Auth<'_> {
 
 impl<'a> Auth<'a> {
     pub(crate) fn decode(context: Context<'_>, body: &mut Reader<'a>) -> Result<Auth<'a>, DecodeError> {
-        // Section 3.15.2.1: a success may leave out code and properties.
+        // Section 3.15.2.1: a success may omit the reason code and the properties.
         let empty = body.is_empty();
         let reason = if empty { reason::SUCCESS } else { body.u8("reason code")? };
         reason::check(context.packet, context.limits.sender, reason)?;

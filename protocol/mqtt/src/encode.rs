@@ -1,11 +1,11 @@
-//! Packets to bytes: what a broker sends and what a client sends.
+//! Encodes the packets that servers and clients send.
 //!
-//! Every function appends one packet to `out`. On an error `out` is as it was. PUBLISH and the
-//! acknowledgements know their length beforehand and are written straight through; rarer packets are
-//! written behind room for the longest length, which then closes up (`frame`).
+//! Every function appends one packet to `out`. On an error `out` is unchanged. PUBLISH and its acknowledgements are
+//! written in one pass, because their length is known. Rarer packets reserve four bytes for the Remaining Length, and
+//! then move the body over the unused bytes (`frame`).
 //!
-//! Not checked: topics, filters and codes. The caller has them valid (from a decoded packet or from
-//! [`crate::validate_topic_name`]), and a wrong one costs the connection, not the process.
+//! Not checked: topics, filters and codes. The caller takes them from a decoded packet, or validates them
+//! ([`crate::validate_topic_name`]). An invalid value makes the peer close the connection, but causes no panic.
 
 mod client;
 mod writer;
@@ -24,14 +24,14 @@ pub type PublishOut<'a> = Publish<'a>;
 /// The largest remaining length.
 const REMAINING_MAX: usize = 268_435_455;
 
-/// PUBLISH. On 3.1.1 the properties are left out; with QoS 0, so are packet id and duplicate flag.
+/// PUBLISH. On 3.1.1 the properties are left out; with QoS 0, so are the packet ID and the DUP flag.
 pub fn publish(out: &mut Vec<u8>, version: Version, publish: &PublishOut<'_>) -> Result<(), EncodeError> {
     let start = out.len();
-    let done = write_publish(out, version, publish);
-    if done.is_err() {
+    let result = write_publish(out, version, publish);
+    if result.is_err() {
         out.truncate(start);
     }
-    done
+    result
 }
 
 fn write_publish(out: &mut Vec<u8>, version: Version, publish: &Publish<'_>) -> Result<(), EncodeError> {
@@ -66,7 +66,7 @@ fn write_publish(out: &mut Vec<u8>, version: Version, publish: &Publish<'_>) -> 
 }
 
 impl PublishProperties<'_> {
-    /// Bytes of the property block without its length.
+    /// The size of the property block in bytes, without its length field.
     fn wire_len(&self) -> usize {
         let text = |value: Option<&str>| value.map_or(0, |text| 3 + text.len());
         let users: usize =
@@ -82,7 +82,7 @@ impl PublishProperties<'_> {
             + ids
     }
 
-    /// The property block without its length, in [`PublishProperties::wire_len`] bytes.
+    /// Writes the property block without its length field, in [`PublishProperties::wire_len`] bytes.
     fn write(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         if let Some(format) = self.payload_format {
             out.extend_from_slice(&[id::PAYLOAD_FORMAT, format]);
@@ -128,8 +128,8 @@ fn ack(out: &mut Vec<u8>, packet: PacketType, version: Version, id: PacketId, re
     }
 }
 
-/// CONNACK, of the version that it holds. Session present is sent only with a success. On 3.1.1 the
-/// properties are left out, and the code is sent as it is: see [`reason::connack_v311`].
+/// CONNACK, in the version of `connack`. Session Present is sent only on success. On 3.1.1 the properties are left out,
+/// and the code is sent as it is: see [`reason::connack_v311`].
 pub fn connack(out: &mut Vec<u8>, connack: &ConnAck<'_>) -> Result<(), EncodeError> {
     frame(out, PacketType::ConnAck, |out| {
         out.extend_from_slice(&[connack.flags(), connack.code]);
@@ -143,7 +143,7 @@ pub fn connack(out: &mut Vec<u8>, connack: &ConnAck<'_>) -> Result<(), EncodeErr
 fn connack_properties(out: &mut Vec<u8>, connack: &ConnAck<'_>) -> Result<(), EncodeError> {
     properties::u32(out, id::SESSION_EXPIRY, connack.session_expiry);
     properties::u16(out, id::RECEIVE_MAXIMUM, connack.receive_maximum);
-    // QoS 2 is what absence means; the property itself may only be 0 or 1.
+    // An absent property means QoS 2. Its value may only be 0 or 1.
     let maximum_qos = connack.maximum_qos.filter(|qos| *qos != QoS::ExactlyOnce);
     properties::flag(out, id::MAXIMUM_QOS, maximum_qos.map(|qos| qos == QoS::AtLeastOnce));
     properties::flag(out, id::RETAIN_AVAILABLE, connack.retain_available);
@@ -163,8 +163,8 @@ fn connack_properties(out: &mut Vec<u8>, connack: &ConnAck<'_>) -> Result<(), En
     properties::user(out, &connack.user_properties)
 }
 
-/// SUBACK with a code for each filter, in order. 3.1.1 knows one failure: all codes from 0x80 become
-/// 0x80 ([MQTT-3.9.3-2]).
+/// SUBACK with a code for each filter, in order. 3.1.1 has only one failure code: all codes from 0x80 become 0x80
+/// ([MQTT-3.9.3-2]).
 pub fn suback(out: &mut Vec<u8>, version: Version, id: PacketId, codes: &[u8]) -> Result<(), EncodeError> {
     frame(out, PacketType::SubAck, |out| {
         out.extend_from_slice(&id.get().to_be_bytes());
@@ -210,11 +210,11 @@ pub fn disconnect(out: &mut Vec<u8>, version: Version, reason: u8) {
 pub struct DisconnectOut<'a> {
     /// The reason code.
     pub reason: u8,
-    /// Seconds; only clients send it.
+    /// The Session Expiry Interval in seconds. Only clients send it.
     pub session_expiry: Option<u32>,
-    /// Words for a person.
+    /// A human-readable explanation of the reason code.
     pub reason_string: Option<&'a str>,
-    /// Another server to go to; only servers send it.
+    /// Another server that the client can use. Only servers send it.
     pub server_reference: Option<&'a str>,
 }
 

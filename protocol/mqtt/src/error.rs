@@ -4,8 +4,8 @@ use thiserror::Error;
 
 use crate::{PacketType, reason};
 
-/// A packet is malformed, breaks a rule of the protocol, or goes over a limit. The connection has to
-/// be closed ([`DecodeError::reason`] says with which code); decoding can't go on behind it.
+/// A packet is malformed, breaks a rule of the protocol, or exceeds a limit. Decoding can't continue, so the connection
+/// has to be closed. [`DecodeError::reason`] gives the reason code.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// The packet ends inside a field.
@@ -14,15 +14,15 @@ pub enum DecodeError {
         /// The field.
         what: &'static str,
     },
-    /// Bytes follow behind the last field.
+    /// Bytes follow the last field.
     #[error("{packet} is followed by {count} bytes that do not belong to it")]
     Trailing {
         /// The packet.
         packet: PacketType,
-        /// How many bytes.
+        /// The number of extra bytes.
         count: usize,
     },
-    /// The remaining length goes on after its fourth byte.
+    /// The remaining length continues after its fourth byte.
     #[error("the remaining length is longer than four bytes")]
     RemainingLength,
     /// A variable byte integer inside the packet is longer than four bytes.
@@ -34,17 +34,17 @@ pub enum DecodeError {
     /// The header announces a packet above [`crate::Limits::packet_bytes_max`].
     #[error("the packet has {bytes} bytes, at most {limit} are allowed")]
     TooLarge {
-        /// Bytes of the packet with its header.
+        /// The packet's size in bytes, including its fixed header.
         bytes: usize,
         /// The limit.
         limit: usize,
     },
-    /// The slice isn't the one packet that its header announces: the caller has cut it wrongly.
+    /// The slice doesn't have the length that its fixed header states. The caller has framed it incorrectly.
     #[error("the header announces a packet of {frame} bytes, {given} were given")]
     FrameLength {
-        /// Bytes of the packet, as announced.
+        /// The packet's size according to its fixed header, in bytes.
         frame: usize,
-        /// Bytes of the slice.
+        /// The length of the slice.
         given: usize,
     },
     /// A packet type that the version reserves.
@@ -61,7 +61,7 @@ pub enum DecodeError {
         /// The four bits.
         flags: u8,
     },
-    /// A PUBLISH with QoS 0 says that it is sent again.
+    /// A PUBLISH with QoS 0 has the DUP flag.
     #[error("a publish with qos 0 is marked as a duplicate")]
     DupAtMostOnce,
     /// QoS 3.
@@ -72,19 +72,19 @@ pub enum DecodeError {
         /// The received value.
         value: u8,
     },
-    /// The packet id is zero.
+    /// The packet ID is zero.
     #[error("{packet} has packet id 0")]
     PacketIdZero {
         /// The packet.
         packet: PacketType,
     },
-    /// A string isn't UTF-8 (surrogates are not).
+    /// A string isn't UTF-8 (surrogates are invalid).
     #[error("{what} is not utf-8")]
     BadUtf8 {
         /// The field.
         what: &'static str,
     },
-    /// A string holds U+0000.
+    /// A string contains U+0000.
     #[error("{what} holds the character u+0000")]
     NulCharacter {
         /// The field.
@@ -105,7 +105,7 @@ pub enum DecodeError {
         /// A description of the problem.
         fault: &'static str,
     },
-    /// MQTT 3.1.1: no client id, but a session that is to be kept.
+    /// MQTT 3.1.1: a persistent session with an empty client ID.
     #[error("the client id is empty, but a persistent session was requested")]
     ClientIdMissing,
     /// The first packet isn't CONNECT.
@@ -114,7 +114,7 @@ pub enum DecodeError {
         /// The packet.
         packet: PacketType,
     },
-    /// CONNECT on a connection that has had one.
+    /// A second CONNECT on the same connection.
     #[error("a second CONNECT came")]
     SecondConnect,
     /// Only the other side may send this packet.
@@ -128,7 +128,7 @@ pub enum DecodeError {
     BadTopic {
         /// The field.
         what: &'static str,
-        /// Which rule.
+        /// The rule that is broken.
         fault: TopicError,
     },
     /// MQTT 5: a PUBLISH with neither topic nor topic alias.
@@ -163,16 +163,16 @@ pub enum DecodeError {
     PropertyNotAllowed {
         /// The property.
         property: &'static str,
-        /// The packet (a will is named on its own).
+        /// The packet (or "a will").
         packet: &'static str,
     },
-    /// A property that may come once came twice.
+    /// A property that is allowed only once is repeated.
     #[error("{property} came twice")]
     DuplicateProperty {
         /// The property.
         property: &'static str,
     },
-    /// A property has a value that it can't have.
+    /// A property has an invalid value.
     #[error("{property} is {value}")]
     PropertyValue {
         /// The property.
@@ -203,7 +203,7 @@ pub enum DecodeError {
         /// The byte.
         flags: u8,
     },
-    /// More of something than [`crate::Limits`] allows.
+    /// A count or a length exceeds [`crate::Limits`].
     #[error("{what}: over the limit of {limit}")]
     OverLimit {
         /// The name of the counted items, or of the topic whose bytes are counted.
@@ -263,7 +263,7 @@ impl DecodeError {
 /// How errors name the filters of SUBSCRIBE and UNSUBSCRIBE.
 pub(crate) const FILTER: &str = "topic filter";
 
-/// A packet can't be put into bytes: the caller has asked for something that the format can't hold.
+/// A packet can't be encoded, because the wire format can't represent it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum EncodeError {
     /// A string or binary field has more than 65,535 bytes.
@@ -271,7 +271,7 @@ pub enum EncodeError {
     FieldTooLong {
         /// The field.
         what: &'static str,
-        /// Its bytes.
+        /// The length in bytes.
         bytes: usize,
     },
     /// The packet or its properties would have more than 268,435,455 bytes.
@@ -279,10 +279,10 @@ pub enum EncodeError {
     TooLarge {
         /// The packet or its property block.
         what: &'static str,
-        /// Bytes behind the length field.
+        /// The number of bytes after the length field.
         bytes: usize,
     },
-    /// A PUBLISH with QoS 1 or 2 has no packet id.
+    /// A PUBLISH with QoS 1 or 2 has no packet ID.
     #[error("a publish with qos 1 or 2 has no packet id")]
     PacketIdMissing,
     /// A SUBSCRIBE or UNSUBSCRIBE without filters.
@@ -308,7 +308,7 @@ pub enum TopicError {
     /// More than 65,535 bytes.
     #[error("it has {bytes} bytes, at most 65535 are allowed")]
     TooLong {
-        /// Its bytes.
+        /// The length in bytes.
         bytes: usize,
     },
     /// The character U+0000.
@@ -320,7 +320,7 @@ pub enum TopicError {
     /// `#` that isn't the whole last level, or `+` that isn't a whole level.
     #[error("a wildcard of a filter does not fill its level or # is not last")]
     WildcardPlace,
-    /// `$share/` without a group name and a filter behind it, or with wildcards in the name.
+    /// `$share/` isn't followed by a share name and a filter, or the share name contains wildcards.
     #[error("a shared subscription needs a group name without wildcards and a filter")]
     ShareName,
 }

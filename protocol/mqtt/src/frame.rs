@@ -1,10 +1,10 @@
-//! The fixed header: where a packet ends, before its body is there.
+//! The fixed header: it gives a packet's type and length before the body has arrived.
 
 use crate::{DecodeError, Dialect, Limits, PacketType};
 
-/// How long the packet is that begins at `bytes`, its header included; `Ok(None)` if more bytes are
-/// needed to tell. Type, flags and length are checked, so that a hostile or oversized packet is
-/// refused before its body is waited for.
+/// The length of the packet at the start of `bytes`, including its fixed header; `Ok(None)` if that header is
+/// incomplete. Type, flags and length are checked, so that a malformed or oversized packet is rejected before its body
+/// arrives.
 pub fn frame_len(bytes: &[u8], limits: &Limits) -> Result<Option<usize>, DecodeError> {
     Dialect::Standard.frame_len(bytes, limits)
 }
@@ -13,11 +13,11 @@ pub fn frame_len(bytes: &[u8], limits: &Limits) -> Result<Option<usize>, DecodeE
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub packet: PacketType,
-    /// The low four bits of the first byte; only PUBLISH has a choice.
+    /// The low four bits of the first byte; they vary only for PUBLISH.
     pub flags: u8,
-    /// Bytes of the header itself, 2 to 5.
+    /// The length of the fixed header: 2 to 5 bytes.
     pub header_len: usize,
-    /// Bytes of the whole packet.
+    /// The length of the whole packet in bytes.
     pub packet_len: usize,
 }
 
@@ -39,9 +39,8 @@ pub(crate) fn header(bytes: &[u8], limits: &Limits, dialect: Dialect) -> Result<
     Ok(Some(Header { packet, flags, header_len: 1 + length_bytes, packet_len }))
 }
 
-/// [MQTT-2.2.2-1], [MQTT-2.2.2-2], [MQTT5-2.1.3-1]: flags are as listed. In particular
-/// [MQTT-3.6.1-1], [MQTT-3.8.1-1], [MQTT-3.10.1-1], [MQTT-3.14.1-1] and their twins of MQTT 5, and
-/// [MQTT5-3.15.1-1].
+/// [MQTT-2.2.2-1], [MQTT-2.2.2-2], [MQTT5-2.1.3-1]: flags are as listed. In particular [MQTT-3.6.1-1], [MQTT-3.8.1-1],
+/// [MQTT-3.10.1-1], [MQTT-3.14.1-1] and their MQTT 5 equivalents, and [MQTT5-3.15.1-1].
 fn check_flags(packet: PacketType, flags: u8) -> Result<(), DecodeError> {
     match packet {
         PacketType::Publish => crate::publish::check_flags(flags),
@@ -54,14 +53,14 @@ fn check_flags(packet: PacketType, flags: u8) -> Result<(), DecodeError> {
     }
 }
 
-/// The remaining length and the bytes it takes. Longer forms than needed are accepted, see the
-/// crate's header.
+/// The Remaining Length, and the size of its encoding. Non-minimal encodings are accepted (see the crate
+/// documentation).
 pub(crate) fn remaining_length(bytes: &[u8]) -> Result<Option<(usize, usize)>, DecodeError> {
     let mut value = 0;
-    for (place, byte) in bytes.iter().take(4).enumerate() {
-        value |= usize::from(byte & 0x7f) << (7 * place);
+    for (index, byte) in bytes.iter().take(4).enumerate() {
+        value |= usize::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
-            return Ok(Some((value, place + 1)));
+            return Ok(Some((value, index + 1)));
         }
     }
     if bytes.len() < 4 { Ok(None) } else { Err(DecodeError::RemainingLength) }
@@ -71,12 +70,12 @@ pub(crate) fn remaining_length(bytes: &[u8]) -> Result<Option<(usize, usize)>, D
 mod tests {
     use super::*;
 
-    type Found = Result<Option<usize>, DecodeError>;
+    type FrameLen = Result<Option<usize>, DecodeError>;
 
     #[test]
-    fn lengths_before_the_body_is_there() {
+    fn frame_length_is_known_from_the_fixed_header() {
         let limits = Limits { packet_bytes_max: 2_097_157, ..Limits::default() };
-        let cases: [(&[u8], Found); 12] = [
+        let cases: [(&[u8], FrameLen); 12] = [
             (&[], Ok(None)),
             (&[0x30], Ok(None)),
             (&[0x30, 0x80], Ok(None)),
@@ -98,9 +97,9 @@ mod tests {
         }
     }
 
-    /// Every first byte: PUBLISH has ten flags to choose from, each other type one.
+    /// PUBLISH has ten valid combinations of flags. Every other packet type has one.
     #[test]
-    fn first_bytes() {
+    fn only_valid_types_and_flags_are_accepted() {
         let accepted: Vec<u8> =
             (0..=255).filter(|first| frame_len(&[*first], &Limits::default()).is_ok()).collect();
         let expected = [

@@ -1,23 +1,23 @@
 //! MQTT 3.1.1 and 5, and 3.1 as a [`Dialect`]: packets to and from bytes.
 //!
-//! The gateway calls [`frame_len`] on what a socket has buffered, [`decode`] on a whole packet, and
-//! [`encode`] to answer. The load generator uses the same functions the other way round, as a
-//! client. Nothing is called from here: no sockets, no clock, no session.
+//! The gateway calls [`frame_len`] on what a socket has buffered, [`decode`] on a whole packet, and [`encode`] to
+//! respond. The load generator uses the same functions as a client. The crate does no I/O, and has no clock or session
+//! state.
 //!
 //! Invariants:
-//! 1. Decoding borrows from the input and takes no memory; lists ([`FilterIter`], [`UserProperties`])
-//!    are walked in place. The result of [`decode`] is valid throughout, so walking can't fail.
-//! 2. Any bytes give a packet or a [`DecodeError`], never a panic, never a read over the end.
-//! 3. Encoding appends to the caller's buffer and leaves it as it was on an error.
+//! 1. Decoding borrows from the input and doesn't allocate. Lists ([`FilterIter`], [`UserProperties`]) are iterated in
+//!    place. [`decode`] validates the whole packet, so iteration can't fail.
+//! 2. Any input gives a packet or a [`DecodeError`], never a panic or an out-of-bounds read.
+//! 3. Encoding appends to the caller's buffer and leaves it unchanged on an error.
 //! 4. A packet that only the other side may send is refused ([`Limits::sender`]).
 //!
-//! Clauses of the standards are quoted where they are met: `[MQTT-3.3.1-4]` is one of 3.1.1,
-//! `[MQTT5-3.3.1-4]` one of 5 (`[MQTT3-8.3-4]` is printed so in 3.1.1). Accepted on purpose: a
-//! variable byte integer that isn't in its shortest form (`[MQTT5-1.5.5-1]` binds the sender, and 3.1.1
-//! has no such rule), and an empty response topic, which counts as none.
+//! Clauses of the standards are cited where they are implemented: `[MQTT-3.3.1-4]` is from 3.1.1, and `[MQTT5-3.3.1-4]`
+//! is from MQTT 5 (`[MQTT3-8.3-4]` is spelled that way in 3.1.1). Accepted on purpose: a variable byte integer that
+//! isn't in its shortest form (`[MQTT5-1.5.5-1]` binds the sender, and 3.1.1 has no such rule), and an empty response
+//! topic, which counts as absent.
 //!
-//! Not here: whether a packet is allowed now (packet ids in use, aliases, receive maximum), matching
-//! of topics and filters, what a topic means to an IoT hub.
+//! Not here: whether a packet is allowed now (packet IDs in use, aliases, receive maximum), matching of topics and
+//! filters, what a topic means to an IoT hub.
 #![deny(missing_docs)]
 
 mod acks;

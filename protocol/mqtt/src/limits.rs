@@ -1,22 +1,22 @@
 //! Limits on packets, in addition to those of the standard.
 
-/// Bounds that decoding holds a peer to. They are checked before anything is walked or copied.
+/// The limits that the decoder enforces. They are checked before anything is iterated or copied.
 ///
-/// A listener may pass smaller limits until the peer has proved who it is: CONNECT needs a few KiB.
+/// A listener may pass smaller limits until the peer has authenticated: CONNECT needs a few KiB.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of a whole packet with its header. Default: 320 KiB, a message of 256 KiB (the largest
-    /// an IoT hub takes) and room for topic and properties. Too low refuses big messages, too high
-    /// lets each connection buffer that much.
+    /// The maximum packet size in bytes, including the fixed header. Default: 320 KiB, for a message of 256 KiB (the
+    /// largest that an IoT hub accepts) with its topic and properties. A lower limit rejects large messages. A higher
+    /// limit lets each connection buffer more.
     pub packet_bytes_max: usize,
-    /// Bytes of a topic name or filter. Default: 16 KiB, a property bag of 8 KiB with most characters
-    /// percent-encoded. The standard's own bound of 65,535 holds anyway.
+    /// The maximum length of a topic name or filter in bytes. Default: 16 KiB, for a property bag of 8 KiB with most
+    /// characters percent-encoded. The standard's limit of 65,535 bytes always applies.
     pub topic_bytes_max: usize,
-    /// User properties in one packet (a will's are counted apart). Default: 128.
+    /// The most user properties in one packet (a will's are counted separately). Default: 128.
     pub user_properties_max: usize,
-    /// Filters in one SUBSCRIBE or UNSUBSCRIBE. Default: 128.
+    /// The most topic filters in one SUBSCRIBE or UNSUBSCRIBE. Default: 128.
     pub filters_max: usize,
-    /// The sender of the decoded packets. Default: [`Sender::Client`], so decoding as a broker does; a client must say
+    /// The sender of the decoded packets. Default: [`Sender::Client`], which is right for a server. A client must set
     /// [`Sender::Server`].
     pub sender: Sender,
 }
@@ -46,7 +46,7 @@ impl Default for Limits {
     }
 }
 
-/// The side of a connection that sent a packet. Most packets belong to one side.
+/// The side of a connection that sent a packet. Most packet types are valid in only one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
     /// A device or service that opened the connection.

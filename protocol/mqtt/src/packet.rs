@@ -1,4 +1,4 @@
-//! A packet of either version, and the way from its bytes to it.
+//! The [`Packet`] type for both protocol versions, and its decoder.
 
 use crate::acks::Ack;
 use crate::connack::ConnAck;
@@ -17,46 +17,46 @@ use crate::{DecodeError, Dialect, Limits, PacketType, Sender, Version};
 pub enum Packet<'a> {
     /// A client opens a session.
     Connect(Connect<'a>),
-    /// The server's answer to CONNECT.
+    /// The server's response to CONNECT.
     ConnAck(ConnAck<'a>),
     /// A message.
     Publish(Publish<'a>),
-    /// Answer to a PUBLISH with QoS 1.
+    /// The response to a PUBLISH with QoS 1.
     PubAck(Ack),
-    /// First answer to a PUBLISH with QoS 2.
+    /// The first response to a PUBLISH with QoS 2.
     PubRec(Ack),
-    /// Answer to PUBREC.
+    /// The response to PUBREC.
     PubRel(Ack),
-    /// Answer to PUBREL.
+    /// The response to PUBREL.
     PubComp(Ack),
     /// A client subscribes.
     Subscribe(Subscribe<'a>),
-    /// The server's answer to SUBSCRIBE.
+    /// The server's response to SUBSCRIBE.
     SubAck(SubAck<'a>),
     /// A client ends subscriptions.
     Unsubscribe(Unsubscribe<'a>),
-    /// The server's answer to UNSUBSCRIBE.
+    /// The server's response to UNSUBSCRIBE.
     UnsubAck(UnsubAck<'a>),
-    /// A client is alive.
+    /// A client's Keep Alive request.
     PingReq,
-    /// The server is, too.
+    /// The server's response to PINGREQ.
     PingResp,
     /// The last packet of a connection.
     Disconnect {
         /// The reason code; 0 on 3.1.1.
         reason: u8,
-        /// Seconds that the session outlives the connection, in place of what CONNECT said. Only
-        /// clients send it. Whether it may be raised from zero is the session's matter.
+        /// A Session Expiry Interval in seconds, which replaces the value of CONNECT. Only clients send it. The caller
+        /// must check that it isn't raised from zero.
         session_expiry: Option<u32>,
     },
-    /// MQTT 5: a step of an authentication that takes several.
+    /// MQTT 5: one step of enhanced authentication.
     Auth(Auth<'a>),
 }
 
-/// Decodes one whole packet, exactly the [`crate::frame_len`] bytes of it.
+/// Decodes one whole packet, which must be exactly [`crate::frame_len`] bytes long.
 ///
-/// `version` is `None` before CONNECT: then only CONNECT is accepted, and its level decides. After
-/// that it is the version that CONNECT had. [`Limits::sender`] says whose packets these are.
+/// `version` is `None` before CONNECT: then only CONNECT is accepted, and its protocol level gives the version. After
+/// that, pass the version of the CONNECT. [`Limits::sender`] says which side sent the packet.
 pub fn decode<'a>(
     packet: &'a [u8],
     version: Option<Version>,
@@ -81,12 +81,12 @@ pub(crate) fn decode_in<'a>(
         (PacketType::Connect, None) if limits.sender == Sender::Client => {
             return Connect::decode(body, limits, dialect).map(Packet::Connect);
         }
-        // [MQTT-3.1.0-2], [MQTT5-3.1.0-2]: there is one CONNECT.
+        // [MQTT-3.1.0-2], [MQTT5-3.1.0-2]: a client sends CONNECT only once.
         (PacketType::Connect, Some(_)) if limits.sender == Sender::Client => {
             return Err(DecodeError::SecondConnect);
         }
         (PacketType::Connect, _) => return Err(DecodeError::WrongSender { packet: header.packet }),
-        // [MQTT-3.1.0-1], [MQTT5-3.1.0-1]: it comes first.
+        // [MQTT-3.1.0-1], [MQTT5-3.1.0-1]: CONNECT must be the first packet.
         (packet, None) => return Err(DecodeError::NotConnected { packet }),
         (PacketType::Auth, Some(Version::V311)) => return Err(DecodeError::ReservedType { value: 15 }),
         (_, Some(version)) => version,

@@ -48,7 +48,7 @@ impl PacketType {
         self.into()
     }
 
-    /// The first byte of such a packet; PUBLISH has its own way.
+    /// The first byte of the fixed header. It doesn't apply to PUBLISH, whose flags vary.
     pub(crate) fn first_byte(self) -> u8 {
         let flags = match self {
             PacketType::PubRel | PacketType::Subscribe | PacketType::Unsubscribe => 0b0010,

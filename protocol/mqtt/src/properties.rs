@@ -1,8 +1,8 @@
 //! The wire format of MQTT 5 properties (section 2.2.2).
 //!
-//! [`PropertyReader`] walks a block of them; each packet's file decides which it takes and refuses
-//! the others with [`Property::refused`]. Values and repetitions are checked here, once for all
-//! packets. Encoding writes the same identifiers.
+//! [`PropertyReader`] iterates over a property block. Each packet's decoder accepts its own properties, and rejects the
+//! others with [`Property::refused`]. Values and duplicates are checked here, once for all packets. Encoding writes the
+//! same identifiers.
 
 use crate::reader::Reader;
 use crate::{DecodeError, QoS};
@@ -192,7 +192,7 @@ fn name(id: u8) -> Option<&'static str> {
     })
 }
 
-/// A byte that the standard gives a meaning for 0 and 1 only.
+/// Reads a byte that must be 0 or 1.
 fn flag(block: &mut Reader<'_>, property: &'static str) -> Result<bool, DecodeError> {
     match block.u8(property)? {
         0 => Ok(false),
@@ -201,7 +201,7 @@ fn flag(block: &mut Reader<'_>, property: &'static str) -> Result<bool, DecodeEr
     }
 }
 
-/// A number for which the standard calls 0 a protocol error.
+/// Rejects 0, which is a protocol error for this property.
 fn not_zero<T: Default + PartialEq>(property: &'static str, value: T) -> Result<T, DecodeError> {
     if value == T::default() {
         return Err(DecodeError::PropertyValue { property, value: 0 });
@@ -209,18 +209,18 @@ fn not_zero<T: Default + PartialEq>(property: &'static str, value: T) -> Result<
     Ok(value)
 }
 
-/// Walks a property block and refuses what comes twice.
+/// Iterates over a property block, and rejects duplicate properties.
 #[derive(Debug)]
 pub(crate) struct PropertyReader<'a> {
     block: Reader<'a>,
-    /// Bit `id` is set once the property came; identifiers are below 64.
+    /// Bit `id` is set once the property has been read; identifiers are below 64.
     seen: u64,
     user_count: usize,
     user_count_max: usize,
 }
 
 impl<'a> PropertyReader<'a> {
-    /// A reader of the block behind `body`'s next field, its length.
+    /// Reads the Property Length from `body`, and returns a reader of the block that follows it.
     pub(crate) fn new(
         body: &mut Reader<'a>,
         user_count_max: usize,
@@ -241,8 +241,8 @@ impl<'a> PropertyReader<'a> {
 
     /// The next property.
     ///
-    /// Sections 3.x.2 of MQTT 5: it is a protocol error to include any twice, except user
-    /// properties and, in PUBLISH, subscription identifiers (SUBSCRIBE sees to its own).
+    /// Sections 3.x.2 of MQTT 5: it is a protocol error to include a property twice, except user properties and, in
+    /// PUBLISH, subscription identifiers (the SUBSCRIBE decoder checks for that duplicate).
     pub(crate) fn next(&mut self) -> Result<Option<Property<'a>>, DecodeError> {
         if self.block.is_empty() {
             return Ok(None);
@@ -286,7 +286,7 @@ impl<'a> PropertyReader<'a> {
 mod tests {
     use super::*;
 
-    fn walk(block: &[u8]) -> Result<usize, DecodeError> {
+    fn count_properties(block: &[u8]) -> Result<usize, DecodeError> {
         let mut reader =
             PropertyReader { block: Reader::new(block), seen: 0, user_count: 0, user_count_max: 2 };
         let mut count = 0;
@@ -296,7 +296,7 @@ mod tests {
         Ok(count)
     }
 
-    /// Every identifier with a value of its type reads as the variant that knows its own number.
+    /// Every identifier with a value of its type decodes to the variant with that identifier.
     #[test]
     fn identifiers_and_their_types() {
         let mut known = Vec::new();
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn values_and_repetitions() {
+    fn invalid_values_and_duplicates_are_rejected() {
         let zero = |property| Err(DecodeError::PropertyValue { property, value: 0 });
         let twice = |property| Err(DecodeError::DuplicateProperty { property });
         let cases: [(&[u8], Result<usize, DecodeError>); 15] = [
@@ -342,7 +342,7 @@ mod tests {
             (&[0x02, 0, 0, 0], Err(DecodeError::Truncated { what: "message expiry interval" })),
         ];
         for (block, expected) in cases {
-            assert_eq!(walk(block), expected, "{block:?}");
+            assert_eq!(count_properties(block), expected, "{block:?}");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Properties that may come many times: user properties and subscription identifiers.
+//! Properties that may occur more than once: user properties and subscription identifiers.
 //!
-//! Decoded, they are the property block of the packet, walked again when asked for, so that no list
-//! has to be built. To encode, they are made from a slice of the caller's. Both sorts compare equal if
-//! they hold the same.
+//! A decoded list refers to the packet's property block and parses it on demand, so it needs no allocation. A list for
+//! encoding refers to the caller's slice. Lists of either kind are equal if their items are equal.
 
 use std::fmt;
 use std::slice;
@@ -20,45 +19,45 @@ pub struct SubscriptionIds<'a>(Source<'a, u32>);
 
 #[derive(Clone, Copy)]
 enum Source<'a, T> {
-    /// A property block that was walked once without an error and holds at least one of these.
+    /// A property block that has been validated, and contains at least one item of the list.
     Block(&'a [u8]),
     Slice(&'a [T]),
 }
 
 impl<'a> UserProperties<'a> {
-    /// Those in a property block that has been checked.
+    /// The list in a validated property block, which contains `count` items.
     pub(crate) fn of_block(block: &'a [u8], count: usize) -> UserProperties<'a> {
         if count == 0 { UserProperties::default() } else { UserProperties(Source::Block(block)) }
     }
 
-    /// Name and value of each.
+    /// Iterates over the names and values.
     pub fn iter(&self) -> UserPropertyIter<'a> {
         UserPropertyIter(SourceIter::new(&self.0))
     }
 
-    /// Whether there are none.
+    /// Whether the list is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The value of the first with this name.
+    /// The value of the first property with this name.
     pub fn find(&self, name: &str) -> Option<&'a str> {
         self.iter().find(|(found, _)| *found == name).map(|(_, value)| value)
     }
 }
 
 impl<'a> SubscriptionIds<'a> {
-    /// Those in a property block that has been checked.
+    /// The list in a validated property block, which contains `count` items.
     pub(crate) fn of_block(block: &'a [u8], count: usize) -> SubscriptionIds<'a> {
         if count == 0 { SubscriptionIds::default() } else { SubscriptionIds(Source::Block(block)) }
     }
 
-    /// Each identifier.
+    /// Iterates over the identifiers.
     pub fn iter(&self) -> SubscriptionIdIter<'a> {
         SubscriptionIdIter(SourceIter::new(&self.0))
     }
 
-    /// Whether there are none.
+    /// Whether the list is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -73,11 +72,11 @@ impl<T> Source<'_, T> {
     }
 }
 
-/// Walks [`UserProperties`].
+/// An iterator over [`UserProperties`].
 #[derive(Clone)]
 pub struct UserPropertyIter<'a>(SourceIter<'a, (&'a str, &'a str)>);
 
-/// Walks [`SubscriptionIds`].
+/// An iterator over [`SubscriptionIds`].
 #[derive(Clone)]
 pub struct SubscriptionIdIter<'a>(SourceIter<'a, u32>);
 
@@ -97,7 +96,7 @@ impl<'a, T: Copy> SourceIter<'a, T> {
 
     fn next(&mut self, pick: impl Fn(Property<'a>) -> Option<T>) -> Option<T> {
         match self {
-            // The block was walked before without an error: an error here is its end.
+            // The block has been validated, so an error means that it has ended.
             SourceIter::Block(block) => loop {
                 if let Some(found) = pick(Property::read(block).ok()?) {
                     return Some(found);

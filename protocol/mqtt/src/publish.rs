@@ -1,4 +1,4 @@
-//! PUBLISH: a message, from either side. The packet that all speed is about.
+//! PUBLISH: an application message, from a client or a server. This is the codec's hot path.
 
 use crate::context::Context;
 use crate::properties::{Property, PropertyReader};
@@ -8,18 +8,18 @@ use crate::{DecodeError, Limits, PacketId, PacketType, QoS, Sender, Subscription
 pub(crate) const DUP: u8 = 0b1000;
 const RETAIN: u8 = 0b0001;
 
-/// A message with what its delivery needs. Also what [`crate::encode::publish`] takes.
+/// A PUBLISH packet, decoded or for [`crate::encode::publish`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// Sent again; never with QoS 0.
+    /// The DUP flag: the packet is a retransmission. It is never set with QoS 0.
     pub dup: bool,
-    /// How it is acknowledged.
+    /// The QoS level.
     pub qos: QoS,
-    /// To be kept for later subscribers, or kept from before.
+    /// The RETAIN flag. From a client: retain this message. From a server: this is a retained message.
     pub retain: bool,
-    /// A valid topic name. Empty only if `properties.topic_alias` stands for it.
+    /// A valid topic name. Empty only if `properties.topic_alias` replaces it.
     pub topic: &'a str,
-    /// There exactly if the QoS is 1 or 2.
+    /// Present exactly if the QoS is 1 or 2.
     pub packet_id: Option<PacketId>,
     /// The message's bytes; may be empty.
     pub payload: &'a [u8],
@@ -27,29 +27,29 @@ pub struct Publish<'a> {
     pub properties: PublishProperties<'a>,
 }
 
-/// The properties that a message has, in PUBLISH or as a will. To forward a message to others, take
-/// them over but for `topic_alias` and `subscription_ids`, which belong to one connection.
+/// The properties that a message has, in PUBLISH or as a will. To forward a message to others, copy all of them except
+/// `topic_alias` and `subscription_ids`, which belong to one connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishProperties<'a> {
     /// 1: the payload is text in UTF-8. 0 (or absent): bytes. Not checked against the payload.
     pub payload_format: Option<u8>,
-    /// Seconds that the message lives.
+    /// The Message Expiry Interval in seconds.
     pub message_expiry: Option<u32>,
-    /// Stands for a topic, 1 and up. Never in a will.
+    /// A number that replaces the topic name; at least 1. Never in a will.
     pub topic_alias: Option<u16>,
-    /// Where an answer should go; a valid topic name.
+    /// A valid topic name for the response to this message.
     pub response_topic: Option<&'a str>,
-    /// By which the asker knows the answer.
+    /// Lets the requester match a response to its request.
     pub correlation_data: Option<&'a [u8]>,
     /// The content type of the payload, as defined by the application.
     pub content_type: Option<&'a str>,
-    /// The application's own; they are forwarded in order ([MQTT5-3.3.2-18]).
+    /// Name-value pairs that the application defines. They are forwarded in order ([MQTT5-3.3.2-18]).
     pub user_properties: UserProperties<'a>,
     /// From servers: the identifiers of the subscriptions that matched. Never in a will.
     pub subscription_ids: SubscriptionIds<'a>,
 }
 
-/// The flags of the first byte, before the body is there.
+/// Checks the flags of the fixed header. The body isn't needed for this.
 pub(crate) fn check_flags(flags: u8) -> Result<(), DecodeError> {
     let qos = QoS::from_bits("the qos of a publish", flags >> 1)?; // [MQTT-3.3.1-4], [MQTT5-3.3.1-4]
     if qos == QoS::AtMostOnce && flags & DUP != 0 {
@@ -67,7 +67,7 @@ impl<'a> Publish<'a> {
         let qos = QoS::from_bits("the qos of a publish", flags >> 1)?;
         // [MQTT-3.3.2-1], [MQTT5-3.3.2-1]: the topic comes first.
         let topic = read_topic(context, body)?;
-        // [MQTT-2.3.1-5], [MQTT5-2.2.1-2]: with QoS 0 there is no packet id.
+        // [MQTT-2.3.1-5], [MQTT5-2.2.1-2]: with QoS 0 there is no packet ID.
         let packet_id = match qos {
             QoS::AtMostOnce => None,
             QoS::AtLeastOnce | QoS::ExactlyOnce => Some(context.packet_id(body)?),
@@ -101,7 +101,7 @@ impl<'a> Publish<'a> {
     }
 }
 
-/// The topic: on MQTT 5 it may be empty, if an alias stands for it.
+/// The topic: on MQTT 5 it may be empty, if an alias replaces it.
 fn read_topic<'a>(context: Context<'_>, body: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
     if context.is_v5() && body.rest().starts_with(&[0, 0]) {
         return body.text("topic");
@@ -111,29 +111,29 @@ fn read_topic<'a>(context: Context<'_>, body: &mut Reader<'a>) -> Result<&'a str
 
 impl<'a> PublishProperties<'a> {
     fn decode(body: &mut Reader<'a>, limits: &Limits) -> Result<PublishProperties<'a>, DecodeError> {
-        let mut found = PublishProperties::default();
+        let mut properties = PublishProperties::default();
         let mut reader = PropertyReader::new(body, limits.user_properties_max)?;
         let block = reader.rest();
         if block.is_empty() {
-            return Ok(found);
+            return Ok(properties);
         }
         let mut subscription_count = 0;
         while let Some(property) = reader.next()? {
             match property {
-                Property::TopicAlias(alias) => found.topic_alias = Some(alias),
+                Property::TopicAlias(alias) => properties.topic_alias = Some(alias),
                 // [MQTT5-3.3.4-6]: a client doesn't send one.
                 Property::SubscriptionId(_) if limits.sender == Sender::Server => subscription_count += 1,
-                other => found.take(other, "PUBLISH", limits)?,
+                other => properties.set(other, "PUBLISH", limits)?,
             }
         }
-        found.user_properties = UserProperties::of_block(block, reader.user_count());
-        found.subscription_ids = SubscriptionIds::of_block(block, subscription_count);
-        Ok(found)
+        properties.user_properties = UserProperties::of_block(block, reader.user_count());
+        properties.subscription_ids = SubscriptionIds::of_block(block, subscription_count);
+        Ok(properties)
     }
 
-    /// Takes a property that PUBLISH and wills have in common. User properties are left to the
-    /// caller, who has the whole block.
-    pub(crate) fn take(
+    /// Sets a property that PUBLISH and wills have in common. The caller handles user properties, because it has the
+    /// whole block.
+    pub(crate) fn set(
         &mut self,
         property: Property<'a>,
         packet: &'static str,

@@ -1,6 +1,6 @@
 //! A cursor over the body of one packet: MQTT's own data types, big-endian and length-prefixed.
 //!
-//! It never reads over its end and takes no memory. `what` names the field for the error.
+//! It never reads past the end, and doesn't allocate. `what` names the field for the error.
 
 use crate::DecodeError;
 
@@ -23,15 +23,15 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, what: &'static str, len: usize) -> Result<&'a [u8], DecodeError> {
-        let (found, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::Truncated { what })?;
+        let (bytes, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::Truncated { what })?;
         self.rest = rest;
-        Ok(found)
+        Ok(bytes)
     }
 
     fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], DecodeError> {
-        let (found, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Truncated { what })?;
+        let (bytes, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Truncated { what })?;
         self.rest = rest;
-        Ok(*found)
+        Ok(*bytes)
     }
 
     pub(crate) fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
@@ -48,12 +48,12 @@ impl<'a> Reader<'a> {
 
     /// A variable byte integer: up to four bytes of seven bits, lowest first.
     ///
-    /// Longer forms than needed are accepted, see the crate's header.
+    /// Non-minimal encodings are accepted (see the crate documentation).
     pub(crate) fn varint(&mut self, what: &'static str) -> Result<u32, DecodeError> {
         let mut value = 0;
-        for place in 0..4 {
+        for index in 0..4 {
             let byte = self.u8(what)?;
-            value |= u32::from(byte & 0x7f) << (7 * place);
+            value |= u32::from(byte & 0x7f) << (7 * index);
             if byte & 0x80 == 0 {
                 return Ok(value);
             }
@@ -61,7 +61,7 @@ impl<'a> Reader<'a> {
         Err(DecodeError::BadVarInt { what })
     }
 
-    /// Binary data behind a length of two bytes.
+    /// Binary data with a two-byte length prefix.
     pub(crate) fn binary(&mut self, what: &'static str) -> Result<&'a [u8], DecodeError> {
         let len = self.u16(what)?;
         self.take(what, usize::from(len))
@@ -70,15 +70,15 @@ impl<'a> Reader<'a> {
     /// A string whose characters the caller checks further (topics look for wildcards in the same
     /// pass as for U+0000).
     ///
-    /// [MQTT-1.5.3-1], [MQTT5-1.5.4-1]: it is UTF-8 and holds no surrogates.
-    /// [MQTT-1.5.3-3], [MQTT5-1.5.4-3]: a byte order mark is a character like others and stays.
+    /// [MQTT-1.5.3-1], [MQTT5-1.5.4-1]: it is UTF-8 and contains no surrogates.
+    /// [MQTT-1.5.3-3], [MQTT5-1.5.4-3]: a byte order mark is an ordinary character, and isn't stripped.
     pub(crate) fn text(&mut self, what: &'static str) -> Result<&'a str, DecodeError> {
         std::str::from_utf8(self.binary(what)?).map_err(|_| DecodeError::BadUtf8 { what })
     }
 
     /// A string.
     ///
-    /// [MQTT-1.5.3-2], [MQTT5-1.5.4-2]: it holds no U+0000.
+    /// [MQTT-1.5.3-2], [MQTT5-1.5.4-2]: it contains no U+0000.
     pub(crate) fn string(&mut self, what: &'static str) -> Result<&'a str, DecodeError> {
         let text = self.text(what)?;
         if text.as_bytes().contains(&0) {
@@ -87,12 +87,12 @@ impl<'a> Reader<'a> {
         Ok(text)
     }
 
-    /// A string pair, of which [MQTT5-1.5.7-1] demands the same as of strings.
+    /// A string pair. [MQTT5-1.5.7-1]: both strings follow the rules for strings.
     pub(crate) fn pair(&mut self, what: &'static str) -> Result<(&'a str, &'a str), DecodeError> {
         Ok((self.string(what)?, self.string(what)?))
     }
 
-    /// A block behind a variable byte integer that gives its length.
+    /// A block whose length prefix is a variable byte integer.
     pub(crate) fn block(&mut self, what: &'static str) -> Result<Reader<'a>, DecodeError> {
         let len = self.varint(what)?;
         self.take(what, len as usize).map(Reader::new)
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variable_byte_integers_at_their_edges() {
+    fn variable_byte_integer_boundaries() {
         let cases: [(&[u8], Option<u32>); 10] = [
             (&[0x00], Some(0)),
             (&[0x7f], Some(127)),

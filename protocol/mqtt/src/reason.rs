@@ -1,6 +1,6 @@
 //! Reason codes of MQTT 5 (section 2.4) and return codes of MQTT 3.1.1's CONNACK (section 3.2.2.3).
 //!
-//! Also which codes each packet may carry: decoding refuses others.
+//! This module also defines which codes each packet may carry. The decoder rejects other codes.
 
 use crate::{DecodeError, PacketType, Sender};
 
@@ -10,53 +10,53 @@ pub const SUCCESS: u8 = 0x00;
 pub const GRANTED_QOS_1: u8 = 0x01;
 /// SUBACK: granted QoS 2.
 pub const GRANTED_QOS_2: u8 = 0x02;
-/// DISCONNECT: the client leaves, but its will is to be published.
+/// DISCONNECT: the client disconnects, and the server must publish its will.
 pub const DISCONNECT_WITH_WILL: u8 = 0x04;
-/// PUBACK, PUBREC: accepted, but nobody has subscribed.
+/// PUBACK, PUBREC: accepted, but there are no matching subscribers.
 pub const NO_MATCHING_SUBSCRIBERS: u8 = 0x10;
 /// UNSUBACK: there was no such subscription.
 pub const NO_SUBSCRIPTION_EXISTED: u8 = 0x11;
-/// AUTH: the exchange goes on.
+/// AUTH: continue the authentication.
 pub const CONTINUE_AUTHENTICATION: u8 = 0x18;
-/// AUTH: the client begins another exchange.
+/// AUTH: the client starts a re-authentication.
 pub const RE_AUTHENTICATE: u8 = 0x19;
-/// The sender doesn't say why. Also the failure code of a 3.1.1 SUBACK.
+/// An unspecified error. Also the failure code of a 3.1.1 SUBACK.
 pub const UNSPECIFIED_ERROR: u8 = 0x80;
 /// A packet can't be parsed.
 pub const MALFORMED_PACKET: u8 = 0x81;
-/// A packet breaks a rule or came at the wrong time.
+/// A packet breaks a rule or isn't allowed in the current state.
 pub const PROTOCOL_ERROR: u8 = 0x82;
 /// Valid, but not processed by this implementation.
 pub const IMPLEMENTATION_SPECIFIC_ERROR: u8 = 0x83;
-/// CONNACK: another protocol or version.
+/// CONNACK: the protocol or its version isn't supported.
 pub const UNSUPPORTED_PROTOCOL_VERSION: u8 = 0x84;
-/// CONNACK: the client id isn't allowed.
+/// CONNACK: the client ID isn't allowed.
 pub const CLIENT_IDENTIFIER_NOT_VALID: u8 = 0x85;
 /// CONNACK: user name or password is wrong.
 pub const BAD_USER_NAME_OR_PASSWORD: u8 = 0x86;
-/// The client may not do this.
+/// The client is not authorized.
 pub const NOT_AUTHORIZED: u8 = 0x87;
 /// CONNACK: the server is not available.
 pub const SERVER_UNAVAILABLE: u8 = 0x88;
 /// The server is busy, try again later.
 pub const SERVER_BUSY: u8 = 0x89;
-/// CONNACK: the client was shut out by an operator.
+/// CONNACK: an operator has banned the client.
 pub const BANNED: u8 = 0x8a;
-/// DISCONNECT: the server stops.
+/// DISCONNECT: the server is shutting down.
 pub const SERVER_SHUTTING_DOWN: u8 = 0x8b;
-/// CONNACK, DISCONNECT: the authentication method isn't supported or isn't that of before.
+/// CONNACK, DISCONNECT: the authentication method isn't supported or differs from the method in use.
 pub const BAD_AUTHENTICATION_METHOD: u8 = 0x8c;
-/// DISCONNECT: nothing came for one and a half times the keep alive.
+/// DISCONNECT: no packet arrived for one and a half times the keep alive.
 pub const KEEP_ALIVE_TIMEOUT: u8 = 0x8d;
-/// DISCONNECT: another connection uses the same client id.
+/// DISCONNECT: another connection uses the same client ID.
 pub const SESSION_TAKEN_OVER: u8 = 0x8e;
 /// The topic filter is well formed, but not accepted.
 pub const TOPIC_FILTER_INVALID: u8 = 0x8f;
 /// The topic name is well formed, but not accepted.
 pub const TOPIC_NAME_INVALID: u8 = 0x90;
-/// The packet id is in use.
+/// The packet ID is in use.
 pub const PACKET_IDENTIFIER_IN_USE: u8 = 0x91;
-/// PUBREL, PUBCOMP: the packet id isn't known.
+/// PUBREL, PUBCOMP: the packet ID isn't known.
 pub const PACKET_IDENTIFIER_NOT_FOUND: u8 = 0x92;
 /// DISCONNECT: more messages in flight than the receive maximum.
 pub const RECEIVE_MAXIMUM_EXCEEDED: u8 = 0x93;
@@ -64,7 +64,7 @@ pub const RECEIVE_MAXIMUM_EXCEEDED: u8 = 0x93;
 pub const TOPIC_ALIAS_INVALID: u8 = 0x94;
 /// The packet is above the maximum packet size.
 pub const PACKET_TOO_LARGE: u8 = 0x95;
-/// DISCONNECT: messages come too fast.
+/// DISCONNECT: the message rate is too high.
 pub const MESSAGE_RATE_TOO_HIGH: u8 = 0x96;
 /// A limit set by the implementation or an operator is exceeded.
 pub const QUOTA_EXCEEDED: u8 = 0x97;
@@ -76,15 +76,15 @@ pub const PAYLOAD_FORMAT_INVALID: u8 = 0x99;
 pub const RETAIN_NOT_SUPPORTED: u8 = 0x9a;
 /// The QoS isn't supported.
 pub const QOS_NOT_SUPPORTED: u8 = 0x9b;
-/// Use another server, for now.
+/// Use another server temporarily.
 pub const USE_ANOTHER_SERVER: u8 = 0x9c;
-/// Use another server, from now on.
+/// Use another server permanently.
 pub const SERVER_MOVED: u8 = 0x9d;
 /// Shared subscriptions aren't supported.
 pub const SHARED_SUBSCRIPTIONS_NOT_SUPPORTED: u8 = 0x9e;
-/// Connections are opened too fast.
+/// The connection rate limit is exceeded.
 pub const CONNECTION_RATE_EXCEEDED: u8 = 0x9f;
-/// DISCONNECT: the longest time for a connection is over.
+/// DISCONNECT: the maximum connection time is exceeded.
 pub const MAXIMUM_CONNECT_TIME: u8 = 0xa0;
 /// Subscription identifiers aren't supported.
 pub const SUBSCRIPTION_IDENTIFIERS_NOT_SUPPORTED: u8 = 0xa1;
@@ -125,12 +125,12 @@ pub fn connack_v311(code: u8) -> Option<u8> {
     }
 }
 
-/// Whether a code says that something failed (MQTT 5 section 2.4).
+/// Whether a code indicates a failure (MQTT 5 section 2.4).
 pub fn is_failure(code: u8) -> bool {
     code >= 0x80
 }
 
-/// Refuses a code that the MQTT 5 packet can't carry, or not from this side.
+/// Rejects a code that isn't valid for this MQTT 5 packet and this sender.
 pub(crate) fn check(packet: PacketType, sender: Sender, code: u8) -> Result<(), DecodeError> {
     let allowed = match packet {
         // [MQTT5-3.2.2-8], table 3-1
@@ -150,7 +150,7 @@ pub(crate) fn check(packet: PacketType, sender: Sender, code: u8) -> Result<(), 
         // [MQTT5-3.11.3-2]
         PacketType::UnsubAck => matches!(code, 0x00 | 0x11 | 0x80 | 0x83 | 0x87 | 0x8f | 0x91),
         PacketType::Disconnect => disconnect(sender, code),
-        // [MQTT5-3.15.2-1]: only a client begins again, only a server says that it was a success.
+        // [MQTT5-3.15.2-1]: only a client starts a re-authentication, and only a server reports success.
         PacketType::Auth => match sender {
             Sender::Client => matches!(code, CONTINUE_AUTHENTICATION | RE_AUTHENTICATE),
             Sender::Server => matches!(code, SUCCESS | CONTINUE_AUTHENTICATION),
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_of_3_1_1() {
+    fn reason_codes_map_to_3_1_1_return_codes() {
         let cases = [
             (SUCCESS, Some(0)),
             (UNSUPPORTED_PROTOCOL_VERSION, Some(1)),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_that_one_side_may_not_send() {
+    fn valid_reason_codes_depend_on_the_sender() {
         use PacketType::{Auth, Disconnect, PubAck};
         let cases = [
             (Disconnect, Sender::Client, DISCONNECT_WITH_WILL, true),

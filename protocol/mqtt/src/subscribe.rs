@@ -10,33 +10,33 @@ use crate::{DecodeError, PacketId, QoS, reason, topic};
 pub struct Subscribe<'a> {
     /// For the SUBACK.
     pub packet_id: PacketId,
-    /// MQTT 5: a number, 1 to 268,435,455, that messages of these subscriptions are to carry.
+    /// MQTT 5: the Subscription Identifier, 1 to 268,435,455. The server adds it to matching messages.
     pub subscription_id: Option<u32>,
     /// The topic filters: at least one, and all valid.
     pub filters: FilterIter<'a>,
 }
 
-/// Walks the filters of a SUBSCRIBE with their options; clone it to walk them again.
+/// An iterator over the filters of a SUBSCRIBE and their options. Clone it to iterate again.
 #[derive(Clone, Debug)]
 pub struct FilterIter<'a> {
     rest: Reader<'a>,
     count: usize,
 }
 
-/// How a client wants the messages of one subscription. On 3.1.1 only the QoS is its choice.
+/// The options of one subscription. 3.1.1 has only the QoS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SubscribeOptions {
     /// The highest QoS to deliver with.
     pub qos: QoS,
-    /// Not the client's own messages.
+    /// The client doesn't receive its own messages.
     pub no_local: bool,
     /// Messages keep their retain flag.
     pub retain_as_published: bool,
-    /// Which retained messages to send at once.
+    /// Whether retained messages are sent when the client subscribes.
     pub retain_handling: RetainHandling,
 }
 
-/// When a subscription gets the messages retained before it.
+/// When a SUBSCRIBE makes the server send the matching retained messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RetainHandling {
     /// Always.
@@ -59,19 +59,19 @@ impl<'a> Subscribe<'a> {
 }
 
 fn read_subscription_id(context: Context<'_>, body: &mut Reader<'_>) -> Result<Option<u32>, DecodeError> {
-    let mut found = None;
+    let mut subscription_id = None;
     let mut reader = PropertyReader::new(body, context.limits.user_properties_max)?;
     while let Some(property) = reader.next()? {
         match property {
-            Property::SubscriptionId(_) if found.is_some() => {
+            Property::SubscriptionId(_) if subscription_id.is_some() => {
                 return Err(DecodeError::DuplicateProperty { property: property.name() });
             }
-            Property::SubscriptionId(id) => found = Some(id),
+            Property::SubscriptionId(id) => subscription_id = Some(id),
             Property::User(..) => {}
             other => return Err(other.refused("SUBSCRIBE")),
         }
     }
-    Ok(found)
+    Ok(subscription_id)
 }
 
 /// Checks all filters and counts them.
@@ -97,7 +97,7 @@ fn check_filters(context: Context<'_>, body: &mut Reader<'_>) -> Result<usize, D
 }
 
 impl SubscribeOptions {
-    /// Options with this QoS, else as 3.1.1 has them.
+    /// Options with this QoS. The other options match the behavior of 3.1.1.
     pub fn with_qos(qos: QoS) -> SubscribeOptions {
         SubscribeOptions { qos, ..SubscribeOptions::default() }
     }
@@ -120,7 +120,7 @@ impl SubscribeOptions {
         })
     }
 
-    /// The byte of MQTT 5; its two lowest bits are that of 3.1.1.
+    /// The Subscription Options byte of MQTT 5. 3.1.1 uses only its two lowest bits.
     pub(crate) fn byte(&self) -> u8 {
         self.qos.bits()
             | u8::from(self.no_local) << 2
@@ -132,7 +132,7 @@ impl SubscribeOptions {
 impl<'a> Iterator for FilterIter<'a> {
     type Item = (&'a str, SubscribeOptions);
 
-    /// All were checked when the packet was decoded, so an error here is the end.
+    /// The decoder has validated all filters, so an error means that the list has ended.
     fn next(&mut self) -> Option<(&'a str, SubscribeOptions)> {
         let filter = self.rest.text("topic filter").ok()?;
         let byte = self.rest.u8("subscribe options").ok()?;
@@ -156,12 +156,12 @@ impl PartialEq for FilterIter<'_> {
 
 impl Eq for FilterIter<'_> {}
 
-/// The server's answer to SUBSCRIBE. Its properties are checked, not kept.
+/// The server's response to SUBSCRIBE. Its properties are checked, not kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubAck<'a> {
-    /// The id of the SUBSCRIBE.
+    /// The packet ID of the SUBSCRIBE.
     pub packet_id: PacketId,
-    /// For each filter in its order: the QoS granted, or 0x80 and up for a failure.
+    /// For each filter, in order: the granted QoS, or 0x80 and up for a failure.
     pub codes: &'a [u8],
 }
 

@@ -1,17 +1,17 @@
 //! The rules for topic names and topic filters.
 //!
-//! Decoding calls these for every topic; the broker calls them for topics from elsewhere. Matching a
-//! name against a filter is the broker's.
+//! Decoding calls these for every topic; the broker calls them for topics from elsewhere. The broker also matches names
+//! against filters.
 
 use crate::context::Context;
 use crate::error::FILTER;
 use crate::reader::Reader;
 use crate::{DecodeError, Limits, TopicError};
 
-/// The bytes that the standards allow in a topic (a length of two bytes).
+/// The maximum length of a topic in bytes, which its two-byte length prefix allows.
 const TOPIC_BYTES_MAX: usize = 65_535;
 
-/// The beginning of a shared subscription's filter, MQTT 5 section 4.8.2.
+/// The prefix of a shared subscription's filter, MQTT 5 section 4.8.2.
 const SHARE: &str = "$share/";
 
 /// Checks a topic name, to which messages are published.
@@ -21,7 +21,7 @@ pub fn validate_topic_name(topic: &str) -> Result<(), TopicError> {
     check_length(topic)?;
     let mut nul = false;
     let mut wildcard = false;
-    // No early exit, so that the compiler may look at many bytes at once.
+    // No early exit, so that the compiler can vectorize the loop.
     for byte in topic.bytes() {
         nul |= byte == 0;
         wildcard |= byte == b'+' || byte == b'#';
@@ -53,13 +53,13 @@ pub fn validate_topic_filter(filter: &str) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// Takes a shared subscription's filter `$share/group/filter` apart into group and filter (MQTT 5).
-/// `Ok(None)` for a filter that doesn't begin with `$share/`. The inner filter is checked too.
+/// Splits a shared subscription's filter `$share/group/filter` into the share name and the filter (MQTT 5). `Ok(None)`
+/// for a filter that doesn't begin with `$share/`. The inner filter is checked too.
 pub fn split_shared(filter: &str) -> Result<Option<(&str, &str)>, TopicError> {
     let Some(shared) = filter.strip_prefix(SHARE) else { return Ok(None) };
-    // [MQTT5-4.8.2-2]: the group name is followed by / and a filter.
+    // [MQTT5-4.8.2-2]: the share name is followed by / and a filter.
     let (group, inner) = shared.split_once('/').ok_or(TopicError::ShareName)?;
-    // [MQTT5-4.8.2-1], [MQTT5-4.8.2-2]: the group name is not empty and holds no wildcards.
+    // [MQTT5-4.8.2-1], [MQTT5-4.8.2-2]: the share name is not empty and contains no wildcards.
     if group.is_empty() || group.contains(['+', '#']) || inner.is_empty() {
         return Err(TopicError::ShareName);
     }
@@ -95,7 +95,7 @@ pub(crate) fn check_name(what: &'static str, topic: &str, limits: &Limits) -> Re
     validate_topic_name(topic).map_err(|fault| refused(what, fault))
 }
 
-/// Reads a topic filter from a packet, and whether it is that of a shared subscription.
+/// Reads a topic filter from a packet, and returns whether it is a shared subscription.
 ///
 /// [MQTT-3.8.3-1], [MQTT-3.10.3-1], [MQTT5-3.8.3-1], [MQTT5-3.10.3-1]: it is UTF-8.
 pub(crate) fn read_filter<'a>(
@@ -105,7 +105,7 @@ pub(crate) fn read_filter<'a>(
     let filter = body.text(FILTER)?;
     check_limit(FILTER, filter, context.limits)?;
     validate_topic_filter(filter).map_err(|fault| refused(FILTER, fault))?;
-    // 3.1.1 has no shared subscriptions, there `$share` is a level like others.
+    // 3.1.1 has no shared subscriptions, so `$share` is an ordinary topic level there.
     let shared = context.is_v5() && split_shared(filter).map_err(|fault| refused(FILTER, fault))?.is_some();
     Ok((filter, shared))
 }
@@ -117,7 +117,7 @@ fn check_limit(what: &'static str, topic: &str, limits: &Limits) -> Result<(), D
     Ok(())
 }
 
-/// U+0000 makes any string malformed ([MQTT-1.5.3-2], [MQTT5-1.5.4-2]); the rest is about topics.
+/// U+0000 makes any string malformed ([MQTT-1.5.3-2], [MQTT5-1.5.4-2]). The other errors are specific to topics.
 #[cold]
 fn refused(what: &'static str, fault: TopicError) -> DecodeError {
     match fault {

@@ -9,7 +9,7 @@ use crate::DecodeError;
 pub struct PacketId(NonZeroU16);
 
 impl PacketId {
-    /// The highest one.
+    /// The highest packet ID.
     pub const MAX: PacketId = PacketId(NonZeroU16::MAX);
 
     /// An id, unless `value` is zero.
@@ -36,7 +36,7 @@ pub enum QoS {
 }
 
 impl QoS {
-    /// The QoS of two bits; `what` names the field for the error.
+    /// Decodes a QoS from the two lowest bits; `what` names the field for the error.
     ///
     /// [MQTT-3.3.1-4], [MQTT-3.1.2-14], [MQTT5-3.3.1-4], [MQTT5-3.1.2-12]: 3 is not a QoS.
     pub(crate) fn from_bits(what: &'static str, bits: u8) -> Result<QoS, DecodeError> {

@@ -14,7 +14,7 @@ pub struct Unsubscribe<'a> {
     pub filters: TopicFilterIter<'a>,
 }
 
-/// Walks the filters of an UNSUBSCRIBE; clone it to walk them again.
+/// An iterator over the filters of an UNSUBSCRIBE. Clone it to iterate again.
 #[derive(Clone, Debug)]
 pub struct TopicFilterIter<'a> {
     rest: Reader<'a>,
@@ -57,7 +57,7 @@ impl<'a> Unsubscribe<'a> {
 impl<'a> Iterator for TopicFilterIter<'a> {
     type Item = &'a str;
 
-    /// All were checked when the packet was decoded, so an error here is the end.
+    /// The decoder has validated all filters, so an error means that the list has ended.
     fn next(&mut self) -> Option<&'a str> {
         let filter = self.rest.text("topic filter").ok()?;
         self.count -= 1;
@@ -79,12 +79,12 @@ impl PartialEq for TopicFilterIter<'_> {
 
 impl Eq for TopicFilterIter<'_> {}
 
-/// The server's answer to UNSUBSCRIBE. Its properties are checked, not kept.
+/// The server's response to UNSUBSCRIBE. Its properties are checked, not kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnsubAck<'a> {
-    /// The id of the UNSUBSCRIBE.
+    /// The packet ID of the UNSUBSCRIBE.
     pub packet_id: PacketId,
-    /// MQTT 5: a code for each filter in its order. 3.1.1: none.
+    /// MQTT 5: a code for each filter, in order. 3.1.1: none.
     pub codes: &'a [u8],
 }
 

@@ -3,7 +3,7 @@
 /// The protocol name and level of MQTT 3.1.
 pub(crate) const V31: (&[u8], u8) = (b"MQIsdp", 3);
 
-/// The version of the protocol that a connection speaks, fixed by its CONNECT.
+/// The protocol version of a connection, set by its CONNECT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Version {
     /// MQTT 3.1.1, protocol level 4.
@@ -21,7 +21,7 @@ impl Version {
         }
     }
 
-    /// The version with this protocol level, if it is spoken here.
+    /// The version with this protocol level, if it is supported.
     pub fn from_level(level: u8) -> Option<Version> {
         match level {
             4 => Some(Version::V311),

@@ -5,7 +5,7 @@ use crate::connect::BRIDGE;
 use crate::properties::id;
 use crate::{Connect, ConnectProperties, EncodeError, PacketId, PacketType, SubscribeOptions, Version, Will};
 
-/// CONNECT, of the version that it holds. On 3.1.1 the properties are left out.
+/// CONNECT, in the version of `connect`. On 3.1.1 the properties are left out.
 pub fn connect(out: &mut Vec<u8>, connect: &Connect<'_>) -> Result<(), EncodeError> {
     let v5 = connect.version == Version::V5;
     if !v5 && connect.password.is_some() && connect.username.is_none() {
@@ -39,30 +39,30 @@ pub fn connect(out: &mut Vec<u8>, connect: &Connect<'_>) -> Result<(), EncodeErr
 }
 
 /// Writes the properties that differ from the standard's defaults.
-fn connect_properties(out: &mut Vec<u8>, found: &ConnectProperties<'_>) -> Result<(), EncodeError> {
+fn connect_properties(out: &mut Vec<u8>, values: &ConnectProperties<'_>) -> Result<(), EncodeError> {
     let default = ConnectProperties::default();
     let changed = |value, default| if value == default { None } else { Some(value) };
-    let expiry = found.session_expiry;
+    let expiry = values.session_expiry;
     properties::u32(out, id::SESSION_EXPIRY, (expiry != default.session_expiry).then_some(expiry));
-    properties::u16(out, id::RECEIVE_MAXIMUM, changed(found.receive_maximum, default.receive_maximum));
-    properties::u32(out, id::MAXIMUM_PACKET_SIZE, found.maximum_packet_size);
-    let alias = found.topic_alias_maximum;
+    properties::u16(out, id::RECEIVE_MAXIMUM, changed(values.receive_maximum, default.receive_maximum));
+    properties::u32(out, id::MAXIMUM_PACKET_SIZE, values.maximum_packet_size);
+    let alias = values.topic_alias_maximum;
     properties::u16(out, id::TOPIC_ALIAS_MAXIMUM, changed(alias, default.topic_alias_maximum));
-    let no_problems = (!found.request_problem_information).then_some(false);
-    properties::flag(out, id::REQUEST_PROBLEM_INFORMATION, no_problems);
-    let responses = found.request_response_information.then_some(true);
-    properties::flag(out, id::REQUEST_RESPONSE_INFORMATION, responses);
-    properties::authentication(out, found.authentication_method, found.authentication_data)?;
-    properties::user(out, &found.user_properties)
+    let problem_information = (!values.request_problem_information).then_some(false);
+    properties::flag(out, id::REQUEST_PROBLEM_INFORMATION, problem_information);
+    let response_information = values.request_response_information.then_some(true);
+    properties::flag(out, id::REQUEST_RESPONSE_INFORMATION, response_information);
+    properties::authentication(out, values.authentication_method, values.authentication_data)?;
+    properties::user(out, &values.user_properties)
 }
 
 /// A will has no topic alias and no subscription identifiers: those are left out.
 fn will_properties(out: &mut Vec<u8>, will: &Will<'_>) -> Result<(), EncodeError> {
     properties::u32(out, id::WILL_DELAY, (will.delay > 0).then_some(will.delay));
-    let mut own = will.properties;
-    own.topic_alias = None;
-    own.subscription_ids = Default::default();
-    own.write(out)
+    let mut publish_properties = will.properties;
+    publish_properties.topic_alias = None;
+    publish_properties.subscription_ids = Default::default();
+    publish_properties.write(out)
 }
 
 /// SUBSCRIBE. On 3.1.1 the subscription identifier and all options but the QoS are left out.

@@ -1,12 +1,12 @@
-//! The parts that packets are written from.
+//! Writes the fixed header, MQTT's data types and properties.
 
 use super::REMAINING_MAX;
 use crate::{EncodeError, PacketType};
 
-/// Bytes of the longest variable byte integer.
+/// The size of the longest variable byte integer, in bytes.
 const VARINT_BYTES_MAX: usize = 4;
 
-/// One packet whose length is known when its body is written. On an error `out` is as before.
+/// Writes a packet whose length is known only after its body is written. On an error `out` is unchanged.
 pub(super) fn frame(
     out: &mut Vec<u8>,
     packet: PacketType,
@@ -14,11 +14,11 @@ pub(super) fn frame(
 ) -> Result<(), EncodeError> {
     let start = out.len();
     out.push(packet.first_byte());
-    let done = with_length(out, packet.name(), body);
-    if done.is_err() {
+    let result = with_length(out, packet.name(), body);
+    if result.is_err() {
         out.truncate(start);
     }
-    done
+    result
 }
 
 /// Writes the output of `body`, preceded by its length.
@@ -39,15 +39,15 @@ fn with_length(
     out.copy_within(body_start.., start + length_bytes);
     out.truncate(start + length_bytes + len);
     let mut rest = len;
-    for (place, byte) in out[start..start + length_bytes].iter_mut().enumerate() {
-        let more = if place + 1 < length_bytes { 0x80 } else { 0 };
-        *byte = (rest & 0x7f) as u8 | more;
+    for (index, byte) in out[start..start + length_bytes].iter_mut().enumerate() {
+        let continuation = if index + 1 < length_bytes { 0x80 } else { 0 };
+        *byte = (rest & 0x7f) as u8 | continuation;
         rest >>= 7;
     }
     Ok(())
 }
 
-/// Bytes of a variable byte integer.
+/// The encoded size of a variable byte integer, in bytes.
 pub(super) fn varint_len(value: usize) -> usize {
     match value {
         0..=0x7f => 1,
@@ -77,14 +77,14 @@ pub(super) fn put_binary(out: &mut Vec<u8>, what: &'static str, data: &[u8]) -> 
     Ok(())
 }
 
-/// Properties of MQTT 5; what is absent is left out.
+/// Writes MQTT 5 properties. Absent values are omitted.
 pub(super) mod properties {
     use super::{put_binary, put_string, put_varint, with_length};
     use crate::encode::REMAINING_MAX;
     use crate::properties::id;
     use crate::{EncodeError, UserProperties};
 
-    /// A property block behind its length.
+    /// Writes a property block, preceded by its length.
     pub(in crate::encode) fn block(
         out: &mut Vec<u8>,
         write: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,

@@ -1,5 +1,5 @@
-//! Every clause that decoding has to enforce, with the smallest packet that breaks it. Those of
-//! CONNECT are in `clauses_connect.rs`.
+//! Every clause that decoding has to enforce, with the smallest packet that breaks it. The clauses of CONNECT are in
+//! `clauses_connect.rs`.
 
 use fleetline_mqtt::{
     DecodeError, EncodeError, Limits, PacketId, PacketType, Publish, QoS, Sender, SubscribeOptions,
@@ -11,7 +11,7 @@ use crate::integration::kit::{connect, packet, read, text};
 const V311: Version = Version::V311;
 const V5: Version = Version::V5;
 
-/// A packet that must be refused: what it breaks, its bytes, the error and the reason code.
+/// A packet that must be refused: the clause that it violates, its bytes, the error and the reason code.
 pub struct Case {
     clause: &'static str,
     version: Version,
@@ -86,18 +86,19 @@ fn fixed_header() {
     check(&cases);
 }
 
-/// [MQTT-3.1.0-1], [MQTT-3.1.0-2]: CONNECT comes first, and once. And each side sends its own.
+/// [MQTT-3.1.0-1], [MQTT-3.1.0-2]: CONNECT is the first packet, and is sent only once. Each side may send only its own
+/// packet types.
 #[test]
 fn order_and_direction() {
     let client = Limits::default();
     let server = Limits::from_server();
-    let hello = connect(4, 2, &[&text("d")]);
+    let connect_packet = connect(4, 2, &[&text("d")]);
     let ping = [0xc0, 0];
     let cases: [(&[u8], Option<Version>, &Limits, DecodeError); 7] = [
         (&ping, None, &client, DecodeError::NotConnected { packet: PacketType::PingReq }),
         (&[0x20, 2, 0, 0], None, &server, DecodeError::NotConnected { packet: PacketType::ConnAck }),
-        (&hello, Some(V311), &client, DecodeError::SecondConnect),
-        (&hello, None, &server, DecodeError::WrongSender { packet: PacketType::Connect }),
+        (&connect_packet, Some(V311), &client, DecodeError::SecondConnect),
+        (&connect_packet, None, &server, DecodeError::WrongSender { packet: PacketType::Connect }),
         (&ping, Some(V5), &server, DecodeError::WrongSender { packet: PacketType::PingReq }),
         (&[0xd0, 0], Some(V5), &client, DecodeError::WrongSender { packet: PacketType::PingResp }),
         (&[0xe0, 0], Some(V311), &server, DecodeError::WrongSender { packet: PacketType::Disconnect }),
@@ -106,8 +107,8 @@ fn order_and_direction() {
         assert_eq!(error.reason(), reason::PROTOCOL_ERROR);
         assert_eq!(decode(bytes, version, limits), Err(error));
     }
-    let cut = decode(&[0xc0, 0, 0xc0], Some(V5), &client);
-    assert_eq!(cut, Err(DecodeError::FrameLength { frame: 2, given: 3 }));
+    let bad_length = decode(&[0xc0, 0, 0xc0], Some(V5), &client);
+    assert_eq!(bad_length, Err(DecodeError::FrameLength { frame: 2, given: 3 }));
 }
 
 #[test]
@@ -182,8 +183,8 @@ fn acknowledgements() {
     for (first, packet) in [(0x40, PubAck), (0x50, PubRec), (0x62, PubRel), (0x70, PubComp)] {
         let zero = DecodeError::PacketIdZero { packet };
         cases.extend(both("2.3.1", vec![first, 2, 0, 0], zero, 0x82));
-        let cut = DecodeError::Truncated { what: "packet id" };
-        cases.extend(both("2.3.1", vec![first, 1, 0], cut, 0x81));
+        let bad_length = DecodeError::Truncated { what: "packet id" };
+        cases.extend(both("2.3.1", vec![first, 1, 0], bad_length, 0x81));
         let trailing = DecodeError::Trailing { packet, count: 1 };
         cases.push(from_client("3.4", V311, vec![first, 3, 0, 1, 0], trailing, 0x81));
         // [MQTT5-3.4.2-1], [MQTT5-3.5.2-1], [MQTT5-3.6.2-1], [MQTT5-3.7.2-1]
@@ -269,7 +270,7 @@ fn subscribe() {
         cases.push(from_client(clause, V5, bytes, error, reason));
     }
     check(&cases);
-    // 3.1.1 has no shared subscriptions: their names are names like others.
+    // 3.1.1 has no shared subscriptions: a filter with `$share/` is an ordinary filter.
     let plain = packet(first, &[&[0, 1], &text("$share//a"), &[0]]);
     assert!(read(&plain, V311, Sender::Client).is_ok());
 }
@@ -326,7 +327,7 @@ fn disconnect_auth_and_pings() {
 
 /// The server's packets that a client refuses.
 #[test]
-fn answers_of_a_server() {
+fn invalid_server_responses_are_rejected() {
     use PacketType::{ConnAck, SubAck, UnsubAck};
     let flags = |flags| DecodeError::ConnAckFlags { flags };
     let code = |packet, value| DecodeError::BadReason { packet, value };
@@ -390,7 +391,7 @@ fn limits() {
 
 /// A packet that can't be encoded leaves the buffer unchanged.
 #[test]
-fn encoding_refuses_what_does_not_fit() {
+fn encoding_errors_leave_the_buffer_unchanged() {
     let long = "x".repeat(65_536);
     let id = PacketId::new(1).unwrap();
     let no_id = Publish { qos: QoS::AtLeastOnce, topic: "a", ..Publish::default() };
@@ -398,15 +399,15 @@ fn encoding_refuses_what_does_not_fit() {
     let filter = [("a", SubscribeOptions::default())];
     let too_long = |what| Err(EncodeError::FieldTooLong { what, bytes: 65_536 });
     type Encode<'e> = &'e dyn Fn(&mut Vec<u8>) -> Result<(), EncodeError>;
-    let mut alone = fleetline_mqtt::Connect::new(V311, "d");
-    alone.password = Some(b"p");
-    let mut reasons = fleetline_mqtt::ConnAck::new(V5, 0);
-    reasons.reason_string = Some(&long);
+    let mut password_only = fleetline_mqtt::Connect::new(V311, "d");
+    password_only.password = Some(b"p");
+    let mut long_reason = fleetline_mqtt::ConnAck::new(V5, 0);
+    long_reason.reason_string = Some(&long);
     let cases: [(Encode<'_>, Result<(), EncodeError>); 9] = [
         (&|out| encode::publish(out, V311, &no_id), Err(EncodeError::PacketIdMissing)),
         (&|out| encode::publish(out, V5, &long_topic), too_long("topic")),
-        (&|out| encode::connack(out, &reasons), too_long("reason string")),
-        (&|out| encode::connect(out, &alone), Err(EncodeError::PasswordAlone)),
+        (&|out| encode::connack(out, &long_reason), too_long("reason string")),
+        (&|out| encode::connect(out, &password_only), Err(EncodeError::PasswordAlone)),
         (&|out| encode::subscribe(out, V5, id, None, &[]), Err(EncodeError::NoFilters)),
         (&|out| encode::unsubscribe(out, V5, id, &[]), Err(EncodeError::NoFilters)),
         (&|out| encode::unsubscribe(out, V5, id, &[&long]), too_long("topic filter")),

@@ -13,13 +13,13 @@ fn connect_header() {
     let malformed = reason::MALFORMED_PACKET;
     let unsupported = reason::UNSUPPORTED_PROTOCOL_VERSION;
     let flags = |fault| DecodeError::ConnectFlags { fault };
-    let hello = |name: &str, level: u8| packet(0x10, &[&text(name), &[level, 2, 0, 60], &text("d")]);
+    let connect_with = |name: &str, level: u8| packet(0x10, &[&text(name), &[level, 2, 0, 60], &text("d")]);
     let mut cases = vec![
-        from_client("MQTT-3.1.2-1", V311, hello("mqtt", 4), DecodeError::ProtocolName, unsupported),
+        from_client("MQTT-3.1.2-1", V311, connect_with("mqtt", 4), DecodeError::ProtocolName, unsupported),
         from_client(
             "MQTT-3.1.2-2, 3.1",
             V311,
-            hello("MQIsdp", 3),
+            connect_with("MQIsdp", 3),
             DecodeError::UnsupportedVersion { level: 3 },
             unsupported,
         ),
@@ -40,11 +40,11 @@ fn connect_header() {
     ];
     for level in [0, 3, 6, 0x85, 255] {
         let error = DecodeError::UnsupportedVersion { level };
-        cases.push(from_client("MQTT-3.1.2-2", V311, hello("MQTT", level), error, unsupported));
+        cases.push(from_client("MQTT-3.1.2-2", V311, connect_with("MQTT", level), error, unsupported));
     }
     for level in [4, 5] {
         let properties: &[u8] = if level == 5 { &[0] } else { &[] };
-        let hello = |flags: u8| connect(level, flags, &[properties, &text("d")]);
+        let connect_with = |flags: u8| connect(level, flags, &[properties, &text("d")]);
         let version = Version::from_level(level).unwrap();
         for (clause, bits, error) in [
             ("MQTT-3.1.2-3", 0b0000_0011, flags("the reserved one is set")),
@@ -62,17 +62,17 @@ fn connect_header() {
             ),
             ("MQTT-3.1.2-19", 0b1000_0010, DecodeError::Truncated { what: "user name" }),
         ] {
-            cases.push(from_client(clause, version, hello(bits), error, malformed));
+            cases.push(from_client(clause, version, connect_with(bits), error, malformed));
         }
-        let surplus = connect(level, 2, &[properties, &text("d"), &text("user")]);
+        let trailing = connect(level, 2, &[properties, &text("d"), &text("user")]);
         let error = DecodeError::Trailing { packet: PacketType::Connect, count: 6 };
-        cases.push(from_client("MQTT-3.1.2-18, MQTT5-3.1.2-16", version, surplus, error, malformed));
+        cases.push(from_client("MQTT-3.1.2-18, MQTT5-3.1.2-16", version, trailing, error, malformed));
         let password = connect(level, 0b1100_0010, &[properties, &text("d"), &text("user")]);
         let error = DecodeError::Truncated { what: "password" };
         cases.push(from_client("MQTT-3.1.2-21, MQTT5-3.1.2-19", version, password, error, malformed));
     }
     check(&cases);
-    // MQTT 5 has no rule against a password alone, nor against an empty client id.
+    // MQTT 5 allows a password without a user name, and an empty client ID.
     assert!(read(&connect(5, 0b0100_0000, &[&[0], &text(""), &text("p")]), V5, Sender::Client).is_ok());
     assert!(read(&connect(4, 2, &[&text("")]), V311, Sender::Client).is_ok());
 }
@@ -89,15 +89,21 @@ fn connect_payload() {
     for level in [4, 5] {
         let version = Version::from_level(level).unwrap();
         let properties: &[u8] = if level == 5 { &[0] } else { &[] };
-        let hello = |flags: u8, parts: &[&[u8]]| connect(level, flags, &[properties, &parts.concat()]);
-        let with_will = |topic: &[u8]| hello(will, &[&text("d"), properties, &text(topic), &text("payload")]);
+        let connect_with = |flags: u8, parts: &[&[u8]]| connect(level, flags, &[properties, &parts.concat()]);
+        let with_will =
+            |topic: &[u8]| connect_with(will, &[&text("d"), properties, &text(topic), &text("payload")]);
         let topic = |fault| DecodeError::BadTopic { what: "will topic", fault };
         for (clause, bytes, error, reason) in [
-            ("MQTT-3.1.3-4, MQTT-1.5.3-1", hello(2, &[&text(surrogate)]), utf8("client id"), malformed),
-            ("MQTT-1.5.3-2, MQTT5-1.5.4-2", hello(2, &[&text("a\0")]), nul("client id"), malformed),
+            (
+                "MQTT-3.1.3-4, MQTT-1.5.3-1",
+                connect_with(2, &[&text(surrogate)]),
+                utf8("client id"),
+                malformed,
+            ),
+            ("MQTT-1.5.3-2, MQTT5-1.5.4-2", connect_with(2, &[&text("a\0")]), nul("client id"), malformed),
             (
                 "MQTT-3.1.3-11, MQTT5-3.1.3-12",
-                hello(user, &[&text("d"), &text([0xff])]),
+                connect_with(user, &[&text("d"), &text([0xff])]),
                 utf8("user name"),
                 malformed,
             ),
@@ -114,7 +120,8 @@ fn connect_payload() {
 
 #[test]
 fn connect_properties() {
-    let hello = |properties: &[u8]| connect(5, 2, &[&[properties.len() as u8], properties, &text("d")]);
+    let connect_with =
+        |properties: &[u8]| connect(5, 2, &[&[properties.len() as u8], properties, &text("d")]);
     let will = |properties: &[u8]| {
         let parts: [&[u8]; 6] =
             [&[0], &text("d"), &[properties.len() as u8], properties, &text("t"), &text("p")];
@@ -126,16 +133,16 @@ fn connect_properties() {
     let twice = |property| (DecodeError::DuplicateProperty { property }, reason::PROTOCOL_ERROR);
     let no_method = (DecodeError::AuthMethodMissing { packet: PacketType::Connect }, reason::PROTOCOL_ERROR);
     let two = (DecodeError::PropertyValue { property: "request problem information", value: 2 }, 0x82);
-    let cut = (DecodeError::Truncated { what: "properties" }, reason::MALFORMED_PACKET);
+    let truncated = (DecodeError::Truncated { what: "properties" }, reason::MALFORMED_PACKET);
     let varint = (DecodeError::BadVarInt { what: "properties" }, reason::MALFORMED_PACKET);
     let cases = [
-        ("3.1.2.11.3", hello(&[0x21, 0, 0]), zero("receive maximum")),
-        ("3.1.2.11.4", hello(&[0x27, 0, 0, 0, 0]), zero("maximum packet size")),
-        ("3.1.2.11.2", hello(&[0x11, 0, 0, 0, 1, 0x11, 0, 0, 0, 2]), twice("session expiry interval")),
-        ("3.1.2.11.7", hello(&[0x17, 2]), two),
-        ("3.1.2.11.10", hello(&[0x16, 0, 1, 5]), no_method),
-        ("2.2.2.2", hello(&[0x23, 0, 1]), not_allowed("topic alias", "CONNECT")),
-        ("2.2.2.2", hello(&[0x18, 0, 0, 0, 1]), not_allowed("will delay interval", "CONNECT")),
+        ("3.1.2.11.3", connect_with(&[0x21, 0, 0]), zero("receive maximum")),
+        ("3.1.2.11.4", connect_with(&[0x27, 0, 0, 0, 0]), zero("maximum packet size")),
+        ("3.1.2.11.2", connect_with(&[0x11, 0, 0, 0, 1, 0x11, 0, 0, 0, 2]), twice("session expiry interval")),
+        ("3.1.2.11.7", connect_with(&[0x17, 2]), two),
+        ("3.1.2.11.10", connect_with(&[0x16, 0, 1, 5]), no_method),
+        ("2.2.2.2", connect_with(&[0x23, 0, 1]), not_allowed("topic alias", "CONNECT")),
+        ("2.2.2.2", connect_with(&[0x18, 0, 0, 0, 1]), not_allowed("will delay interval", "CONNECT")),
         ("2.2.2.2", will(&[0x23, 0, 1]), not_allowed("topic alias", "a will")),
         ("2.2.2.2", will(&[0x0b, 1]), not_allowed("subscription identifier", "a will")),
         ("2.2.2.2", will(&[0x11, 0, 0, 0, 1]), not_allowed("session expiry interval", "a will")),
@@ -145,11 +152,11 @@ fn connect_properties() {
             will(&[0x08, 0, 1, b'#']),
             (DecodeError::BadTopic { what: "response topic", fault: TopicError::Wildcard }, 0x90),
         ),
-        ("2.2.2.1 length beyond the packet", connect(5, 2, &[&[99], &text("d")]), cut),
+        ("2.2.2.1 length beyond the packet", connect(5, 2, &[&[99], &text("d")]), truncated),
         ("1.5.5", connect(5, 2, &[&[0x80, 0x80, 0x80, 0x80, 0x00], &text("d")]), varint),
         (
             "MQTT5-1.5.7-1",
-            hello(&[0x26, 0, 1, b'k', 0, 1, 0xff]),
+            connect_with(&[0x26, 0, 1, b'k', 0, 1, 0xff]),
             (DecodeError::BadUtf8 { what: "user property" }, reason::MALFORMED_PACKET),
         ),
     ];

@@ -14,15 +14,15 @@ use proptest::test_runner::TestRunner;
 use crate::integration::generate::{Wire, wire};
 use crate::integration::kit::{packet, read, text};
 
-/// Why we refuse what the other accepts. Each line is a rule of the standard that we enforce when
-/// decoding, while the other leaves it to its connection, to its caller, or out.
+/// Why this decoder rejects a packet that the other implementation accepts. Each case is a rule of the standard. The
+/// other implementation checks it in its connection layer, leaves it to its caller, or ignores it.
 fn stricter(version: Version, error: &DecodeError) -> Option<&'static str> {
     let v311 = version == Version::V311;
     Some(match error {
         // Topic names and filters: wildcards, emptiness, shared subscriptions.
         DecodeError::BadTopic { .. } => "topics",
         DecodeError::NoLocalOnShared => "no-local on a shared subscription",
-        // [MQTT5-3.3.4-6], [MQTT5-3.14.2-2] and the codes of one side need to know who sends.
+        // [MQTT5-3.3.4-6], [MQTT5-3.14.2-2] and the valid reason codes depend on the sender.
         DecodeError::PropertyNotAllowed { property: "subscription identifier", packet: "PUBLISH" } => {
             "subscription identifier from a client"
         }
@@ -30,7 +30,7 @@ fn stricter(version: Version, error: &DecodeError) -> Option<&'static str> {
             "session expiry from a server"
         }
         DecodeError::BadReason { .. } => "codes of the other side",
-        // An alias may stand for a topic, but something must.
+        // A PUBLISH needs a topic name or a topic alias.
         DecodeError::TopicMissing => "neither topic nor alias",
         // Flags of CONNECT that contradict each other.
         DecodeError::ConnectFlags { .. } => "connect flags",
@@ -53,14 +53,14 @@ fn stricter(version: Version, error: &DecodeError) -> Option<&'static str> {
     })
 }
 
-/// Why we accept what the other refuses.
-fn laxer(found: &Packet<'_>) -> Option<&'static str> {
+/// Why this decoder accepts a packet that the other implementation rejects.
+fn more_lenient(found: &Packet<'_>) -> Option<&'static str> {
     match found {
         // MQTT 5 section 3.1.2.9 allows a password without a user name.
         Packet::Connect(connect) if connect.password.is_some() && connect.username.is_none() => {
             Some("a password without a user name")
         }
-        // The bit by which brokers of 3.1.1 know each other stands in no standard.
+        // The bridge bit of 3.1.1 is a convention, and isn't in the standard.
         Packet::Connect(connect) if connect.properties.is_bridge => Some("a bridge"),
         _ => None,
     }
@@ -109,17 +109,17 @@ fn other_accepts(version: Version, first: u8, body: &[u8]) -> bool {
     }
 }
 
-/// A change of a packet's body: this many bytes at this place are replaced.
-type Change = (Index, usize, Vec<u8>);
+/// A mutation of a packet's body: the position, the number of bytes to remove, and their replacement.
+type Mutation = (Index, usize, Vec<u8>);
 
-fn change() -> impl Strategy<Value = Change> {
+fn mutation() -> impl Strategy<Value = Mutation> {
     (any::<Index>(), 0..3_usize, vec(prop_oneof![0..48_u8, any::<u8>()], 0..3))
 }
 
 /// The results of the comparisons.
 #[derive(Default)]
 struct Outcomes {
-    /// How often each outcome came.
+    /// How often each outcome occurred.
     counts: BTreeMap<&'static str, usize>,
     /// Differences that aren't deliberate.
     unlisted: Vec<String>,
@@ -127,7 +127,7 @@ struct Outcomes {
 
 fn compare(wire: &Wire, first: u8, body: &[u8], outcomes: &mut Outcomes) {
     let bytes = packet(first, &[body]);
-    // A CONNECT carries its own version; the other has a decoder for each.
+    // A CONNECT carries its own version; the other implementation has a decoder for each version.
     let version = match body.get(6) {
         Some(level) if first == 0x10 => Version::from_level(*level).unwrap_or(wire.version),
         _ => wire.version,
@@ -136,14 +136,14 @@ fn compare(wire: &Wire, first: u8, body: &[u8], outcomes: &mut Outcomes) {
     let outcome = match (&ours, other_accepts(version, first, body)) {
         (Ok(_), true) => Some("both accept"),
         (Err(_), false) => Some("both refuse"),
-        // [MQTT5-2.2.2-1]: the other takes a PUBLISH that ends before its property length.
+        // [MQTT5-2.2.2-1]: the other implementation accepts a PUBLISH that ends before its property length.
         (Err(DecodeError::Truncated { what: "properties" }), true)
             if first >> 4 == 3 && read(&packet(first, &[body, &[0]]), version, wire.sender).is_ok() =>
         {
             Some("no property length")
         }
         (Err(error), true) => stricter(version, error),
-        (Ok(found), false) => laxer(found),
+        (Ok(found), false) => more_lenient(found),
     };
     match outcome {
         Some(outcome) => *outcomes.counts.entry(outcome).or_default() += 1,
@@ -157,7 +157,7 @@ fn both_decode_the_same() {
     let mut outcomes = Outcomes::default();
     for _ in 0..20_000 {
         let mut wire = wire().new_tree(&mut runner).unwrap().current();
-        // Both sides send these of MQTT 5; what only one may say in them is a difference.
+        // In MQTT 5, both sides send PUBLISH and DISCONNECT. Fields that only one side may send are a known difference.
         if wire.version == Version::V5 && matches!(wire.bytes[0] >> 4, 3 | 14) {
             wire.sender = select(&[Sender::Client, Sender::Server]).new_tree(&mut runner).unwrap().current();
         }
@@ -165,23 +165,23 @@ fn both_decode_the_same() {
         let first = wire.bytes[0];
         let body = &wire.bytes[header_len..];
         compare(&wire, first, body, &mut outcomes);
-        for (at, count, new) in vec(change(), 8).new_tree(&mut runner).unwrap().current() {
-            let mut changed = body.to_vec();
+        for (at, count, new) in vec(mutation(), 8).new_tree(&mut runner).unwrap().current() {
+            let mut mutated = body.to_vec();
             let start = at.index(body.len() + 1);
-            changed.splice(start..body.len().min(start + count), new);
-            compare(&wire, first, &changed, &mut outcomes);
+            mutated.splice(start..body.len().min(start + count), new);
+            compare(&wire, first, &mutated, &mut outcomes);
         }
     }
     let Outcomes { counts, unlisted } = outcomes;
     assert!(unlisted.is_empty(), "{} differences:\n{}", unlisted.len(), unlisted.join("\n"));
-    // The comparison is worth something only if both outcomes are frequent.
+    // The comparison is meaningful only if both outcomes are frequent.
     assert!(counts["both accept"] > 40_000, "{counts:?}");
     assert!(counts["both refuse"] > 40_000, "{counts:?}");
 }
 
-/// Each difference shows in a packet of its own: one that doesn't would only hide others.
+/// Each listed difference has an example packet. An obsolete entry could hide new differences.
 #[test]
-fn the_differences() {
+fn each_known_difference_has_an_example() {
     use Sender::{Client, Server};
     use Version::{V5, V311};
     let a = &text("a")[..];
@@ -228,9 +228,9 @@ fn the_differences() {
     }
 }
 
-/// Both read the same out of a PUBLISH and a CONNECT.
+/// Both implementations decode the same fields from PUBLISH, CONNECT and SUBSCRIBE.
 #[test]
-fn both_read_the_same() {
+fn decoded_fields_agree() {
     let mut runner = TestRunner::deterministic();
     let mut seen = [0; 3];
     for _ in 0..3_000 {

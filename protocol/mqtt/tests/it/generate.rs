@@ -1,4 +1,4 @@
-//! Random valid packets of both versions, owned, so that properties of them can be tested.
+//! Generates random valid packets of both versions for property-based tests.
 
 use fleetline_mqtt::{
     Ack, Auth, ConnAck, Connect, ConnectProperties, PacketId, Publish, PublishProperties, QoS,
@@ -29,7 +29,7 @@ fn qos() -> impl Strategy<Value = QoS> {
     select(&[QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce])
 }
 
-/// Text of one to four bytes a character, at times long enough for lengths of two bytes.
+/// Text with one to four bytes per character. It is sometimes long enough to need a variable byte integer of two bytes.
 fn text() -> impl Strategy<Value = String> {
     prop_oneof![9 => "[a-z0-9äß€😀\u{feff}]{0,8}", 1 => "[a-z]{120,140}"]
 }
@@ -122,9 +122,9 @@ pub fn message() -> impl Strategy<Value = Message> {
             (mut topic, id, payload, alias),
             mut ids,
             properties,
-            bare,
+            is_alias_only,
         )| {
-            if version == Version::V5 && alias.is_some() && bare {
+            if version == Version::V5 && alias.is_some() && is_alias_only {
                 topic.clear();
             }
             if sender == Sender::Client {
@@ -137,7 +137,7 @@ pub fn message() -> impl Strategy<Value = Message> {
 }
 
 impl Message {
-    /// Calls `f` with the message, and with it as its version can carry it.
+    /// Calls `f` with the full message, and with the part of it that its protocol version can encode.
     pub fn with<R>(&self, f: impl FnOnce(&Publish<'_>, &Publish<'_>) -> R) -> R {
         let user = borrow(&self.properties.user);
         let full = Publish {
@@ -162,7 +162,7 @@ impl Message {
 
 /// A CONNECT.
 #[derive(Clone, Debug)]
-pub struct Hello {
+pub struct OwnedConnect {
     pub version: Version,
     client_id: String,
     clean_start: bool,
@@ -179,7 +179,7 @@ pub struct Hello {
     user: Pairs,
 }
 
-pub fn hello() -> impl Strategy<Value = Hello> {
+pub fn owned_connect() -> impl Strategy<Value = OwnedConnect> {
     let head = (version(), text(), any::<bool>(), any::<u16>(), option::of(text()), option::of(bytes()));
     let will = option::of((topic(), bytes(), qos(), any::<bool>(), any::<u32>(), properties()));
     let numbers = (any::<u32>(), 1..=u16::MAX, option::of(1..=u32::MAX), any::<u16>());
@@ -189,7 +189,7 @@ pub fn hello() -> impl Strategy<Value = Hello> {
             let (session_expiry, receive_maximum, maximum_packet_size, alias_maximum) = numbers;
             let (information, authentication, user) = rest;
             let v5 = version == Version::V5;
-            Hello {
+            OwnedConnect {
                 clean_start: clean_start || (!v5 && client_id.is_empty()),
                 password: password.filter(|_| v5 || username.is_some()),
                 version,
@@ -209,8 +209,8 @@ pub fn hello() -> impl Strategy<Value = Hello> {
     )
 }
 
-impl Hello {
-    /// Calls `f` with the CONNECT, and with it as its version can carry it.
+impl OwnedConnect {
+    /// Calls `f` with the full CONNECT, and with the part of it that its protocol version can encode.
     pub fn with<R>(&self, f: impl FnOnce(&Connect<'_>, &Connect<'_>) -> R) -> R {
         let user = borrow(&self.user);
         let will_user = self.will.as_ref().map(|will| borrow(&will.5.user)).unwrap_or_default();
@@ -265,7 +265,7 @@ pub fn options() -> impl Strategy<Value = SubscribeOptions> {
     )
 }
 
-/// Filters with options, of which no-local is left out for shared subscriptions.
+/// Filters with options. Shared subscriptions never have No Local.
 pub fn filters() -> impl Strategy<Value = Vec<(String, SubscribeOptions)>> {
     vec((filter(), options()), 1..4).prop_map(|mut filters| {
         for (filter, options) in &mut filters {
@@ -279,7 +279,7 @@ pub fn filters() -> impl Strategy<Value = Vec<(String, SubscribeOptions)>> {
 fn connack() -> impl Strategy<Value = Wire> {
     let numbers = (any::<Option<u32>>(), option::of(1..=u16::MAX), option::of(1..=u32::MAX));
     let flags = (any::<Option<bool>>(), any::<Option<bool>>(), any::<Option<u16>>());
-    (numbers, flags, option::of(text()), pairs()).prop_map(|(numbers, flags, words, user)| {
+    (numbers, flags, option::of(text()), pairs()).prop_map(|(numbers, flags, string, user)| {
         let user = borrow(&user);
         let connack = ConnAck {
             session_present: true,
@@ -291,8 +291,8 @@ fn connack() -> impl Strategy<Value = Wire> {
             server_keep_alive: flags.2,
             topic_alias_maximum: flags.2,
             maximum_qos: flags.0.map(|_| QoS::AtLeastOnce),
-            reason_string: words.as_deref(),
-            assigned_client_id: words.as_deref(),
+            reason_string: string.as_deref(),
+            assigned_client_id: string.as_deref(),
             user_properties: user[..].into(),
             ..ConnAck::new(Version::V5, 0)
         };
@@ -322,13 +322,13 @@ fn small() -> impl Strategy<Value = Wire> {
                 encode::auth(out, &auth).unwrap();
             }
             7 if version == Version::V5 => {
-                let leaving = encode::DisconnectOut {
+                let disconnect = encode::DisconnectOut {
                     reason: 4,
                     session_expiry: Some(u32::from(id.get())),
                     reason_string: Some("words"),
                     server_reference: None,
                 };
-                encode::disconnect_v5(out, &leaving).unwrap();
+                encode::disconnect_v5(out, &disconnect).unwrap();
             }
             8 => {
                 sender = Sender::Server;
@@ -354,10 +354,10 @@ pub fn wire() -> impl Strategy<Value = Wire> {
         message.with(|full, _| encode::publish(&mut bytes, message.version, full)).unwrap();
         Wire { version: message.version, sender: message.sender, bytes }
     });
-    let connect = hello().prop_map(|hello| {
+    let connect = owned_connect().prop_map(|owned_connect| {
         let mut bytes = Vec::new();
-        hello.with(|full, _| encode::connect(&mut bytes, full)).unwrap();
-        Wire { version: hello.version, sender: Sender::Client, bytes }
+        owned_connect.with(|full, _| encode::connect(&mut bytes, full)).unwrap();
+        Wire { version: owned_connect.version, sender: Sender::Client, bytes }
     });
     let subscription_id = option::of(1..=268_435_455_u32);
     let subscribe = (version(), packet_id(), subscription_id, filters()).prop_map(

@@ -9,35 +9,35 @@ use proptest::sample::Index;
 use crate::integration::generate::{Wire, wire};
 use crate::integration::kit::limits_for;
 
-/// Frames and decodes whatever is there, in every way, and walks all lists of what comes out.
-fn survive(bytes: &[u8]) {
+/// Frames and decodes the bytes for each sender and version, and checks the lists of each decoded packet.
+fn decode_and_check(bytes: &[u8]) {
     for sender in [Sender::Client, Sender::Server] {
         let limits = limits_for(sender);
         for version in [None, Some(Version::V311), Some(Version::V5)] {
-            // Also bytes that aren't one whole frame: a caller's mistake isn't a crash.
+            // Bytes that aren't exactly one frame must not cause a panic either.
             if let Ok(packet) = decode(bytes, version, &limits) {
-                walk(&packet, bytes);
+                check_lists(&packet, bytes);
             }
             if let Ok(Some(len)) = frame_len(bytes, &limits)
                 && len <= bytes.len()
                 && let Ok(packet) = decode(&bytes[..len], version, &limits)
             {
-                walk(&packet, &bytes[..len]);
+                check_lists(&packet, &bytes[..len]);
             }
         }
     }
 }
 
-/// Walks the lists of a packet: as many items as were counted, and each inside the packet's bytes.
-fn walk(packet: &Packet<'_>, bytes: &[u8]) {
+/// Checks that each list of a packet has the stated number of items, and that each item is inside the packet's bytes.
+fn check_lists(packet: &Packet<'_>, bytes: &[u8]) {
     let inside = |part: &str| {
         part.is_empty() || bytes.as_ptr_range().contains(&part.as_ptr()) && part.len() < bytes.len()
     };
     match packet {
         Packet::Connect(connect) => {
             let will = connect.will.map(|will| will.properties.user_properties).unwrap_or_default();
-            let own = connect.properties.user_properties;
-            assert!(own.iter().chain(will).all(|(name, value)| inside(name) && inside(value)));
+            let user_properties = connect.properties.user_properties;
+            assert!(user_properties.iter().chain(will).all(|(name, value)| inside(name) && inside(value)));
             assert!(inside(connect.client_id));
         }
         Packet::ConnAck(connack) => {
@@ -75,7 +75,7 @@ fn decode_as(packet: &Wire, bytes: &[u8]) -> Result<(), DecodeError> {
 }
 
 proptest! {
-    /// A beginning of a packet needs more bytes, and isn't decoded if it is given as a whole.
+    /// Framing a truncated packet gives its full length or asks for more bytes. Decoding it fails.
     #[test]
     fn prefixes(packet in wire()) {
         let limits = limits_for(packet.sender);
@@ -90,7 +90,7 @@ proptest! {
         }
     }
 
-    /// Every byte in turn takes other values: nothing panics, and what decodes can be walked.
+    /// Changing any one byte causes no panic, and the lists of a packet that still decodes are valid.
     #[test]
     fn mutations_of_one_byte(packet in wire()) {
         let mut bytes = packet.bytes.clone();
@@ -99,43 +99,43 @@ proptest! {
             let values = [0, 1, 0x23, 0x26, 0x7f, 0x80, 0xff, before ^ 1, before ^ 0x80];
             for value in values.into_iter().chain([before.wrapping_add(1), before.wrapping_sub(1)]) {
                 bytes[at] = value;
-                survive(&bytes);
+                decode_and_check(&bytes);
             }
             bytes[at] = before;
         }
     }
 
-    /// Bytes cut out or put in.
+    /// Bytes are removed or inserted.
     #[test]
     fn mutations_of_length(packet in wire(), at in any::<Index>(), count in 0..9_usize, new in vec(any::<u8>(), 0..9)) {
         let mut bytes = packet.bytes;
         let start = at.index(bytes.len());
         let end = bytes.len().min(start + count);
         bytes.splice(start..end, new);
-        survive(&bytes);
+        decode_and_check(&bytes);
     }
 
     #[test]
     fn random_bytes(bytes in vec(any::<u8>(), 0..200)) {
-        survive(&bytes);
+        decode_and_check(&bytes);
     }
 
-    /// Random bodies behind a header that announces them rightly.
+    /// Random bodies after a fixed header with the correct length.
     #[test]
     fn random_bodies(first in any::<u8>(), body in vec(prop_oneof![0..48_u8, any::<u8>()], 0..120)) {
         let mut bytes = vec![first, body.len() as u8];
         bytes.extend(body);
-        survive(&bytes);
+        decode_and_check(&bytes);
     }
 }
 
-/// All 65,536 packets with two bytes of body behind each valid first byte.
+/// All 65,536 packets with two bytes of body after each valid first byte.
 #[test]
 fn all_tiny_packets() {
     for first in (0..=255_u8).filter(|first| frame_len(&[*first], &Limits::default()).is_ok()) {
         for body in 0..=u16::MAX {
             let [high, low] = body.to_be_bytes();
-            survive(&[first, 2, high, low]);
+            decode_and_check(&[first, 2, high, low]);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Bytes of packets, put together by hand, so that the encoder isn't tested with itself.
+//! Builds packets byte by byte, so that the tests don't depend on the encoder.
 
 use fleetline_mqtt::{DecodeError, Limits, Packet, Sender, Version, decode, frame_len};
 
@@ -18,13 +18,13 @@ pub fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// A string or binary data behind its length.
+/// A string or binary data with its length prefix.
 pub fn text(text: impl AsRef<[u8]>) -> Vec<u8> {
     let bytes = text.as_ref();
     [&(bytes.len() as u16).to_be_bytes(), bytes].concat()
 }
 
-/// A whole CONNECT with these flags; `parts` are what follows the keep alive.
+/// A whole CONNECT with these flags; `parts` are the fields after the Keep Alive.
 pub fn connect(level: u8, flags: u8, parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
     packet(0x10, &[&[0, 4], b"MQTT", &[level, flags, 0, 60], &body])

@@ -1,4 +1,4 @@
-//! Packets that break the letter of MQTT 3.1.1 or 5 but have an obvious meaning, and packets of MQTT 3.1.
+//! Packets that violate MQTT 3.1.1 or 5 but have an obvious meaning, and packets of MQTT 3.1.
 
 use fleetline_mqtt::{DecodeError, Dialect, Limits, Packet, Sender, Version};
 
@@ -42,7 +42,7 @@ fn the_version_is_known_from_the_start_of_connect() {
 }
 
 #[test]
-fn mqtt_3_1_ignores_flags_that_mean_nothing() {
+fn mqtt_3_1_ignores_unused_flags() {
     let limits = Limits::default();
     let version = Some(Version::V311);
     let filter = text("a");

@@ -1,5 +1,5 @@
-//! The contract of the codec: samples of every packet, the clauses that decoding must enforce, what
-//! hostile bytes may do, round trips, and agreement with another implementation.
+//! The contract of the codec: samples of every packet, the clauses that decoding must enforce, malformed input, round
+//! trips, and agreement with another implementation.
 #![allow(clippy::unwrap_used)]
 
 mod clauses;

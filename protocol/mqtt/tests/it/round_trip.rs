@@ -7,38 +7,38 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
-use crate::integration::generate::{ack, filter, filters, hello, message, packet_id, version, wire};
+use crate::integration::generate::{ack, filter, filters, message, owned_connect, packet_id, version, wire};
 use crate::integration::kit::{limits_for, read};
 
 proptest! {
     #[test]
     fn publish(message in message()) {
         let mut bytes = vec![0xff];
-        message.with(|full, carried| {
+        message.with(|full, expected| {
             encode::publish(&mut bytes, message.version, full).unwrap();
             let found = read(&bytes[1..], message.version, message.sender);
-            prop_assert_eq!(found, Ok(Packet::Publish(*carried)));
-            // A decoded message can be sent on as it is.
+            prop_assert_eq!(found, Ok(Packet::Publish(*expected)));
+            // A decoded message can be forwarded unchanged.
             let Ok(Packet::Publish(decoded)) = read(&bytes[1..], message.version, message.sender) else {
                 return Err(TestCaseError::fail("not a publish"));
             };
             let mut again = Vec::new();
             encode::publish(&mut again, message.version, &decoded).unwrap();
             let found = read(&again, message.version, message.sender);
-            prop_assert_eq!(found, Ok(Packet::Publish(*carried)));
+            prop_assert_eq!(found, Ok(Packet::Publish(*expected)));
             prop_assert_eq!(again.len(), bytes.len() - 1);
             Ok(())
         })?;
     }
 
     #[test]
-    fn connect(hello in hello()) {
+    fn connect(owned_connect in owned_connect()) {
         let mut bytes = Vec::new();
-        hello.with(|full, carried| {
+        owned_connect.with(|full, expected| {
             encode::connect(&mut bytes, full).unwrap();
-            let found = read(&bytes, hello.version, Sender::Client);
+            let found = read(&bytes, owned_connect.version, Sender::Client);
             // Debug output leaves secrets out, equality doesn't.
-            prop_assert_eq!(found, Ok(Packet::Connect(*carried)));
+            prop_assert_eq!(found, Ok(Packet::Connect(*expected)));
             Ok(())
         })?;
     }
@@ -51,7 +51,7 @@ proptest! {
         filters in filters(),
     ) {
         let given: Vec<_> = filters.iter().map(|(filter, options)| (filter.as_str(), *options)).collect();
-        let carried: Vec<_> = match version {
+        let expected: Vec<_> = match version {
             Version::V5 => given.clone(),
             Version::V311 => {
                 given.iter().map(|(filter, options)| (*filter, SubscribeOptions::with_qos(options.qos))).collect()
@@ -63,8 +63,8 @@ proptest! {
             Ok(Packet::Subscribe(found)) => {
                 prop_assert_eq!(found.packet_id, id);
                 prop_assert_eq!(found.subscription_id, subscription_id.filter(|_| version == Version::V5));
-                prop_assert_eq!(found.filters.len(), carried.len());
-                prop_assert_eq!(found.filters.collect::<Vec<_>>(), carried);
+                prop_assert_eq!(found.filters.len(), expected.len());
+                prop_assert_eq!(found.filters.collect::<Vec<_>>(), expected);
             }
             other => prop_assert!(false, "{:?}", other),
         }
@@ -93,7 +93,7 @@ proptest! {
         prop_assert_eq!(found, Ok(Packet::PubAck(Ack { reason, ..ack })));
     }
 
-    /// Packets one behind the other, as a socket has them, come out one by one.
+    /// Consecutive packets in a byte stream are framed and decoded one by one.
     #[test]
     fn a_stream_of_packets(packets in vec(wire(), 1..6)) {
         let stream: Vec<u8> = packets.iter().flat_map(|packet| packet.bytes.clone()).collect();
@@ -112,7 +112,7 @@ proptest! {
 
 /// Payloads around the lengths where the remaining length takes another byte.
 #[test]
-fn lengths_of_every_size() {
+fn remaining_length_boundaries_of_publish() {
     let limits = Limits { packet_bytes_max: usize::MAX, ..Limits::default() };
     for payload in [0, 1, 124, 125, 16_379, 16_380, 2_097_147, 2_097_148, 3_000_000] {
         let payload = vec![7; payload];
@@ -126,9 +126,9 @@ fn lengths_of_every_size() {
     }
 }
 
-/// The same for packets that are written behind room for their length.
+/// The same for packets whose Remaining Length is filled in after the body.
 #[test]
-fn lengths_of_every_size_of_rare_packets() {
+fn remaining_length_boundaries_of_suback() {
     let id = fleetline_mqtt::PacketId::new(1).unwrap();
     for count in [1, 123, 124, 125, 126, 16_380, 16_381, 16_382, 70_000] {
         let codes = vec![1; count];

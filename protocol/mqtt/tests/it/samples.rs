@@ -1,4 +1,4 @@
-//! One real packet per type and version, byte by byte, decoded to what it says and encoded back.
+//! One real packet per type and version, byte by byte, decoded and then encoded again.
 
 use fleetline_mqtt::{
     Ack, Auth, ConnAck, Connect, ConnectProperties, Packet, PacketId, Publish, PublishProperties, QoS,
@@ -14,7 +14,7 @@ fn id(value: u16) -> PacketId {
     PacketId::new(value).unwrap()
 }
 
-/// The CONNECT of an Azure IoT device SDK: client id, user name with the api version, a SAS token.
+/// The CONNECT of an Azure IoT device SDK: client ID, user name with the api version, a SAS token.
 #[test]
 fn connect_of_a_device_sdk() {
     let username = "hub.example.net/d1/?api-version=2021-04-12";
@@ -33,7 +33,7 @@ fn connect_of_a_device_sdk() {
         keep_alive: 240,
         username: Some(username),
         password: Some(token),
-        // MQTT 5 section 3.1.2.11.2: a session that isn't clean lasts for ever.
+        // MQTT 5 section 3.1.2.11.2: a persistent session of 3.1.1 never expires.
         properties: ConnectProperties { session_expiry: u32::MAX, ..ConnectProperties::default() },
         ..Connect::new(V311, "d1")
     };
@@ -44,7 +44,7 @@ fn connect_of_a_device_sdk() {
     assert!(!format!("{expected:?}").contains("SharedAccess"), "secrets stay out of debug output");
 }
 
-/// Brokers of 3.1.1 know each other by the highest bit of the level.
+/// A 3.1.1 bridge sets the highest bit of the protocol level.
 #[test]
 fn bridges() {
     let mut connect = Connect::new(V311, "b");
@@ -56,7 +56,7 @@ fn bridges() {
 }
 
 #[test]
-fn connect_of_mqtt_5_with_everything() {
+fn mqtt_5_connect_with_all_fields() {
     #[rustfmt::skip]
     let properties = [
         &[0x11, 0, 0, 0x0e, 0x10, 0x21, 0, 10, 0x27, 0, 1, 0, 0, 0x22, 0, 5, 0x17, 0, 0x19, 1][..],
@@ -172,9 +172,9 @@ fn connack() {
     }
 }
 
-/// [MQTT-3.2.2-4], [MQTT5-3.2.2-6]: a refusal never says that there is a session.
+/// [MQTT-3.2.2-4], [MQTT5-3.2.2-6]: Session Present is 0 when the connection is refused.
 #[test]
-fn connack_of_a_refusal_has_no_session() {
+fn session_present_is_cleared_on_failure() {
     let refused = ConnAck { session_present: true, ..ConnAck::new(V5, reason::BANNED) };
     let mut out = Vec::new();
     encode::connack(&mut out, &refused).unwrap();
@@ -266,13 +266,13 @@ fn acknowledgements() {
         encode(&mut out, version, ack.packet_id, ack.reason);
         assert_eq!(out, bytes);
     }
-    // 3.1.1 has no reasons to send.
+    // 3.1.1 has no reason codes.
     let mut out = Vec::new();
     encode::pubcomp(&mut out, V311, id(3), reason::PACKET_IDENTIFIER_NOT_FOUND);
     assert_eq!(out, [0x70, 2, 0, 3]);
 }
 
-/// MQTT 5 lets code and properties be left out, but takes them, too.
+/// In MQTT 5, the reason code and the properties are optional. The decoder also accepts them when they are present.
 #[test]
 fn acknowledgements_in_their_long_forms() {
     let success = Packet::PubAck(Ack { packet_id: id(7), reason: 0 });
@@ -316,7 +316,7 @@ fn subscribe_and_suback() {
     type Case<'a> = (Version, &'a [u8], &'a [u8], &'a [u8]);
     let cases: [Case<'_>; 3] = [
         (V311, &[0, 1, 2, 0x80], &[0, 1, 2, 0x80], &[0x90, 6, 0, 5, 0, 1, 2, 0x80]),
-        // [MQTT-3.9.3-2]: 3.1.1 knows one failure.
+        // [MQTT-3.9.3-2]: 3.1.1 has only one failure code.
         (V311, &[reason::TOPIC_FILTER_INVALID], &[0x80], &[0x90, 3, 0, 5, 0x80]),
         (V5, &[1, 0x8f], &[1, 0x8f], &[0x90, 5, 0, 5, 0, 1, 0x8f]),
     ];
@@ -384,13 +384,13 @@ fn disconnect() {
     assert_eq!(read(&out, V5, Sender::Server), Ok(taken_over));
 
     out.clear();
-    let leaving = encode::DisconnectOut {
+    let with_will = encode::DisconnectOut {
         reason: reason::DISCONNECT_WITH_WILL,
         session_expiry: Some(0),
         reason_string: Some("bye"),
         server_reference: None,
     };
-    encode::disconnect_v5(&mut out, &leaving).unwrap();
+    encode::disconnect_v5(&mut out, &with_will).unwrap();
     assert_eq!(out, packet(0xe0, &[&[4, 11, 0x11, 0, 0, 0, 0, 0x1f], &text("bye")]));
     let expected = Packet::Disconnect { reason: reason::DISCONNECT_WITH_WILL, session_expiry: Some(0) };
     assert_eq!(read(&out, V5, Sender::Client), Ok(expected));
