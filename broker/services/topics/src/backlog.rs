@@ -17,7 +17,7 @@
 //! 1. A copy is written before a queue lists it, and a queue is written before the trim.
 //! 2. A copy is deleted only if it was before the log's start when the search for queues that list it began. `keep` handles only
 //!    later offsets, so the two need no lock, not even between an old and a new leader.
-//! 3. The stored state of a waiter is never ahead of its client. So what it needs is a superset of what the client needs, and the
+//! 3. The stored state of a waiter is never ahead of its client. So it lists at least the messages that the client needs, and the
 //!    reader still checks each message's filters, permissions and expiry.
 //!
 //! Not here: the cursors of bridges and of `topic-streams`.

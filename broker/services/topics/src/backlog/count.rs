@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::matcher::{Matcher, Wanted};
 use super::rows::Owner;
-use super::store::{AT_ONCE, Backlogs};
+use super::store::{Backlogs, DOCUMENTS_PER_BATCH};
 use super::waiter::Waiter;
 use crate::clients::permissions::Rights;
 
@@ -31,7 +31,7 @@ pub(crate) struct Waiting {
     pub(crate) messages: u64,
     /// More messages may wait in a part of the log that wasn't searched.
     pub(crate) is_incomplete: bool,
-    /// A limit has cost it messages, and it hasn't read past them yet.
+    /// The owner has lost messages because of a limit, and hasn't read past them yet.
     pub(crate) has_lost: bool,
 }
 
@@ -117,7 +117,7 @@ async fn count(
     let start = backlogs.hub.resolve(partition, ReadFrom::Earliest).await?.0;
     let end = backlogs.hub.resolve(partition, ReadFrom::Latest).await?.0;
     let mut counts: Vec<Waiting> = Vec::new();
-    for waiters in waiters.chunks(AT_ONCE) {
+    for waiters in waiters.chunks(DOCUMENTS_PER_BATCH) {
         let reads: Vec<_> = waiters.iter().map(|waiter| queued(backlogs, waiter, start)).collect();
         counts.extend(try_join_all(reads).await?);
     }
@@ -170,7 +170,7 @@ pub(super) async fn search(
             .map(|(position, _)| *position)
             .filter(|position| !known_rights.contains_key(position))
             .collect();
-        for positions in new.chunks(AT_ONCE) {
+        for positions in new.chunks(DOCUMENTS_PER_BATCH) {
             let unknown: Vec<&Waiter> = positions.iter().map(|position| &waiters[*position]).collect();
             let rights = Waiter::narrowing_rights(backlogs, &unknown).await?;
             known_rights.extend(positions.iter().copied().zip(rights));

@@ -28,7 +28,7 @@ use super::rows::{
     CHECKED, COPIES, CheckedRow, Owner, PART_BYTES, QUEUES, Queue, Queued, copy_key, offset_of_copy,
 };
 use super::scan::WaiterScan;
-use super::store::{AT_ONCE, Backlogs};
+use super::store::{Backlogs, DOCUMENTS_PER_BATCH};
 use super::telemetry::WATCHED_MIN_MS;
 use super::waiter::Waiter;
 use crate::clients::permissions::Rights;
@@ -75,7 +75,7 @@ pub(crate) async fn keep(
     outcomes
 }
 
-/// One reading of all sessions and shares.
+/// One scan of all sessions and shared subscriptions.
 struct Round<'a> {
     backlogs: &'a Backlogs,
     /// Each partition's pass, its next group of waiters, and its outcome so far.
@@ -151,7 +151,7 @@ impl Copies {
         if self.offsets.contains(&offset) {
             return true;
         }
-        // This spares the encoding in a full partition.
+        // This avoids encoding the message if the partition is full.
         if message.payload().len() as u64 > self.free_bytes {
             return false;
         }
@@ -351,7 +351,7 @@ impl<'a> Pass<'a> {
             let hits = matcher.hits(&page, backlogs.devices.now_ms(), |waiter, is_suspended| {
                 takes(&additions[waiter], is_suspended)
             });
-            for hits in hits.chunks(AT_ONCE) {
+            for hits in hits.chunks(DOCUMENTS_PER_BATCH) {
                 let added = self.take_page(waiters, &mut additions, hits, &page).await?;
                 memory.grow(added * ADDED_BYTES);
                 if memory.bytes() >= backlogs.memory.limit() {
@@ -440,7 +440,7 @@ impl<'a> Pass<'a> {
                 changed.push((waiter, addition));
             }
         }
-        for chunk in changed.chunks_mut(AT_ONCE) {
+        for chunk in changed.chunks_mut(DOCUMENTS_PER_BATCH) {
             let reads: Vec<_> =
                 chunk.iter().map(|(waiter, addition)| addition.operation(backlogs, waiter)).collect();
             let writes = try_join_all(reads).await?;
@@ -456,7 +456,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Records that the queues are complete for the due records. In a device partition, that includes the later records that
-    /// nobody waits for.
+    /// no subscriber needs.
     async fn finish(self) -> Result<(), HubError> {
         let Pass { readable_from, begun_ms, log_end, first_needed, .. } = self;
         let start = self.range.start;

@@ -40,7 +40,7 @@ impl Gaps<'_> {
                 telemetry::watch(self.backlogs, partition).await;
                 start
             }
-            // The trims of topics before feature level 4 are no issue.
+            // The trims of topics before feature level 4 cause no health issue.
             None => {
                 self.begin_checks(partition, start).await?;
                 0

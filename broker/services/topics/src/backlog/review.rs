@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::missed;
 use super::rows::{COPIES, Owner, QUEUES, Queue, offset_of_copy};
-use super::store::{AT_ONCE, Backlogs};
+use super::store::{Backlogs, DOCUMENTS_PER_BATCH};
 use super::waiter::Waiter;
 use crate::error::hub_error;
 
@@ -33,7 +33,7 @@ const PAUSE_FACTOR: u32 = 10;
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// The search for missed messages reads all sessions, so only one in this many reviews includes it.
 const REVIEWS_PER_SEARCH: u64 = 6;
-/// Health warns at this share of a limit.
+/// Health warns at this percentage of a limit.
 const WARNING_PERCENT: u64 = 80;
 
 /// The health issues of each partition.
@@ -63,19 +63,19 @@ impl BacklogIssues {
 /// Reviews the backlogs until it is cancelled.
 pub(crate) async fn run_reviews(backlogs: &Backlogs, issues: &BacklogIssues) {
     let mut pause = INTERVAL;
-    let mut earlier: BTreeMap<PartitionId, Earlier> = BTreeMap::new();
+    let mut history: BTreeMap<PartitionId, ReviewHistory> = BTreeMap::new();
     loop {
         sleep(pause).await;
         let begun = Instant::now();
         for partition in backlogs.documents.all_partitions() {
             if !backlogs.are_enabled() || leading_term(&*backlogs.devices, partition).is_none() {
-                earlier.remove(&partition);
+                history.remove(&partition);
                 if issues.reviewed.lock().remove(&partition).is_some() {
                     set_gauges(partition, BacklogUsage::default());
                 }
                 continue;
             }
-            match review(backlogs, partition, earlier.entry(partition).or_default()).await {
+            match review(backlogs, partition, history.entry(partition).or_default()).await {
                 Ok(found) => {
                     issues.reviewed.lock().insert(partition, found);
                 }
@@ -86,7 +86,7 @@ pub(crate) async fn run_reviews(backlogs: &Backlogs, issues: &BacklogIssues) {
     }
 }
 
-/// Some owners: their number, and the first as an example.
+/// A count of owners, with the first owner as an example.
 #[derive(Default)]
 pub(super) struct Owners {
     count: u64,
@@ -105,9 +105,9 @@ impl Owners {
     }
 }
 
-/// What the earlier reviews of a partition have found.
+/// The results of a partition's earlier reviews.
 #[derive(Default)]
-pub(super) struct Earlier {
+pub(super) struct ReviewHistory {
     reviews: u64,
     /// The start of the log at the last review.
     start: u64,
@@ -119,18 +119,18 @@ pub(super) struct Earlier {
 pub(super) async fn review(
     backlogs: &Backlogs,
     partition: PartitionId,
-    earlier: &mut Earlier,
+    history: &mut ReviewHistory,
 ) -> Result<Vec<Finding>, HubError> {
-    let mut found = review_queues(backlogs, partition, &mut earlier.start).await?;
+    let mut found = review_queues(backlogs, partition, &mut history.start).await?;
     // Device partitions store no sessions.
-    if !partition.is_of_devices() && earlier.reviews.is_multiple_of(REVIEWS_PER_SEARCH) {
+    if !partition.is_of_devices() && history.reviews.is_multiple_of(REVIEWS_PER_SEARCH) {
         match missed_issue(backlogs, partition).await {
-            Ok(missed) => earlier.missed = missed,
+            Ok(missed) => history.missed = missed,
             Err(error) => tracing::debug!(%partition, %error, "the search for missed messages has failed"),
         }
     }
-    earlier.reviews += 1;
-    found.extend(earlier.missed.clone());
+    history.reviews += 1;
+    found.extend(history.missed.clone());
     Ok(found)
 }
 
@@ -166,7 +166,8 @@ async fn review_queues(
     let messages_max = u64::from(backlogs.devices.settings().get(&MQTT).max_queued_messages);
     let (mut nearly_full, mut losing) = (Owners::default(), Owners::default());
     let mut listed = Listed::new(backlogs);
-    let mut scan = QUEUES.scan(&*backlogs.devices, partition, "").page_size(AT_ONCE as u32).unconfirmed();
+    let mut scan =
+        QUEUES.scan(&*backlogs.devices, partition, "").page_size(DOCUMENTS_PER_BATCH as u32).unconfirmed();
     while let Some(page) = scan.next_page().await.map_err(hub_error)? {
         let prunings: Vec<_> =
             page.into_iter().map(|entry| prune(backlogs, partition, entry, earlier_start)).collect();
@@ -204,7 +205,7 @@ pub(super) fn is_near(used: u64, limit: u64) -> bool {
 /// The offsets that queues list.
 struct Listed {
     offsets: Vec<u64>,
-    /// So many of the first offsets are sorted and distinct.
+    /// The length of the prefix of `offsets` that is sorted and has no duplicates.
     distinct: usize,
     memory: Reservation,
 }
@@ -231,7 +232,7 @@ impl Listed {
     }
 }
 
-/// Removes from a queue what its owner doesn't wait for. Returns the queue and, if its owner is certainly behind, the
+/// Removes the messages that a queue's owner no longer needs. Returns the queue and, if its owner is certainly behind, the
 /// length that counts toward the limit.
 async fn prune(
     backlogs: &Backlogs,
@@ -264,7 +265,7 @@ async fn prune(
 /// Deletes the copies before `start` that no queue lists. It reads the queues again, because a stale listing may lack a queue.
 async fn delete_unlisted(backlogs: &Backlogs, partition: PartitionId, start: u64) -> Result<(), HubError> {
     let mut listed = Listed::new(backlogs);
-    let mut queues = QUEUES.scan(&*backlogs.devices, partition, "").page_size(AT_ONCE as u32);
+    let mut queues = QUEUES.scan(&*backlogs.devices, partition, "").page_size(DOCUMENTS_PER_BATCH as u32);
     while let Some(page) = queues.next_page().await.map_err(hub_error)? {
         page.iter().for_each(|entry| listed.add(&entry.value));
     }

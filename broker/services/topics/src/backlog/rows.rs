@@ -39,7 +39,7 @@ pub(super) fn offset_of_copy(key: &str) -> Option<u64> {
     u64::from_str_radix(key.split_once('/')?.0, 16).ok()
 }
 
-/// Whom a queue belongs to.
+/// The owner of a queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub(crate) enum Owner {
     /// The session of a client ID.

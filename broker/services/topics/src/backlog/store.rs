@@ -21,8 +21,8 @@ use crate::document_store::{DocumentStore, write_in_bulk};
 use crate::error::hub_error;
 use crate::sessions::store::Sessions;
 
-/// Documents that are read or changed at the same time.
-pub(super) const AT_ONCE: usize = 128;
+/// The most documents that are read or changed at the same time.
+pub(super) const DOCUMENTS_PER_BATCH: usize = 128;
 /// The limits of a reader's page. One message may exceed the bytes.
 const PAGE_MESSAGES: usize = 16;
 const PAGE_BYTES: usize = 256 << 10;
@@ -51,7 +51,7 @@ impl Backlogs {
         Backlogs { hub: cluster.hub(), devices, documents, sessions, tails, memory }
     }
 
-    /// Whether all nodes read backlogs. Readers don't ask, because their node may learn of the level after the writer's node.
+    /// Whether all nodes read backlogs. Readers don't check this: their node may learn of the level after the writer's node.
     pub(crate) fn are_enabled(&self) -> bool {
         self.devices.supports(Feature::MqttBacklogs)
     }

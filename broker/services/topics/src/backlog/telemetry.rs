@@ -5,7 +5,7 @@
 //!
 //! | Event | Effect on that document |
 //! |---|---|
-//! | A persistent session or a share subscribes | It is created before the SUBACK. `missed` makes up for a failure. |
+//! | A persistent session or a share subscribes | It is created before the SUBACK. If that fails, `missed` creates it later. |
 //! | `keep` reads the sessions | It moves to the first offset that one of them needs. Trims before that offset read no session. |
 //! | `keep` finds no subscriber | It is deleted. |
 //!
@@ -31,7 +31,7 @@ use crate::error::hub_error;
 
 /// How long a trim waits for its copies.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
-/// In this last part of the wait, the copying does without the settings lease.
+/// In this last part of the wait, copying doesn't need the settings lease.
 pub(crate) const FORCED_COPY_TIME: Duration = Duration::from_secs(180);
 /// An attempt gets at least this long.
 pub(crate) const ATTEMPT_MIN: Duration = Duration::from_secs(30);
@@ -74,7 +74,7 @@ async fn record_subscription(backlogs: &Backlogs, partition: PartitionId) -> Res
     CHECKED.update(&*backlogs.devices, partition, "", change).await.map(drop).map_err(hub_error)
 }
 
-/// Whether a record before `end` may wait for somebody. On the partition's leader, this is one local read.
+/// Whether a record before `end` may be needed by a subscriber. On the partition's leader, this is one local read.
 pub(crate) async fn may_wait(devices: &dyn DeviceHub, partition: PartitionId, end: Offset) -> bool {
     if !devices.supports(Feature::MqttBacklogs) {
         return false;

@@ -19,7 +19,7 @@ use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::forecast::{ends_of_logs, forecast};
-use super::review::{Earlier, review};
+use super::review::{ReviewHistory, review};
 use super::rows::{CheckedRow, Owner, PART_BYTES, QUEUES, Queue, Queued};
 use super::telemetry::{FORCED_COPY_TIME, WAIT_MAX, WATCHED_MIN_MS};
 use crate::broker::Broker;
@@ -160,11 +160,11 @@ impl World {
 
     /// Reviews the backlogs, and returns the IDs of the health issues.
     async fn issues(&self) -> Vec<String> {
-        self.issues_after(&mut Earlier::default()).await
+        self.issues_after(&mut ReviewHistory::default()).await
     }
 
-    async fn issues_after(&self, earlier: &mut Earlier) -> Vec<String> {
-        let found = review(&self.broker().backlogs, PARTITION, earlier).await.unwrap();
+    async fn issues_after(&self, history: &mut ReviewHistory) -> Vec<String> {
+        let found = review(&self.broker().backlogs, PARTITION, history).await.unwrap();
         found.into_iter().map(|issue| issue.id).collect()
     }
 
@@ -203,7 +203,7 @@ fn the_stored_forms_are_pinned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_is_stored_once_until_its_last_session_has_it() {
+async fn a_message_is_copied_once_and_kept_until_all_sessions_have_received_it() {
     let world = World::new("{}");
     world.put("a", &session(&["orders/#", "orders/new"], 0)).await;
     world.put("b", &session(&["orders/+"], 1)).await;
@@ -319,7 +319,7 @@ async fn the_byte_warning_counts_each_message_in_the_log_once() {
 
 /// A session is saved only every few seconds, so a fast client seems to be behind.
 #[tokio::test(start_paused = true)]
-async fn a_connected_client_causes_no_issue() {
+async fn a_connected_client_causes_no_health_issue() {
     let world = World::new(r#"{"maxQueuedMessages":1}"#);
     world.put("fast", &SessionRow { owner: Some(ConnectionPlace::default()), ..session(&["a"], 0) }).await;
     world.publish("a", 3);
@@ -334,17 +334,17 @@ async fn a_connected_client_causes_no_issue() {
 async fn a_connected_client_that_stays_behind_is_reported() {
     let world = World::new(r#"{"maxQueuedMessages":1}"#);
     let connected = |next| SessionRow { owner: Some(ConnectionPlace::default()), ..session(&["a"], next) };
-    let mut earlier = Earlier::default();
+    let mut history = ReviewHistory::default();
     world.put("slow", &connected(0)).await;
     world.publish("a", 1);
     world.trim().await;
-    assert_eq!(world.issues_after(&mut earlier).await, NO_ISSUES);
-    assert_eq!(world.issues_after(&mut earlier).await, ["mqtt-backlog-limit"]);
+    assert_eq!(world.issues_after(&mut history).await, NO_ISSUES);
+    assert_eq!(world.issues_after(&mut history).await, ["mqtt-backlog-limit"]);
     world.publish("a", 1);
     world.trim().await;
-    assert_eq!(world.issues_after(&mut earlier).await, ["mqtt-backlog-lost"]);
+    assert_eq!(world.issues_after(&mut history).await, ["mqtt-backlog-lost"]);
     world.put("slow", &connected(3)).await;
-    assert_eq!(world.issues_after(&mut earlier).await, NO_ISSUES);
+    assert_eq!(world.issues_after(&mut history).await, NO_ISSUES);
 }
 
 /// A node that was frozen finds the next offset of its tail deleted. Its subscribers must not move past their backlogs.
@@ -377,7 +377,7 @@ async fn telemetry_is_stored_once_and_within_the_limits() {
     let world = World::new(r#"{"maxQueuedMessages":2}"#);
     let backlogs = &world.broker().backlogs;
     let issues = async || -> Vec<String> {
-        let found = review(backlogs, OF_DEVICES, &mut Earlier::default()).await.unwrap();
+        let found = review(backlogs, OF_DEVICES, &mut ReviewHistory::default()).await.unwrap();
         found.into_iter().map(|issue| issue.id).collect()
     };
     world.broker().keep_telemetry_for(&[TELEMETRY]).await;
@@ -404,7 +404,7 @@ async fn telemetry_is_stored_once_and_within_the_limits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_device_partition_reads_the_sessions_only_if_one_may_wait() {
+async fn a_device_partition_reads_sessions_only_if_a_subscriber_may_need_its_records() {
     let world = World::new("{}");
     let may_wait = async |end| world.topics.may_telemetry_wait(OF_DEVICES, Offset(end)).await;
     world.broker().keep_telemetry_for(&["#"]).await;
@@ -458,7 +458,7 @@ async fn deleted_telemetry_of_an_offline_session_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_trim_without_copies_is_an_issue_until_the_client_returns() {
+async fn a_trim_without_copies_is_a_health_issue_until_the_client_reconnects() {
     let world = World::new("{}");
     world.put("pump", &session(&["orders"], 0)).await;
     world.publish("orders", 1);
@@ -473,7 +473,7 @@ async fn a_trim_without_copies_is_an_issue_until_the_client_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_first_trim_without_copies_is_an_issue() {
+async fn a_first_trim_without_copies_is_a_health_issue() {
     let world = World::new("{}");
     world.put("pump", &session(&["orders"], 0)).await;
     world.publish("orders", 1);
@@ -591,7 +591,7 @@ async fn a_subscription_without_scopes_keeps_its_forbidden_messages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_list_counts_the_messages_that_wait() {
+async fn the_session_list_counts_waiting_messages() {
     let world = World::new("{}");
     world.put("idle", &session(&["quiet"], 0)).await;
     world.put("pump", &session(&["orders/#", "orders/+"], 0)).await;
@@ -695,7 +695,7 @@ async fn telemetry_is_copied_without_the_lease_before_its_wait_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hub_before_backlogs_trims_without_the_lease() {
+async fn a_hub_below_the_feature_level_of_backlogs_trims_without_the_lease() {
     let world = World::without_lease();
     world.hub.release.lock().level = 3;
     world.publish("orders", 1);

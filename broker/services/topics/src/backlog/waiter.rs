@@ -28,7 +28,7 @@ pub(super) struct Filter {
     pub(super) hash: u32,
     /// Its backlog has a limit of its own, so that it can't displace the messages of the other subscriptions.
     pub(super) is_suspended: bool,
-    /// Where its reading continues.
+    /// The next offset to read for this filter.
     next: u64,
     no_local: bool,
     scopes: Vec<ScopeRow>,
@@ -68,7 +68,7 @@ pub(crate) struct Waiter {
     pub(super) open: Vec<u64>,
     /// The messages among them that were withheld, in order.
     withheld: Vec<u64>,
-    /// If it has any: the number of the session's withheld messages in all partitions, which share one limit.
+    /// The session's withheld messages in all partitions, which share one limit. Set only if `withheld` isn't empty.
     pub(super) withheld_in_all: usize,
     /// Its cursor.
     next: u64,
@@ -119,7 +119,7 @@ impl Waiters {
         })
     }
 
-    /// Those that can wait for a message.
+    /// Returns the waiters that have a filter or an unfinished message.
     fn finish(self) -> Vec<Waiter> {
         let mut waiters: Vec<Waiter> = self.by_partition.into_values().collect();
         waiters.retain(|waiter| !waiter.filters.is_empty() || !waiter.open.is_empty());
@@ -214,7 +214,7 @@ impl Waiter {
         Ok(backlogs.sessions.complete(stored).await?.as_ref().map(Waiter::of_session).unwrap_or_default())
     }
 
-    /// About as many bytes as it takes in memory.
+    /// The approximate memory use, in bytes.
     pub(super) fn memory(&self) -> usize {
         let filters: usize = self.filters.iter().map(|filter| FILTER_BYTES + 2 * filter.text.len()).sum();
         let scopes = self.filters.iter().flat_map(|filter| &filter.scopes);
@@ -246,7 +246,7 @@ impl Waiter {
         self.withheld.binary_search(&offset).is_ok()
     }
 
-    /// Whether its document says that something waits for a permission.
+    /// Whether its document says that a subscription or a message waits for a permission.
     pub(super) fn awaits_permission(&self) -> bool {
         !self.withheld.is_empty() || self.filters.iter().any(|filter| filter.is_suspended)
     }
@@ -308,7 +308,7 @@ impl Waiter {
         }
     }
 
-    /// Whose permissions can be narrower than its filters. It is empty for a share, and without wildcards.
+    /// The login whose permissions can be narrower than the filters. It is empty for a share, and without wildcards.
     fn identity(&self) -> StoredIdentity<'_> {
         match &self.owner {
             Owner::Session(client) if self.filters.iter().any(|filter| filter.text.contains(['+', '#'])) => {

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::salvage::{Flaw, is_publish, publish_head, salvage};
+use super::salvage::{PublishDefect, is_publish, publish_head, salvage};
 
 /// How long connecting, or one write, may take.
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
@@ -76,9 +76,9 @@ pub(super) fn failed(text: impl ToString) -> RemoteError {
     RemoteError::Failed(text.to_string())
 }
 
-/// What the remote broker allows, by the properties of its CONNACK.
+/// The remote broker's limits, from the properties of its CONNACK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Terms {
+pub(super) struct RemoteLimits {
     /// Its limit of in-flight messages.
     pub(super) window: u16,
     /// Its size limit of a packet.
@@ -90,9 +90,9 @@ pub(super) struct Terms {
     pub(super) keep_alive_secs: u16,
 }
 
-impl Terms {
-    /// The terms of a broker that names none.
-    pub(super) const USUAL: Terms = Terms {
+impl RemoteLimits {
+    /// The limits that apply if the CONNACK has no such properties.
+    pub(super) const DEFAULT: RemoteLimits = RemoteLimits {
         window: WINDOW,
         bytes_max: PACKET_BYTES_MAX,
         qos: QoS::AtLeastOnce,
@@ -101,9 +101,9 @@ impl Terms {
         keep_alive_secs: KEEP_ALIVE_SECS,
     };
 
-    fn of(connack: &ConnAck<'_>) -> Terms {
+    fn of(connack: &ConnAck<'_>) -> RemoteLimits {
         let keep_alive = connack.server_keep_alive.filter(|seconds| *seconds > 0);
-        Terms {
+        RemoteLimits {
             window: connack.receive_maximum.unwrap_or(WINDOW).clamp(1, WINDOW),
             bytes_max: connack
                 .maximum_packet_size
@@ -124,7 +124,7 @@ pub(super) struct RemoteConnection {
     pub(super) has_session: bool,
     input: Vec<u8>,
     limits: Limits,
-    pub(super) terms: Terms,
+    pub(super) broker_limits: RemoteLimits,
     /// The bytes that are still to be skipped of a PUBLISH above the size limit.
     unwanted: usize,
     pings_sent: u64,
@@ -162,7 +162,7 @@ impl RemoteConnection {
             has_session: false,
             input: Vec::new(),
             limits: Limits::of_size(PACKET_BYTES_MAX, fleetline_mqtt::Sender::Server),
-            terms: Terms::USUAL,
+            broker_limits: RemoteLimits::DEFAULT,
             unwanted: 0,
             pings_sent: 0,
             pings_answered: 0,
@@ -171,7 +171,7 @@ impl RemoteConnection {
         }
     }
 
-    /// An MQTT 5 connection whose login is over.
+    /// An MQTT 5 connection that is already logged in.
     #[cfg(test)]
     pub(super) fn accepted(io: tokio::io::DuplexStream, has_session: bool) -> RemoteConnection {
         RemoteConnection { has_session, ..RemoteConnection::new(Box::new(io), Version::V5) }
@@ -264,7 +264,7 @@ impl RemoteConnection {
         self.take(|packet, _| {
             answer = match packet {
                 Packet::ConnAck(connack) if connack.code == reason::SUCCESS => {
-                    Some(Ok((connack.session_present, Terms::of(&connack))))
+                    Some(Ok((connack.session_present, RemoteLimits::of(&connack))))
                 }
                 Packet::ConnAck(connack) => {
                     Some(Err((connack.code, connack.reason_string.map(str::to_owned))))
@@ -273,7 +273,7 @@ impl RemoteConnection {
             };
             false
         })?;
-        (self.has_session, self.terms) = match answer {
+        (self.has_session, self.broker_limits) = match answer {
             Some(Ok(found)) => found,
             Some(Err((code, text))) => {
                 let text = text.map(|text| format!(": {text:?}")).unwrap_or_default();
@@ -316,10 +316,10 @@ impl RemoteConnection {
         Ok(length.filter(|length| *length <= self.input.len()))
     }
 
-    /// Passes each complete packet to `next`, until that returns `false`. A PUBLISH that can't be decoded comes with its flaw.
+    /// Passes each complete packet to `next`, until that returns `false`. A PUBLISH that can't be decoded comes with its defect.
     pub(super) fn take(
         &mut self,
-        mut next: impl FnMut(Packet<'_>, Option<Flaw>) -> bool,
+        mut next: impl FnMut(Packet<'_>, Option<PublishDefect>) -> bool,
     ) -> Result<(), RemoteError> {
         let mut at = 0;
         let outcome = loop {
@@ -327,7 +327,7 @@ impl RemoteConnection {
             self.unwanted -= skipped;
             at += skipped;
             let rest = &self.input[at..];
-            let (packet, flaw) = match frame_len(rest, &self.limits) {
+            let (packet, defect) = match frame_len(rest, &self.limits) {
                 Ok(Some(length)) if length <= rest.len() => {
                     let frame = &rest[..length];
                     at += length;
@@ -347,12 +347,15 @@ impl RemoteConnection {
                 Err(DecodeError::TooLarge { bytes, limit }) if is_publish(rest) => {
                     let Some(head) = publish_head(rest) else { break Ok(()) };
                     self.unwanted = bytes;
-                    (Packet::Publish(head), Some(Flaw::Unreadable(DecodeError::TooLarge { bytes, limit })))
+                    (
+                        Packet::Publish(head),
+                        Some(PublishDefect::Unreadable(DecodeError::TooLarge { bytes, limit })),
+                    )
                 }
                 Err(error) => break Err(failed(error)),
             };
             self.pings_answered += u64::from(matches!(packet, Packet::PingResp));
-            if !next(packet, flaw) {
+            if !next(packet, defect) {
                 break Ok(());
             }
         };
@@ -362,7 +365,7 @@ impl RemoteConnection {
 
     /// When the next PINGREQ is due.
     pub(super) fn due(&self) -> Instant {
-        self.last_sent + Duration::from_secs(self.terms.keep_alive_secs.into()) / 2
+        self.last_sent + Duration::from_secs(self.broker_limits.keep_alive_secs.into()) / 2
     }
 
     /// The number of the next PINGREQ. They count from 1, and are answered in order.
@@ -400,7 +403,7 @@ mod tests {
 
     /// Messages can come back only if the two directions overlap.
     #[test]
-    fn echoes_are_seen() {
+    fn overlapping_import_and_export_filters_are_detected() {
         let route =
             |filter: &str, prefix: &str| Route { filter: filter.to_owned(), prefix: prefix.to_owned() };
         let bridge =
@@ -411,14 +414,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_properties_of_connack_are_the_terms() {
+    async fn connack_properties_set_the_remote_limits() {
         let (here, mut there) = tokio::io::duplex(1 << 10);
         // Receive Maximum, Maximum Packet Size, Maximum QoS, Retain Available, Wildcard Subscription Available, Server Keep Alive.
         let properties = [0x21, 0, 20, 0x27, 0, 0, 1, 0, 0x24, 0, 0x25, 0, 0x28, 0, 0x13, 0, 4];
         there.write_all(&[&[0x20_u8, 20, 0, 0, 17][..], &properties[..]].concat()).await.unwrap();
         let mut remote = RemoteConnection::accepted(here, false);
         remote.log_in("hub", &MqttBridge::default(), false).await.unwrap();
-        let expected = Terms {
+        let expected = RemoteLimits {
             window: 20,
             bytes_max: 256,
             qos: QoS::AtMostOnce,
@@ -426,7 +429,7 @@ mod tests {
             has_wildcards: false,
             keep_alive_secs: 4,
         };
-        assert_eq!((remote.terms, remote.due() - Instant::now()), (expected, Duration::from_secs(2)));
+        assert_eq!((remote.broker_limits, remote.due() - Instant::now()), (expected, Duration::from_secs(2)));
     }
 
     /// The port and TLS follow from the scheme.

@@ -103,7 +103,7 @@ pub(super) fn is_two_way(setting: &MqttBridge, topic: &str) -> bool {
     keeps_name(&setting.from) && keeps_name(&setting.to)
 }
 
-/// A hash that stands for a topic or a payload in memory. It isn't stored.
+/// A hash that identifies a topic or a payload in memory. It isn't stored.
 pub(super) fn fingerprint(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }

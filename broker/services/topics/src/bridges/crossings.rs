@@ -13,7 +13,7 @@ use fleetline_types::Offset;
 
 use super::context::fingerprint;
 
-/// The most topics that are told apart. Topics that share a slot can cause a needless duplicate.
+/// The number of hash slots for topics. Topics that share a slot can cause a needless duplicate.
 const SLOTS: u64 = 1 << 20;
 
 struct Export {
@@ -40,7 +40,7 @@ impl Crossings {
     }
 
     /// Notes that an import is sent back, which can cross with a later import.
-    pub(super) fn on_return(&mut self, topic: &str, from: Offset) {
+    pub(super) fn on_send_back(&mut self, topic: &str, from: Offset) {
         self.exports.entry(slot(topic)).or_insert(Export { from, until: None }).until = None;
     }
 

@@ -1,7 +1,7 @@
 //! Remembers the deletions of retained messages that retention removes from the log before a bridge has exported them.
 //!
-//! A deletion exists only in the log. Once it is trimmed, nothing else says that the remote broker has a value too many. The hub
-//! can't delete whatever it doesn't have itself, because the remote broker may have values of its own.
+//! A deletion exists only in the log. Once it is trimmed, nothing shows that the remote broker retains a deleted value. The hub
+//! can't delete every remote value that it lacks, because the remote broker may have values of its own.
 //!
 //! Each partition has one list for each bridge, from feature level 4 on, with a document for each topic. The partition's leader
 //! extends it before a trim, and the bridge removes the deletions that it has exported. A list has the limits of the partition's
@@ -90,7 +90,7 @@ pub(super) fn is_deletion(message: &Message) -> bool {
     message.retain() && message.payload().is_empty()
 }
 
-/// A message that stands for the deletion at this offset.
+/// A message that represents the deletion at this offset.
 pub(super) fn deletion(topic: &str, offset: Offset, now: TimestampMs) -> Option<Message> {
     let mut message =
         Message::passing(&Outgoing { topic, qos: 1, retain: true, ..Outgoing::default() }, now)?;

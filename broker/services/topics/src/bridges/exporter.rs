@@ -224,7 +224,7 @@ impl Exporter {
     }
 }
 
-/// Looks after the parked messages of a partition that the bridge's filters don't reach, if it has any.
+/// Handles the parked messages of a partition that the bridge's filters don't reach, if it has any.
 pub(super) async fn resend_only(courier: Courier) {
     load(&courier).await;
     if !courier.parked().is_empty() {

@@ -177,9 +177,9 @@ impl<'a> Bridge<'a> {
     async fn send(&mut self, output: &mut Vec<u8>) -> Result<(), BridgeError> {
         let now = Instant::now();
         let ping = self.remote.next_ping();
-        while let Some(ticket) = self.in_flight.next_to_send(self.remote.terms.window) {
+        while let Some(ticket) = self.in_flight.next_to_send(self.remote.broker_limits.window) {
             let message = &ticket.export.message;
-            let mut retain = message.retain() && self.remote.terms.retains;
+            let mut retain = message.retain() && self.remote.broker_limits.retains;
             if retain && ticket.export.is_late {
                 // An outdated value still reaches the subscribers, but must not replace the retained message.
                 retain = is_current(self.context, message).await?;
@@ -202,7 +202,7 @@ impl<'a> Bridge<'a> {
     }
 
     /// Whether an imported message is the hub's retained value, and an export may have overwritten it at the remote broker.
-    async fn has_to_return(&mut self, feed: usize, import: &Message) -> Result<bool, HubError> {
+    async fn must_send_back(&mut self, feed: usize, import: &Message) -> Result<bool, HubError> {
         let may_have_crossed = import.retain()
             && self.exports.feeds[feed].crossings.has_crossed(import.topic(), import.offset)
             && is_two_way(self.setting, import.topic());
@@ -227,7 +227,7 @@ impl<'a> Bridge<'a> {
         let topic = remote_topic(route, message.topic());
         let devices = &*self.context.documents.devices;
         check_portable(devices, &topic)?;
-        let (qos, bytes_max) = (self.remote.terms.qos, self.remote.terms.bytes_max);
+        let (qos, bytes_max) = (self.remote.broker_limits.qos, self.remote.broker_limits.bytes_max);
         let id = if qos == QoS::AtMostOnce { None } else { self.in_flight.free_id() };
         let head = PublishHeader {
             qos,
@@ -262,7 +262,7 @@ impl<'a> Bridge<'a> {
         if is_two_way(self.setting, message.topic()) {
             let Feed { cursor, crossings, .. } = &mut self.exports.feeds[feed];
             if message.is_by(&self.client) {
-                crossings.on_return(message.topic(), cursor.next);
+                crossings.on_send_back(message.topic(), cursor.next);
             } else {
                 crossings.on_export(message.topic(), cursor.next);
             }
@@ -276,7 +276,7 @@ impl<'a> Bridge<'a> {
         self.in_flight.answer(ticket, Answer::Accepted);
         let message = &ticket.export.message;
         let topic = message.topic();
-        let is_retained = message.retain() && self.remote.terms.retains;
+        let is_retained = message.retain() && self.remote.broker_limits.retains;
         if !(ticket.export.is_late && is_retained && is_two_way(self.setting, topic)) {
             return Ok(());
         }
@@ -370,7 +370,7 @@ impl<'a> Bridge<'a> {
         let mut outputs: Vec<Output> = Vec::with_capacity(routed.len());
         for message in routed {
             let is_import = message.is_by(&self.client);
-            if is_import && !self.has_to_return(at, &message).await? {
+            if is_import && !self.must_send_back(at, &message).await? {
                 continue;
             }
             // Earlier outputs could fill the import's queue. Whether it has room is known when the import starts a page.
@@ -414,7 +414,7 @@ impl<'a> Bridge<'a> {
         let mut rounds = vec![Batches::new()];
         let mut ids = Vec::new();
         let mut acks = Vec::new();
-        let mut trouble = None;
+        let mut protocol_error = None;
         let mut disconnect = None;
         let mut count = 0;
         let mut subscribed = None;
@@ -428,19 +428,19 @@ impl<'a> Bridge<'a> {
             bytes_max: self.context.size_limit.packet_bytes_max(),
             now: self.context.now(),
         };
-        self.remote.take(|packet, flaw| {
+        self.remote.take(|packet, defect| {
             match packet {
                 Packet::Publish(publish) => {
-                    self.resync.lull.on_message();
+                    self.resync.idle_wait.on_message();
                     ids.extend(publish.packet_id);
                     let has_parked =
                         || self.exports.feeds.iter().any(|feed| feed.parked.has_sender(publish.topic));
                     if !(publish.retain
                         && self.resync.copies.take(publish.topic, publish.payload, has_parked))
                     {
-                        match importer.store(&publish, flaw.as_ref(), &mut rounds) {
+                        match importer.store(&publish, defect.as_ref(), &mut rounds) {
                             Ok(is_stored) => count += u64::from(is_stored),
-                            Err(reason) => trouble = Some(RemoteError::Failed(reason)),
+                            Err(reason) => protocol_error = Some(RemoteError::Failed(reason)),
                         }
                         self.import_loops.check(self.name, publish.topic, publish.payload, received);
                     }
@@ -450,10 +450,10 @@ impl<'a> Bridge<'a> {
                 Packet::Disconnect { reason, .. } => disconnect = Some(reason),
                 _ => {}
             }
-            trouble.is_none() && disconnect.is_none()
+            protocol_error.is_none() && disconnect.is_none()
         })?;
-        if let Some(trouble) = trouble {
-            return Err(trouble.into());
+        if let Some(protocol_error) = protocol_error {
+            return Err(protocol_error.into());
         }
         if let Some(code) = disconnect {
             // The remote broker sends the imports again. Without any, its answers show which export has ended the connection.

@@ -5,7 +5,7 @@
 //! import, and a batch is appended only together with a compare-and-set of that document.
 //!
 //! Invariant: a batch is stored at most once, and never after a batch of a later connection. Below feature level 4 connections
-//! have no numbers, and only the first half holds.
+//! have no numbers, and only "at most once" holds.
 
 use std::collections::HashMap;
 

@@ -15,7 +15,7 @@ use fleetline_topics::message::{self, USER_PROPERTIES_MAX};
 use fleetline_types::{PartitionId, TimestampMs};
 
 use super::context::route;
-use super::salvage::Flaw;
+use super::salvage::PublishDefect;
 use crate::control_characters::check_topic;
 use crate::topic_rules::placement::{Placement, changing};
 use crate::wire::{IncomingMessage, NumericProperties};
@@ -27,7 +27,7 @@ static PROPERTIES_LOG: LogLimit = LogLimit::new();
 /// A batch for each partition.
 pub(super) type Batches = BTreeMap<PartitionId, BatchBuilder>;
 
-/// What the imports of one read have in common.
+/// The context that the imports of one read share.
 pub(super) struct Importer<'a> {
     pub(super) devices: &'a dyn DeviceHub,
     pub(super) placement: &'a Placement,
@@ -45,10 +45,10 @@ impl Importer<'_> {
     pub(super) fn store(
         &self,
         publish: &Publish<'_>,
-        flaw: Option<&Flaw>,
+        defect: Option<&PublishDefect>,
         rounds: &mut Vec<Batches>,
     ) -> Result<bool, String> {
-        if let Some(Flaw::Unreadable(error)) = flaw {
+        if let Some(PublishDefect::Unreadable(error)) = defect {
             self.count_dropped(publish, error);
             return Ok(false);
         }
@@ -71,7 +71,7 @@ impl Importer<'_> {
             self.count_dropped(publish, reason);
             return Ok(false);
         }
-        if let Some(Flaw::Properties(error)) = flaw {
+        if let Some(PublishDefect::Properties(error)) = defect {
             self.log_omitted(&topic, format_args!("its properties: {error}"));
         }
         Ok(true)

@@ -4,7 +4,7 @@
 //! The remote broker answers each message by itself, so it can accept a part of a batch that fails. The link keeps a receipt for
 //! such a message, and doesn't repeat it, unless an earlier message of its topic is accepted after it.
 //!
-//! No reason code is taken to say whether the message or the broker is at fault. The courier finds that out from other messages.
+//! Reason codes don't decide whether the message or the broker is at fault. The courier finds that out from other messages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -22,8 +22,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::context::fingerprint;
 use crate::control_characters::{are_allowed, is_sendable};
 
-/// The most entries in each map of [`Notes`]. A full map is emptied.
-const NOTES_MAX: usize = 100_000;
+/// The most entries in each map of [`OutOfOrder`]. A full map is emptied.
+const ENTRIES_MAX: usize = 100_000;
 /// The most batches in the queue of the connection. Further callers wait.
 const REQUESTS_MAX: usize = 64;
 
@@ -68,16 +68,16 @@ fn receipt_key(output: &Output) -> (u64, Offset) {
     (fingerprint(output.message.key()), output.message.offset)
 }
 
-/// The messages that are sent out of turn. Both maps are usually empty as long as nothing has failed.
+/// The messages that are sent out of order. Both maps are usually empty as long as nothing has failed.
 #[derive(Default)]
-struct Notes {
+struct OutOfOrder {
     /// The accepted messages of failed batches, and whether they are retained.
     receipts: BTreeMap<(u64, Offset), bool>,
     /// The latest retained message of each topic that may arrive before earlier messages of the log. It may not be sent again.
     overtakers: HashMap<u64, Offset>,
 }
 
-impl Notes {
+impl OutOfOrder {
     fn has_receipt(&self, output: &Output) -> bool {
         !self.receipts.is_empty() && self.receipts.contains_key(&receipt_key(output))
     }
@@ -102,7 +102,7 @@ impl Notes {
             self.receipts.remove(&key);
         }
         if needs_receipt {
-            if self.receipts.len() >= NOTES_MAX {
+            if self.receipts.len() >= ENTRIES_MAX {
                 self.receipts.clear();
             }
             self.receipts.insert((topic, offset), is_retained(&output.message.record));
@@ -124,7 +124,7 @@ impl Notes {
 
     fn add_overtaker(&mut self, output: &Output) {
         if is_retained(&output.message.record) {
-            if self.overtakers.len() >= NOTES_MAX {
+            if self.overtakers.len() >= ENTRIES_MAX {
                 self.overtakers.clear();
             }
             let (topic, offset) = receipt_key(output);
@@ -134,40 +134,40 @@ impl Notes {
     }
 }
 
-/// The way from a bridge's couriers to its connections.
+/// The channel from a bridge's couriers to its connections.
 pub(super) struct Link {
     devices: Arc<dyn DeviceHub>,
     requests: mpsc::Sender<Request>,
-    notes: Mutex<Notes>,
+    out_of_order: Mutex<OutOfOrder>,
 }
 
 impl Link {
     pub(super) fn new(devices: Arc<dyn DeviceHub>) -> (Arc<Link>, mpsc::Receiver<Request>) {
         let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-        (Arc::new(Link { devices, requests, notes: Mutex::default() }), receiver)
+        (Arc::new(Link { devices, requests, out_of_order: Mutex::default() }), receiver)
     }
 
     /// Call this for a new connection, because the remote broker may have lost its retained messages.
     pub(super) fn forget_retained(&self) {
-        self.notes.lock().receipts.retain(|_, is_retained| !*is_retained);
+        self.out_of_order.lock().receipts.retain(|_, is_retained| !*is_retained);
     }
 
     /// Call this before outputs are sent apart from the log, which may still have earlier messages of their topics.
     pub(super) fn add_overtakers(&self, outputs: &[Output]) {
-        let mut notes = self.notes.lock();
+        let mut out_of_order = self.out_of_order.lock();
         for output in outputs {
-            notes.add_overtaker(output);
+            out_of_order.add_overtaker(output);
         }
     }
 
     /// The number of the first outputs that have receipts, and the outputs from there up to the next receipt.
     fn next_run(&self, outputs: &[Output], is_parked: bool) -> (usize, Vec<Export>) {
-        let notes = self.notes.lock();
-        let skipped = outputs.iter().take_while(|output| notes.has_receipt(output)).count();
-        let run = outputs[skipped..].iter().take_while(|output| !notes.has_receipt(output));
+        let out_of_order = self.out_of_order.lock();
+        let skipped = outputs.iter().take_while(|output| out_of_order.has_receipt(output)).count();
+        let run = outputs[skipped..].iter().take_while(|output| !out_of_order.has_receipt(output));
         let export = |output: &Output| Export {
             message: message_of(output),
-            is_late: is_parked || notes.is_overtaken(output),
+            is_late: is_parked || out_of_order.is_overtaken(output),
         };
         (skipped, run.map(export).collect())
     }
@@ -199,7 +199,7 @@ impl Destination for Link {
         loop {
             let (skipped, exports) = self.next_run(&batch.outputs[start..], batch.is_parked);
             if exports.is_empty() {
-                self.notes.lock().on_delivered(batch);
+                self.out_of_order.lock().on_delivered(batch);
                 return Ok(());
             }
             start += skipped;
@@ -208,10 +208,10 @@ impl Destination for Link {
             let failure =
                 answers.iter().enumerate().find_map(|(at, answer)| failure_of(answer, batch, start + at));
             let needs_receipts = failure.is_some() || end < batch.outputs.len();
-            let mut notes = self.notes.lock();
+            let mut out_of_order = self.out_of_order.lock();
             for (output, answer) in batch.outputs[start..end].iter().zip(&answers) {
                 if *answer == Answer::Accepted {
-                    notes.on_accepted(output, needs_receipts);
+                    out_of_order.on_accepted(output, needs_receipts);
                 }
             }
             if let Some(failure) = failure {

@@ -1,6 +1,6 @@
-//! Notices a message that keeps circling between two brokers that both bridge its topic.
+//! Detects a message that loops between two brokers that both bridge its topic.
 //!
-//! A circling message soon makes up much of the traffic, so it is enough to watch one message at a time. A client that repeats
+//! A looping message soon makes up much of the traffic, so it is enough to watch one message at a time. A client that repeats
 //! itself very fast looks the same, so the result is only a warning in the log.
 
 use std::time::Duration;
@@ -29,9 +29,9 @@ impl LoopDetector {
         LoopDetector { topic: String::new(), payload: (0, 0), repeats: 0, watched_until: Instant::now() }
     }
 
-    /// Counts a forwarded message, and logs a warning if it seems to circle.
+    /// Counts a forwarded message, and logs a warning if it seems to loop.
     pub(super) fn check(&mut self, bridge: &str, topic: &str, payload: &[u8], now: Instant) {
-        if self.is_circling(topic, payload, now) {
+        if self.is_looping(topic, payload, now) {
             tracing::warn!(
                 bridge,
                 ?topic,
@@ -40,7 +40,7 @@ impl LoopDetector {
         }
     }
 
-    fn is_circling(&mut self, topic: &str, payload: &[u8], now: Instant) -> bool {
+    fn is_looping(&mut self, topic: &str, payload: &[u8], now: Instant) -> bool {
         if now >= self.watched_until {
             topic.clone_into(&mut self.topic);
             self.payload = (payload.len(), fingerprint(payload));
@@ -69,11 +69,11 @@ mod tests {
     fn warnings(interval_ms: u64, payload: fn(u64) -> u64) -> usize {
         let mut detector = LoopDetector::new();
         let start = Instant::now();
-        let circles = |number: &u64| {
+        let warns = |number: &u64| {
             let now = start + Duration::from_millis(number * interval_ms);
-            detector.is_circling("site/1", &payload(*number).to_le_bytes(), now)
+            detector.is_looping("site/1", &payload(*number).to_le_bytes(), now)
         };
-        (0..1000).filter(circles).count()
+        (0..1000).filter(warns).count()
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads what can be used of a packet that the decoder refuses, because it concerns only one message.
+//! Reads the usable part of a packet that the decoder rejects, if the error concerns only one message.
 //!
 //! The remote broker would send the same PUBLISH again on the next connection, and the same PUBACK for the same export. Mosquitto
 //! forwards invalid properties, and answers a large message with a code that MQTT doesn't allow in a PUBACK.
@@ -9,8 +9,8 @@ const PUBLISH: u8 = 3;
 const PUBACK: u8 = 4;
 const QOS_BITS: u8 = 0b110;
 
-/// What is wrong with a PUBLISH.
-pub(super) enum Flaw {
+/// The reason why a PUBLISH can't be fully decoded.
+pub(super) enum PublishDefect {
     /// Its properties are invalid, and are left out.
     Properties(DecodeError),
     /// Only its packet ID is known, and its topic if that is text.
@@ -49,16 +49,19 @@ pub(super) fn salvage<'a>(
     packet: &'a [u8],
     error: &DecodeError,
     limits: &Limits,
-) -> Option<(Packet<'a>, Option<Flaw>)> {
+) -> Option<(Packet<'a>, Option<PublishDefect>)> {
     if is_publish(packet) {
         // For MQTT 3.1.1, the properties are the start of the payload.
         if let Ok(Packet::Publish(publish)) = decode(packet, Some(Version::V311), limits)
             && let Some(payload) = split_length(publish.payload).and_then(|(length, rest)| rest.get(length..))
         {
-            let flaw = Flaw::Properties(error.clone());
-            return Some((Packet::Publish(Publish { payload, ..publish }), Some(flaw)));
+            let defect = PublishDefect::Properties(error.clone());
+            return Some((Packet::Publish(Publish { payload, ..publish }), Some(defect)));
         }
-        return Some((Packet::Publish(publish_head(packet)?), Some(Flaw::Unreadable(error.clone()))));
+        return Some((
+            Packet::Publish(publish_head(packet)?),
+            Some(PublishDefect::Unreadable(error.clone())),
+        ));
     }
     let (first, rest) = packet.split_first()?;
     if first >> 4 != PUBACK {

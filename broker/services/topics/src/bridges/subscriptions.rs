@@ -68,7 +68,7 @@ impl<'a> Subscriptions<'a> {
         let subscription = |route: &'a Route| {
             let matches_exports = matches_exports(setting, &route.filter);
             let has_to_wait = matches_exports && version == Version::V311;
-            let is_supported = remote.terms.has_wildcards || !route.filter.contains(['+', '#']);
+            let is_supported = remote.broker_limits.has_wildcards || !route.filter.contains(['+', '#']);
             Subscription {
                 route,
                 matches_exports,

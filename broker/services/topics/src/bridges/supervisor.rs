@@ -34,7 +34,7 @@ const QUICK_RECONNECT_DELAY: Duration = Duration::from_millis(200);
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(60);
 /// The delay before a new bridge tries again to store its cursors.
 const CURSOR_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// So many short connections in a row must end like a takeover before that is reported.
+/// A takeover is reported after this many short connections in a row have ended like a takeover.
 const TAKEOVERS_MIN: u32 = 3;
 
 /// Resets the gauge `fleetline_mqtt_bridge_connected` and ends the bridge's outages when the bridge's task is cancelled.
@@ -71,13 +71,13 @@ struct Takeovers(u32);
 
 impl Takeovers {
     /// Notes the end of a connection, and returns whether to report takeovers. Many brokers close the connection without a
-    /// reason. That counts if they have kept the session, and no export can have caused it: `is_unprovoked`.
-    fn note(&mut self, error: &BridgeError, is_unprovoked: bool) -> bool {
+    /// reason. That counts if they have kept the session, and no export can have caused it: `is_unexplained`.
+    fn note(&mut self, error: &BridgeError, is_unexplained: bool) -> bool {
         let is_takeover = match error {
             BridgeError::RemoteConnection(RemoteError::Disconnected(code)) => {
                 *code == reason::SESSION_TAKEN_OVER
             }
-            BridgeError::RemoteConnection(RemoteError::Closed | RemoteError::Io(_)) => is_unprovoked,
+            BridgeError::RemoteConnection(RemoteError::Closed | RemoteError::Io(_)) => is_unexplained,
             _ => false,
         };
         self.0 = self.0.saturating_add(is_takeover.into());
@@ -160,7 +160,7 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
     let mut takeovers = Takeovers::default();
     let mut pause = Duration::ZERO;
     // Whether an export may have ended the last connection, and the remote broker has been reachable since.
-    let mut is_provoked = false;
+    let mut is_export_suspected = false;
     loop {
         sleep(pause).await;
         let (session, remote) = loop {
@@ -172,12 +172,12 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
                 }
             }
             takeovers = Takeovers::default();
-            is_provoked = false;
+            is_export_suspected = false;
             retry.wait().await;
         };
         running.connected.set(1.0);
         running.outbox.set_unreachable(None);
-        if !is_provoked {
+        if !is_export_suspected {
             // The remote broker may have been repaired or restarted.
             exports.is_in_sync = false;
             running.outbox.retry_now();
@@ -197,7 +197,7 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
         if takeovers.note(&error, has_session && !has_unacknowledged) {
             context.outages.taken_over.failed(name, "the remote broker keeps ending its connections");
         }
-        is_provoked = match error {
+        is_export_suspected = match error {
             BridgeError::RemoteConnection(RemoteError::Disconnected(reason::SESSION_TAKEN_OVER)) => false,
             BridgeError::RemoteConnection(_) => has_unacknowledged,
             BridgeError::Here(_) | BridgeError::Replaced => {
@@ -207,7 +207,7 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
                 false
             }
         };
-        pause = if is_provoked { QUICK_RECONNECT_DELAY } else { retry.next_delay() };
+        pause = if is_export_suspected { QUICK_RECONNECT_DELAY } else { retry.next_delay() };
     }
 }
 
@@ -235,12 +235,12 @@ async fn connect<'a>(
         RemoteConnection::open(&context.cluster.address_rule(), session.client_id(), setting).await?;
     session.confirm(remote.has_session).await?;
     tracing::info!(bridge = %name, address = %setting.address, client_id = ?session.client_id(), "the MQTT bridge is connected");
-    let terms = remote.terms;
-    if !setting.to.is_empty() && (!terms.retains || terms.qos == QoS::AtMostOnce) {
+    let broker_limits = remote.broker_limits;
+    if !setting.to.is_empty() && (!broker_limits.retains || broker_limits.qos == QoS::AtMostOnce) {
         tracing::warn!(
             bridge = %name,
-            retains = terms.retains,
-            qos = terms.qos.bits(),
+            retains = broker_limits.retains,
+            qos = broker_limits.qos.bits(),
             "the remote broker limits the retain flag or the QoS of exports"
         );
     }
@@ -258,7 +258,7 @@ mod tests {
         let other = BridgeError::from(RemoteError::Disconnected(reason::UNSPECIFIED_ERROR));
         let mut takeovers = Takeovers::default();
         let ends = [(&taken_over, false), (&closed, false), (&other, true), (&closed, true), (&closed, true)];
-        let reports = ends.map(|(error, is_unprovoked)| takeovers.note(error, is_unprovoked));
+        let reports = ends.map(|(error, is_unexplained)| takeovers.note(error, is_unexplained));
         assert_eq!(reports, [false, false, false, false, true]);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of a bridge between an in-memory hub and a small imitation of a remote MQTT broker, in virtual time.
+//! Tests of a bridge between an in-memory hub and a mock remote MQTT broker, in virtual time.
 
 mod failures;
 
@@ -25,7 +25,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::sleep;
 
 use super::client_id_and_filters::RemoteSession;
-use super::connection::{RemoteConnection, Terms};
+use super::connection::{RemoteConnection, RemoteLimits};
 use super::context::{BridgeContext, BridgeError};
 use super::cursors::open_cursors;
 use super::deletions;
@@ -34,7 +34,7 @@ use super::forwarding::Bridge;
 use crate::service::{Topics, TopicsOptions};
 
 const NAME: &str = "cloud";
-/// Long enough for everything that a connection does by itself.
+/// Long enough for a connection to finish all its stages and retries.
 const CONNECTION_TIME: Duration = Duration::from_secs(45);
 
 /// The golden sample of the documents with this prefix.
@@ -63,11 +63,11 @@ struct Remote {
     received: Vec<String>,
     /// A filter, and how many more times it is refused.
     refusal: (&'static str, u32),
-    /// It sends copies only of so many retained messages.
+    /// The most retained messages that it sends copies of.
     copies_max: Option<usize>,
     /// What happens to the exports whose payload contains this text, or that have it as their topic.
     fault: Option<(&'static str, Fault)>,
-    terms: Option<Terms>,
+    broker_limits: Option<RemoteLimits>,
     /// Further packets for the next connection.
     packets: Vec<u8>,
     /// The number of imports that the bridge has acknowledged.
@@ -135,8 +135,8 @@ impl Remote {
             Packet::PubAck(_) => self.acknowledged += 1,
             Packet::Publish(publish) => {
                 let payload = std::str::from_utf8(publish.payload).unwrap();
-                let terms = self.terms.unwrap_or(Terms::USUAL);
-                assert!(publish.qos == terms.qos && (terms.retains || !publish.retain));
+                let broker_limits = self.broker_limits.unwrap_or(RemoteLimits::DEFAULT);
+                assert!(publish.qos == broker_limits.qos && (broker_limits.retains || !publish.retain));
                 let code =
                     match self.fault.filter(|(part, _)| payload.contains(*part) || publish.topic == *part) {
                         Some((_, Fault::Code(code))) => code,
@@ -269,7 +269,7 @@ impl World {
         let (here, there) = duplex(1 << 20);
         let mut connection = RemoteConnection::accepted(here, self.remote.has_session);
         connection.version = self.remote.version();
-        connection.terms = self.remote.terms.unwrap_or(Terms::USUAL);
+        connection.broker_limits = self.remote.broker_limits.unwrap_or(RemoteLimits::DEFAULT);
         let mut session =
             RemoteSession::claim(&self.context.documents, NAME, &self.setting, false).await.unwrap();
         session.confirm(connection.has_session).await.unwrap();
@@ -304,7 +304,7 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wider_import_filter_brings_no_old_value_back() {
+async fn a_wider_import_filter_does_not_restore_old_retained_values() {
     for is_v311 in [false, true] {
         let mut world = World::new().await;
         world.remote.is_v311 = is_v311;
@@ -326,7 +326,7 @@ async fn a_wider_import_filter_brings_no_old_value_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_on_both_sides_during_an_outage_end_with_one_value() {
+async fn retained_values_converge_after_both_brokers_change_them_during_an_outage() {
     let mut world = World::new().await;
     world.configure(&["#"], &["#"]).await;
     world.connect().await;
@@ -440,7 +440,7 @@ async fn a_refused_filter_is_reported_and_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_undelivered_copy_is_not_taken_for_a_lost_value() {
+async fn an_undelivered_copy_is_not_treated_as_a_lost_retained_value() {
     let refusing = Remote { is_v311: true, refusal: ("#", u32::MAX), ..Remote::default() };
     let mut overflowing = Remote { copies_max: Some(1000), ..Remote::default() };
     for number in 0..1000 {
@@ -462,7 +462,7 @@ async fn an_undelivered_copy_is_not_taken_for_a_lost_value() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_two_way_filter_that_was_refused_brings_no_export_back() {
+async fn a_refused_two_way_filter_does_not_reimport_exports() {
     for is_v311 in [false, true] {
         let mut world = World::new().await;
         world.remote = Remote { is_v311, refusal: ("#", 2), ..Remote::default() };

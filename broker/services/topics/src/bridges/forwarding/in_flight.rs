@@ -20,12 +20,12 @@ pub(super) struct Ticket {
     pub(super) partition: PartitionId,
     pub(super) export: Export,
     /// The number of its request, and its index there. `None` for a message of the connection itself.
-    place: Option<(u64, usize)>,
+    request_slot: Option<(u64, usize)>,
 }
 
 impl Ticket {
     pub(super) fn is_requested(&self) -> bool {
-        self.place.is_some()
+        self.request_slot.is_some()
     }
 }
 
@@ -44,7 +44,7 @@ pub(super) struct InFlight {
     waiting: VecDeque<Ticket>,
     /// The messages with QoS 1, by packet ID.
     sent: HashMap<u16, (Ticket, Instant)>,
-    /// The messages with QoS 0, each with the number of the PINGREQ that follows it. Its answer stands for the missing PUBACK.
+    /// The messages with QoS 0, each with the number of the PINGREQ that follows it. The PINGRESP replaces the PUBACK.
     unconfirmed: VecDeque<(u64, Ticket, Instant)>,
     last_id: u16,
 }
@@ -60,13 +60,17 @@ impl InFlight {
         self.waiting.extend(tickets.map(|(at, export)| Ticket {
             partition,
             export,
-            place: Some((number, at)),
+            request_slot: Some((number, at)),
         }));
     }
 
-    /// Adds a retained message that nobody waits for.
+    /// Adds a retained message that belongs to no request.
     pub(super) fn add_correction(&mut self, partition: PartitionId, message: Message) {
-        self.waiting.push_back(Ticket { partition, export: Export { message, is_late: true }, place: None });
+        self.waiting.push_back(Ticket {
+            partition,
+            export: Export { message, is_late: true },
+            request_slot: None,
+        });
     }
 
     pub(super) fn has_waiting(&self) -> bool {
@@ -77,7 +81,7 @@ impl InFlight {
     pub(super) fn next_to_send(&mut self, window: u16) -> Option<Ticket> {
         while self.sent.len() + self.unconfirmed.len() < usize::from(window) {
             let ticket = self.waiting.pop_front()?;
-            let call = ticket.place.and_then(|(number, _)| self.calls.get(&number));
+            let call = ticket.request_slot.and_then(|(number, _)| self.calls.get(&number));
             let is_abandoned = call.is_some_and(|call| call.has_failed || call.reply.is_closed());
             if !is_abandoned {
                 return Some(ticket);
@@ -124,7 +128,7 @@ impl InFlight {
 
     /// Replies to the ticket's request if this is its last answer.
     pub(super) fn answer(&mut self, ticket: &Ticket, answer: Answer) {
-        let Some((number, at)) = ticket.place else { return };
+        let Some((number, at)) = ticket.request_slot else { return };
         let Some(call) = self.calls.get_mut(&number) else { return };
         call.has_failed |= answer != Answer::Accepted;
         call.answers[at] = answer;

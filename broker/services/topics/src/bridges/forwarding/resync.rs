@@ -63,7 +63,7 @@ pub(super) struct Resync<'a> {
     /// The remote broker has the hub's retained messages from the previous connection.
     is_in_sync: bool,
     pub(super) copies: ExpectedCopies,
-    pub(super) lull: Lull,
+    pub(super) idle_wait: IdleWait,
     /// The retained messages that are still to be read, for each entry of `to`.
     unread: Vec<(&'a Route, RetainedCursor)>,
     next_retry: Instant,
@@ -77,7 +77,7 @@ impl Resync<'_> {
             has_exported_retained: false,
             is_in_sync,
             copies: ExpectedCopies::default(),
-            lull: Lull::within(BACKLOG_WAIT),
+            idle_wait: IdleWait::within(BACKLOG_WAIT),
             unread: Vec::new(),
             next_retry: Instant::now() + SUBSCRIBE_RETRY_INTERVAL,
         }
@@ -90,7 +90,7 @@ impl Resync<'_> {
 }
 
 /// Waits until the remote broker has nothing more to send, which shows as a PINGRESP with no message since the PINGREQ.
-pub(super) struct Lull {
+pub(super) struct IdleWait {
     deadline: Instant,
     /// The number of the last PINGREQ of this wait, or 0.
     ping: u64,
@@ -99,9 +99,9 @@ pub(super) struct Lull {
     messages: usize,
 }
 
-impl Lull {
-    fn within(time: Duration) -> Lull {
-        Lull { deadline: Instant::now() + time, ping: 0, has_received: true, messages: 0 }
+impl IdleWait {
+    fn within(time: Duration) -> IdleWait {
+        IdleWait { deadline: Instant::now() + time, ping: 0, has_received: true, messages: 0 }
     }
 
     pub(super) fn on_message(&mut self) {
@@ -115,7 +115,7 @@ impl Lull {
     }
 
     /// Whether the wait is over. If it isn't, this may write a PINGREQ.
-    fn has_come(&mut self, remote: &mut RemoteConnection, output: &mut Vec<u8>) -> bool {
+    fn poll_idle(&mut self, remote: &mut RemoteConnection, output: &mut Vec<u8>) -> bool {
         let awaits_pingresp = remote.pings_answered < self.ping;
         if Instant::now() >= self.deadline || !(awaits_pingresp || self.has_received) {
             return true;
@@ -143,7 +143,7 @@ impl Bridge<'_> {
         match self.resync.stage {
             Stage::RemoteBacklog => {
                 let may_cross = self.remote.has_session && echoes(self.setting);
-                if may_cross && !self.resync.lull.has_come(&mut self.remote, output) {
+                if may_cross && !self.resync.idle_wait.poll_idle(&mut self.remote, output) {
                     return Ok(false);
                 }
                 self.begin_log(Stage::Backlog).await?;
@@ -174,15 +174,16 @@ impl Bridge<'_> {
                 }
                 self.resync.copies.is_requested = true;
                 let has_requested = self.subscriptions.request_copies(output)?;
-                self.resync.lull = Lull::within(if has_requested { COPIES_WAIT } else { Duration::ZERO });
+                self.resync.idle_wait =
+                    IdleWait::within(if has_requested { COPIES_WAIT } else { Duration::ZERO });
                 self.resync.stage = Stage::Copies;
             }
             Stage::Copies if is_answered => {
-                if !self.resync.lull.has_come(&mut self.remote, output) {
+                if !self.resync.idle_wait.poll_idle(&mut self.remote, output) {
                     return Ok(false);
                 }
                 // An undelivered copy may have a newer value than the hub.
-                let has_all_copies = self.resync.lull.has_seen_all();
+                let has_all_copies = self.resync.idle_wait.has_seen_all();
                 let copied = self.subscriptions.copied();
                 self.session.note_subscribed(&copied).await;
                 let restores = self.setting.restore_imports && echoes(self.setting);
@@ -263,7 +264,7 @@ impl Bridge<'_> {
                 }
                 !is_import && !feed.exports(message)
             };
-            if is_exported && self.remote.terms.retains && !self.resync.is_in_sync {
+            if is_exported && self.remote.broker_limits.retains && !self.resync.is_in_sync {
                 self.exports.queue(at, message.clone());
             }
         }
@@ -305,7 +306,7 @@ impl Bridge<'_> {
             for listed in &page {
                 let (topic, offset) = (&listed.value.topic, Offset(listed.value.offset));
                 if offset < feed.first
-                    && self.remote.terms.retains
+                    && self.remote.broker_limits.retains
                     && context.retained_message(topic).await?.is_none()
                 {
                     feed.queued.extend(deletions::deletion(topic, offset, context.now()));

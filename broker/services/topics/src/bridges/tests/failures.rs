@@ -1,4 +1,4 @@
-//! Messages that one side doesn't accept are accounted for, and hold up no others.
+//! Messages that one side doesn't accept are accounted for, and don't block other messages.
 
 use fleetline_batch::limits::BATCH_BYTES_MAX;
 use fleetline_delivery::owners::{Batch, Destination, Owner};
@@ -60,13 +60,13 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_message_holds_up_neither_other_topics_nor_its_own() {
+async fn a_refused_message_blocks_neither_other_topics_nor_its_own_topic() {
     for fault in [Fault::Code(reason::PACKET_TOO_LARGE), Fault::Code(reason::NOT_AUTHORIZED), Fault::Close] {
-        for odd_topic in ["camera", "meter"] {
+        for refused_topic in ["camera", "meter"] {
             let mut world = World::new().await;
             world.configure(&["#"], &[]).await;
             world.remote.fault = Some(("odd", fault));
-            for (topic, payload) in [("meter", "1"), (odd_topic, "odd"), ("meter", "2"), ("meter", "3")] {
+            for (topic, payload) in [("meter", "1"), (refused_topic, "odd"), ("meter", "2"), ("meter", "3")] {
                 world.publish(topic, payload, false).await;
             }
             let mut received = world.run().await;
@@ -75,12 +75,12 @@ async fn one_message_holds_up_neither_other_topics_nor_its_own() {
                 received.sort();
                 received.dedup();
             }
-            assert_eq!(received, ["1", "2", "3"], "{fault:?} {odd_topic}");
-            assert_eq!(world.parked().await, 1, "{fault:?} {odd_topic}");
+            assert_eq!(received, ["1", "2", "3"], "{fault:?} {refused_topic}");
+            assert_eq!(world.parked().await, 1, "{fault:?} {refused_topic}");
 
             world.remote.fault = None;
-            assert_eq!(world.run().await, ["odd"], "{fault:?} {odd_topic}");
-            assert_eq!(world.parked().await, 0, "{fault:?} {odd_topic}");
+            assert_eq!(world.run().await, ["odd"], "{fault:?} {refused_topic}");
+            assert_eq!(world.parked().await, 0, "{fault:?} {refused_topic}");
         }
     }
 }
@@ -103,11 +103,12 @@ async fn messages_stay_in_the_log_while_all_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exports_keep_to_the_terms_of_the_remote_broker() {
+async fn exports_respect_the_limits_of_the_remote_broker() {
     let mut world = World::new().await;
     world.configure(&["#"], &["plant/#"]).await;
-    let limited = Terms { qos: QoS::AtMostOnce, retains: false, has_wildcards: false, ..Terms::USUAL };
-    world.remote.terms = Some(Terms { window: 2, bytes_max: 100, ..limited });
+    let limited =
+        RemoteLimits { qos: QoS::AtMostOnce, retains: false, has_wildcards: false, ..RemoteLimits::DEFAULT };
+    world.remote.broker_limits = Some(RemoteLimits { window: 2, bytes_max: 100, ..limited });
     world.publish("meter", "1", true).await;
     world.publish("camera", &"x".repeat(100), false).await;
     for payload in ["2", "3", "4"] {
@@ -119,7 +120,7 @@ async fn exports_keep_to_the_terms_of_the_remote_broker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_message_replaces_no_newer_retained_message() {
+async fn a_late_export_does_not_replace_a_newer_retained_message() {
     let mut world = World::new().await;
     world.configure(&["#"], &[]).await;
     world.remote.fault = Some(("odd", Fault::Code(reason::UNSPECIFIED_ERROR)));
@@ -133,7 +134,7 @@ async fn a_late_message_replaces_no_newer_retained_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_replaces_no_retained_message_that_waits() {
+async fn a_remote_copy_does_not_replace_a_parked_retained_message() {
     let mut world = World::new().await;
     world.configure(&["#"], &["site/1/#"]).await;
     world.publish("site/1/valve", "open", true).await;
@@ -150,7 +151,7 @@ async fn a_copy_replaces_no_retained_message_that_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_undoes_no_deletion_that_waits() {
+async fn a_remote_copy_does_not_undo_a_parked_deletion() {
     let mut world = World::new().await;
     world.configure(&["#"], &["site/1/#"]).await;
     world.publish("site/1/valve", "open", true).await;
@@ -183,7 +184,7 @@ async fn a_refused_retained_message_from_before_the_bridge_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn odd_imports_are_stored_or_counted() {
+async fn unusual_imports_are_stored_or_counted_as_dropped() {
     let mut world = World::new().await;
     world.configure(&[], &["#"]).await;
     let (many, large) = (vec![("name", "value"); 300], vec![0_u8; BATCH_BYTES_MAX]);
@@ -242,7 +243,7 @@ async fn a_refused_message_is_retried_until_the_feature_level_allows_dead_letter
     for (is_too_large, is_in_log) in [(false, true), (true, true), (true, false)] {
         let mut world = World::at_level(Feature::BridgeFilters.level()).await;
         if is_too_large {
-            world.remote.terms = Some(Terms { bytes_max: 100, ..Terms::USUAL });
+            world.remote.broker_limits = Some(RemoteLimits { bytes_max: 100, ..RemoteLimits::DEFAULT });
         } else {
             world.remote.fault = Some(("odd", Fault::Code(reason::NOT_AUTHORIZED)));
         }
