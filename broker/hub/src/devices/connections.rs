@@ -36,12 +36,12 @@ const TOP_SENDERS_MAX: u32 = 100;
 /// The interval between two batches of connections that are closed at shutdown.
 const SHUTDOWN_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A method call for a connection, and where its answer goes.
+/// A method call for a connection, and the channel for its response.
 #[derive(Debug)]
 pub struct MethodJob {
     /// The call.
     pub call: MethodCall,
-    /// Where its answer goes.
+    /// The channel for the response.
     pub answer: oneshot::Sender<MethodAnswer>,
 }
 
@@ -65,7 +65,7 @@ pub struct Link {
     has_device_session: bool,
     /// Its session's epoch; 0 until the session is open.
     epoch: AtomicU64,
-    /// Sessions up to this epoch are over.
+    /// Sessions up to this epoch have ended.
     over_up_to: AtomicU64,
     /// Whether its session is known to have ended without a takeover.
     is_interrupted: AtomicBool,
@@ -77,7 +77,7 @@ pub struct Link {
     acked: AtomicU64,
     /// The number of a [`Dropped`], or 0 if no record was dropped.
     dropped: AtomicU8,
-    /// Bits of [`Link::DESIRED`] and its like.
+    /// Notification bits, such as [`Link::DESIRED`].
     bits: AtomicU32,
     /// Which of [`Link::DESIRED`] and [`Link::COMMANDS`] had nothing to fetch when the session opened.
     opened_empty: AtomicU8,
@@ -93,11 +93,11 @@ pub struct Link {
     methods: Mutex<Option<Vec<MethodJob>>>,
     waker: AtomicWaker,
     /// The credential and address that its login relies on, if they can be revoked.
-    ground: Mutex<Option<Grant>>,
+    grant: Mutex<Option<Grant>>,
     /// Queues the end of its session while the leader is unreachable.
     pub(crate) pending_disconnects: Arc<PendingDisconnects>,
     /// Its device's use of the rate limits.
-    pub(crate) account: Arc<DeviceUsage>,
+    pub(crate) usage: Arc<DeviceUsage>,
 }
 
 impl Link {
@@ -105,9 +105,9 @@ impl Link {
     pub const DESIRED: u32 = 1;
     /// There are commands.
     pub const COMMANDS: u32 = 2;
-    /// There are method calls.
+    /// Method calls are queued.
     pub const METHODS: u32 = 4;
-    /// The node stops.
+    /// The node is shutting down.
     pub const SHUTDOWN: u32 = 8;
     /// The hub's settings no longer allow this connection.
     pub const LAPSED: u32 = 16;
@@ -115,20 +115,20 @@ impl Link {
     pub const HAND_OVER: u32 = 32;
     /// An operator disconnects it.
     pub const DISCONNECT: u32 = 1 << 10;
-    /// The time for credentials has jumped, so its token expires at another moment.
+    /// The clock that validates credentials has jumped, so the token's expiry timer must be reset.
     pub const CLOCK_STEPPED: u32 = 1 << 11;
 
     fn new(
         id: u64,
         key: DeviceKey,
         pending_disconnects: Arc<PendingDisconnects>,
-        account: Arc<DeviceUsage>,
+        usage: Arc<DeviceUsage>,
     ) -> Link {
         Link {
             id,
             key,
             pending_disconnects,
-            account,
+            usage,
             has_device_session: false,
             epoch: AtomicU64::new(0),
             over_up_to: AtomicU64::new(0),
@@ -146,14 +146,14 @@ impl Link {
             noted_command: AtomicU64::new(0),
             methods: Mutex::new(Some(Vec::new())),
             waker: AtomicWaker::new(),
-            ground: Mutex::default(),
+            grant: Mutex::default(),
         }
     }
 
     /// A second link of the same connection, for another partition, with its own record numbers. It isn't registered,
     /// so notifications go to the first link.
     pub fn branch(&self) -> Arc<Link> {
-        Arc::new(Link::new(self.id, self.key.clone(), self.pending_disconnects.clone(), self.account.clone()))
+        Arc::new(Link::new(self.id, self.key.clone(), self.pending_disconnects.clone(), self.usage.clone()))
     }
 
     /// Whether it was registered by [`Connections::register_session`].
@@ -162,16 +162,16 @@ impl Link {
     }
 
     /// Sets the credential and address that its login relies on.
-    pub fn rest_on(&self, ground: Grant) {
-        *self.ground.lock() = Some(ground);
+    pub fn rest_on(&self, grant: Grant) {
+        *self.grant.lock() = Some(grant);
     }
 
     /// The credential and address that its login relies on.
-    pub(super) fn ground(&self) -> MutexGuard<'_, Option<Grant>> {
-        self.ground.lock()
+    pub(super) fn grant(&self) -> MutexGuard<'_, Option<Grant>> {
+        self.grant.lock()
     }
 
-    /// Its session is open under this epoch.
+    /// Records that its session is open with this epoch.
     pub fn opened(&self, epoch: u64) {
         self.epoch.store(epoch, Ordering::Release);
     }
@@ -216,7 +216,7 @@ impl Link {
         epoch != 0 && epoch <= self.over_up_to.load(Ordering::Acquire)
     }
 
-    /// Sessions up to this epoch are over.
+    /// Ends the session if its epoch is at most this epoch.
     pub fn end_up_to(&self, epoch: u64) {
         self.over_up_to.fetch_max(epoch, Ordering::AcqRel);
         self.waker.wake();
@@ -299,24 +299,24 @@ impl Link {
 
     /// How long its device must wait before the next message, because it has reached a rate limit.
     pub fn pause(&self) -> Option<Throttle> {
-        self.account.pause_of_messages()
+        self.usage.pause_of_messages()
     }
 
     /// Counts a message that is delivered without being stored.
     pub fn passed(&self, bytes: usize) {
-        self.account.passed(bytes);
+        self.usage.count_unstored(bytes);
     }
 
     /// Waits until the rate limits allow its device another operation.
     pub async fn may_ask(&self) {
-        while let Some(pause) = self.account.pause_of_operations() {
+        while let Some(pause) = self.usage.pause_of_operations() {
             tokio::time::sleep(pause.count().time).await;
         }
     }
 
     /// Counts an operation of its device.
     pub fn has_asked(&self) {
-        self.account.took_operation();
+        self.usage.took_operation();
     }
 
     /// Sets notification bits, and wakes the connection's task.
@@ -343,7 +343,7 @@ impl Link {
         }
     }
 
-    /// The method calls that wait.
+    /// The queued method calls.
     pub fn take_methods(&self) -> Vec<MethodJob> {
         self.methods.lock().as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -494,11 +494,11 @@ impl Connections {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let mut by_device = self.by_device.write();
         let links = by_device.entry(key.device.clone()).or_insert_with(|| Vec::with_capacity(1));
-        let account = match links.first() {
-            Some(other) => other.account.clone(),
-            None => self.account(&key.device),
+        let usage = match links.first() {
+            Some(other) => other.usage.clone(),
+            None => self.usage(&key.device),
         };
-        let link = Link::new(id, key, self.pending_disconnects.clone(), account);
+        let link = Link::new(id, key, self.pending_disconnects.clone(), usage);
         let link = Arc::new(Link { has_device_session, ..link });
         links.push(link.clone());
         drop(by_device);
@@ -508,7 +508,7 @@ impl Connections {
     }
 
     /// The usage of a device that has no connection.
-    fn account(&self, device: &str) -> Arc<DeviceUsage> {
+    fn usage(&self, device: &str) -> Arc<DeviceUsage> {
         self.disconnected.take(device).unwrap_or_else(|| Arc::new(DeviceUsage::new(self.limiter.clone())))
     }
 
@@ -518,14 +518,14 @@ impl Connections {
     /// The device has reached a rate limit, and must wait this long.
     pub fn ask_of(&self, device: &str) -> Result<(), Throttle> {
         let connected =
-            self.by_device.read().get(device).and_then(|links| Some(links.first()?.account.clone()));
-        let account = connected.clone().unwrap_or_else(|| self.account(device));
-        let paused = account.pause_of_operations();
+            self.by_device.read().get(device).and_then(|links| Some(links.first()?.usage.clone()));
+        let usage = connected.clone().unwrap_or_else(|| self.usage(device));
+        let paused = usage.pause_of_operations();
         if paused.is_none() {
-            account.took_operation();
+            usage.took_operation();
         }
         if connected.is_none() {
-            self.disconnected.put(device, &account);
+            self.disconnected.put(device, &usage);
         }
         paused.map_or(Ok(()), |pause| Err(pause.count()))
     }
@@ -536,19 +536,19 @@ impl Connections {
             answer.used = self.limiter.lately().to_vec();
         }
         if call.loudest > 0 {
-            answer.loudest = self.loudest(call.loudest.min(TOP_SENDERS_MAX) as usize);
+            answer.loudest = self.top_senders(call.loudest.min(TOP_SENDERS_MAX) as usize);
         }
     }
 
     /// The devices that have sent the most since the last call, or since they connected.
-    fn loudest(&self, most: usize) -> Vec<TopSender> {
+    fn top_senders(&self, most: usize) -> Vec<TopSender> {
         let mut last_sampled = self.last_sampled.lock();
         let now = Instant::now();
         let seconds = last_sampled.replace(now).map_or(0.0, |last| (now - last).as_secs_f64());
         let per_second = |count: u64| (count as f64 / seconds.max(0.1)) as u64;
         let mut found: Vec<TopSender> = Vec::with_capacity(most + 1);
         self.scan(|device, links| {
-            let Some([messages, bytes]) = links.first().map(|link| link.account.since_marked()) else {
+            let Some([messages, bytes]) = links.first().map(|link| link.usage.stored_since_sample()) else {
                 return;
             };
             // A message costs about as much as a hundred bytes.
@@ -585,7 +585,7 @@ impl Connections {
             links.retain(|known| known.id != link.id);
             if links.is_empty() {
                 by_device.remove(&link.key.device);
-                self.disconnected.put(&link.key.device, &link.account);
+                self.disconnected.put(&link.key.device, &link.usage);
             }
         }
         self.count.fetch_sub(1, Ordering::Relaxed);
@@ -719,7 +719,7 @@ mod tests {
 
     /// Connections are closed in batches that are spread over the whole time. With no time, all are closed at once.
     #[tokio::test(start_paused = true)]
-    async fn ends_in_batches() {
+    async fn shutdown_closes_connections_in_batches() {
         let connections = Connections::new(7);
         let all: Vec<_> =
             (0..1000).map(|n| connections.register(DeviceKey::device(format!("d{n}")))).collect();
@@ -785,7 +785,7 @@ mod tests {
 
     /// A device's fence reaches its modules only if it says so.
     #[test]
-    fn modules() {
+    fn a_device_fence_can_include_its_modules() {
         let connections = Connections::new(7);
         let module = connections.register(DeviceKey::module("d", "m"));
         module.link.opened(5);

@@ -102,7 +102,7 @@ mod tests {
 
     /// Refusing logins closes no connection. The connections then close evenly spread, and none is late.
     #[tokio::test(start_paused = true)]
-    async fn turns_are_spread() {
+    async fn a_drain_spreads_disconnects_evenly() {
         let closing = Drain::default();
         let mut turns: Vec<_> = (0..100).map(|_| Box::pin(closing.turn())).collect();
         assert!(!closing.is_shut() && closing.shutting().now_or_never().is_none());

@@ -29,9 +29,9 @@ pub(crate) struct DeviceShare {
     left: AtomicI64,
     /// The last batch that had no room for it.
     refused: AtomicU64,
-    /// The batch in which `kept` bytes are reserved for the device.
-    kept_in: AtomicU64,
-    kept: AtomicU64,
+    /// The batch in which `reserved` bytes are reserved for the device.
+    reserved_in: AtomicU64,
+    reserved: AtomicU64,
 }
 
 /// The fair-queuing state of one partition.
@@ -43,10 +43,10 @@ pub(super) struct FairQueue {
     /// A device had to wait for this batch or the previous batch.
     is_full: bool,
     quantum: i64,
-    /// The bytes of this batch that are reserved for devices that found no room in the previous batch. `kept_next` is
+    /// The bytes of this batch that are reserved for devices that found no room in the previous batch. `reserved_next` is
     /// the same for the next batch.
-    kept: usize,
-    kept_next: usize,
+    reserved: usize,
+    reserved_next: usize,
     /// The number of devices that wait for the next batch. `most_left` is the largest remaining share among them.
     waiting: usize,
     most_left: i64,
@@ -72,7 +72,7 @@ impl FairQueue {
     }
 
     /// Whether a device waits for the next batch.
-    pub(super) fn is_waited_for(&self) -> bool {
+    pub(super) fn has_waiters(&self) -> bool {
         self.waiting > 0
     }
 
@@ -83,55 +83,55 @@ impl FairQueue {
 
     /// The device's remaining share of this batch, after deducting its earlier excess. An unused share doesn't carry
     /// over.
-    fn left(&self, turn: &DeviceShare) -> i64 {
-        let left = turn.left.load(Ordering::Relaxed);
-        match self.batch.saturating_sub(get(&turn.batch)) {
+    fn left(&self, share: &DeviceShare) -> i64 {
+        let left = share.left.load(Ordering::Relaxed);
+        match self.batch.saturating_sub(get(&share.batch)) {
             0 => left,
             later => (left.min(0) + self.quantum.saturating_mul(later as i64)).min(self.quantum),
         }
     }
 
-    fn kept_for(&self, turn: &DeviceShare) -> usize {
-        if get(&turn.kept_in) == self.batch { get(&turn.kept) as usize } else { 0 }
+    fn reserved_for(&self, share: &DeviceShare) -> usize {
+        if get(&share.reserved_in) == self.batch { get(&share.reserved) as usize } else { 0 }
     }
 
     /// Whether a record of this size may join the batch, which already has `len` bytes. If the record then doesn't
     /// fit, the caller must still call [`FairQueue::refuse`].
-    pub(super) fn may_push(&self, turn: &DeviceShare, bytes: usize, len: usize) -> bool {
-        let kept_for_others = self.kept - self.kept_for(turn);
-        // A record that is larger than a batch never leaves room, so it would wait for ever.
-        let leaves_room = len + bytes + kept_for_others <= self.bytes_max || bytes > self.bytes_max;
-        self.left(turn) > 0 && (kept_for_others == 0 || leaves_room)
+    pub(super) fn may_push(&self, share: &DeviceShare, bytes: usize, len: usize) -> bool {
+        let reserved_for_others = self.reserved - self.reserved_for(share);
+        // A record that is larger than a batch never leaves room, so it would wait forever.
+        let leaves_room = len + bytes + reserved_for_others <= self.bytes_max || bytes > self.bytes_max;
+        self.left(share) > 0 && (reserved_for_others == 0 || leaves_room)
     }
 
     /// The batch has taken a record of the device.
-    pub(super) fn pushed(&mut self, turn: &DeviceShare, bytes: usize) {
-        let left = self.left(turn) - bytes as i64;
-        turn.left.store(left, Ordering::Relaxed);
-        set(&turn.batch, self.batch);
-        self.kept -= self.kept_for(turn);
-        set(&turn.kept_in, 0);
+    pub(super) fn pushed(&mut self, share: &DeviceShare, bytes: usize) {
+        let left = self.left(share) - bytes as i64;
+        share.left.store(left, Ordering::Relaxed);
+        set(&share.batch, self.batch);
+        self.reserved -= self.reserved_for(share);
+        set(&share.reserved_in, 0);
     }
 
     /// Notes that the device waits for the next batch with a record of this size.
-    pub(super) fn refuse(&mut self, turn: &DeviceShare, bytes: usize) {
+    pub(super) fn refuse(&mut self, share: &DeviceShare, bytes: usize) {
         if !self.is_full {
             self.is_full = true;
             self.quantum = self.budget() as i64;
         }
-        if get(&turn.refused) == self.batch {
+        if get(&share.refused) == self.batch {
             return;
         }
-        set(&turn.refused, self.batch);
+        set(&share.refused, self.batch);
         self.waiting += 1;
-        let left = self.left(turn);
+        let left = self.left(share);
         self.most_left = self.most_left.max(left);
         // The device has some share left, so it only came late. A reservation makes the next batch independent of its
         // timing.
-        if left > 0 && (self.kept_next == 0 || self.kept_next + bytes <= self.budget()) {
-            self.kept_next += bytes;
-            set(&turn.kept, bytes as u64);
-            set(&turn.kept_in, self.batch + 1);
+        if left > 0 && (self.reserved_next == 0 || self.reserved_next + bytes <= self.budget()) {
+            self.reserved_next += bytes;
+            set(&share.reserved, bytes as u64);
+            set(&share.reserved_in, self.batch + 1);
         }
     }
 
@@ -143,9 +143,9 @@ impl FairQueue {
         }
         self.is_full = self.waiting > 0;
         self.quantum = (self.budget() / self.waiting.max(1)).max(1) as i64;
-        let owed = self.most_left.min(0).unsigned_abs();
-        self.batch += if was_empty { owed / self.quantum.unsigned_abs() + 1 } else { 1 };
-        self.kept = std::mem::take(&mut self.kept_next);
+        let deficit = self.most_left.min(0).unsigned_abs();
+        self.batch += if was_empty { deficit / self.quantum.unsigned_abs() + 1 } else { 1 };
+        self.reserved = std::mem::take(&mut self.reserved_next);
         (self.waiting, self.most_left) = (0, i64::MIN);
     }
 }
@@ -158,16 +158,16 @@ mod tests {
 
     /// A device that keeps its position in the order, and pushes as much as it may.
     struct Device {
-        turn: DeviceShare,
+        share: DeviceShare,
         record: usize,
-        /// Records that it still has.
+        /// The number of records that it still has to send.
         has: usize,
         sent: usize,
     }
 
     impl Device {
         fn new(record: usize, has: usize) -> Device {
-            Device { turn: DeviceShare::default(), record, has, sent: 0 }
+            Device { share: DeviceShare::default(), record, has, sent: 0 }
         }
     }
 
@@ -176,13 +176,13 @@ mod tests {
         let mut len = 0;
         for device in devices {
             while device.has > 0 {
-                let may = !shares.is_full() || shares.may_push(&device.turn, device.record, len);
+                let may = !shares.is_full() || shares.may_push(&device.share, device.record, len);
                 if !may || len + device.record > BATCH {
-                    shares.refuse(&device.turn, device.record);
+                    shares.refuse(&device.share, device.record);
                     break;
                 }
                 if shares.is_full() {
-                    shares.pushed(&device.turn, device.record);
+                    shares.pushed(&device.share, device.record);
                 }
                 len += device.record;
                 device.sent += device.record;
@@ -203,7 +203,7 @@ mod tests {
         for batch in 0..100 {
             let quiet = 1 + batch % 10;
             let waited = devices[1..].iter().filter(|device| device.has > 0).count();
-            assert_eq!(waited, 0, "in batch {batch} somebody waits for the second time");
+            assert_eq!(waited, 0, "in batch {batch} a device waits for the second time");
             devices[quiet].has += 1;
             filled += fill(&mut shares, &mut devices);
             if batch > 0 {
@@ -221,7 +221,7 @@ mod tests {
 
     /// Flooding devices get the same number of bytes, whatever their order and record sizes.
     #[test]
-    fn floods_get_the_same() {
+    fn flooding_devices_get_equal_shares() {
         for sizes in
             [&[100, 100, 100, 100][..], &[10, 100, 1000, 4000], &[4000, 1000, 100, 10], &[7000, 7000, 1]]
         {
@@ -242,7 +242,7 @@ mod tests {
 
     /// With more devices than fit into a batch, even the last device gets its turn.
     #[test]
-    fn many_devices() {
+    fn no_device_starves_when_a_batch_is_too_small_for_all() {
         let mut shares = FairQueue::new(BATCH);
         let mut devices: Vec<Device> = (0..50).map(|_| Device::new(500, usize::MAX)).collect();
         for _ in 0..1000 {

@@ -167,7 +167,7 @@ pub enum LeaseState {
     Held,
     /// Requests must wait for a renewal. Open connections continue.
     Expired,
-    /// A renewal has failed. Connections that rest on such credentials must close too.
+    /// A renewal has failed. Connections that depend on such credentials must close too.
     Lost,
 }
 
@@ -228,7 +228,7 @@ pub struct GatewayCall {
 /// Notifies a session that its state at the leader has changed.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct WakeCall {
-    /// Which connection.
+    /// The connection.
     #[prost(message, required, tag = "1")]
     pub place: ConnectionPlace,
     /// Its session's epoch.

@@ -81,7 +81,7 @@ pub fn auth_row(given: &Authentication, new_key: impl Fn() -> String) -> Result<
         AuthenticationType::None => AuthKind::None,
     };
     let keys = &given.symmetric_key;
-    let prints = &given.x509_thumbprint;
+    let thumbprints = &given.x509_thumbprint;
     let mut row = AuthRow { kind: kind as i32, ..AuthRow::default() };
     match kind {
         AuthKind::Sas => {
@@ -89,8 +89,8 @@ pub fn auth_row(given: &Authentication, new_key: impl Fn() -> String) -> Result<
             row.secondary_key = key(&keys.secondary_key)?;
         }
         AuthKind::SelfSigned => {
-            row.primary_thumbprint = thumbprint(prints.primary_thumbprint.as_deref())?;
-            row.secondary_thumbprint = thumbprint(prints.secondary_thumbprint.as_deref())?;
+            row.primary_thumbprint = thumbprint(thumbprints.primary_thumbprint.as_deref())?;
+            row.secondary_thumbprint = thumbprint(thumbprints.secondary_thumbprint.as_deref())?;
             if row.primary_thumbprint.is_empty() && row.secondary_thumbprint.is_empty() {
                 return Err(invalid("an identity with a self-signed certificate needs a thumbprint"));
             }

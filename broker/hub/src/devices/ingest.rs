@@ -56,7 +56,7 @@ pub enum Pushed {
     Taken,
     /// The batch is full, or the device has reached a rate limit. Wait for [`Ingest::room_for`], and push again.
     Full,
-    /// The session is over.
+    /// The session has ended.
     Over,
     /// No batch can hold it.
     Refused(PushError),

@@ -18,7 +18,7 @@ pub const CUT_PROPERTY: &str = "iothub-event-cut";
 /// The bytes of each kind of property that a truncated event keeps. This is more than any message can have.
 const PROPERTIES_BYTES_MAX: usize = 300 << 10;
 /// The maximum size of a body that is reduced to its summary.
-const REST_BYTES_MAX: usize = 16 << 10;
+const SUMMARY_BYTES_MAX: usize = 16 << 10;
 
 /// Shortens a body, if this method applies to it.
 type Shorten = fn(&Bytes) -> Option<Bytes>;
@@ -71,8 +71,11 @@ pub fn push_event(builder: &mut BatchBuilder, event: &EventRow) -> Result<(), Pu
 /// [`PushError::Full`].
 fn push_cut(builder: &mut BatchBuilder, event: &EventRow, error: &PushError) -> Result<(), PushError> {
     let (kept, mut cut) = within_limits(event);
-    let bodies: [(&str, Shorten); 3] =
-        [("", |body| Some(body.clone())), ("$metadata", without_metadata), ("body", |body| Some(rest(body)))];
+    let bodies: [(&str, Shorten); 3] = [
+        ("", |body| Some(body.clone())),
+        ("$metadata", without_metadata),
+        ("body", |body| Some(summary(body))),
+    ];
     for (what, shorten) in bodies {
         let Some(body) = shorten(&event.body) else { continue };
         let named = [cut.as_slice(), &[what]].concat().join(",");
@@ -136,13 +139,13 @@ fn without_metadata(body: &Bytes) -> Option<Bytes> {
 }
 
 /// The body's top-level scalars, such as versions and names, which let a reader fetch the whole document.
-fn rest(body: &Bytes) -> Bytes {
+fn summary(body: &Bytes) -> Bytes {
     let Ok(mut members) = serde_json::from_slice::<Map<String, Value>>(body) else { return Bytes::new() };
     let mut bytes = 2;
     members.retain(|name, value| {
         let is_small = !value.is_object() && !value.is_array();
         bytes += if is_small { name.len() + value.to_string().len() + 4 } else { 0 };
-        is_small && bytes <= REST_BYTES_MAX
+        is_small && bytes <= SUMMARY_BYTES_MAX
     });
     serde_json::to_vec(&members).map(Bytes::from).unwrap_or_default()
 }
@@ -172,7 +175,7 @@ mod tests {
         event("pump", body.to_string())
     }
 
-    /// The records of the batch: device, what was cut, body.
+    /// The device, the omitted parts and the body of each record in the batch.
     fn records(first: u64, events: &[EventRow]) -> Vec<(String, String, Bytes)> {
         let batch = events_batch(first, events).expect("the outbox moves");
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
@@ -189,7 +192,7 @@ mod tests {
 
     /// An oversized event becomes a record that names its omitted parts, and later events follow it.
     #[test]
-    fn the_outbox_always_moves() {
+    fn an_oversized_event_does_not_stall_the_outbox() {
         let after = event("valve", "{}");
         let found = records(5, &[twin(17_000, 0), after.clone()]);
         let lines: Vec<_> = found.iter().map(|(device, cut, _)| (device.as_str(), cut.as_str())).collect();
@@ -204,7 +207,7 @@ mod tests {
 
     /// Every other limit of a record truncates the event too.
     #[test]
-    fn other_limits() {
+    fn every_record_limit_truncates_an_event() {
         let long = |bytes: usize| "y".repeat(bytes);
         let property = |name: &str, value: String| Property { name: name.into(), value };
         let many = |count: usize| (0..count).map(|at| property(&at.to_string(), long(60_000))).collect();
@@ -233,7 +236,7 @@ mod tests {
 
     /// A full batch truncates nothing, because the next batch has room.
     #[test]
-    fn a_full_batch_ends() {
+    fn a_full_batch_truncates_no_event() {
         let half = event("pump", "z".repeat(600_000));
         let found = records(1, &[half.clone(), half]);
         assert_eq!((found.len(), found[0].1.as_str()), (1, ""));

@@ -63,7 +63,7 @@ impl Used {
 /// Why a device has to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Throttle {
-    /// How long.
+    /// The length of the delay.
     pub time: Duration,
     /// The hub's limit was reached, not the device's own.
     pub is_of_hub: bool,
@@ -94,15 +94,15 @@ impl Buckets {
     /// How long until some allowance is available.
     fn pause(&self, used: Used, now: u64) -> Option<Duration> {
         let until = self.0[used as usize].load(Ordering::Relaxed);
-        let over = until.checked_sub(now.saturating_add(BURST_WINDOW.as_nanos() as u64))?;
-        (over > 0).then(|| Duration::from_nanos(over))
+        let excess = until.checked_sub(now.saturating_add(BURST_WINDOW.as_nanos() as u64))?;
+        (excess > 0).then(|| Duration::from_nanos(excess))
     }
 }
 
 /// A node's rate limiter.
 #[derive(Debug)]
 pub struct Limiter {
-    begun: Instant,
+    started: Instant,
     is_on: AtomicBool,
     /// The limits of each device, followed by those of this node. 0 means unlimited.
     device: [AtomicU64; 3],
@@ -117,7 +117,7 @@ pub struct Limiter {
 impl Default for Limiter {
     fn default() -> Limiter {
         Limiter {
-            begun: Instant::now(),
+            started: Instant::now(),
             is_on: AtomicBool::new(false),
             device: Default::default(),
             node: Default::default(),
@@ -130,7 +130,7 @@ impl Default for Limiter {
 
 impl Limiter {
     fn now(&self) -> u64 {
-        self.begun.elapsed().as_nanos() as u64
+        self.started.elapsed().as_nanos() as u64
     }
 
     /// Whether there are any limits.
@@ -174,8 +174,8 @@ impl Limiter {
 
 /// The recent use of the other nodes. A node that doesn't answer in time is assumed to serve no devices.
 async fn used_elsewhere(hub: &dyn DeviceHub) -> Vec<[u64; 3]> {
-    let this = hub.place().node;
-    let asked = hub.gateways().into_iter().filter(|node| node.0 != this).map(|node| async move {
+    let own_node = hub.place().node;
+    let asked = hub.gateways().into_iter().filter(|node| node.0 != own_node).map(|node| async move {
         let question = GatewayCall { used: true, ..GatewayCall::default() };
         let answer =
             tokio::time::timeout(USAGE_QUERY_TIMEOUT, hub.call_gateway(node, question)).await.ok()?.ok()?;
@@ -198,22 +198,22 @@ fn part(total: u64, used: u64, others: &[[u64; 3]], kind: Used) -> u64 {
 pub(crate) struct DeviceUsage {
     limiter: Arc<Limiter>,
     /// Its fair-queuing state in a full partition.
-    pub(crate) turn: DeviceShare,
+    pub(crate) share: DeviceShare,
     buckets: Buckets,
     /// Its stored records and bytes.
     stored: [AtomicU64; 2],
     /// The value of `stored` when the top senders were last sampled.
-    marked: [AtomicU64; 2],
+    sampled: [AtomicU64; 2],
 }
 
 impl DeviceUsage {
     pub(crate) fn new(limiter: Arc<Limiter>) -> DeviceUsage {
         DeviceUsage {
             limiter,
-            turn: DeviceShare::default(),
+            share: DeviceShare::default(),
             buckets: Buckets::default(),
             stored: Default::default(),
-            marked: Default::default(),
+            sampled: Default::default(),
         }
     }
 
@@ -263,7 +263,7 @@ impl DeviceUsage {
     }
 
     /// Counts a message that is delivered without being stored.
-    pub(crate) fn passed(&self, bytes: usize) {
+    pub(crate) fn count_unstored(&self, bytes: usize) {
         if self.limiter.is_on() {
             self.took_message(bytes);
         }
@@ -278,7 +278,7 @@ impl DeviceUsage {
     }
 
     /// Whether its allowance hasn't refilled yet.
-    fn owes(&self) -> bool {
+    fn is_refilling(&self) -> bool {
         let now = self.limiter.now();
         self.limiter.is_on() && self.buckets.0.iter().any(|until| until.load(Ordering::Relaxed) > now)
     }
@@ -291,10 +291,10 @@ impl DeviceUsage {
     }
 
     /// Records and bytes since the last call.
-    pub(crate) fn since_marked(&self) -> [u64; 2] {
+    pub(crate) fn stored_since_sample(&self) -> [u64; 2] {
         [0, 1].map(|at: usize| {
             let now = self.stored[at].load(Ordering::Relaxed);
-            now - self.marked[at].swap(now, Ordering::Relaxed).min(now)
+            now - self.sampled[at].swap(now, Ordering::Relaxed).min(now)
         })
     }
 }
@@ -306,17 +306,17 @@ pub(crate) struct DisconnectedUsage(Mutex<HashMap<String, Arc<DeviceUsage>>>);
 
 impl DisconnectedUsage {
     /// Keeps the usage after the device's last connection has closed.
-    pub(crate) fn put(&self, device: &str, account: &Arc<DeviceUsage>) {
-        if account.owes() {
+    pub(crate) fn put(&self, device: &str, usage: &Arc<DeviceUsage>) {
+        if usage.is_refilling() {
             let mut kept = self.0.lock();
             if kept.len() >= DISCONNECTED_MAX.max(kept.capacity()) {
-                kept.retain(|_, account| account.owes());
+                kept.retain(|_, usage| usage.is_refilling());
                 // The spare room delays the next scan, so a mass disconnect takes linear time.
                 let remaining = kept.len();
                 kept.shrink_to(2 * remaining);
                 kept.reserve(remaining);
             }
-            kept.insert(device.to_owned(), account.clone());
+            kept.insert(device.to_owned(), usage.clone());
         }
     }
 
@@ -338,42 +338,42 @@ mod tests {
     /// A device can burst one second's allowance, and then gets the configured rate. No message is refused, whatever
     /// its size.
     #[tokio::test(start_paused = true)]
-    async fn rates_hold() {
+    async fn a_device_gets_a_burst_and_then_its_rate() {
         let limiter = Arc::new(Limiter::default());
-        let account = DeviceUsage::new(limiter.clone());
+        let usage = DeviceUsage::new(limiter.clone());
         for _ in 0..1000 {
-            account.took_message(1 << 20);
-            account.took_operation();
+            usage.took_message(1 << 20);
+            usage.took_operation();
         }
-        assert_eq!((account.pause_of_messages(), account.pause_of_operations()), (None, None));
+        assert_eq!((usage.pause_of_messages(), usage.pause_of_operations()), (None, None));
         limiter.set(
             &limits(Rates { messages: 10, bytes: 1000, ..Rates::default() }, Rates::default()),
             |_, _| 0,
         );
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut sent = 0;
-        while begun.elapsed() < Duration::from_secs(10) {
-            match account.pause_of_messages() {
+        while started.elapsed() < Duration::from_secs(10) {
+            match usage.pause_of_messages() {
                 Some(pause) => sleep(pause.time).await,
                 None => {
-                    account.took_message(1);
+                    usage.took_message(1);
                     sent += 1;
                 }
             }
         }
         assert!((108..=112).contains(&sent), "{sent}");
         sleep(Duration::from_secs(10)).await;
-        account.took_message(5000);
-        let pause = account.pause_of_messages().unwrap();
+        usage.took_message(5000);
+        let pause = usage.pause_of_messages().unwrap();
         assert!(!pause.is_of_hub && (3900..=4000).contains(&pause.time.as_millis()), "{pause:?}");
-        assert_eq!(account.pause_of_operations(), None);
+        assert_eq!(usage.pause_of_operations(), None);
         limiter.set(&Limits::default(), |_, _| 0);
-        assert_eq!(account.pause_of_messages(), None);
+        assert_eq!(usage.pause_of_messages(), None);
     }
 
     /// The hub's limit applies to all devices together, and a delay says so.
     #[tokio::test(start_paused = true)]
-    async fn a_total() {
+    async fn the_hub_limit_applies_to_all_devices_together() {
         let limiter = Arc::new(Limiter::default());
         limiter
             .set(&limits(Rates::default(), Rates { operations: 10, ..Rates::default() }), |_, total| total);
@@ -386,7 +386,7 @@ mod tests {
 
     /// Nodes divide a limit by their use. Together they reach at least 90 % of it, and never exceed it.
     #[test]
-    fn parts() {
+    fn nodes_divide_the_hub_limit_by_usage() {
         let wanted = [[900, 50, 50], [1000, 0, 0], [1000, 1000, 1000], [0, 0, 0]];
         for wanted in wanted {
             let mut used = [0; 3];
@@ -406,17 +406,17 @@ mod tests {
 
     /// A device that reconnects keeps its usage. A device with a full allowance isn't remembered.
     #[tokio::test(start_paused = true)]
-    async fn accounts_rest() {
+    async fn usage_survives_a_reconnect() {
         let limiter = Arc::new(Limiter::default());
         limiter.set(&limits(Rates { messages: 1, ..Rates::default() }, Rates::default()), |_, _| 0);
         let disconnected = DisconnectedUsage::default();
-        let account = Arc::new(DeviceUsage::new(limiter.clone()));
-        disconnected.put("d", &account);
+        let usage = Arc::new(DeviceUsage::new(limiter.clone()));
+        disconnected.put("d", &usage);
         assert!(disconnected.take("d").is_none());
-        account.took_message(1);
-        account.took_message(1);
-        account.took_message(1);
-        disconnected.put("d", &account);
+        usage.took_message(1);
+        usage.took_message(1);
+        usage.took_message(1);
+        disconnected.put("d", &usage);
         assert!(disconnected.take("e").is_none());
         assert!(disconnected.take("d").unwrap().pause_of_messages().is_some());
         assert!(disconnected.take("d").is_none());

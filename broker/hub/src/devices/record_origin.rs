@@ -125,7 +125,7 @@ mod tests {
 
     /// A key alone identifies no sender, and a client's own stamps are refused.
     #[test]
-    fn who_has_sent_a_record() {
+    fn only_stamps_identify_the_sender() {
         use SystemProperty::*;
         type Row<'a> = (&'a str, &'a [(SystemProperty, &'a str)], Option<&'a str>, bool);
         let rows: [Row<'_>; 9] = [
@@ -151,7 +151,7 @@ mod tests {
 
     /// An empty module or model is omitted.
     #[test]
-    fn optional_stamps() {
+    fn empty_optional_stamps_are_omitted() {
         let ids = |module: &str, model: &str| {
             let stamps =
                 Stamps { generation: "g".into(), method: "s", module: module.into(), model: model.into() };

@@ -41,7 +41,7 @@ pub struct DeviceRefusal {
 /// The last refusals of this node.
 #[derive(Debug, Default)]
 pub struct Refusals {
-    kept: Mutex<Kept>,
+    lists: Mutex<Lists>,
     /// Signals that a name needs to be looked up.
     added: Notify,
     log_limit: LogLimit,
@@ -49,14 +49,14 @@ pub struct Refusals {
 
 /// A name is in at most one of the lists.
 #[derive(Debug, Default)]
-struct Kept {
+struct Lists {
     registered: Recent<REGISTERED_MAX>,
     unconfirmed: Recent<UNCONFIRMED_MAX>,
     /// The entries of `unconfirmed` from this number on haven't been looked up.
     unchecked_from: u64,
 }
 
-impl Kept {
+impl Lists {
     fn get(&self, device: &str) -> Option<&Trouble> {
         self.registered.get(device).or_else(|| self.unconfirmed.get(device))
     }
@@ -103,11 +103,11 @@ impl Refusals {
     pub fn remember_from(&self, name: &str, address: Option<IpAddr>, reason: String, now_ms: u64) {
         let address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
         let trouble = Trouble::once(name, now_ms, reason, address);
-        let mut kept = self.kept.lock();
-        if kept.registered.get(name).is_some() {
-            kept.registered.add(trouble);
+        let mut lists = self.lists.lock();
+        if lists.registered.get(name).is_some() {
+            lists.registered.add(trouble);
         } else {
-            kept.unconfirmed.add(trouble);
+            lists.unconfirmed.add(trouble);
             self.added.notify_one();
         }
     }
@@ -116,7 +116,7 @@ impl Refusals {
     /// after its next refusal.
     pub async fn unchecked(&self, limit: usize) -> Vec<Trouble> {
         loop {
-            let taken = self.kept.lock().take_unchecked(limit);
+            let taken = self.lists.lock().take_unchecked(limit);
             if !taken.is_empty() {
                 return taken;
             }
@@ -126,32 +126,32 @@ impl Refusals {
 
     /// Protects an entry of [`Refusals::unchecked`] whose device is registered, even if it was evicted during the lookup.
     pub fn confirm(&self, checked: Trouble) {
-        let mut kept = self.kept.lock();
-        let current = kept.unconfirmed.remove(&checked.device).unwrap_or(checked);
-        kept.registered.add(current);
+        let mut lists = self.lists.lock();
+        let current = lists.unconfirmed.remove(&checked.device).unwrap_or(checked);
+        lists.registered.add(current);
     }
 
     /// The selected entries, in order. A name that isn't known to be registered is found only by a query for that name.
     pub fn select(&self, query: &TroubleQuery) -> Vec<Trouble> {
-        let kept = self.kept.lock();
+        let lists = self.lists.lock();
         match &query.device {
-            Some(device) => query.select(kept.get(device)),
-            None => query.select(kept.registered.newest_first()),
+            Some(device) => query.select(lists.get(device)),
+            None => query.select(lists.registered.newest_first()),
         }
     }
 
     /// The newest refusals on this node with the names of their devices, newest first.
     pub fn newest(&self, limit: usize) -> Vec<(String, DeviceRefusal)> {
-        let kept = self.kept.lock();
+        let lists = self.lists.lock();
         let mut all: Vec<&Trouble> =
-            kept.unconfirmed.newest_first().chain(kept.registered.newest_first()).collect();
+            lists.unconfirmed.newest_first().chain(lists.registered.newest_first()).collect();
         all.sort_by_key(|entry| Reverse(entry.last_ms));
         all.into_iter().take(limit).map(|entry| (entry.device.clone(), last_refusal(entry))).collect()
     }
 
     /// A device's last refusal on this node.
     pub fn last_of(&self, device: &str) -> Option<DeviceRefusal> {
-        self.kept.lock().get(device).map(last_refusal)
+        self.lists.lock().get(device).map(last_refusal)
     }
 }
 
@@ -165,7 +165,7 @@ mod tests {
 
     /// The last refusal replaces earlier ones, and unknown devices evict only the oldest entries.
     #[test]
-    fn last_ones_are_kept() {
+    fn the_latest_refusals_are_kept() {
         let refusals = Refusals::default();
         refusals.note("old", "a", 1);
         refusals.note("d", "token has expired", 2);

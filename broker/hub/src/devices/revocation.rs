@@ -90,7 +90,7 @@ async fn follow_lease(hub: &dyn DeviceHub, connections: &Connections) {
             connections.reviews().rounds.send_modify(|round| *round += 1);
             for links in connections.matching(|_| true).chunks(CHECKS_PER_YIELD) {
                 for link in links {
-                    if link.ground().as_ref().is_some_and(Grant::uses_settings) {
+                    if link.grant().as_ref().is_some_and(Grant::uses_settings) {
                         link.set(Link::SHUTDOWN);
                     }
                 }
@@ -148,7 +148,7 @@ async fn follow_settings(hub: &dyn DeviceHub, connections: &Connections) {
 
 /// Whether the settings still allow the address and the credential of a connection.
 pub fn is_admitted(link: &Link, settings: &HubSettings) -> bool {
-    link.ground().as_ref().is_none_or(|ground| ground.check(settings, &link.key, &Changed::ALL).is_ok())
+    link.grant().as_ref().is_none_or(|grant| grant.check(settings, &link.key, &Changed::ALL).is_ok())
 }
 
 /// Checks all connections, spread over this time.
@@ -160,10 +160,8 @@ async fn review(connections: &Connections, settings: &HubSettings, changed: &Cha
     for batch in links.chunks(size) {
         for some in batch.chunks(CHECKS_PER_YIELD) {
             for link in some {
-                let checked = link
-                    .ground()
-                    .as_ref()
-                    .map_or(Ok(()), |ground| ground.check(settings, &link.key, changed));
+                let checked =
+                    link.grant().as_ref().map_or(Ok(()), |grant| grant.check(settings, &link.key, changed));
                 if let Err(error) = checked {
                     tracing::debug!(device = link.key.text(), %error, "the device's credential or address is no longer allowed");
                     link.set(Link::LAPSED);

@@ -40,7 +40,7 @@ pub async fn confirm_for(hub: &dyn DeviceHub, action: Action) -> Result<(), HubE
     if action.can_reveal_settings() { hub.renew_settings_lease().await } else { confirm(hub).await }
 }
 
-/// Whether a device's login rests on a policy or a CA, and not on the device's own key or certificate.
+/// Whether a device's login depends on a policy or a CA, and not on the device's own key or certificate.
 pub fn uses_settings(token: Option<&str>, peer: &PeerInfo) -> bool {
     match token.filter(|token| !token.is_empty()) {
         Some(text) => SasToken::parse(text).is_ok_and(|token| token.policy.is_some()),

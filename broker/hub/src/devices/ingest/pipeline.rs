@@ -51,8 +51,8 @@ struct Open {
 }
 
 impl Open {
-    fn may_push(&self, turn: &DeviceShare, record: &RecordRef<'_>) -> bool {
-        self.shares.may_push(turn, bytes_of(record), self.builder.len())
+    fn may_push(&self, share: &DeviceShare, record: &RecordRef<'_>) -> bool {
+        self.shares.may_push(share, bytes_of(record), self.builder.len())
     }
 }
 
@@ -139,34 +139,34 @@ impl Pipeline {
             pause.count();
             return Pushed::Full;
         }
-        let turn = &link.account.turn;
+        let share = &link.usage.share;
         let is_full = open.shares.is_full();
-        if is_full && !open.may_push(turn, record) {
+        if is_full && !open.may_push(share, record) {
             return self.refuse(open, link, record);
         }
-        let goes_on = open.runs.last().is_some_and(|run| Arc::ptr_eq(&run.link, link));
+        let continues_run = open.runs.last().is_some_and(|run| Arc::ptr_eq(&run.link, link));
         let before = open.builder.len();
         if before > self.full_bytes {
             return self.refuse(open, link, record);
         }
-        let begins = if goes_on { 0 } else { before };
+        let byte_offset = if continues_run { 0 } else { before };
         match open.builder.push(record) {
             Ok(()) => {}
             Err(PushError::Full) => return self.refuse(open, link, record),
             Err(error) => return Pushed::Refused(error),
         }
         if is_full {
-            open.shares.pushed(turn, bytes_of(record));
+            open.shares.pushed(share, bytes_of(record));
         }
         if is_limited {
-            link.account.took_message(record.body.len());
+            link.usage.took_message(record.body.len());
         }
         match open.runs.last_mut() {
-            Some(run) if goes_on => {
+            Some(run) if continues_run => {
                 run.count += 1;
                 run.up_to = number;
             }
-            _ => open.runs.push(Run { link: link.clone(), count: 1, up_to: number, begins }),
+            _ => open.runs.push(Run { link: link.clone(), count: 1, up_to: number, byte_offset }),
         }
         let is_due = open.builder.count() == open.goal.max(1)
             || before < self.options.follow_bytes && open.builder.len() >= self.options.follow_bytes;
@@ -179,7 +179,7 @@ impl Pipeline {
 
     /// Refuses a record until the next batch.
     fn refuse(&self, mut open: MutexGuard<'_, Open>, link: &Link, record: &RecordRef<'_>) -> Pushed {
-        open.shares.refuse(&link.account.turn, bytes_of(record));
+        open.shares.refuse(&link.usage.share, bytes_of(record));
         let is_empty = open.builder.is_empty();
         drop(open);
         if is_empty {
@@ -192,7 +192,7 @@ impl Pipeline {
     /// Whether the open batch has records, or a device waits for the next batch.
     pub(super) fn has_waiting(&self) -> bool {
         let open = self.open.lock();
-        open.builder.count() > 0 || open.shares.is_waited_for()
+        open.builder.count() > 0 || open.shares.has_waiters()
     }
 
     /// Takes the open batch, if it is due. Unless it `may_be_small`, it is due only if it is large enough or a device
@@ -202,7 +202,7 @@ impl Pipeline {
         let count = open.builder.count();
         let is_whole = may_be_small && count >= open.goal;
         let is_due = count > 0 && (is_whole || open.builder.len() >= self.options.follow_bytes);
-        if !is_due && !open.shares.is_waited_for() {
+        if !is_due && !open.shares.has_waiters() {
             return None;
         }
         let batch = open.builder.finish(producer, Compression::None);
@@ -377,9 +377,9 @@ impl<'a> Sender<'a> {
     fn stored(&mut self) {
         let Some(sent) = self.sent.pop_front() else { return };
         self.records.increment(u64::from(sent.count));
-        let ends = sent.runs.iter().skip(1).map(|next| next.begins).chain([sent.batch.len()]);
+        let ends = sent.runs.iter().skip(1).map(|next| next.byte_offset).chain([sent.batch.len()]);
         for (run, end) in sent.runs.iter().zip(ends) {
-            run.link.account.stored(run.count.into(), end.saturating_sub(run.begins) as u64);
+            run.link.usage.stored(run.count.into(), end.saturating_sub(run.byte_offset) as u64);
             run.link.ack(run.up_to);
         }
     }
@@ -436,7 +436,7 @@ impl<'a> Sender<'a> {
                 Err(HubError::Fenced { .. }) => {
                     self.catch_up().await;
                     match self.without_ended_sessions(sent, later) {
-                        Some(reformed) => sent = reformed,
+                        Some(remainder) => sent = remainder,
                         None => return,
                     }
                 }
@@ -450,10 +450,11 @@ impl<'a> Sender<'a> {
                     self.move_to(Some(&mut sent), later, expected);
                 }
                 Err(HubError::OutOfSequence { expected, .. }) => {
-                    // It was stored at an earlier attempt, in the form that it had then.
+                    // An earlier attempt stored the batch, with the records that it had then.
                     self.sent.push_front(sent);
                     self.stored();
-                    // If that was its full form, later ones may be stored too: their numbers stay.
+                    // If the whole batch was stored, later batches may be stored too, so they keep their sequence
+                    // numbers.
                     if later.front().map_or(self.producer.first_sequence, |next| next.sequence) > expected {
                         self.move_to(None, later, expected);
                     }
@@ -480,12 +481,12 @@ impl<'a> Sender<'a> {
         let producer = Producer { first_sequence: sent.sequence, ..self.producer };
         let sequence = sent.sequence;
         let unknown = sent.unknown;
-        let mut reformed =
+        let mut remainder =
             builder.finish(producer, Compression::None).map(|batch| Sent { batch, runs, count, ..sent });
         if !unknown {
-            self.move_to(reformed.as_mut(), later, sequence);
+            self.move_to(remainder.as_mut(), later, sequence);
         }
-        reformed
+        remainder
     }
 
     /// Renumbers unstored batches from `sequence` on. If a batch with an unknown outcome may still arrive under its

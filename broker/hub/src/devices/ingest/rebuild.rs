@@ -15,7 +15,7 @@ pub(super) struct Run {
     /// The number of its last record.
     pub(super) up_to: u64,
     /// The byte offset of its first record in the batch.
-    pub(super) begins: usize,
+    pub(super) byte_offset: usize,
 }
 
 /// Copies the records of open sessions from `batch` into the empty `builder`, and returns their runs. The other links
@@ -37,21 +37,21 @@ pub(super) fn rebuild(batch: &Bytes, runs: &[Run], builder: &mut BatchBuilder, d
         }
     };
     for run in runs {
-        let mut over = run.link.is_over();
+        let mut has_ended = run.link.is_over();
         let before = builder.count();
-        let begins = builder.len();
+        let byte_offset = builder.len();
         for view in records.by_ref().take(run.count as usize) {
-            if !over && !matches!(view, Some(Ok(view)) if push_view(builder, &view)) {
+            if !has_ended && !matches!(view, Some(Ok(view)) if push_view(builder, &view)) {
                 end(run);
-                over = true;
+                has_ended = true;
             }
         }
-        match (over, builder.count() - before) {
-            (false, _) => kept.push(Run { begins, ..run.clone() }),
+        match (has_ended, builder.count() - before) {
+            (false, _) => kept.push(Run { byte_offset, ..run.clone() }),
             (true, 0) => run.link.report_dropped(dropped),
             (true, count) => {
                 run.link.report_dropped(Dropped::MaybeStored);
-                kept.push(Run { count, up_to: 0, begins, ..run.clone() });
+                kept.push(Run { count, up_to: 0, byte_offset, ..run.clone() });
             }
         }
     }
@@ -93,7 +93,7 @@ mod tests {
     use crate::devices::connections::{Connections, Registered};
 
     /// Three connections, and a batch with two records from each. The records have these sizes.
-    fn world(sizes: [usize; 6]) -> (Vec<Registered>, Bytes, Vec<Run>) {
+    fn fixture(sizes: [usize; 6]) -> (Vec<Registered>, Bytes, Vec<Run>) {
         let connections = Connections::new(1);
         let mut builder = BatchBuilder::new(64 << 10);
         let mut runs = Vec::new();
@@ -113,13 +113,13 @@ mod tests {
                 };
                 builder.push(&record).unwrap();
             }
-            runs.push(Run { link: registered.link.clone(), count: 2, up_to: 2, begins: 0 });
+            runs.push(Run { link: registered.link.clone(), count: 2, up_to: 2, byte_offset: 0 });
             devices.push(registered);
         }
         (devices, builder.finish(Producer::default(), Compression::None).unwrap(), runs)
     }
 
-    /// Device, count and acknowledged number of each run, and which devices' sessions are over.
+    /// The device, count and acknowledged number of each run, and whether each device's session has ended.
     fn outcome(kept: &[Run], devices: &[Registered]) -> (Vec<(String, u32, u64)>, Vec<bool>) {
         let kept = kept.iter().map(|run| (run.link.key.text(), run.count, run.up_to)).collect();
         (kept, devices.iter().map(|registered| registered.link.is_over()).collect())
@@ -128,7 +128,7 @@ mod tests {
     /// The records of ended sessions are removed, and the others stay.
     #[test]
     fn records_of_ended_sessions_are_removed() {
-        let (devices, batch, runs) = world([10; 6]);
+        let (devices, batch, runs) = fixture([10; 6]);
         devices[1].link.end_up_to(7);
         let mut builder = BatchBuilder::new(64 << 10);
         let kept = rebuild(&batch, &runs, &mut builder, Dropped::NotStored);
@@ -139,8 +139,8 @@ mod tests {
 
     /// A record that doesn't fit ends its session. The copied part of its run is counted, but not acknowledged.
     #[test]
-    fn a_record_that_does_not_fit() {
-        let (devices, batch, runs) = world([10, 10, 10, 2000, 10, 10]);
+    fn a_record_that_does_not_fit_ends_its_session() {
+        let (devices, batch, runs) = fixture([10, 10, 10, 2000, 10, 10]);
         let mut builder = BatchBuilder::new(1000);
         let kept = rebuild(&batch, &runs, &mut builder, Dropped::NotStored);
         let expected = vec![("a".into(), 2, 2), ("b".into(), 1, 0), ("c".into(), 2, 2)];
@@ -156,13 +156,13 @@ mod tests {
     /// An unreadable batch acknowledges nothing, and ends all its sessions. A run with missing records ends its
     /// session too.
     #[test]
-    fn a_batch_that_can_not_be_read() {
-        let (devices, batch, mut runs) = world([10; 6]);
+    fn an_unreadable_batch_ends_its_sessions() {
+        let (devices, batch, mut runs) = fixture([10; 6]);
         let mut builder = BatchBuilder::new(64 << 10);
         let kept = rebuild(&batch.slice(..batch.len() - 1), &runs, &mut builder, Dropped::NotStored);
         assert_eq!(outcome(&kept, &devices), (vec![], vec![true; 3]));
         assert!(builder.is_empty());
-        let (devices, batch, _) = world([10; 6]);
+        let (devices, batch, _) = fixture([10; 6]);
         for (run, registered) in runs.iter_mut().zip(&devices) {
             run.link = registered.link.clone();
         }
