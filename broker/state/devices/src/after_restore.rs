@@ -45,7 +45,7 @@ pub type Newer = BTreeMap<Bytes, DeviceSpec>;
 /// The options of a restore.
 #[derive(Debug, Default)]
 pub struct Wishes {
-    /// Commands that wait stay.
+    /// Keeps queued cloud-to-device messages.
     pub keep_commands: bool,
     /// The identities in a newer backup.
     pub newer: Option<Newer>,
@@ -71,11 +71,11 @@ pub struct Renewal {
     sequences: Vec<u64>,
     /// Commands that were dropped.
     pub dropped: u64,
-    /// Identities that don't get in any more, because a newer backup says so.
+    /// Identities that can no longer connect, because a newer backup has revoked their access.
     pub revoked: Vec<String>,
 }
 
-/// The identity of a key with a number behind it.
+/// The identity of a row key that ends with a number.
 fn owner(key: &[u8]) -> DeviceKey {
     let prefix = &key[..key.len().saturating_sub(8)];
     let mut parts = prefix.split(|byte| *byte == 0).map(|part| String::from_utf8_lossy(part).into_owned());
@@ -123,7 +123,7 @@ fn section(bytes: &Bytes, raised: impl Fn(u64) -> u64) -> Result<Bytes, StateErr
 }
 
 impl Renewal {
-    /// Begins with a partition.
+    /// Starts the rewrite of a partition.
     pub fn new(group: GroupId, wishes: Wishes) -> Renewal {
         Renewal {
             group,
@@ -165,7 +165,8 @@ impl Renewal {
         Ok(())
     }
 
-    /// Writes what becomes of a row. Rows come in the order of their kinds. Kinds that aren't of devices stay as they are.
+    /// Writes the new form of a row. Rows must come in the order of their kinds. Rows of other state machines are
+    /// unchanged.
     ///
     /// # Errors
     /// When the row can't be read.
@@ -235,7 +236,8 @@ impl Renewal {
                     .push(format!("{}: its imported hawkBit token was revoked or replaced", row.key.text()));
             }
             let reason = match newer.remove(key) {
-                // The device keeps its modules out until it is enabled. No command enables a module.
+                // The modules of a disabled device can't connect until the device is enabled. No command enables a
+                // module.
                 None if row.key.is_module() && row.key.device == self.last_deleted => None,
                 None => {
                     if !row.key.is_module() {
@@ -263,7 +265,8 @@ impl Renewal {
         row
     }
 
-    /// Takes a device out of the IoT Edge scopes that it has left, and takes from a gateway the scope that it has lost.
+    /// Removes a device from the IoT Edge scopes that it has left, and removes a gateway's scope if the gateway has
+    /// lost it.
     fn narrow_scopes(&mut self, key: &[u8], row: &mut DeviceRow, newer: &DeviceSpec) {
         let (mut parents, newer_parents) = (row.parents(), newer.parents());
         let mut left_index = identity_entries(row);
@@ -333,7 +336,7 @@ impl Renewal {
         }
     }
 
-    /// Writes what hangs on all rows. `store` has those that were written before.
+    /// Writes the state that depends on all rows. `store` must contain the rows that were written before.
     ///
     /// # Errors
     /// When a row can't be read.
@@ -410,9 +413,9 @@ mod tests {
         store.get(GROUP, kind, key).unwrap().map(|row| decode(kind, &row).unwrap())
     }
 
-    /// No version is given twice, nobody is connected, and whoever sent a command hears that it is gone.
+    /// No version is reused, no session is connected, and the senders of dropped messages get feedback.
     #[test]
-    fn a_life_ends() {
+    fn a_restore_raises_versions_and_drops_connections_and_messages() {
         let key = DeviceKey::device("d");
         let mut desired = Section::new(1);
         let patch = json!({ "a": 1 });
@@ -477,7 +480,7 @@ mod tests {
 
     /// Access that was revoked after the restored backup stays revoked.
     #[test]
-    fn what_was_taken_away_stays_so() {
+    fn revoked_access_stays_revoked() {
         let rows: Vec<_> = ["same", "rolled", "disabled", "deleted"]
             .map(|id| (KeyKind::Device, DeviceKey::device(id).row_key(), device(id, "old").encode_to_vec()))
             .into();
@@ -625,9 +628,9 @@ mod tests {
         assert_eq!((head.devices, head.disabled, renewal.revoked.len()), (1, 1, 1));
     }
 
-    /// Keys with a number say whose they are.
+    /// A row key that ends with a number maps back to its identity.
     #[test]
-    fn owners() {
+    fn numbered_row_keys_identify_their_owner() {
         for key in [DeviceKey::device("d"), DeviceKey::module("d", "m")] {
             assert_eq!(owner(&key.numbered(u64::MAX)), key);
             assert_eq!(owner(&key.numbered(0)), key);

@@ -54,7 +54,7 @@ impl DeviceState {
         }
         self.now = command.now_ms;
         self.feedback = None;
-        // Several changes of one entry need numbers of their own: sequence numbers, epochs.
+        // Each change in an entry needs a distinct number, for sequence numbers and epochs.
         self.at = id.index.0 << 8;
         match &command.op {
             Some(Op::Bulk(Bulk { ops })) => {

@@ -58,7 +58,7 @@ impl Condition {
     pub const ANY: u32 = 1;
     /// It must exist with this etag.
     pub const TAG: u32 = 2;
-    /// Always: made when it doesn't exist.
+    /// No condition. The object is created if it doesn't exist.
     pub const UPSERT: u32 = 3;
 
     /// It must not exist.
@@ -81,29 +81,29 @@ impl Condition {
         if version == 0 { Condition::absent() } else { Condition::tag(version) }
     }
 
-    /// Always.
+    /// No condition.
     pub fn upsert() -> Condition {
         Condition { kind: Condition::UPSERT, tag: 0 }
     }
 }
 
-/// Makes or changes a device or module.
+/// Creates or updates a device or module.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct PutDevice {
-    /// Which.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// The new identity. Empty keys of a `Sas` identity keep the stored keys.
     #[prost(message, required, tag = "2")]
     pub spec: DeviceSpec,
-    /// On what condition.
+    /// The precondition.
     #[prost(message, required, tag = "3")]
     pub condition: Condition,
-    /// Keys for a new identity that brings none, drawn by the proposer; base64.
+    /// The generated primary key for a new identity that has none, in Base64. The proposer generates it.
     #[prost(string, tag = "4")]
     pub new_primary_key: String,
-    /// As above.
+    /// The generated secondary key.
     #[prost(string, tag = "5")]
     pub new_secondary_key: String,
     /// For a new identity's twin: tags, JSON text; empty for none.
@@ -166,10 +166,10 @@ impl PutDevice {
 /// Removes a device with its modules, or a module.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeleteDevice {
-    /// Which.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
-    /// On what condition.
+    /// The precondition.
     #[prost(message, required, tag = "2")]
     pub condition: Condition,
 }
@@ -177,7 +177,7 @@ pub struct DeleteDevice {
 /// A service changes a twin.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PatchTwin {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// Patch (or new value) of the tags, JSON text of an object; empty for none.
@@ -189,7 +189,7 @@ pub struct PatchTwin {
     /// Replaces what is given instead of merging it.
     #[prost(bool, tag = "4")]
     pub replace: bool,
-    /// On what condition on the twin's etag ([`Condition::ANY`] or [`Condition::TAG`]).
+    /// The condition on the twin's ETag: [`Condition::ANY`] or [`Condition::TAG`].
     #[prost(message, required, tag = "5")]
     pub condition: Condition,
 }
@@ -197,7 +197,7 @@ pub struct PatchTwin {
 /// A device changes its twin.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PatchReported {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// Its session.
@@ -211,28 +211,28 @@ pub struct PatchReported {
     pub if_version: u64,
 }
 
-/// A connection takes an identity's session.
+/// Opens an identity's session for a connection.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct OpenSession {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// The `auth_version` that its proof was checked against.
     #[prost(uint64, tag = "2")]
     pub auth_version: u64,
-    /// Which connection.
+    /// The connection.
     #[prost(message, required, tag = "3")]
     pub place: ConnectionPlace,
-    /// Ends with the connection.
+    /// Whether the session ends with the connection.
     #[prost(bool, tag = "4")]
     pub clean: bool,
-    /// Sent when the connection breaks.
+    /// The will, which is published if the connection breaks.
     #[prost(message, optional, tag = "5")]
     pub will: Option<WillRow>,
     /// The model that the device announces; empty for none.
     #[prost(string, tag = "6")]
     pub model_id: String,
-    /// Begins without the old session's subscriptions.
+    /// Whether the previous session's subscriptions are discarded.
     #[prost(bool, tag = "7")]
     pub fresh: bool,
     /// Seconds for which the session persists after the connection ends, or 0 for no expiry. From feature level 2 on.
@@ -259,13 +259,13 @@ pub struct OpenSession {
 /// A connection has ended.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CloseSession {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
-    /// Its session; another one isn't touched.
+    /// The session's epoch. A session with another epoch is not affected.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// It said good-bye: no will is sent.
+    /// Whether the client disconnected gracefully, so that no will is published.
     #[prost(bool, tag = "3")]
     pub graceful: bool,
     /// The session expiry in seconds that the client sent when it disconnected: 0 ends the session, and [`u32::MAX`]
@@ -306,16 +306,16 @@ pub struct ActivityTime {
 /// Changes a session's subscriptions.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Subscribe {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// Its session.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Added or changed.
+    /// The subscriptions to add or replace.
     #[prost(message, repeated, tag = "3")]
     pub add: Vec<SubscriptionRow>,
-    /// Removed.
+    /// The filters to unsubscribe from.
     #[prost(string, repeated, tag = "4")]
     pub remove: Vec<String>,
 }
@@ -323,11 +323,11 @@ pub struct Subscribe {
 /// A service sends a command.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SendCommand {
-    /// To whom.
+    /// The receiving identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
-    /// The command; sequence, enqueued time, deliveries and lock are set by the hub, and the expiry
-    /// when it is 0.
+    /// The message. The hub sets its sequence number, enqueue time, delivery count and lock. The hub also sets the
+    /// expiry time if it is 0.
     #[prost(message, required, tag = "2")]
     pub command: CommandRow,
 }
@@ -335,16 +335,16 @@ pub struct SendCommand {
 /// Locks the oldest unlocked cloud-to-device message for a device.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct LockCommand {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// The `auth_version` that its proof was checked against.
     #[prost(uint64, tag = "2")]
     pub auth_version: u64,
-    /// The lock's token, drawn by the proposer.
+    /// The lock token, which the proposer generates.
     #[prost(string, tag = "3")]
     pub token: String,
-    /// How long the lock holds.
+    /// The duration of the lock.
     #[prost(uint64, tag = "4")]
     pub lock_ms: u64,
 }
@@ -352,10 +352,10 @@ pub struct LockCommand {
 /// A device settles a command.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SettleCommand {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
-    /// By its lock's token; empty: by session and sequence number.
+    /// The lock token. If it is empty, the session and the sequence number identify the message.
     #[prost(string, tag = "2")]
     pub token: String,
     /// The session.
@@ -396,26 +396,26 @@ pub struct NoteDelivery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Settle {
-    /// Done with it.
+    /// The message was processed.
     Complete = 0,
-    /// Never again.
+    /// The message must not be delivered again.
     Reject = 1,
-    /// Later again.
+    /// The message returns to the queue.
     Abandon = 2,
 }
 
-/// A service throws a device's commands away.
+/// Purges a device's queue of cloud-to-device messages.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PurgeCommands {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
 }
 
-/// Time has passed: commands of these queues that are too old end.
+/// Ends the expired messages in these queues.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ExpireCommands {
-    /// Whose.
+    /// The identities that own the queues.
     #[prost(message, repeated, tag = "1")]
     pub keys: Vec<DeviceKey>,
 }
@@ -423,10 +423,10 @@ pub struct ExpireCommands {
 /// A service takes feedback records.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct LockFeedback {
-    /// The lock's token, drawn by the proposer.
+    /// The lock token, which the proposer generates.
     #[prost(string, tag = "1")]
     pub token: String,
-    /// How long the lock holds.
+    /// The duration of the lock.
     #[prost(uint64, tag = "2")]
     pub lock_ms: u64,
 }
@@ -445,7 +445,7 @@ pub struct SettleFeedback {
 /// A device begins a file upload.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct BeginUpload {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// The `auth_version` that its proof was checked against.
@@ -459,21 +459,21 @@ pub struct BeginUpload {
 /// A device ends a file upload.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FinishUpload {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// The `auth_version` that its proof was checked against.
     #[prost(uint64, tag = "2")]
     pub auth_version: u64,
-    /// Which.
+    /// The upload's correlation ID.
     #[prost(string, tag = "3")]
     pub correlation_id: String,
-    /// The event that says so; empty body: none.
+    /// The upload notification. An empty body means no notification.
     #[prost(message, required, tag = "4")]
     pub event: EventRow,
 }
 
-/// Several changes in one entry, each answered for itself.
+/// Several changes in one entry, each with its own reply.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Bulk {
     /// The operations, applied in order. A failed operation does not stop the later operations.
@@ -598,7 +598,7 @@ impl Op {
             Op::NoteActivity(_) => Feature::DeviceActivity.level(),
             Op::NoteDelivery(_) => Feature::DeliveryCounts.level(),
             Op::Depart(_) | Op::Arrive(_) => Feature::DeviceMoves.level(),
-            Op::PutDocument(put) if put.is_of_backlogs() => Feature::MqttBacklogs.level(),
+            Op::PutDocument(put) if put.is_backlog() => Feature::MqttBacklogs.level(),
             Op::Bulk(bulk) => bulk.level(),
             Op::SetUpdateToken(_) | Op::Configure(Configure { installed: Some(_), .. }) => {
                 Feature::RolloutOperations.level()
@@ -745,7 +745,7 @@ impl DeviceCommand {
     /// Reads the stored form.
     ///
     /// # Errors
-    /// For a version or a command that this release doesn't know, and for bytes of another form.
+    /// The bytes are malformed, or have a version or a command that this release doesn't know.
     pub fn decode_entry(head: &[u8], body: &[u8]) -> Result<DeviceCommand, DecodeError> {
         match head {
             [HEAD_KIND, VERSION] => {}

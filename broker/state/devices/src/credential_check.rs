@@ -11,13 +11,13 @@ use crate::rows::{AuthKind, CredentialSlot, DeviceRow};
 /// Why a credential is refused. The reason is logged and counted, but not sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProofError {
-    /// Nothing was shown.
+    /// No credential was presented.
     #[error("no credential was presented")]
     Missing,
-    /// The identity proves itself in another way.
+    /// The identity uses another authentication type.
     #[error("the identity uses another authentication type")]
     OtherKind,
-    /// The signature is of none of the identity's keys.
+    /// The signature matches none of the identity's keys.
     #[error("signature doesn't match any key of the identity")]
     Signature,
     /// The certificate isn't the identity's.
@@ -83,7 +83,7 @@ fn check_chain(row: &DeviceRow, shown: &CertificateProof) -> Result<(), ProofErr
     if !shown.chained {
         return Err(ProofError::Authority);
     }
-    // Common names of modules are written as MQTT client ids are.
+    // A module's common name has the format of its MQTT client ID.
     (shown.common_name == row.key.text()).then_some(()).ok_or(ProofError::Certificate)
 }
 
@@ -106,9 +106,9 @@ mod tests {
         Proof { shown: Some(Shown::Token(generate_token("h/devices/d/modules/m", &key, 99, None))) }
     }
 
-    /// Either key signs; another key, another kind of proof and nothing at all are refused.
+    /// Both keys are accepted. Another key, another credential type and a missing credential are refused.
     #[test]
-    fn tokens() {
+    fn a_token_must_be_signed_with_either_key() {
         let other = "BBECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
         for keys in [(KEY, other), (other, KEY)] {
             let auth =
@@ -124,10 +124,10 @@ mod tests {
         assert_eq!(check_proof(&row(none), &token(KEY)), Err(ProofError::OtherKind));
     }
 
-    /// Certificates by either thumbprint of either hash, or by authority and name. An empty thumbprint
-    /// fits nothing.
+    /// A certificate matches either thumbprint with either hash, or a trusted CA and the name. An empty thumbprint
+    /// matches nothing.
     #[test]
-    fn certificates() {
+    fn a_certificate_must_match_a_thumbprint_or_a_ca() {
         let shown = |sha1: &str, common_name: &str, chained| Proof {
             shown: Some(Shown::Certificate(CertificateProof {
                 sha1: sha1.into(),

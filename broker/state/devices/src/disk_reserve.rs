@@ -41,7 +41,7 @@ pub enum Urgency {
     Data,
     /// It follows up on a revocation or a stop, or a device can cause it. It must leave room for revocations.
     FollowUp,
-    /// It takes access away, or stops work.
+    /// It revokes access, or stops work.
     Revocation,
 }
 

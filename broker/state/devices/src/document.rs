@@ -17,7 +17,7 @@ use crate::rows::EventRow;
 /// The size limit of a document of MQTT backlogs, in every kind of partition.
 const BACKLOG_BYTES_MAX: usize = 1 << 20;
 
-/// Makes, changes or deletes a document.
+/// Creates, updates or deletes a document.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PutDocument {
     /// Its name.
@@ -26,7 +26,7 @@ pub struct PutDocument {
     /// Its value; ignored when it is deleted.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: Bytes,
-    /// On what condition; a tag is a version.
+    /// The precondition. Its tag is the document's version.
     #[prost(message, required, tag = "3")]
     pub condition: Condition,
     /// Deletes the document. Deleting a missing document succeeds, unless the condition requires that it exists.
@@ -36,7 +36,7 @@ pub struct PutDocument {
 
 impl PutDocument {
     /// Whether it belongs to the backlogs of MQTT sessions (`protocol/topics/src/backlog.rs`), which have their own limits.
-    pub(crate) fn is_of_backlogs(&self) -> bool {
+    pub(crate) fn is_backlog(&self) -> bool {
         self.name.starts_with("mqtt/backlog/")
     }
 
@@ -46,7 +46,7 @@ impl PutDocument {
             let text = format!("a document's name has 1 to {} bytes", limits.document_name_max);
             return Err(DeviceError::invalid(text));
         }
-        let bytes_max = if self.is_of_backlogs() { BACKLOG_BYTES_MAX } else { limits.document_bytes_max };
+        let bytes_max = if self.is_backlog() { BACKLOG_BYTES_MAX } else { limits.document_bytes_max };
         if self.value.len() > bytes_max {
             Err(DeviceError::TooLarge(format!(
                 "document {} has {} bytes, at most {} are allowed",

@@ -38,7 +38,7 @@ impl DeviceRow {
             && self.gateway_scope().into_iter().chain(self.parents()).any(|own| own == scope)
     }
 
-    /// The scopes above it.
+    /// The parent scopes.
     pub fn parents(&self) -> Vec<String> {
         self.spec.parents()
     }
@@ -56,8 +56,8 @@ impl DeviceSpec {
 
 /// Returns the scope and the parent scopes to store for `device`, given the values that a service sent.
 ///
-/// Clients send back what they have read, also when they make an edge device of another one or the
-/// reverse: a scope that can't be meant is dropped.
+/// Clients send back the scopes that they have read, even when they turn a leaf device into an edge device or the
+/// reverse. A scope that doesn't fit the device's new type is dropped.
 pub fn normalize_scopes(
     device: &str,
     is_edge: bool,
@@ -69,7 +69,7 @@ pub fn normalize_scopes(
     match scope.filter(|_| is_meant) {
         scope if is_edge => (scope.unwrap_or_default(), parents),
         None => (String::new(), if is_meant { parents } else { Vec::new() }),
-        // An empty one takes the device from its gateway.
+        // An empty scope detaches the device from its gateway.
         Some(scope) if scope.is_empty() => (scope, Vec::new()),
         Some(scope) => (scope.clone(), vec![scope]),
     }
@@ -94,7 +94,7 @@ mod tests {
 
     /// The hierarchy of the .NET SDK's test: two gateways, one below the other, and a device at the lower.
     #[test]
-    fn a_hierarchy() {
+    fn scopes_describe_a_nested_hierarchy() {
         let upper = row("up-1", true, None, &[]);
         assert_eq!((upper.scope().as_str(), upper.parents().len()), ("ms-azure-iot-edge://up-1-17", 0));
         let lower = row("low", true, None, &[&upper.scope()]);
@@ -109,7 +109,7 @@ mod tests {
     /// Sending back the values that were read changes nothing. A new gateway replaces the old one, and no gateway
     /// removes it.
     #[test]
-    fn what_was_read_comes_back() {
+    fn writing_back_read_scopes_changes_nothing() {
         let own = "ms-azure-iot-edge://d-17";
         let up = "ms-azure-iot-edge://up-3";
         let rows = [
@@ -117,10 +117,10 @@ mod tests {
             (row("d", false, Some(up), &["ms-azure-iot-edge://old-1"]), up, vec![up]),
             (row("d", false, Some(""), &[up]), "", vec![]),
             (row("d", false, None, &[up]), "", vec![up]),
-            // It has become an edge device, or is none any more.
+            // The device has become an edge device, or is no longer one.
             (row("d", true, Some(up), &[up]), own, vec![up]),
             (row("d", false, Some(own), &[up]), "", vec![]),
-            // Scopes of another form are whatever they are.
+            // Scopes in another format are stored unchanged.
             (row("d", true, Some("mine"), &[]), "mine", vec![]),
             (row("d", false, Some("mine"), &[]), "mine", vec!["mine"]),
         ];
@@ -135,7 +135,7 @@ mod tests {
 
     /// Release 0.1.0 stored a device's scope without its parents.
     #[test]
-    fn older_rows() {
+    fn rows_without_parent_scopes_are_read() {
         let spec = DeviceSpec { device_scope: "s".into(), ..DeviceSpec::default() };
         let row = DeviceRow { spec, ..DeviceRow::default() };
         assert_eq!(row.parents(), ["s"]);

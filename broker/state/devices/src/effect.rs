@@ -16,10 +16,10 @@ pub enum Wake {
     Commands,
 }
 
-/// Something to do after commit.
+/// An action that the leader performs after commit.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Tell the gateway of a session.
+    /// Notifies the gateway of a session.
     Wake {
         /// The connection that has (or had) the session.
         place: ConnectionPlace,
@@ -27,7 +27,7 @@ pub enum Effect {
         key: DeviceKey,
         /// The session's epoch.
         epoch: u64,
-        /// Why.
+        /// The reason.
         wake: Wake,
     },
     /// There are events that should become records of the stream.

@@ -23,10 +23,10 @@ pub enum DeviceError {
     /// The module exists already.
     #[error("module {0} exists already")]
     ModuleExists(String),
-    /// The etag or version is another one.
+    /// The ETag or version doesn't match.
     #[error("{what} is {current}, the request expects {expected}")]
     Precondition {
-        /// Of what.
+        /// The name of the compared value.
         what: &'static str,
         /// The current value.
         current: u64,
@@ -39,7 +39,7 @@ pub enum DeviceError {
     /// A service sends to a disabled identity, which Azure IoT Hub answers as if it weren't there.
     #[error("device {0} is disabled and accepts no cloud-to-device messages")]
     TakesNothing(String),
-    /// A service makes or removes a module that belongs to the hub.
+    /// A service tries to create or delete a system module.
     #[error("module {0} is a system module, which is created and deleted only with its device")]
     HubModule(String),
     /// The proof was checked against an identity that has changed since: check again.
@@ -48,7 +48,7 @@ pub enum DeviceError {
     /// The session has ended: another connection has taken over the identity, or the identity may no longer connect.
     #[error("session {given} of {device} has ended")]
     Fenced {
-        /// Whose.
+        /// The identity.
         device: String,
         /// The epoch that was given.
         given: u64,
@@ -64,7 +64,7 @@ pub enum DeviceError {
     Twin {
         /// The number of the error.
         code: u32,
-        /// For people.
+        /// The error message.
         text: String,
     },
     /// The device's queue is full.
@@ -130,7 +130,7 @@ impl DeviceError {
         }
     }
 
-    /// The passing form.
+    /// The error as a reply.
     pub fn reply(&self) -> DeviceReply {
         let error = ErrorReply { code: self.code().number(), text: self.to_string() };
         DeviceReply { error: Some(error), ..DeviceReply::default() }

@@ -37,8 +37,8 @@ pub struct Commit {
     /// The epoch of the owner's claim.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// The checkpoint as it must be, which is the first record of what was processed or skipped; a commit
-    /// that begins elsewhere is refused.
+    /// The expected checkpoint, which is the first record that was processed or skipped. The commit is refused if the
+    /// stored checkpoint differs.
     #[prost(uint64, tag = "3")]
     pub first: u64,
     /// The first record not yet processed.
@@ -76,7 +76,7 @@ impl Commit {
     /// Reads the stored form.
     ///
     /// # Errors
-    /// For a version or a change that this release doesn't know, and for bytes of another form.
+    /// The bytes are malformed, or have a version or a change that this release doesn't know.
     pub fn decode_entry(head: &[u8], body: &[u8]) -> Result<Commit, DecodeError> {
         let forget = match head {
             [COMMIT_HEAD_KIND, VERSION] => false,

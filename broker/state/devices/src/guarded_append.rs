@@ -72,7 +72,7 @@ impl GuardedAppend {
     /// Reads an entry.
     ///
     /// # Errors
-    /// For a version that this release doesn't know, and for bytes of another form.
+    /// The bytes are malformed, or have a version that this release doesn't know.
     pub fn decode_entry(head: &[u8], body: &Bytes) -> Result<GuardedAppend, DecodeError> {
         let what = "guarded append";
         match head {

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A timestamp. 0 means never.
-fn moment(ms: u64) -> Timestamp {
+fn timestamp(ms: u64) -> Timestamp {
     if ms == 0 { Timestamp::NEVER } else { Timestamp::from_ms(ms) }
 }
 
@@ -27,7 +27,7 @@ fn connection(session: Option<&SessionRow>) -> (ConnectionState, Timestamp, Time
         Some(session) => {
             let state =
                 if session.connected { ConnectionState::Connected } else { ConnectionState::Disconnected };
-            (state, moment(session.changed_ms), moment(session.active_ms))
+            (state, timestamp(session.changed_ms), timestamp(session.active_ms))
         }
         None => (ConnectionState::Disconnected, Timestamp::NEVER, Timestamp::NEVER),
     }
@@ -35,7 +35,7 @@ fn connection(session: Option<&SessionRow>) -> (ConnectionState, Timestamp, Time
 
 /// The later of the last message and the last connect or disconnect.
 fn last_activity(parts: &impl TwinParts) -> Timestamp {
-    moment(parts.session().map_or(0, |session| session.active_ms).max(parts.last_message_ms()))
+    timestamp(parts.session().map_or(0, |session| session.active_ms).max(parts.last_message_ms()))
 }
 
 fn status(spec: &DeviceSpec) -> DeviceStatus {
@@ -70,7 +70,7 @@ pub fn device(row: &DeviceRow, session: Option<&SessionRow>, commands: u32) -> D
         status: status(spec),
         status_reason: some(&spec.status_reason),
         connection_state_updated_time,
-        status_updated_time: moment(row.status_changed_ms),
+        status_updated_time: timestamp(row.status_changed_ms),
         last_activity_time,
         cloud_to_device_message_count: commands.into(),
         authentication: authentication(&spec.auth),
@@ -195,7 +195,7 @@ fn identity_field(row: &DeviceRow, name: &str) -> Option<Value> {
         "deviceEtag" => format_etag(row.etag).into(),
         "status" => json!(status(&row.spec)),
         "statusReason" => some(&row.spec.status_reason).into(),
-        "statusUpdateTime" => json!(moment(row.status_changed_ms)),
+        "statusUpdateTime" => json!(timestamp(row.status_changed_ms)),
         "authenticationType" => json!(authentication(&row.spec.auth).resolved_type()),
         "x509Thumbprint" => json!(authentication(&row.spec.auth).x509_thumbprint),
         "capabilities" => json!({"iotEdge": row.spec.edge}),

@@ -28,7 +28,7 @@ macro_rules! limits {
             pub forgets_fences: bool,
         }
 
-        /// Those of level 1.
+        /// The limits of level 1.
         impl Default for DeviceLimits {
             fn default() -> DeviceLimits {
                 DeviceLimits {
@@ -60,21 +60,21 @@ limits! {
     properties_max, PROPERTIES_MAX: usize = limits::PROPERTIES_MAX;
     /// Changes in one entry.
     bulk_max, BULK_MAX: usize = 256;
-    /// Commands that wait for one device.
+    /// Queued cloud-to-device messages per device.
     queue_max, QUEUE_MAX: u32 = limits::C2D_QUEUE_MAX as u32;
     /// How often a command is delivered before it ends.
     deliveries_max, DELIVERIES_MAX: u32 = limits::C2D_DELIVERIES_DEFAULT;
-    /// How long a command waits when its sender doesn't say.
+    /// The default time to live of a cloud-to-device message.
     command_ttl_ms, COMMAND_TTL_MS: u64 = limits::C2D_TTL_MS_DEFAULT;
-    /// How long it waits at the most.
+    /// Its maximum time to live.
     command_ttl_ms_max, COMMAND_TTL_MS_MAX: u64 = limits::C2D_TTL_MS_MAX;
-    /// Feedback records that wait in one partition; the oldest make room.
+    /// Queued feedback records per partition. The oldest records are dropped first.
     feedback_max, FEEDBACK_MAX: u64 = 10_000;
     /// Feedback records in one lock.
     feedback_lock_max, FEEDBACK_LOCK_MAX: usize = 64;
-    /// How long feedback waits.
+    /// The time to live of feedback.
     feedback_ttl_ms, FEEDBACK_TTL_MS: u64 = 60 * 60 * 1000;
-    /// How often feedback is given out.
+    /// The maximum delivery count of feedback.
     feedback_deliveries_max, FEEDBACK_DELIVERIES_MAX: u32 = 10;
     /// The length of the fence list. A gateway that is further behind rechecks all of its sessions.
     fences_kept, FENCES_KEPT: u32 = 100_000;
@@ -117,7 +117,7 @@ impl DeviceLimits {
 mod tests {
     use super::*;
 
-    /// Replicas of two releases compute with these: what is changed here belongs to a later level.
+    /// Replicas of different releases apply these limits, so a change needs a new feature level.
     #[test]
     fn level_1_is_pinned() {
         let document = |bytes_max| DocumentLimits {

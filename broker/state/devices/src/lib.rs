@@ -89,7 +89,7 @@ pub mod endpoints {
     pub const EVENTS: u64 = 2;
 }
 
-/// The producer of a partition's outbox, which no client has.
+/// The producer ID of a partition's outbox. No client has this ID.
 pub const OUTBOX_PRODUCER: u64 = u64::MAX;
 
 #[cfg(test)]

@@ -7,8 +7,9 @@
 //! were refused, so only versions that the lost entries can explain are accepted. The object then continues from the expected
 //! version, and the following conditions are exact again.
 //!
-//! A lock names no message: it takes the first free one. After a lost change that may be another message than its holder got, so
-//! locks take nothing then. Their settlements fail, and the messages are delivered again.
+//! A lock command names no message: it takes the first unlocked message. After a lost change, that may differ from the
+//! message that the receiver got, so lock commands then lock nothing. Their settlements fail, and the messages are
+//! delivered again.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-/// Queues that are remembered: about a megabyte when all are full.
+/// The number of cached queues. They take about a megabyte when all are full.
 const QUEUES_MAX: usize = 1000;
 
 /// The expiry times of one queue, by message number.
@@ -20,20 +20,20 @@ pub(crate) type Queue = Vec<(u64, u64)>;
 pub(crate) struct Expiries(BTreeMap<Vec<u8>, Queue>);
 
 impl Expiries {
-    /// Those of the queue whose rows begin with `prefix`, if they are known.
+    /// The cached expiry times of the queue whose rows begin with `prefix`.
     pub(crate) fn of(&self, prefix: &[u8]) -> Option<&Queue> {
         self.0.get(prefix)
     }
 
-    /// Remembers a whole queue, in the order of its numbers.
-    pub(crate) fn know(&mut self, prefix: Vec<u8>, queue: Queue) {
+    /// Caches a whole queue, in the order of its sequence numbers.
+    pub(crate) fn cache_queue(&mut self, prefix: Vec<u8>, queue: Queue) {
         if self.0.len() >= QUEUES_MAX {
             self.0.pop_first();
         }
         self.0.insert(prefix, queue);
     }
 
-    /// A command was stored.
+    /// Adds a stored message.
     pub(crate) fn stored(&mut self, prefix: &[u8], sequence: u64, expires_ms: u64) {
         let Some(queue) = self.0.get_mut(prefix) else { return };
         match queue.binary_search_by_key(&sequence, |(number, _)| *number) {
@@ -42,7 +42,7 @@ impl Expiries {
         }
     }
 
-    /// A command has left.
+    /// Removes a message that has left its queue.
     pub(crate) fn removed(&mut self, prefix: &[u8], sequence: u64) {
         if let Some(queue) = self.0.get_mut(prefix) {
             queue.retain(|(number, _)| *number != sequence);

@@ -26,7 +26,7 @@ use crate::strict_decode;
 pub const ONCE_HEAD_KIND: u8 = 0x42;
 const VERSION: u8 = 1;
 
-/// Under which names the records of a batch are stored.
+/// The deduplication names of a batch's records.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Once {
     /// A name for each record, in order.
@@ -35,13 +35,13 @@ pub struct Once {
     /// The proposing leader's time.
     #[prost(uint64, tag = "2")]
     pub now_ms: u64,
-    /// Names that are free again. An entry may do nothing else; it has no batch then.
+    /// The names to release. An entry that only releases names has no batch.
     #[prost(string, repeated, tag = "3")]
     pub released: Vec<String>,
-    /// The document that holds the number of the client's last connection; empty: none counts.
+    /// The document that holds the number of the client's last connection. If it is empty, the order is not checked.
     #[prost(string, tag = "4")]
     pub fence: String,
-    /// The number of the connection that this comes from.
+    /// The number of the sending connection.
     #[prost(uint64, tag = "5")]
     pub number: u64,
     /// The entry's sequence number within the connection. A retry keeps its number.
@@ -57,7 +57,7 @@ impl Once {
         head.into()
     }
 
-    /// Whether an entry with this head holds one.
+    /// Whether an entry with this head is a deduplicated append.
     pub fn is_head(head: &[u8]) -> bool {
         head.first() == Some(&ONCE_HEAD_KIND)
     }
@@ -65,7 +65,7 @@ impl Once {
     /// Reads the head.
     ///
     /// # Errors
-    /// For a version that this release doesn't know, and for bytes of another form.
+    /// The bytes are malformed, or have a version that this release doesn't know.
     pub fn decode_head(head: &[u8]) -> Result<Once, DecodeError> {
         match head {
             [ONCE_HEAD_KIND, VERSION, rest @ ..] => strict_decode::read("publication", rest),
@@ -74,7 +74,7 @@ impl Once {
         }
     }
 
-    /// Whether a later entry has been here, by the fence that is found.
+    /// Whether the stored fence shows that a later entry was already applied.
     pub fn is_late(&self, fence: &[u8]) -> bool {
         let found = fence.split_first_chunk::<8>().zip(fence.last_chunk::<8>());
         let found = found.map(|((number, _), turn)| (u64::from_le_bytes(*number), u64::from_le_bytes(*turn)));

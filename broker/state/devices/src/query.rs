@@ -33,7 +33,7 @@ pub struct Page<T> {
 }
 
 /// A session, a count of waiting commands and the time of the last message, by the key of an identity's row.
-pub(crate) type Beside = BTreeMap<Bytes, (Option<SessionRow>, u32, u64)>;
+pub(crate) type PageDetails = BTreeMap<Bytes, (Option<SessionRow>, u32, u64)>;
 
 /// Reads of one partition.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +66,7 @@ impl<'a> DeviceQuery<'a> {
         self.row(KeyKind::Device, &key.row_key())
     }
 
-    /// The version of what an identity may do: its own and, for a module, its device's.
+    /// The version of an identity's status and credentials. For a module, it also covers those of its device.
     pub fn auth_version(&self, row: &DeviceRow) -> Result<u64, StateError> {
         if !row.key.is_module() {
             return Ok(row.auth_version);
@@ -91,7 +91,7 @@ impl<'a> DeviceQuery<'a> {
         Ok(row.unwrap_or_default().message_ms)
     }
 
-    /// How many commands wait.
+    /// The number of queued cloud-to-device messages.
     pub fn command_count(&self, key: &DeviceKey) -> Result<u32, StateError> {
         let queue: Option<QueueRow> = self.row(KeyKind::CommandQueue, &key.row_key())?;
         Ok(queue.unwrap_or_default().count)
@@ -114,7 +114,7 @@ impl<'a> DeviceQuery<'a> {
     ) -> Result<Vec<CommandRow>, StateError> {
         let from = key.numbered(after.saturating_add(1).max(self.first_own_command(key)?));
         let prefix = key.numbered_prefix();
-        // Some may be locked or too old.
+        // Some messages may be locked or expired.
         let most = limit.saturating_add(64);
         let rows = scan_prefix(self.store, self.group, KeyKind::Command, &from, &prefix, most)?;
         let mut commands = Vec::new();
@@ -143,7 +143,7 @@ impl<'a> DeviceQuery<'a> {
         rows.into_iter().map(|(_, row)| decode(KeyKind::Device, &row)).collect()
     }
 
-    /// Fences behind `after`, oldest first; `None` when some of them aren't listed any more.
+    /// The fences after `after`, oldest first. Returns `None` if some of them are no longer listed.
     pub fn fences(&self, after: u32, limit: usize) -> Result<Option<Vec<FenceRow>>, StateError> {
         let DeviceHead { fence: last, fence_oldest: oldest, .. } = self.head()?;
         let count = missed(after, last);
@@ -168,7 +168,7 @@ impl<'a> DeviceQuery<'a> {
         decoded.collect::<Result<Vec<_>, _>>().map(Some)
     }
 
-    /// Sessions from `from` on that a connection has.
+    /// The connected sessions from `from` on.
     pub fn connected(&self, from: &[u8], limit: usize) -> Result<Page<(DeviceKey, SessionRow)>, StateError> {
         let rows = self.store.scan(self.group, KeyKind::Session, from, limit)?;
         let next = (rows.len() == limit).then(|| rows.last().map(|(key, _)| after(key))).flatten();
@@ -184,25 +184,25 @@ impl<'a> DeviceQuery<'a> {
 
     /// The sessions, counts of waiting commands and message times of all identities from `first` to `last`, by the keys of their rows:
     /// one pass for each kind instead of a look-up for every identity.
-    pub(crate) fn beside(&self, first: &[u8], last: &[u8]) -> Result<Beside, StateError> {
+    pub(crate) fn page_details(&self, first: &[u8], last: &[u8]) -> Result<PageDetails, StateError> {
         let end = [last, &[0]].concat();
         let rows = |kind| self.store.scan_to(self.group, kind, first, &end, usize::MAX);
-        let mut beside = Beside::new();
+        let mut page_details = PageDetails::new();
         for (key, row) in rows(KeyKind::Session)? {
-            beside.entry(key).or_default().0 = Some(decode(KeyKind::Session, &row)?);
+            page_details.entry(key).or_default().0 = Some(decode(KeyKind::Session, &row)?);
         }
         for (key, row) in rows(KeyKind::CommandQueue)? {
             let queue: QueueRow = decode(KeyKind::CommandQueue, &row)?;
-            beside.entry(key).or_default().1 = queue.count;
+            page_details.entry(key).or_default().1 = queue.count;
         }
         for (key, row) in rows(KeyKind::Activity)? {
             let activity: ActivityRow = decode(KeyKind::Activity, &row)?;
-            beside.entry(key).or_default().2 = activity.message_ms;
+            page_details.entry(key).or_default().2 = activity.message_ms;
         }
-        Ok(beside)
+        Ok(page_details)
     }
 
-    /// Queues of commands from `from` on, at most `limit`, and when the first command of each may be too old.
+    /// At most `limit` message queues from `from` on, each with its earliest expiry time.
     pub fn queues(&self, from: &[u8], limit: usize) -> Result<Page<(DeviceKey, u64)>, StateError> {
         let rows = self.store.scan(self.group, KeyKind::CommandQueue, from, limit)?;
         let next = (rows.len() == limit).then(|| rows.last().map(|(key, _)| after(key))).flatten();
@@ -230,7 +230,7 @@ impl<'a> DeviceQuery<'a> {
             let page = (limit - events.len()).min(OUTBOX_PAGE);
             let rows = self.store.scan(self.group, KeyKind::Outbox, &from, page)?;
             let is_last = rows.len() < page;
-            // A round may have ended since the head was read: the rows say where they begin.
+            // A round may have ended since the head was read, so the first row determines the start.
             if let (true, Some((key, _))) = (events.is_empty(), rows.first()) {
                 first = key.as_ref().try_into().map_or(done, u64::from_be_bytes);
             }
@@ -280,7 +280,7 @@ impl<'a> DeviceQuery<'a> {
     }
 }
 
-/// The first key behind this one.
+/// The first key after this key.
 pub(crate) fn after(key: &Bytes) -> Bytes {
     [key.as_ref(), &[0]].concat().into()
 }

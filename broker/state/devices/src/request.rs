@@ -19,7 +19,7 @@ use search_messages::{Found, Search};
 
 pub use fleet::*;
 
-/// How an identity proves itself to the leader that has its keys.
+/// The credential with which an identity authenticates to the leader that has its keys.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Proof {
     /// The credential that the client presented.
@@ -92,16 +92,16 @@ pub struct CertificateProof {
 /// The identity to read, and the position to continue from.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Ask {
-    /// Which identity.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// Its session; 0 for a service.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// A sequence number or version: only what is behind it.
+    /// A sequence number or version. Only later items are returned.
     #[prost(uint64, tag = "3")]
     pub after: u64,
-    /// At the most.
+    /// The maximum number of items.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
 }
@@ -120,7 +120,7 @@ pub struct Connect {
 /// Checks a proof.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Verify {
-    /// Whose.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// Its proof.
@@ -134,7 +134,7 @@ pub struct List {
     /// The key to begin at.
     #[prost(bytes = "bytes", tag = "1")]
     pub from: Bytes,
-    /// At the most.
+    /// The maximum number of items.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
     /// Only modules of this device; empty: all.
@@ -142,7 +142,7 @@ pub struct List {
     pub device: String,
 }
 
-/// A gateway says that it is there.
+/// Registers a gateway with the leader.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct GatewaySync {
     /// The gateway's node and incarnation (the connection is 0). Sessions of earlier incarnations have ended.
@@ -153,16 +153,16 @@ pub struct GatewaySync {
 /// Reads documents.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct AskDocuments {
-    /// One document's name, or what the names begin with.
+    /// A document's name, or a name prefix.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// All whose names begin so; else only the one.
+    /// Whether to read all documents with this prefix, instead of a single document.
     #[prost(bool, tag = "2")]
     pub all: bool,
     /// The name to begin at.
     #[prost(string, tag = "3")]
     pub from: String,
-    /// At the most.
+    /// The maximum number of items.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
     /// The leader doesn't confirm its leadership with the followers, so the answer may be stale, and an idle partition stays
@@ -177,7 +177,7 @@ impl AskDocuments {
         AskDocuments { name: name.into(), limit: 1, ..AskDocuments::default() }
     }
 
-    /// Asks for those whose names begin so, at most so many from the name `from` on.
+    /// Asks for at most `limit` documents with this prefix, from the name `from` on.
     pub fn page(prefix: impl Into<String>, from: impl Into<String>, limit: u32) -> AskDocuments {
         AskDocuments { name: prefix.into(), all: true, from: from.into(), limit, lately: false }
     }
@@ -186,7 +186,7 @@ impl AskDocuments {
 /// Stores a batch of a topic partition once.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PublishOnce {
-    /// Under which names, and from whom.
+    /// The deduplication names and the sending connection.
     #[prost(message, required, tag = "1")]
     pub once: crate::Once,
     /// The batch; empty when names are only released.
@@ -205,7 +205,7 @@ pub struct NamedDocument {
     pub row: DocumentRow,
 }
 
-/// A question.
+/// The envelope of a request.
 #[derive(Clone, PartialEq, Message)]
 pub struct DeviceRequest {
     /// The request.
@@ -231,13 +231,14 @@ pub enum Request {
     /// Answered by `views` and `next`.
     #[prost(message, tag = "5")]
     List(List),
-    /// Commands behind a sequence number; answered by `commands`.
+    /// Cloud-to-device messages after a sequence number; answered by `commands`.
     #[prost(message, tag = "6")]
     Commands(Ask),
-    /// Desired changes behind a version; answered by `changes`, or by a view when some are forgotten.
+    /// Changes of the desired properties after a version; answered by `changes`, or by a view if some are no longer
+    /// kept.
     #[prost(message, tag = "7")]
     Desired(Ask),
-    /// Fences behind a number (`after`); answered by `fences`.
+    /// Fences after a number (`after`); answered by `fences`.
     #[prost(message, tag = "8")]
     Fences(Ask),
     /// Answered by `head`.
@@ -252,8 +253,8 @@ pub enum Request {
     /// Answered by `documents`.
     #[prost(message, tag = "12")]
     Documents(AskDocuments),
-    /// Answered by `reply`. Where records were stored before, nothing is done, and there is a reply for each record with the
-    /// number 1 for those.
+    /// Answered by `reply`. If some records were stored before, nothing is appended. The reply then has an item for
+    /// each record, with the number 1 for the duplicates.
     #[prost(message, tag = "13")]
     PublishOnce(PublishOnce),
     /// Answered by `found`. From feature level 3 on.
@@ -267,7 +268,7 @@ pub enum Request {
     GuardedAppend(crate::GuardedAppend),
 }
 
-/// An identity with all that belongs to it.
+/// An identity with its twin, its session and its counters.
 #[derive(Clone, PartialEq, Message)]
 pub struct DeviceView {
     /// The identity.
@@ -279,7 +280,7 @@ pub struct DeviceView {
     /// Its session.
     #[prost(message, optional, tag = "3")]
     pub session: Option<SessionRow>,
-    /// Commands that wait for it.
+    /// The number of its queued cloud-to-device messages.
     #[prost(uint32, tag = "4")]
     pub commands: u32,
     /// The stored time of its last message, or 0. It lags behind the stream; see [`crate::NoteActivity`].
@@ -287,7 +288,7 @@ pub struct DeviceView {
     pub last_message_ms: u64,
 }
 
-/// A proof was good.
+/// The result of a successful credential check.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Verified {
     /// The version of the credentials that it was checked against.
@@ -299,13 +300,13 @@ pub struct Verified {
     /// Fences up to this number have been seen by the check.
     #[prost(uint32, tag = "3")]
     pub fence: u32,
-    /// Nothing applied later has been seen by the check; in the scale of session epochs.
+    /// The check has seen no change after this number, which is comparable with session epochs.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
-    /// How the identity proves itself ([`crate::AuthKind`]).
+    /// The identity's authentication type ([`crate::AuthKind`]).
     #[prost(int32, tag = "5")]
     pub kind: i32,
-    /// How it was proved this time ([`Proof::method`]).
+    /// The authentication method of this login ([`Proof::method`]).
     #[prost(string, tag = "6")]
     pub method: String,
     /// The credential that the proof has matched ([`crate::CredentialSlot`]).
@@ -333,16 +334,16 @@ impl Proof {
     }
 }
 
-/// An answer; which fields are set depends on the question.
+/// A response. The request determines which fields are set.
 #[derive(Clone, PartialEq, Message)]
 pub struct DeviceAnswer {
-    /// Why there is none.
+    /// Why the request was refused.
     #[prost(message, optional, tag = "1")]
     pub error: Option<ErrorReply>,
     /// The command's reply.
     #[prost(message, optional, tag = "2")]
     pub reply: Option<DeviceReply>,
-    /// The proof was good.
+    /// The result of the credential check.
     #[prost(message, optional, tag = "3")]
     pub verified: Option<Verified>,
     /// Identities.
@@ -372,7 +373,7 @@ pub struct DeviceAnswer {
     /// The reply to each change of a commit.
     #[prost(message, optional, tag = "12")]
     pub committed: Option<DeviceReply>,
-    /// Where the partition's stream ended at least, when documents were asked for.
+    /// A lower bound for the end offset of the partition's stream. Set in responses with documents.
     #[prost(uint64, tag = "13")]
     pub end: u64,
     /// The result of a search.

@@ -13,12 +13,12 @@ use fleetline_state::StateError;
 use fleetline_twins::Section;
 use prost::Message;
 
-use crate::command::moves::{tickets_prefix, transit};
+use crate::command::moves::{moving_error, tickets_prefix};
 use crate::command::{BulkItem, CloseSession, DeviceReply, ErrorReply, Op};
 use crate::credential_check::identify;
 use crate::edge_gateways::EDGE_HUB;
 use crate::level_limits;
-use crate::query::{Beside, DeviceQuery, Page};
+use crate::query::{DeviceQuery, Page, PageDetails};
 use crate::request::{
     Ask, AskDocuments, DeviceAnswer, DeviceView, List, NamedDocument, Proof, Request, Shown, Verified,
 };
@@ -26,7 +26,8 @@ use crate::rows::{ConnectionPlace, CredentialSlot, DeviceHead, DeviceKey, Device
 
 /// The maximum bytes of a page of documents. A frame between nodes holds at most 16 MiB.
 const DOCUMENTS_BYTES_MAX: usize = 4 << 20;
-/// Documents that are read before their bytes are counted: at first, and at the most. A retained message may have megabytes.
+/// The number of documents that are read before their bytes are counted: the initial number and the maximum. A retained
+/// message may have megabytes.
 const DOCUMENTS_AT_FIRST: usize = 4;
 const DOCUMENTS_AT_A_TIME: usize = 64;
 /// The maximum rows of a page.
@@ -189,7 +190,7 @@ impl Answers<'_> {
         let (mut row, mut moving) = (self.query.device(key)?, None);
         if row.is_none() {
             let tickets = self.query.documents(&tickets_prefix(&key.device), "", PAGE_MAX)?;
-            moving = transit(&key.device, &tickets).and_then(|error| error.reply().error);
+            moving = moving_error(&key.device, &tickets).and_then(|error| error.reply().error);
             // The device may have arrived since the first read, or may only lack this module.
             if self.query.device(&DeviceKey::device(&key.device))?.is_some() {
                 (row, moving) = (self.query.device(key)?, None);
@@ -205,7 +206,7 @@ impl Answers<'_> {
         Ok(DeviceAnswer { commands, ..DeviceAnswer::default() })
     }
 
-    /// Desired changes behind a version, without a hole; a view instead when some are forgotten.
+    /// All changes of the desired properties after a version. Returns a view instead if some are no longer kept.
     fn desired(&self, ask: &Ask) -> Result<DeviceAnswer, StateError> {
         let Some(twin) = self.query.twin(&ask.key)? else { return Ok(DeviceAnswer::default()) };
         let version = Section::decode(&twin.desired).map_err(crate::json::malformed)?.version;
@@ -225,13 +226,15 @@ impl Answers<'_> {
             rows.retain(|row| *row.key.row_key() >= *list.from);
             Page { rows, next: None }
         };
-        let mut beside = match (page.rows.first(), page.rows.last()) {
-            (Some(first), Some(last)) => self.query.beside(&first.key.row_key(), &last.key.row_key())?,
-            _ => Beside::new(),
+        let mut page_details = match (page.rows.first(), page.rows.last()) {
+            (Some(first), Some(last)) => {
+                self.query.page_details(&first.key.row_key(), &last.key.row_key())?
+            }
+            _ => PageDetails::new(),
         };
         let (views, next) = whole_views(page, PAGE_BYTES_MAX, |device| {
             let (session, commands, last_message_ms) =
-                beside.remove(&device.key.row_key()[..]).unwrap_or_default();
+                page_details.remove(&device.key.row_key()[..]).unwrap_or_default();
             let twin = self.query.twin(&device.key)?.unwrap_or_default();
             Ok(DeviceView { device, twin, session, commands, last_message_ms })
         })?;
@@ -306,15 +309,15 @@ impl DeviceAnswer {
         DeviceAnswer { reply: Some(reply), ..DeviceAnswer::default() }
     }
 
-    /// The answer to a connection whose proof was good; the state may still have refused the session.
+    /// The response to a login whose credential is valid. The state machine may still have refused the session.
     pub fn connected(verified: Verified, reply: DeviceReply) -> DeviceAnswer {
         let error = reply.error.clone();
         DeviceAnswer { error, reply: Some(reply), verified: Some(verified), ..DeviceAnswer::default() }
     }
 }
 
-/// The views of a page's rows, in order, as many as `bytes_max` has room for and one at least; and where
-/// the next page begins (empty at the end).
+/// The views of a page's rows, in order: as many as fit into `bytes_max`, and at least one. Also returns the key at
+/// which the next page begins, which is empty at the end.
 pub(crate) fn whole_views(
     page: Page<DeviceRow>,
     bytes_max: usize,
@@ -344,7 +347,7 @@ mod tests {
         DeviceRow { key: DeviceKey::device(device), ..DeviceRow::default() }
     }
 
-    /// A view with a twin of so many bytes.
+    /// A view with a twin of this size.
     fn view(device: DeviceRow, bytes: usize) -> DeviceView {
         let twin = TwinRow { desired: vec![0; bytes].into(), ..TwinRow::default() };
         DeviceView { device, twin, ..DeviceView::default() }
@@ -374,7 +377,7 @@ mod tests {
         assert_eq!(pages, ["ab", "c", "de"]);
         let next = Some(Bytes::from_static(b"z"));
         let page = Page { rows: vec![row("a"), row("b")], next: next.clone() };
-        let (views, place) = whole_views(page, 1000, |row| Ok(view(row, 10))).unwrap();
-        assert_eq!((views.len(), Some(place)), (2, next));
+        let (views, next_key) = whole_views(page, 1000, |row| Ok(view(row, 10))).unwrap();
+        assert_eq!((views.len(), Some(next_key)), (2, next));
     }
 }

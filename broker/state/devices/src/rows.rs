@@ -4,8 +4,8 @@
 //! Used by [`crate::DeviceState`] (apply), [`crate::DeviceQuery`] (reads), and by the node, which
 //! sends commands and replies between gateways and leaders in this same form.
 //!
-//! Row keys: an identity's key is `device`, or `device 0x00 module`; ids hold no zero byte, so a
-//! device and its modules stand together. Numbers in keys are big-endian.
+//! Row keys: an identity's key is `device`, or `device 0x00 module`. IDs contain no zero byte, so the rows of a device
+//! and its modules are adjacent. Numbers in keys are big-endian.
 
 mod activity;
 mod fleet;
@@ -81,7 +81,7 @@ impl DeviceKey {
     }
 }
 
-/// How an identity proves itself.
+/// An identity's authentication type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum AuthKind {
@@ -99,7 +99,7 @@ pub enum AuthKind {
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct AuthRow {
-    /// Which of the following count.
+    /// The authentication type, which determines the fields that are used.
     #[prost(enumeration = "AuthKind", tag = "1")]
     pub kind: i32,
     /// Base64, as it was given.
@@ -124,16 +124,16 @@ pub struct DeviceSpec {
     /// May not connect, send or receive.
     #[prost(bool, tag = "1")]
     pub disabled: bool,
-    /// Why, for people.
+    /// The reason for the status.
     #[prost(string, tag = "2")]
     pub status_reason: String,
-    /// How it proves itself.
+    /// Its credentials.
     #[prost(message, required, tag = "3")]
     pub auth: AuthRow,
     /// An edge device.
     #[prost(bool, tag = "4")]
     pub edge: bool,
-    /// Its place in a hierarchy of edge devices.
+    /// Its scope in a hierarchy of edge devices.
     #[prost(string, tag = "5")]
     pub device_scope: String,
     /// Parents in that hierarchy.
@@ -151,7 +151,7 @@ pub struct DeviceSpec {
 /// A device or module.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeviceRow {
-    /// Which.
+    /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
     /// The fields that a service has set.
@@ -170,7 +170,7 @@ pub struct DeviceRow {
     /// against an older version must be checked again.
     #[prost(uint64, tag = "6")]
     pub auth_version: u64,
-    /// When it was made.
+    /// When it was created.
     #[prost(uint64, tag = "7")]
     pub created_ms: u64,
 }
@@ -197,7 +197,8 @@ pub struct TwinRow {
     /// Counts changes of tags and desired; from 1 on. Its etag is of this number. See also [`TwinRow::shown_version`].
     #[prost(uint64, tag = "4")]
     pub version: u64,
-    /// The last desired changes, oldest first, so that a gateway can hand on what it missed.
+    /// The last changes of the desired properties, oldest first, so that a gateway can deliver those that it has
+    /// missed.
     #[prost(message, repeated, tag = "5")]
     pub recent: Vec<DesiredChange>,
     /// The model that the device announced last.
@@ -248,7 +249,7 @@ impl TwinRow {
 /// A change of a twin's desired properties.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DesiredChange {
-    /// The version that it led to.
+    /// The resulting version.
     #[prost(uint64, tag = "1")]
     pub version: u64,
     /// A merge patch: JSON text of an object. After a replacement it is the whole document, and from feature level 4 on
@@ -279,7 +280,7 @@ pub struct WillRow {
     pub body: Bytes,
 }
 
-/// Where a connection is.
+/// The location of a connection in the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 pub struct ConnectionPlace {
     /// The node.
@@ -288,7 +289,7 @@ pub struct ConnectionPlace {
     /// Differs each time the node's process starts.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// Which of its connections.
+    /// The connection's number on that node.
     #[prost(uint64, tag = "3")]
     pub connection: u64,
 }
@@ -332,16 +333,16 @@ pub struct SessionRow {
     /// The index of the entry that last opened the session. Older epochs are fenced.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// A connection has it.
+    /// Whether the session has a connection.
     #[prost(bool, tag = "2")]
     pub connected: bool,
-    /// Which one; the last one when it is not connected.
+    /// Its current connection, or its last connection if it is not connected.
     #[prost(message, required, tag = "3")]
     pub place: ConnectionPlace,
-    /// Ends with its connection.
+    /// Whether the session ends with its connection.
     #[prost(bool, tag = "4")]
     pub clean: bool,
-    /// Survive the connection unless it is clean.
+    /// The subscriptions. They outlive the connection unless the session is clean.
     #[prost(message, repeated, tag = "5")]
     pub subscriptions: Vec<SubscriptionRow>,
     /// When `connected` changed last.
@@ -350,7 +351,7 @@ pub struct SessionRow {
     /// When a connection last opened or closed the session. Messages are in [`ActivityRow`].
     #[prost(uint64, tag = "7")]
     pub active_ms: u64,
-    /// Sent when the connection breaks.
+    /// The will, which is published if the connection breaks.
     #[prost(message, optional, tag = "8")]
     pub will: Option<WillRow>,
     /// Seconds for which the session persists after its connection ends, or 0 for no expiry. Written from feature
@@ -372,7 +373,7 @@ pub struct SessionRow {
 }
 
 impl SessionRow {
-    /// Whether its connection ended longer ago than it is kept.
+    /// Whether the session's expiry interval has passed since its connection ended.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         let away_ms = now_ms.saturating_sub(self.changed_ms);
         !self.connected && self.expiry_secs > 0 && away_ms >= u64::from(self.expiry_secs) * 1000
@@ -382,10 +383,10 @@ impl SessionRow {
 /// A fence, which invalidates an identity's earlier sessions and uncommitted telemetry.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FenceRow {
-    /// Whom.
+    /// The fenced identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
-    /// Its modules too.
+    /// Whether the fence also applies to the device's modules.
     #[prost(bool, tag = "2")]
     pub with_modules: bool,
     /// The index of the entry that raised the fence. Sessions with a lower epoch have ended.
@@ -420,10 +421,10 @@ pub struct DeviceHead {
     /// Sequence number of the next event.
     #[prost(uint64, tag = "6")]
     pub outbox_next: u64,
-    /// Events below are records of the stream.
+    /// Events with lower numbers are already in the stream.
     #[prost(uint64, tag = "7")]
     pub outbox_done: u64,
-    /// Feedback records that wait.
+    /// The number of queued feedback records.
     #[prost(uint64, tag = "8")]
     pub feedback: u64,
     /// Documents.
@@ -448,7 +449,7 @@ pub struct DocumentRow {
     pub changed_ms: u64,
 }
 
-/// Text and value.
+/// A name and a value.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Property {
     /// Its name.
@@ -462,7 +463,7 @@ pub struct Property {
 /// A system property, by `fleetline_iothub`'s number.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SystemPropertyRow {
-    /// Which.
+    /// The property's number.
     #[prost(uint32, tag = "1")]
     pub id: u32,
     /// Its value.
@@ -518,7 +519,7 @@ pub struct CommandRow {
     /// When it was stored.
     #[prost(uint64, tag = "5")]
     pub enqueued_ms: u64,
-    /// When it is too old.
+    /// When it expires.
     #[prost(uint64, tag = "6")]
     pub expires_ms: u64,
     /// Its earlier deliveries. The delivery that `lock_token` names is counted when it is abandoned or repeated.
@@ -541,10 +542,10 @@ pub struct CommandRow {
 /// A command queue's counters; there is no row for an empty queue.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct QueueRow {
-    /// Commands in it.
+    /// The number of queued messages.
     #[prost(uint32, tag = "1")]
     pub count: u32,
-    /// When the first of them may be too old or unlocked; at or before that moment.
+    /// A lower bound for the time at which a message expires or is unlocked.
     #[prost(uint64, tag = "2")]
     pub next_expiry_ms: u64,
 }
@@ -555,7 +556,7 @@ pub struct QueueRow {
 pub enum Outcome {
     /// The device completed it.
     Success = 0,
-    /// It was too old.
+    /// It expired.
     Expired = 1,
     /// It was delivered too often.
     DeliveryCountExceeded = 2,
@@ -580,16 +581,16 @@ pub struct FeedbackRow {
     /// How it ended.
     #[prost(enumeration = "Outcome", tag = "4")]
     pub outcome: i32,
-    /// When.
+    /// The time of the outcome.
     #[prost(uint64, tag = "5")]
     pub time_ms: u64,
-    /// The token of the lock that it is under; empty when none.
+    /// Its lock token, or empty.
     #[prost(string, tag = "6")]
     pub lock_token: String,
     /// When the lock ends.
     #[prost(uint64, tag = "7")]
     pub locked_until_ms: u64,
-    /// How often it was given out.
+    /// Its delivery count.
     #[prost(uint32, tag = "8")]
     pub deliveries: u32,
 }
@@ -597,7 +598,7 @@ pub struct FeedbackRow {
 /// An event that becomes a record of the stream.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct EventRow {
-    /// The device that the record is of.
+    /// The record's device.
     #[prost(string, tag = "1")]
     pub device: String,
     /// When it happened.
@@ -629,7 +630,7 @@ pub struct UploadRow {
     /// When it was begun.
     #[prost(uint64, tag = "3")]
     pub started_ms: u64,
-    /// When it is forgotten.
+    /// When it expires.
     #[prost(uint64, tag = "4")]
     pub expires_ms: u64,
 }
@@ -638,10 +639,10 @@ pub struct UploadRow {
 mod tests {
     use super::*;
 
-    /// A device, its modules and their numbered rows don't run into each other, nor into those of a
-    /// device whose id begins alike.
+    /// The keys of a device, its modules and their numbered rows differ from each other, and from those of a device
+    /// whose ID has the same prefix.
     #[test]
-    fn keys_are_apart() {
+    fn row_keys_do_not_collide() {
         let keys = [
             DeviceKey::device("a").row_key(),
             DeviceKey::device("a").numbered(1),
@@ -657,9 +658,9 @@ mod tests {
         assert_eq!(sorted, keys);
     }
 
-    /// Rows are on disks: these bytes may not change.
+    /// Rows are stored on disk, so these bytes must not change.
     #[test]
-    fn golden() {
+    fn stored_rows_are_pinned() {
         let row = FenceRow {
             key: DeviceKey::module("d", "m"),
             with_modules: true,

@@ -52,9 +52,9 @@ pub struct DeviceState {
     pub(crate) at: u64,
     /// The proposer's time.
     pub(crate) now: u64,
-    /// Of queues of commands.
+    /// The cached expiry times of queued cloud-to-device messages.
     pub(crate) expiries: Expiries,
-    /// The keys of all feedback, by whose it is; for the entry that is being applied, once it asks.
+    /// The keys of all feedback, by identity. It is filled on demand, for the entry that is being applied.
     pub(crate) feedback: Option<BTreeMap<DeviceKey, Vec<Vec<u8>>>>,
     pub(crate) lost: LostEntries,
     pub(crate) twin_history: TwinHistoryContext,
@@ -123,7 +123,7 @@ impl DeviceState {
         std::mem::take(&mut self.lost.doubts)
     }
 
-    /// Commands from now on go by these bounds: those of the partition's feature level.
+    /// Sets the limits for later commands, which are those of the partition's feature level.
     pub fn set_limits(&mut self, limits: DeviceLimits) {
         self.limits = limits;
     }
@@ -147,7 +147,7 @@ impl DeviceState {
         self.head
     }
 
-    /// Writes what the round has changed and no command wrote itself.
+    /// Writes the round's changes that no command has written itself.
     pub fn end_of_round(&mut self, out: &mut StateBatch) {
         if std::mem::take(&mut self.head_changed) {
             out.put(self.group, KeyKind::DeviceHead, Bytes::new(), self.head.encode_to_vec());
@@ -159,7 +159,7 @@ impl DeviceState {
         std::mem::take(&mut self.discards)
     }
 
-    /// The round is in the store. Gives what its leader has to do now.
+    /// Ends a round whose changes are in the store. Returns the effects that the leader must perform.
     pub fn published(&mut self) -> Vec<Effect> {
         debug_assert!(!self.head_changed, "invariant: a round stores its counters before it is published");
         self.overlay.clear();
@@ -257,7 +257,7 @@ impl DeviceState {
         );
         let changed = self.overlay.range((kind, from.to_vec())..);
         let changed = changed.take_while(|((found, key), _)| *found == kind && key.starts_with(prefix));
-        // Nothing behind `limit` new rows can be among the first.
+        // Rows after the first `limit` undeleted rows of the overlay can't be in the result.
         let mut added = 0;
         let changed = changed.take_while(|(_, row)| {
             added += usize::from(row.is_some());
@@ -302,9 +302,8 @@ impl DeviceState {
         }
     }
 
-    /// The identity when it may act, checked against the version of its credentials that the proposer
-    /// checked the proof with.
-    pub(crate) fn entitled(&self, key: &DeviceKey, auth_version: u64) -> Result<DeviceRow, Fail> {
+    /// The identity, if it is enabled and its credentials still have the version that the proposer checked.
+    pub(crate) fn authorize(&self, key: &DeviceKey, auth_version: u64) -> Result<DeviceRow, Fail> {
         let row = self.existing(key)?;
         let mut current = row.auth_version;
         let mut disabled = row.spec.disabled;
@@ -331,7 +330,7 @@ impl DeviceState {
         self.row(KeyKind::Session, &key.row_key())
     }
 
-    /// The session, if `epoch` is that of its living connection.
+    /// The session, if it is connected and has this epoch.
     pub(crate) fn live_session(&self, key: &DeviceKey, epoch: u64) -> Result<SessionRow, Fail> {
         match self.session(key)? {
             Some(session)
@@ -348,7 +347,7 @@ impl DeviceState {
     }
 }
 
-/// Rows from `from` on whose key begins with `prefix`, at most `limit`. Those of others aren't read.
+/// At most `limit` rows whose key begins with `prefix`, from `from` on. Rows with other prefixes aren't read.
 pub(crate) fn scan_prefix(
     store: &dyn StateStore,
     group: GroupId,

@@ -118,7 +118,7 @@ impl DeviceState {
         if self.expiries.of(&prefix).is_none() {
             let rows = self.scan::<CommandRow>(KeyKind::Command, &prefix, usize::MAX)?;
             let queue = rows.iter().map(|(_, row)| (row.sequence, row.expires_ms)).collect();
-            self.expiries.know(prefix.clone(), queue);
+            self.expiries.cache_queue(prefix.clone(), queue);
         }
         let queue = self.expiries.of(&prefix).map(Vec::as_slice).unwrap_or_default();
         let queue = &queue[..queue.len().min(self.queue_window())];
@@ -132,19 +132,20 @@ impl DeviceState {
         Ok(())
     }
 
-    /// Ends what is too old. A command under a lock that holds is left to its holder.
+    /// Ends expired messages. A message whose lock is still valid is left for its receiver to settle.
     fn expire_queue(&mut self, key: &DeviceKey, out: &mut StateBatch) -> Result<(), StateError> {
         if self.queue(key)?.next_expiry_ms > self.now {
             return Ok(());
         }
         let now = self.now;
         let rows = self.commands_of(key)?;
-        let over: Vec<_> = rows.iter().filter(|row| row.expires_ms <= now && !is_locked(row, now)).collect();
-        for row in &over {
+        let expired: Vec<_> =
+            rows.iter().filter(|row| row.expires_ms <= now && !is_locked(row, now)).collect();
+        for row in &expired {
             situation("a command expires");
             self.end_command(key, row, Outcome::Expired, out)?;
         }
-        if !over.is_empty() {
+        if !expired.is_empty() {
             self.queue_changed(key, out)?;
         }
         Ok(())
@@ -166,7 +167,7 @@ impl DeviceState {
 
     pub(super) fn lock_command(&mut self, lock: &LockCommand, out: &mut StateBatch) -> Applied {
         let key = &lock.key;
-        self.entitled(key, lock.auth_version)?;
+        self.authorize(key, lock.auth_version)?;
         if self.lost.any() {
             return Ok(DeviceReply::default());
         }
@@ -267,7 +268,7 @@ impl DeviceState {
             let row: Option<CommandRow> = self.row(KeyKind::Command, &key.numbered(settle.sequence))?;
             row.filter(|row| !is_locked(row, now))
         } else {
-            self.entitled(key, settle.auth_version)?;
+            self.authorize(key, settle.auth_version)?;
             let holds = |row: &CommandRow| is_locked(row, now) || mutant("a lock is good after its time");
             let rows = self.commands_of(key)?;
             rows.into_iter().find(|row| row.lock_token == settle.token && holds(row))

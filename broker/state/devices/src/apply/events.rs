@@ -114,7 +114,7 @@ impl DeviceState {
         self.emit(&event, out);
     }
 
-    /// An append of the outbox's events was stored: they leave the outbox.
+    /// Removes events from the outbox after their append was stored.
     ///
     /// # Errors
     /// When the append doesn't begin where the outbox does.
@@ -135,7 +135,7 @@ impl DeviceState {
     /// Whether these events are the next ones in the outbox.
     ///
     /// # Errors
-    /// When it isn't.
+    /// When they aren't.
     pub fn outbox_fits(&self, first: u64, count: u64) -> Result<(), DeviceError> {
         let current = self.head.outbox_done;
         let next = self.head.outbox_next;

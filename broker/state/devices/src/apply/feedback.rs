@@ -46,7 +46,7 @@ impl DeviceState {
             time_ms: self.now,
             ..FeedbackRow::default()
         };
-        // One command ends once, so its sequence number is this row's alone.
+        // A message ends only once, so its sequence number is a unique key for this row.
         let number = [self.at.to_be_bytes(), command.sequence.to_be_bytes()].concat();
         self.put(out, KeyKind::Feedback, number, &row);
         self.feedback = None;
@@ -127,17 +127,17 @@ impl DeviceState {
     pub(super) fn settle_feedback(&mut self, settle: &SettleFeedback, out: &mut StateBatch) -> Applied {
         let rows = self.scan::<FeedbackRow>(KeyKind::Feedback, b"", usize::MAX)?;
         let now = self.now;
-        let mine: Vec<_> = rows
+        let locked_rows: Vec<_> = rows
             .into_iter()
             .filter(|(_, row)| row.lock_token == settle.token && row.locked_until_ms > now)
             .collect();
-        if mine.is_empty() || settle.token.is_empty() {
+        if locked_rows.is_empty() || settle.token.is_empty() {
             return Err(DeviceError::LockLost(settle.token.clone()).into());
         }
         let settled = Settle::try_from(settle.settle)
             .map_err(|_| DeviceError::invalid(format!("outcome {}", settle.settle)))?;
-        let number = mine.len() as u64;
-        for (row_key, row) in mine {
+        let number = locked_rows.len() as u64;
+        for (row_key, row) in locked_rows {
             match settled {
                 Settle::Abandon => {
                     let free = FeedbackRow { lock_token: String::new(), locked_until_ms: 0, ..row };

@@ -159,7 +159,7 @@ impl DeviceState {
         let number = next(self.head.fence);
         let row = FenceRow { key: key.clone(), with_modules, index: self.at, number, spared };
         self.put(out, KeyKind::FenceLog, number.to_be_bytes().to_vec(), &row);
-        // By device: batches name devices, not modules.
+        // The row is keyed by device, because batches name devices and not modules.
         self.put(out, KeyKind::Fence, key.device.as_bytes().to_vec(), &row);
         let oldest = self.head.fence_oldest.max(2);
         let forget = missed(oldest, number) >= self.limits.fences_kept;
@@ -174,7 +174,7 @@ impl DeviceState {
         Ok(())
     }
 
-    /// Takes a fence off the list, and its device's row unless a later fence has it.
+    /// Removes a fence from the list. Also deletes its device's row, unless that row holds a later fence.
     fn forget_fence(&mut self, number: u32, out: &mut StateBatch) -> Result<(), StateError> {
         let key = number.to_be_bytes();
         let listed: Option<FenceRow> = self.row(KeyKind::FenceLog, &key)?;
@@ -190,8 +190,8 @@ impl DeviceState {
         Ok(())
     }
 
-    /// Ends the connected session of a fenced identity. Its will isn't sent: it may not send any more (where
-    /// another connection takes over, `open_session` has sent it).
+    /// Ends the connected session of a fenced identity. Its will isn't published, because the identity may no longer
+    /// send. In a takeover, `open_session` has already published the will.
     pub(super) fn end_session(
         &mut self,
         key: &DeviceKey,
@@ -226,8 +226,7 @@ impl DeviceState {
         }
     }
 
-    /// Whether a gateway's batch may be stored. `fence` is the number that it carries; 0 for batches
-    /// that aren't a gateway's.
+    /// Whether a batch may be stored. `fence` is the batch's fence number, or 0 if the batch is not from a gateway.
     ///
     /// # Errors
     /// When rows can't be read.
@@ -243,7 +242,7 @@ impl DeviceState {
             return Ok(false);
         }
         let Ok(reader) = BatchReader::new(batch.clone()) else {
-            // Never proposed by a leader; the stream refuses it with the reason.
+            // A leader never proposes such a batch. The stream refuses it and reports the reason.
             return Ok(true);
         };
         // Release 0.3.0 can't read such a batch, and replicas must agree. Its keys are MQTT topics, which have no fences.

@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::Applied;
 use super::registry::{EDGE_MODULES, check_ids};
 use super::twins::refused;
-use crate::command::moves::{MESSAGES_FORBIDDEN, MovedTwin, copy_conflict, tickets_prefix, transit};
+use crate::command::moves::{MESSAGES_FORBIDDEN, MovedTwin, copy_conflict, moving_error, tickets_prefix};
 use crate::command::{
     ARRIVING_REASON, Arrive, Condition, DeleteDevice, Depart, MovedIdentity, Op, Parcel, PatchTwin,
     PutDevice, Ticket,
@@ -114,7 +114,7 @@ impl DeviceState {
             return Ok(());
         }
         let creates = !key.is_module() && matches!(condition, Condition::ABSENT | Condition::UPSERT);
-        match transit(&key.device, &self.documents(&tickets_prefix(&key.device), "", usize::MAX)?) {
+        match moving_error(&key.device, &self.documents(&tickets_prefix(&key.device), "", usize::MAX)?) {
             Some(DeviceError::Expected(_)) if creates => Ok(()),
             Some(error) => Err(error.into()),
             None => Ok(()),
@@ -190,9 +190,9 @@ impl DeviceState {
         for key in std::iter::once(device).chain(&modules) {
             has_own_data |= self.twin(key)?.is_some_and(|twin| twin.has_own_data());
         }
-        let here: Vec<String> = modules.into_iter().map(|key| key.module).collect();
+        let local: Vec<String> = modules.into_iter().map(|key| key.module).collect();
         let moved: Vec<String> = parcel.identities.iter().map(|moved| moved.module.clone()).collect();
-        match copy_conflict(has_own_data, &here, &moved) {
+        match copy_conflict(has_own_data, &local, &moved) {
             Some(reason) => Err(DeviceError::invalid(reason).into()),
             None => Ok(()),
         }
@@ -205,21 +205,22 @@ impl DeviceState {
         out: &mut StateBatch,
     ) -> Result<(), Fail> {
         let old = self.twin(key)?.ok_or_else(|| missing(key))?;
-        let (mut here, there) = (MovedTwin::decode(&old)?, MovedTwin::decode(&moved)?);
-        here.desired.version = here.desired.version.max(there.desired.version);
-        here.reported.version = here.reported.version.max(there.reported.version);
-        here.reported
-            .replace(&there.reported.document, self.now, &self.limits.reported, false)
+        let (mut local, arriving_twin) = (MovedTwin::decode(&old)?, MovedTwin::decode(&moved)?);
+        local.desired.version = local.desired.version.max(arriving_twin.desired.version);
+        local.reported.version = local.reported.version.max(arriving_twin.reported.version);
+        local
+            .reported
+            .replace(&arriving_twin.reported.document, self.now, &self.limits.reported, false)
             .map_err(refused)?;
         // The patch replaces this hub's desired properties, so that a connected device learns of the removals.
         let twin = TwinRow {
-            desired: here.desired.encode().into(),
-            reported: here.reported.encode().into(),
+            desired: local.desired.encode().into(),
+            reported: local.reported.encode().into(),
             version: old.version.max(moved.version),
             assignments: old.assignments.clone(),
             ..moved
         };
-        let [tags, desired] = [there.tags, there.desired.document]
+        let [tags, desired] = [arriving_twin.tags, arriving_twin.desired.document]
             .map(|document| Bytes::from(Value::Object(document).to_string()));
         let patch = PatchTwin { key: key.clone(), tags, desired, replace: true, condition: Condition::any() };
         self.write_patch(&patch, &old, twin, out).map(drop)

@@ -39,7 +39,7 @@ impl DeviceState {
         let key = &put.key;
         check_ids(key)?;
         if put.auth_version != 0 {
-            self.entitled(&DeviceKey::device(&key.device), put.auth_version)?;
+            self.authorize(&DeviceKey::device(&key.device), put.auth_version)?;
         }
         let old = self.device(key)?;
         let mut etag = 0;
@@ -209,7 +209,7 @@ impl DeviceState {
         Ok(body)
     }
 
-    /// The hub's own modules of an edge device, where they don't exist.
+    /// Creates the missing system modules of an edge device.
     fn make_edge_modules(&mut self, device: &str, out: &mut StateBatch) -> Result<(), Fail> {
         for module in EDGE_MODULES {
             let key = DeviceKey::module(device, module);
@@ -264,7 +264,7 @@ impl DeviceState {
         }
         let body = self.lifecycle_body(key, &self.twin(key)?.ok_or_else(|| missing(key))?, &row.spec)?;
         self.revoke_gateway(&row, out)?;
-        // Before the rows go: it ends the sessions that it finds.
+        // Fence before deleting the rows, because the fence ends only the sessions that it finds.
         self.fence(key, true, out)?;
         let modules = if key.is_module() { Vec::new() } else { self.modules_of(&key.device)? };
         for module in &modules {
@@ -351,7 +351,7 @@ pub(super) fn check_ids(key: &DeviceKey) -> Result<(), DeviceError> {
     }
 }
 
-/// Empty keys of a shared-key identity keep what is there; a new identity gets drawn ones.
+/// An empty symmetric key keeps the stored key. A new identity gets generated keys.
 fn fill_keys(auth: &mut AuthRow, old: Option<&AuthRow>, put: &PutDevice) -> Result<(), DeviceError> {
     if AuthKind::try_from(auth.kind).is_err() {
         return Err(DeviceError::invalid(format!("authentication of kind {}", auth.kind)));

@@ -25,7 +25,7 @@ const REPLY_NAMES_BYTES_MAX: usize = 4 << 10;
 impl DeviceState {
     pub(super) fn open_session(&mut self, open: &OpenSession, out: &mut StateBatch) -> Applied {
         let key = &open.key;
-        self.entitled(key, open.auth_version)?;
+        self.authorize(key, open.auth_version)?;
         // The device may have left the scope since the proof was checked.
         if let Some(grant) = &open.gateway
             && !self.existing(&DeviceKey::device(&key.device))?.is_in_scope(&grant.scope)
@@ -49,8 +49,8 @@ impl DeviceState {
             self.take_over(key, last, open, out)?;
         }
         // A takeover changes neither whether a session continues, nor the subscriptions that it continues with.
-        let goes_on = |old: &SessionRow| !old.clean && !open.fresh && !old.has_expired(self.now);
-        let old = last.filter(goes_on);
+        let is_resumed = |old: &SessionRow| !old.clean && !open.fresh && !old.has_expired(self.now);
+        let old = last.filter(is_resumed);
         if old.is_some() {
             situation("a session is taken up again");
         }
@@ -184,10 +184,10 @@ impl DeviceState {
         Ok(DeviceReply::default())
     }
 
-    /// A will is telemetry with a property that says so.
+    /// A will is a telemetry message with a property that marks it as a will.
     fn will_event(&self, key: &DeviceKey, will: &WillRow) -> EventRow {
         let mut bag = Bag::default();
-        // The gateway has parsed it before it let it in.
+        // The gateway parsed the property bag before it accepted the connection.
         let parsed = parse_into(&will.bag, &mut bag).is_ok();
         let row = |(id, value): &(SystemProperty, _)| SystemPropertyRow {
             id: *id as u32,
@@ -221,9 +221,9 @@ impl DeviceState {
             !subscribe.remove.contains(&known.filter)
                 && subscribe.add.iter().all(|added| added.filter != known.filter)
         });
-        for (place, added) in subscribe.add.iter().enumerate() {
-            // Of several with one filter the last counts.
-            if subscribe.add[place + 1..].iter().all(|later| later.filter != added.filter) {
+        for (index, added) in subscribe.add.iter().enumerate() {
+            // If a filter occurs more than once, the last occurrence wins.
+            if subscribe.add[index + 1..].iter().all(|later| later.filter != added.filter) {
                 session.subscriptions.push(added.clone());
             }
         }

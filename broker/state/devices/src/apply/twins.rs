@@ -87,7 +87,7 @@ impl DeviceState {
 
     pub(super) fn report(&mut self, report: &Report, out: &mut StateBatch) -> Applied {
         if let Some(auth_version) = report.auth_version {
-            self.entitled(&report.key, auth_version)?;
+            self.authorize(&report.key, auth_version)?;
         }
         self.write_reported(&report.key, &report.patch, 0, out)
     }
@@ -121,7 +121,7 @@ impl DeviceState {
         Ok(DeviceReply { number: section.version, ..DeviceReply::default() })
     }
 
-    /// Keeps a desired change for gateways that miss it, within bounds.
+    /// Keeps a change of the desired properties for gateways that miss it, up to the limits.
     fn remember(&self, twin: &mut TwinRow, version: u64, change: Map<String, Value>) {
         let patch = Value::Object(change).to_string().into_bytes().into();
         twin.recent.push(DesiredChange { version, patch });
@@ -171,14 +171,14 @@ impl DeviceState {
     }
 }
 
-/// A change without what only the hub sets: services send back the whole section that they read.
+/// Removes the fields that only the hub sets from a change. Services send back the whole section that they have read.
 fn own_members(patch: &[u8]) -> Result<Map<String, Value>, DeviceError> {
     let mut patch = object(patch)?;
     patch.retain(|name, _| !name.starts_with('$'));
     Ok(patch)
 }
 
-/// A change with the version that it led to, and the metadata of what it touched.
+/// A change with its resulting version and the metadata of the changed properties.
 fn with_metadata(change: &Map<String, Value>, section: &Section) -> Value {
     let mut body = change.clone();
     body.insert("$metadata".to_owned(), metadata_of(change, section.metadata.to_json()));
@@ -223,7 +223,7 @@ fn object(text: &[u8]) -> Result<Map<String, Value>, DeviceError> {
     }
 }
 
-/// A section of a stored twin. One of a later release stops the replica.
+/// Decodes a section of a stored twin. A section in a later release's format stops the replica.
 pub(super) fn section(stored: &[u8]) -> Result<Section, Fail> {
     Section::decode(stored).map_err(|error| {
         if error.is_newer_format() {

@@ -11,7 +11,7 @@ use crate::state::DeviceState;
 impl DeviceState {
     pub(super) fn begin_upload(&mut self, begin: &BeginUpload, out: &mut StateBatch) -> Applied {
         let key = &begin.key;
-        self.entitled(key, begin.auth_version)?;
+        self.authorize(key, begin.auth_version)?;
         let upload = &begin.upload;
         if upload.correlation_id.is_empty() || upload.correlation_id.len() > self.limits.text_bytes_max {
             return Err(DeviceError::invalid("an upload's correlation id").into());
@@ -32,7 +32,7 @@ impl DeviceState {
 
     pub(super) fn finish_upload(&mut self, finish: &FinishUpload, out: &mut StateBatch) -> Applied {
         let key = &finish.key;
-        self.entitled(key, finish.auth_version)?;
+        self.authorize(key, finish.auth_version)?;
         let row_key = [&key.numbered_prefix(), finish.correlation_id.as_bytes()].concat();
         let row: Option<UploadRow> = self.row(KeyKind::Upload, &row_key)?;
         let row = row.filter(|row| row.expires_ms > self.now);

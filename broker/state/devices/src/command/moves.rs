@@ -53,7 +53,7 @@ pub(crate) fn tickets_prefix(device: &str) -> String {
 }
 
 /// Why a missing device doesn't count as unknown, if its tickets say that it is moving.
-pub(crate) fn transit(device: &str, tickets: &[(String, DocumentRow)]) -> Option<DeviceError> {
+pub(crate) fn moving_error(device: &str, tickets: &[(String, DocumentRow)]) -> Option<DeviceError> {
     if tickets.iter().any(|(_, row)| Parcel::with_device(&row.value).is_some()) {
         return Some(DeviceError::Departed(device.to_owned()));
     }

@@ -35,13 +35,13 @@ pub struct DeviceReply {
     /// The identity as it is now (put).
     #[prost(message, optional, tag = "2")]
     pub device: Option<crate::rows::DeviceRow>,
-    /// It was made, not changed (put).
+    /// Whether the identity was created and not updated (put).
     #[prost(bool, tag = "3")]
     pub created: bool,
     /// The twin as it is now (patch of tags and desired).
     #[prost(message, optional, tag = "4")]
     pub twin: Option<crate::rows::TwinRow>,
-    /// The new version (patch of reported); a count (purge, settled feedback).
+    /// The new version (patch of reported properties), or a count (purge, settled feedback).
     #[prost(uint64, tag = "5")]
     pub number: u64,
     /// The opened session.
@@ -53,7 +53,7 @@ pub struct DeviceReply {
     /// Locked feedback.
     #[prost(message, repeated, tag = "8")]
     pub feedback: Vec<crate::rows::FeedbackRow>,
-    /// One reply a change (bulk).
+    /// One reply for each change (bulk).
     #[prost(message, repeated, tag = "9")]
     pub replies: Vec<DeviceReply>,
     /// The upload that was begun (finish).
@@ -61,13 +61,13 @@ pub struct DeviceReply {
     pub upload: Option<UploadRow>,
 }
 
-/// A refusal in its passing form.
+/// The wire form of a refusal.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ErrorReply {
     /// The number of a `fleetline_iothub::errors::ErrorCode`.
     #[prost(uint32, tag = "1")]
     pub code: u32,
-    /// For people.
+    /// The error message.
     #[prost(string, tag = "2")]
     pub text: String,
 }

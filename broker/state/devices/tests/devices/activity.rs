@@ -211,7 +211,7 @@ fn level_3_stores_nothing_new() {
 
 /// These bytes are in logs and on disks, and may not change.
 #[test]
-fn golden() {
+fn stored_forms_are_pinned() {
     assert_eq!(hex(&DeviceCommand::new(note(&d(), 5)).encode_entry().1), "8a02090a070a030a01641005");
     assert_eq!(hex(&ActivityRow { message_ms: 5 }.encode_to_vec()), "0805");
     let open = OpenSession { unreachable_nodes: vec![2], ..OpenSession::default() };

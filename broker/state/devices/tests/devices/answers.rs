@@ -15,8 +15,8 @@ fn verify(hub: &Hub, key: &DeviceKey, shown: Shown) -> Result<Verified, Option<E
     result.map_err(|refusal| ErrorCode::from_number(refusal.code))
 }
 
-/// A policy that may see all hears what is missing; anybody else hears the same of an id that isn't there and
-/// of a proof that is wrong.
+/// A caller with a policy's token learns that an identity is missing. Other callers get the same error for an unknown
+/// ID and for a wrong credential.
 #[test]
 fn ids_cannot_be_probed() {
     let hub = Hub::with(&["d"]);
@@ -31,9 +31,9 @@ fn ids_cannot_be_probed() {
     assert_eq!((verified.auth_version, verified.epoch), (hub.auth(&d), (7 << 8) | 0xff));
 }
 
-/// A disabled device takes its modules with it, and that is said only to who has proved something.
+/// Disabling a device also blocks its modules. Only an authenticated caller learns the reason.
 #[test]
-fn modules_of_a_disabled_device() {
+fn modules_of_a_disabled_device_are_refused() {
     let mut hub = Hub::with(&["d"]);
     let (d, m) = (DeviceKey::device("d"), DeviceKey::module("d", "m"));
     hub.ok(put(m.clone(), Condition::absent()));
@@ -76,9 +76,9 @@ fn an_edge_device_signs_for_its_system_modules() {
     assert_eq!(check(&hub, "$edgeAgent", device_key), Some(ErrorCode::DeviceDisabled));
 }
 
-/// A session that is over hears so, whatever it asks for; a service (epoch 0) is answered.
+/// Every request of an ended session is refused. A service (epoch 0) gets a response.
 #[test]
-fn questions_of_a_session_that_is_over() {
+fn requests_of_an_ended_session_are_refused() {
     let mut hub = Hub::with(&["d"]);
     let key = DeviceKey::device("d");
     let old = hub.open(&key, place(1, 1)).session.epoch;
@@ -94,9 +94,9 @@ fn questions_of_a_session_that_is_over() {
     }
 }
 
-/// The sessions that end with a gateway's life are its own of before, and no others.
+/// Only the sessions of the gateway's earlier incarnations end.
 #[test]
-fn sessions_of_an_earlier_life() {
+fn a_gateway_restart_ends_only_its_earlier_sessions() {
     let mut hub = Hub::with(&["a", "b", "c"]);
     hub.state.set_level(fleetline_types::Feature::DeviceActivity.level());
     let at = |node, incarnation| ConnectionPlace { node, incarnation, connection: 1 };

@@ -1,4 +1,5 @@
-//! Commands: P13. Each ends once; a token is good for one delivery; the outcome is the true one.
+//! Cloud-to-device messages (P13). Each message ends once, with the correct outcome. A lock token is valid for one
+//! delivery.
 
 use bytes::Bytes;
 use fleetline_devices::level_limits::{
@@ -35,7 +36,7 @@ fn locked(hub: &mut Hub, token: &str) -> Option<CommandRow> {
 
 /// The fields of a sent command that the hub sets, and those that it keeps.
 #[test]
-fn stored() {
+fn the_hub_sets_its_fields_of_a_sent_message() {
     let mut hub = Hub::with(&["d"]);
     let given = CommandRow {
         sequence: 9,
@@ -56,9 +57,9 @@ fn stored() {
     assert_eq!(hub.query().commands(&d(), 0, START, 9).unwrap(), [expected]);
 }
 
-/// The expiry that its sender gives, cut to two days; one that has passed is refused.
+/// The sender's expiry time is capped at two days. A time in the past is refused.
 #[test]
-fn expiry_times() {
+fn expiry_times_are_capped_and_validated() {
     let mut hub = Hub::with(&["d"]);
     let with = |expires_ms| send(&d(), CommandRow { expires_ms, ..command("a") });
     for (given, kept) in [
@@ -74,9 +75,9 @@ fn expiry_times() {
     }
 }
 
-/// To whom none is sent. "404001: the device either isn't registered or is disabled."
+/// "404001: the device either isn't registered or is disabled."
 #[test]
-fn who_takes_commands() {
+fn sends_to_missing_or_disabled_identities_are_refused() {
     let mut hub = Hub::with(&["d"]);
     let m = DeviceKey::module("d", "m");
     hub.refused(send(&DeviceKey::device("x"), command("a")), ErrorCode::DeviceNotFound);
@@ -90,9 +91,9 @@ fn who_takes_commands() {
     }
 }
 
-/// Fifty wait; one more is refused until one has ended, by expiry as well.
+/// A queue holds 50 messages. Another message is refused until one is settled or expires.
 #[test]
-fn full() {
+fn a_full_queue_refuses_messages() {
     let mut hub = Hub::with(&["d"]);
     for n in 0..QUEUE_MAX {
         let expires_ms = START + if n == 7 { 10 } else { 1000 };
@@ -106,9 +107,9 @@ fn full() {
     assert_eq!(outcomes(&mut hub), [("7".to_owned(), Outcome::Expired)]);
 }
 
-/// A command has at most 65,536 bytes, counted as body and values; one more is refused.
+/// A message has at most 65,536 bytes, counting its body and values.
 #[test]
-fn size() {
+fn oversized_messages_are_refused() {
     let mut hub = Hub::with(&["d"]);
     let with = |body: usize, value: usize| {
         let properties = vec![Property { name: "n".into(), value: "v".repeat(value) }];
@@ -123,9 +124,9 @@ fn size() {
     hub.refused(send(&d(), CommandRow { properties, ..CommandRow::default() }), ErrorCode::MessageTooLarge);
 }
 
-/// The oldest that nobody has, in order; nothing when all are had; each is one's own until the lock is over.
+/// A lock returns nothing if all messages are locked. A locked message is exclusive until its lock expires.
 #[test]
-fn locks() {
+fn a_lock_takes_the_oldest_unlocked_message() {
     let mut hub = Hub::with(&["d"]);
     let auth = hub.auth(&d());
     hub.refused(lock(&d(), auth + 1, "t"), ErrorCode::ServerBusy);
@@ -144,7 +145,7 @@ fn locks() {
     hub.now += 59_999;
     hub.ok(settle(&d(), auth, "t2", Settle::Complete));
     hub.now += 1;
-    // The lock is over: its token is worth nothing, and the command is given again, under a new one.
+    // The lock has expired. Its token is invalid, and the message is delivered again with a new token.
     hub.refused(settle(&d(), auth, "t1", Settle::Complete), ErrorCode::DeviceMessageLockLost);
     let again = locked(&mut hub, "t4").unwrap();
     assert_eq!((again.message_id.as_str(), again.deliveries), ("a", 0), "a lost lock doesn't count");
@@ -154,9 +155,9 @@ fn locks() {
     assert_eq!(outcomes(&mut hub), [("b".to_owned(), Outcome::Success), ("a".to_owned(), Outcome::Success)]);
 }
 
-/// Each way to end, by token and by session; then it is over.
+/// Covers each final outcome, by lock token and by session.
 #[test]
-fn settled() {
+fn settling_ends_a_message() {
     for by_session in [false, true] {
         for (how, outcome) in [(Settle::Complete, Outcome::Success), (Settle::Reject, Outcome::Rejected)] {
             let mut hub = Hub::with(&["d"]);
@@ -167,7 +168,7 @@ fn settled() {
                 settle_in_session(&d(), epoch, sequence, how)
             } else {
                 locked(&mut hub, "t").unwrap();
-                // It is somebody else's now.
+                // Another receiver holds the lock now.
                 hub.refused(settle_in_session(&d(), epoch, sequence, how), ErrorCode::DeviceMessageLockLost);
                 settle(&d(), auth, "t", how)
             };
@@ -181,7 +182,7 @@ fn settled() {
 
 /// Settling is refused for an ended session, a token with an old proof, a disabled device, and an unknown number.
 #[test]
-fn not_settled() {
+fn invalid_settlements_are_refused() {
     let mut hub = Hub::with(&["d"]);
     let epoch = hub.open(&d(), place(1, 1)).session.epoch;
     let sequence = hub.ok(send(&d(), command("a"))).command.unwrap().sequence;
@@ -210,9 +211,9 @@ fn not_settled() {
     assert_eq!(hub.query().command_count(&d()).unwrap(), 1);
 }
 
-/// Given back it comes again, in its place and with its count; the tenth time ends it.
+/// An abandoned message keeps its position and its delivery count. It ends when it is abandoned for the tenth time.
 #[test]
-fn abandoned() {
+fn an_abandoned_message_is_redelivered() {
     let mut hub = Hub::with(&["d"]);
     let auth = hub.auth(&d());
     for text in ["a", "b"] {
@@ -231,10 +232,10 @@ fn abandoned() {
     assert_eq!(locked(&mut hub, "t").unwrap().message_id, "b");
 }
 
-/// Too old: it is neither listed nor locked, and ends when somebody looks. Under a lock that holds, it is its
-/// holder's to end.
+/// An expired message is neither listed nor locked, and ends at the next check. While its lock is valid, its receiver
+/// can still settle it.
 #[test]
-fn expired() {
+fn expired_messages_are_not_delivered() {
     let mut hub = Hub::with(&["d"]);
     let auth = hub.auth(&d());
     for (text, expires_ms) in [("a", START + 10), ("b", START + 20), ("c", START + 30)] {
@@ -247,21 +248,21 @@ fn expired() {
     assert_eq!(outcomes(&mut hub), []);
     assert_eq!(hub.query().queues(b"", 9).unwrap().rows, [(d(), START + 10)]);
     hub.now = START + 20;
-    assert_eq!(waiting(&hub), ["c"], "b is too old though nobody has ended it");
+    assert_eq!(waiting(&hub), ["c"], "b has expired although it is still stored");
     hub.ok(expire(&d()));
     assert_eq!(outcomes(&mut hub), [("b".to_owned(), Outcome::Expired)]);
     hub.ok(settle(&d(), auth, "t", Settle::Complete));
     assert_eq!(outcomes(&mut hub), [("a".to_owned(), Outcome::Success)]);
     assert_eq!(hub.query().queues(b"", 9).unwrap().rows, [(d(), START + 30)]);
     hub.now = START + 30;
-    assert_eq!(locked(&mut hub, "u"), None, "a lock ends what is too old");
+    assert_eq!(locked(&mut hub, "u"), None, "locking ends expired messages");
     assert_eq!(outcomes(&mut hub), [("c".to_owned(), Outcome::Expired)]);
     hub.ok(Op::ExpireCommands(ExpireCommands { keys: vec![d(), DeviceKey::device("x")] }));
 }
 
-/// A lock that runs out behind the expiry frees nothing: the command ends.
+/// A lock that expires after its message doesn't return the message to the queue.
 #[test]
-fn expired_under_a_lost_lock() {
+fn an_expired_message_ends_when_its_lock_expires() {
     let mut hub = Hub::with(&["d"]);
     hub.ok(send(&d(), CommandRow { expires_ms: START + 10, ..command("a") }));
     locked(&mut hub, "t").unwrap();
@@ -272,9 +273,9 @@ fn expired_under_a_lost_lock() {
     assert_eq!(outcomes(&mut hub), [("a".to_owned(), Outcome::Expired)]);
 }
 
-/// A purge ends all, locked ones too, and says how many.
+/// A purge also ends locked messages, and returns the count.
 #[test]
-fn purged() {
+fn a_purge_ends_all_messages() {
     let mut hub = Hub::with(&["d"]);
     let purge = |key| Op::PurgeCommands(PurgeCommands { key });
     hub.refused(purge(DeviceKey::device("x")), ErrorCode::DeviceNotFound);
@@ -290,9 +291,9 @@ fn purged() {
     assert_eq!(ended, [Outcome::Purged; 3]);
 }
 
-/// A connected device is woken by a command and by one that is given back.
+/// Only a connected device is notified.
 #[test]
-fn wakes() {
+fn new_and_abandoned_messages_notify_the_session() {
     let mut hub = Hub::with(&["d"]);
     hub.ok(send(&d(), command("a")));
     assert_eq!(hub.effects, []);
@@ -306,9 +307,9 @@ fn wakes() {
     assert_eq!(hub.effects, []);
 }
 
-/// Commands behind a number, at most so many.
+/// The list starts after the given sequence number, and respects the limit.
 #[test]
-fn listed() {
+fn messages_are_listed_after_a_sequence_number() {
     let mut hub = Hub::with(&["d", "dd"]);
     hub.ok(put(DeviceKey::module("d", "m"), Condition::absent()));
     for key in [DeviceKey::module("d", "m"), DeviceKey::device("dd")] {

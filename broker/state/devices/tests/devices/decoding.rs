@@ -1,5 +1,5 @@
-//! Stored commands are bytes of a log: any bytes decode or are refused, and what a later release wrote stops
-//! a replica instead of being skipped.
+//! Decoding of stored commands. Arbitrary bytes decode or are refused. A command of a later release stops the replica,
+//! and is never skipped.
 
 use fleetline_devices::*;
 use proptest::prelude::*;
@@ -10,7 +10,7 @@ use crate::integration::steps::{resolve, step};
 
 /// A command that this release doesn't know, alone and among others.
 #[test]
-fn unknown_commands_stop() {
+fn unknown_commands_stop_the_replica() {
     let head = [HEAD_KIND, 1];
     // Field 99, an empty message.
     let unknown = [0x9a, 0x06, 0x00];
@@ -37,9 +37,9 @@ fn unknown_commands_stop() {
     );
 }
 
-/// Entries are in logs: these bytes may not change.
+/// Entries are stored in logs, so these bytes must not change.
 #[test]
-fn golden() {
+fn stored_entries_are_pinned() {
     let op = Op::CloseSession(CloseSession {
         key: DeviceKey::device("d"),
         epoch: 300,
@@ -53,22 +53,22 @@ fn golden() {
 }
 
 proptest! {
-    /// Random bytes, and real commands with a byte changed, decode or are refused; what decodes applies.
+    /// Random bytes, and real commands with one changed byte, decode or are refused. A decoded command can be applied.
     #[test]
-    fn any_bytes(head in prop::collection::vec(any::<u8>(), 0..4), body in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn random_bytes_decode_or_are_refused(head in prop::collection::vec(any::<u8>(), 0..4), body in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = DeviceCommand::decode_entry(&head, &body);
         let _ = DeviceCommand::decode_entry(&[HEAD_KIND, 1], &body);
     }
 
     #[test]
-    fn changed_bytes(steps in prop::collection::vec((step(), any::<(usize, u8)>()), 1..20)) {
+    fn mutated_commands_decode_or_are_refused(steps in prop::collection::vec((step(), any::<(usize, u8)>()), 1..20)) {
         let mut hub = Hub::with(&["d0", "d1"]);
-        for (step, (place, byte)) in steps {
+        for (step, (offset, byte)) in steps {
             let op = resolve(&mut hub, &step);
             let (head, body) = DeviceCommand { now_ms: hub.now, op: Some(op) }.encode_entry();
             let mut body = body.to_vec();
-            let place = place % body.len();
-            body[place] = byte;
+            let offset = offset % body.len();
+            body[offset] = byte;
             if let Ok(DeviceCommand { op: Some(op), now_ms }) = DeviceCommand::decode_entry(&head, &body) {
                 let now = std::mem::replace(&mut hub.now, now_ms);
                 hub.apply(op);

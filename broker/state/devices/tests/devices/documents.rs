@@ -17,9 +17,9 @@ fn delete(name: &str, condition: Condition) -> Op {
     Op::PutDocument(PutDocument { name: name.to_owned(), value: Bytes::new(), condition, delete: true })
 }
 
-/// Conditions are those of identities; a version never comes back, not even after a deletion.
+/// Documents have the same conditions as identities. A version is never reused, even after a deletion.
 #[test]
-fn conditions() {
+fn document_writes_check_their_conditions() {
     let mut hub = Hub::new();
     hub.refused(put("a/x", b"1", Condition::any()), ErrorCode::PreconditionFailed);
     let first = hub.ok(put("a/x", b"1", Condition::absent())).number;
@@ -36,9 +36,9 @@ fn conditions() {
     assert_eq!((found.value, found.changed_ms), (Bytes::from_static(b"4"), START));
 }
 
-/// Names are listed in order, by what they begin with.
+/// Documents are listed in the order of their names.
 #[test]
-fn listed() {
+fn documents_are_listed_by_prefix() {
     let mut hub = Hub::new();
     for name in ["b/1", "a/2", "a/1", "a/3", "ab"] {
         hub.ok(put(name, b"v", Condition::absent()));
@@ -55,7 +55,7 @@ fn listed() {
 
 /// An oversized change has no effect.
 #[test]
-fn bounds() {
+fn oversized_changes_are_refused() {
     let mut hub = Hub::new();
     hub.refused(put("", b"", Condition::upsert()), ErrorCode::ArgumentInvalid);
     hub.refused(
@@ -82,7 +82,7 @@ fn bounds() {
 
 /// An event without a time has that of its entry.
 #[test]
-fn emitted() {
+fn emitted_events_reach_the_outbox() {
     let mut hub = Hub::new();
     let event = |time_ms| EventRow { device: "d".into(), time_ms, ..EventRow::default() };
     hub.ok(Op::Emit(Emit { event: event(0) }));
@@ -90,7 +90,7 @@ fn emitted() {
     assert_eq!(hub.events().iter().map(|event| event.time_ms).collect::<Vec<_>>(), [START, 7]);
 }
 
-/// A commit comes back as it went; another version, another kind or a change of a later release doesn't.
+/// A commit survives encoding and decoding. Another version, another kind and a change of a later release are refused.
 #[test]
 fn stored_form_of_commits() {
     let changes = Bulk { ops: vec![BulkItem { op: Some(put("a/x", b"1", Condition::upsert())) }] };

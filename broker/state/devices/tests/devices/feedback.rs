@@ -1,4 +1,4 @@
-//! Feedback: who hears of which outcome, and how services take it.
+//! Delivery feedback: which outcomes are reported, and how services receive them.
 
 use bytes::Bytes;
 use fleetline_devices::level_limits::{
@@ -37,9 +37,9 @@ fn ids(rows: &[FeedbackRow]) -> Vec<&str> {
     rows.iter().map(|row| row.message_id.as_str()).collect()
 }
 
-/// Positive hears of success, negative of everything else, full of all, none of nothing.
+/// `positive` reports success, `negative` all other outcomes, `full` every outcome, and `none` nothing.
 #[test]
-fn by_mode() {
+fn the_ack_mode_selects_the_reported_outcomes() {
     let mut hub = Hub::with(&["d"]);
     for (name, ack) in
         [("n", AckMode::None), ("p", AckMode::Positive), ("m", AckMode::Negative), ("f", AckMode::Full)]
@@ -55,9 +55,9 @@ fn by_mode() {
     assert!(rows.iter().all(|row| row.key == d() && row.generation == generation && row.time_ms == START));
 }
 
-/// A lock holds for its time; then, or given back, the records come again; completed or rejected they don't.
+/// Records are delivered again after their lock expires or is abandoned, but not after they are completed or rejected.
 #[test]
-fn locks() {
+fn unsettled_feedback_is_redelivered() {
     let mut hub = Hub::with(&["d"]);
     for text in ["a", "b"] {
         ended(&mut hub, text, AckMode::Full, Settle::Complete);
@@ -82,9 +82,9 @@ fn locks() {
     hub.refused(Op::LockFeedback(LockFeedback::default()), ErrorCode::ArgumentInvalid);
 }
 
-/// Feedback that was given out ten times, or is an hour old, is forgotten.
+/// Feedback is dropped after ten deliveries, or after an hour.
 #[test]
-fn forgotten() {
+fn old_or_often_delivered_feedback_is_dropped() {
     let mut hub = Hub::with(&["d"]);
     ended(&mut hub, "a", AckMode::Full, Settle::Complete);
     for n in 1..=FEEDBACK_DELIVERIES_MAX {
@@ -101,9 +101,9 @@ fn forgotten() {
     assert_eq!(hub.state.head().feedback, 0);
 }
 
-/// One lock takes 64 records, the oldest; the next takes the rest.
+/// A lock takes the oldest 64 records, and the next lock takes the rest.
 #[test]
-fn many() {
+fn a_lock_takes_a_limited_number_of_records() {
     let mut hub = Hub::with(&["d"]);
     for n in 0..FEEDBACK_LOCK_MAX + 3 {
         ended(&mut hub, &format!("{n:03}"), AckMode::Full, Settle::Complete);
@@ -113,9 +113,9 @@ fn many() {
     assert_eq!(ids(&take(&mut hub, "u")), ["064", "065", "066"]);
 }
 
-/// When ten thousand wait the oldest make room, several in one round too.
+/// The limit is 10,000 records. One round can drop several records.
 #[test]
-fn bounded() {
+fn a_full_feedback_queue_drops_its_oldest_records() {
     let store = MemState::new();
     let group = GroupId::of_partition(PARTITION);
     let mut rows = StateBatch::default();

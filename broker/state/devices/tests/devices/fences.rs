@@ -29,16 +29,16 @@ fn passes(hub: &Hub, fence: u32, devices: &[&str]) -> bool {
     hub.state.batch_passes(fence, &batch(devices, Compression::None)).unwrap()
 }
 
-/// A batch that was formed before the fence is refused when it names the device; other devices pass, and so
-/// does one that was formed after it, and one that is no gateway's.
+/// A batch from before the fence is refused if it names the device. Batches of other devices, later batches and batches
+/// that aren't from a gateway are accepted.
 #[test]
-fn batches() {
+fn a_fence_refuses_earlier_batches_of_its_device() {
     let mut hub = Hub::with(&["d", "e"]);
     assert_eq!(hub.state.head().fence, 0);
     assert!(passes(&hub, 1, &["d"]));
     hub.ok(disable(d(), true));
     let first = hub.state.head().fence;
-    assert_eq!(first, 2, "1 is a gateway that knows of none");
+    assert_eq!(first, 2, "1 means that the gateway has seen no fence");
     for (fence, devices, pass) in [
         (1, &["d"][..], false),
         (1, &["e", "x", "d"], false),
@@ -51,10 +51,10 @@ fn batches() {
         let packed = batch(&devices.repeat(20), Compression::Lz4);
         assert_eq!(hub.state.batch_passes(fence, &packed).unwrap(), pass, "compressed");
     }
-    // A later fence of somebody else: the first still counts for who hasn't seen it.
+    // After a later fence of another device, the first fence still applies to gateways that haven't seen it.
     hub.ok(disable(DeviceKey::device("e"), true));
     assert!(!passes(&hub, 1, &["d"]) && passes(&hub, 2, &["d"]) && !passes(&hub, 2, &["e"]));
-    // Enabled again: what was formed before the disable stays out, and a reload forgets nothing.
+    // After the device is enabled again, batches from before it was disabled are still refused, also after a reload.
     hub.ok(disable(d(), false));
     hub.state = load(&hub.store);
     assert!(!passes(&hub, 1, &["d"]) && passes(&hub, 3, &["d", "e"]));
@@ -63,7 +63,7 @@ fn batches() {
 
 /// Every revocation of access fences, and nothing else does.
 #[test]
-fn what_fences() {
+fn only_revocations_raise_a_fence() {
     let with_keys = |primary: &str, secondary: &str| {
         put_spec(
             d(),
@@ -94,13 +94,13 @@ fn what_fences() {
         let reply = hub.apply(reported(&d(), epoch, "{}", 0));
         assert_eq!(reply.error.is_some(), fences, "{what}");
         let reply = hub.apply(open(&d(), version, place(1, 2)));
-        assert_eq!(reply.error.is_some(), fences, "{what}: a proof of before");
+        assert_eq!(reply.error.is_some(), fences, "{what}: an outdated credential check");
     }
 }
 
-/// A device's fence ends its modules' sessions; a module's ends its own alone.
+/// A device's fence ends its modules' sessions. A module's fence ends only that module's session.
 #[test]
-fn modules() {
+fn a_device_fence_includes_its_modules() {
     let [m, n] = ["m", "n"].map(|module| DeviceKey::module("d", module));
     let set_up = || {
         let mut hub = Hub::with(&["d"]);
@@ -130,7 +130,7 @@ fn modules() {
         hub.ok(op.clone());
         assert_eq!(connected(&hub), ["d", "d/n"], "{op:?}");
         assert!(!last(&hub).with_modules && last(&hub).key == m);
-        // Batches name devices: the whole device's are looked into.
+        // Batches name devices, so all batches of the module's device are inspected.
         assert!(!passes(&hub, 1, &["d"]));
         hub.ok(reported(&n, epoch, "{}", 0));
     }
@@ -141,9 +141,9 @@ fn modules() {
     hub.refused(reported(&m, epoch, "{}", 0), ErrorCode::DeviceConnectionClosedRemotely);
 }
 
-/// A deleted device's records of before stay out, also when there is one of that name again.
+/// The earlier records of a deleted device are refused, even after a device with the same ID is created.
 #[test]
-fn made_anew() {
+fn a_fence_outlives_the_recreation_of_its_device() {
     let mut hub = Hub::with(&["d"]);
     let epoch = hub.open(&d(), place(1, 1)).session.epoch;
     hub.ok(delete(d(), Condition::any()));
@@ -155,9 +155,9 @@ fn made_anew() {
     hub.refused(reported(&d(), epoch, "{}", 0), ErrorCode::DeviceConnectionClosedRemotely);
 }
 
-/// Fences behind a number, so many at a time; `None` for who is behind all that are listed.
+/// Fences after a number are listed in pages. A gateway that is behind the whole list gets `None`.
 #[test]
-fn listed() {
+fn fences_are_listed_in_pages() {
     let mut hub = Hub::with(&["d"]);
     assert_eq!(hub.query().fences(1, 9).unwrap(), Some(Vec::new()));
     for n in 0..6 {
@@ -175,10 +175,10 @@ fn listed() {
     assert!(indexes.is_sorted());
 }
 
-/// A hundred thousand fences are listed; the oldest go one by one. Who has missed one that is gone is told so,
-/// and its batches are held against the device's own row still.
+/// The list holds 100,000 fences. A gateway that has missed a removed fence is told so, and its batches are still
+/// checked against the device's own fence row.
 #[test]
-fn forgotten() {
+fn the_oldest_fences_leave_the_list() {
     let store = MemState::new();
     let group = GroupId::of_partition(PARTITION);
     let mut rows = StateBatch::default();
@@ -207,10 +207,10 @@ fn forgotten() {
     assert!(!passes(&hub, 1, &["d"]));
 }
 
-/// From feature level 2 on a device's last fence goes with the list, so that devices that are used once leave nothing; a
-/// gateway that is behind the whole list is refused for that, and its next batch passes.
+/// From feature level 2 on, a device's fence row is deleted when its last fence leaves the list, so short-lived devices
+/// leave no rows. A gateway that is behind the whole list is therefore refused, and its next batch is accepted.
 #[test]
-fn forgotten_with_their_devices() {
+fn a_fence_row_is_deleted_with_its_list_entry() {
     let rows = |hub: &Hub| crate::integration::steps::rows::<FenceRow>(hub, KeyKind::Fence, b"").len();
     for (level, left) in [(1, 20), (2, 3)] {
         let mut hub = Hub::new();
@@ -225,7 +225,7 @@ fn forgotten_with_their_devices() {
         assert!(!passes(&hub, last - 1, &["once-19"]) && passes(&hub, last - 3, &["d"]));
         assert_eq!(passes(&hub, last - 4, &["d"]), level == 1);
         assert!(!passes(&hub, 1, &["once-0"]) && passes(&hub, last, &["once-0"]));
-        // One that is fenced again and again has its row as long as any of its fences is listed.
+        // A device that is fenced repeatedly keeps its row while any of its fences is listed.
         hub.ok(put(d(), Condition::absent()));
         for n in 0..6 {
             hub.ok(disable(d(), n % 2 == 0));
@@ -235,9 +235,9 @@ fn forgotten_with_their_devices() {
     }
 }
 
-/// Behind the highest number of a fence comes the first again, and nobody notices.
+/// Fences work as before when their numbers wrap around.
 #[test]
-fn numbers_go_around() {
+fn fence_numbers_wrap_around() {
     let store = MemState::new();
     let group = GroupId::of_partition(PARTITION);
     let mut rows = StateBatch::default();
@@ -256,7 +256,7 @@ fn numbers_go_around() {
     store.write(rows).unwrap();
     let mut state = load(&store);
     state.set_limits(DeviceLimits { fences_kept: 4, ..DeviceLimits::at(2) });
-    // Without the checks of `Hub`, which count in a row.
+    // This bypasses the checks of `Hub`, which assume consecutive numbers.
     let mut index = 0;
     let mut apply = |state: &mut DeviceState, op: Op| {
         index += 1;

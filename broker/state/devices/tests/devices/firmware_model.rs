@@ -7,16 +7,16 @@ use fleetline_types::Feature;
 use proptest::prelude::*;
 
 use crate::integration::kit::*;
-use crate::integration::steps::{Step, What, furnished, resolve, single, who};
+use crate::integration::steps::{Step, StepKind, resolve, single, target_key, with_setup};
 
 /// A step about firmware, or any other step but a bulk.
 pub(crate) fn firmware_step() -> impl Strategy<Value = Step> {
     (single(), 0..3u8)
-        .prop_map(|(step, kind)| if kind == 0 { Step { what: What::Firmware, ..step } } else { step })
+        .prop_map(|(step, kind)| if kind == 0 { Step { action: StepKind::Firmware, ..step } } else { step })
 }
 
 pub(crate) fn firmware_op(step: &Step) -> Op {
-    let (key, choice) = (who(step.who), step.b % 3);
+    let (key, choice) = (target_key(step.target), step.b % 3);
     if step.a < 128 {
         return Op::SetUpdateToken(SetUpdateToken { key, hash: vec![1; usize::from(choice)].into() });
     }
@@ -30,15 +30,15 @@ proptest! {
 
     /// Only their own operations change the two fields, and both end with the identity.
     #[test]
-    fn predicted(steps in furnished(firmware_step(), 100)) {
+    fn firmware_state_matches_the_model(steps in with_setup(firmware_step(), 100)) {
         let mut hub = Hub::new();
         hub.state.set_level(Feature::RolloutOperations.level());
         let mut model = BTreeMap::<DeviceKey, (Vec<u8>, Option<Box<InstalledUpdate>>)>::new();
         for step in &steps {
-            let (op, key) = (resolve(&mut hub, step), who(step.who));
+            let (op, key) = (resolve(&mut hub, step), target_key(step.target));
             let existed = hub.query().device(&key).unwrap().is_some();
             let is_accepted = hub.apply(op.clone()).error.is_none();
-            if step.what == What::Firmware {
+            if step.action == StepKind::Firmware {
                 assert_eq!(is_accepted, existed, "{op:?}");
             }
             match &op {

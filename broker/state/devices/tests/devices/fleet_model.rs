@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::integration::fleet_steps::{NUMBERS, PATHS, fleet_step};
 use crate::integration::kit::*;
-use crate::integration::steps::{furnished, resolve};
+use crate::integration::steps::{resolve, with_setup};
 
 /// The state of each result or assignment, by number and identity.
 type States = BTreeMap<(u64, DeviceKey), u32>;
@@ -130,7 +130,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn predicted(steps in furnished(fleet_step(), 100)) {
+    fn fleet_state_matches_the_model(steps in with_setup(fleet_step(), 100)) {
         let (mut hub, mut model) = (Hub::for_fleet(&[]), Model::default());
         for step in &steps {
             let op = resolve(&mut hub, step);

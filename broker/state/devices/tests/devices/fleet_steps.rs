@@ -5,7 +5,7 @@ use fleetline_devices::*;
 use proptest::prelude::*;
 
 use crate::integration::kit::*;
-use crate::integration::steps::{Step, What, document, resolve, single, who};
+use crate::integration::steps::{Step, StepKind, document, resolve, single, target_key};
 
 /// The paths that steps declare as indexes. `document` gives them values.
 pub(crate) const PATHS: [&str; 4] =
@@ -16,12 +16,12 @@ pub(crate) const NUMBERS: [u64; 2] = [1, u64::MAX];
 /// A step of fleet management, or any other step but a bulk.
 pub(crate) fn fleet_step() -> impl Strategy<Value = Step> {
     (single(), any::<bool>())
-        .prop_map(|(step, is_fleet)| if is_fleet { Step { what: What::Fleet, ..step } } else { step })
+        .prop_map(|(step, is_fleet)| if is_fleet { Step { action: StepKind::Fleet, ..step } } else { step })
 }
 
 pub(crate) fn fleet_op(hub: &mut Hub, step: &Step) -> Op {
     let Step { a, b, .. } = *step;
-    let key = who(step.who);
+    let key = target_key(step.target);
     let number = NUMBERS[usize::from(b & 1)];
     let state = u32::from(b / 2 % 4);
     let expected = (a & 16 != 0).then_some(u32::from(b / 8 % 3));
@@ -50,12 +50,19 @@ pub(crate) fn fleet_op(hub: &mut Hub, step: &Step) -> Op {
 
 fn guarded(hub: &mut Hub, step: &Step) -> Op {
     let version = hub.query().document("pass").unwrap().map_or(0, |row| row.version);
-    let changes = [What::PatchTwin, What::Put, What::PatchTwin].into_iter().zip(0..).map(|(what, n)| {
-        resolve(
-            hub,
-            &Step { what, who: (step.who + 3 * n) % 8, a: step.b.rotate_left(n as u32), b: step.a, clock: 0 },
-        )
-    });
+    let changes =
+        [StepKind::PatchTwin, StepKind::Put, StepKind::PatchTwin].into_iter().zip(0..).map(|(action, n)| {
+            resolve(
+                hub,
+                &Step {
+                    action,
+                    target: (step.target + 3 * n) % 8,
+                    a: step.b.rotate_left(n as u32),
+                    b: step.a,
+                    clock: 0,
+                },
+            )
+        });
     let guard = guard(version + u64::from(step.a / 64 == 3));
     Op::GuardedBulk(GuardedBulk::new(guard, changes).for_job(NUMBERS[usize::from(step.b & 1)]))
 }

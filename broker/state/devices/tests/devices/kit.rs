@@ -1,4 +1,4 @@
-//! A partition's devices, one entry a round, and short names for what scripts say often.
+//! The test fixture: a partition's devices that apply one entry per round, and helpers for common operations.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use prost::Message;
 use serde_json::Value;
 
 pub(crate) const PARTITION: PartitionId = PartitionId(3);
-/// When every script begins.
+/// The start time of every test.
 pub(crate) const START: u64 = 1_700_000_000_000;
 
 /// A partition's devices.
@@ -87,14 +87,14 @@ impl Hub {
         assert_eq!(self.query().head().unwrap(), self.state.head());
     }
 
-    /// Applies what must be accepted.
+    /// Applies an operation, and asserts that it is accepted.
     pub(crate) fn ok(&mut self, op: Op) -> DeviceReply {
         let reply = self.apply(op.clone());
         assert_eq!(reply.error, None, "{op:?}");
         reply
     }
 
-    /// Applies what must be refused with `code`.
+    /// Applies an operation, and asserts that it is refused with `code`.
     pub(crate) fn refused(&mut self, op: Op, code: ErrorCode) -> String {
         let reply = self.apply(op.clone());
         let error = reply.error.clone().unwrap_or_else(|| panic!("accepted: {op:?}"));
@@ -102,7 +102,7 @@ impl Hub {
         assert_eq!(
             DeviceReply { error: None, ..reply },
             DeviceReply::default(),
-            "a refusal says nothing else"
+            "a refusal sets only the error"
         );
         error.text
     }
@@ -119,7 +119,7 @@ impl Hub {
         self.query().auth_version(&self.device(key)).unwrap()
     }
 
-    /// Opens a session with the credentials as they are.
+    /// Opens a session with the current credentials.
     pub(crate) fn open(&mut self, key: &DeviceKey, place: ConnectionPlace) -> SessionOpened {
         let auth_version = self.auth(key);
         self.ok(open(key, auth_version, place)).opened.unwrap()
@@ -224,7 +224,7 @@ fn check_queues(all: &[(RowKey, Bytes)]) {
         assert_eq!(Some(queue.next_expiry_ms), own.iter().map(|(_, row)| row.expires_ms).min());
         counted += own.len();
     }
-    assert_eq!(counted, commands.len(), "commands of no queue");
+    assert_eq!(counted, commands.len(), "messages without a queue row");
 }
 
 pub(crate) fn place(node: u64, connection: u64) -> ConnectionPlace {

@@ -1,5 +1,5 @@
-//! Data from a later release: a field that this one doesn't know, in each kind of stored form. A decoder of protobuf
-//! drops it; a replica has to stop instead, and to say that it must be upgraded.
+//! Data from a later release: an unknown field in each kind of stored form. A protobuf decoder drops such a field. A
+//! replica must stop instead, and report that it needs an upgrade.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::integration::steps::{resolve, step};
 /// Field 99, an empty message.
 const UNKNOWN: [u8; 3] = [0x9a, 0x06, 0x00];
 
-/// A message with a field more, in itself or in the message that the fields of `path` lead to.
+/// Adds an unknown field to a message, or to the nested message at `path`.
 fn with_field(message: &[u8], path: &[u32]) -> Vec<u8> {
     let Some((next, rest)) = path.split_first() else {
         return [message, &UNKNOWN].concat();
@@ -41,19 +41,19 @@ fn with_field(message: &[u8], path: &[u32]) -> Vec<u8> {
     panic!("no field {next} in {message:?}");
 }
 
-fn says_upgrade(error: &dyn std::fmt::Display) {
+fn assert_asks_for_upgrade(error: &dyn std::fmt::Display) {
     assert!(error.to_string().contains("upgrade this node"), "{error}");
 }
 
 fn refused(op: &Op, path: &[u32]) {
     let (head, body) = DeviceCommand { now_ms: START, op: Some(op.clone()) }.encode_entry();
     assert!(DeviceCommand::decode_entry(&head, &body).is_ok());
-    says_upgrade(&DeviceCommand::decode_entry(&head, &with_field(&body, path)).unwrap_err());
+    assert_asks_for_upgrade(&DeviceCommand::decode_entry(&head, &with_field(&body, path)).unwrap_err());
 }
 
-/// Down to the messages inside of messages.
+/// Covers nested messages too.
 #[test]
-fn inside_of_commands() {
+fn unknown_fields_in_commands_are_refused() {
     let d = || DeviceKey::device("d");
     let command = CommandRow {
         system: vec![SystemPropertyRow { id: 1, value: "a".into() }],
@@ -77,27 +77,29 @@ fn inside_of_commands() {
     }
 }
 
-/// A commit, and the changes in it.
+/// Covers a commit and its changes.
 #[test]
-fn inside_of_commits() {
+fn unknown_fields_in_commits_are_refused() {
     let put = PutDocument { name: "a/b".into(), ..PutDocument::default() };
     let changes = Bulk { ops: vec![BulkItem { op: Some(Op::PutDocument(put)) }] };
     let commit = Commit { group: "g".into(), epoch: 1, next: 4, changes, ..Commit::default() };
     for commit in [commit, Commit::forget("g", 1)] {
         let (head, body) = commit.encode_entry();
         assert_eq!(Commit::decode_entry(&head, &body), Ok(commit.clone()));
-        says_upgrade(&Commit::decode_entry(&head, &with_field(&body, &[])).unwrap_err());
-        says_upgrade(&Commit::decode_entry(&head, &with_field(&body, &[5])).unwrap_err());
+        assert_asks_for_upgrade(&Commit::decode_entry(&head, &with_field(&body, &[])).unwrap_err());
+        assert_asks_for_upgrade(&Commit::decode_entry(&head, &with_field(&body, &[5])).unwrap_err());
         if !commit.forget {
-            says_upgrade(&Commit::decode_entry(&head, &with_field(&body, &[5, 1, 18, 3])).unwrap_err());
+            assert_asks_for_upgrade(
+                &Commit::decode_entry(&head, &with_field(&body, &[5, 1, 18, 3])).unwrap_err(),
+            );
         }
     }
 }
 
 proptest! {
-    /// Any command: in the command itself, and beside it.
+    /// The unknown field is inside the operation, or next to it.
     #[test]
-    fn any_command(steps in prop::collection::vec(prop_oneof![step(), fleet_step()], 1..20)) {
+    fn unknown_fields_in_random_commands_are_refused(steps in prop::collection::vec(prop_oneof![step(), fleet_step()], 1..20)) {
         let mut hub = Hub::with(&["d0", "d1"]);
         for step in steps {
             let op = resolve(&mut hub, &step);
@@ -111,7 +113,7 @@ proptest! {
 }
 
 /// A hub with a row of each kind.
-fn furnished() -> Hub {
+fn populated_hub() -> Hub {
     let mut hub = Hub::for_fleet(&["d", "e"]);
     hub.ok(Op::NoteResult(NoteResult::new(1, DeviceKey::device("d"), None, 1)));
     let d = DeviceKey::device("d");
@@ -168,10 +170,10 @@ fn read(store: &MemState, kind: KeyKind) -> Result<(), StateError> {
     state.apply(LogId::new(1, 99), &command, &mut StateBatch::default()).map(drop)
 }
 
-/// Rows are read as strictly: a snapshot may bring some of a later release.
+/// Rows are decoded strictly too, because a snapshot may contain rows of a later release.
 #[test]
-fn inside_of_rows() {
-    let store = furnished().store;
+fn unknown_fields_in_rows_are_refused() {
+    let store = populated_hub().store;
     let mut kinds = BTreeSet::new();
     for (row, value) in store.rows() {
         let put = |value: Vec<u8>| {
@@ -184,7 +186,7 @@ fn inside_of_rows() {
         }
         read(&store, row.kind).unwrap();
         put(with_field(&value, &[]));
-        says_upgrade(&read(&store, row.kind).unwrap_err());
+        assert_asks_for_upgrade(&read(&store, row.kind).unwrap_err());
         put(value.to_vec());
         kinds.insert(row.kind);
     }
@@ -192,9 +194,9 @@ fn inside_of_rows() {
     assert_eq!(kinds, own.collect());
 }
 
-/// A part of a twin that has a form of its own.
+/// A section of a twin has its own stored format.
 #[test]
-fn inside_of_twins() {
+fn unknown_formats_in_twins_are_refused() {
     let hub = Hub::with(&["d"]);
     let d = DeviceKey::device("d");
     let mut twin = hub.query().twin(&d).unwrap().unwrap();
@@ -205,5 +207,5 @@ fn inside_of_twins() {
     let row = prost::Message::encode_to_vec(&twin);
     batch.put(GroupId::of_partition(PARTITION), KeyKind::Twin, d.row_key(), row);
     hub.store.write(batch).unwrap();
-    says_upgrade(&read(&hub.store, KeyKind::Twin).unwrap_err());
+    assert_asks_for_upgrade(&read(&hub.store, KeyKind::Twin).unwrap_err());
 }

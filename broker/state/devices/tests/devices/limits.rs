@@ -1,4 +1,5 @@
-//! Bounds that a command alone can break: refused before it is proposed, and when it is applied.
+//! Limits that don't depend on state. A command that exceeds them is refused before it is proposed, and when it is
+//! applied.
 
 use fleetline_devices::level_limits::{BULK_MAX, MESSAGE_MAX, TEXT_BYTES_MAX};
 use fleetline_devices::*;
@@ -15,7 +16,7 @@ fn refused(hub: &mut Hub, op: Op) {
 
 /// Every text of an identity is bounded.
 #[test]
-fn texts() {
+fn identity_texts_are_limited() {
     let mut hub = Hub::new();
     let d = DeviceKey::device("d");
     let long = || "x".repeat(TEXT_BYTES_MAX + 1);
@@ -41,7 +42,7 @@ fn texts() {
 
 /// Wills, models, lists and nested or empty changes.
 #[test]
-fn others() {
+fn other_command_fields_are_limited() {
     let mut hub = Hub::with(&["d"]);
     let key = DeviceKey::device("d");
     let opening = OpenSession { key: key.clone(), auth_version: hub.auth(&key), ..OpenSession::default() };
@@ -54,9 +55,9 @@ fn others() {
     assert!(DeviceCommand { now_ms: 1, op: None }.check().is_err());
 }
 
-/// A lock for ever, and a clock at its end: no sum runs over.
+/// The longest lock and the latest clock value cause no overflow.
 #[test]
-fn ends_of_time() {
+fn extreme_times_do_not_overflow() {
     let mut hub = Hub::with(&["d"]);
     let key = DeviceKey::device("d");
     hub.now = u64::MAX - 5;

@@ -1,8 +1,8 @@
 //! Scripts and properties of `fleetline_devices::DeviceState`, on the state store in memory.
 //!
-//! Each script drives one partition's devices as the log would, and asserts on replies, effects, events and
-//! what queries read. Around each entry `kit` checks what always holds: a refused command has changed no
-//! row, and the head counts what is there.
+//! Each script applies entries to one partition's devices, and checks replies, effects, events and query results. After
+//! each entry, `kit` checks two invariants: a refused command has changed no row, and the head's counters match the
+//! rows.
 #![allow(clippy::unwrap_used)]
 
 mod activity;

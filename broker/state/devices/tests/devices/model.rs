@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
 use crate::integration::kit::*;
-use crate::integration::steps::{furnished, resolve, rows, single};
+use crate::integration::steps::{resolve, rows, single, with_setup};
 
 type Refused<T> = Result<T, ErrorCode>;
 
@@ -60,7 +60,7 @@ struct Identity {
 #[derive(Default)]
 struct Model {
     identities: BTreeMap<DeviceKey, Identity>,
-    /// Message id to outcomes of everything that ended and was to be heard of.
+    /// The outcomes of ended messages whose senders requested feedback, by message ID.
     ended: Vec<(DeviceKey, String, Outcome)>,
     now: u64,
     at: u64,
@@ -104,7 +104,7 @@ impl Model {
         self.identities.get_mut(key).ok_or(missing)
     }
 
-    fn entitled(&mut self, key: &DeviceKey, auth: u64) -> Refused<()> {
+    fn authorize(&mut self, key: &DeviceKey, auth: u64) -> Refused<()> {
         let own = self.existing(key)?.clone();
         let device = self.existing(&DeviceKey::device(&key.device))?;
         if own.disabled || device.disabled {
@@ -208,11 +208,11 @@ impl Model {
     fn delete(&mut self, delete: &DeleteDevice) -> Refused<ReplySummary> {
         let etag = self.existing(&delete.key)?.etag;
         Self::tag(&delete.condition, etag)?;
-        let goes = |key: &DeviceKey| {
+        let is_deleted = |key: &DeviceKey| {
             *key == delete.key || !delete.key.is_module() && key.device == delete.key.device
         };
-        self.identities.retain(|key, _| !goes(key));
-        self.ended.retain(|(key, ..)| !goes(key));
+        self.identities.retain(|key, _| !is_deleted(key));
+        self.ended.retain(|(key, ..)| !is_deleted(key));
         Ok(ReplySummary::default())
     }
 
@@ -244,7 +244,7 @@ impl Model {
     }
 
     fn open(&mut self, open: &OpenSession) -> Refused<ReplySummary> {
-        self.entitled(&open.key, open.auth_version)?;
+        self.authorize(&open.key, open.auth_version)?;
         let at = self.at;
         let identity = self.existing(&open.key)?;
         let old = identity.session.take().filter(|(_, _, clean, _)| !clean && !open.fresh);
@@ -276,13 +276,13 @@ impl Model {
     }
 
     fn end(&mut self, key: &DeviceKey, command: &Waiting, outcome: Outcome) {
-        let heard = match command.ack {
+        let wants_feedback = match command.ack {
             1 => outcome == Outcome::Success,
             2 => outcome != Outcome::Success,
             3 => true,
             _ => false,
         };
-        if heard {
+        if wants_feedback {
             self.ended.push((key.clone(), command.id.clone(), outcome));
         }
     }
@@ -290,11 +290,11 @@ impl Model {
     fn expire(&mut self, key: &DeviceKey) {
         let now = self.now;
         let Some(identity) = self.identities.get_mut(key) else { return };
-        let over = |command: &Waiting| command.expires <= now && !command.is_locked(now);
-        let (gone, kept) = std::mem::take(&mut identity.queue).into_iter().partition(over);
+        let has_expired = |command: &Waiting| command.expires <= now && !command.is_locked(now);
+        let (expired, kept) = std::mem::take(&mut identity.queue).into_iter().partition(has_expired);
         identity.queue = kept;
-        let gone: Vec<Waiting> = gone;
-        for command in &gone {
+        let expired: Vec<Waiting> = expired;
+        for command in &expired {
             self.end(key, command, Outcome::Expired);
         }
     }
@@ -327,7 +327,7 @@ impl Model {
         if lock.token.is_empty() {
             return Err(ErrorCode::ArgumentInvalid);
         }
-        self.entitled(&lock.key, lock.auth_version)?;
+        self.authorize(&lock.key, lock.auth_version)?;
         self.expire(&lock.key);
         let now = self.now;
         let queue = &mut self.existing(&lock.key)?.queue;
@@ -346,26 +346,26 @@ impl Model {
             let queue = &self.live(key, settle.epoch)?.queue;
             queue.iter().position(|command| command.sequence == settle.sequence && !command.is_locked(now))
         } else {
-            self.entitled(key, settle.auth_version)?;
-            let mine = |command: &Waiting| {
+            self.authorize(key, settle.auth_version)?;
+            let has_token = |command: &Waiting| {
                 command.is_locked(now)
                     && command.lock.as_ref().is_some_and(|(token, _)| *token == settle.token)
             };
-            self.existing(key)?.queue.iter().position(mine)
+            self.existing(key)?.queue.iter().position(has_token)
         };
-        let place = found.ok_or(ErrorCode::DeviceMessageLockLost)?;
+        let position = found.ok_or(ErrorCode::DeviceMessageLockLost)?;
         let queue = &mut self.existing(key)?.queue;
         let outcome = match settle.settle {
             0 => Outcome::Success,
             1 => Outcome::Rejected,
-            _ if queue[place].count == 9 => Outcome::DeliveryCountExceeded,
+            _ if queue[position].count == 9 => Outcome::DeliveryCountExceeded,
             _ => {
-                queue[place].count += 1;
-                queue[place].lock = None;
+                queue[position].count += 1;
+                queue[position].lock = None;
                 return Ok(ReplySummary::default());
             }
         };
-        let command = queue.remove(place);
+        let command = queue.remove(position);
         self.end(key, &command, outcome);
         Ok(ReplySummary::default())
     }
@@ -378,7 +378,7 @@ impl Model {
         Ok(ReplySummary { number: queue.len() as u64, ..ReplySummary::default() })
     }
 
-    /// `None` for commands that it says nothing about.
+    /// Returns `None` for commands that the model doesn't cover.
     fn apply(&mut self, op: &Op) -> Option<Refused<ReplySummary>> {
         Some(match op {
             Op::PutDevice(put) => self.put(put),
@@ -418,7 +418,7 @@ fn summarize(reply: &DeviceReply) -> Refused<ReplySummary> {
     })
 }
 
-/// Everything that is stored, against the model.
+/// Compares all stored state with the model.
 fn check_rows(hub: &Hub, model: &Model) {
     let devices: Vec<DeviceKey> =
         rows::<DeviceRow>(hub, KeyKind::Device, b"").into_iter().map(|row| row.key).collect();
@@ -442,19 +442,19 @@ fn check_rows(hub: &Hub, model: &Model) {
         assert_eq!(stored, waiting, "{}", key.text());
     }
     let feedback = rows::<FeedbackRow>(hub, KeyKind::Feedback, b"");
-    let mut heard: Vec<_> =
+    let mut reported_outcomes: Vec<_> =
         feedback.iter().map(|row| (row.key.clone(), row.message_id.clone(), row.outcome())).collect();
-    heard.sort();
+    reported_outcomes.sort();
     let mut ended = model.ended.clone();
     ended.sort();
-    assert_eq!(heard, ended, "each command that was to be heard of ended once");
+    assert_eq!(reported_outcomes, ended, "each message that requested feedback ended once");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn predicted(steps in furnished(single(), 150)) {
+    fn replies_and_state_match_the_model(steps in with_setup(single(), 150)) {
         let (mut hub, mut model) = (Hub::new(), Model::default());
         for step in &steps {
             let op = resolve(&mut hub, step);

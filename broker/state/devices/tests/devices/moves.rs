@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use serde_json::Value;
 
 use crate::integration::kit::*;
-use crate::integration::steps::{Step, What, all_commands, furnished, resolve, single, who};
+use crate::integration::steps::{Step, StepKind, all_commands, resolve, single, target_key, with_setup};
 
 /// The data of an identity that must move.
 #[derive(Clone, Debug, PartialEq)]
@@ -85,12 +85,12 @@ fn can_arrive(hub: &Hub) -> bool {
 /// A step of a move, or any other step but a bulk.
 pub(crate) fn move_step() -> impl Strategy<Value = Step> {
     (single(), 0..3u8)
-        .prop_map(|(step, kind)| if kind == 0 { Step { what: What::Move, ..step } } else { step })
+        .prop_map(|(step, kind)| if kind == 0 { Step { action: StepKind::Move, ..step } } else { step })
 }
 
 /// The next step that the tickets allow. A parcel may arrive several times, and under any ID.
 pub(crate) fn move_op(hub: &Hub, step: &Step) -> Op {
-    let (key, old, new) = (who(step.who), ticket(hub, "out"), ticket(hub, "in"));
+    let (key, old, new) = (target_key(step.target), ticket(hub, "out"), ticket(hub, "in"));
     match packed(hub) {
         _ if !can_arrive(hub) => reserve("in"),
         Some(parcel) if step.a >= 64 => Op::Arrive(Box::new(Arrive { key, ticket: new, parcel })),
@@ -123,10 +123,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn predicted(steps in furnished(move_step(), 100)) {
+    fn moves_match_the_model(steps in with_setup(move_step(), 100)) {
         let (mut hub, mut moved) = (hub_with(&[]), BTreeMap::<String, Data>::new());
         for step in &steps {
-            let (op, key) = (resolve(&mut hub, step), who(step.who));
+            let (op, key) = (resolve(&mut hub, step), target_key(step.target));
             let before = data_of(&hub, &key.device);
             let twin = |module: &String| hub.query().twin(&DeviceKey::module(&key.device, module)).unwrap().unwrap();
             let is_copy = before.keys().all(|module| moved.contains_key(module) && !twin(module).has_own_data());

@@ -5,9 +5,10 @@ use fleetline_state::StateBatch;
 
 use crate::integration::kit::*;
 
-/// Appends fit only where the outbox begins and as far as it goes; what was appended is gone.
+/// An append must start at the outbox's first event, and must not exceed its last event. Appended events leave the
+/// outbox.
 #[test]
-fn appended_in_order() {
+fn events_are_appended_in_order() {
     let mut hub = Hub::with(&["a", "b", "c"]);
     assert_eq!(hub.query().outbox(2).unwrap().1.len(), 2);
     for (first, count, fits) in
@@ -27,15 +28,15 @@ fn appended_in_order() {
     hub.state.outbox_appended(2, 1, &mut out).unwrap();
     hub.end_round(out);
     assert_eq!(hub.query().outbox(9).unwrap(), (3, Vec::new()));
-    // Numbers go on behind a reload.
+    // The numbering continues after a reload.
     hub.state = load(&hub.store);
     hub.ok(put(DeviceKey::device("d"), Condition::absent()));
     assert_eq!(hub.query().outbox(9).unwrap().0, 3);
 }
 
-/// The leader is told once a round that there are events.
+/// Several events in one round cause one effect.
 #[test]
-fn effect() {
+fn new_events_notify_the_leader_once_per_round() {
     let mut hub = Hub::with(&["a"]);
     assert_eq!(hub.effects, [Effect::Outbox]);
     let item = |id: &str| BulkItem { op: Some(put(DeviceKey::device(id), Condition::absent())) };

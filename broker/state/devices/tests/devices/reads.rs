@@ -22,7 +22,7 @@ struct Counting {
 }
 
 impl Counting {
-    /// Puts one under a hub.
+    /// Gives a hub a counting store.
     fn under(hub: &mut Hub) -> Arc<Counting> {
         let store = Arc::new(Counting {
             inner: hub.store.clone(),
@@ -118,7 +118,7 @@ fn only_the_first_activity_time_reads_the_identity() {
     assert_eq!(hub.query().last_message_ms(&a).unwrap(), START + 3);
 }
 
-/// A device without commands costs nothing, whoever comes behind it by name.
+/// Reading an empty queue reads no rows of the next device in key order.
 #[test]
 fn a_neighbours_commands_are_not_read() {
     let mut hub = Hub::with(&["a", "b"]);
@@ -136,10 +136,10 @@ fn a_neighbours_commands_are_not_read() {
     assert!(store.read() <= 1);
 }
 
-/// A page of identities has sessions and counts of commands in one pass each: only twins, which may be large, are looked
-/// up. It says the same as asking for each.
+/// Only twins, which may be large, are looked up one by one. The result equals that of reading each identity
+/// separately.
 #[test]
-fn a_page_is_read_side_by_side() {
+fn a_page_reads_sessions_and_counts_in_one_pass() {
     let names: Vec<String> = (0..40).map(|number| format!("d{number:02}")).collect();
     let mut hub = Hub::with(&names.iter().map(String::as_str).collect::<Vec<_>>());
     for name in names.iter().step_by(3) {
@@ -161,7 +161,7 @@ fn a_page_is_read_side_by_side() {
     }
 }
 
-/// A device that drains its queue has each command read a few times at the most, not all with each.
+/// Draining a queue reads each message only a few times, and not the whole queue for each message.
 #[test]
 fn a_long_queue_is_drained_in_one_pass() {
     let mut hub = Hub::with(&["a"]);
@@ -178,7 +178,7 @@ fn a_long_queue_is_drained_in_one_pass() {
     assert!(store.read() <= 50);
 }
 
-/// Many identities that go in one entry have all feedback read once, and lose their own only.
+/// An entry that deletes many identities reads all feedback once, and deletes only their feedback.
 #[test]
 fn deleting_many_reads_feedback_once() {
     let names = ["a", "b", "c", "d", "e"];

@@ -1,4 +1,4 @@
-//! Identities: P10 (compare-and-set by etag) and what comes and goes with them.
+//! The identity registry: compare-and-set by ETag (P10), and the state that is created and deleted with an identity.
 
 use bytes::Bytes;
 use fleetline_devices::*;
@@ -20,9 +20,9 @@ fn spec(edge: bool) -> DeviceSpec {
     DeviceSpec { edge, ..DeviceSpec::default() }
 }
 
-/// Every condition of a put against an identity that is there, and one that isn't.
+/// Covers every condition, for an existing and a missing identity.
 #[test]
-fn conditions_of_put() {
+fn a_put_checks_its_condition() {
     use ErrorCode as E;
     let table = [
         (Condition::absent(), Ok(1), Err((E::DeviceAlreadyExists, E::ModuleAlreadyExistsOnDevice))),
@@ -70,10 +70,9 @@ fn conditions_of_put() {
     }
 }
 
-/// Delete is a compare-and-set too, and takes everything of the identity with it; its modules, and not a
-/// device whose id begins alike.
+/// A deletion is a compare-and-set too. It removes the device's modules, but not a device whose ID has the same prefix.
 #[test]
-fn delete_takes_all() {
+fn a_deletion_removes_all_rows_of_the_identity() {
     let mut hub = Hub::with(&["d", "dd"]);
     hub.refused(delete(DeviceKey::device("x"), Condition::any()), ErrorCode::DeviceNotFound);
     hub.refused(delete(d(), Condition::tag(2)), ErrorCode::PreconditionFailed);
@@ -103,14 +102,14 @@ fn delete_takes_all() {
     assert_eq!(kinds, [fleetline_state::KeyKind::Fence]);
     assert_eq!((hub.state.head().feedback, hub.state.head().devices, hub.state.head().connected), (1, 1, 1));
     assert_eq!(hub.query().command_count(&DeviceKey::device("dd")).unwrap(), 1);
-    // A later identity of that name has none of it, and another generation.
+    // A later identity with the same ID inherits nothing, and has another generation.
     hub.ok(put(d(), Condition::absent()));
     assert_eq!(hub.query().session(&d()).unwrap(), None);
     assert_eq!(hub.query().command_count(&d()).unwrap(), 0);
     assert_eq!(hub.query().modules("d").unwrap(), []);
 }
 
-/// Two identities of one name never share a generation, when the clock stands still as well.
+/// Two identities with the same ID never share a generation, even if the clock doesn't advance.
 #[test]
 fn generations_differ() {
     let mut hub = Hub::with(&["d"]);
@@ -122,10 +121,10 @@ fn generations_differ() {
     assert_ne!(hub.device(&d()).generation, first);
 }
 
-/// Making an Edge device also makes `$edgeAgent` and `$edgeHub`; they can't be made or removed alone,
-/// and go with the device. A device that becomes one gets them then.
+/// `$edgeAgent` and `$edgeHub` are created when a device becomes an Edge device, and are deleted with it. They can't be
+/// created or deleted separately.
 #[test]
-fn edge_devices() {
+fn edge_devices_get_system_modules() {
     let agent = DeviceKey::module("d", "$edgeAgent");
     let names = |hub: &Hub| -> Vec<_> {
         hub.query().modules("d").unwrap().into_iter().map(|row| row.key.module).collect()
@@ -152,8 +151,7 @@ fn edge_devices() {
     assert_eq!(names(&hub), ["$edgeAgent", "$edgeHub"]);
 }
 
-/// A device has fifty modules; the fifty-first is refused, one that is there is changed still, and room
-/// comes back.
+/// A device can have 50 modules. At the limit, an existing module can still be updated, and a deletion makes room.
 #[test]
 fn modules_are_bounded() {
     let mut hub = Hub::new();
@@ -170,7 +168,7 @@ fn modules_are_bounded() {
     assert_eq!(hub.query().modules("d").unwrap().len(), 50);
 }
 
-/// Ids are checked: an empty one, one with a zero byte (it would look like a module), one too long.
+/// An ID is refused if it is empty, too long, or contains a zero byte, which would make it look like a module.
 #[test]
 fn ids_are_checked() {
     let mut hub = Hub::with(&["d"]);
@@ -184,9 +182,10 @@ fn ids_are_checked() {
     hub.ok(put(DeviceKey::device("x".repeat(128)), Condition::absent()));
 }
 
-/// Empty keys keep what is there; without any, the drawn ones are taken. Other kinds hold no keys.
+/// Empty keys keep the stored keys. Without stored keys, the generated keys are used. Other authentication types store
+/// no keys.
 #[test]
-fn keys_are_kept_or_drawn() {
+fn keys_are_kept_or_generated() {
     let mut hub = Hub::with(&["d"]);
     let keys = |hub: &Hub| {
         let auth = hub.device(&d()).spec.auth;
@@ -199,7 +198,7 @@ fn keys_are_kept_or_drawn() {
     let before = hub.device(&d()).auth_version;
     hub.ok(with(auth("", "")));
     assert_eq!(keys(&hub), ("YQ==".to_owned(), "ZHJhd24y".to_owned()));
-    assert_eq!(hub.device(&d()).auth_version, before, "nothing changed of what it proves itself with");
+    assert_eq!(hub.device(&d()).auth_version, before, "the credentials are unchanged");
     let thumbprint = AuthRow {
         kind: AuthKind::SelfSigned as i32,
         primary_thumbprint: "AB".into(),
@@ -214,10 +213,10 @@ fn keys_are_kept_or_drawn() {
     hub.refused(with(AuthRow { kind: 77, ..AuthRow::default() }), ErrorCode::ArgumentInvalid);
 }
 
-/// A new identity brings tags and desired properties; what is wrong in them makes none. A change of an
-/// identity leaves its twin alone.
+/// A creation can set tags and desired properties, and fails if they are invalid. An update of an identity doesn't
+/// change its twin.
 #[test]
-fn first_twin() {
+fn a_new_identity_gets_its_initial_twin() {
     let mut hub = Hub::new();
     let with = |tags: &str, desired: &str, condition| {
         let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
@@ -256,7 +255,7 @@ fn lifecycle_events_have_the_status_from_its_feature_level_on() {
 
 /// Modules have the operations of devices with a module id; the body is the twin.
 #[test]
-fn lifecycle_events() {
+fn creations_and_deletions_emit_lifecycle_events() {
     let mut hub = Hub::with(&["d"]);
     hub.ok(put(m(), Condition::absent()));
     hub.ok(put(m(), Condition::any()));
@@ -279,9 +278,9 @@ fn lifecycle_events() {
     assert_eq!(json(&events[2].body)["moduleId"], "m");
 }
 
-/// A status changes when it changes, not with every put; counted once.
+/// A put that repeats the status doesn't count as a status change.
 #[test]
-fn status() {
+fn only_a_status_change_is_recorded_and_counted() {
     let mut hub = Hub::with(&["d", "e"]);
     hub.now += 5;
     hub.ok(put(d(), Condition::any()));
@@ -301,10 +300,9 @@ fn status() {
     assert_eq!((hub.state.head().devices, hub.state.head().disabled), (2, 0));
 }
 
-/// Several changes of one entry are answered one by one; one that fails keeps nobody else back. They have
-/// numbers of their own: no two sessions share an epoch.
+/// A failed change doesn't block the other changes. Each change has its own number, so no two sessions share an epoch.
 #[test]
-fn bulk() {
+fn each_change_of_a_bulk_has_its_own_reply() {
     let mut hub = Hub::new();
     let keys = [d(), DeviceKey::device("e")];
     let item = |op| BulkItem { op: Some(op) };
@@ -327,9 +325,9 @@ fn bulk() {
     hub.refused(Op::Bulk(Bulk { ops: many }), ErrorCode::MessageTooLarge);
 }
 
-/// Pages of identities: all of them once, in order, modules behind their device.
+/// Each identity is listed once, in order, and modules follow their device.
 #[test]
-fn pages() {
+fn identities_are_listed_in_pages() {
     let mut hub = Hub::with(&["a", "b", "d"]);
     hub.ok(put(m(), Condition::absent()));
     let mut found = Vec::new();

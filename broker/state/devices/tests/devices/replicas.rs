@@ -1,6 +1,5 @@
-//! Two replicas that end their rounds at different places, one of them restarted repeatedly: equal
-//! replies, rows and effects. (That a refusal changes nothing and that the head counts what is there is
-//! checked around every entry by `kit`.)
+//! Two replicas must have equal replies, rows and effects, although their rounds end at different entries and one of
+//! them restarts repeatedly. `kit` checks the invariants of each single entry.
 
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::*;
@@ -13,7 +12,7 @@ use crate::integration::firmware_model::firmware_step;
 use crate::integration::fleet_steps::fleet_step;
 use crate::integration::kit::*;
 use crate::integration::moves::move_step;
-use crate::integration::steps::{Step, furnished, resolve, step};
+use crate::integration::steps::{Step, resolve, step, with_setup};
 
 /// An entry of the log.
 #[derive(Clone, Debug)]
@@ -71,7 +70,7 @@ impl Replica {
         self.store.write(std::mem::take(&mut self.pending)).unwrap();
         self.stored = self.applied;
         self.discards.extend(self.state.take_discards());
-        // How often it is said that the outbox has something depends on the rounds.
+        // The number of outbox notifications depends on the rounds.
         self.effects.extend(self.state.published().into_iter().filter(|effect| *effect != Effect::Outbox));
         check_head(&self.store);
     }
@@ -143,22 +142,22 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn agree(steps in furnished(step(), 120), rounds in prop::collection::vec(any::<u8>(), 136)) {
+    fn replicas_agree(steps in with_setup(step(), 120), rounds in prop::collection::vec(any::<u8>(), 136)) {
         run(1, &steps, &rounds);
     }
 
     #[test]
-    fn agree_at_level_3(steps in furnished(fleet_step(), 60), rounds in prop::collection::vec(any::<u8>(), 76)) {
+    fn replicas_agree_at_level_3(steps in with_setup(fleet_step(), 60), rounds in prop::collection::vec(any::<u8>(), 76)) {
         run(Feature::Fleet.level(), &steps, &rounds);
     }
 
     #[test]
-    fn agree_on_moves(steps in furnished(move_step(), 60), rounds in prop::collection::vec(any::<u8>(), 76)) {
+    fn replicas_agree_on_moves(steps in with_setup(move_step(), 60), rounds in prop::collection::vec(any::<u8>(), 76)) {
         run(Feature::DeviceMoves.level(), &steps, &rounds);
     }
 
     #[test]
-    fn agree_on_firmware(steps in furnished(firmware_step(), 40), rounds in prop::collection::vec(any::<u8>(), 56)) {
+    fn replicas_agree_on_firmware(steps in with_setup(firmware_step(), 40), rounds in prop::collection::vec(any::<u8>(), 56)) {
         run(Feature::RolloutOperations.level(), &steps, &rounds);
     }
 }

@@ -1,5 +1,5 @@
-//! Sessions: P12 (at most one a device, nothing of the old one behind the new one, one will an end) and what
-//! outlives a connection.
+//! Sessions (P12): at most one per device, no records of an old session after those of its successor, and one will per
+//! disconnect. Also covers the state that outlives a connection.
 
 use bytes::Bytes;
 use fleetline_devices::*;
@@ -33,9 +33,9 @@ fn filters(session: &SessionRow) -> Vec<(&str, u32)> {
     session.subscriptions.iter().map(|row| (row.filter.as_str(), row.qos)).collect()
 }
 
-/// Only who may, with the credentials that are: no device, another version, a disabled one.
+/// A login is refused for a missing identity, another version of the credentials, and a disabled identity.
 #[test]
-fn who_may_open() {
+fn opening_a_session_needs_current_credentials() {
     let mut hub = Hub::with(&["d"]);
     let m = DeviceKey::module("d", "m");
     hub.refused(open(&DeviceKey::device("x"), 0, place(1, 1)), ErrorCode::DeviceNotFound);
@@ -51,7 +51,7 @@ fn who_may_open() {
         hub.refused(open(&key, hub.auth(&key), place(1, 1)), ErrorCode::DeviceDisabled);
     }
     hub.ok(disable(d(), false));
-    // The proof of before counts no more, the module's neither.
+    // The earlier credential check is no longer valid, for the device or its module.
     hub.refused(open(&d(), version, place(1, 1)), ErrorCode::ServerBusy);
     hub.refused(open(&m, of_module, place(1, 1)), ErrorCode::ServerBusy);
     hub.open(&d(), place(1, 1));
@@ -59,9 +59,10 @@ fn who_may_open() {
     assert_eq!(hub.state.head().connected, 1, "modules aren't counted");
 }
 
-/// A new connection ends the old one: its gateway is told, its epoch is worth nothing, and the counter stays.
+/// The previous session's gateway is notified, its epoch becomes invalid, and the count of connected devices is
+/// unchanged.
 #[test]
-fn takeover() {
+fn a_takeover_ends_the_previous_session() {
     let mut hub = Hub::with(&["d"]);
     let first = hub.open(&d(), place(1, 7)).session;
     assert!(!hub.effects.iter().any(|effect| matches!(effect, Effect::Wake { .. })));
@@ -85,10 +86,10 @@ fn takeover() {
     assert!(number(&events[0]) < number(&events[1]) && number(&events[0]).len() == 64);
 }
 
-/// A connection that is closed may have left records in its gateway: one at another gateway fences them, one
-/// at the same comes behind them by itself.
+/// A closed connection may have left records in its gateway. A login at another gateway fences them. At the same
+/// gateway, the new records follow them anyway.
 #[test]
-fn fences_what_a_closed_connection_left() {
+fn a_login_at_another_gateway_fences_a_closed_connection() {
     for (next, fences) in
         [(place(1, 2), 0), (place(2, 2), 1), (ConnectionPlace { incarnation: 2, ..place(1, 2) }, 1)]
     {
@@ -123,10 +124,9 @@ fn closing_the_session_of_a_lost_node_fences_its_connection() {
     assert!(hub.open(&d(), place(1, 2)).session.epoch > fence.index);
 }
 
-/// A will once for each end that isn't graceful: broken connection and takeover, not good-bye, nor when the
-/// right to send is gone, nor again.
+/// A broken connection and a takeover publish the will. A graceful disconnect, a revocation and a repeated close don't.
 #[test]
-fn wills() {
+fn a_will_is_published_once_per_ungraceful_disconnect() {
     let mut hub = Hub::with(&["d"]);
     let session = hub.ok(opening(&hub, |open| open.will = will("gone"))).opened.unwrap().session;
     hub.events();
@@ -158,10 +158,9 @@ fn wills() {
     assert_eq!(hub.event_names(), ["deviceDisconnected d"]);
 }
 
-/// Subscriptions: added, changed, removed; of one filter there is one; they outlive the connection unless it
-/// is clean, and are not asked for when the next begins fresh.
+/// Subscriptions can be added, replaced and removed, and each filter has at most one. A fresh start discards them.
 #[test]
-fn subscriptions() {
+fn subscriptions_persist_unless_the_session_is_clean() {
     for (clean, fresh, kept) in
         [(false, false, true), (true, false, false), (false, true, false), (true, true, false)]
     {
@@ -183,7 +182,7 @@ fn subscriptions() {
     }
 }
 
-/// A session has sixteen subscriptions; more are refused and leave the others.
+/// A session can have 16 subscriptions. Further subscriptions are refused, and the existing ones are kept.
 #[test]
 fn subscriptions_are_bounded() {
     let mut hub = Hub::with(&["d"]);
@@ -201,20 +200,24 @@ fn subscriptions_are_bounded() {
 
 /// Opening a session returns the version from which desired changes are delivered, and stores the model.
 #[test]
-fn opened() {
+fn opening_returns_the_desired_version_and_stores_the_model() {
     let mut hub = Hub::with(&["d"]);
     hub.ok(desired(&d(), r#"{"a":1}"#, Condition::any()));
     let opened = hub.ok(opening(&hub, |open| open.model_id = "dtmi:x;1".into())).opened.unwrap();
     assert_eq!(opened.desired_version, 2);
     assert_eq!(hub.query().twin(&d()).unwrap().unwrap().model_id, "dtmi:x;1");
-    assert_eq!(hub.query().twin(&d()).unwrap().unwrap().version, 2, "a model is no change of the twin");
+    assert_eq!(
+        hub.query().twin(&d()).unwrap().unwrap().version,
+        2,
+        "announcing a model doesn't change the twin"
+    );
     hub.ok(opening(&hub, |_| {}));
     assert_eq!(hub.query().twin(&d()).unwrap().unwrap().model_id, "dtmi:x;1");
 }
 
-/// Pages of connected sessions leave out those that aren't.
+/// Pages of connected sessions omit disconnected sessions.
 #[test]
-fn connected() {
+fn only_connected_sessions_are_listed() {
     let mut hub = Hub::with(&["a", "b", "c", "d"]);
     for id in ["a", "b", "c"] {
         let key = DeviceKey::device(id);
@@ -236,10 +239,10 @@ fn connected() {
     assert_eq!(found, ["a", "c"]);
 }
 
-/// A session that is kept for some time is there until then, as its CONNECT or its DISCONNECT said last; one that says
-/// nothing is kept for ever, and so is one whose connection lives.
+/// The last interval from CONNECT or DISCONNECT applies. A session without an interval never expires, and neither does
+/// a connected session.
 #[test]
-fn expiry() {
+fn a_session_expires_after_its_interval() {
     const FOR_EVER: u64 = 1 << 40;
     let table = [
         (0, None, FOR_EVER, true),
@@ -274,5 +277,5 @@ fn expiry() {
     let mut hub = Hub::with(&["d"]);
     hub.ok(opening(&hub, |open| open.expiry_secs = 1));
     hub.now += 10_000;
-    assert!(hub.open(&d(), place(1, 2)).present, "a takeover of a living connection");
+    assert!(hub.open(&d(), place(1, 2)).present, "a takeover of a live connection");
 }

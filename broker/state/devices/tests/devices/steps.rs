@@ -1,4 +1,5 @@
-//! Random commands that mean something: a step is a few numbers, which become a command by what is there.
+//! Generates meaningful random commands. A step is a few numbers, which are resolved to a command against the current
+//! state.
 
 use bytes::Bytes;
 use fleetline_devices::*;
@@ -12,8 +13,8 @@ use crate::integration::kit::*;
 /// An operation, its target and its arguments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Step {
-    pub(crate) what: What,
-    pub(crate) who: usize,
+    pub(crate) action: StepKind,
+    pub(crate) target: usize,
     pub(crate) a: u8,
     pub(crate) b: u8,
     /// The clock's change before the step. Another leader's clock may be behind.
@@ -21,7 +22,7 @@ pub(crate) struct Step {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum StepKind {
     Put,
     Delete,
     PatchTwin,
@@ -50,10 +51,10 @@ pub(crate) enum What {
     Firmware,
 }
 
-use What::*;
+use StepKind::*;
 
-/// Most of these are often refused when they are rare.
-const WEIGHTED: [What; 50] = [
+/// The weights of the operations. Most operations are usually refused if they are rare.
+const WEIGHTED: [StepKind; 50] = [
     PutDocument,
     PutDocument,
     Emit,
@@ -106,30 +107,30 @@ const WEIGHTED: [What; 50] = [
     FinishUpload,
 ];
 
-/// Steps but no [`Bulk`].
+/// Any step except [`Bulk`].
 pub(crate) fn single() -> impl Strategy<Value = Step> {
     let clock = prop_oneof![
         30 => Just(0), 30 => 1i64..50, 2 => Just(60_000), 1 => 1_000_000i64..4_000_000, 2 => -5000i64..0
     ];
     (prop::sample::select(&WEIGHTED[..]), 0usize..8, any::<u8>(), any::<u8>(), clock)
-        .prop_map(|(what, who, a, b, clock)| Step { what, who, a, b, clock })
+        .prop_map(|(action, target, a, b, clock)| Step { action, target, a, b, clock })
 }
 
-/// Steps that begin with making all that they are about.
-pub(crate) fn furnished(step: impl Strategy<Value = Step>, most: usize) -> impl Strategy<Value = Vec<Step>> {
+/// Random steps, preceded by steps that create the identities, sessions, messages and locks that they use.
+pub(crate) fn with_setup(step: impl Strategy<Value = Step>, most: usize) -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..most).prop_map(|steps| {
-        let step = |what, who| Step { what, who, a: 32, b: 96, clock: 0 };
-        let made =
-            [0, 4, 5, 7].map(|who| [step(Put, who), step(Open, who), step(Send, who), step(Lock, who)]);
+        let step = |action, target| Step { action, target, a: 32, b: 96, clock: 0 };
+        let made = [0, 4, 5, 7]
+            .map(|target| [step(Put, target), step(Open, target), step(Send, target), step(Lock, target)]);
         made.into_iter().flatten().chain(steps).collect()
     })
 }
 
 /// Any step.
 pub(crate) fn step() -> impl Strategy<Value = Step> {
-    let bulk = (0usize..8, any::<u8>(), any::<u8>()).prop_map(|(who, a, b)| Step {
-        what: Bulk,
-        who,
+    let bulk = (0usize..8, any::<u8>(), any::<u8>()).prop_map(|(target, a, b)| Step {
+        action: Bulk,
+        target,
         a,
         b,
         clock: 1,
@@ -137,7 +138,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
     prop_oneof![30 => single(), 2 => bulk]
 }
 
-pub(crate) fn who(number: usize) -> DeviceKey {
+pub(crate) fn target_key(number: usize) -> DeviceKey {
     match number {
         0..4 => DeviceKey::device("d0"),
         4 => DeviceKey::device("d1"),
@@ -150,8 +151,8 @@ pub(crate) fn who(number: usize) -> DeviceKey {
 pub(crate) fn resolve(hub: &mut Hub, step: &Step) -> Op {
     hub.now = hub.now.saturating_add_signed(step.clock);
     let Step { a, b, .. } = *step;
-    let key = who(step.who);
-    match step.what {
+    let key = target_key(step.target);
+    match step.action {
         Put => put_op(hub, key, a, b),
         Delete => delete(
             key.clone(),
@@ -188,14 +189,14 @@ pub(crate) fn resolve(hub: &mut Hub, step: &Step) -> Op {
             let token = if a == 0 { String::new() } else { format!("t{}", hub.index) };
             lock(&key, auth_version(hub, &key, b), &token)
         }
-        Settle => settle(&key, auth_version(hub, &key, b), &token(hub, &key, a), how(a)),
+        Settle => settle(&key, auth_version(hub, &key, b), &token(hub, &key, a), settlement(a)),
         SettleInSession => {
             let all = all_commands(hub, &key);
             let sequence = all.get(usize::from(a) % 4).map_or(u64::from(a), |row| row.sequence);
-            settle_in_session(&key, epoch(hub, &key, b), sequence, how(a / 4))
+            settle_in_session(&key, epoch(hub, &key, b), sequence, settlement(a / 4))
         }
         Purge => Op::PurgeCommands(PurgeCommands { key }),
-        Expire => Op::ExpireCommands(ExpireCommands { keys: (3..8).map(who).collect() }),
+        Expire => Op::ExpireCommands(ExpireCommands { keys: (3..8).map(target_key).collect() }),
         LockFeedback => Op::LockFeedback(fleetline_devices::LockFeedback {
             token: format!("f{}", hub.index),
             lock_ms: 100 * u64::from(a),
@@ -204,7 +205,7 @@ pub(crate) fn resolve(hub: &mut Hub, step: &Step) -> Op {
             let rows = rows::<FeedbackRow>(hub, KeyKind::Feedback, b"");
             let tokens: Vec<_> = rows.iter().filter(|row| !row.lock_token.is_empty()).collect();
             let token = tokens.get(usize::from(b % 3)).map_or(String::new(), |row| row.lock_token.clone());
-            Op::SettleFeedback(fleetline_devices::SettleFeedback { token, settle: how(a) as i32 })
+            Op::SettleFeedback(fleetline_devices::SettleFeedback { token, settle: settlement(a) as i32 })
         }
         BeginUpload => {
             let upload = UploadRow {
@@ -242,9 +243,14 @@ pub(crate) fn resolve(hub: &mut Hub, step: &Step) -> Op {
         Firmware => crate::integration::firmware_model::firmware_op(step),
         Bulk => {
             let items = WEIGHTED.iter().cycle().skip(usize::from(a)).step_by(7).take(1 + usize::from(b % 6));
-            let ops = items.enumerate().map(|(n, what)| {
-                let step =
-                    Step { what: *what, who: (step.who + n) % 8, a: a.rotate_left(n as u32), b, clock: 0 };
+            let ops = items.enumerate().map(|(n, action)| {
+                let step = Step {
+                    action: *action,
+                    target: (step.target + n) % 8,
+                    a: a.rotate_left(n as u32),
+                    b,
+                    clock: 0,
+                };
                 BulkItem { op: Some(resolve(hub, &step)) }
             });
             Op::Bulk(fleetline_devices::Bulk { ops: ops.collect() })
@@ -324,7 +330,7 @@ fn condition(a: u8, current: u64) -> Condition {
     }
 }
 
-/// Documents that meet each other, one of them wrong.
+/// Documents with overlapping properties. One of them is invalid.
 pub(crate) fn document(number: u8) -> &'static str {
     let table = [
         "{}",
@@ -339,7 +345,7 @@ pub(crate) fn document(number: u8) -> &'static str {
     table[usize::from(number) % table.len()]
 }
 
-fn how(a: u8) -> fleetline_devices::Settle {
+fn settlement(a: u8) -> fleetline_devices::Settle {
     use fleetline_devices::Settle::*;
     [Complete, Reject, Abandon, Abandon][usize::from(a % 4)]
 }
@@ -368,14 +374,14 @@ pub(crate) fn all_commands(hub: &Hub, key: &DeviceKey) -> Vec<CommandRow> {
     rows(hub, KeyKind::Command, &key.numbered_prefix())
 }
 
-/// The rows of a kind whose keys begin so.
+/// The rows of a kind whose keys have this prefix.
 pub(crate) fn rows<M: Message + Default>(hub: &Hub, kind: KeyKind, prefix: &[u8]) -> Vec<M> {
     let rows = hub.store.rows();
     let own = rows.iter().filter(|(row, _)| row.kind == kind && row.key.starts_with(prefix));
     own.map(|(_, value)| M::decode(value.as_ref()).unwrap()).collect()
 }
 
-/// Each kind of step is accepted often enough, and refused, to show something.
+/// Each kind of step is accepted and refused often enough to make the property tests meaningful.
 #[test]
 fn steps_are_accepted_and_refused() {
     use proptest::strategy::ValueTree;
@@ -385,15 +391,15 @@ fn steps_are_accepted_and_refused() {
     let mut counts = std::collections::BTreeMap::<String, [u32; 2]>::new();
     for _ in 0..300 {
         let mut hub = Hub::new();
-        for step in furnished(step(), 100).new_tree(&mut runner).unwrap().current() {
+        for step in with_setup(step(), 100).new_tree(&mut runner).unwrap().current() {
             let op = resolve(&mut hub, &step);
             let refused = hub.apply(op).error.is_some();
-            counts.entry(format!("{:?}", step.what)).or_default()[usize::from(refused)] += 1;
+            counts.entry(format!("{:?}", step.action)).or_default()[usize::from(refused)] += 1;
         }
     }
-    for (what, [accepted, refused]) in &counts {
-        let never_refused = ["Bulk", "Emit", "Expire", "LockFeedback"].contains(&what.as_str());
-        assert!(*accepted > 10 && (*refused > 5 || never_refused), "{what}: {counts:?}");
+    for (action, [accepted, refused]) in &counts {
+        let never_refused = ["Bulk", "Emit", "Expire", "LockFeedback"].contains(&action.as_str());
+        assert!(*accepted > 10 && (*refused > 5 || never_refused), "{action}: {counts:?}");
     }
     assert_eq!(counts.len(), 20, "{counts:?}");
 }

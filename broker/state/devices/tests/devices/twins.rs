@@ -1,4 +1,4 @@
-//! Twins: P9 (versions, compare-and-set) and what subscribers are handed.
+//! Twins: versions and compare-and-set (P9), and the changes that subscribers receive.
 
 use bytes::Bytes;
 use fleetline_devices::*;
@@ -27,10 +27,10 @@ fn document(section: &[u8]) -> (u64, Value) {
     (section.version, Value::Object(section.document))
 }
 
-/// Each accepted change of tags or desired adds one to the version; each of desired adds one to its own.
-/// Null deletes, a replacement replaces what is given and nothing else.
+/// A change of tags or desired properties increments the twin's version. A change of desired properties also increments
+/// their own version. Null deletes a property, and a replacement replaces only the given parts.
 #[test]
-fn versions() {
+fn changes_increment_the_twin_versions() {
     let mut hub = Hub::with(&["d"]);
     let table = [
         (r#"{"t":1}"#, "", false, json!({"t": 1}), (1, json!({}))),
@@ -50,9 +50,9 @@ fn versions() {
     }
 }
 
-/// If-Match is a compare-and-set on the twin's version; a refusal says which it is.
+/// If-Match is a compare-and-set on the twin's version. A refusal reports the current version.
 #[test]
-fn if_match() {
+fn if_match_compares_the_twin_version() {
     let mut hub = Hub::with(&["d"]);
     hub.refused(desired(&DeviceKey::device("x"), "{}", Condition::any()), ErrorCode::DeviceNotFound);
     for wrong in [0, 2] {
@@ -70,7 +70,7 @@ fn if_match() {
 
 /// Invalid documents are refused, and change nothing.
 #[test]
-fn refusals() {
+fn invalid_documents_are_refused() {
     let mut hub = Hub::with(&["d"]);
     let epoch = hub.open(&d(), place(1, 1)).session.epoch;
     let deep = format!("{}1{}", r#"{"a":"#.repeat(12), "}".repeat(12));
@@ -96,7 +96,7 @@ fn refusals() {
             assert!(reply.error.is_some(), "{op:?}");
         }
     }
-    // One wrong half refuses the other.
+    // If one part is invalid, the whole change is refused.
     let reply = hub.apply(patch(r#"{"t":1}"#, "[]", false));
     assert!(reply.error.is_some() && json(&twin(&hub).tags) == json!({}));
     let part = |n: usize| format!(r#"{{"k{n}":"{}"}}"#, "x".repeat(4000));
@@ -108,9 +108,9 @@ fn refusals() {
     assert_eq!(twin(&hub).version, 9);
 }
 
-/// A device's change counts on reported's own version, with a condition when it gives one.
+/// A device's change increments the version of the reported properties, and can have a condition on that version.
 #[test]
-fn reported_properties() {
+fn reported_properties_have_their_own_version() {
     let mut hub = Hub::with(&["d"]);
     let epoch = hub.open(&d(), place(1, 1)).session.epoch;
     assert_eq!(hub.ok(reported(&d(), epoch, r#"{"t":20}"#, 0)).number, 2);
@@ -145,11 +145,11 @@ fn reports_raise_the_version_but_not_the_etag_from_level_4() {
     assert_eq!(hex(&stored), "4005");
 }
 
-/// The last eight desired changes are kept, each with the version that it led to, without what only the hub
-/// sets; large ones make room earlier. A subscriber at version v goes on with v+1, v+2 without a hole, or is
-/// told nothing at all.
+/// The last eight changes are kept with their resulting versions, and without the fields that only the hub sets. Large
+/// changes evict older changes sooner. A subscriber at version v gets v+1, v+2 and so on without a gap, or gets no
+/// changes.
 #[test]
-fn recent_changes() {
+fn recent_desired_changes_are_kept() {
     let mut hub = Hub::with(&["d"]);
     hub.ok(patch("", r#"{"a":0,"$version":77,"$metadata":{"$lastUpdated":"x"}}"#, false));
     assert_eq!(twin(&hub).recent[0].patch, r#"{"a":0}"#);
@@ -186,9 +186,10 @@ fn a_replacement_has_its_removals_from_level_4() {
     }
 }
 
-/// A connected device is woken for desired, not for tags or reported, and not when gone.
+/// A connected device is notified of desired properties, but not of tags or reported properties. A disconnected device
+/// is not notified.
 #[test]
-fn wakes() {
+fn only_desired_changes_notify_the_session() {
     let mut hub = Hub::with(&["d"]);
     let woken = |hub: &Hub| {
         hub.effects.iter().any(|effect| matches!(effect, Effect::Wake { wake: Wake::Desired, .. }))
@@ -208,10 +209,9 @@ fn wakes() {
     assert!(!woken(&hub));
 }
 
-/// Events of twins: changed parts only, with `$metadata` of what changed and `$version`; whole after a
-/// replacement.
+/// An event has the changed parts with their `$metadata` and `$version`. After a replacement, it has the whole twin.
 #[test]
-fn events() {
+fn twin_events_contain_the_changed_parts() {
     let mut hub = Hub::with(&["d"]);
     hub.ok(patch(r#"{"keep":1}"#, r#"{"keep":{"x":1,"y":2}}"#, false));
     let epoch = hub.open(&d(), place(1, 1)).session.epoch;

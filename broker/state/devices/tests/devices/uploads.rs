@@ -1,4 +1,4 @@
-//! File uploads: only those that were begun end, once, and ten are open at the most.
+//! File uploads: only a started upload can finish, it finishes once, and at most ten are open.
 
 use bytes::Bytes;
 use fleetline_devices::level_limits::{TEXT_BYTES_MAX, UPLOADS_MAX};
@@ -22,9 +22,9 @@ fn finish(auth_version: u64, id: &str, body: &'static str) -> Op {
     Op::FinishUpload(FinishUpload { key: d(), auth_version, correlation_id: id.into(), event })
 }
 
-/// Begun, ended, gone; the event comes with the end when there is one.
+/// Finishing an upload removes it, and emits its notification if there is one.
 #[test]
-fn begun_and_ended() {
+fn a_started_upload_finishes_once() {
     let mut hub = Hub::with(&["d"]);
     let auth = hub.auth(&d());
     hub.events();
@@ -41,9 +41,9 @@ fn begun_and_ended() {
     hub.refused(begin(auth, &"x".repeat(TEXT_BYTES_MAX + 1), START + 10), ErrorCode::ArgumentInvalid);
 }
 
-/// Whose proof is old, or who is disabled, neither begins nor ends one.
+/// An identity that is disabled or has outdated credentials can neither start nor finish an upload.
 #[test]
-fn not_entitled() {
+fn uploads_need_current_credentials() {
     let mut hub = Hub::with(&["d"]);
     let auth = hub.auth(&d());
     hub.ok(begin(auth, "u", START + 10));
@@ -55,9 +55,9 @@ fn not_entitled() {
     hub.refused(finish(auth, "u", ""), ErrorCode::DeviceDisabled);
 }
 
-/// Ten at once; those that are too old make room, and can't be ended whether or not their row is there.
+/// Ten uploads can be open. An expired upload makes room, and can't be finished even if its row still exists.
 #[test]
-fn bounded() {
+fn open_uploads_are_limited() {
     let mut hub = Hub::with(&["d"]);
     let auth = hub.auth(&d());
     for n in 0..UPLOADS_MAX {
