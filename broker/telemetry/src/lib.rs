@@ -139,9 +139,9 @@ pub fn init_instance(
 fn install(level: &str, format: LogFormat, exports: &Exports, spans: &'static str) -> Result<(), String> {
     let parsed = fleetline_values::tracing_filter(level);
     // The libraries' info lines are of no use to operators. openraft warns hundreds of times per second about a peer that is
-    // down, which the node itself reports once.
-    let directives =
-        format!("openraft=error,quinn=warn,rustls=warn,{FILTER_TARGET}=warn,{}", with_fronts(&parsed));
+    // down, which the node itself reports once. `raft_inner` logs the errors that it returns, also during a normal shutdown.
+    let libraries = "openraft=error,openraft::raft::raft_inner=off,quinn=warn,rustls=warn";
+    let directives = format!("{libraries},{FILTER_TARGET}=warn,{}", with_fronts(&parsed));
     let filter = || EnvFilter::try_new(&directives).map_err(|error| format!("log_level = {level}: {error}"));
     let colours =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -246,6 +246,8 @@ mod tests {
         init_logs("info", LogFormat::Text).unwrap();
         assert!(tracing::debug_span!("one").is_disabled());
         assert!(tracing::info_span!(target: "openraft", "one").is_disabled());
+        assert!(tracing::event_enabled!(target: "openraft::core", tracing::Level::ERROR));
+        assert!(!tracing::event_enabled!(target: "openraft::raft::raft_inner", tracing::Level::ERROR));
         assert!(
             tracing::event_enabled!(tracing::Level::INFO) && !tracing::event_enabled!(tracing::Level::DEBUG)
         );
