@@ -261,7 +261,8 @@ impl Health {
         found.extend(self.short_keys.findings(&self.control, this));
         found.extend(self.cluster_key.finding());
         found.extend(self.readiness.finding());
-        found.extend(self.readiness.advertised.finding(this));
+        let conditions = self.readiness.conditions.current();
+        found.extend(self.readiness.advertised.findings(this, &conditions.wrong_addresses, &state));
         found.extend(self.readiness.two_hubs.findings());
         let displaced: Vec<_> = found.iter().filter_map(Finding::displaced_node).collect();
         found.retain(|finding| !finding.calls_down(&displaced));
@@ -269,13 +270,7 @@ impl Health {
         let nodes = &self.readiness.conditions;
         let groups = self.driver.groups().into_iter().filter(|group| group.is_leader());
         let voters: Vec<Vec<_>> = groups.map(|group| group.status().voters.into_iter().collect()).collect();
-        crate::health::leadership::add_findings(
-            &mut found,
-            &nodes.current(),
-            this,
-            &nodes.members(),
-            &voters,
-        );
+        crate::health::leadership::add_findings(&mut found, &conditions, this, &nodes.members(), &voters);
         crate::health::leadership::add_slow_disk(&mut found, this, nodes.disk.persistent_delay());
         crate::health::leadership::add_state_stall(&mut found, this, nodes.disk.state_stall());
         let observed = nodes.observations(&state, self.dead_after);

@@ -3,14 +3,16 @@
 //! Peers also find a node at its listen address, so a wrong `advertise` may go unnoticed among nodes. Clients still need that
 //! address. Only the peers can judge it, because a node behind NAT may not reach itself.
 //!
-//! A changed address is reported within seconds. An unchanged address and the host name of a new node get time for DNS to follow
-//! the node, if peers connect to the node meanwhile.
+//! An IP address or a changed host name is reported within seconds. Other host names get time for DNS to follow the node, if peers
+//! connect to the node meanwhile.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_cluster::ControlState;
 use fleetline_health::{Finding, State};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_transport::Lane;
@@ -67,8 +69,7 @@ impl AdvertisedAddress {
             let is_wrong = std::mem::replace(&mut has_failed, failures > successes) && has_failed;
             let is_wrong = is_wrong && (!waits_for_dns || begun.elapsed() >= DNS_WAIT || !peers_connect);
             conditions.set_wrong_address(is_wrong);
-            let problem =
-                is_wrong.then(|| format!("other nodes can't reach it at its advertised address {address}"));
+            let problem = is_wrong.then(|| describe(&address));
             let before = std::mem::replace(&mut *self.problem.lock(), problem);
             if is_wrong && before.is_none() {
                 tracing::warn!(
@@ -90,20 +91,34 @@ impl AdvertisedAddress {
         }
     }
 
-    /// The health issue, if there is a problem.
-    pub(crate) fn finding(&self, node: NodeId) -> Option<Finding> {
-        let what = self.problem.lock().clone()?;
-        Some(Finding {
+    /// The health issues of this node, and of the peers among the nodes that report a `wrong` address. Clients may not reach
+    /// those peers to ask them.
+    pub(crate) fn findings(
+        &self,
+        this: NodeId,
+        wrong: &BTreeSet<NodeId>,
+        state: &ControlState,
+    ) -> Vec<Finding> {
+        let own = self.problem.lock().clone().map(|what| (this, what));
+        let peers = state.nodes.iter().filter(|(node, _)| **node != this && wrong.contains(node));
+        let problems =
+            own.into_iter().chain(peers.map(|(node, member)| (*node, describe(&member.peer_address))));
+        let finding = |(node, what): (NodeId, String)| Finding {
             node: Some(node.0),
             ..Finding::new("address-unreachable", State::Degraded, what, REMEDY)
-        })
+        };
+        problems.map(finding).collect()
     }
+}
+
+fn describe(address: &str) -> String {
+    format!("other nodes can't reach it at its advertised address {address}")
 }
 
 /// Whether a failure of `address` can be a delay of DNS. `previous` is the address at the last start. A new pod starts before DNS
 /// has its name.
 pub(crate) fn waits_for_dns(address: &str, previous: Option<&str>) -> bool {
-    previous.map_or_else(|| address.parse::<SocketAddr>().is_err(), |previous| previous == address)
+    address.parse::<SocketAddr>().is_err() && previous.is_none_or(|previous| previous == address)
 }
 
 /// `None` if the peer doesn't answer, or has a release that doesn't know the request.
@@ -124,11 +139,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dns_gets_time_unless_the_address_was_changed_or_is_a_new_ip_address() {
+    fn dns_gets_time_unless_the_address_was_changed_or_is_an_ip_address() {
         assert!(
             waits_for_dns("pod-3.hub:4434", None) && waits_for_dns("pod-3.hub:4434", Some("pod-3.hub:4434"))
         );
         assert!(!waits_for_dns("pod-3.hbu:4434", Some("pod-3.hub:4434")));
         assert!(!waits_for_dns("10.0.0.3:4434", None) && !waits_for_dns("[fd00::3]:4434", None));
+        assert!(!waits_for_dns("10.0.0.3:4434", Some("10.0.0.3:4434")));
     }
 }

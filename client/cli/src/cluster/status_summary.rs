@@ -167,13 +167,16 @@ impl Verdict {
     fn of(status: &Status, mut reports: Vec<(NodeId, Vec<Finding>)>) -> Verdict {
         // The answer from the address of a displaced node describes another hub.
         let reported = reports.iter().flat_map(|(_, findings)| findings);
-        let displaced: Vec<NodeId> = reported.filter_map(Finding::displaced_node).collect();
+        let mut displaced: Vec<NodeId> = reported.filter_map(Finding::displaced_node).collect();
         reports.retain(|(node, _)| !displaced.contains(node));
         let answered = reports.len();
         let mut issues: Vec<ReportedIssue> = findings(status).into_iter().map(from_here).collect();
         reports.into_iter().for_each(|(node, findings)| merge(&mut issues, node, findings));
         let all: Vec<Finding> = issues.iter().map(|issue| issue.finding.clone()).collect();
         issues.retain(|issue| !fleetline_health::is_caused_by_cut_link(&issue.finding, &all));
+        // A node with a wrong address is running, although this client may not reach it.
+        let wrong_addresses = all.iter().filter(|finding| finding.id == "address-unreachable");
+        displaced.extend(wrong_addresses.filter_map(|finding| finding.node).map(NodeId));
         issues.retain(|issue| !issue.finding.calls_down(&displaced));
         explain_missing_leaders(&mut issues);
         fleetline_health::correct_rebuild_promises(issues.iter_mut().map(|issue| &mut issue.finding));
@@ -316,6 +319,19 @@ mod tests {
             issues.iter().map(|issue| issue.finding.id.as_str()).collect::<Vec<_>>(),
             ["other-hub-at-address"]
         );
+    }
+
+    #[test]
+    fn a_node_with_a_wrong_address_is_not_called_down() {
+        let answer = |node| (node != 3).then(|| vec![info(Some(1), 3, &[1, 2, 3])]);
+        let status = summarize(metadata(&[], &[1, 2, 3]), (1..=4).map(|node| (NodeId(node), answer(node))));
+        let ids = |reports| -> Vec<String> {
+            Verdict::of(&status, reports).issues.into_iter().map(|issue| issue.finding.id).collect()
+        };
+        assert_eq!(ids(Vec::new()), ["node-away"]);
+        let wrong = Finding::new("address-unreachable", State::Degraded, "it is wrong", "correct it");
+        let report = |node| (NodeId(node), vec![Finding { node: Some(3), ..wrong.clone() }]);
+        assert_eq!(ids(vec![report(1), report(2)]), ["address-unreachable"]);
     }
 
     /// Node 2 runs release 0.4.0, which reports a notice as degraded.

@@ -20,6 +20,8 @@ fn a_wrong_advertised_address_is_reported_and_can_be_corrected() {
     cluster.wait_status(|status| status["verdict"].to_string().contains(&named)).unwrap();
     let (_, health) = http_get(addresses.ops, "/health").unwrap();
     assert!(health.contains("address-unreachable") && health.contains("options advertise"), "{health}");
+    let peer = cluster.node(0).addresses().ops;
+    cluster.wait_status(|_| http_get(peer, "/health").unwrap().1.contains(&named)).unwrap();
 
     cluster.node(2).stop().unwrap();
     cluster.node(2).start(&[]).unwrap();
