@@ -44,7 +44,7 @@ pub(crate) struct AdvertisedAddress {
 }
 
 impl AdvertisedAddress {
-    /// Asks the peers repeatedly, until all that answer reach this node at `address`. While the address is wrong, `conditions`
+    /// Asks the peers repeatedly, until all that answer reach this node at `address`. While an IP address is wrong, `conditions`
     /// lets other nodes lead.
     pub(crate) async fn check(
         self: Arc<Self>,
@@ -68,7 +68,8 @@ impl AdvertisedAddress {
             // A peer may fail once because it is busy, or because both nodes have just started.
             let is_wrong = std::mem::replace(&mut has_failed, failures > successes) && has_failed;
             let is_wrong = is_wrong && (!waits_for_dns || begun.elapsed() >= DNS_WAIT || !peers_connect);
-            conditions.set_wrong_address(is_wrong);
+            // Other nodes forward the clients of a node whose host name doesn't resolve, so that node may lead.
+            conditions.set_wrong_address(is_wrong && address.parse::<SocketAddr>().is_ok());
             let problem = is_wrong.then(|| describe(&address));
             let before = std::mem::replace(&mut *self.problem.lock(), problem);
             if is_wrong && before.is_none() {

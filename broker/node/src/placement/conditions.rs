@@ -53,7 +53,7 @@ struct Report {
     /// Release 0.4.0 neither sends nor reads this.
     #[prost(message, optional, tag = "6")]
     space: Option<SpaceReport>,
-    /// Most peers don't reach the node at its advertised address. Release 0.4.0 neither sends nor reads this.
+    /// Most peers don't reach the node at its advertised IP address. Release 0.4.0 neither sends nor reads this.
     #[prost(bool, tag = "7")]
     has_wrong_address: bool,
 }
@@ -129,7 +129,7 @@ impl NodeConditions {
         Arc::new(NodeConditions { driver, control, disk, polled, not_sent, has_wrong_address, spaces })
     }
 
-    /// Sets whether most peers fail to reach this node at its advertised address.
+    /// Sets whether most peers fail to reach this node at its advertised IP address.
     pub(crate) fn set_wrong_address(&self, is_wrong: bool) {
         self.has_wrong_address.store(is_wrong, Ordering::Relaxed);
     }
