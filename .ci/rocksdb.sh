@@ -58,10 +58,10 @@ download() {
 # folder_of LEVEL: where the static library with this optimization level is kept.
 folder_of() {
   local key
-  # Clang has no -dumpfullversion.
+  # Clang has no -dumpfullversion. Zig prints its target, and then fails.
   key=$({
     echo "$1" "${FLAGS[@]}"
-    "$cxx" -dumpmachine
+    "$cxx" -dumpmachine 2>/dev/null || true
     "$cxx" -dumpfullversion 2>/dev/null || "$cxx" --version 2>/dev/null | head -n 1
     for crate in librocksdb-sys lz4-sys zstd-sys; do version "$crate"; done
   } | sha256sum | cut -c1-12)
