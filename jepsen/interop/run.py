@@ -6,7 +6,7 @@
     jepsen/interop/run.py --part amqp         one part; all parts together are every case
     jepsen/interop/run.py --tier test         exactly the cases of one tier (`harness/tiers.py`); may be repeated
     jepsen/interop/run.py --list              names, the hub that they need, their part and their tier
-    jepsen/interop/run.py --rust              with the cases of a Rust package, which takes minutes to build
+    jepsen/interop/run.py --rust              with the cases that need Rust packages, which take minutes to build
     jepsen/interop/run.py --write-page        writes what the compatibility page says of these packages, runs nothing
 
 Hubs stand side by side, each in a network of its own (`harness/site.py`), and have as many cases at a time as keep the
@@ -40,20 +40,17 @@ from harness.schedule import Load, Schedule  # noqa: E402
 from harness.site import Over, Ready, Result, environment  # noqa: E402
 from results import FAILED, PASSED, SKIPPED, Outcome, report  # noqa: E402
 
-# Cases in Rust are a program with dependencies of its own, outside the workspace.
-RUST = os.path.join(HERE, "rust", "Cargo.toml")
-RUST_TARGET = os.path.join(HOME, "rust")
 # What each case took the last time: the longest begin first.
 SECONDS = os.path.join(HOME, "seconds.json")
 # How each case of the last run has ended.
 RESULTS = os.path.join(HOME, "results.json")
 
 
-def build_rust() -> str:
-    """Builds the cases in Rust. Gives their program."""
-    command = ["cargo", "build", "--locked", "--manifest-path", RUST, "--target-dir", RUST_TARGET]
-    subprocess.run(command, check=True)
-    return os.path.join(RUST_TARGET, "debug", "interop-events")
+def build_rust(folder: str, program: str) -> str:
+    """Builds a package that has its own dependencies, outside the workspace. Returns the path of its program."""
+    manifest, target = os.path.join(HERE, folder, "Cargo.toml"), os.path.join(HOME, folder)
+    subprocess.run(["cargo", "build", "--locked", "--manifest-path", manifest, "--target-dir", target], check=True)
+    return os.path.join(target, "debug", program)
 
 
 def reason_in(name: str) -> str | None:
@@ -212,7 +209,7 @@ def main() -> int:
     elif only_dotnet and lacks_dotnet:
         every = []
     else:
-        programs += [*([] if lacks_go else [GO]), *([build_rust()] if options.rust else [])]
+        programs += [*([] if lacks_go else [GO]), *([build_rust("rust", "interop-events")] if options.rust else [])]
         every = all_cases(environment(), programs)
         every += [] if lacks_haproxy else balancer.repeated(every)
         tiers.check([case.name for case in every], [name for name, reason in absent.items() if reason])
@@ -242,6 +239,8 @@ def main() -> int:
     if not cases:
         report(outcomes)
         return 0
+    if options.rust and any(os.path.basename(case.file) == "topics_quic.py" for case in cases):
+        os.environ["INTEROP_QUIC_RUST"] = build_rust("quic/rust", "interop-quic")
     os.makedirs(os.path.join(HOME, "logs"), exist_ok=True)
     with alone():
         keep_data_out_of_tmp()

@@ -192,31 +192,32 @@ java_cases() {
   echo "$made_of" >"$home/java/.made_of"
 }
 
-# Without a Go that is new enough there are no cases in Go, and run.py says so.
-go_cases() {
-  local source=jepsen/interop/go needed found made_of unformatted
+# go_program FOLDER: builds jepsen/interop/FOLDER. Without a Go that is new enough, its cases are skipped.
+go_program() {
+  local source=jepsen/interop/$1 needed found made_of unformatted
   needed=$(sed -n 's/^go //p' "$source/go.mod")
   found=$(go env GOVERSION)
   made_of=$({ echo "$found"; cat "$source"/*; } | sha256sum)
-  installed "$home/go/.made_of" "$made_of" && return
-  rm -rf "${home:?}/go"
-  mkdir -p "$home/go"
+  installed "$home/$1/.made_of" "$made_of" && return
+  rm -rf "${home:?}/$1"
+  mkdir -p "$home/$1"
   if [ "$(printf '%s\n' "$needed" "${found#go}" | sort -V | head -1)" != "$needed" ]; then
-    echo "Go $needed or later is needed, here is ${found#go}" >"$home/go/missing"
+    echo "Go $needed or later is needed, here is ${found#go}" >"$home/$1/missing"
     return
   fi
-  echo "setup: cases in Go" >&2
+  echo "setup: cases in Go ($1)" >&2
   unformatted=$(gofmt -l "$source")
   if [ -n "$unformatted" ]; then echo "setup: gofmt -w $unformatted" >&2; return 1; fi
-  (cd "$source" && go vet . && go build -o "$OLDPWD/$home/go/interop" .) >&2
-  echo "$made_of" >"$home/go/.made_of"
+  (cd "$source" && go vet . && go build -o "$OLDPWD/$home/$1/interop" .) >&2
+  echo "$made_of" >"$home/$1/.made_of"
 }
 
 # One after the other, because the function apps use the same caches of Go and Maven as the cases.
 go_java_and_apps() {
   # Go compiles its standard library too, and the optimiser would take a third of that time.
   export GOFLAGS="'-gcflags=all=-N -l -dwarf=false' ${GOFLAGS:-}"
-  go_cases
+  go_program go
+  go_program quic/go
   java_cases
   jepsen/interop/functions/build_apps.sh >&2
 }

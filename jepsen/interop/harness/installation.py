@@ -20,6 +20,7 @@ SHARED = ("interop/*", "interop/dotnet/sdk", "wasm-samples/*", "workers", "demo"
 # The output of runs, and builds that their scripts change in place.
 NOT_SHARED = (
     *(f"interop/{name}" for name in ("run", "logs", "lock", "*.json", "manual-*", "compiled", "rust", "dotnet")),
+    "interop/quic/rust",
     "demo/average*",
 )
 # Cases search or copy the subfolders of these, and don't follow symbolic links. Their files get hard links instead.

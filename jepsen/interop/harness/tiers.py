@@ -123,6 +123,9 @@ RELEASE = {
         kept="service.health.devices",
     ),
     "the clauses of MQTT": Feature(("topics.clauses.quic",), kept="topics.clauses.v5"),
+    "MQTT over QUIC": Feature(
+        ("*topics.quic.*", "manual.quic"), kept="topics.quic.quic_go.qos", unless=("topics.quic.quic_go.qos",)
+    ),
     "an authentication service": Feature(("topics.auth_service.reconnects",), kept="topics.auth_service.logins"),
     "SignalR on a cluster": Feature(("realtime.cluster.nodes_without_replica",), kept="realtime.cluster.fan_out"),
     "IoT Edge gateways": Feature(("cluster.raw.edge_hub.*",), kept="raw.edge_hub.amqp"),
@@ -141,6 +144,7 @@ RELEASE = {
     ),
     "templates of functions": Feature(("functions.template.*", "functions.lifecycle.*"), kept="functions.develop.node"),
     "a cluster under a memory limit": Feature(("cluster.memory.*",), kept="cluster.python.mqtt.telemetry_survives"),
+    "silent clients under a memory limit": Feature(("fault.memory.silent.*",), kept="fault.memory.unacknowledged"),
     "provisioning firmware": Feature(("provisioning.adafruit",), kept="provisioning.python.mqtt.keys"),
     "the Azure CLI": Feature(("service.azure_cli.*", "provisioning.azure_cli"), kept="service.python.jobs"),
     "mail of workflows": Feature(("workflows.mail_burst",), kept="workflows.connectors.mail"),
