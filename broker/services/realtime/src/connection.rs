@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_realtime_protocol::negotiate::Transport;
 use fleetline_realtime_protocol::session::{
     CloseReason, Event, Options, Output, Sent, Session, StatefulReconnect,
@@ -78,6 +79,7 @@ pub(crate) struct Shared {
     pub(crate) app_servers: Arc<AppServers>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) clock: Clock,
+    pub(crate) pool: MemoryPool,
     pub(crate) backlog_max: usize,
     pub(crate) queue_bytes_max: usize,
     pub(crate) upload_bytes_max: usize,
@@ -240,6 +242,7 @@ impl Core {
     pub(crate) fn on_written(&mut self) {
         self.last_ping_ms = self.shared.now_ms();
         self.over_since_ms = None;
+        self.member.outbox.on_written();
         self.session.on_sent(self.last_ping_ms);
     }
 

@@ -55,9 +55,9 @@ impl Outgoing {
         self.0.weight
     }
 
-    /// Its weight, divided among those who hold it.
+    /// The memory for one holder: its reference, and its part of the weight.
     pub(crate) fn share(&self) -> usize {
-        self.0.weight / Arc::strong_count(&self.0)
+        size_of::<Outgoing>() + self.0.weight / Arc::strong_count(&self.0)
     }
 
     /// The message, unless it is an app server's.

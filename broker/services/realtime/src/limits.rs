@@ -32,10 +32,10 @@ impl RealtimeOptions {
 pub struct RealtimeLimits {
     /// Connections of the node; more are answered 503. Default 200,000: twice the design target.
     pub connections_max: usize,
-    /// Bytes that wait for one client; a client that would have more is dropped. Default 1 MiB: seconds
-    /// of traffic for a client that reads.
+    /// Bytes of answers that wait for one client before it isn't read any more. A client is dropped if eight times as many
+    /// bytes arrive for it while it accepts none. Default 1 MiB.
     pub queue_bytes_max: usize,
-    /// Messages that wait for one client. Default 4,096: small ones cost more than their bytes.
+    /// A client is dropped if 32 times as many messages wait for it. Default 4,096.
     pub queue_messages_max: usize,
     /// Groups of one connection. Default 1,000.
     pub groups_max: usize,
@@ -161,12 +161,14 @@ pub(crate) const LINK_QUEUE: QueueLimits = QueueLimits {
 };
 /// The largest message from an app server, in all its protocols together.
 pub(crate) const APP_MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// How many times larger a client's queue is in default mode. It also holds the results and streams of the app, which
-/// can't be slowed down for one client.
+/// How many times `queue_bytes_max` may arrive for a client while it accepts nothing. A slow link accepts bytes only every few
+/// seconds, and several of the largest messages must fit in between.
+pub(crate) const QUEUE_FACTOR: usize = 8;
+/// The same in default mode. The queue also holds the results and streams of the app, which can't be slowed down for one client.
 pub(crate) const APP_QUEUE_FACTOR: usize = 16;
-/// The same for the number of messages. The items of a stream are small, and 100,000 of them must fit.
-pub(crate) const APP_QUEUE_MESSAGES_FACTOR: usize = 32;
-/// How many times a serverless client's limit all longer queues of a node may take together.
+/// How many times `queue_messages_max` may wait for a client. The items of a stream are small, and 100,000 of them must fit.
+pub(crate) const QUEUE_MESSAGES_FACTOR: usize = 32;
+/// How many times `queue_bytes_max` the queues of a node may take together.
 pub(crate) const LONG_QUEUES_FACTOR: usize = 512;
 /// The request headers of a client in default mode, which are kept while it is connected.
 pub(crate) const APP_HEADER_BYTES_MAX: usize = 16 << 10;

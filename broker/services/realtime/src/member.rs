@@ -12,7 +12,7 @@ use fleetline_realtime_protocol::token::Claim;
 use parking_lot::Mutex;
 
 use crate::key::Key;
-use crate::limits::{APP_QUEUE_FACTOR, APP_QUEUE_MESSAGES_FACTOR, RealtimeLimits};
+use crate::limits::{APP_QUEUE_FACTOR, QUEUE_FACTOR, QUEUE_MESSAGES_FACTOR, RealtimeLimits};
 use crate::mailbox::Mailbox;
 use crate::outbox::Outbox;
 use crate::pending_invocations::PendingInvocations;
@@ -107,8 +107,7 @@ impl Member {
         limits: &RealtimeLimits,
     ) -> Member {
         let tunnel = client.app_headers.is_some().then(Box::default);
-        let (bytes_factor, messages_factor) =
-            if tunnel.is_some() { (APP_QUEUE_FACTOR, APP_QUEUE_MESSAGES_FACTOR) } else { (1, 1) };
+        let bytes_factor = if tunnel.is_some() { APP_QUEUE_FACTOR } else { QUEUE_FACTOR };
         Member {
             tunnel,
             id,
@@ -118,7 +117,7 @@ impl Member {
             is_resumable: AtomicBool::new(false),
             outbox: Outbox::new(
                 limits.queue_bytes_max.saturating_mul(bytes_factor),
-                limits.queue_messages_max.saturating_mul(messages_factor),
+                limits.queue_messages_max.saturating_mul(QUEUE_MESSAGES_FACTOR),
             ),
             mailbox: Mailbox::default(),
             asked: PendingInvocations::default(),

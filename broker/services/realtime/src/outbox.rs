@@ -1,11 +1,13 @@
 //! The limited queue of messages for one client, and the request to close its connection.
 //!
-//! Fan-out pushes, and the connection's task takes. A push never waits: a client that reads too slowly loses its
-//! connection. The task is woken once when the outbox stops being empty.
+//! Fan-out pushes, and the connection's task takes. A push never waits: a client loses its connection if too much arrives while
+//! it accepts nothing. The queue of a client that reads is limited by the node's budget (`queue_budget`). The task is woken once
+//! when the outbox stops being empty.
 //!
 //! Invariants: `bytes` is the sum of the weights of `messages`; once `end` is set nothing is added.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::task::Waker;
 
 use parking_lot::Mutex;
@@ -15,8 +17,8 @@ use crate::framed_message::Outgoing;
 /// The capacity that an empty queue may keep: enough for small bursts, and small compared with the rest of a
 /// connection.
 const KEPT_CAPACITY: usize = 8;
-/// A transport takes no further message beyond this size, because taken messages no longer count toward any limit.
-const TAKEN_BYTES_MAX: usize = 1 << 20;
+/// A transport takes no further message beyond this size, because taken messages can't be dropped.
+const TAKEN_BYTES_MAX: usize = 64 << 10;
 
 /// Why the connection has to end.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,35 +77,61 @@ impl State {
 #[derive(Debug)]
 pub(crate) struct Outbox {
     state: Mutex<State>,
-    bytes_max: usize,
+    /// The bytes that have arrived since the client last accepted any.
+    unread: AtomicU32,
+    unread_max: u32,
     messages_max: u32,
+    /// This client's share of the memory that its blocked transport holds.
+    blocked: AtomicU32,
+}
+
+fn saturated(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 impl Outbox {
-    pub(crate) fn new(bytes_max: usize, messages_max: usize) -> Outbox {
-        let messages_max = u32::try_from(messages_max).unwrap_or(u32::MAX);
-        Outbox { state: Mutex::default(), bytes_max, messages_max }
+    pub(crate) fn new(unread_max: usize, messages_max: usize) -> Outbox {
+        Outbox {
+            state: Mutex::default(),
+            unread: AtomicU32::new(0),
+            unread_max: saturated(unread_max),
+            messages_max: saturated(messages_max),
+            blocked: AtomicU32::new(0),
+        }
     }
 
-    /// Adds messages, in order. One message may exceed the limit, so that any can be sent.
+    /// Records that the client has accepted bytes.
+    pub(crate) fn on_written(&self) {
+        self.unread.store(0, Relaxed);
+    }
+
+    /// Records the memory that the transport has taken and can't write.
+    pub(crate) fn set_blocked(&self, bytes: usize) {
+        self.blocked.store(saturated(bytes), Relaxed);
+    }
+
+    /// Adds messages, in order. They may exceed the limit together, because the client has had no chance to read them.
     pub(crate) fn push(&self, run: &[Outgoing]) -> Pushed {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         if state.end.is_some() {
             return Pushed::Ended;
         }
-        for message in run {
-            if state.messages.len() >= self.messages_max as usize
-                || (state.bytes + message.weight() > self.bytes_max && !state.messages.is_empty())
-            {
-                let waker = state.overflow();
-                drop(guard);
-                wake(waker);
-                return Pushed::Overflowed;
-            }
-            state.bytes += message.weight();
-            state.messages.push_back(message.clone());
+        let unread = state.bytes.min(self.unread.load(Relaxed) as usize);
+        // Without a waker, the connection's task hasn't run since the last push.
+        let is_stalled = state.waker.is_some()
+            && unread > 0
+            && unread + run.first().map_or(0, Outgoing::weight) > self.unread_max as usize;
+        if is_stalled || state.messages.len() + run.len() > self.messages_max as usize {
+            let waker = state.overflow();
+            drop(guard);
+            wake(waker);
+            return Pushed::Overflowed;
         }
+        let weight: usize = run.iter().map(Outgoing::weight).sum();
+        state.bytes += weight;
+        state.messages.extend(run.iter().cloned());
+        self.unread.store(saturated(unread + weight), Relaxed);
         let waker = state.waker.take();
         drop(guard);
         wake(waker);
@@ -167,20 +195,20 @@ impl Outbox {
         (state.end.clone(), !state.messages.is_empty())
     }
 
-    /// Drops the waiting messages, and ends the connection as too slow.
-    pub(crate) fn overflow(&self) {
-        let waker = self.state.lock().overflow();
+    /// Drops the waiting messages, and ends the connection as too slow. Returns `false` if it is already closing.
+    pub(crate) fn overflow(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_first = state.end.is_none();
+        let waker = state.overflow();
+        drop(state);
         wake(waker);
+        is_first
     }
 
-    /// This client's share of the memory of the waiting messages.
+    /// This client's share of the memory of the messages that it hasn't accepted.
     pub(crate) fn memory(&self) -> usize {
-        self.state.lock().messages.iter().map(Outgoing::share).sum()
-    }
-
-    /// The most bytes that may wait.
-    pub(crate) fn bytes_max(&self) -> usize {
-        self.bytes_max
+        let queued: usize = self.state.lock().messages.iter().map(Outgoing::share).sum();
+        queued + self.blocked.load(Relaxed) as usize
     }
 
     /// Bytes that wait.
@@ -217,7 +245,7 @@ mod tests {
     use fleetline_realtime_protocol::{Encoded, Protocol};
 
     use super::*;
-    use crate::limits::{APP_QUEUE_FACTOR, APP_QUEUE_MESSAGES_FACTOR, RealtimeLimits};
+    use crate::limits::{APP_QUEUE_FACTOR, QUEUE_MESSAGES_FACTOR, RealtimeLimits};
 
     fn message(bytes: usize) -> Outgoing {
         let text = format!("[\"{}\"]", "x".repeat(bytes));
@@ -242,6 +270,26 @@ mod tests {
     }
 
     #[test]
+    fn a_client_that_reads_may_fall_far_behind() {
+        let outbox = Outbox::new(1_000, 100);
+        for _ in 0..20 {
+            assert_eq!(outbox.push(&[message(600), message(600)]), Pushed::Taken);
+            assert_eq!(take(&outbox, 1), 1);
+            outbox.on_written();
+        }
+        assert_eq!(outbox.push(&[message(600)]), Pushed::Taken);
+        assert_eq!(outbox.ended(Waker::noop()), (None, true));
+        assert_eq!(outbox.push(&[message(600)]), Pushed::Overflowed);
+    }
+
+    #[test]
+    fn a_client_is_not_blamed_before_its_task_has_run() {
+        let outbox = Outbox::new(1_000, 100);
+        assert_eq!(take(&outbox, 1), 0);
+        assert_eq!([(); 4].map(|()| outbox.push(&[message(600)])), [Pushed::Taken; 4]);
+    }
+
+    #[test]
     fn many_small_messages_are_bounded_too() {
         let outbox = Outbox::new(1 << 20, 3);
         assert_eq!(outbox.push(&[message(1), message(1), message(1)]), Pushed::Taken);
@@ -253,7 +301,7 @@ mod tests {
         let limits = RealtimeLimits::default();
         let outbox = Outbox::new(
             limits.queue_bytes_max * APP_QUEUE_FACTOR,
-            limits.queue_messages_max * APP_QUEUE_MESSAGES_FACTOR,
+            limits.queue_messages_max * QUEUE_MESSAGES_FACTOR,
         );
         let item = Outgoing::verbatim(Protocol::Json, &[b'x'; 100]);
         assert_eq!(outbox.push(&vec![item; 100_000]), Pushed::Taken);

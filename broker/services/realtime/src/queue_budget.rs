@@ -1,4 +1,4 @@
-//! Limits the memory of all long client queues of a node together.
+//! Limits the memory of all client queues of a node together.
 //!
 //! Queues are measured each time an eighth of the budget has been sent, which keeps the cost per message constant.
 
@@ -17,7 +17,9 @@ pub(crate) struct QueueBudget {
     stats: Arc<Stats>,
     unmeasured_bytes: AtomicUsize,
     account: Account,
-    /// The long queues at the last measurement.
+    /// Shorter queues are left out. Under a memory limit, every queue counts.
+    counted_from: usize,
+    /// The queues at the last measurement.
     measured: Mutex<Reservation>,
 }
 
@@ -32,7 +34,15 @@ impl QueueBudget {
             .account(Purpose::RealtimeClients)
             .share(limits.queue_bytes_max.saturating_mul(LONG_QUEUES_FACTOR));
         let measured = Mutex::new(account.charge(0));
-        QueueBudget { registry, stats, unmeasured_bytes: AtomicUsize::new(0), account, measured }
+        let counted_from = if pool.capacity() == usize::MAX { limits.queue_bytes_max } else { 0 };
+        QueueBudget {
+            registry,
+            stats,
+            unmeasured_bytes: AtomicUsize::new(0),
+            account,
+            counted_from,
+            measured,
+        }
     }
 
     /// Counts a message for clients.
@@ -53,18 +63,16 @@ impl QueueBudget {
     fn measure(&self) {
         let budget = self.account.allowance();
         self.unmeasured_bytes.store(0, Relaxed);
-        // Without a memory limit, this is the limit of a queue in serverless mode.
-        let long_bytes = self.account.limit() / LONG_QUEUES_FACTOR;
-        let long = self.registry.all().filter(|member| member.outbox.bytes() > long_bytes);
-        let mut queues: Vec<_> = long.map(|member| (member.outbox.memory(), member)).collect();
+        let counted = self.registry.all().filter(|member| member.outbox.bytes() >= self.counted_from);
+        let queues = counted.map(|member| (member.outbox.memory(), member));
+        let mut queues: Vec<_> = queues.filter(|(memory, _)| *memory > 0).collect();
         queues.sort_unstable_by_key(|(memory, _)| *memory);
         let mut total = 0;
         for (memory, member) in queues {
-            if total + memory > budget {
-                member.outbox.overflow();
-                self.stats.on_slow(&member);
-            } else {
+            if total + memory <= budget {
                 total += memory;
+            } else if member.outbox.overflow() {
+                self.stats.on_slow(&member);
             }
         }
         self.measured.lock().resize(total);

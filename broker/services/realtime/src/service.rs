@@ -143,6 +143,7 @@ impl Realtime {
             app_servers: app_servers.clone(),
             stats: stats.clone(),
             clock,
+            pool,
             backlog_max: limits.backlog_max.max(1),
             queue_bytes_max: limits.queue_bytes_max,
             upload_bytes_max: limits.upload_bytes_max,

@@ -53,9 +53,10 @@ impl LongPollingTask {
     pub(crate) fn new(core: Core, options: PollOptions) -> LongPollingTask {
         let now = core.shared.now_ms();
         let timer = Box::pin(sleep_until(core.shared.clock.instant(now)));
+        let factor = if core.member.tunnel.is_some() { crate::limits::APP_QUEUE_FACTOR } else { 1 };
         LongPollingTask {
             polls: Polls::new(options, now),
-            queue: PollQueue::new(core.member.outbox.bytes_max()),
+            queue: PollQueue::new(core.shared.queue_bytes_max.saturating_mul(factor)),
             reader: Reader::None,
             room: None,
             timer,

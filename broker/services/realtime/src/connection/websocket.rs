@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_hub::memory_pool::output::unless_stalled;
 use fleetline_realtime_protocol::Protocol;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Sleep, sleep_until, timeout};
@@ -20,7 +21,7 @@ use tokio::time::{Sleep, sleep_until, timeout};
 use super::Core;
 use crate::framed_message::{Outgoing, opcode};
 use crate::mailbox::Socket;
-use crate::websocket_frame::{FrameReader, Opcode, Piece, close_code, frame, put_close};
+use crate::websocket_frame::{FrameReader, Opcode, Piece, close_code, frame, put_close, put_head};
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 16 << 10;
@@ -32,6 +33,8 @@ const SLICES_MAX: usize = 64;
 const JOIN_BYTES: usize = 64 << 10;
 /// Frames of its own that may wait for a client before it isn't read any more.
 const OWN_FRAMES_MAX: usize = 64;
+/// A longer payload isn't copied into its frame, because many resumable clients may share it.
+const COPIED_BYTES_MAX: usize = 512;
 /// How long the last bytes may take, and how long the client's close frame is waited for.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -42,7 +45,7 @@ thread_local! {
     static SPARE: Cell<VecDeque<Chunk>> = const { Cell::new(VecDeque::new()) };
 }
 
-/// A whole outgoing frame.
+/// An outgoing frame, or the head or the payload of one.
 enum Chunk {
     /// Of this connection alone.
     Own(Bytes),
@@ -51,10 +54,19 @@ enum Chunk {
 }
 
 impl Chunk {
-    fn bytes(&self, protocol: Protocol) -> &[u8] {
+    fn bytes(&self, protocol: Protocol) -> &Bytes {
         match self {
             Chunk::Own(bytes) => bytes,
             Chunk::Shared(message) => message.frame(protocol),
+        }
+    }
+
+    /// The memory that only this connection keeps alive, and its share of the rest.
+    fn memory(&self) -> usize {
+        match self {
+            Chunk::Own(bytes) if bytes.is_unique() => bytes.len(),
+            Chunk::Own(_) => 0,
+            Chunk::Shared(message) => message.share(),
         }
     }
 }
@@ -129,8 +141,14 @@ impl SocketTask {
                 break;
             }
         }
+        self.core.member.outbox.set_blocked(self.blocked_bytes());
         self.give_back();
         Poll::Pending
+    }
+
+    /// The memory of what the socket hasn't accepted.
+    fn blocked_bytes(&self) -> usize {
+        self.writing.iter().map(Chunk::memory).sum()
     }
 
     /// The client may have come back on another socket.
@@ -244,13 +262,10 @@ impl SocketTask {
         if self.writing.capacity() == 0 {
             self.writing = SPARE.take();
         }
-        let opcode = opcode(self.core.protocol());
         while self.writing.len() <= OWN_FRAMES_MAX
             && let Some(payload) = self.core.take_out()
         {
-            let frame = frame(opcode, &payload);
-            self.core.taken_bytes += frame.len();
-            self.writing.push_back(Chunk::Own(frame));
+            self.queue_own(payload);
         }
         if self.writing.is_empty() && self.core.takes_broadcasts() {
             let writing = &mut self.writing;
@@ -259,10 +274,25 @@ impl SocketTask {
         }
     }
 
+    fn queue_own(&mut self, payload: Bytes) {
+        let opcode = opcode(self.core.protocol());
+        let parts = if payload.len() > COPIED_BYTES_MAX {
+            let mut head = Vec::new();
+            put_head(&mut head, opcode, payload.len());
+            [head.into(), payload]
+        } else {
+            [frame(opcode, &payload), Bytes::new()]
+        };
+        for part in parts.into_iter().filter(|part| !part.is_empty()) {
+            self.core.taken_bytes += part.len();
+            self.writing.push_back(Chunk::Own(part));
+        }
+    }
+
     fn poll_write_once(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(socket) = &mut self.socket else { return Poll::Pending };
         let protocol = self.core.protocol();
-        let chunks = self.writing.iter().map(|chunk| chunk.bytes(protocol));
+        let chunks = self.writing.iter().map(|chunk| &chunk.bytes(protocol)[..]);
         let first = self.written;
         let slices = chunks.enumerate().map(|(at, bytes)| if at == 0 { &bytes[first..] } else { bytes });
         let count = if self.writing.len() == 1 || socket.is_write_vectored() {
@@ -355,24 +385,27 @@ impl SocketTask {
             self.core.shared.presence.bury(&self.core.member);
         }
         if let Some(socket) = self.socket.take() {
-            let last = self.last_bytes();
-            let _ = timeout(CLOSE_TIMEOUT, say_goodbye(socket, last, self.is_closed_by_client)).await;
+            while let Some(payload) = self.core.take_out() {
+                self.queue_own(payload);
+            }
+            let memory = self.blocked_bytes();
+            let goodbye = say_goodbye(socket, self.take_last_frames(), self.is_closed_by_client);
+            let _ = timeout(CLOSE_TIMEOUT, unless_stalled(&self.core.shared.pool, memory, goodbye)).await;
         }
         Box::new(self.core).finish().await;
     }
 
-    /// The rest of a partly written frame, the session's last output, and a close frame.
-    fn last_bytes(&mut self) -> Vec<u8> {
+    /// The rest of a partly written frame, the frames behind it, and a close frame.
+    fn take_last_frames(&mut self) -> Vec<Bytes> {
         let protocol = self.core.protocol();
-        let mut last = Vec::new();
-        for (at, chunk) in self.writing.iter().enumerate() {
-            let bytes = chunk.bytes(protocol);
-            last.extend_from_slice(if at == 0 { &bytes[self.written..] } else { bytes });
+        let mut last: Vec<Bytes> =
+            self.writing.drain(..).map(|chunk| chunk.bytes(protocol).clone()).collect();
+        if let Some(first) = last.first_mut() {
+            *first = first.slice(self.written..);
         }
-        while let Some(payload) = self.core.take_out() {
-            last.extend_from_slice(&frame(opcode(protocol), &payload));
-        }
-        put_close(&mut last, self.close_code);
+        let mut close = Vec::new();
+        put_close(&mut close, self.close_code);
+        last.push(close.into());
         last
     }
 }
@@ -412,8 +445,10 @@ fn take_in(
 
 /// Writes the last bytes, and waits for the client's close frame. Closing with unread input would make the kernel
 /// discard the unsent output.
-async fn say_goodbye(mut socket: Socket, last: Vec<u8>, is_closed_by_client: bool) -> io::Result<()> {
-    socket.write_all(&last).await?;
+async fn say_goodbye(mut socket: Socket, last: Vec<Bytes>, is_closed_by_client: bool) -> io::Result<()> {
+    for bytes in last {
+        socket.write_all(&bytes).await?;
+    }
     socket.flush().await?;
     if !is_closed_by_client {
         let mut frames = FrameReader::new();
