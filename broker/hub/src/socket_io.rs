@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 pub use self::compat::{poll_into, trim};
 use crate::memory_pool::MemoryPool;
 use crate::memory_pool::input::{InputShare, is_limited};
-use crate::memory_pool::output::Stall;
+use crate::memory_pool::output::{Stall, is_counted};
 
 /// Anything that carries a connection's bytes.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
@@ -194,9 +194,6 @@ impl<IO: AsyncWrite + Unpin> Wire<IO> {
     pub fn poll_write(&mut self, output: &mut Vec<u8>, cx: &mut Context<'_>) -> Result<(), Broken> {
         while self.written < output.len() {
             match Pin::new(&mut self.io).poll_write(cx, &output[self.written..]) {
-                Poll::Pending if self.stall.is_over(self.share.pool(), output.len() - self.written, cx) => {
-                    return Err(Broken::Socket);
-                }
                 Poll::Pending => break,
                 Poll::Ready(Ok(0)) | Poll::Ready(Err(_)) => return Err(Broken::Socket),
                 Poll::Ready(Ok(written)) => self.written += written,
@@ -211,9 +208,8 @@ impl<IO: AsyncWrite + Unpin> Wire<IO> {
                 output.clear();
             }
             self.written = 0;
-        } else if self.written > READ_BYTES {
-            output.drain(..self.written);
-            self.written = 0;
+        } else {
+            self.on_blocked(output, cx)?;
         }
         // A buffered stream (TLS) is flushed until the flush completes, because the next write may be far off. For a
         // plain socket this does nothing.
@@ -222,6 +218,23 @@ impl<IO: AsyncWrite + Unpin> Wire<IO> {
         {
             flushed.map_err(|_| Broken::Socket)?;
             self.unflushed = false;
+        }
+        Ok(())
+    }
+
+    /// Cuts off what is written, and counts the rest against the pool.
+    fn on_blocked(&mut self, output: &mut Vec<u8>, cx: &mut Context<'_>) -> Result<(), Broken> {
+        let pool = self.share.pool();
+        let is_oversized = is_counted(pool) && output.capacity() > 2 * self.left(output);
+        if is_oversized || self.written > READ_BYTES {
+            output.drain(..self.written);
+            self.written = 0;
+        }
+        if is_oversized {
+            output.shrink_to_fit();
+        }
+        if is_counted(pool) && self.stall.is_over(pool, output.capacity(), cx) {
+            return Err(Broken::Socket);
         }
         Ok(())
     }

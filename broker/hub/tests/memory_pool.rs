@@ -6,7 +6,7 @@ use std::io;
 use std::task::{Context, Poll};
 
 use fleetline_hub::memory_pool::input::{InputShare, PAUSED_TURN, TURN_TIMEOUT, reserve};
-use fleetline_hub::memory_pool::output::{STALL_TIMEOUT, unless_stalled};
+use fleetline_hub::memory_pool::output::{STALL_TIMEOUT, batch_bytes, unless_stalled};
 use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 use fleetline_hub::socket_io::{Broken, InputHandler, Wire, poll_read, poll_within};
 use futures::FutureExt;
@@ -193,4 +193,30 @@ async fn a_slow_reader_is_given_up_only_under_pressure() {
     let end = poll_fn(|cx| wire.poll_write(&mut output, cx).err().map_or(Poll::Pending, Poll::Ready)).await;
     assert_eq!((end, pool.account(Purpose::Output).used()), (Broken::Socket, 0));
     assert!(start.elapsed() >= STALL_TIMEOUT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_blocked_writes_are_counted_and_shrink_the_batches() {
+    let pool = limited(true);
+    assert_eq!(batch_bytes(&pool), MIB);
+    let writes = (0..200).map(|_| unless_stalled(&pool, 10_000, pending::<()>()));
+    let mut writes: futures::stream::FuturesUnordered<_> = writes.collect();
+    assert!(timeout(10 * STALL_TIMEOUT, futures::StreamExt::next(&mut writes)).await.is_err());
+    assert_eq!((pool.account(Purpose::Output).used(), batch_bytes(&pool)), (2_000_000, 8 << 10));
+    drop(writes);
+    assert_eq!(batch_bytes(&pool), MIB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn output_that_grows_behind_a_blocked_write_is_counted() {
+    let pool = limited(false);
+    let (_peer, socket) = duplex(100);
+    let mut wire = Wire::within(pool.clone(), socket);
+    let mut output = Vec::with_capacity(MIB);
+    for _ in 0..20 {
+        output.extend_from_slice(&[0; 5_000]);
+        poll_fn(|cx| Poll::Ready(wire.poll_write(&mut output, cx))).await.unwrap();
+        assert_eq!(pool.account(Purpose::Output).used(), output.capacity());
+        assert!(output.capacity() <= 2 * wire.left(&output));
+    }
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use fleetline_amqp::{Engine, EngineOptions, Event, LinkId, Outcome, PeerOutcome, Receipt, SentId};
 use fleetline_devices::DisconnectReason;
 use fleetline_hub::http::mount::PeerInfo;
+use fleetline_hub::memory_pool::Reservation;
 
 use crate::AmqpContext;
 use crate::links::admission::Admission;
@@ -40,6 +41,10 @@ pub(crate) struct Front {
     replies: Replies,
     provisioning: ProvisioningLinks,
     devices: DeviceSessions,
+    /// An event receiver may hold records that it hasn't sent.
+    has_read_ahead: bool,
+    /// The memory of those records, while the connection sleeps.
+    read_ahead: Option<Reservation>,
     /// The host name in the client's `open`.
     host: String,
     /// Why the connection ends.
@@ -69,6 +74,8 @@ impl Front {
             replies: Replies::default(),
             provisioning: ProvisioningLinks::default(),
             devices: DeviceSessions::default(),
+            has_read_ahead: false,
+            read_ahead: None,
             host: String::new(),
             ended: None,
         }
@@ -271,6 +278,7 @@ impl Front {
                 {
                     self.detach_service_link(link, &error);
                 }
+                self.has_read_ahead = true;
             }
             Done::OwnershipChecked { link, stolen } => {
                 if let Some(Node::EventReceiver(receiver)) = nodes.get_mut(&link) {

@@ -94,7 +94,19 @@ impl<IO: Stream> IoLoop<IO> {
 
     /// Does all possible work. Returns the reason when the connection ends.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
-        self.poll_all(cx).err().map_or(Poll::Pending, Poll::Ready)
+        let output = self.front.shared.engine.output();
+        if output.capacity() == 0 {
+            *output = socket_io::buffer();
+        }
+        if let Err(reason) = self.poll_all(cx) {
+            return Poll::Ready(reason);
+        }
+        self.front.count_read_ahead(self.wire.pool());
+        let output = self.front.shared.engine.output();
+        if output.is_empty() {
+            socket_io::give_back(std::mem::take(output));
+        }
+        Poll::Pending
     }
 
     fn poll_all(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
@@ -108,15 +120,15 @@ impl<IO: Stream> IoLoop<IO> {
             let resumed = self.front.poll_parked(cx);
             let taken = self.handle_buffered();
             let read = socket_io::poll_read(self, cx)?;
-            let sent = self.front.send_pending();
+            let sent = self.front.send_pending(self.wire.pool());
             let is_timer_stale = self.advance_stop();
             self.front.shared.log_errors();
-            let was_paused = self.front.is_paused();
+            let unwritten = self.front.shared.engine.output_len();
             self.wire.poll_write(self.front.shared.engine.output(), cx)?;
             if let Some(why) = self.front.ended {
                 return Err(CloseReason(why));
             }
-            let freed = was_paused && !self.front.is_paused();
+            let freed = self.front.shared.engine.output_len() < unwritten;
             if !(woken || worked || resumed || taken || read || sent || is_timer_stale || freed) {
                 self.count_pause();
                 return Ok(());

@@ -42,11 +42,8 @@ const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Bytes of the read buffer. It is small, because each connection has its own.
 const READ_BUFFER: usize = 4 << 10;
 
-/// Bytes that are buffered before they are written without a flush.
-const WRITE_BUFFER: usize = 16 << 10;
-
-/// Bytes of one frame that is sent.
-const SEND_FRAME_MAX: usize = 64 << 10;
+/// The payload of one frame that is sent, so that the frame fits into a TLS record. A connection keeps a buffer of its largest frame.
+const SEND_FRAME_MAX: usize = (16 << 10) - 4;
 
 pub(crate) const ROUTES: &[Endpoint] = &[
     opening("GET /$iothub/websocket", "Open a WebSocket for MQTT or AMQP, which then requires a login"),
@@ -210,7 +207,8 @@ fn upgrade(call: &mut Call) -> Answer {
 async fn stream(upgraded: Upgraded, peer: PeerInfo, gateway: Arc<DeviceGateway>) -> WebSocketStream {
     let mut config = WebSocketConfig::default();
     config.read_buffer_size = READ_BUFFER;
-    config.write_buffer_size = WRITE_BUFFER;
+    // The protocol above collects its output, and counts it against the memory pool.
+    config.write_buffer_size = 0;
     config.max_message_size = Some(FRAME_BYTES_MAX);
     config.max_frame_size = Some(FRAME_BYTES_MAX);
     let io = TokioIo::new(upgraded);

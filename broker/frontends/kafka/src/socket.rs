@@ -26,7 +26,7 @@ const STALL_TIME: Duration = Duration::from_secs(5);
 const PROGRESS_BYTES: usize = 256 << 10;
 /// How often a stalled connection checks whether others are waiting.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a client may take to read a response.
+/// How long a client may read nothing of a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the end of a connection may take.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -177,21 +177,40 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Socket<IO> {
     }
 
     pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), End> {
-        let written = async {
-            let account = self.account.as_deref();
-            let mut progress = Progress::new();
-            let mut sent = 0;
-            while sent < bytes.len() {
-                sent += progress.step(account, sent, self.io.write(&bytes[sent..])).await?;
-            }
-            let flushed = async { self.io.flush().await.map(|()| sent) };
-            progress.step(account, sent, flushed).await.map(drop)
-        };
-        timeout(WRITE_TIMEOUT, written).await.map_err(|_| End::NotReading)?
+        let account = self.account.as_deref();
+        let mut progress = Progress::new();
+        let mut sent = 0;
+        while sent < bytes.len() {
+            let step = progress.step(account, sent, self.io.write(&bytes[sent..]));
+            sent += timeout(WRITE_TIMEOUT, step).await.map_err(|_| End::NotReading)??;
+        }
+        let flushed = progress.step(account, sent, async { self.io.flush().await.map(|()| sent) });
+        timeout(WRITE_TIMEOUT, flushed).await.map_err(|_| End::NotReading)?.map(drop)
     }
 
     pub(crate) async fn close(mut self) {
         drop((self.buffer, self.large));
         drop(timeout(SHUTDOWN_TIMEOUT, self.io.shutdown()).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_times_out_only_without_progress() {
+        let (mut client, server) = tokio::io::duplex(8_000);
+        let mut socket = Socket::new(server);
+        let response = vec![0; 2_000_000];
+        let read_slowly = async {
+            for _ in 0..250 {
+                sleep(Duration::from_secs(1)).await;
+                client.read_exact(&mut [0; 8_000]).await.unwrap();
+            }
+        };
+        let write = async { assert!(socket.write(&response).await.is_ok()) };
+        tokio::join!(write, read_slowly);
+        assert!(matches!(socket.write(&response).await, Err(End::NotReading)));
     }
 }

@@ -36,8 +36,12 @@ const FIXED: bool = false;
 purposes! {
     /// Large messages that are being received, or that wait for their partition.
     Input: "connections", 4 * MIB, FIXED;
-    /// Output that clients haven't read yet.
-    Output: "connections", 4 * MIB, FIXED;
+    /// Output that clients haven't read yet. Beyond the limit, connections write in small batches.
+    Output: "connections", 8 * MIB, FIXED;
+    /// Messages that wait for stalled subscribers and AMQP receivers. Beyond the limit, they are read from the log again later.
+    ReadAhead: "connections", 8 * MIB, ELASTIC;
+    /// Output that QUIC clients haven't acknowledged yet. Beyond the limit, each connection gets a small send window.
+    QuicOutput: "connections", 16 * MIB, ELASTIC;
     /// The telemetry batches of one partition, in a hub of up to 32 partitions. They are sized by the limit, and not counted.
     Ingest: "connections", 192 * KIB, FIXED;
     /// The batches of native clients that were admitted under pressure.

@@ -1,6 +1,8 @@
 //! Sends deliveries. Links with pending messages take turns, a few messages each, while the output buffer has space.
 
 use fleetline_amqp::{Blocked, LinkId};
+use fleetline_hub::memory_pool::output::batch_bytes;
+use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 
 use super::Front;
 use crate::links::Node;
@@ -21,11 +23,12 @@ enum Turn {
 
 impl Front {
     /// Sends until no link has a message or the output buffer is full. Returns whether it wrote anything.
-    pub(crate) fn send_pending(&mut self) -> bool {
+    pub(crate) fn send_pending(&mut self, pool: &MemoryPool) -> bool {
         let before = self.shared.engine.output_len();
-        while self.shared.engine.output_len() < self.shared.context.limits.output_bytes_max {
+        let bytes_max = self.shared.context.limits.output_bytes_max.min(batch_bytes(pool));
+        while self.shared.engine.output_len() < bytes_max {
             let Some(link) = self.shared.send_queue.pop() else { break };
-            match self.take_turn(link) {
+            match self.take_turn(link, bytes_max) {
                 Turn::More => self.shared.send_queue.push(link),
                 Turn::Done => {}
                 Turn::Blocked => self.shared.send_queue.block(link),
@@ -34,7 +37,29 @@ impl Front {
         self.shared.engine.output_len() > before
     }
 
-    fn take_turn(&mut self, link: LinkId) -> Turn {
+    /// Counts the records that receivers have read and can't send now. Without room, they read them again later.
+    pub(crate) fn count_read_ahead(&mut self, pool: &MemoryPool) {
+        if !self.has_read_ahead || pool.capacity() == usize::MAX {
+            return;
+        }
+        self.read_ahead = None;
+        for node in self.nodes.values_mut() {
+            if let Node::EventReceiver(receiver) = node
+                && receiver.held_bytes() > 0
+            {
+                let memory =
+                    self.read_ahead.get_or_insert_with(|| pool.account(Purpose::ReadAhead).charge(0));
+                if memory.account().has_room() {
+                    memory.grow(receiver.held_bytes());
+                } else {
+                    receiver.drop_read_ahead();
+                }
+            }
+        }
+        self.has_read_ahead = self.read_ahead.is_some();
+    }
+
+    fn take_turn(&mut self, link: LinkId, bytes_max: usize) -> Turn {
         for _ in 0..MESSAGES_PER_TURN {
             let shared = &mut self.shared;
             let can_send = match shared.engine.can_send(link) {
@@ -62,6 +87,9 @@ impl Front {
             if !sent {
                 self.fetch(link);
                 return Turn::Done;
+            }
+            if self.shared.engine.output_len() >= bytes_max {
+                break;
             }
         }
         Turn::More

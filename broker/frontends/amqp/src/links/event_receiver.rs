@@ -11,7 +11,7 @@ use std::time::Duration;
 use fleetline_amqp::performative::Attach;
 use fleetline_amqp::value::Value;
 use fleetline_amqp::{Error, LinkId, Send, condition};
-use fleetline_batch::{BatchReader, RecordView};
+use fleetline_batch::{BatchHeader, BatchReader, RecordView};
 use fleetline_hub::amqp_event::{Metric, Stored, event_head};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
@@ -50,6 +50,8 @@ pub(crate) struct EventReceiver {
     next: u64,
     batches: VecDeque<StoredBatch>,
     current: Option<Current>,
+    /// The memory of the last read.
+    read_bytes: usize,
     /// The read in flight, and whether it waits for new records.
     read: Option<(AbortHandle, bool)>,
     /// The ownership check in flight.
@@ -170,6 +172,7 @@ impl EventReceiver {
             next: start.0,
             batches: VecDeque::new(),
             current: None,
+            read_bytes: 0,
             read: None,
             ownership_check: None,
             held,
@@ -226,6 +229,16 @@ impl EventReceiver {
         self.current.is_none() && self.batches.is_empty()
     }
 
+    /// The memory that the undelivered records keep alive.
+    pub(crate) fn held_bytes(&self) -> usize {
+        if self.is_empty() { 0 } else { self.read_bytes }
+    }
+
+    /// Forgets the undelivered records. The next read begins with them.
+    pub(crate) fn drop_read_ahead(&mut self) {
+        (self.current, self.batches) = (None, VecDeque::new());
+    }
+
     /// Reads more events when the buffer is empty and the link has credit.
     pub(crate) fn fetch(&mut self, shared: &mut Shared, link: LinkId) {
         if shared.engine.credit(link) == 0 || !self.is_empty() {
@@ -267,6 +280,12 @@ impl EventReceiver {
         } else {
             self.metric = metric.unwrap_or(self.metric);
         }
+        let unpacked = |stored: &StoredBatch| {
+            BatchHeader::parse(&stored.batch)
+                .map_or(0, |header| header.raw_len as usize)
+                .max(stored.batch.len())
+        };
+        self.read_bytes = reply.batches.iter().map(unpacked).sum();
         self.batches.extend(reply.batches);
         // The offsets before the next batch are deleted or lost, or hold no records.
         if self.is_empty() {

@@ -37,11 +37,13 @@ pub(super) struct Delivery {
     pub(super) outbound: Outbound,
     /// After a failed read, the log isn't read again before this time.
     paused_until: Option<Instant>,
+    /// How much output the node's memory allows in this turn.
+    pub(super) batch_bytes: usize,
 }
 
 impl Delivery {
     pub(super) fn new(subscriber: Subscriber, outbound: Outbound) -> Delivery {
-        Delivery { subscriber, outbound, paused_until: None }
+        Delivery { subscriber, outbound, paused_until: None, batch_bytes: usize::MAX }
     }
 
     /// When a failed read is tried again.
@@ -108,6 +110,11 @@ impl Delivery {
         self.outbound.has_room() && self.paused_until.is_none_or(|until| until <= Instant::now())
     }
 
+    /// Whether the output has to be written before more is added.
+    fn is_full(&self, output: &[u8]) -> bool {
+        output.len() >= OUTPUT_BYTES.min(self.batch_bytes)
+    }
+
     /// Whether resent, retained or withheld messages have to be read and sent before the queued messages.
     fn has_earlier(&self) -> bool {
         !self.outbound.to_resend.is_empty()
@@ -117,14 +124,14 @@ impl Delivery {
 
     /// Sends the queued messages, as far as the client's window allows. Returns whether more could be sent after a read.
     pub(super) fn send(&mut self, client: &Client, session: &mut OpenSession, output: &mut Vec<u8>) -> bool {
-        if !self.may_send() || output.len() >= OUTPUT_BYTES {
+        if !self.may_send() || self.is_full(output) {
             return false;
         }
         if self.has_earlier() {
             return true;
         }
         while let Some((number, partition, message)) = self.subscriber.shared.take() {
-            if output.len() >= OUTPUT_BYTES
+            if self.is_full(output)
                 || self.deliver_shared(client, session, number, partition, &message, output) == Sending::Full
             {
                 self.subscriber.shared.put_back(number, partition, message);
@@ -133,13 +140,13 @@ impl Delivery {
         }
         let is_empty = self.subscriber.mailbox.clone().offer(|next| {
             let numbers = next.subscriptions.numbers();
-            output.len() < OUTPUT_BYTES
+            !self.is_full(output)
                 && self.deliver(client, session, next.partition, &next.message, numbers, output)
                     != Sending::Full
         });
         is_empty
             && self.outbound.has_room()
-            && output.len() < OUTPUT_BYTES
+            && !self.is_full(output)
             && self.subscriber.mailbox.behind().is_some()
     }
 
@@ -231,7 +238,7 @@ impl Delivery {
         let Some((number, mut pending)) = self.subscriber.retained.take() else { return };
         session.subscription_changed(number);
         let Some(subscription) = self.subscriber.subscriptions.get(&number) else { return };
-        while output.len() < OUTPUT_BYTES && self.outbound.has_room() {
+        while !self.is_full(output) && self.outbound.has_room() {
             let until = |partition: PartitionId| {
                 pending.until.get(&partition).or_else(|| subscription.since.get(&partition)).copied()
             };
@@ -463,6 +470,11 @@ impl Delivery {
             }
         };
         for message in page.messages {
+            // A page is sent whole if memory allows it, because the rest has to be read again.
+            if output.len() >= self.batch_bytes {
+                self.subscriber.mailbox.read_from(partition, message.offset);
+                return Ok(());
+            }
             let numbers = self.subscriber.subscriptions.matching(message.topic());
             let was_offline = self.outbound.was_offline(partition, message.offset);
             // QoS 0 messages aren't queued for an offline client.

@@ -5,12 +5,12 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use fleetline_hub::memory_pool::input::InputShare;
-use fleetline_hub::memory_pool::output::unless_stalled;
+use fleetline_hub::memory_pool::output::{batch_bytes, unless_stalled};
 use fleetline_hub::socket_io::{self, Stream};
 use fleetline_mqtt::reason;
 use futures::future::BoxFuture;
@@ -41,11 +41,14 @@ fn write_now<IO: AsyncWrite + Unpin>(
     output: &[u8],
     cx: &mut Context<'_>,
 ) -> Result<Option<usize>, Close> {
-    let Poll::Ready(written) = Pin::new(&mut *io).poll_write(cx, output).map_err(broken)? else {
-        return Ok(Some(0));
-    };
-    let is_sent = written == output.len() && Pin::new(io).poll_flush(cx).map_err(broken)?.is_ready();
-    Ok((!is_sent).then_some(written))
+    let mut written = 0;
+    while written < output.len() {
+        match Pin::new(&mut *io).poll_write(cx, &output[written..]).map_err(broken)? {
+            Poll::Ready(0) | Poll::Pending => return Ok(Some(written)),
+            Poll::Ready(count) => written += count,
+        }
+    }
+    Ok(Pin::new(io).poll_flush(cx).map_err(broken)?.is_pending().then_some(written))
 }
 
 impl Connection {
@@ -76,6 +79,7 @@ impl Connection {
                 return Err(taken_over());
             }
             self.publisher.inbound.flush(self.client.version, &mut output);
+            self.delivery.batch_bytes = batch_bytes(share.pool());
             if self.delivery.send(&self.client, &mut self.session, &mut output) {
                 share.pause_during(Box::pin(self.read_and_send(&mut output))).await?;
             }
@@ -92,18 +96,27 @@ impl Connection {
                 if revocation::has_stale_permissions(&self.client) {
                     share.pause_during(Box::pin(self.confirm_rights())).await?;
                 }
-                for part in if is_tls { split_off_last_packet(&output) } else { [&[], output.as_slice()] } {
+                let last_packet = if is_tls { split_off_last_packet(&output)[1].len() } else { 0 };
+                let mut start = 0;
+                for later in [last_packet, 0] {
+                    let part = &output[start..output.len() - later];
                     if part.is_empty() {
                         continue;
                     }
                     match poll_fn(|cx| Poll::Ready(write_now(io, part, cx))).await {
                         Ok(None) => {}
-                        Ok(Some(rest)) => Box::pin(self.write_rest(io, &part[rest..], &mut share)).await?,
+                        Ok(Some(written)) => {
+                            // A blocked connection keeps only its unwritten bytes.
+                            let rest = output[start + written..].to_vec();
+                            socket_io::give_back(replace(&mut output, rest));
+                            Box::pin(self.write_rest(io, &output, later, &mut share)).await?;
+                        }
                         Err(broken) => {
                             share.pause_during(Box::pin(self.handle_remaining_input(input))).await?;
                             return Err(broken);
                         }
                     }
+                    start = output.len() - later;
                 }
             }
             socket_io::give_back(output);
@@ -156,18 +169,28 @@ impl Connection {
         if has_changed { Poll::Ready(Ok(())) } else { timer.poll(cx).map(|()| self.on_timer()) }
     }
 
-    /// Writes the rest, unless the client doesn't read for too long, or the connection has to end.
+    /// Writes `rest` except for its last `later` bytes, unless the client reads nothing for too long, or the connection has to end.
     async fn write_rest<IO: AsyncWrite + Unpin>(
         &mut self,
         io: &mut IO,
         rest: &[u8],
+        later: usize,
         share: &mut InputShare,
     ) -> Result<(), Close> {
         self.is_torn = true;
-        let written = timeout(self.lifetime.idle_timeout(), async {
-            io.write_all(rest).await?;
-            io.flush().await
-        });
+        let idle_timeout = self.lifetime.idle_timeout();
+        let written = async {
+            // Each write offers all that is left, because QUIC needs whole packets to choose their streams.
+            let mut left = &rest[..rest.len() - later];
+            while !left.is_empty() {
+                match timeout(idle_timeout, io.write(left)).await? {
+                    Ok(0) => return Ok(Err(std::io::ErrorKind::WriteZero.into())),
+                    Ok(count) => left = &left[count..],
+                    Err(error) => return Ok(Err(error)),
+                }
+            }
+            timeout(idle_timeout, io.flush()).await
+        };
         let pool = share.pool().clone();
         let written = unless_stalled(&pool, rest.len(), written);
         let (client, lifetime) = (&self.client, &mut self.lifetime);

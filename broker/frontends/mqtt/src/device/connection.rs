@@ -36,6 +36,8 @@ use crate::token_expiry::TokenExpiry;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long in-flight messages may take when the node stops.
 const SHUTDOWN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest empty output buffer that a connection keeps while messages are in flight.
+const BUSY_OUTPUT_BYTES_MAX: usize = 16 << 10;
 
 /// A request that is in flight to the leader.
 struct Running {
@@ -322,6 +324,8 @@ impl<IO: Stream> DeviceConnection<IO> {
         if self.output.is_empty() && self.session.is_idle() {
             self.output = Vec::new();
             self.session.give_back();
+        } else if self.output.is_empty() && self.output.capacity() > BUSY_OUTPUT_BYTES_MAX {
+            self.output = Vec::new();
         }
         if self.input.is_empty() && self.input.capacity() > 0 {
             self.input = Vec::new();

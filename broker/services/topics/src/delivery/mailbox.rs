@@ -7,12 +7,16 @@
 //! A message arrives as a slice of the buffer that it was read in, and keeps all of that buffer alive. A subscriber that keeps up
 //! takes it soon, without a copy. Waiting messages are replaced by compact copies once their buffers add up to [`HELD_MAX`], or
 //! once they have waited from one [`Mailbox::sweep`] to the next.
+//!
+//! The copies count against [`Purpose::ReadAhead`]. If that account is full, the queue is dropped instead. The subscriber is then
+//! behind from its first dropped message on, and loses only unstored messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
+use fleetline_hub::memory_pool::{MemoryPool, Purpose, Reservation};
 use fleetline_topics::Message;
 use fleetline_types::{Offset, PartitionId, mutant, situation};
 use futures::task::AtomicWaker;
@@ -20,6 +24,8 @@ use parking_lot::Mutex;
 
 /// The size limit of the queue. A single message may exceed it.
 const BYTES_MAX: usize = 256 << 10;
+/// The same while the process is close to its memory limit.
+const PRESSURE_BYTES_MAX: usize = 16 << 10;
 /// The size limit of the buffers that queued messages keep alive. A single buffer may exceed it.
 const HELD_MAX: usize = 2 << 20;
 /// The capacity that an empty queue keeps.
@@ -106,6 +112,8 @@ struct Waiting {
     held: usize,
     /// The number of messages at the front that are compact copies.
     compact: usize,
+    /// The memory of those messages.
+    memory: Option<Box<Reservation>>,
     /// The number of messages at the front that were already queued at the last sweep.
     swept: usize,
     /// At the last sweep, a message had waited since the previous sweep.
@@ -138,32 +146,68 @@ pub(crate) struct Backlog {
 }
 
 impl Waiting {
-    /// Counts the buffers that the next message keeps alive.
-    fn hold(&mut self, source: Source) {
+    fn is_full(&self, pool: &MemoryPool) -> bool {
+        self.bytes > BYTES_MAX || self.bytes > PRESSURE_BYTES_MAX && pool.is_under_pressure()
+    }
+
+    /// Queues a message, and counts the buffers that it keeps alive. `false`: the queue was dropped.
+    fn add(&mut self, delivery: Delivery, source: Source, pool: &MemoryPool) -> bool {
         if self.queue.is_empty() {
             (self.source, self.held) = (Source::OWN, 0);
         }
-        if source == Source::OWN || source == self.source {
-            return;
+        let mut is_kept = true;
+        if source != Source::OWN && source != self.source {
+            if self.held + source.bytes > HELD_MAX && !self.queue.is_empty() {
+                is_kept = self.release_buffers(pool);
+            }
+            (self.source, self.held) = (source, self.held + source.bytes);
         }
-        if self.held + source.bytes > HELD_MAX {
-            self.release_buffers();
+        self.bytes += delivery.message.size();
+        self.queue.push_back(delivery);
+        if !is_kept {
+            self.drop_queue();
         }
-        (self.source, self.held) = (source, self.held + source.bytes);
+        is_kept
     }
 
-    fn release_buffers(&mut self) {
+    /// Replaces the messages by counted copies. `false`: the pool has no room, and the caller must drop the queue.
+    fn release_buffers(&mut self, pool: &MemoryPool) -> bool {
+        let memory = self.memory.get_or_insert_with(|| Box::new(pool.account(Purpose::ReadAhead).charge(0)));
+        if !memory.account().has_room() {
+            return false;
+        }
+        memory.grow(self.queue.iter().skip(self.compact).map(|delivery| delivery.message.memory()).sum());
         if self.held > 0 {
             for delivery in self.queue.iter_mut().skip(self.compact) {
                 delivery.message = Arc::new(delivery.message.compact());
             }
         }
         (self.source, self.held, self.compact) = (Source::OWN, 0, self.queue.len());
+        true
+    }
+
+    /// Leaves the queued messages to the log. An unstored message is lost, because it would overtake earlier messages.
+    fn drop_queue(&mut self) {
+        metrics::counter!("fleetline_topics_behind_total").increment(1);
+        for Delivery { partition, message, .. } in std::mem::take(&mut self.queue) {
+            if !message.is_stored() {
+                self.count_dropped();
+                continue;
+            }
+            let mode = self.modes.entry(partition).or_insert(ReadMode::Behind(message.offset));
+            if !matches!(*mode, ReadMode::Behind(at) if at <= message.offset) {
+                *mode = ReadMode::Behind(message.offset);
+            }
+        }
+        (self.bytes, self.compact, self.swept, self.memory) = (0, 0, 0, None);
     }
 
     /// The first message has left the queue.
     fn taken(&mut self, delivery: &Delivery) {
         self.bytes -= delivery.message.size();
+        if let Some(memory) = self.memory.as_mut().filter(|_| self.compact > 0) {
+            memory.shrink(delivery.message.memory());
+        }
         (self.compact, self.swept) = (self.compact.saturating_sub(1), self.swept.saturating_sub(1));
     }
 
@@ -245,7 +289,7 @@ impl Mailbox {
     }
 
     /// Called once a second while the mailbox isn't empty. Releases the buffers of a subscriber that is stuck.
-    pub(crate) fn sweep(&self) -> Swept {
+    pub(crate) fn sweep(&self, pool: &MemoryPool) -> Swept {
         let mut waiting = self.waiting.lock();
         let was_stalled = waiting.is_stalled;
         (waiting.is_stalled, waiting.swept) = (waiting.swept > 0, waiting.queue.len());
@@ -254,8 +298,8 @@ impl Mailbox {
             self.is_watched.store(false, Ordering::Relaxed);
             return Swept::Empty;
         }
-        if waiting.is_stalled {
-            waiting.release_buffers();
+        if waiting.is_stalled && !waiting.release_buffers(pool) {
+            waiting.drop_queue();
         }
         if waiting.is_stalled && !was_stalled { Swept::Stalls } else { Swept::Waiting }
     }
@@ -276,14 +320,14 @@ impl Mailbox {
 
     /// Whether the mailbox accepts an unstored message of this partition. It doesn't while the subscriber is behind,
     /// because the message would overtake earlier messages.
-    pub(crate) fn accepts_unstored(&self, partition: PartitionId) -> bool {
+    pub(crate) fn accepts_unstored(&self, partition: PartitionId, pool: &MemoryPool) -> bool {
         let waiting = self.waiting.lock();
         let is_behind = matches!(waiting.modes.get(&partition), Some(ReadMode::Behind(_)));
-        !self.needs_offsets && !is_behind && waiting.bytes <= BYTES_MAX
+        !self.needs_offsets && !is_behind && !waiting.is_full(pool)
     }
 
     /// Adds a message, unless the subscriber is behind.
-    pub(crate) fn push(&self, delivery: Delivery, source: Source) -> Pushed {
+    pub(crate) fn push(&self, delivery: Delivery, source: Source, pool: &MemoryPool) -> Pushed {
         let mut waiting = self.waiting.lock();
         let offset = delivery.message.offset;
         match waiting.modes.get(&delivery.partition) {
@@ -292,20 +336,18 @@ impl Mailbox {
             Some(ReadMode::Live(_)) | None => {}
         }
         let was_empty = waiting.queue.is_empty();
-        if waiting.bytes > BYTES_MAX && !delivery.message.is_stored() {
+        let is_full = waiting.is_full(pool);
+        if is_full && !delivery.message.is_stored() {
             return waiting.count_dropped();
         }
-        if waiting.bytes > BYTES_MAX {
+        if is_full {
             metrics::counter!("fleetline_topics_behind_total").increment(1);
             situation("a subscriber of topics is behind");
             let missed = u64::from(mutant("a full mailbox goes on one message too late"));
             waiting.modes.insert(delivery.partition, ReadMode::Behind(Offset(offset.0 + missed)));
             return Pushed { wakes: was_empty, overflows: true };
         }
-        waiting.hold(source);
-        waiting.bytes += delivery.message.size();
-        waiting.queue.push_back(delivery);
-        Pushed { wakes: was_empty, overflows: false }
+        Pushed { wakes: was_empty, overflows: !waiting.add(delivery, source, pool) }
     }
 
     pub(crate) fn wake(&self) {
@@ -385,11 +427,15 @@ impl Mailbox {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use fleetline_batch::BatchReader;
     use fleetline_topics::message::Outgoing;
     use fleetline_types::TimestampMs;
 
     use super::*;
+
+    static POOL: LazyLock<MemoryPool> = LazyLock::new(MemoryPool::default);
 
     fn delivery(offset: u64, bytes: usize) -> Delivery {
         let payload = vec![0; bytes];
@@ -409,7 +455,7 @@ mod tests {
             Outgoing { topic: "a", payload: b"1", ..Outgoing::default() }.batch(TimestampMs(1)).unwrap();
         let record = BatchReader::new(batch.clone()).unwrap().next().unwrap().unwrap();
         let message = Arc::new(Message::new(Offset(offset), TimestampMs(1), record));
-        mailbox.push(Delivery { message, ..delivery(0, 0) }, Source::new(1 << 20));
+        mailbox.push(Delivery { message, ..delivery(0, 0) }, Source::new(1 << 20), &POOL);
         batch
     }
 
@@ -420,13 +466,53 @@ mod tests {
         let alive = || batches.iter().filter(|batch| !batch.is_unique()).count();
         assert_eq!(alive(), HELD_MAX >> 20);
         assert_eq!(
-            [mailbox.sweep(), mailbox.sweep(), mailbox.sweep()],
+            [mailbox.sweep(&POOL), mailbox.sweep(&POOL), mailbox.sweep(&POOL)],
             [Swept::Waiting, Swept::Stalls, Swept::Waiting]
         );
         assert_eq!((alive(), mailbox.backlog().unwrap().is_stalled), (0, true));
         let taken = std::iter::from_fn(|| mailbox.take()).map(|next| next.message.offset.0);
         assert!(taken.eq(0..100));
-        assert_eq!((mailbox.sweep(), mailbox.backlog().unwrap().is_stalled), (Swept::Empty, false));
+        assert_eq!((mailbox.sweep(&POOL), mailbox.backlog().unwrap().is_stalled), (Swept::Empty, false));
+    }
+
+    #[test]
+    fn stalled_mailboxes_keep_copies_only_while_the_pool_has_room() {
+        let pool = MemoryPool::default();
+        pool.set_limit(Purpose::ReadAhead, 10_000);
+        let (account, p) = (pool.account(Purpose::ReadAhead), PartitionId::of_topics(0));
+        let [first, second] = ["first", "second"].map(|client| Mailbox::of(client.into()));
+        let outgoing = Outgoing { topic: "a", ..Outgoing::default() };
+        let unstored = Arc::new(Message::passing(&outgoing, TimestampMs(1)).unwrap());
+        for mailbox in [&first, &second] {
+            mailbox.push(delivery(5, 8_000), Source::new(8_000), &pool);
+            mailbox.push(Delivery { message: unstored.clone(), ..delivery(0, 0) }, Source::OWN, &pool);
+            mailbox.push(delivery(7, 8_000), Source::new(8_000), &pool);
+            assert_eq!([mailbox.sweep(&pool), mailbox.sweep(&pool)], [Swept::Waiting, Swept::Stalls]);
+        }
+        assert!((16_000..20_000).contains(&account.used()));
+        assert_eq!(second.push(delivery(8, 10), Source::OWN, &pool), Pushed::NO_EFFECT);
+        let Backlog { waiting, behind, dropped, .. } = second.backlog().unwrap();
+        assert_eq!((waiting, behind, dropped), (0, vec![(p, Offset(5))], 1));
+        assert_eq!((std::iter::from_fn(|| first.take()).count(), account.used()), (3, 0));
+    }
+
+    #[test]
+    fn a_queue_with_too_many_buffers_is_dropped_without_room() {
+        let pool = MemoryPool::default();
+        pool.set_limit(Purpose::ReadAhead, 0);
+        let mailbox = Mailbox::default();
+        let push = |offset| mailbox.push(delivery(offset, 10), Source::new(1 << 20), &pool).overflows;
+        assert_eq!([5, 6, 7].map(push), [false, false, true]);
+        assert_eq!(mailbox.behind(), Some((PartitionId::of_topics(0), Offset(5))));
+    }
+
+    #[test]
+    fn a_queue_is_short_under_pressure() {
+        let pool = MemoryPool::default();
+        pool.set_pressure(true);
+        let mailbox = Mailbox::default();
+        let push = |offset| mailbox.push(delivery(offset, 10_000), Source::OWN, &pool).overflows;
+        assert_eq!([5, 6, 7].map(push), [false, false, true]);
     }
 
     #[test]
@@ -434,7 +520,7 @@ mod tests {
         let mailbox = Mailbox::default();
         for offset in 0..10 {
             let batch = push_slice(&mailbox, offset);
-            assert_eq!(mailbox.sweep(), Swept::Waiting);
+            assert_eq!(mailbox.sweep(&POOL), Swept::Waiting);
             assert!(batch.as_ptr_range().contains(&mailbox.take().unwrap().message.payload().as_ptr()));
         }
     }
@@ -444,10 +530,10 @@ mod tests {
     fn a_full_mailbox_drops_an_unstored_message() {
         let mailbox = Mailbox::default();
         let outgoing = Outgoing { topic: "a", ..Outgoing::default() };
-        mailbox.push(delivery(5, BYTES_MAX), Source::OWN);
+        mailbox.push(delivery(5, BYTES_MAX), Source::OWN, &POOL);
         let message = Arc::new(Message::passing(&outgoing, TimestampMs(1)).unwrap());
         assert_eq!(
-            mailbox.push(Delivery { message, ..delivery(0, 0) }, Source::OWN),
+            mailbox.push(Delivery { message, ..delivery(0, 0) }, Source::OWN, &POOL),
             Pushed { wakes: false, overflows: true }
         );
         assert_eq!(
@@ -473,19 +559,22 @@ mod tests {
     fn a_slow_subscriber_continues_from_the_log() {
         let mailbox = Mailbox::default();
         let p = PartitionId::of_topics(0);
-        assert!(mailbox.push(delivery(5, 10), Source::OWN).wakes);
-        assert_eq!(mailbox.push(delivery(6, BYTES_MAX), Source::OWN), Pushed::NO_EFFECT);
-        assert_eq!(mailbox.push(delivery(7, 10), Source::OWN), Pushed { wakes: false, overflows: true });
-        assert_eq!(mailbox.push(delivery(8, 10), Source::OWN), Pushed::NO_EFFECT);
+        assert!(mailbox.push(delivery(5, 10), Source::OWN, &POOL).wakes);
+        assert_eq!(mailbox.push(delivery(6, BYTES_MAX), Source::OWN, &POOL), Pushed::NO_EFFECT);
+        assert_eq!(
+            mailbox.push(delivery(7, 10), Source::OWN, &POOL),
+            Pushed { wakes: false, overflows: true }
+        );
+        assert_eq!(mailbox.push(delivery(8, 10), Source::OWN, &POOL), Pushed::NO_EFFECT);
         assert_eq!((mailbox.first(p), mailbox.behind()), (Some(Offset(5)), None));
         let taken: Vec<u64> =
             std::iter::from_fn(|| mailbox.take()).map(|next| next.message.offset.0).collect();
         assert_eq!(taken, [5, 6]);
         assert_eq!((mailbox.first(p), mailbox.behind()), (Some(Offset(7)), Some((p, Offset(7)))));
         mailbox.live_from(p, Offset(9));
-        mailbox.push(delivery(8, 10), Source::OWN);
+        mailbox.push(delivery(8, 10), Source::OWN, &POOL);
         assert!(mailbox.take().is_none());
-        assert!(mailbox.push(delivery(9, 10), Source::OWN).wakes);
+        assert!(mailbox.push(delivery(9, 10), Source::OWN, &POOL).wakes);
         mailbox.read_from(p, Offset(3));
         assert_eq!(mailbox.first(p), Some(Offset(3)), "the read offset precedes the queued message");
     }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::Method;
 use fleetline_types::{NodeId, Offset, PartitionId};
@@ -72,14 +73,14 @@ impl MailboxWatcher {
     }
 
     /// Sweeps for as long as the node runs.
-    pub(crate) async fn sweep(self) {
+    pub(crate) async fn sweep(self, pool: MemoryPool) {
         loop {
             tokio::time::sleep(SWEEP_EVERY).await;
             let watched = std::mem::take(&mut *self.watched.lock());
             let mut waiting = Vec::new();
             for weak in watched {
                 let Some(mailbox) = weak.upgrade() else { continue };
-                let swept = mailbox.sweep();
+                let swept = mailbox.sweep(&pool);
                 if swept == Swept::Stalls {
                     self.add(&mailbox);
                 }

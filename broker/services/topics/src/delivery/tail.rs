@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_batch::{BatchHeader, BatchReader};
+use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
 use fleetline_topics::index::Index;
 use fleetline_topics::{Message, message as topic_message};
@@ -91,6 +92,7 @@ impl State {
 pub(crate) struct Tail {
     partition: PartitionId,
     hub: Arc<dyn Hub>,
+    pool: MemoryPool,
     state: Mutex<State>,
     subscribed: Notify,
     /// Serves the subscribers that are behind.
@@ -108,6 +110,7 @@ impl Tail {
         let topic_index = TopicIndex::new(partition, hub.clone(), index_bytes.clone());
         Arc::new(Tail {
             partition,
+            pool: hub.memory_pool(),
             hub,
             state: Mutex::default(),
             subscribed: Notify::new(),
@@ -215,7 +218,7 @@ impl Tail {
         let message = message.clone();
         let subscriptions = subscriptions.clone();
         let Pushed { wakes, overflows } =
-            mailbox.push(Delivery { partition: self.partition, message, subscriptions }, source);
+            mailbox.push(Delivery { partition: self.partition, message, subscriptions }, source, &self.pool);
         if wakes {
             self.slow.watch(mailbox);
             woken.push(mailbox.clone());
@@ -255,7 +258,7 @@ impl Tail {
         if recipients.is_empty() {
             return true;
         }
-        if !recipients.iter().all(|(mailbox, _)| mailbox.accepts_unstored(self.partition)) {
+        if !recipients.iter().all(|(mailbox, _)| mailbox.accepts_unstored(self.partition, &self.pool)) {
             return false;
         }
         let Some(message) = message().map(Arc::new) else { return false };
@@ -281,7 +284,7 @@ impl Tail {
         }
         let message = Arc::new(message);
         for recipient @ (mailbox, _) in recipients.iter() {
-            if mailbox.accepts_unstored(self.partition) {
+            if mailbox.accepts_unstored(self.partition, &self.pool) {
                 self.put(recipient, (&message, source), woken);
             } else if mailbox.miss().overflows {
                 self.slow.add(mailbox);

@@ -38,9 +38,10 @@ impl Tails {
         placement: Arc<Placement>,
         tasks: &Tasks,
     ) -> Tails {
-        let index_bytes = IndexBytes::new(&cluster.devices().memory_pool());
+        let pool = cluster.devices().memory_pool();
+        let index_bytes = IndexBytes::new(&pool);
         let slow = MailboxWatcher::default();
-        tasks.spawn(slow.clone().sweep());
+        tasks.spawn(slow.clone().sweep(pool));
         let start = |partition| {
             let tail = Tail::new(partition, cluster.hub(), &index_bytes, slow.clone());
             tasks.spawn(tail.clone().run());

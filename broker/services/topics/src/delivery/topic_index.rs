@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use fleetline_hub::memory_pool::output::batch_bytes;
 use fleetline_hub::memory_pool::{Account, MemoryPool, Purpose, Reservation};
 use fleetline_hub::stream::{Hub, HubError, ReadReply};
 use fleetline_topics::Message;
@@ -197,10 +198,10 @@ impl TopicIndex {
     async fn pick(&self, offsets: &[u64], next: Offset) -> Result<Page, HubError> {
         let mut batch = self.batch(Offset(offsets[0])).await?;
         let mut messages = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, bytes_max) = (0, self.page_bytes());
         for offset in offsets.iter().copied().map(Offset) {
             batch = batch.filter(|batch| offset < batch.end).or_else(|| self.cache.lock().at(offset));
-            let Some(batch) = batch.as_ref().filter(|_| bytes < READ_BYTES) else {
+            let Some(batch) = batch.as_ref().filter(|_| bytes < bytes_max) else {
                 return Ok(Page { messages, next: offset, is_end: false });
             };
             if let Some(message) = batch.message(self.partition, offset) {
@@ -214,7 +215,12 @@ impl TopicIndex {
 
     /// All messages of one read from `at` on.
     async fn read_unfiltered(&self, at: Offset) -> Result<Page, HubError> {
-        Ok(self.page_of(at, self.page(at, READ_BYTES).await?))
+        Ok(self.page_of(at, self.page(at, self.page_bytes()).await?))
+    }
+
+    /// The size limit of a page. A subscriber would discard what its connection may not send.
+    fn page_bytes(&self) -> u64 {
+        READ_BYTES.min(batch_bytes(&self.hub.memory_pool()) as u64)
     }
 
     fn page_of(&self, at: Offset, reply: ReadReply) -> Page {
