@@ -2,6 +2,9 @@
 //!
 //! A device's certificate may be self-signed and known by its thumbprint, so the handshake only checks that the client has
 //! the private key. The chain is validated at login, against the hub's CAs at that time (`chain_validation`).
+//!
+//! Sessions resume with tickets, so a fleet of any size needs no memory for them. Their keys exist only in this process, and
+//! change every six hours. A ticket contains the client's chain, so the login checks a resumed connection like any other.
 
 mod chain_validation;
 mod old_versions;
@@ -54,6 +57,9 @@ pub fn server_config(chain_pem: &str, key_pem: &str, alpn: &[&[u8]]) -> Result<A
         .with_single_cert(chain, key)
         .map_err(|found| error(&found))?;
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
+    config.ticketer = rustls::crypto::ring::Ticketer::new().map_err(|found| error(&found))?;
+    // A device has one connection, and gets a new ticket each time.
+    config.send_tls13_tickets = 1;
     Ok(Arc::new(config))
 }
 

@@ -3,3 +3,4 @@
 
 mod closing;
 mod connection_limits;
+mod resumption;
