@@ -11,6 +11,8 @@ pub(crate) const MEANINGS: &[(&str, &str)] = &[
     ("ops_listen", "Address for metrics, health and status (HTTP). It has no authentication, so keep it on loopback or a private network."),
     ("ops_exposed", "Confirms that ops_listen is outside loopback on purpose, as for Kubernetes probes and Prometheus. The node then logs no warning about it."),
     ("mqtt_listen", "Address for MQTT over TLS (TCP) and over QUIC (UDP): auto, off or address:port. auto uses port 8883 on the IP address of listen, if that port is free."),
+    ("mqtt_quic", "Whether mqtt_listen also accepts MQTT over QUIC."),
+    ("mqtt_quic_ping", "How long a QUIC connection of an MQTT client can be silent before the node sends a QUIC ping. It must be shorter than the clients' QUIC idle timeout, which is usually 30s. 0 sends no pings, so that sleeping devices are not woken."),
     ("mqtt_plain_listen", "Address for MQTT without TLS: off or address:port. Tokens and passwords cross the network unencrypted."),
     ("https_listen", "Address for HTTPS and WebSocket: auto, off or address:port. auto uses port 443 on the IP address of listen, if the process can open that port."),
     ("http_plain_listen", "Address for HTTP and WebSocket without TLS: off or address:port. Use it for a browser on this machine, or behind a proxy that terminates TLS."),

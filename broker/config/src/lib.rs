@@ -56,6 +56,10 @@ pub struct NodeConfig {
     pub ops_exposed: bool,
     /// Where devices connect with MQTT over TLS (TCP) and over QUIC (UDP, same port).
     pub mqtt_listen: FrontListen,
+    /// Whether `mqtt_listen` also accepts QUIC.
+    pub mqtt_quic: bool,
+    /// The silence after which the node pings an MQTT client over QUIC. Zero: never.
+    pub mqtt_quic_ping: Period,
     /// Where devices connect with MQTT without TLS.
     pub mqtt_plain_listen: FrontListen,
     /// Where HTTPS and WebSocket are served, to devices and services.
@@ -219,6 +223,8 @@ impl Default for NodeConfig {
             ops_listen: local(4480),
             ops_exposed: false,
             mqtt_listen: FrontListen::Auto,
+            mqtt_quic: true,
+            mqtt_quic_ping: Period::from_millis(15_000),
             mqtt_plain_listen: FrontListen::Off,
             https_listen: FrontListen::Auto,
             http_plain_listen: FrontListen::Off,

@@ -6,6 +6,7 @@ mod development_http;
 mod development_setup;
 pub(crate) mod frontends;
 pub(crate) mod listeners;
+mod mqtt_quic;
 pub(crate) mod node_announcement;
 pub(crate) mod parts;
 pub(crate) mod peer_calls;

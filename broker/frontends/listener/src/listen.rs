@@ -1,4 +1,4 @@
-//! Accepts the connections of devices and services: TCP with or without TLS, and QUIC streams.
+//! Accepts the connections of devices and services: TCP with or without TLS, and QUIC.
 //!
 //! Each listener has one accept loop, which never waits for a peer. Each connection has its own task. All listeners of a node
 //! share the connection limits (`connection_limits`). The number and the duration of TLS handshakes are limited too
@@ -12,6 +12,7 @@ mod quic;
 mod reserved_descriptors;
 mod rsa;
 
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,11 +34,11 @@ use tokio::task::JoinSet;
 use tokio::task::coop::unconstrained;
 
 use crate::tls;
-pub use compat::{Places, accept, accept_in, accept_quic, accept_quic_in, accept_until};
+pub use compat::{Places, accept, accept_in, accept_movable_quic, accept_quic, accept_quic_in, accept_until};
 pub use connection_limits::ConnectionLimits;
 use connection_limits::Permit;
 use handshake_limit::Handshakes;
-pub use quic::accept_movable_quic;
+pub use quic::{MQTT_QUIC, accept_quic_until};
 use reserved_descriptors::is_for_clients;
 pub use reserved_descriptors::keep_from_clients;
 pub use rsa::WaitForRsa;
@@ -108,13 +109,8 @@ where
     PF: Future<Output = ()> + Send + 'static,
     TF: Future<Output = ()> + Send + 'static,
 {
-    let handshakes = Handshakes::new(listening.name, listening.handshakes_max);
     let name = listening.name;
-    let acceptor = Acceptor {
-        shared: Arc::new(Shared { listening, handshakes, limits, wait_for_rsa }),
-        serve,
-        serve_tls,
-    };
+    let acceptor = Acceptor { shared: Shared::new(listening, limits, wait_for_rsa), serve, serve_tls };
     let mut connections = JoinSet::new();
     let mut closed = std::pin::pin!(closed);
     let mut started = 0;
@@ -250,6 +246,15 @@ struct Shared {
 }
 
 impl Shared {
+    fn new(
+        listening: Listening,
+        limits: Arc<ConnectionLimits>,
+        wait_for_rsa: Option<WaitForRsa>,
+    ) -> Arc<Shared> {
+        let handshakes = Handshakes::new(listening.name, listening.handshakes_max);
+        Arc::new(Shared { listening, handshakes, limits, wait_for_rsa })
+    }
+
     /// Finds the client's address. A connection without a permit comes from a load balancer, which sends a PROXY header. Over
     /// plain HTTP each request has the address instead (`fleetline-http-front`).
     async fn client_address(
@@ -302,7 +307,38 @@ impl Shared {
         is_refused
     }
 
-    /// Performs the TLS handshake, within the handshake limit.
+    /// Runs a handshake within the limits on the number and the duration of handshakes, and reports its failure. Health checks
+    /// connect and hang up, so only an error for which `is_of_tls` holds is worth a warning.
+    async fn limit_handshake<T, E: Display>(
+        &self,
+        client: SocketAddr,
+        handshake: impl Future<Output = Result<T, E>>,
+        is_of_tls: impl Fn(&E) -> bool,
+    ) -> Option<T> {
+        let name = self.listening.name;
+        let mut begun = self.handshakes.begin(network_of(client.ip())).await;
+        // On a busy machine the client's last bytes may already be here, so the handshake is polled first.
+        let reason = tokio::select! {
+            biased;
+            ended = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => match ended {
+                Ok(Ok(connection)) => return Some(connection),
+                Ok(Err(error)) if is_of_tls(&error) => {
+                    log_refusal(name, client, &error.to_string());
+                    "handshake"
+                }
+                Ok(Err(error)) => {
+                    tracing::debug!(front = name, %error, "tls handshake failed");
+                    "handshake"
+                }
+                Err(_) => "handshake_timeout",
+            },
+            () = begun.dropped() => "handshakes_max",
+        };
+        refused(name, reason);
+        None
+    }
+
+    /// Performs the TLS handshake over TCP.
     async fn accept_tls(
         &self,
         config: Arc<ServerConfig>,
@@ -310,20 +346,26 @@ impl Shared {
         address: SocketAddr,
         permit: Option<Arc<Permit>>,
     ) -> Option<(Tls, PeerInfo, Arc<Permit>)> {
+        let Listening { hub, name, .. } = &self.listening;
         let (socket, address, permit) = self.client_address(socket, address, permit).await?;
-        let mut begun = self.handshakes.begin(network_of(address.ip())).await;
-        // On a busy machine the client's last bytes may already be here, so the handshake is polled first.
-        let tls = tokio::select! {
-            biased;
-            tls = handshake(self, config, socket, address) => tls,
-            () = begun.dropped() => {
-                refused(self.listening.name, "handshakes_max");
-                None
-            }
-        };
-        drop(begun);
-        let tls = tls.filter(|_| !self.refuses_unknown(address))?;
-        let peer = peer_info(&self.listening.hub, address, tls.get_ref().1.peer_certificates());
+        // Boxed when it begins, so that a waiting connection doesn't keep room for it.
+        let handshake =
+            async { Box::pin(rsa::accept(config, socket, self.wait_for_rsa.as_ref())).await.map(Box::new) };
+        let is_of_tls = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
+        let mut tls = self.limit_handshake(address, handshake, is_of_tls).await?;
+        let session = tls.get_mut().1;
+        session.set_buffer_limit(Some(16 << 10));
+        if hub.settings().access.tls13_only
+            && session.protocol_version() != Some(rustls::ProtocolVersion::TLSv1_3)
+        {
+            log_refusal(name, address, "the setting `access` allows only TLS 1.3");
+            refused(name, "tls_version");
+            return None;
+        }
+        if self.refuses_unknown(address) {
+            return None;
+        }
+        let peer = peer_info(hub, address, session.peer_certificates());
         let chained = holding(&permit, peer.chained);
         Some((tls, PeerInfo { chained, ..peer }, permit))
     }
@@ -349,44 +391,6 @@ async fn read_proxy_header(
         tracing::warn!(front, %proxy, reason, suppressed, "refused a connection from an address in the option `proxies`");
     }
     Err("proxy")
-}
-
-async fn handshake(
-    shared: &Shared,
-    config: Arc<ServerConfig>,
-    socket: TcpStream,
-    client: SocketAddr,
-) -> Option<Tls> {
-    let listening = &shared.listening;
-    // Boxed, so that the connection's task doesn't keep room for it.
-    let accepting = Box::pin(rsa::accept(config, socket, shared.wait_for_rsa.as_ref()));
-    let mut tls = match tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await {
-        Ok(Ok(tls)) => tls,
-        Ok(Err(error)) => {
-            // Health checks connect and hang up. Only an error of TLS itself is worth a warning.
-            if error.kind() == io::ErrorKind::InvalidData {
-                log_refusal(listening.name, client, &error.to_string());
-            } else {
-                tracing::debug!(front = listening.name, %error, "tls handshake failed");
-            }
-            refused(listening.name, "handshake");
-            return None;
-        }
-        Err(_) => {
-            refused(listening.name, "handshake_timeout");
-            return None;
-        }
-    };
-    let session = tls.get_mut().1;
-    session.set_buffer_limit(Some(16 << 10));
-    if listening.hub.settings().access.tls13_only
-        && session.protocol_version() != Some(rustls::ProtocolVersion::TLSv1_3)
-    {
-        log_refusal(listening.name, client, "the setting `access` allows only TLS 1.3");
-        refused(listening.name, "tls_version");
-        return None;
-    }
-    Some(Box::new(tls))
 }
 
 /// The address and the certificate of a TLS peer.

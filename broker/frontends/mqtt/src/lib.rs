@@ -1,4 +1,5 @@
-//! The MQTT front end: MQTT 3.1, 3.1.1 and 5 over any byte stream, such as TCP, TLS, WebSocket or a QUIC stream.
+//! The MQTT front end: MQTT 3.1, 3.1.1 and 5 over any byte stream, such as TCP, TLS or WebSocket. `quic` makes one byte
+//! stream of the streams of a QUIC connection.
 //!
 //! [`serve`] runs one connection in the task that calls it. `accept` reads the CONNECT, and its user name decides whether the
 //! connection is an IoT Hub `device`, a standard `broker_client` or a registration (`provisioning`). No task is spawned per
@@ -22,6 +23,7 @@ mod first_packet;
 mod limits;
 mod login_limit;
 mod provisioning;
+mod quic;
 mod refusal_log;
 mod socket;
 mod token_expiry;
@@ -29,6 +31,7 @@ mod token_expiry;
 pub use accept::{serve, serve_movable, serve_tls};
 pub use context::MqttContext;
 pub use limits::MqttLimits;
+pub use quic::{QuicSettings, serve_quic};
 
 #[cfg(test)]
 extern crate self as fleetline_mqtt_front;

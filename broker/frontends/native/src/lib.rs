@@ -50,6 +50,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::access::Authorizer;
+pub use crate::endpoint::{EndpointOptions, open_endpoint};
 use crate::forward::{Forwarder, Forwarding};
 use crate::limits::{LimitError, QuicLimits};
 use crate::meters::{Held, Meters};

@@ -16,7 +16,9 @@ use fleetline_hub::outbound;
 use fleetline_hub::provisioning::Registrar;
 use fleetline_hub::stream::Hub;
 use fleetline_kafka_frontend::{self as kafka, KafkaFront};
-use fleetline_listener::listen::{self, ConnectionLimits, HANDSHAKES_MAX, HTTP_PLAIN, Listening, Tls};
+use fleetline_listener::listen::{
+    self, ConnectionLimits, HANDSHAKES_MAX, HTTP_PLAIN, Listening, MQTT_QUIC, Tls,
+};
 use fleetline_listener::tls;
 use fleetline_mqtt_frontend::{self as mqtt, MqttContext};
 use fleetline_topics_service::Topics;
@@ -29,6 +31,7 @@ use crate::memory::sizes::Sizes;
 use crate::pki::certificates::Certificates;
 use crate::two_hubs::gate::Gate;
 use crate::wiring::listeners::{AMQP_PORT, Listeners};
+use crate::wiring::mqtt_quic::MqttQuic;
 
 /// The Event Hubs-compatible name of the hub's stream. The first label of the host name works too.
 const EVENT_HUB: &str = "messages/events";
@@ -36,6 +39,8 @@ const EVENT_HUB: &str = "messages/events";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1800);
 /// How long the last connections may take to close at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the node then waits for the last QUIC packets to leave.
+const QUIC_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between closing two connections at shutdown. Each client then logs in at another node, which must not be
 /// overloaded.
 const CLOSE_INTERVAL: Duration = Duration::from_millis(1);
@@ -62,6 +67,8 @@ pub(crate) struct FrontendParts<'a> {
     /// For devices that register.
     pub(crate) registrar: Arc<dyn Registrar>,
     pub(crate) kafka: Arc<KafkaFront>,
+    /// `None` if MQTT over QUIC is off.
+    pub(crate) mqtt_quic: Option<MqttQuic>,
     pub(crate) sizes: Sizes,
     pub(crate) gate: Arc<Gate>,
 }
@@ -107,8 +114,6 @@ pub(crate) struct Frontends {
     /// The tasks that append records. They stop last.
     ingest: JoinSet<()>,
     quic: Option<quinn::Endpoint>,
-    /// The receive window of MQTT over QUIC, in bytes.
-    quic_window: u32,
 }
 
 impl Frontends {
@@ -139,7 +144,6 @@ impl Frontends {
             others: JoinSet::new(),
             ingest: tasks,
             quic: None,
-            quic_window: sizes.mqtt_quic_window(),
         };
         frontends.mqtt.serve_topics(parts.topics);
         frontends.mqtt.open_topics_to(doors.mqtt_open_networks);
@@ -149,7 +153,7 @@ impl Frontends {
         frontends.others.spawn(sweep(objects.clone(), parts.cluster));
         frontends.others.spawn(revocation::follow(hub.clone(), frontends.connections.clone()));
         frontends.others.spawn(fleetline_hub::edge_gateways::follow(hub.clone()));
-        frontends.start_mqtt(doors.mqtt, doors.mqtt_plain, certs, &hub)?;
+        frontends.start_mqtt(doors.mqtt, doors.mqtt_plain, parts.mqtt_quic, certs, &hub)?;
         let amqp = frontends.amqp.clone();
         let over_tls = Port::over_tls(doors.amqp, "amqp", || tls_of(certs, &[], "amqp_listen"))?;
         let ports = [over_tls, Port::plain(doors.amqp_plain, "amqp-plain")];
@@ -225,6 +229,7 @@ impl Frontends {
         &mut self,
         over_tls: Option<TcpListener>,
         plain: Option<TcpListener>,
+        quic: Option<MqttQuic>,
         certs: &Certificates,
         hub: &Arc<dyn DeviceHub>,
     ) -> Result<(), NodeError> {
@@ -239,43 +244,36 @@ impl Frontends {
             mqtt::serve,
             mqtt::serve_tls,
         );
-        if let Some(address) = address {
-            self.start_quic(address, tls_of(certs, &[b"mqtt"], "mqtt_listen")?, hub);
+        if let (Some(address), Some(quic)) = (address, quic) {
+            self.start_quic(address, &quic, &*tls_of(certs, &[], "mqtt_listen")?, hub);
         }
         Ok(())
     }
 
     /// Starts MQTT over QUIC on the same port number as TCP. The node also starts if that UDP port is in use.
-    fn start_quic(&mut self, address: SocketAddr, tls: Arc<rustls::ServerConfig>, hub: &Arc<dyn DeviceHub>) {
-        let crypto = match quinn::crypto::rustls::QuicServerConfig::try_from((*tls).clone()) {
-            Ok(crypto) => crypto,
-            Err(error) => return tracing::warn!(%error, "mqtt over quic is off"),
+    fn start_quic(
+        &mut self,
+        address: SocketAddr,
+        quic: &MqttQuic,
+        tls: &rustls::ServerConfig,
+        hub: &Arc<dyn DeviceHub>,
+    ) {
+        let endpoint = match quic.open(address, tls) {
+            Ok(endpoint) => endpoint,
+            Err(error) => return tracing::warn!(%address, %error, "mqtt over quic is off"),
         };
-        let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
-        let mut transport = quinn::TransportConfig::default();
-        // Each QUIC connection carries exactly one MQTT stream.
-        transport.max_concurrent_bidi_streams(1u32.into()).max_concurrent_uni_streams(0u32.into());
-        transport.stream_receive_window(self.quic_window.into()).receive_window(self.quic_window.into());
-        transport.max_idle_timeout(Some(quinn::IdleTimeout::from(quinn::VarInt::from_u32(1_800_000))));
-        server.transport_config(Arc::new(transport));
-        match quinn::Endpoint::server(server, address) {
-            Ok(endpoint) => {
-                tracing::info!(%address, "listening for MQTT over QUIC (UDP)");
-                self.quic = Some(endpoint.clone());
-                let context = self.mqtt.clone();
-                let gate = self.gate.clone();
-                let serve = move |stream, peer, moves| {
-                    gate.guard(mqtt::serve_movable(context.clone(), stream, peer, moves))
-                };
-                self.others.spawn(listen::accept_movable_quic(
-                    self.places.clone(),
-                    hub.clone(),
-                    endpoint,
-                    serve,
-                ));
-            }
-            Err(error) => tracing::warn!(%address, %error, "mqtt over quic is off"),
-        }
+        tracing::info!(%address, "listening for MQTT over QUIC (UDP)");
+        self.quic = Some(endpoint.clone());
+        let (context, gate, settings) = (self.mqtt.clone(), self.gate.clone(), quic.settings);
+        self.listeners.spawn(listen::accept_quic_until(
+            self.places.clone(),
+            Listening { hub: hub.clone(), tls: None, name: MQTT_QUIC, handshakes_max: HANDSHAKES_MAX },
+            endpoint,
+            self.connections.closing().shutting(),
+            move |connection, stream, peer, moves| {
+                gate.guard(mqtt::serve_quic(context.clone(), settings, connection, stream, peer, moves))
+            },
+        ));
     }
 
     fn start_kafka(
@@ -306,9 +304,6 @@ impl Frontends {
     /// Closes all ports and rejects new logins. Existing connections stay open.
     pub(crate) async fn close_ports(&mut self) {
         self.connections.closing().shut();
-        if let Some(endpoint) = &self.quic {
-            endpoint.set_server_config(None);
-        }
         self.ports.0 = mpsc::channel(1).0;
         while self.ports.1.recv().await.is_some() {}
     }
@@ -319,7 +314,7 @@ impl Frontends {
         self.connections.end(spread.min(CLOSE_INTERVAL.saturating_mul(count))).await;
         let ended = async {
             while self.listeners.join_next().await.is_some() {}
-            // Connections over WebSocket and QUIC.
+            // Connections over WebSocket.
             while self.mqtt.connections() + self.amqp.connections() > 0 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -331,6 +326,7 @@ impl Frontends {
         self.listeners.shutdown().await;
         if let Some(endpoint) = self.quic.take() {
             endpoint.close(0u32.into(), b"");
+            drop(tokio::time::timeout(QUIC_DRAIN_TIMEOUT, endpoint.wait_idle()).await);
         }
         self.others.shutdown().await;
         self.ingest.shutdown().await;

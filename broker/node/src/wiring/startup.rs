@@ -39,6 +39,7 @@ use crate::wiring::development_http::DevelopmentHttp;
 use crate::wiring::development_setup;
 use crate::wiring::frontends::{FrontendParts, Frontends};
 use crate::wiring::listeners::{Listeners, proxies};
+use crate::wiring::mqtt_quic::MqttQuic;
 use crate::wiring::peer_calls::PeerCalls;
 use crate::wiring::replication::Replication;
 use crate::wiring::tasks;
@@ -119,6 +120,7 @@ impl Node {
             mounts.insert(0, Arc::new(DevelopmentHttp { hub: devices.clone(), ca_file }));
         }
         let parts = FrontendParts {
+            mqtt_quic: MqttQuic::of(config, &data.reset_secret(&RealEntropy)?),
             sizes: Sizes::of(config),
             kafka,
             certs,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use fleetline_access::peer::MoveRule;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::PeerInfo;
 use tokio::net::{TcpListener, TcpStream};
@@ -9,7 +10,9 @@ use tokio::task::JoinSet;
 
 #[doc(hidden)]
 pub use super::ConnectionLimits as Places;
-use super::{ConnectionLimits, Listening, Tls, accept_movable_quic, accept_with_rsa};
+use super::{
+    ConnectionLimits, HANDSHAKES_MAX, Listening, MQTT_QUIC, Tls, accept_quic_until, accept_with_rsa,
+};
 
 /// Accepts connections until the future is dropped, which ends them too. `serve` and `serve_tls` run
 /// one connection each.
@@ -79,4 +82,22 @@ pub async fn accept_quic_in<T, TF>(
     TF: Future<Output = ()> + Send + 'static,
 {
     accept_movable_quic(limits, hub, endpoint, move |stream, peer, _| serve(stream, peer)).await;
+}
+
+/// As [`accept_quic_in`]. `serve` can restrict the addresses that its connection may move to.
+pub async fn accept_movable_quic<T, TF>(
+    limits: Arc<ConnectionLimits>,
+    hub: Arc<dyn DeviceHub>,
+    endpoint: quinn::Endpoint,
+    serve: T,
+) where
+    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo, MoveRule) -> TF
+        + Clone
+        + Send
+        + 'static,
+    TF: Future<Output = ()> + Send + 'static,
+{
+    let listening = Listening { hub, tls: None, name: MQTT_QUIC, handshakes_max: HANDSHAKES_MAX };
+    let serve = move |_, (send, receive), peer, moves| serve(tokio::io::join(receive, send), peer, moves);
+    accept_quic_until(limits, listening, endpoint, std::future::pending(), serve).await;
 }

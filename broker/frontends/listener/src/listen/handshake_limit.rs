@@ -74,6 +74,11 @@ impl Handshakes {
         Arc::new(Handshakes { max, open: Mutex::default(), turn, ended: Notify::new(), count })
     }
 
+    /// Whether more than half of the allowed handshakes are open.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.open.lock().stay.len() > self.max / 2
+    }
+
     /// Begins a handshake. At the limit it cancels the oldest, or waits until the oldest may be cancelled.
     pub(super) async fn begin(self: &Arc<Self>, network: IpAddr) -> Handshake {
         if let Ok(begun) = self.try_begin(network) {

@@ -1,10 +1,14 @@
-//! Accepts MQTT over QUIC.
+//! Accepts MQTT over QUIC, with the IP rules, the connection limits and the handshake limit of the TCP listeners.
 //!
-//! A QUIC connection can move to another address. The front end knows only the address at login, so this module applies the IP
-//! rules and the front end's [`MoveRule`] to later addresses.
+//! QUIC differs in three ways:
+//! - The source address of a first packet can be forged. It counts against no address until the client has proved it.
+//! - A load balancer can't report its client's address, so that address is unknown.
+//! - A connection can move to another address. The front end knows only the address at login, so this module applies the IP
+//!   rules and the front end's [`MoveRule`] to later addresses.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,98 +16,168 @@ use fleetline_access::peer::MoveRule;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::log_limit::LogLimit;
+use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream};
 use rustls::pki_types::CertificateDer;
 use tokio::task::JoinSet;
 
-use super::{ConnectionLimits, HANDSHAKES_MAX, peer_info, refused};
+use super::connection_limits::Permit;
+use super::{ConnectionLimits, HANDSHAKES_PER_TURN, Listening, Shared, admit, peer_info, refused};
 
-/// Shorter than for TCP, because QUIC handshakes are not dropped for newer ones.
-const QUIC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The name of the listener in metrics and logs.
+pub const MQTT_QUIC: &str = "mqtt-quic";
 /// How long a QUIC peer may take to read the last bytes.
 const QUIC_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a connection's address is checked, because quinn doesn't report moves. Revocations take at most 10 seconds.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Accepts MQTT over QUIC: each connection's first bidirectional stream is one MQTT connection. `limits` are shared with other
-/// listeners.
-pub async fn accept_movable_quic<T, TF>(
+/// The two sides of a connection's first bidirectional stream.
+type FirstStream = (SendStream, RecvStream);
+
+/// Accepts QUIC connections until `closed` resolves, and refuses later connections. Returns when the last connection has ended.
+/// `serve` runs one connection from its first stream on.
+///
+/// `limits` are shared with other listeners. `listening.tls` isn't used, because the endpoint has its own TLS settings.
+pub async fn accept_quic_until<T, TF>(
     limits: Arc<ConnectionLimits>,
-    hub: Arc<dyn DeviceHub>,
-    endpoint: quinn::Endpoint,
+    listening: Listening,
+    endpoint: Endpoint,
+    closed: impl Future<Output = ()> + Send,
     serve: T,
 ) where
-    T: Fn(tokio::io::Join<quinn::RecvStream, quinn::SendStream>, PeerInfo, MoveRule) -> TF
-        + Clone
-        + Send
-        + 'static,
+    T: Fn(Connection, FirstStream, PeerInfo, MoveRule) -> TF + Clone + Send + 'static,
     TF: Future<Output = ()> + Send + 'static,
 {
+    let shared = Shared::new(listening, limits, None);
     let mut connections = JoinSet::new();
-    while let Some(incoming) = endpoint.accept().await {
-        while connections.try_join_next().is_some() {}
-        if !hub.settings().admits(incoming.remote_address().ip()) {
-            refused("mqtt-quic", "address");
+    let mut closed = pin!(closed);
+    let mut is_closed = false;
+    let mut started = 0;
+    while !(is_closed && connections.is_empty()) {
+        let incoming = tokio::select! {
+            biased;
+            () = &mut closed, if !is_closed => {
+                is_closed = true;
+                continue;
+            }
+            Some(_) = connections.join_next() => continue,
+            incoming = endpoint.accept() => incoming,
+        };
+        let Some(incoming) = incoming else { return };
+        if is_closed {
             incoming.refuse();
             continue;
         }
-        if limits.refuses_all("mqtt-quic") {
-            refused("mqtt-quic", "held_back");
-            incoming.refuse();
-            continue;
-        }
-        // Under load the client must first prove its address, so that a spoofed address costs no state and no permit.
-        let is_proved = incoming.remote_address_validated();
-        if !is_proved && (endpoint.open_connections() > HANDSHAKES_MAX || limits.is_crowded()) {
-            drop(incoming.retry());
-            continue;
-        }
-        let hub = hub.clone();
-        let limits = limits.clone();
-        let serve = serve.clone();
+        let Some((incoming, permit)) = screen(&shared, incoming) else { continue };
+        // Boxed, so that the handshake's memory is freed before the connection is served.
+        let opening = Box::pin(open(shared.clone(), incoming, permit));
+        let (shared, serve) = (shared.clone(), serve.clone());
         connections.spawn(async move {
-            let opened = tokio::time::timeout(QUIC_HANDSHAKE_TIMEOUT, async {
-                let connection = incoming.await.map_err(|_| "handshake")?;
-                let permit = limits.take(connection.remote_address().ip())?;
-                let stream = connection.accept_bi().await.map_err(|_| "handshake")?;
-                // The client may have moved meanwhile.
-                let address = connection.remote_address();
-                if hub.settings().admits(address.ip()) {
-                    Ok((connection, address, stream, permit))
-                } else {
-                    Err("address")
-                }
-            });
-            let (connection, address, (send, receive), _permit) =
-                match opened.await.unwrap_or(Err("handshake")) {
-                    Ok(opened) => opened,
-                    Err(reason) => return refused("mqtt-quic", reason),
-                };
-            let certificates = connection
-                .peer_identity()
-                .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-            let peer = peer_info(&hub, address, certificates.as_deref().map(Vec::as_slice));
-            let moves = MoveRule::default();
-            let serving = Box::pin(serve(tokio::io::join(receive, send), peer, moves.clone()));
+            let opened = opening.await;
+            let Some((connection, stream, peer, _permit)) = opened else { return };
+            let (moves, first) = (MoveRule::default(), peer.address.ip());
+            let serving = Box::pin(serve(connection.clone(), stream, peer, moves.clone()));
             tokio::select! {
                 () = serving => {}
-                never = restrict_moves(&*hub, &moves, &connection, address.ip()) => match never {},
+                never = restrict_moves(&shared, &moves, &connection, first) => match never {},
             }
-            // Closing at once would discard the last bytes, such as the reason for a refusal.
-            drop(tokio::time::timeout(QUIC_CLOSE_TIMEOUT, connection.closed()).await);
-            connection.close(0u32.into(), b"");
+            Box::pin(close(connection)).await;
         });
+        started += 1;
+        if started % HANDSHAKES_PER_TURN == 0 {
+            tokio::task::yield_now().await;
+        }
     }
+}
+
+/// The address of the client whose packets come from `source`.
+fn client_of(shared: &Shared, source: SocketAddr) -> SocketAddr {
+    if shared.limits.proxies.contains(source.ip()) { PeerInfo::UNKNOWN } else { source }
+}
+
+/// Applies the IP rules and the connection limits. The error is the metric's reason.
+fn admit_client(shared: &Shared, client: SocketAddr, is_proved: bool) -> Result<Arc<Permit>, &'static str> {
+    let Shared { listening, limits, .. } = shared;
+    if limits.refuses_all(listening.name) {
+        Err("held_back")
+    } else if is_proved && client != PeerInfo::UNKNOWN {
+        admit(&listening.hub, limits, client)
+    } else if listening.hub.settings().admits(client.ip()) {
+        limits.take_any().map(Arc::new)
+    } else {
+        Err("address")
+    }
+}
+
+/// Refuses a connection, asks its client to prove its address, or admits it to the handshake.
+fn screen(shared: &Shared, incoming: Incoming) -> Option<(Incoming, Arc<Permit>)> {
+    let is_proved = incoming.remote_address_validated();
+    // So forged addresses can take only half of the handshakes and of the connections.
+    if !is_proved && (shared.handshakes.is_crowded() || shared.limits.is_crowded()) {
+        drop(incoming.retry());
+        return None;
+    }
+    match admit_client(shared, client_of(shared, incoming.remote_address()), is_proved) {
+        Ok(permit) => Some((incoming, permit)),
+        Err(reason) => {
+            refused(shared.listening.name, reason);
+            incoming.refuse();
+            None
+        }
+    }
+}
+
+/// Performs the handshake, and waits for the first stream.
+async fn open(
+    shared: Arc<Shared>,
+    incoming: Incoming,
+    permit: Arc<Permit>,
+) -> Option<(Connection, FirstStream, PeerInfo, Arc<Permit>)> {
+    let client = client_of(&shared, incoming.remote_address());
+    let handshake = async {
+        let connection = incoming.await?;
+        let stream = connection.accept_bi().await?;
+        Ok((connection, stream))
+    };
+    let is_of_tls = |error: &ConnectionError| {
+        matches!(error, ConnectionError::TransportError(_) | ConnectionError::ConnectionClosed(_))
+    };
+    let (connection, stream) = shared.limit_handshake(client, handshake, is_of_tls).await?;
+    // The address is proved now, and the client may have moved.
+    drop(permit);
+    let client = client_of(&shared, connection.remote_address());
+    let permit = admit_client(&shared, client, true)
+        .inspect_err(|reason| refused(shared.listening.name, reason))
+        .ok()?;
+    let certificates =
+        connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+    let peer = peer_info(&shared.listening.hub, client, certificates.as_deref().map(Vec::as_slice));
+    Some((connection, stream, peer, permit))
+}
+
+/// Closes a connection that the front end has finished.
+async fn close(connection: Connection) {
+    static LOG: LogLimit = LogLimit::new();
+    let client = connection.remote_address();
+    if connection.close_reason() == Some(ConnectionError::TimedOut)
+        && let Some(suppressed) = LOG.allow(client.ip())
+    {
+        tracing::info!(%client, suppressed, "a QUIC connection has reached its idle timeout, which the client sets");
+    }
+    // Closing at once would discard the last bytes, such as the reason for a refusal.
+    drop(tokio::time::timeout(QUIC_CLOSE_TIMEOUT, connection.closed()).await);
+    connection.close(0u32.into(), b"");
 }
 
 /// Closes the connection when it has left its `first` address for a denied one. The front end then sees a broken stream.
 async fn restrict_moves(
-    hub: &dyn DeviceHub,
+    shared: &Shared,
     moves: &MoveRule,
-    connection: &quinn::Connection,
+    connection: &Connection,
     first: IpAddr,
 ) -> Infallible {
     static LOG: LogLimit = LogLimit::new();
-    let client = denied_move(hub, moves, first, || connection.remote_address().ip()).await;
+    let current = || client_of(shared, connection.remote_address()).ip();
+    let client = denied_move(&*shared.listening.hub, moves, first, current).await;
     if let Some(suppressed) = LOG.allow(client) {
         tracing::warn!(%client, %first, suppressed, "closed a QUIC connection that moved to an address which is denied or has other permissions");
     }

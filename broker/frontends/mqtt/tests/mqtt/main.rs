@@ -22,6 +22,7 @@ mod listening;
 mod order;
 mod permissions;
 mod persistent;
+mod quic;
 mod revocation;
 mod sessions;
 mod shares;
