@@ -41,11 +41,12 @@ KINDS = {
     "balanced": (3, True),
     "five-nodes": (5, True),
     "limited": (3, True),
+    "limited-node": (1, False),
     "tiers": (1, False),
     "tiers-cluster": (3, True),
 }
 REPLICAS = 3
-# The memory of each node of the kind `limited`.
+# The memory of each node of the kinds `limited` and `limited-node`.
 MEMORY_LIMIT_BYTES = 256 << 20
 # Their cases break nothing that others need: many run at a time.
 SHARED = {"single"}
@@ -182,7 +183,7 @@ class Hub:
             node = Node(self.binary, os.path.join(self.home, f"n{number}"), mqtt, https, amqp, environment)
             node.workers = os.path.realpath(WORKERS) if self.kind.startswith("tiers") else None
             self.nodes.append(node)
-            if self.kind == "limited":
+            if self.kind.startswith("limited"):
                 self._limit_memory(node)
             partitions = "32" if node.memory_group else "4"
             node.start(*(["--join", self._token()] if number > 1 else ["--partitions", partitions]))

@@ -1,9 +1,12 @@
-"""The nodes of the kind `limited`, which the kernel kills at their memory limit."""
+"""The nodes of the kinds `limited` and `limited-node`, which the kernel kills at their memory limit."""
 
 import urllib.request
 from pathlib import Path
 from typing import Any
 
+import websocket
+
+import kit_hub
 from kit import WAIT_S, equal, runner, skip
 
 LIMIT_BYTES = 256 << 20
@@ -28,5 +31,13 @@ def limited_hub() -> dict[str, Any]:
     if problem := info["limitProblem"]:
         skip(f"needs the permission to create control groups with a memory limit: {problem}")
     limits = [metric(node["ops"], "fleetline_memory_bytes_max") for node in info["ports"]]
-    equal(limits, [LIMIT_BYTES] * 3, "the nodes' limits")
+    equal(limits, [LIMIT_BYTES] * info["nodes"], "the nodes' limits")
     return info
+
+
+def signalr_client(url: str, token: str) -> websocket.WebSocket:
+    client = websocket.WebSocket(sslopt={"context": kit_hub.trusted()})
+    client.connect(f"{url.replace('https', 'wss', 1)}&access_token={token}", timeout=WAIT_S)
+    client.send('{"protocol":"json","version":1}\x1e')
+    client.recv()
+    return client

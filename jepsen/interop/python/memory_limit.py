@@ -15,11 +15,11 @@ import websocket
 from proton import ProtonException
 
 import kit_hub
-from kit import WAIT_S, case, equal, expect, main, patch_desired, runner, until
+from kit import case, equal, expect, main, patch_desired, runner, until
 from kit_amqp import Amqp, Refused, events_of, own_token
 from kit_endpoints import Json, routing
 from kit_kafka import Sender, new_topic, reader, settings
-from kit_memory import anonymous_mib, limited_hub
+from kit_memory import anonymous_mib, limited_hub, signalr_client
 from kit_raw import Raw, opened, raw
 from kit_workflows import LIVE, REQUEST, chain, deployed, runs, show, start
 
@@ -154,14 +154,6 @@ def query_all_twins() -> bool:
         if not (continuation := page["headers"].get("x-ms-continuation")):
             return count == TWINS
         headers["x-ms-continuation"] = continuation
-
-
-def signalr_client(url: str, token: str) -> websocket.WebSocket:
-    client = websocket.WebSocket(sslopt={"context": kit_hub.trusted()})
-    client.connect(f"{url.replace('https', 'wss', 1)}&access_token={token}", timeout=WAIT_S)
-    client.send('{"protocol":"json","version":1}\x1e')
-    client.recv()
-    return client
 
 
 def signalr_burst(name: str) -> None:
