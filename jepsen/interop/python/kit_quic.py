@@ -20,7 +20,8 @@ import subprocess
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from kit import equal, skip, until
@@ -29,6 +30,8 @@ from kit_topics import PASSWORD, make_client, named
 GO = Path(__file__).resolve().parents[3] / "target/interop/quic/go"
 # The clients, each with its default QUIC idle timeout in seconds.
 IDLE_TIMEOUT_S = {"quic_go": 30, "mqtt5": 120, "flowsdk_async": 30, "flowsdk_quic": 120}
+# How long a client waits for an acknowledgement during faults, before it sends the next message.
+RETRY_S = 5
 # Too frequent for a log.
 UNLOGGED = {"published", "message"}
 
@@ -63,7 +66,7 @@ class Client:
         self.topic = f"{user}/{self.id}"
         self.events: defaultdict[str, list[str]] = defaultdict(list)
         self.connected_at: dict[str, float] = {}
-        self._numbers = itertools.count()
+        self._numbers, self._sending = itertools.count(), threading.Lock()
         command = [program, name, f"localhost:{port}", user, PASSWORD, f"{user}.{self.id}"]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
         threading.Thread(target=self._read, daemon=True).start()
@@ -81,7 +84,8 @@ class Client:
 
     def send(self, *words: object) -> None:
         assert self.process.stdin
-        self.process.stdin.write(" ".join(map(str, words)) + "\n")
+        with self._sending:
+            self.process.stdin.write(" ".join(map(str, words)) + "\n")
 
     def wait_for(self, event: str, *subjects: str) -> None:
         """Waits for an event, or for one with each of these subjects."""
@@ -119,13 +123,20 @@ class Client:
         self.wait_for("message", *(f"{payload} {qos}" for payload in payloads))
         return payloads
 
+    def try_to_publish(self, qos: int) -> str:
+        """Publishes during faults. It waits a while for the acknowledgement, so that a slow machine gets no backlog."""
+        payload, end = self.publish(qos), time.monotonic() + RETRY_S
+        while payload not in self.events["published"] and time.monotonic() < end:
+            time.sleep(0.1)
+        return payload
+
     def recover(self) -> None:
         """Waits until the client gets its own messages again. Its session is clean, so it has to subscribe again."""
         probes: set[str] = set()
 
         def has_echo() -> bool:
             self.send("subscribe", f"{self.topic}/#", 2)
-            probes.add(self.publish(1))
+            probes.add(self.try_to_publish(1))
             time.sleep(0.5)
             return not probes.isdisjoint(self.received())
 
@@ -175,17 +186,23 @@ def publishing_every_second(clients: list[Client]) -> Iterator[None]:
     """Lets the clients publish in the background, with QoS 1 and 2 in turn."""
     stop = threading.Event()
 
-    def publish() -> None:
+    def publish(client: Client) -> None:
         for qos in itertools.cycle((1, 2)):
-            if stop.wait(1):
+            due = time.monotonic() + 1
+            client.try_to_publish(qos)
+            if stop.wait(due - time.monotonic()):
                 return
-            for client in clients:
-                client.publish(qos)
 
-    thread = threading.Thread(target=publish, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
+    with ThreadPoolExecutor(len(clients)) as pool:
+        publishers = pool.map(publish, clients)
+        try:
+            yield
+        finally:
+            stop.set()
+        list(publishers)
+
+
+def for_each(clients: list[Client], action: Callable[[Client], object]) -> None:
+    """Runs an action for all clients at the same time."""
+    with ThreadPoolExecutor(len(clients)) as pool:
+        list(pool.map(action, clients))

@@ -13,7 +13,7 @@ import paho.mqtt.client as mqtt
 
 from kit import Inbox, case, equal, hub, main, runner, until
 from kit_manual import BLOCK, ROOT, reading, start_node
-from kit_quic import IDLE_TIMEOUT_S, Client, UdpBalancer, new_user, publishing_every_second, rust_program
+from kit_quic import IDLE_TIMEOUT_S, Client, UdpBalancer, for_each, new_user, publishing_every_second, rust_program
 from kit_topics import PASSWORD
 
 # More than the streams that a node allows at a time, and than the 100 that `mqtt5` keeps open.
@@ -135,13 +135,12 @@ def read_session(user: str, on_message: Callable[[str], None]) -> mqtt.Client:
 
 def stay_connected(clients: list[Client], seconds: float) -> None:
     """For this long, no client loses its connection, no request fails, and all acknowledged messages come back."""
-    for client in clients:
-        client.round_trip(1)
+    for_each(clients, lambda client: client.round_trip(1))
     before = [{event: len(client.events[event]) for event in ("lost", "failed", "published")} for client in clients]
     print(f"== No faults for {seconds:.0f} s.")
     time.sleep(seconds)
+    for_each(clients, lambda client: client.round_trip(1))
     for client, counts in zip(clients, before, strict=True):
-        client.round_trip(1)
         for event in ("lost", "failed"):
             equal(client.events[event][counts[event] :], [], f"{client.id} without a fault: {event}")
         published = set(client.events["published"][counts["published"] :])
@@ -152,8 +151,7 @@ def restart(node: int, end_node: Callable[..., None], clients: list[Client]) -> 
     end_node(node=node)
     runner.start(node=node)
     back = time.monotonic()
-    for client in clients:
-        client.recover()
+    for_each(clients, Client.recover)
     print(f"== All clients were seen working {time.monotonic() - back:.0f} s after node {node} was back.")
 
 
@@ -174,8 +172,7 @@ def campaign() -> None:
     reader = read_session(user, stored.append)
     reader.disconnect()
     reader.loop_stop()
-    for client in clients:
-        client.subscribe()
+    for_each(clients, Client.subscribe)
 
     end = time.monotonic() + CAMPAIGN_S
     with publishing_every_second(busy):

@@ -15,6 +15,8 @@ use rustls::pki_types::pem::PemObject;
 use crate::{Command, Commands, Login, Result, report, report_message};
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// Only a bound for hangs. With the usual ten seconds, a busy machine would fail a case.
+const ACK_TIMEOUT_MS: u64 = 120_000;
 
 fn options(login: &Login) -> MqttClientOptions {
     MqttClientOptions::builder()
@@ -66,7 +68,9 @@ pub async fn run_async_client(login: Login, mut commands: Commands) -> Result {
                 );
             }
             Command::Publish { topic, qos, payload } => {
-                let outcome = client.publish_sync(&topic, payload.as_bytes(), qos, false).await;
+                let outcome = client
+                    .publish_sync_with_timeout(&topic, payload.as_bytes(), qos, false, ACK_TIMEOUT_MS)
+                    .await;
                 report(
                     "published",
                     &payload,
