@@ -4,7 +4,7 @@
 //! binary, each at its [`Place`] or under one temporary directory, waits until they are ready, and can kill, pause,
 //! resume and restart them. The clients' observations are recorded in a [`Journal`], a history that `fleetline-checker`
 //! checks; `readers.rs` has the clients that read, `device.rs` a device, `succession.rs` what it sees when a leader
-//! falls.
+//! falls. The benchmarks and the campaigns share the QUIC client in `quic.rs` and the network path in `relay.rs`.
 //!
 //! Not here: what to do with a cluster (tests, campaigns).
 
@@ -14,7 +14,9 @@ mod http;
 mod journal;
 mod postgres;
 mod process;
+mod quic;
 mod readers;
+mod relay;
 mod succession;
 mod voters;
 
@@ -30,7 +32,9 @@ pub use http::http_get;
 pub use journal::{Journal, SharedJournal};
 pub use postgres::LocalPostgres;
 pub use process::{NodeAddresses, NodeProcess, Place};
+pub use quic::{QuicClient, QuicProfile};
 pub use readers::{GROUP, Processing, follow, look_on, member};
+pub use relay::Relay;
 pub use succession::{LeaderFault, Succession};
 
 use crate::voters::NodeViews;

@@ -27,7 +27,7 @@ pub struct NodeAddresses {
     pub https: SocketAddr,
     /// Devices over MQTT, without TLS.
     pub mqtt: SocketAddr,
-    /// The same, over TLS.
+    /// The same, over TLS and over QUIC.
     pub mqtts: SocketAddr,
     /// Devices and services over AMQP, over TLS.
     pub amqps: SocketAddr,
