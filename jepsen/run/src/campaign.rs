@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::account::{Findings, Reading};
-use crate::devices::{self, DEVICES, Doors};
+use crate::devices::{self, DEVICES, Doors, QuicCounts};
 use crate::episodes::{Episode, Episodes, Played};
 use crate::groups::GroupWorkload;
 use crate::leaders::watch_world;
@@ -28,7 +28,7 @@ use crate::report::About;
 use crate::schedule::Schedule;
 use crate::setup::Ground;
 use crate::timeline::{Summary, Timeline};
-use crate::verdict::Reasons;
+use crate::verdict::{Quic, Reasons};
 use crate::world::World;
 
 /// The longest that one round of faults can take, with healing and recovery.
@@ -97,6 +97,8 @@ pub struct Shown {
     pub not_run: Vec<String>,
     /// Replicas that were read back completely.
     pub replicas_read: usize,
+    /// What the QUIC devices achieved. They don't run in the episodes.
+    pub quic: Quic,
     /// The results of the episodes.
     pub played: Played,
 }
@@ -151,6 +153,7 @@ impl Campaign {
                 checked: (0, String::new()),
                 not_run: Vec::new(),
                 replicas_read: 0,
+                quic: Quic::default(),
                 played: Played::default(),
             }
         } else {
@@ -272,6 +275,7 @@ impl Campaign {
         let faults = shown.summary.faults.len() as u64;
         let leader_changes = (self.nodes > 1).then(|| shown.summary.leader_changes());
         shown.reasons.need(shown.totals.0, faults, leader_changes);
+        shown.reasons.need_quic(shown.quic);
         Ok(shown)
     }
 
@@ -309,6 +313,7 @@ struct Load {
     senders: Vec<JoinHandle<Result<(), String>>>,
     devices: Vec<JoinHandle<()>>,
     topics: devices::Topics,
+    quic: Arc<QuicCounts>,
     followers: Vec<JoinHandle<Reading>>,
     others: Vec<JoinHandle<()>>,
     read: Arc<Progress>,
@@ -338,8 +343,9 @@ impl Load {
             stop,
             pause: devices::pause(campaign.lasts),
         };
+        let quic = Arc::default();
         // First: making them takes long on a machine that is busy with the others.
-        let work = timeout(PROGRESS_TIMEOUT, devices::start(&shared, doors, campaign.lasts)).await;
+        let work = timeout(PROGRESS_TIMEOUT, devices::start(&shared, doors, campaign.lasts, &quic)).await;
         let work = work.map_err(|_| io::Error::other("no devices could be made over HTTPS"))?;
         let (devices, topics) = work.map_err(io::Error::other)?;
         let partitions = campaign.partitions;
@@ -382,6 +388,7 @@ impl Load {
             senders,
             devices,
             topics,
+            quic,
             followers,
             others,
             read,
@@ -462,6 +469,10 @@ impl Load {
             checked,
             not_run: Vec::new(),
             replicas_read,
+            quic: Quic {
+                acked: self.quic.acked.load(Ordering::Relaxed),
+                address_changes: self.quic.address_changes.load(Ordering::Relaxed),
+            },
             played: Played::default(),
         })
     }

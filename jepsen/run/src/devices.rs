@@ -13,6 +13,7 @@ pub mod fleet;
 pub mod functions;
 mod https_history;
 mod long_lived;
+mod quic;
 mod registry;
 pub mod relay;
 mod rights;
@@ -24,6 +25,7 @@ pub mod workflows;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_checker::Outcome;
@@ -41,6 +43,7 @@ use crate::random::Random;
 pub use commands::drain;
 pub use https_history::verify_https;
 pub use long_lived::LongLived;
+pub use quic::QuicCounts;
 pub use registry::Registry;
 pub use telemetry::Telemetry;
 pub use topics::Topics;
@@ -58,6 +61,8 @@ const ASKERS: u32 = 12;
 const CONNECTED: usize = 20;
 const AMQP: usize = 4;
 const CALLERS: usize = 2;
+/// Further MQTT devices, over QUIC with packet loss and changing addresses. Services call them too.
+const QUIC: usize = 6;
 /// Records that they send in a campaign, at the most, and the shortest time between two of one device.
 const CONNECTED_MAX: u32 = 100_000;
 const EVERY_MIN: Duration = Duration::from_millis(300);
@@ -74,7 +79,7 @@ pub struct Doors {
     pub nodes: Vec<SocketAddr>,
     /// MQTT of each node.
     pub mqtt: Vec<SocketAddr>,
-    /// MQTT over TLS.
+    /// MQTT over TLS, and over QUIC on the same UDP port.
     pub mqtts: Vec<SocketAddr>,
     /// AMQP over TLS.
     pub amqps: Vec<SocketAddr>,
@@ -220,6 +225,7 @@ pub async fn start(
     shared: &Shared,
     doors: &Doors,
     lasts: Duration,
+    quic: &Arc<QuicCounts>,
 ) -> Result<(Vec<JoinHandle<()>>, Topics), String> {
     let name = |name: &str| device_of(DEVICES, shared.client.metadata().partitions, name);
     let mut work = Vec::new();
@@ -245,7 +251,7 @@ pub async fn start(
         work.push(tokio::spawn(rights::act(shared.clone(), asker, device.clone())));
     }
     work.push(tokio::spawn(rights::revoke(shared.clone(), Asker::new(doors, None, 2)?, device)));
-    connect(shared, doors, &mut service, lasts, &mut work).await?;
+    connect(shared, doors, &mut service, lasts, quic, &mut work).await?;
     let topics = topics::start(shared, &doors.mqtt, &mut service, lasts).await?;
     Ok((work, topics))
 }
@@ -265,13 +271,20 @@ async fn connect(
     doors: &Doors,
     service: &mut Asker,
     lasts: Duration,
+    counts: &Arc<QuicCounts>,
     work: &mut Vec<JoinHandle<()>>,
 ) -> Result<(), String> {
-    let all = CONNECTED + AMQP;
+    const MQTT: usize = CONNECTED + QUIC;
+    let all = MQTT + AMQP;
     let every = (lasts * all as u32 / CONNECTED_MAX).max(EVERY_MIN);
     let hub = service.hubs[0].name.clone();
     let mqtts = tunnels(&service.hubs[0], &doors.mqtts).await?;
     let amqps = tunnels(&service.hubs[0], &doors.amqps).await?;
+    let mut quic = Vec::new();
+    for node in &doors.mqtts {
+        let tunnel = quic::tunnel(&service.hubs[0], *node, counts.clone()).await;
+        quic.push(tunnel.map_err(|error| error.to_string())?);
+    }
     let name =
         |number| device_of(JOURNALLED, shared.client.metadata().partitions, &format!("connected{number}"));
     let mut devices: Vec<String> = (0..all).map(name).collect();
@@ -280,13 +293,17 @@ async fn connect(
         let device = connected::Device::new(shared, login(&hub, device)?, every);
         let random = Random::new(number as u64);
         work.push(match number {
-            CONNECTED.. => tokio::spawn(amqp::live(device, hub.clone(), amqps.clone(), random)),
+            MQTT.. => tokio::spawn(amqp::live(device, hub.clone(), amqps.clone(), random)),
+            CONNECTED..MQTT => {
+                let device = device.counted_in(counts.acked.clone());
+                tokio::spawn(connected::live(device, quic.clone(), random))
+            }
             _ if number % 3 == 0 => tokio::spawn(connected::live(device, mqtts.clone(), random)),
             _ => tokio::spawn(connected::live(device, doors.mqtt.clone(), random)),
         });
     }
     // Those over AMQP have no methods.
-    devices.truncate(CONNECTED);
+    devices.truncate(MQTT);
     for caller in 0..CALLERS {
         let asker = Asker::new(doors, None, caller)?;
         let numbers = (caller as u64..).step_by(CALLERS);

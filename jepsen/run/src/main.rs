@@ -390,6 +390,7 @@ fn conclude(campaign: &Campaign, shown: &Shown) -> ExitCode {
         gap_ms_p99: tenth(shown.summary.gap(0.99)),
         longest_pause_ms: shown.longest_pause().map_or(0, |pause| pause.ms),
         longest_pause_during: shown.longest_pause().map(|pause| pause.during.clone()),
+        quic: shown.quic,
         not_run: shown.not_run.clone(),
         report: campaign.report.join("report.html").display().to_string(),
     };

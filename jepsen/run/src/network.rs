@@ -23,8 +23,8 @@ use crate::random::Random;
 use crate::switch::{Conditions, PLAIN_PORTS, Switch, tap};
 use crate::tools::{run, sh};
 
-/// Where clients are.
-pub const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 254);
+/// Where clients are. Only the QUIC devices also use the second address.
+pub const CLIENTS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 0, 0, 254), Ipv4Addr::new(10, 0, 0, 252)];
 
 const RULES: &str = "add table inet faults; \
     add set inet faults cut { type ipv4_addr; }; \
@@ -79,7 +79,9 @@ impl Network {
         sh("ip link set lo up")?;
         // Without an address of its own it has that of a link, and another one when links change.
         sh("ip link add fleet address 02:00:00:00:00:fe type bridge")?;
-        sh(&format!("ip addr add {CLIENTS}/24 dev fleet"))?;
+        for address in CLIENTS {
+            sh(&format!("ip addr add {address}/24 dev fleet"))?;
+        }
         sh("ip link set fleet up")?;
         let hosts = Vec::new();
         let switches = BTreeMap::new();

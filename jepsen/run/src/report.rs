@@ -87,6 +87,8 @@ fn tiles(outcome: &Outcome, shown: &Shown) -> String {
             format!("{:.0} / {:.0} ms", summary.latency_p50_ms, summary.latency_p99_ms),
             "to acknowledgement p50 / p99",
         ),
+        (grouped(outcome.quic.acked), "messages acknowledged over QUIC"),
+        (grouped(outcome.quic.address_changes), "address changes over QUIC"),
         (shown.replicas_read.to_string(), "nodes read back in full"),
     ];
     let tile =

@@ -54,10 +54,21 @@ pub struct Result {
     pub longest_pause_ms: u64,
     /// The faults or the episode of that time.
     pub longest_pause_during: Option<String>,
+    /// What the QUIC devices achieved.
+    pub quic: Quic,
     /// The parts that can't run here, and why.
     pub not_run: Vec<String>,
     /// Where the page is.
     pub report: String,
+}
+
+/// The totals of the QUIC devices.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Quic {
+    /// Acknowledged messages.
+    pub acked: u64,
+    /// Address changes that a connection survived.
+    pub address_changes: u64,
 }
 
 /// Reasons against `valid`, by weight.
@@ -104,6 +115,16 @@ impl Reasons {
         need(leader_changes != Some(0), "no partition got another leader".to_owned());
     }
 
+    /// Requires that the QUIC devices have sent messages and survived address changes.
+    pub fn need_quic(&mut self, quic: Quic) {
+        if quic.acked == 0 {
+            self.vacuous.push("no message of a QUIC device was acknowledged".to_owned());
+        }
+        if quic.address_changes == 0 {
+            self.vacuous.push("no QUIC connection survived an address change".to_owned());
+        }
+    }
+
     /// The verdict that they give: the gravest first.
     pub fn verdict(&self) -> Verdict {
         match (self.invalid.is_empty(), self.unknown.is_empty(), self.vacuous.is_empty()) {
@@ -130,6 +151,17 @@ mod tests {
         ] {
             let mut reasons = Reasons::default();
             reasons.need(acked, faults, Some(changes));
+            assert_eq!(reasons.verdict(), expected);
+        }
+    }
+
+    #[test]
+    fn quic_devices_must_send_and_change_addresses() {
+        for (acked, address_changes, expected) in
+            [(1, 1, Verdict::Valid), (0, 1, Verdict::Vacuous), (1, 0, Verdict::Vacuous)]
+        {
+            let mut reasons = Reasons::default();
+            reasons.need_quic(Quic { acked, address_changes });
             assert_eq!(reasons.verdict(), expected);
         }
     }

@@ -309,7 +309,7 @@ impl World {
                 format!("bridge: only {name} reaches all others")
             }
             3 => {
-                network.deafen(alone, &[CLIENTS])?;
+                network.deafen(alone, &CLIENTS)?;
                 format!("{name} hears no client")
             }
             4 => {
@@ -318,7 +318,7 @@ impl World {
             }
             5 => {
                 cut_both_ways(network, &[alone], &others)?;
-                network.deafen(alone, &[CLIENTS])?;
+                network.deafen(alone, &CLIENTS)?;
                 format!("{name} alone, clients can't reach it either")
             }
             _ => {

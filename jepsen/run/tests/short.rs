@@ -30,6 +30,9 @@ fn a_short_campaign_is_valid() {
     let line: serde_json::Value = serde_json::from_str(text.lines().last().unwrap_or_default()).unwrap();
     assert!(output.status.success() && line["verdict"] == "valid", "{line:#}");
     assert!(line["acked"].as_u64() >= Some(10_000) && line["lost"] == 0, "{line:#}");
+    for count in ["acked", "address_changes"] {
+        assert!(line["quic"][count].as_u64() >= Some(1), "{line:#}");
+    }
     let faults = line["faults"].as_object().unwrap().len();
     let not_run = line["not_run"].as_array().unwrap().len();
     assert!(faults >= 2 && faults + not_run >= 4, "{line:#}");

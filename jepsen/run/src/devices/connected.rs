@@ -7,7 +7,7 @@
 //! ```
 //! All records go to the journalled partition, where the checker knows the rules of devices that connect.
 //!
-//! Some have TLS (`tls.rs`). Not here: commands, see `commands.rs`.
+//! Some have TLS (`tls.rs`) or QUIC (`quic.rs`). Not here: commands, see `commands.rs`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -59,11 +59,24 @@ pub(super) struct Device {
     next: Arc<AtomicU64>,
     /// Between two records.
     pub(super) every: Duration,
+    /// Counts its acknowledged MQTT messages. Several devices can share it.
+    acked: Arc<AtomicU64>,
 }
 
 impl Device {
     pub(super) fn new(shared: &Shared, login: Login, every: Duration) -> Device {
-        Device { shared: shared.clone(), login: Arc::new(login), next: Arc::default(), every }
+        Device {
+            shared: shared.clone(),
+            login: Arc::new(login),
+            next: Arc::default(),
+            every,
+            acked: Arc::default(),
+        }
+    }
+
+    /// The same device, which adds its acknowledged messages to `acked`.
+    pub(super) fn counted_in(self, acked: Arc<AtomicU64>) -> Device {
+        Device { acked, ..self }
     }
 
     /// The text of its next record.
@@ -182,6 +195,7 @@ impl Link {
                 let place = self.open.iter().position(|open| open.id == Some(ack.pkid));
                 if let Some(open) = place.and_then(|place| self.open.remove(place)) {
                     self.sent(&open, Outcome::Ok);
+                    self.device.acked.fetch_add(1, Ordering::Relaxed);
                     self.device.shared.timeline.acked(JOURNALLED.0, 1, open.invoked.elapsed());
                 }
             }

@@ -8,14 +8,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use fleetline_cli::Hub;
-use tokio::io::{copy, split};
+use tokio::io::{AsyncRead, AsyncWrite, copy, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 /// How long a handshake may take.
-const GREETED_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const GREETED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Leads to a port of a node that speaks TLS. Gives where it begins.
 pub(super) async fn tunnel(hub: &Hub, to: SocketAddr) -> io::Result<SocketAddr> {
@@ -31,14 +31,19 @@ pub(super) async fn tunnel(hub: &Hub, to: SocketAddr) -> io::Result<SocketAddr> 
                 let greet = async { tls.connect(name, TcpStream::connect(to).await?).await };
                 // The waiting client sees its connection end.
                 let Ok(Ok(node)) = timeout(GREETED_WITHIN, greet).await else { return };
-                let (mut heard, mut to_client) = split(client);
-                let (mut from_node, mut to_node) = split(node);
-                tokio::select! {
-                    _ = copy(&mut heard, &mut to_node) => {}
-                    _ = copy(&mut from_node, &mut to_client) => {}
-                }
+                copy_both(client, node).await;
             });
         }
     });
     Ok(from)
+}
+
+/// Copies both directions until either ends.
+pub(super) async fn copy_both(client: TcpStream, node: impl AsyncRead + AsyncWrite) {
+    let (mut from_client, mut to_client) = split(client);
+    let (mut from_node, mut to_node) = split(node);
+    tokio::select! {
+        _ = copy(&mut from_client, &mut to_node) => {}
+        _ = copy(&mut from_node, &mut to_client) => {}
+    }
 }

@@ -118,7 +118,7 @@ async fn run_on(
     cluster.write_endpoints()?;
     let doors = Doors::of(&mut cluster);
     let receiver =
-        Receiver::start(if ground.network.is_some() { CLIENTS } else { Ipv4Addr::LOCALHOST }).await?;
+        Receiver::start(if ground.network.is_some() { CLIENTS[0] } else { Ipv4Addr::LOCALHOST }).await?;
     let mut asker = Asker::new(&doors, None, 0)?;
     let signature = deploy(Rest::new(asker.hubs[0].clone()), &receiver.url, options.runs).await?;
     let client = connect(&doors.context).await?;
