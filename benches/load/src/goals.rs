@@ -43,6 +43,11 @@ const GOALS: &[Goal] = &[
     Goal::beside("connect-tls", "per_s", Mosquitto, AtLeast(1.2)),
     Goal::beside("pairs-1000-qos1", "per_s", FlashMq, AtLeast(1.0)),
     Goal::new("flood-4KiB-r1", "ratio", AtMost(2.0)),
+    // quic
+    Goal::new("rare-quic", "ratio", AtMost(1.2)),
+    Goal::new("busy-quic", "ratio", AtMost(1.2)),
+    Goal::new("memory-quic", "kib_per_connection", AtMost(25.0)),
+    Goal::new("full-connect-quic", "bytes", AtMost(6000.0)),
     // fleet
     Goal::new("page-indexed", "p50_ms", AtMost(50.0)),
     Goal::beside("page-indexed", "p50_ms", Postgres, AtMost(3.0)),

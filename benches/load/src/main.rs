@@ -25,6 +25,7 @@ mod nats;
 mod operations;
 mod postgres;
 mod process;
+mod quic;
 mod quiet;
 mod ratios;
 mod report;
@@ -56,6 +57,8 @@ enum What {
     Core,
     /// MQTT: quiet devices, ingest, idle connections, new connections.
     Mqtt,
+    /// MQTT over QUIC beside TLS: CPU time, memory, bytes per connect, address changes.
+    Quic,
     /// Broadcasts to WebSocket clients, from devices to browsers, functions.
     Live,
     /// AMQP: reading by Event Hubs consumers, ingest of many devices on one connection.
@@ -323,6 +326,7 @@ async fn run(arguments: &Arguments) -> Outcome<()> {
             quiet::run(arguments, &mut report).await?;
             mqtt::run(arguments, &mut report).await?;
         }
+        What::Quic => quic::run(arguments, &mut report).await?,
         What::Live => live::run(arguments, &mut report).await?,
         What::Amqp => amqp::run(arguments, &mut report).await?,
         What::Fair => fair::run(arguments, &mut report).await?,

@@ -13,7 +13,7 @@ fn run(arguments: &[&str]) -> Output {
 fn groups_are_known() {
     for group in [
         "core", "mqtt", "live", "amqp", "fair", "fleet", "routes", "health", "kafka", "scale", "catch-up",
-        "cores",
+        "cores", "quic",
     ] {
         let output = run(&[group, "--seconds", "1", "--peers", "1", "--only", "no such case"]);
         let text = String::from_utf8(output.stderr).unwrap();

@@ -1,6 +1,6 @@
-//! From an address to an accepted MQTT connection, plain or over TLS.
+//! From an address to an accepted MQTT connection, plain, over TLS or over QUIC.
 //!
-//! Used by every case, and by the processes that hold idle connections. TLS sessions are never resumed:
+//! Used by every case, and by the processes that hold idle connections. [`trust`] never resumes TLS sessions:
 //! each connection pays for a whole handshake, as a device's first one does.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use fleetline_local_cluster::QuicClient;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde::{Deserialize, Serialize};
@@ -124,6 +125,19 @@ pub async fn any(
     };
     let dial = async {
         let mut stream = secure(address, tls).await?;
+        greet(&mut stream, connect).await?;
+        Outcome::<Box<dyn Stream>>::Ok(Box::new(stream))
+    };
+    tokio::time::timeout(DIAL_TIMEOUT, dial).await?
+}
+
+/// The same over QUIC.
+///
+/// # Errors
+/// When it isn't accepted in time.
+pub async fn quic(address: SocketAddr, client: &QuicClient, connect: &[u8]) -> Outcome<Box<dyn Stream>> {
+    let dial = async {
+        let (_, mut stream) = client.connect(address).await?;
         greet(&mut stream, connect).await?;
         Outcome::<Box<dyn Stream>>::Ok(Box::new(stream))
     };

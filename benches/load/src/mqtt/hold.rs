@@ -30,11 +30,11 @@ const SERVER_FILES: usize = 2_000;
 /// Connections that one process holds.
 const PER_PROCESS: usize = 9_000;
 /// Connections that one process opens at a time.
-const AT_A_TIME: usize = 32;
+pub const AT_A_TIME: usize = 32;
 /// How long the servers get to come to rest before each look at their memory.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+pub const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The idle time is as long as this at least: little is used, in hundredths of a second.
-const IDLE_MIN: Duration = Duration::from_secs(10);
+pub const IDLE_MIN: Duration = Duration::from_secs(10);
 
 /// How many connections a server may get here: processes inherit our limit of open files.
 ///
@@ -204,7 +204,7 @@ async fn open(order: &Order) -> Outcome<Vec<Box<dyn Stream>>> {
 }
 
 /// Whether nothing came: neither an end nor bytes that an idle connection wouldn't get.
-async fn is_open(stream: &mut Box<dyn Stream>) -> bool {
+pub async fn is_open(stream: &mut Box<dyn Stream>) -> bool {
     let mut byte = [0];
     std::future::poll_fn(|cx| {
         let mut into = ReadBuf::new(&mut byte);

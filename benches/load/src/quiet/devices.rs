@@ -59,22 +59,28 @@ impl Devices {
         };
         let streams: Vec<Box<dyn Stream>> =
             futures::stream::iter(0..count).map(open).buffered(CONNECTS_AT_A_TIME).try_collect().await?;
-        let in_flight = vec![VecDeque::new(); count];
+        if !has_subscriber {
+            return Devices::new(streams, dial::topic, payload);
+        }
+        let mut devices = Devices::new(streams, |number| format!("site/{number}/state"), payload)?;
+        let mut stream = open(count).await?;
+        join(&mut stream, "site/#", 1).await?;
+        devices.readers.spawn(read_deliveries(stream, devices.progress.clone()));
+        Ok(Devices { has_subscriber, ..devices })
+    }
+
+    /// Takes devices that have logged in. `topic` gives the topic for a device's number.
+    pub fn new(streams: Vec<Box<dyn Stream>>, topic: fn(usize) -> String, payload: &str) -> Outcome<Devices> {
+        let in_flight = vec![VecDeque::new(); streams.len()];
         let progress = Progress { in_flight, acknowledged: Tally::new()?, delivered: Tally::new()? };
         let progress = Arc::new(Mutex::new(progress));
         let (mut writers, mut readers) = (Vec::new(), JoinSet::new());
         for (number, stream) in streams.into_iter().enumerate() {
-            let topic = if has_subscriber { format!("site/{number}/state") } else { dial::topic(number) };
             let (reader, writer) = tokio::io::split(stream);
-            writers.push((writer, Publish::with(&topic, 1, payload.as_bytes())?));
+            writers.push((writer, Publish::with(&topic(number), 1, payload.as_bytes())?));
             readers.spawn(read_acknowledgements(reader, number, progress.clone()));
         }
-        if has_subscriber {
-            let mut stream = open(count).await?;
-            join(&mut stream, "site/#", 1).await?;
-            readers.spawn(read_deliveries(stream, progress.clone()));
-        }
-        Ok(Devices { writers, readers, progress, has_subscriber, sent: 0 })
+        Ok(Devices { writers, readers, progress, has_subscriber: false, sent: 0 })
     }
 
     /// The messages of all phases.
