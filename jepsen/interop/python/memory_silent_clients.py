@@ -11,7 +11,6 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from pathlib import Path
 
@@ -34,6 +33,8 @@ from kit_topics import PASSWORD, make_client
 CLIENTS = 1520
 # A node checks its stalled subscribers once a second, and gives up blocked writes after two.
 WATCH_S = 5
+# An AMQP window or credit that is never used up.
+MANY = uint(100_000)
 SIGNALR_PING = '{"type":6}\x1e'
 trusted = cache(kit_hub.trusted)
 
@@ -214,22 +215,24 @@ def skip_to_amqp_frame(link: Link, code: int) -> None:
             return
 
 
-def amqp_receiver(address: str, password: str) -> Link:
-    """A receiver with ample credit. Proton's own connections can't have more than 1,024 descriptors."""
-    link, many = Link(5671, trusted()), uint(100_000)
+def amqp_session(password: str) -> Link:
+    """Opens a connection and a session. Proton's own connections can't have more than 1,024 descriptors."""
+    link = Link(5671, trusted())
     login = f"\0service@sas.root.{hub_topic()}\0{password}".encode()
     link.send(b"AMQP\3\1\0\0" + amqp_frame(0x41, symbol("PLAIN"), login, is_sasl=True))
     skip_to_amqp_frame(link, 0x44)
-    source, target = Described(ulong(0x28), [address]), Described(ulong(0x29), [])
-    link.send(
-        b"AMQP\0\1\0\0"
-        + amqp_frame(0x10, "silent", "localhost")
-        + amqp_frame(0x11, None, uint(0), many, many)
-        + amqp_frame(0x12, "events", uint(0), True, None, None, source, target)
-    )
-    skip_to_amqp_frame(link, 0x12)
-    link.send(amqp_frame(0x13, uint(0), many, uint(0), many, uint(0), uint(0), many))
+    link.send(b"AMQP\0\1\0\0" + amqp_frame(0x10, "silent", "localhost") + amqp_frame(0x11, None, uint(0), MANY, MANY))
     return link
+
+
+def attach_receivers(links: list[Link], address: str) -> None:
+    """Attaches all at once, because attached receivers keep the node busy with their leases. Each gets ample credit."""
+    for number, link in enumerate(links):
+        source, target = Described(ulong(0x28), [address.format(number)]), Described(ulong(0x29), [])
+        link.send(amqp_frame(0x12, "events", uint(0), True, None, None, source, target))
+    for link in links:
+        skip_to_amqp_frame(link, 0x12)
+        link.send(amqp_frame(0x13, uint(0), MANY, uint(0), MANY, uint(0), uint(0), MANY))
 
 
 def fill(topic: str, count: int, size: int) -> None:
@@ -244,11 +247,9 @@ def silent_amqp_receivers() -> None:
     with surviving() as ports:
         topic, password = new_topic("maps"), policy_token()
         address = f"{topic}/ConsumerGroups/van-{{}}/Partitions/0"
-        # Each receiver's claim is a write, and concurrent writes share a sync.
-        with ThreadPoolExecutor(32) as pool:
-            links = list(pool.map(amqp_receiver, map(address.format, range(CLIENTS)), [password] * CLIENTS))
-        for _ in range(10):
-            fill(topic, 10, 8000)
+        fill(topic, 100, 8000)
+        links = [amqp_session(password) for _ in range(CLIENTS)]
+        attach_receivers(links, address)
         wait_for_blocked_output(ports["ops"], 5671)
     for silent in links:
         silent.close()
