@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kit import equal, skip, until
+from kit import WAIT_S, equal, skip, until
 from kit_topics import PASSWORD, make_client, named
 
 GO = Path(__file__).resolve().parents[3] / "target/interop/quic/go"
@@ -140,7 +140,8 @@ class Client:
             time.sleep(0.5)
             return not probes.isdisjoint(self.received())
 
-        until(f"{self.id} works again", has_echo)
+        # `flowsdk_quic` ignores stateless resets, so it notices a crash only at its idle timeout.
+        until(f"{self.id} works again", has_echo, within_s=IDLE_TIMEOUT_S["flowsdk_quic"] + WAIT_S)
 
     def assert_one_connection(self) -> None:
         equal(self.events["lost"], [], f"lost connections of {self.id}")
