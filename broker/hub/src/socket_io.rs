@@ -172,7 +172,12 @@ pub struct Wire<IO> {
 impl<IO> Wire<IO> {
     /// Wraps a stream, whose large messages and blocked output count against `pool`.
     pub fn within(pool: MemoryPool, io: IO) -> Wire<IO> {
-        Wire { io, written: 0, unflushed: false, share: InputShare::new(pool), stall: Stall::default() }
+        Wire::with_share(InputShare::new(pool), io)
+    }
+
+    /// Like [`Wire::within`], with the pool of `share`.
+    pub fn with_share(share: InputShare, io: IO) -> Wire<IO> {
+        Wire { io, written: 0, unflushed: false, share, stall: Stall::default() }
     }
 
     /// The pool that it counts against.

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 
 use fleetline_access::peer::MoveRule;
 use fleetline_hub::http::mount::PeerInfo;
-use fleetline_hub::socket_io::Stream;
+use fleetline_hub::memory_pool::input::{BufferedInput, InputShare};
+use fleetline_hub::socket_io::{Stream, Wire};
 use futures::future::BoxFuture;
 
 use crate::broker_client::{authentication, connect, event_loop};
@@ -54,7 +55,7 @@ pub fn serve<IO: Stream>(
     io: IO,
     peer: PeerInfo,
 ) -> impl Future<Output = ()> + Send + 'static {
-    serve_stream(context, io, peer, false, None)
+    serve_stream(context, io, peer, Transport::default())
 }
 
 /// Like [`serve`], for a stream that turns each write into TLS records. The last packet of a batch gets its own record, because
@@ -64,7 +65,7 @@ pub fn serve_tls<IO: Stream>(
     io: IO,
     peer: PeerInfo,
 ) -> impl Future<Output = ()> + Send + 'static {
-    serve_stream(context, io, peer, true, None)
+    serve_stream(context, io, peer, Transport { is_tls: true, ..Transport::default() })
 }
 
 /// Like [`serve`], for a stream whose client can move to another address. Sets `moves` if the login depends on the address.
@@ -74,20 +75,30 @@ pub fn serve_movable<IO: Stream>(
     peer: PeerInfo,
     moves: MoveRule,
 ) -> impl Future<Output = ()> + Send + 'static {
-    serve_stream(context, io, peer, false, Some(moves))
+    serve_stream(context, io, peer, Transport { moves: Some(moves), ..Transport::default() })
 }
 
-fn serve_stream<IO: Stream>(
+/// What the front end must know about a stream.
+#[derive(Default)]
+pub(crate) struct Transport {
+    /// Each write becomes TLS records.
+    pub(crate) is_tls: bool,
+    /// Set if the client can move to another address.
+    pub(crate) moves: Option<MoveRule>,
+    /// Set if the stream merges several streams. It has the size of their incomplete packets.
+    pub(crate) merged: Option<BufferedInput>,
+}
+
+pub(crate) fn serve_stream<IO: Stream>(
     context: Arc<MqttContext>,
     io: IO,
     peer: PeerInfo,
-    is_tls: bool,
-    moves: Option<MoveRule>,
+    transport: Transport,
 ) -> impl Future<Output = ()> + Send + 'static {
     // The arguments move into this boxed future, so they don't enlarge the future below.
     let opening: BoxFuture<'static, Option<(Counted, Accepted<IO>)>> = Box::pin(async move {
         let counted = Counted::new(&context, &peer)?;
-        Some((counted, open(&context, io, peer, is_tls, moves).await?))
+        Some((counted, open(&context, io, peer, transport).await?))
     });
     async move {
         let opened = opening.await;
@@ -115,9 +126,9 @@ async fn open<IO: Stream>(
     context: &Arc<MqttContext>,
     mut io: IO,
     peer: PeerInfo,
-    is_tls: bool,
-    moves: Option<MoveRule>,
+    transport: Transport,
 ) -> Option<Accepted<IO>> {
+    let Transport { is_tls, moves, merged } = transport;
     let stranger = Subject::unknown(peer.address);
     let read = in_time(context, first_packet::read_connect(context, &mut io, stranger)).await;
     if read.is_none() {
@@ -141,14 +152,19 @@ async fn open<IO: Stream>(
     }
     if let (Some(topics), Some(packet)) = (topics, read.client_packet.take()) {
         let mut input = read.rest;
-        let connection = connect::open(context, topics, &mut io, &peer, &packet, &mut input).await?;
+        let mut connection = connect::open(context, topics, &mut io, &peer, &packet, &mut input).await?;
         if let Some(moves) = moves {
             authentication::restrict_moves(&connection, &moves);
         }
-        return Some(Accepted::Client(Box::pin(event_loop::serve(connection, io, input, is_tls))));
+        if merged.is_some() {
+            connection.assign_no_aliases();
+        }
+        let share = InputShare::including(context.gateway.hub.memory_pool(), merged);
+        return Some(Accepted::Client(Box::pin(event_loop::serve(connection, io, share, input, is_tls))));
     }
     let opened = login::open(context, &mut io, &peer, read).await?;
-    Some(Accepted::Device(Box::new(DeviceConnection::new(context.clone(), io, peer.address, opened))))
+    let wire = Wire::with_share(InputShare::including(context.gateway.hub.memory_pool(), merged), io);
+    Some(Accepted::Device(Box::new(DeviceConnection::new(context.clone(), wire, peer.address, opened))))
 }
 
 /// The result of `reading` a CONNECT; `None` if it took too long.

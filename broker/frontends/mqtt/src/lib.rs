@@ -22,6 +22,7 @@ mod device;
 mod first_packet;
 mod limits;
 mod login_limit;
+mod packet_head;
 mod provisioning;
 mod quic;
 mod refusal_log;

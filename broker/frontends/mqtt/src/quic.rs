@@ -8,7 +8,7 @@
 //! 1. The packets of one stream keep their order.
 //! 2. An answer goes to the stream of its request, and a message to the stream of its subscription. If that stream is
 //!    unidirectional or closed, the first stream is used.
-//! 3. An incomplete packet doesn't delay other streams, unless memory is short.
+//! 3. An incomplete packet from the client doesn't delay other streams. Packets to the client are written one after the other.
 //! 4. The connection ends with its first stream.
 
 mod input;
@@ -24,20 +24,23 @@ use std::time::Duration;
 use fleetline_access::peer::MoveRule;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory_pool::Purpose;
+use fleetline_hub::memory_pool::input::BufferedInput;
 use futures::future::BoxFuture;
 use quinn::{Connection, IdleTimeout, RecvStream, SendStream, TransportConfig};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use self::input::Input;
+use self::input::{Input, InputLimits};
 use self::output::Output;
 use self::routes::Routes;
-use crate::accept::serve_movable;
+use crate::accept::{Transport, serve_stream};
 use crate::context::MqttContext;
 
 /// The streams of each direction that a client may open at first. Each takes some memory, also if it is never used.
 const STREAMS_AT_FIRST: u32 = 14;
 /// The data streams of each direction that a client may have open at a time, once it has opened a data stream.
 const DATA_STREAMS_MAX: u32 = 128;
+/// The incomplete packets of one connection. A memory limit lowers it, but two of the largest packets are always allowed.
+const INCOMPLETE_BYTES_MAX: usize = 32 << 20;
 /// One and a half times the longest keep-alive. So the node never ends a connection that MQTT still allows.
 const IDLE_TIMEOUT: Duration = Duration::from_secs((u16::MAX as u64 + 1) * 3 / 2);
 
@@ -85,6 +88,9 @@ pub fn serve_quic(
     let pool = context.gateway.hub.memory_pool();
     let of_clients = context.topics.get().map_or(0, |topics| topics.packet_bytes_max());
     let packet_bytes_max = of_clients.max(context.limits.packets.packet_bytes_max);
+    let incomplete_bytes_max =
+        pool.account(Purpose::Input).limit().min(INCOMPLETE_BYTES_MAX).max(2 * packet_bytes_max);
+    let buffered = BufferedInput::default();
     let (send, receive) = first;
     let streams = Streams {
         output: Output::new(
@@ -93,10 +99,16 @@ pub fn serve_quic(
             pool.account(Purpose::QuicOutput),
             settings.send_window(),
         ),
-        input: Input::new(connection, receive, pool, settings.window, packet_bytes_max),
+        input: Input::new(
+            connection,
+            receive,
+            InputLimits { packet_bytes_max, incomplete_bytes_max },
+            buffered.clone(),
+        ),
         routes: Routes::default(),
     };
-    Box::pin(serve_movable(context, Box::new(streams), peer, moves))
+    let transport = Transport { is_tls: false, moves: Some(moves), merged: Some(buffered) };
+    Box::pin(serve_stream(context, Box::new(streams), peer, transport))
 }
 
 struct Streams {

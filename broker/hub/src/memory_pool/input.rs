@@ -12,6 +12,9 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -90,12 +93,33 @@ pub async fn reserve(pool: &MemoryPool, bytes: usize) -> Option<RequestMemory> {
     Some(RequestMemory { _charge: Some(pool.account(Purpose::Input).charge(bytes)), turn })
 }
 
+/// The received bytes that a connection's stream holds itself, such as the incomplete packets of several QUIC streams. Clones
+/// share the number.
+#[derive(Clone, Debug, Default)]
+pub struct BufferedInput(Arc<AtomicUsize>);
+
+impl BufferedInput {
+    /// Sets the number of bytes.
+    #[inline]
+    pub fn set(&self, bytes: usize) {
+        self.0.store(bytes, Relaxed);
+    }
+
+    /// Whether somebody else has a clone, and so can count the bytes.
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+}
+
 /// One connection's share of the memory for input.
 #[derive(derive_more::Debug)]
 #[debug("InputShare({:?})", large.as_ref().map(|large| large.charge.bytes()))]
 pub struct InputShare {
     pool: MemoryPool,
     large: Option<Box<LargeMessage>>,
+    /// The bytes that the connection holds besides `buffered`.
+    held: usize,
+    buffered: Option<BufferedInput>,
 }
 
 struct LargeMessage {
@@ -137,7 +161,12 @@ impl TurnClock {
 impl InputShare {
     /// The share of a new connection.
     pub fn new(pool: MemoryPool) -> InputShare {
-        InputShare { pool, large: None }
+        InputShare::including(pool, None)
+    }
+
+    /// Like [`InputShare::new`], and also counts the bytes that the connection's stream holds.
+    pub fn including(pool: MemoryPool, buffered: Option<BufferedInput>) -> InputShare {
+        InputShare { pool, large: None, held: 0, buffered }
     }
 
     /// The pool that it belongs to.
@@ -149,6 +178,8 @@ impl InputShare {
     /// Records how many received bytes the connection holds. Its turn ends when it has handled a large message.
     #[inline]
     pub fn hold(&mut self, bytes: usize) {
+        self.held = bytes;
+        let bytes = bytes + self.buffered.as_ref().map_or(0, |buffered| buffered.0.load(Relaxed));
         match &mut self.large {
             _ if bytes < LARGE_BYTES || !is_limited(&self.pool) => self.large = None,
             Some(large) if bytes + LARGE_BYTES > large.charge.bytes() => large.charge.resize(bytes),
@@ -202,6 +233,9 @@ impl InputShare {
         let mut buffer = ReadBuf::new(if is_short { &mut buffer[..LARGE_BYTES] } else { buffer });
         if Pin::new(io).poll_read(cx, &mut buffer)?.is_ready() {
             return Poll::Ready(Ok(buffer.filled().len()));
+        }
+        if self.buffered.is_some() {
+            self.hold(self.held);
         }
         if let Some(large) = &mut self.large
             && let Turn::Taken { clock, .. } = &mut large.turn

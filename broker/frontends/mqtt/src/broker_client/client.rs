@@ -15,6 +15,7 @@ use fleetline_types::TimestampMs;
 use super::limits::ConnectionLimits;
 use crate::close::{Close, broken};
 use crate::context::MqttContext;
+use crate::packet_head::topic_of;
 use crate::refusal_log::{Event, Subject};
 
 /// An authenticated client.
@@ -84,13 +85,4 @@ impl Client {
         self.report(Event::Disconnected, "", &error);
         Close::error(reason::MALFORMED_PACKET, "malformed")
     }
-}
-
-/// The topic of the PUBLISH at the start of `bytes`, which may be incomplete or malformed.
-fn topic_of(bytes: &[u8]) -> Option<&str> {
-    let (_, rest) =
-        bytes.split_first().filter(|(first, _)| **first >> 4 == fleetline_mqtt::PacketType::Publish as u8)?;
-    let length_bytes = 1 + rest.iter().take(4).position(|byte| byte & 0x80 == 0)?;
-    let (len, rest) = rest[length_bytes..].split_first_chunk()?;
-    std::str::from_utf8(rest.get(..usize::from(u16::from_be_bytes(*len)))?).ok()
 }

@@ -21,3 +21,10 @@ pub(crate) struct Connection {
     /// A write was interrupted, perhaps within a packet, so nothing more can be sent.
     pub(super) is_torn: bool,
 }
+
+impl Connection {
+    /// Sends every topic by name. On several streams, a topic alias could overtake its definition.
+    pub(crate) fn assign_no_aliases(&mut self) {
+        self.delivery.outbound.aliases_max = 0;
+    }
+}

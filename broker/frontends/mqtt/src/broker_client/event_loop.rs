@@ -27,10 +27,11 @@ use crate::close::{Close, broken, taken_over};
 pub(crate) async fn serve<IO: Stream>(
     mut connection: Box<Connection>,
     mut io: IO,
+    share: InputShare,
     mut input: Vec<u8>,
     is_tls: bool,
 ) {
-    let Err(close) = connection.run(&mut io, &mut input, is_tls).await;
+    let Err(close) = connection.run(&mut io, share, &mut input, is_tls).await;
     let ending: BoxFuture<'_, ()> = Box::pin(disconnect::finish(connection, io, close));
     ending.await;
 }
@@ -55,10 +56,10 @@ impl Connection {
     async fn run<IO: Stream>(
         &mut self,
         io: &mut IO,
+        mut share: InputShare,
         input: &mut Vec<u8>,
         is_tls: bool,
     ) -> Result<Infallible, Close> {
-        let mut share = InputShare::new(self.client.context.gateway.hub.memory_pool());
         let mut timer = pin!(sleep_until(self.deadline()));
         loop {
             let mut output = socket_io::buffer();

@@ -74,7 +74,7 @@ pub(crate) struct DeviceConnection<IO> {
 impl<IO: Stream> DeviceConnection<IO> {
     pub(crate) fn new(
         context: Arc<MqttContext>,
-        io: IO,
+        wire: Wire<IO>,
         address: SocketAddr,
         opened: Opened,
     ) -> DeviceConnection<IO> {
@@ -112,7 +112,7 @@ impl<IO: Stream> DeviceConnection<IO> {
             expires,
             shutdown_deadline: None,
             timer: Box::pin(tokio::time::sleep_until(first)),
-            wire: Wire::within(context.gateway.hub.memory_pool(), io),
+            wire,
             context,
             address,
         }

@@ -1,34 +1,44 @@
 //! Merges the packets of all streams into one byte stream.
 //!
 //! Whole packets are read directly into the front end's buffer. An incomplete packet is collected beside its stream, so that other
-//! streams can pass it. Some packets are *forwarded* piece by piece instead, while other streams wait: those before CONNACK,
-//! those that are malformed or too large, and large packets while memory is short. The front end's limits then apply to them.
+//! streams can pass it. The front end counts these bytes with its own input, and stops reading the connection while memory is short.
+//!
+//! Some packets are *forwarded* piece by piece instead, so that the front end's limits apply to them: those before CONNACK, those of
+//! a registration, and those that are malformed or too large.
 
 use std::io;
-use std::mem::take;
-use std::sync::Arc;
+use std::mem::{replace, take};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use fleetline_hub::memory_pool::{MemoryPool, Purpose, Reservation};
+use fleetline_hub::log_limit::LogLimit;
+use fleetline_hub::memory_pool::input::BufferedInput;
 use fleetline_mqtt::{Dialect, Limits, PacketType, Sender, encode};
-use futures::StreamExt;
 use futures::stream::{BoxStream, SelectAll, select_all, unfold};
+use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::DATA_STREAMS_MAX;
-use super::routes::{DataStream, Routes, type_of};
+use super::routes::{DataStream, Routes};
+use crate::packet_head::type_of;
 
-/// The incomplete packets of a connection count against the memory pool from this size.
-const LARGE_BYTES: usize = 8 << 10;
 /// How often the front end is told that an incomplete packet makes progress. It is less than the shortest keep-alive.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// DISCONNECT can overtake the packets of data streams. So it waits until those streams have ended, or are silent for this long
+/// and for three round trips.
+const ENDING_SILENCE: Duration = Duration::from_millis(200);
 
-/// The two sides of a stream that the client has opened.
-type Opened = (Option<SendStream>, RecvStream);
+/// What a client does with a data stream.
+enum Event {
+    Opened(Option<SendStream>, RecvStream),
+    /// It has stopped reading the stream, or the stream has been dropped.
+    Stopped(Weak<Mutex<Option<SendStream>>>),
+}
 
 /// The receiving side of a stream.
 struct Reader {
@@ -47,15 +57,21 @@ enum Step {
     Ended,
 }
 
+/// The limits of a connection's input.
+pub(super) struct InputLimits {
+    pub(super) packet_bytes_max: usize,
+    /// The size of all incomplete packets together.
+    pub(super) incomplete_bytes_max: usize,
+}
+
 /// The receiving side of a connection.
 pub(super) struct Input {
     connection: Connection,
-    window: u32,
     /// The data streams in the order of their opening, and then the first stream.
     readers: Vec<Reader>,
     /// The reader whose turn it is.
     turn: usize,
-    opened: SelectAll<BoxStream<'static, Opened>>,
+    events: SelectAll<BoxStream<'static, Event>>,
     has_data_streams: bool,
     /// Bytes that the front end gets next.
     queued: Bytes,
@@ -63,43 +79,42 @@ pub(super) struct Input {
     forwarded: Option<(usize, usize)>,
     /// The first stream has ended, or its next packet is DISCONNECT. The data streams are read before that.
     is_ending: bool,
+    /// Runs while the connection is ending and its data streams are silent.
+    silence: Option<Pin<Box<Sleep>>>,
     /// When the front end was last told about progress.
     reported: Option<Instant>,
-    limits: Limits,
-    pool: MemoryPool,
-    memory: Reservation,
+    limits: InputLimits,
+    buffered: BufferedInput,
 }
 
 impl Input {
     pub(super) fn new(
         connection: Connection,
         first: RecvStream,
-        pool: MemoryPool,
-        window: u32,
-        packet_bytes_max: usize,
+        limits: InputLimits,
+        buffered: BufferedInput,
     ) -> Input {
         let bidirectional = unfold(connection.clone(), |connection| async {
             let (send, receive) = connection.accept_bi().await.ok()?;
-            Some(((Some(send), receive), connection))
+            Some((Event::Opened(Some(send), receive), connection))
         });
         let unidirectional = unfold(connection.clone(), |connection| async {
             let receive = connection.accept_uni().await.ok()?;
-            Some(((None, receive), connection))
+            Some((Event::Opened(None, receive), connection))
         });
         Input {
             connection,
-            window,
             readers: vec![Reader { stream: first, answers: None, incomplete: Vec::new() }],
             turn: 0,
-            opened: select_all([bidirectional.boxed(), unidirectional.boxed()]),
+            events: select_all([bidirectional.boxed(), unidirectional.boxed()]),
             has_data_streams: false,
             queued: Bytes::new(),
             forwarded: None,
             is_ending: false,
+            silence: None,
             reported: None,
-            limits: Limits::of_size(packet_bytes_max, Sender::Client),
-            memory: pool.account(Purpose::Input).charge(0),
-            pool,
+            limits,
+            buffered,
         }
     }
 
@@ -110,11 +125,66 @@ impl Input {
         buffer: &mut [u8],
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
+        if routes.has_connack() {
+            self.poll_events(routes, cx)?;
+        }
+        let read = self.poll_streams(routes, buffer, cx);
+        let incomplete: usize = self.readers.iter().map(|reader| reader.incomplete.len()).sum();
+        self.buffered.set(incomplete + self.queued.len());
+        if incomplete > self.limits.incomplete_bytes_max {
+            return Poll::Ready(Err(
+                self.fail("its incomplete packets on all streams together are too large")
+            ));
+        }
+        read
+    }
+
+    fn poll_events(&mut self, routes: &mut Routes, cx: &mut Context<'_>) -> io::Result<()> {
+        while let Poll::Ready(Some(event)) = self.events.poll_next_unpin(cx) {
+            match event {
+                Event::Opened(send, receive) => self.add_stream(send, receive),
+                // MQTT repeats a message only on the next connection.
+                Event::Stopped(stream) => {
+                    if stream.upgrade().is_some_and(|stream| routes.on_stopped(&stream)) {
+                        return Err(self.fail("it has stopped a stream with unacknowledged messages"));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add_stream(&mut self, send: Option<SendStream>, stream: RecvStream) {
+        if !replace(&mut self.has_data_streams, true) {
+            self.connection.set_max_concurrent_bi_streams((DATA_STREAMS_MAX + 1).into());
+            self.connection.set_max_concurrent_uni_streams(DATA_STREAMS_MAX.into());
+        }
+        let answers = send.map(|send| {
+            let stopped = send.stopped();
+            let answers = Arc::new(Mutex::new(Some(send)));
+            let weak = Arc::downgrade(&answers);
+            // An error means that the connection has ended. Its last packets are still read.
+            let event =
+                stopped.map(|stopped| Event::Stopped(if stopped.is_ok() { weak } else { Weak::new() }));
+            self.events.push(event.into_stream().boxed());
+            answers
+        });
+        let first = self.readers.len() - 1;
+        self.readers.insert(first, Reader { stream, answers, incomplete: Vec::new() });
+        if let Some((index, _)) = self.forwarded.as_mut().filter(|(index, _)| *index == first) {
+            *index += 1;
+        }
+    }
+
+    /// Reads the streams in turn, until one has a whole packet or all are idle.
+    fn poll_streams(
+        &mut self,
+        routes: &mut Routes,
+        buffer: &mut [u8],
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         let mut has_progress = false;
         let mut idle = 0;
-        if routes.has_connack() {
-            self.accept_streams(cx);
-        }
         loop {
             if !self.queued.is_empty() {
                 return Poll::Ready(Ok(self.take_queued(buffer)));
@@ -131,7 +201,7 @@ impl Input {
                     Step::Idle => idle += 1,
                     Step::Ended => idle = 0,
                 }
-            } else if self.is_ending {
+            } else if self.is_ending && self.are_data_streams_done(cx) {
                 self.forward(self.readers.len() - 1, usize::MAX);
             } else if !(take(&mut has_progress) && self.report_progress(routes)) {
                 self.turn = 0;
@@ -140,21 +210,9 @@ impl Input {
         }
     }
 
-    fn accept_streams(&mut self, cx: &mut Context<'_>) {
-        while let Poll::Ready(Some((send, stream))) = self.opened.poll_next_unpin(cx) {
-            if !std::mem::replace(&mut self.has_data_streams, true) {
-                self.connection.set_max_concurrent_bi_streams((DATA_STREAMS_MAX + 1).into());
-                self.connection.set_max_concurrent_uni_streams(DATA_STREAMS_MAX.into());
-                // A stream that waits must leave room for a packet that is being forwarded.
-                self.connection.set_receive_window(self.window.saturating_mul(2).into());
-            }
-            let answers = send.map(|send| Arc::new(Mutex::new(Some(send))));
-            let first = self.readers.len() - 1;
-            self.readers.insert(first, Reader { stream, answers, incomplete: Vec::new() });
-            if let Some((index, _)) = self.forwarded.as_mut().filter(|(index, _)| *index == first) {
-                *index += 1;
-            }
-        }
+    fn are_data_streams_done(&mut self, cx: &mut Context<'_>) -> bool {
+        let start = || Box::pin(sleep(ENDING_SILENCE + 3 * self.connection.rtt()));
+        self.readers.len() == 1 || self.silence.get_or_insert_with(start).poll_unpin(cx).is_ready()
     }
 
     /// Reads once from one stream.
@@ -175,10 +233,10 @@ impl Input {
             Poll::Ready(_) => {
                 self.readers.remove(index);
                 self.turn = index;
-                self.count_memory();
                 return Step::Ended;
             }
         };
+        self.silence = None;
         let is_in_place = reader.incomplete.is_empty();
         if !is_in_place {
             reader.incomplete.extend_from_slice(&buffer[..count]);
@@ -186,9 +244,10 @@ impl Input {
         let bytes = if is_in_place { &buffer[..count] } else { reader.incomplete.as_slice() };
         // The front end decides whether the client may use the flags of MQTT 3.1.
         let dialect = if is_first { Dialect::V31 } else { Dialect::Standard };
+        let limits = Limits::of_size(self.limits.packet_bytes_max, Sender::Client);
         let mut whole = 0;
         let next_length = loop {
-            match dialect.frame_len(&bytes[whole..], &self.limits) {
+            match dialect.frame_len(&bytes[whole..], &limits) {
                 Ok(Some(_)) if is_first && type_of(&bytes[whole..]) == Some(PacketType::Disconnect) => {
                     self.is_ending = true;
                     break Ok(None);
@@ -200,22 +259,18 @@ impl Input {
                 other => break other,
             }
         };
-        if is_in_place && whole == count {
-            return Step::Read(count);
-        }
         if is_in_place {
             reader.incomplete.extend_from_slice(&buffer[whole..count]);
         } else if whole > 0 {
             let rest = reader.incomplete.split_off(whole);
-            self.queued = std::mem::replace(&mut reader.incomplete, rest).into();
+            self.queued = replace(&mut reader.incomplete, rest).into();
         }
-        self.count_memory();
         match next_length {
             Err(_) => self.forward(index, usize::MAX),
-            Ok(Some(length)) if !routes.has_connack() || self.is_short_of_memory() => {
-                let reader = &self.readers[index];
+            Ok(Some(length)) if !routes.has_connack() || !self.buffered.is_shared() => {
                 routes.on_received(&reader.incomplete, reader.answers.as_ref());
-                self.forward(index, length - reader.incomplete.len());
+                let left = length - reader.incomplete.len();
+                self.forward(index, left);
             }
             Ok(_) => {}
         }
@@ -225,8 +280,7 @@ impl Input {
     /// Queues the incomplete packet of a reader, and forwards the next `left` bytes of its stream.
     fn forward(&mut self, index: usize, left: usize) {
         let incomplete = take(&mut self.readers[index].incomplete);
-        self.queued =
-            if self.queued.is_empty() { incomplete } else { [&self.queued[..], &incomplete].concat() }.into();
+        self.queued = [&self.queued[..], &incomplete].concat().into();
         self.forwarded = Some((index, left));
     }
 
@@ -248,21 +302,8 @@ impl Input {
         self.queued.copy_to_slice(&mut buffer[..count]);
         if self.queued.is_empty() {
             self.queued = Bytes::new();
-            self.count_memory();
         }
         count
-    }
-
-    fn count_memory(&mut self) {
-        let held =
-            self.queued.len() + self.readers.iter().map(|reader| reader.incomplete.len()).sum::<usize>();
-        self.memory.resize(if held < LARGE_BYTES { 0 } else { held });
-    }
-
-    /// Collected packets leave half of the account to the front ends, which can disconnect a client that stalls.
-    fn is_short_of_memory(&self) -> bool {
-        let account = self.memory.account();
-        self.memory.bytes() > 0 && (account.used() > account.limit() / 2 || self.pool.is_under_pressure())
     }
 
     /// A slow upload may outlast the keep-alive, and the front end sees nothing of it until it is complete. So the front end gets a
@@ -277,5 +318,15 @@ impl Input {
         encode::pingreq(&mut ping);
         self.queued = ping.into();
         true
+    }
+
+    /// Logs why the connection has to end.
+    fn fail(&self, reason: &'static str) -> io::Error {
+        static LOG: LogLimit = LogLimit::new();
+        let client = self.connection.remote_address();
+        if let Some(suppressed) = LOG.allow((client.ip(), reason)) {
+            tracing::warn!(%client, reason, suppressed, "disconnected an MQTT client over QUIC");
+        }
+        io::Error::other(reason)
     }
 }

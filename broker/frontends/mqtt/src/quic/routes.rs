@@ -10,6 +10,8 @@ use fleetline_topics::matching::matches;
 use parking_lot::Mutex;
 use quinn::SendStream;
 
+use crate::packet_head::{body_of, packet_id_of, qos_of, topic_of, type_of};
+
 /// The most requests whose stream is remembered. Further answers go to the first stream.
 const ANSWERS_MAX: usize = 8192;
 /// The most subscriptions whose stream is remembered. The messages of further subscriptions go to the first stream.
@@ -46,8 +48,8 @@ pub(super) struct Routes {
     /// One for each unanswered PINGREQ.
     pings: VecDeque<Target>,
     filters: Vec<(Box<str>, DataStream)>,
-    /// A topic with an alias stays on the stream that has defined the alias. On another stream it could overtake the definition.
-    aliases: HashMap<u16, DataStream>,
+    /// The messages on data streams that the client hasn't acknowledged, by their packet ID.
+    in_flight: HashMap<u16, DataStream>,
 }
 
 impl Routes {
@@ -58,11 +60,7 @@ impl Routes {
 
     /// Whether every packet goes to the first stream now.
     pub(super) fn is_empty(&self) -> bool {
-        self.has_connack() && self.answers.is_empty() && self.pings.is_empty() && !self.routes_messages()
-    }
-
-    fn routes_messages(&self) -> bool {
-        !self.filters.is_empty() || !self.aliases.is_empty()
+        self.has_connack() && self.answers.is_empty() && self.pings.is_empty() && self.filters.is_empty()
     }
 
     /// Records a PINGREQ that doesn't come from the client.
@@ -76,14 +74,18 @@ impl Routes {
         if kind == PacketType::PingReq {
             return self.pings.push_back(stream.cloned().into());
         }
-        if stream.is_none() && self.is_empty() {
+        if stream.is_none() && self.is_empty() && self.in_flight.is_empty() {
             return;
         }
+        let Some(packet_id) = packet_id_of(packet) else { return };
         if let Some(answer) = answer_to(kind, packet) {
+            let answer = (answer, packet_id);
             match stream.filter(|_| self.answers.len() < ANSWERS_MAX) {
                 Some(stream) => self.answers.insert(answer, stream.clone()),
                 None => self.answers.remove(&answer),
             };
+        } else {
+            self.in_flight.remove(&packet_id);
         }
         if matches!(kind, PacketType::Subscribe | PacketType::Unsubscribe) {
             match decode(packet, self.version, &Limits::of_size(usize::MAX, Sender::Client)) {
@@ -118,63 +120,42 @@ impl Routes {
             }
             Some(PacketType::PingResp) => self.pings.pop_front().unwrap_or_default(),
             Some(PacketType::Publish) => self.stream_of_message(packet).into(),
-            Some(kind) => {
-                number_at(body_of(packet), 0).and_then(|id| self.answers.remove(&(kind, id))).into()
-            }
+            Some(kind) => packet_id_of(packet).and_then(|id| self.answers.remove(&(kind, id))).into(),
             None => Target::First,
         }
     }
 
+    /// The stream of the oldest subscription on a data stream that matches.
     fn stream_of_message(&mut self, packet: &[u8]) -> Option<DataStream> {
-        if !self.routes_messages() {
-            return None;
-        }
-        let limits = Limits::of_size(usize::MAX, Sender::Server);
-        let Ok(Packet::Publish(message)) = decode(packet, self.version, &limits) else { return None };
-        let alias = message.properties.topic_alias;
-        if message.topic.is_empty() {
-            return self.aliases.get(&alias?).cloned();
-        }
+        let topic = topic_of(packet)?;
         let (_, stream) = self.filters.iter().find(|(filter, _)| {
             let shared = split_shared(filter).ok().flatten();
-            matches(shared.map_or(filter, |(_, inner)| inner), message.topic)
+            matches(shared.map_or(filter, |(_, inner)| inner), topic)
         })?;
-        if let Some(alias) = alias {
-            self.aliases.insert(alias, stream.clone());
+        if let Some(packet_id) = packet_id_of(packet) {
+            self.in_flight.insert(packet_id, stream.clone());
         }
         Some(stream.clone())
     }
+
+    /// The client has stopped reading a stream. Returns whether it has lost messages that it has to acknowledge.
+    pub(super) fn on_stopped(&mut self, stream: &DataStream) -> bool {
+        *stream.lock() = None;
+        self.filters.retain(|(_, known)| !Arc::ptr_eq(known, stream));
+        self.in_flight.values().any(|known| Arc::ptr_eq(known, stream))
+    }
 }
 
-/// The type of the packet at the start of `bytes`.
-pub(super) fn type_of(bytes: &[u8]) -> Option<PacketType> {
-    PacketType::from_repr(bytes.first()? >> 4)
-}
-
-/// The bytes behind the fixed header.
-fn body_of(packet: &[u8]) -> &[u8] {
-    let length_end = packet.iter().skip(1).position(|byte| byte & 0x80 == 0);
-    length_end.map_or(&[], |last| &packet[last + 2..])
-}
-
-fn number_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
-}
-
-/// The type and the packet ID of the answer to a packet. The decoder can't be used, because the packet may be incomplete.
-fn answer_to(kind: PacketType, packet: &[u8]) -> Option<(PacketType, u16)> {
-    let body = body_of(packet);
-    let behind_topic = || number_at(body, 0).map(|length| 2 + usize::from(length));
-    let (answer, id_at) = match (kind, packet[0] >> 1 & 0b11) {
-        (PacketType::Publish, 1) => (PacketType::PubAck, behind_topic()?),
-        (PacketType::Publish, 2) => (PacketType::PubRec, behind_topic()?),
-        (PacketType::PubRec, _) if !body.get(2).copied().is_some_and(reason::is_failure) => {
-            (PacketType::PubRel, 0)
-        }
-        (PacketType::PubRel, _) => (PacketType::PubComp, 0),
-        (PacketType::Subscribe, _) => (PacketType::SubAck, 0),
-        (PacketType::Unsubscribe, _) => (PacketType::UnsubAck, 0),
-        _ => return None,
-    };
-    Some((answer, number_at(body, id_at)?))
+/// The type of the answer to a packet with a packet ID. `None`: the packet completes a message from the node.
+fn answer_to(kind: PacketType, packet: &[u8]) -> Option<PacketType> {
+    match kind {
+        PacketType::Publish if qos_of(packet) == 1 => Some(PacketType::PubAck),
+        PacketType::Publish => Some(PacketType::PubRec),
+        PacketType::PubRec if body_of(packet).get(2).copied().is_some_and(reason::is_failure) => None,
+        PacketType::PubRec => Some(PacketType::PubRel),
+        PacketType::PubRel => Some(PacketType::PubComp),
+        PacketType::Subscribe => Some(PacketType::SubAck),
+        PacketType::Unsubscribe => Some(PacketType::UnsubAck),
+        _ => None,
+    }
 }

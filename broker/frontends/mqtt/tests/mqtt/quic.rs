@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use fleetline_access::ip_filter::IpRule;
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::memory_pool::Purpose;
+use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_listener::listen::{ConnectionLimits, Listening, MQTT_QUIC, accept_quic_until};
 use fleetline_listener::quic::limits::QuicLimits;
 use fleetline_listener::quic::{EndpointOptions, open_endpoint};
-use fleetline_mqtt::{Connect, Packet, QoS, Version, encode};
+use fleetline_mqtt::{Connect, Packet, QoS, SubscribeOptions, Version, encode};
 use fleetline_mqtt_front::{QuicSettings, serve_quic};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
@@ -145,6 +145,13 @@ async fn raw_stream(connection: &Connection, bytes: &[u8]) -> (SendStream, RecvS
     (send, receive)
 }
 
+/// Limits the memory for input, so that it is counted.
+fn limit_input(world: &World, bytes: usize) -> Account {
+    let pool = world.node.memory_pool();
+    pool.set_limit(Purpose::Input, bytes);
+    pool.account(Purpose::Input)
+}
+
 fn telemetry(body: &[u8], packet_id: u16) -> Vec<u8> {
     publish(Version::V5, &events("a"), body, packet_id)
 }
@@ -189,38 +196,92 @@ async fn an_incomplete_upload_delays_no_other_stream() {
             let world = World::new().await;
             let quic = Quic::new(&world);
             let (connection, first) = quic.device(&world, 0).await;
+            let input = limit_input(&world, 1 << 20);
             let second = stream(&connection, Version::V5).await;
             let (mut slow, mut other) = if is_on_first { (first, second) } else { (second, first) };
             let upload = telemetry(&[b'x'; 200_000], 1);
             slow.send(&upload[..150_000]).await;
-            let input = world.node.memory_pool().account(Purpose::Input);
             until(|| input.used() == 150_000).await;
             other.telemetry("a", "small", 2).await;
             assert_eq!(other.next().await, "puback 2");
             slow.send(&upload[150_000..]).await;
             assert_eq!(slow.next().await, "puback 1");
             assert!(world.records() == ["a small".to_owned(), format!("a {}", "x".repeat(200_000))]);
-            assert_eq!(input.used(), 0);
+            until(|| input.used() == 0).await;
         }
     })
     .await;
 }
 
-/// The packets are then forwarded piece by piece, one after the other.
+/// Together the uploads are many times the connection's window.
 #[tokio::test]
-async fn uploads_on_two_streams_complete_while_memory_is_short() {
+async fn parallel_uploads_complete_while_memory_is_short() {
     guarded(async {
         let world = World::new().await;
         let quic = Quic::new(&world);
         let (connection, _first) = quic.device(&world, 0).await;
-        world.node.memory_pool().set_pressure(true);
-        let mut streams = [stream(&connection, Version::V5).await, stream(&connection, Version::V5).await];
-        streams[0].send(&telemetry(&[b'x'; 250_000], 1)).await;
-        streams[1].send(&telemetry(&[b'y'; 250_000], 2)).await;
-        assert_eq!([streams[0].next().await, streams[1].next().await], ["puback 1", "puback 2"]);
+        let _others = limit_input(&world, 1 << 20).charge(2 << 20);
+        let mut uploads = Vec::new();
+        for (packet_id, letter) in (1..).zip(*b"wxyz") {
+            let mut upload = stream(&connection, Version::V5).await;
+            upload.send(&telemetry(&[letter; 100_000], packet_id)).await;
+            uploads.push((packet_id, upload));
+        }
+        for (packet_id, mut upload) in uploads {
+            assert_eq!(upload.next().await, format!("puback {packet_id}"));
+        }
         let mut records = world.records();
         records.sort();
-        assert!(records == ["x", "y"].map(|letter| format!("a {}", letter.repeat(250_000))));
+        assert!(records == ["w", "x", "y", "z"].map(|letter| format!("a {}", letter.repeat(100_000))));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn incomplete_packets_are_limited() {
+    guarded(async {
+        let world = World::new().await;
+        limit_input(&world, 1 << 20);
+        let quic = Quic::new(&world);
+        let (connection, mut first) = quic.device(&world, 0).await;
+        let mut uploads = Vec::new();
+        for packet_id in 1..=6 {
+            let mut upload = stream(&connection, Version::V5).await;
+            upload.send(&telemetry(&[b'x'; 250_000], packet_id)[..200_000]).await;
+            uploads.push(upload);
+        }
+        assert!(first.until_end().await.is_empty());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_stopped_stream_ends_the_connection_only_if_messages_are_lost() {
+    guarded(async {
+        for is_acknowledged in [true, false] {
+            let world = World::new().await;
+            let quic = Quic::new(&world);
+            let (connection, mut first) = quic.device(&world, 0).await;
+            let mut subscribe = Vec::new();
+            let filter = ("devices/a/messages/devicebound/#", SubscribeOptions::with_qos(QoS::AtLeastOnce));
+            encode::subscribe(&mut subscribe, Version::V5, id(1), None, &[filter]).unwrap();
+            let (_send, mut receive) = raw_stream(&connection, &subscribe).await;
+            receive.read_exact(&mut [0; 6]).await.unwrap();
+            world.command("a", b"first");
+            receive.read_exact(&mut [0]).await.unwrap();
+            if is_acknowledged {
+                first.puback(1).await;
+                assert_eq!(first.ping().await, "pingresp");
+            }
+            receive.stop(0u32.into()).unwrap();
+            if is_acknowledged {
+                assert_eq!(first.ping().await, "pingresp");
+                world.command("a", b"second");
+                assert!(first.next().await.ends_with(" second"));
+            } else {
+                assert_eq!(first.next().await, "end");
+            }
+        }
     })
     .await;
 }
@@ -268,8 +329,8 @@ async fn a_connection_outlives_its_data_streams() {
         let world = World::new().await;
         let quic = Quic::new(&world);
         let (connection, mut first) = quic.device(&world, 0).await;
+        let input = limit_input(&world, 1 << 20);
         let (mut send, _receive) = raw_stream(&connection, &telemetry(&[b'x'; 20_000], 1)[..10_000]).await;
-        let input = world.node.memory_pool().account(Purpose::Input);
         until(|| input.used() == 10_000).await;
         send.reset(0u32.into()).unwrap();
         until(|| input.used() == 0).await;
@@ -297,24 +358,25 @@ async fn a_bad_packet_on_a_data_stream_ends_the_connection() {
     .await;
 }
 
+/// The messages exceed the connection's window, so DISCONNECT arrives before most of them.
 #[tokio::test]
-async fn disconnect_does_not_overtake_messages_that_have_arrived() {
+async fn disconnect_waits_for_the_data_streams() {
     guarded(async {
         let world = World::new().await;
         let quic = Quic::new(&world);
         let (connection, mut first) = quic.device(&world, 0).await;
-        // Nothing is sent before this task yields, so the node gets all of it in one packet.
+        let mut data = stream(&connection, Version::V5).await;
+        data.send(&telemetry(&[b'x'; 2000], 0).repeat(100)).await;
         first.disconnect(0).await;
-        let _stream = raw_stream(&connection, &telemetry(b"last", 0)).await;
         assert!(first.until_end().await.is_empty());
-        until(|| world.records() == ["a last"]).await;
+        until(|| world.records().len() == 100).await;
     })
     .await;
 }
 
 /// The messages are larger than the send window, so the node's writes block in the middle of a packet.
 #[tokio::test]
-async fn messages_follow_their_subscriptions_and_aliases() {
+async fn messages_follow_their_subscriptions_without_aliases() {
     guarded(async {
         let (world, _topics) = world_with_topics().await;
         let quic = Quic::new(&world);
@@ -334,10 +396,10 @@ async fn messages_follow_their_subscriptions_and_aliases() {
             data.send(&release).await;
             assert!(data.next().await.starts_with("PubComp"));
         }
-        assert_eq!(maps.next_as(topic_and_size).await, r#""site/1/maps/a" Some(1) 200000"#);
-        assert_eq!(maps.next_as(topic_and_size).await, r#""" Some(1) 7"#);
-        assert_eq!(first.next_as(topic_and_size).await, r#""site/1/news" Some(2) 150000"#);
-        assert_eq!(first.next_as(topic_and_size).await, r#""" Some(2) 8"#);
+        assert_eq!(maps.next_as(topic_and_size).await, r#""site/1/maps/a" None 200000"#);
+        assert_eq!(maps.next_as(topic_and_size).await, r#""site/1/maps/a" None 7"#);
+        assert_eq!(first.next_as(topic_and_size).await, r#""site/1/news" None 150000"#);
+        assert_eq!(first.next_as(topic_and_size).await, r#""site/1/news" None 8"#);
     })
     .await;
 }
