@@ -23,6 +23,10 @@ const AMQP_PLAIN_PORT: u16 = 5672;
 const KAFKA_PORT: u16 = 9093;
 const KAFKA_PLAIN_PORT: u16 = 9092;
 
+/// What the kernel queues for a client that doesn't read, under a small memory limit. Further output waits in the memory pool.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 16 << 10;
+
 /// The open ports of the front ends, before they accept connections.
 pub(crate) struct Listeners {
     pub(super) mqtt: Option<TcpListener>,
@@ -146,6 +150,8 @@ fn bind_sized(address: SocketAddr, config: &NodeConfig) -> std::io::Result<TcpLi
         let socket = socket2::SockRef::from(&listener);
         socket.set_recv_buffer_size(bytes)?;
         socket.set_send_buffer_size(bytes)?;
+        #[cfg(target_os = "linux")]
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     }
     Ok(listener)
 }
@@ -218,6 +224,17 @@ fn overlaps(a: SocketAddr, b: SocketAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn under_a_small_limit_connections_queue_little_in_the_kernel() {
+        let config =
+            NodeConfig { memory_limit: fleetline_config::ByteSize(256 << 20), ..NodeConfig::default() };
+        let listener = bind_sized("127.0.0.1:0".parse().unwrap(), &config).unwrap();
+        let _client = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        assert_eq!(socket2::SockRef::from(&socket).tcp_notsent_lowat().unwrap(), UNSENT_BYTES_MAX);
+    }
 
     #[tokio::test]
     async fn a_default_port_yields_to_a_configured_address() {
