@@ -11,7 +11,7 @@ use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_listener::listen::{ConnectionLimits, Listening, MQTT_QUIC, accept_quic_until};
 use fleetline_listener::quic::limits::QuicLimits;
 use fleetline_listener::quic::{EndpointOptions, open_endpoint};
-use fleetline_mqtt::{Connect, Packet, QoS, SubscribeOptions, Version, encode};
+use fleetline_mqtt::{Connect, Limits, Packet, QoS, SubscribeOptions, Version, decode, encode};
 use fleetline_mqtt_front::{QuicSettings, serve_quic};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
@@ -268,9 +268,14 @@ async fn a_stopped_stream_ends_the_connection_only_if_messages_are_lost() {
             let (_send, mut receive) = raw_stream(&connection, &subscribe).await;
             receive.read_exact(&mut [0; 6]).await.unwrap();
             world.command("a", b"first");
-            receive.read_exact(&mut [0]).await.unwrap();
+            let command = receive.read_chunk(usize::MAX, true).await.unwrap().unwrap().bytes;
             if is_acknowledged {
-                first.puback(1).await;
+                let Ok(Packet::Publish(command)) =
+                    decode(&command, Some(Version::V5), &Limits::from_server())
+                else {
+                    panic!("not a command: {command:?}");
+                };
+                first.puback(command.packet_id.unwrap().get()).await;
                 assert_eq!(first.ping().await, "pingresp");
             }
             receive.stop(0u32.into()).unwrap();
