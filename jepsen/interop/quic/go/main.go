@@ -8,6 +8,7 @@ import (
 	"bufio"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"log"
 	"net"
@@ -33,6 +34,15 @@ type firstStream struct {
 func (s firstStream) LocalAddr() net.Addr  { return s.connection.LocalAddr() }
 func (s firstStream) RemoteAddr() net.Addr { return s.connection.RemoteAddr() }
 func (s firstStream) Close() error         { return s.connection.CloseWithError(0, "") }
+
+// Read hides that quic-go's errors wrap net.ErrClosed. Paho ignores such errors, and would wait for its keep-alive.
+func (s firstStream) Read(buffer []byte) (int, error) {
+	count, err := s.Stream.Read(buffer)
+	if errors.Is(err, net.ErrClosed) {
+		err = errors.New(err.Error())
+	}
+	return count, err
+}
 
 // dial trusts the authority in SSL_CERT_FILE, as Go does by default.
 func dial(address *url.URL, options mqtt.ClientOptions) (net.Conn, error) {
