@@ -102,7 +102,7 @@ pub fn serve_quic(
         input: Input::new(
             connection,
             receive,
-            InputLimits { packet_bytes_max, incomplete_bytes_max },
+            InputLimits { packet_bytes_max, incomplete_bytes_max, window: settings.window, pool },
             buffered.clone(),
         ),
         routes: Routes::default(),

@@ -1,7 +1,8 @@
 //! Merges the packets of all streams into one byte stream.
 //!
 //! Whole packets are read directly into the front end's buffer. An incomplete packet is collected beside its stream, so that other
-//! streams can pass it. The front end counts these bytes with its own input, and stops reading the connection while memory is short.
+//! streams can pass it. The front end counts these bytes with its own input, and decides when the connection is read.
+//! While memory is short, only the large packet that is closest to its end is read. Flow control holds the others back.
 //!
 //! Some packets are *forwarded* piece by piece instead, so that the front end's limits apply to them: those before CONNACK, those of
 //! a registration, and those that are malformed or too large.
@@ -16,6 +17,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::memory_pool::input::BufferedInput;
+use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 use fleetline_mqtt::{Dialect, Limits, PacketType, Sender, encode};
 use futures::stream::{BoxStream, SelectAll, select_all, unfold};
 use futures::{FutureExt, StreamExt};
@@ -29,9 +31,14 @@ use crate::packet_head::type_of;
 
 /// How often the front end is told that an incomplete packet makes progress. It is less than the shortest keep-alive.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// DISCONNECT can overtake the packets of data streams. So it waits until those streams have ended, or are silent for this long
-/// and for three round trips.
-const ENDING_SILENCE: Duration = Duration::from_millis(200);
+/// The size from which an incomplete packet may have to wait for another.
+const LARGE_BYTES: usize = 8 << 10;
+/// If DISCONNECT has overtaken a packet, it waits until the data streams have ended or are silent for this long.
+const ENDING_SILENCE: Duration = Duration::from_millis(500);
+/// The same while a packet is still incomplete.
+const ENDING_SILENCE_IN_PACKET: Duration = Duration::from_secs(10);
+/// How long acknowledgements may take after the client has stopped the stream of their messages.
+const STOP_GRACE: Duration = Duration::from_secs(2);
 
 /// What a client does with a data stream.
 enum Event {
@@ -47,6 +54,19 @@ struct Reader {
     answers: Option<DataStream>,
     /// The beginning of the next packet.
     incomplete: Vec<u8>,
+    /// The length of that packet, once its header is complete.
+    length: usize,
+}
+
+impl Reader {
+    fn new(stream: RecvStream, answers: Option<DataStream>) -> Reader {
+        Reader { stream, answers, incomplete: Vec::new(), length: 0 }
+    }
+
+    /// The missing bytes of a large packet.
+    fn missing(&self) -> Option<usize> {
+        (self.incomplete.len() >= LARGE_BYTES).then(|| self.length.saturating_sub(self.incomplete.len()))
+    }
 }
 
 /// The result of a read from one stream.
@@ -62,6 +82,9 @@ pub(super) struct InputLimits {
     pub(super) packet_bytes_max: usize,
     /// The size of all incomplete packets together.
     pub(super) incomplete_bytes_max: usize,
+    /// The receive window of a stream.
+    pub(super) window: u32,
+    pub(super) pool: MemoryPool,
 }
 
 /// The receiving side of a connection.
@@ -79,8 +102,14 @@ pub(super) struct Input {
     forwarded: Option<(usize, usize)>,
     /// The first stream has ended, or its next packet is DISCONNECT. The data streams are read before that.
     is_ending: bool,
+    /// A data stream had an incomplete packet at that time.
+    has_overtaken: bool,
     /// Runs while the connection is ending and its data streams are silent.
     silence: Option<Pin<Box<Sleep>>>,
+    /// Runs after the client has stopped a stream with unacknowledged messages.
+    stop_grace: Option<Pin<Box<Sleep>>>,
+    /// The number of streams that may have been held back for their large packets.
+    held_back: usize,
     /// When the front end was last told about progress.
     reported: Option<Instant>,
     limits: InputLimits,
@@ -104,14 +133,17 @@ impl Input {
         });
         Input {
             connection,
-            readers: vec![Reader { stream: first, answers: None, incomplete: Vec::new() }],
+            readers: vec![Reader::new(first, None)],
             turn: 0,
             events: select_all([bidirectional.boxed(), unidirectional.boxed()]),
             has_data_streams: false,
             queued: Bytes::new(),
             forwarded: None,
             is_ending: false,
+            has_overtaken: false,
             silence: None,
+            stop_grace: None,
+            held_back: 0,
             reported: None,
             limits,
             buffered,
@@ -126,32 +158,75 @@ impl Input {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         if routes.has_connack() {
-            self.poll_events(routes, cx)?;
+            self.poll_events(routes, cx);
         }
         let read = self.poll_streams(routes, buffer, cx);
-        let incomplete: usize = self.readers.iter().map(|reader| reader.incomplete.len()).sum();
+        let incomplete = self.incomplete_bytes();
         self.buffered.set(incomplete + self.queued.len());
-        if incomplete > self.limits.incomplete_bytes_max {
-            return Poll::Ready(Err(
-                self.fail("its incomplete packets on all streams together are too large")
-            ));
-        }
-        read
+        let reason = if incomplete > self.limits.incomplete_bytes_max {
+            "its incomplete packets on all streams together are too large"
+        } else if read.is_pending()
+            && self.stop_grace.take_if(|grace| grace.poll_unpin(cx).is_ready()).is_some()
+            && routes.has_lost_messages()
+        {
+            // MQTT repeats a message only on the next connection.
+            "it has stopped a stream with unacknowledged messages"
+        } else {
+            return read;
+        };
+        self.log(reason);
+        Poll::Ready(Err(io::Error::other(reason)))
     }
 
-    fn poll_events(&mut self, routes: &mut Routes, cx: &mut Context<'_>) -> io::Result<()> {
+    fn poll_events(&mut self, routes: &mut Routes, cx: &mut Context<'_>) {
         while let Poll::Ready(Some(event)) = self.events.poll_next_unpin(cx) {
             match event {
                 Event::Opened(send, receive) => self.add_stream(send, receive),
-                // MQTT repeats a message only on the next connection.
                 Event::Stopped(stream) => {
-                    if stream.upgrade().is_some_and(|stream| routes.on_stopped(&stream)) {
-                        return Err(self.fail("it has stopped a stream with unacknowledged messages"));
+                    let Some(stream) = stream.upgrade() else { continue };
+                    routes.on_stopped(&stream);
+                    if routes.has_lost_messages() {
+                        self.stop_grace = Some(Box::pin(sleep(STOP_GRACE)));
                     }
                 }
             }
         }
-        Ok(())
+    }
+
+    /// The incomplete packets, and what quinn may hold for the streams that are held back.
+    fn incomplete_bytes(&mut self) -> usize {
+        let collected: usize = self.readers.iter().map(|reader| reader.incomplete.len()).sum();
+        if self.held_back > 0 {
+            self.hold_back(self.held_back.min(self.large_packets().count().saturating_sub(1)));
+        }
+        collected + self.held_back * self.limits.window as usize
+    }
+
+    /// The missing bytes and the reader of each large packet.
+    fn large_packets(&self) -> impl Iterator<Item = (usize, usize)> {
+        self.readers.iter().enumerate().filter_map(|(index, reader)| Some((reader.missing()?, index)))
+    }
+
+    /// Decides whether a reader has to wait for the large packet of another reader.
+    fn must_wait(&mut self, index: usize) -> bool {
+        if self.readers[index].missing().is_none()
+            || self.large_packets().min().is_some_and(|(_, next)| next == index)
+        {
+            return false;
+        }
+        let account = self.limits.pool.account(Purpose::Input);
+        let is_short = account.used() > account.limit() || self.limits.pool.is_under_pressure();
+        if is_short {
+            self.hold_back(self.large_packets().count() - 1);
+        }
+        is_short
+    }
+
+    /// Each stream that isn't read can fill its window. The connection's window must leave room for the other streams.
+    fn hold_back(&mut self, streams: usize) {
+        if replace(&mut self.held_back, streams) != streams {
+            self.connection.set_receive_window(self.limits.window.saturating_mul(streams as u32 + 1).into());
+        }
     }
 
     fn add_stream(&mut self, send: Option<SendStream>, stream: RecvStream) {
@@ -170,7 +245,7 @@ impl Input {
             answers
         });
         let first = self.readers.len() - 1;
-        self.readers.insert(first, Reader { stream, answers, incomplete: Vec::new() });
+        self.readers.insert(first, Reader::new(stream, answers));
         if let Some((index, _)) = self.forwarded.as_mut().filter(|(index, _)| *index == first) {
             *index += 1;
         }
@@ -210,15 +285,26 @@ impl Input {
         }
     }
 
+    /// Whether DISCONNECT, or the end of the first stream, may go to the front end.
     fn are_data_streams_done(&mut self, cx: &mut Context<'_>) -> bool {
-        let start = || Box::pin(sleep(ENDING_SILENCE + 3 * self.connection.rtt()));
-        self.readers.len() == 1 || self.silence.get_or_insert_with(start).poll_unpin(cx).is_ready()
+        let data_streams = &self.readers[..self.readers.len() - 1];
+        let is_in_packet = data_streams.iter().any(|reader| !reader.incomplete.is_empty());
+        self.has_overtaken |= is_in_packet;
+        if !self.has_overtaken || data_streams.is_empty() {
+            return true;
+        }
+        let wait = if is_in_packet { ENDING_SILENCE_IN_PACKET } else { ENDING_SILENCE };
+        let is_done = self.silence.get_or_insert_with(|| Box::pin(sleep(wait))).poll_unpin(cx).is_ready();
+        if is_done && is_in_packet {
+            self.log("it has ended the connection with an incomplete packet on another stream");
+        }
+        is_done
     }
 
     /// Reads once from one stream.
     fn read(&mut self, index: usize, routes: &mut Routes, buffer: &mut [u8], cx: &mut Context<'_>) -> Step {
         let is_first = index == self.readers.len() - 1;
-        if is_first && self.is_ending {
+        if (is_first && self.is_ending) || self.must_wait(index) {
             return Step::Idle;
         }
         let reader = &mut self.readers[index];
@@ -272,7 +358,7 @@ impl Input {
                 let left = length - reader.incomplete.len();
                 self.forward(index, left);
             }
-            Ok(_) => {}
+            Ok(length) => reader.length = length.unwrap_or(0),
         }
         Step::Read(if is_in_place { whole } else { 0 })
     }
@@ -321,12 +407,11 @@ impl Input {
     }
 
     /// Logs why the connection has to end.
-    fn fail(&self, reason: &'static str) -> io::Error {
+    fn log(&self, reason: &'static str) {
         static LOG: LogLimit = LogLimit::new();
         let client = self.connection.remote_address();
         if let Some(suppressed) = LOG.allow((client.ip(), reason)) {
             tracing::warn!(%client, reason, suppressed, "disconnected an MQTT client over QUIC");
         }
-        io::Error::other(reason)
     }
 }

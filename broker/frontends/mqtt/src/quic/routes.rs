@@ -138,11 +138,15 @@ impl Routes {
         Some(stream.clone())
     }
 
-    /// The client has stopped reading a stream. Returns whether it has lost messages that it has to acknowledge.
-    pub(super) fn on_stopped(&mut self, stream: &DataStream) -> bool {
+    /// The client has stopped reading a stream.
+    pub(super) fn on_stopped(&mut self, stream: &DataStream) {
         *stream.lock() = None;
         self.filters.retain(|(_, known)| !Arc::ptr_eq(known, stream));
-        self.in_flight.values().any(|known| Arc::ptr_eq(known, stream))
+    }
+
+    /// Whether a stopped stream has messages that the client hasn't acknowledged.
+    pub(super) fn has_lost_messages(&self) -> bool {
+        self.in_flight.values().any(|stream| stream.lock().is_none())
     }
 }
 

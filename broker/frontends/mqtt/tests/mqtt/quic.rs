@@ -11,7 +11,7 @@ use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_listener::listen::{ConnectionLimits, Listening, MQTT_QUIC, accept_quic_until};
 use fleetline_listener::quic::limits::QuicLimits;
 use fleetline_listener::quic::{EndpointOptions, open_endpoint};
-use fleetline_mqtt::{Connect, Limits, Packet, QoS, SubscribeOptions, Version, decode, encode};
+use fleetline_mqtt::{Connect, Limits, Packet, QoS, SubscribeOptions, Version, Will, decode, encode};
 use fleetline_mqtt_front::{QuicSettings, serve_quic};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
@@ -213,18 +213,18 @@ async fn an_incomplete_upload_delays_no_other_stream() {
     .await;
 }
 
-/// Together the uploads are many times the connection's window.
+/// Together the uploads exceed the limit on incomplete packets, so the node must complete them one after the other.
 #[tokio::test]
 async fn parallel_uploads_complete_while_memory_is_short() {
     guarded(async {
         let world = World::new().await;
         let quic = Quic::new(&world);
         let (connection, _first) = quic.device(&world, 0).await;
-        let _others = limit_input(&world, 1 << 20).charge(2 << 20);
+        let _others = limit_input(&world, 800_000).charge(1 << 20);
         let mut uploads = Vec::new();
-        for (packet_id, letter) in (1..).zip(*b"wxyz") {
+        for (packet_id, letter) in (1..).zip(*b"vwxyz") {
             let mut upload = stream(&connection, Version::V5).await;
-            upload.send(&telemetry(&[letter; 100_000], packet_id)).await;
+            upload.send(&telemetry(&[letter; 250_000], packet_id)).await;
             uploads.push((packet_id, upload));
         }
         for (packet_id, mut upload) in uploads {
@@ -232,7 +232,7 @@ async fn parallel_uploads_complete_while_memory_is_short() {
         }
         let mut records = world.records();
         records.sort();
-        assert!(records == ["w", "x", "y", "z"].map(|letter| format!("a {}", letter.repeat(100_000))));
+        assert!(records == ["v", "w", "x", "y", "z"].map(|letter| format!("a {}", letter.repeat(250_000))));
     })
     .await;
 }
@@ -269,6 +269,9 @@ async fn a_stopped_stream_ends_the_connection_only_if_messages_are_lost() {
             receive.read_exact(&mut [0; 6]).await.unwrap();
             world.command("a", b"first");
             let command = receive.read_chunk(usize::MAX, true).await.unwrap().unwrap().bytes;
+            // The acknowledgement arrives after the stop.
+            receive.stop(0u32.into()).unwrap();
+            assert_eq!(first.ping().await, "pingresp");
             if is_acknowledged {
                 let Ok(Packet::Publish(command)) =
                     decode(&command, Some(Version::V5), &Limits::from_server())
@@ -276,11 +279,7 @@ async fn a_stopped_stream_ends_the_connection_only_if_messages_are_lost() {
                     panic!("not a command: {command:?}");
                 };
                 first.puback(command.packet_id.unwrap().get()).await;
-                assert_eq!(first.ping().await, "pingresp");
-            }
-            receive.stop(0u32.into()).unwrap();
-            if is_acknowledged {
-                assert_eq!(first.ping().await, "pingresp");
+                tokio::time::sleep(Duration::from_secs(3)).await;
                 world.command("a", b"second");
                 assert!(first.next().await.ends_with(" second"));
             } else {
@@ -375,6 +374,35 @@ async fn disconnect_waits_for_the_data_streams() {
         first.disconnect(0).await;
         assert!(first.until_end().await.is_empty());
         until(|| world.records().len() == 100).await;
+    })
+    .await;
+}
+
+/// The client connects again before it closes its old QUIC connection.
+#[tokio::test]
+async fn an_idle_data_stream_does_not_delay_disconnect() {
+    guarded(async {
+        let world = World::new().await;
+        let quic = Quic::new(&world);
+        let connection = quic.connect().await.unwrap();
+        let mut first = stream(&connection, Version::V5).await;
+        let topic = events("a");
+        let will = Will { topic: &topic, payload: b"gone", ..Will::default() };
+        let token = world.token("hub.example/devices/a", 3600);
+        let login = Connect {
+            username: Some("hub.example/a/?api-version=2021-04-12"),
+            password: Some(token.as_bytes()),
+            will: Some(will),
+            ..Connect::new(Version::V5, "a")
+        };
+        first.connect(&login).await;
+        assert!(first.next().await.starts_with("connack 0x00"));
+        let mut data = stream(&connection, Version::V5).await;
+        assert_eq!(data.ping().await, "pingresp");
+        first.disconnect(0).await;
+        let _next = quic.device(&world, 0).await;
+        assert!(first.until_end().await.is_empty());
+        assert!(world.wills().is_empty());
     })
     .await;
 }
