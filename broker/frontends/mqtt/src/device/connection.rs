@@ -13,6 +13,7 @@ use fleetline_devices::Proof;
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_hub::devices::record_origin::Stamps;
+use fleetline_hub::memory_pool::output::batch_bytes;
 use fleetline_hub::session::{End, Ending};
 use fleetline_hub::socket_io::{InputHandler, Stream, Wire};
 use fleetline_hub::{session, socket_io};
@@ -62,6 +63,8 @@ pub(crate) struct DeviceConnection<IO> {
     waits: bool,
     room: Option<BoxFuture<'static, ()>>,
     output: Vec<u8>,
+    /// The unwritten bytes from which no further request is started. It is lower while many clients of the node don't read.
+    output_bytes_max: usize,
     work: Option<Running>,
     last_received: Instant,
     idle_timeout: Duration,
@@ -106,6 +109,7 @@ impl<IO: Stream> DeviceConnection<IO> {
             input: opened.rest,
             room: None,
             output: Vec::new(),
+            output_bytes_max: context.limits.output_bytes_max,
             work: None,
             last_received: now,
             idle_timeout,
@@ -124,6 +128,7 @@ impl<IO: Stream> DeviceConnection<IO> {
     }
 
     fn poll_all(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
+        self.output_bytes_max = self.context.limits.output_bytes_max.min(batch_bytes(self.wire.pool()));
         let mut acked;
         loop {
             self.check_link()?;
@@ -179,7 +184,7 @@ impl<IO: Stream> DeviceConnection<IO> {
         }
         if bits & Link::METHODS != 0 {
             for job in link.take_methods() {
-                if self.output_is_full() {
+                if self.wire.left(&self.output) >= self.context.limits.output_bytes_max {
                     // Queue nothing more for a client that doesn't read.
                     drop(job.answer.send(MethodAnswer::without(MethodAnswer::BUSY)))
                 } else {
@@ -219,7 +224,7 @@ impl<IO: Stream> DeviceConnection<IO> {
     }
 
     fn output_is_full(&self) -> bool {
-        self.wire.left(&self.output) >= self.context.limits.output_bytes_max
+        self.wire.left(&self.output) >= self.output_bytes_max
     }
 
     /// Whether reading is paused until output is written or requests finish.

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use fleetline_hub::devices::hub::{GatewayAnswer, GatewayCall};
+use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall};
 use fleetline_hub::devices::ingest::IngestOptions;
+use fleetline_hub::memory_pool::Purpose;
 use fleetline_mqtt::{QoS, Version, encode};
 use fleetline_mqtt_front::MqttLimits;
 use tokio::time::{Instant, sleep};
@@ -247,4 +248,26 @@ async fn reconnects_above_the_operation_rate_are_throttled() {
         drop(world.connect("a").await);
     }
     assert!((8..=10).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+}
+
+/// While the account for blocked output is full, a device that doesn't read gets only a few answers prepared. It gets the others
+/// when it reads again.
+#[tokio::test(start_paused = true)]
+async fn a_silent_device_holds_little_while_others_fill_the_pool() {
+    let world = World::new().await;
+    world.desire("a", &format!(r#"{{"map":"{}"}}"#, "x".repeat(4000)));
+    let pool = world.node.memory_pool();
+    pool.set_limit(Purpose::Output, 1 << 20);
+    let account = pool.account(Purpose::Output);
+    let others = account.charge(1 << 20);
+    let (mut client, _) = world.login_on(world.open_with(1024), "a", Version::V311, |_| {}).await;
+    client.subscribe(1, &[("$iothub/twin/res/#", QoS::AtMostOnce)]).await;
+    for rid in 0..16 {
+        client.publish(&format!("$iothub/twin/GET/?$rid={rid}"), b"", 0).await;
+    }
+    sleep(Duration::from_secs(10)).await;
+    assert!((4000..32 << 10).contains(&(account.used() - others.bytes())), "{}", account.used());
+    for (rid, answer) in client.take(16).await.iter().enumerate() {
+        assert!(answer.starts_with(&format!("publish 0 $iothub/twin/res/200/?$rid={rid} ")), "{answer}");
+    }
 }
