@@ -79,9 +79,12 @@ impl Quic {
                 .with_no_client_auth();
         tls.alpn_protocols = vec![b"mqtt".to_vec()];
         let mut client = Endpoint::client(listen).unwrap();
-        client.set_default_client_config(quinn::ClientConfig::new(Arc::new(
-            QuicClientConfig::try_from(tls).unwrap(),
-        )));
+        // An idle timeout would look like an end that the node has caused.
+        let mut transport = quinn::TransportConfig::default();
+        transport.max_idle_timeout(None);
+        let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
+        config.transport_config(Arc::new(transport));
+        client.set_default_client_config(config);
         Quic { address, client, _listener: listener }
     }
 
@@ -180,7 +183,9 @@ async fn answers_and_commands_use_the_stream_of_their_request() {
         // The subscription outlives the client's half of its stream.
         commands.io.shutdown().await.unwrap();
         world.command("a", b"open");
-        assert!(commands.next().await.ends_with(" open"));
+        let command = commands.next().await;
+        assert!(command.ends_with(" open"), "{command}");
+        first.puback(command.split(' ').nth(1).unwrap().parse().unwrap()).await;
         first.telemetry("a", "5", 2).await;
         assert_eq!(first.next().await, "puback 2");
         assert_eq!(first.unsubscribe(3, &[filters[0].0]).await, "unsuback 3 [00]");
