@@ -8,7 +8,8 @@
 //! 1. The packets of one stream keep their order.
 //! 2. An answer goes to the stream of its request, and a message to the stream of its subscription. If that stream is
 //!    unidirectional or closed, the first stream is used.
-//! 3. An incomplete packet from the client doesn't delay other streams. Packets to the client are written one after the other.
+//! 3. An incomplete packet from the client delays only other large packets, and only while memory is short. Packets to the client
+//!    are written one after the other.
 //! 4. The connection ends with its first stream.
 
 mod input;
