@@ -205,6 +205,10 @@ pub enum Feature {
     FiveControlVoters,
     /// A hub can have more than 16 topic partitions.
     ManyTopicPartitions,
+    /// A failing sender's messages wait in the log, and a document has only its position.
+    RouteCursors,
+    /// Routes have options for converting times, grouping keys for windows, and larger messages.
+    RouteValues,
 }
 
 impl Feature {
@@ -303,7 +307,11 @@ impl Feature {
             | Feature::WebhookTemplates
             | Feature::WorkflowSources
             | Feature::WorkflowStreams => 4,
-            Feature::CompatibilityOptions | Feature::FiveControlVoters | Feature::ManyTopicPartitions => 5,
+            Feature::CompatibilityOptions
+            | Feature::FiveControlVoters
+            | Feature::ManyTopicPartitions
+            | Feature::RouteCursors
+            | Feature::RouteValues => 5,
         }
     }
 }
