@@ -203,6 +203,8 @@ pub enum Feature {
     CompatibilityOptions,
     /// A cluster of five or more nodes has five control voters.
     FiveControlVoters,
+    /// A Kafka group records the retention time that a commit has asked for.
+    KafkaOffsetRetention,
     /// A hub can have more than 16 topic partitions.
     ManyTopicPartitions,
     /// A failing sender's messages wait in the log, and a document has only its position.
@@ -309,6 +311,7 @@ impl Feature {
             | Feature::WorkflowStreams => 4,
             Feature::CompatibilityOptions
             | Feature::FiveControlVoters
+            | Feature::KafkaOffsetRetention
             | Feature::ManyTopicPartitions
             | Feature::RouteCursors
             | Feature::RouteValues => 5,
