@@ -10,6 +10,7 @@ use fleetline_amqp::message::{MessageWriter, Properties};
 use fleetline_amqp::value::{Map, Value};
 use fleetline_batch::RecordView;
 use fleetline_iothub::bag::SystemProperty;
+use fleetline_iothub::bag::internal::KAFKA_KEY;
 use fleetline_values::parse_time;
 
 use crate::devices::record_origin::{auth_method, sender};
@@ -51,6 +52,8 @@ impl Metric {
 struct System {
     texts: Vec<(SystemProperty, String)>,
     original: Vec<u8>,
+    /// A Kafka key that is too long for the record's own key.
+    long_key: Vec<u8>,
 }
 
 impl System {
@@ -60,6 +63,7 @@ impl System {
             match (SystemProperty::from_number(id), std::str::from_utf8(&value)) {
                 (Some(SystemProperty::Original), _) => system.original.extend_from_slice(&value),
                 (Some(property), Ok(text)) => system.texts.push((property, text.to_owned())),
+                _ if id == KAFKA_KEY => system.long_key.extend_from_slice(&value),
                 _ => {}
             }
         }
@@ -113,6 +117,12 @@ pub fn event_head(out: &mut Vec<u8>, stored: Stored<'_>, metric: Option<Metric>)
         w.symbol("x-opt-enqueued-time");
         w.timestamp(stored.enqueued_ms as i64);
         symbol_and_text(w, "x-opt-partition-key", Some(device).filter(|key| !key.is_empty()));
+        let key: &[u8] = if system.long_key.is_empty() { &stored.record.device } else { &system.long_key };
+        // A partition key is a short text. Azure Event Hubs has this annotation for the bytes of a Kafka key.
+        if device.is_empty() && !key.is_empty() {
+            w.symbol("x-opt-kafka-key");
+            w.binary(key);
+        }
         if let Some(original) = &original {
             original.annotations(w);
         }
@@ -165,7 +175,10 @@ pub fn event_head(out: &mut Vec<u8>, stored: Stored<'_>, metric: Option<Metric>)
     writer.application_properties(|w| {
         for (name, value) in stored.record.properties() {
             w.string(&String::from_utf8_lossy(&name));
-            w.string(&String::from_utf8_lossy(&value));
+            match std::str::from_utf8(&value) {
+                Ok(text) => w.string(text),
+                Err(_) => w.binary(&value),
+            }
         }
         for (property, name) in named {
             if let Some(value) = system.get(property) {

@@ -14,6 +14,7 @@ from azure.eventhub import EventData, EventHubProducerClient, TransportType
 
 from kit import WAIT_S, case, equal, expect, hub, main, runner, until
 from kit_events import Reading, client, connection_string
+from kit_kafka import Sender, settings
 
 
 @contextlib.contextmanager
@@ -59,6 +60,21 @@ def event_hubs() -> None:
         equal([first.body_as_str(), second.body_as_str()], ["over AMQP", "over HTTPS"], "bodies")
         equal(first.properties, {b"iothub-connection-device-id": b"pump"}, "properties")
         equal(second.partition_key, b"machine-1", "the partition key")
+
+
+@case("events.streams.python.kafka_bytes", "lone")
+def kafka_bytes() -> None:
+    """A Kafka key or header that isn't text keeps its bytes, and so does a key that is too long for a partition key."""
+    with stream(1) as name:
+        binary, long = b"\x00\xff\xfe", b"k" * 70_000
+        sender = Sender(settings())
+        for key in (b"pump", binary, long):
+            sender.send(name, key=key, value=b"21.5", headers=[("unit", b"C"), ("trace", binary)])
+        sender.flush()
+        events = read(name, "0", 3)
+        equal(events[0].properties, {b"unit": b"C", b"trace": binary}, "properties")
+        keys = [(event.partition_key, event.system_properties.get(b"x-opt-kafka-key")) for event in events]
+        assert keys == [(b"pump", None), (None, binary), (None, long)], "the keys differ"
 
 
 @case("events.streams.python.event_grid", "lone")
