@@ -3,18 +3,19 @@
 mod backup_directory;
 mod cloud;
 mod connector;
-mod copying;
 mod credentials;
 mod directory;
+mod failed_requests;
 pub(crate) mod failure;
 mod key_files;
 mod long_names;
 mod monitored;
 mod paging;
 mod retrying;
-mod single_writes;
 #[cfg(test)]
 mod tests;
+mod trial;
+mod upload_records;
 
 use std::io;
 use std::path::Path;
@@ -28,6 +29,7 @@ use self::directory::DirectoryStore;
 pub use self::failure::METADATA_SERVICE;
 pub use self::monitored::{MonitoredStore, StoreFailure};
 use self::retrying::RetryLimits;
+pub use self::trial::{TrialStep, try_store};
 use crate::{ArchiveError, Store};
 
 /// Opens a backup location for writing. A missing directory is created.

@@ -114,7 +114,7 @@ pub struct Place {
     /// A directory, `s3://bucket/prefix` or `azure://container/prefix`. Credentials come from the AWS_* and AZURE_*
     /// environment variables.
     #[arg(value_name = "PLACE", value_parser = place)]
-    place: ObjectPlace,
+    pub place: ObjectPlace,
 }
 
 impl Place {
@@ -165,7 +165,7 @@ impl BackupKey {
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> CliError {
+pub fn failed(error: impl std::fmt::Display) -> CliError {
     let mut text = error.to_string();
     if text.contains(METADATA_SERVICE) {
         text.push_str(

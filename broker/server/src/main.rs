@@ -28,6 +28,7 @@ mod serve;
 mod signals;
 #[cfg(test)]
 mod spelling_tests;
+mod store;
 mod systemd;
 mod target;
 mod workers_install;
@@ -92,6 +93,9 @@ enum Command {
     /// Example: `fleetline restore s3://backups/hub --data ./n1`, then `fleetline serve --data ./n1`. Devices and
     /// services keep their credentials.
     Restore(restore::RestoreArgs),
+    /// Checks a directory, bucket or container for uploads and backups.
+    #[command(subcommand)]
+    Store(store::StoreCommand),
     /// Shows and manages nodes, partitions and replicas.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommands),
@@ -198,6 +202,7 @@ fn main() -> ExitCode {
             Command::Recover(args) => recover::run(args).await,
             Command::Backup(command) => backup::run(&arguments.context, command).await,
             Command::Restore(args) => restore::run(args).await,
+            Command::Store(command) => store::run(command).await,
             Command::Cluster(command) => cluster::run(&arguments.context, command).await,
             Command::Stream(args) => args.run(&arguments.context).await,
             Command::Hub(command) => hub(&arguments.context, *command, &matches).await,

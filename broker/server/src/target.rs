@@ -17,7 +17,7 @@ const CONNECTION_STRING: &str = "FLEETLINE_HUB_CONNECTION_STRING";
 const IMAGE_CONTEXT: &str = "/var/lib/fleetline/client";
 
 /// The commands that act on no hub, or on a node of this machine. They ignore connection strings and `fleetline context use`.
-const LOCAL: [&str; 21] = [
+const LOCAL: [&str; 22] = [
     "backup list",
     "backup prune",
     "backup verify",
@@ -36,6 +36,7 @@ const LOCAL: [&str; 21] = [
     "reference",
     "restore",
     "serve",
+    "store",
     "workflows check",
     "workflows eval",
     "workflows run",

@@ -19,6 +19,7 @@ use object_store::{
 
 use super::connector::Connector;
 use super::credentials::{self, Variables};
+use super::directory::PENDING;
 use super::key_files;
 use super::paging::Paging;
 use super::retrying::{Cloud, RetryLimits, Retrying};
@@ -127,7 +128,9 @@ fn s3(
     check_endpoint("AWS", "AWS_ENDPOINT_URL", endpoint, allows_http)?;
     choose_tls_provider();
     let store = build_bucket(builder.with_bucket_name(bucket), Connector(retry_limits), retry_limits);
-    Ok(prefixed(store.map_err(|error| error.to_string())?.with_key_files(has_key_files), prefix))
+    let records = retry_limits.has_sweep.then(|| Path::from(prefix).join(PENDING));
+    let store = store.map_err(|error| error.to_string())?.with_key_files(has_key_files).with_records(records);
+    Ok(prefixed(store, prefix))
 }
 
 /// Opens the S3 bucket that `builder` describes, for the files of a route. All requests go through `connector`, and none is
@@ -211,6 +214,10 @@ fn azure_with(
     let builder = builder.with_client_options(client_options()).with_retry(retries());
     let mut builder = credentials::configure_azure(builder, &settings)?;
     let endpoint = builder.get_config_value(&AzureKey::Endpoint);
+    if let Some(endpoint) = &endpoint {
+        // The library would keep an empty segment after a trailing slash.
+        builder = builder.with_endpoint(endpoint.trim_end_matches('/').to_owned());
+    }
     let allows_http = builder.get_config_value(&AzureKey::Client(ClientKey::AllowHttp));
     check_endpoint("AZURE", "AZURE_STORAGE_ENDPOINT", endpoint, allows_http)?;
     choose_tls_provider();
@@ -220,7 +227,7 @@ fn azure_with(
         builder = builder.with_credentials(keys);
     }
     let store = builder.with_container_name(container).build().map_err(|error| error.to_string())?;
-    let store = Retrying::new(Arc::new(store), None, retry_limits).in_azure();
+    let store = Retrying::new(Arc::new(store), None, retry_limits);
     Ok(prefixed(store.with_key_files(has_key_files), prefix))
 }
 
@@ -387,6 +394,14 @@ mod tests {
         let head = served.await.unwrap();
         assert!(head.starts_with("get /files/hub/blocks/- http/1.1"), "{head}");
         assert!(head.contains("authorization: sharedkey account:"), "{head}");
+    }
+
+    #[tokio::test]
+    async fn an_endpoint_may_end_with_a_slash() {
+        let (address, served) = double("404 Not Found", "<Error><Code>BlobNotFound</Code></Error>").await;
+        assert_eq!(check(&azure_at(&format!("{address}/account/"))).await, Probe::Known);
+        let head = served.await.unwrap();
+        assert!(head.starts_with("get /account/files/hub/blocks/- "), "{head}");
     }
 
     /// A key from `echo | base64` ends with a line break. Objects are deleted by a request that every store knows.

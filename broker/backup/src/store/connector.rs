@@ -11,7 +11,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fleetline_outbound::{OutboundError, execute_while_progressing, tls_config};
 use fleetline_values::parse_bool;
-use http::HeaderMap;
 use http_body_util::BodyExt;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
@@ -23,12 +22,9 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Certificate, NoProxy, Proxy};
 
 use super::retrying::RetryLimits;
-use super::single_writes::SingleWrites;
 
 /// How long a request may be without progress, unless `AWS_READ_TIMEOUT` or `AZURE_READ_TIMEOUT` is set.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a store may take for a copy. It shows no progress meanwhile.
-const COPY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Creates the HTTP clients of a store that the operator has configured.
 #[derive(Clone, Debug)]
@@ -38,8 +34,7 @@ impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = Client::new(options, self.0.drain_max)
             .map_err(|source| object_store::Error::Generic { store: "HTTP client", source })?;
-        let client = HttpClient::new(client);
-        Ok(if self.0.has_single_writes { HttpClient::new(SingleWrites(client)) } else { client })
+        Ok(HttpClient::new(client))
     }
 }
 
@@ -138,24 +133,18 @@ impl Resolve for ShufflingResolver {
 #[async_trait]
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let idle = idle_limit(request.headers(), self.idle);
         let request = request.map(|body| match body.as_bytes().cloned() {
             Some(bytes) => reqwest::Body::from(bytes),
             None => reqwest::Body::wrap(body),
         });
         let request = reqwest::Request::try_from(request)
             .map_err(|error| HttpError::new(HttpErrorKind::Unknown, error.without_url()))?;
-        let response =
-            execute_while_progressing(&self.http, request, idle, self.drain_max).await.map_err(failed)?;
+        let response = execute_while_progressing(&self.http, request, self.idle, self.drain_max)
+            .await
+            .map_err(failed)?;
         let response = http::Response::<reqwest::Body>::from(response);
         Ok(response.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
     }
-}
-
-/// Some stores send nothing until they have copied an object.
-fn idle_limit(headers: &HeaderMap, usual: Duration) -> Duration {
-    let is_copy = headers.contains_key("x-amz-copy-source") || headers.contains_key("x-ms-copy-source");
-    if is_copy { usual.max(COPY_TIMEOUT) } else { usual }
 }
 
 /// A failed request may be repeated, unless the store's certificate was refused.
@@ -171,14 +160,6 @@ fn interrupted(error: reqwest::Error) -> HttpError {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_copy_may_be_silent_for_longer() {
-        let mut headers = HeaderMap::new();
-        assert_eq!(idle_limit(&headers, IDLE_TIMEOUT), IDLE_TIMEOUT);
-        headers.insert("x-amz-copy-source", http::HeaderValue::from_static("bucket/from"));
-        assert_eq!(idle_limit(&headers, IDLE_TIMEOUT), COPY_TIMEOUT);
-    }
 
     /// An option that is ignored would accept any value.
     #[test]

@@ -7,9 +7,9 @@
 //! Invariants:
 //! 1. A file gets its final name only when all of it is on disk. Small files are the exception.
 //! 2. An incomplete file is named `name#NUMBER`, as in `object_store`, so listings hide it. Only a directory of backups lists
-//!    such files (`backup_directory`).
-//! 3. A rename that may overwrite is atomic, and on disk when it returns.
-//! 4. Callers see whole paths, also where `long_names` splits them on disk. Listings with a delimiter are the exception, and
+//!    such files (`backup_directory`). An incomplete upload is `pending/NUMBER.staged` instead, where the sweep finds it after a
+//!    crash.
+//! 3. Callers see whole paths, also where `long_names` splits them on disk. Listings with a delimiter are the exception, and
 //!    uploads don't use them.
 
 use std::io::{self, ErrorKind, IoSlice};
@@ -24,17 +24,16 @@ use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    CopyMode, CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
-    ObjectStore, ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult,
-    RenameOptions, Result, UploadPart,
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 use tokio::runtime::Handle;
 
 use super::backup_directory;
-use super::long_names::{join, split};
+use super::long_names::{is_upload, join, split};
 
-/// The chunks of 8 KiB that a copy writes at a time.
-const COPY_CHUNKS: usize = 128;
+/// The folder for the data of unfinished uploads.
+pub(super) const PENDING: &str = "pending";
 
 /// An object store in a local directory.
 #[derive(Clone, Debug, derive_more::Display)]
@@ -69,21 +68,30 @@ impl DirectoryStore {
         let files = self.files.clone();
         let location = location.clone();
         let is_private = self.backups.is_some();
+        let has_sweep = !is_private && is_upload(&location);
+        let pending = has_sweep.then(|| self.files.path_to_filesystem(&Path::from(PENDING))).transpose()?;
         blocking(move || {
-            let (staged, file) = stage(&target, is_private)?;
+            let (staged, file) = stage(&target, pending.as_deref(), is_private)?;
             Ok(Upload { files, location, target, staged: Some(staged), file, bytes: 0 })
         })
         .await
     }
 }
 
-/// Creates a temporary file next to `target`.
-fn stage(target: &FilePath, is_private: bool) -> io::Result<(PathBuf, Arc<dyn DiskFile>)> {
+/// Creates a temporary file in the folder `pending`, or else next to `target`.
+fn stage(
+    target: &FilePath,
+    pending: Option<&FilePath>,
+    is_private: bool,
+) -> io::Result<(PathBuf, Arc<dyn DiskFile>)> {
     // A cancelled write may still rename its temporary file, so a retry must not get the same name.
     let mut number = u64::from(rand::random::<u32>());
     loop {
         let mut name = target.as_os_str().to_owned();
         name.push(format!("#{number}"));
+        if let Some(folder) = pending {
+            name = folder.join(format!("{number}.staged")).into();
+        }
         let opened = if is_private {
             backup_directory::create_file(name.as_ref())
                 .and_then(|()| RealDisk.open(name.as_ref(), OpenMode::ReadWrite))
@@ -96,7 +104,7 @@ fn stage(target: &FilePath, is_private: bool) -> io::Result<(PathBuf, Arc<dyn Di
                 backup_directory::create_folder(folder_of(target))?
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                backup_directory::create_synced(folder_of(target), 0o777)?
+                backup_directory::create_synced(pending.unwrap_or(folder_of(target)), 0o777)?
             }
             opened => return opened.map(|file| (name.into(), file)),
         }
@@ -167,7 +175,13 @@ impl MultipartUpload for Upload {
         blocking(move || {
             file.sync_data()?;
             let staged = staged.ok_or_else(|| io::Error::other("the upload was aborted"))?;
-            RealDisk.rename(&staged, &target)?;
+            if let Err(error) = std::fs::rename(&staged, &target) {
+                if error.kind() != ErrorKind::NotFound || folder_of(&staged) == folder_of(&target) {
+                    return Err(error);
+                }
+                backup_directory::create_synced(folder_of(&target), 0o777)?;
+                std::fs::rename(&staged, &target)?;
+            }
             sync_folder(folder_of(&target))
         })
         .await?;
@@ -265,28 +279,7 @@ impl ObjectStore for DirectoryStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        let (from, to) = (&split(from)?, &split(to)?);
-        if options.mode == CopyMode::Create {
-            return self.files.copy_opts(from, to, options).await;
-        }
-        // `object_store` would make a hard link, which some network file systems don't have.
-        let mut parts = self.files.get(from).await?.into_stream().try_chunks(COPY_CHUNKS);
-        let mut upload = self.begin(to).await?;
-        while let Some(chunks) = parts.try_next().await.map_err(|error| error.1)? {
-            upload.put_part(PutPayload::from_iter(chunks)).await?;
-        }
-        upload.complete().await.map(drop)
-    }
-
-    async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
-        let (from, to) = (&split(from)?, &split(to)?);
-        let source = self.files.path_to_filesystem(from)?;
-        let target = self.files.path_to_filesystem(to)?;
-        let folder = folder_of(&target).to_owned();
-        let mode = if self.backups.is_some() { 0o700 } else { 0o777 };
-        blocking(move || backup_directory::create_synced(&folder, mode)).await?;
-        self.files.rename_opts(from, to, options).await?;
-        blocking(move || sync_folder(folder_of(&target)).and_then(|()| sync_folder(folder_of(&source)))).await
+        self.files.copy_opts(&split(from)?, &split(to)?, options).await
     }
 }
 
@@ -316,16 +309,18 @@ mod tests {
             upload.put_part(vec![part; 5 << 20].into()).await.unwrap();
         }
         assert_eq!(store.get(&path).await.unwrap().bytes().await.unwrap(), "before");
-        assert_eq!(names(&store).await, [path.as_ref()]);
+        let listed = names(&store).await;
+        assert_eq!(listed.iter().filter(|name| name.starts_with("pending/")).count(), 2);
+        assert_eq!(listed[2..], [path.as_ref()]);
         let etag = upload.complete().await.unwrap().e_tag;
         assert_eq!(store.head(&path).await.unwrap().e_tag, etag);
         let read = store.get(&path).await.unwrap().bytes().await.unwrap();
         assert_eq!((read.len(), read[5 << 20], read[(15 << 20) - 1]), (15 << 20, 1, 2));
         other.abort().await.unwrap();
+        assert_eq!(names(&store).await, [path.as_ref()]);
         assert_eq!(std::fs::read_dir(folder.path().join("uploads/device")).unwrap().count(), 1);
     }
 
-    /// Uploads stop a stalled writer by deleting the source of its rename.
     #[tokio::test]
     async fn copies_and_renames() {
         let folder = tempfile::tempdir().unwrap();

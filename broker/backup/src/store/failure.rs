@@ -8,11 +8,6 @@ use object_store::client::{HttpError, HttpErrorKind};
 /// The address at which the library asks for credentials when it has none.
 pub const METADATA_SERVICE: &str = "169.254.169.254";
 
-/// A write or a delete has failed, but its request may still take effect.
-#[derive(Debug, thiserror::Error)]
-#[error("the store hasn't confirmed the change: {0}")]
-pub(super) struct Unconfirmed(pub(super) String);
-
 fn says(error: &Error, phrases: &[&str]) -> bool {
     let text = error.to_string();
     phrases.iter().any(|phrase| text.contains(phrase))
@@ -32,7 +27,7 @@ pub(crate) fn is_link_failure(error: &Error) -> bool {
 /// Whether the same request may succeed later: the link has failed, or the store is busy.
 pub(super) fn is_transient(error: &Error) -> bool {
     // Outside a cloud, the metadata service never answers.
-    if says(error, &[METADATA_SERVICE]) || is_unimplemented(error) {
+    if says(error, &[METADATA_SERVICE, "status code: 501"]) {
         return false;
     }
     if let Some(http) = http_error(error) {
@@ -64,24 +59,30 @@ pub(super) fn is_key_refused(error: &Error) -> bool {
     matches!(error, Error::Unauthenticated { .. }) || says(error, &codes)
 }
 
-/// Whether the store doesn't have this operation.
-pub(super) fn is_unimplemented(error: &Error) -> bool {
-    says(error, &["status code: 501"])
+/// Whether the store knows the key, but denies it this operation.
+pub(super) fn is_refused(error: &Error) -> bool {
+    let is_forbidden = matches!(error, Error::PermissionDenied { .. })
+        || says(error, &["status code: 403", "(code: 403)", "Permission denied"]);
+    is_forbidden && !is_key_refused(error)
 }
 
-/// Whether the cause is [`Unconfirmed`].
-pub(super) fn may_still_arrive(error: &Error) -> bool {
-    says(error, &["the store hasn't confirmed the change"])
-}
-
-/// Whether Azure has refused a write because of another change of that name.
-pub(super) fn is_conflict(error: &Error) -> bool {
-    matches!(error, Error::Precondition { .. }) || says(error, &["InvalidBlockList", "PendingCopyOperation"])
-}
-
-/// Whether Azure has refused a write because a retention policy or a legal hold protects the object.
-pub(super) fn is_immutable(error: &Error) -> bool {
-    says(error, &["BlobImmutableDueTo"])
+/// Whether a request has failed because of the name or the state of its object, which says nothing about other objects.
+pub(super) fn is_about_one_name(error: &Error) -> bool {
+    let causes = [
+        "KeyTooLong",
+        "InvalidObjectName",
+        "InvalidUri",
+        "OutOfRangeInput",
+        "BlobImmutableDueTo",
+        "LeaseIdMissing",
+        // A directory can't have both the files `a` and `a/b`.
+        "Not a directory",
+        "Is a directory",
+        "File exists",
+    ];
+    matches!(error, Error::AlreadyExists { .. } | Error::Precondition { .. })
+        || is_archived(error)
+        || says(error, &causes)
 }
 
 /// Whether an S3 bucket accepts uploads only with a checksum, as it does with Object Lock.

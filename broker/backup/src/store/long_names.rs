@@ -1,6 +1,6 @@
 //! Splits the segments of an uploaded file's path that are too long for a file system into nested directories.
 //!
-//! Called by `directory`. A long segment `abcdef` is stored like `abc~/~def`.
+//! Called by `directory`, and by `monitored` for a bucket that keeps its objects in a file system, as MinIO does. A long segment `abcdef` is stored like `abc~/~def`.
 //!
 //! Invariants:
 //! 1. A path that fits is stored as it is.
@@ -21,13 +21,22 @@ const JOINT: &str = "~/~";
 /// The prefixes of uploaded files and their blocks.
 const PREFIXES: [&str; 2] = ["uploads/", "blocks/"];
 
+/// Whether this is the path of an uploaded file or a block.
+pub(super) fn is_upload(location: &Path) -> bool {
+    PREFIXES.iter().any(|prefix| location.as_ref().starts_with(*prefix))
+}
+
+/// The path of a block that never exists, with a segment that is just too long for a file system.
+pub(super) fn long_path() -> Path {
+    Path::from_iter(["blocks", "-", &"x".repeat(NAME_BYTES_MAX + 1)])
+}
+
 /// Where the object with this path is stored.
 pub(super) fn split(location: &Path) -> Result<Path> {
-    let name: &str = location.as_ref();
-    if !PREFIXES.iter().any(|prefix| name.starts_with(*prefix)) {
+    if !is_upload(location) {
         return Ok(location.clone());
     }
-    let segments: Vec<String> = name.split('/').map(split_segment).collect();
+    let segments: Vec<String> = location.as_ref().split('/').map(split_segment).collect();
     Ok(Path::parse(segments.join("/"))?)
 }
 

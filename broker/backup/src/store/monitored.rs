@@ -1,28 +1,29 @@
 //! A store that a node can start without, and that can say whether it works (P44).
 //!
 //! Until [`MonitoredStore::open`] has succeeded, every request fails. [`MonitoredStore::check`] normally only reads. After a
-//! failed write it also writes a trial object, which tells a store that refuses all writes from a problem with one file.
+//! failed write it also writes a trial object, which shows when a store that refused all writes is repaired. It also reports
+//! the real requests that keep failing (`failed_requests`).
 //!
 //! Not here: when to check, and the health issue (`broker/node`).
 
-use std::ops::Range;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use fleetline_config::ObjectPlace;
-use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt, future};
 use object_store::path::Path;
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    ObjectStoreExt, PutMultipartOptions, PutOptions, PutPayload, PutResult, RenameOptions, Result,
+    ObjectStoreExt, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 
 use super::cloud::{build_cloud, probe, with_cause};
-use super::open_directory;
+use super::failed_requests::{FailedRequests, Operation};
+use super::failure::is_about_one_name;
 use super::retrying::RetryLimits;
+use super::{long_names, open_directory};
 use crate::Store;
 
 /// The object that shows whether the store accepts writes. It is deleted at once.
@@ -34,7 +35,7 @@ const TRIAL_OBJECT: &str = "write-trial";
 pub struct StoreFailure(String);
 
 impl StoreFailure {
-    fn new(text: &str) -> StoreFailure {
+    pub(super) fn new(text: &str) -> StoreFailure {
         let Some((_, answer)) = text.split_once("status code: ") else {
             return StoreFailure(text.split(" error response: ").next().unwrap_or_default().to_owned());
         };
@@ -53,14 +54,28 @@ pub struct MonitoredStore {
     place: ObjectPlace,
     synced_from: usize,
     store: OnceLock<Store>,
-    has_write_failed: AtomicBool,
+    failed: Arc<FailedRequests>,
+    /// Whether the last check has found the whole store failing.
+    was_down: AtomicBool,
+    /// Whether the last trial object was refused.
+    refuses_writes: AtomicBool,
+    /// Whether the store refuses long segments in a name (`long_names`). The first successful check finds out.
+    splits_names: OnceLock<bool>,
 }
 
 impl MonitoredStore {
     /// `opened` is the store at `place`, if the caller has opened it. `synced_from` is that of [`open_directory`].
     pub fn new(place: ObjectPlace, synced_from: usize, opened: Option<Store>) -> MonitoredStore {
         let store = opened.map_or_else(OnceLock::new, OnceLock::from);
-        MonitoredStore { place, synced_from, store, has_write_failed: AtomicBool::new(false) }
+        MonitoredStore {
+            place,
+            synced_from,
+            store,
+            failed: Arc::default(),
+            was_down: AtomicBool::new(false),
+            refuses_writes: AtomicBool::new(false),
+            splits_names: OnceLock::new(),
+        }
     }
 
     /// Opens the store, unless it is open. No request is sent. A network file system can make this hang.
@@ -87,11 +102,28 @@ impl MonitoredStore {
     /// Why the store can't be used.
     pub async fn check(&self) -> Result<(), StoreFailure> {
         let store = self.open().await?;
+        let outcome = self.try_whole(store).await;
+        let was_down = self.was_down.swap(outcome.is_err(), Ordering::Relaxed);
+        outcome?;
+        if was_down {
+            self.failed.clear();
+        }
+        self.learn_name_limit(store).await;
+        let failure = self.failed.describe(|operation, folder, streak| {
+            let (count, reason) = (streak.count, StoreFailure::new(&streak.error));
+            StoreFailure(format!("the last {count} {operation} below {folder}/ have failed: {reason}"))
+        });
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Checks that the store works at all.
+    async fn try_whole(&self, store: &Store) -> Result<(), StoreFailure> {
         let trial = Path::from(TRIAL_OBJECT);
         let failed = |error: Error| StoreFailure::new(&with_cause(&error));
-        if self.has_write_failed.load(Ordering::Relaxed) {
-            store.put(&trial, PutPayload::from_static(b"trial")).await.map_err(failed)?;
-            self.has_write_failed.store(false, Ordering::Relaxed);
+        if self.failed.take_failed_write() || self.refuses_writes.load(Ordering::Relaxed) {
+            let written = store.put(&trial, PutPayload::from_static(b"trial")).await;
+            self.refuses_writes.store(written.is_err(), Ordering::Relaxed);
+            written.map_err(failed)?;
             // Another node may have deleted it, and a locked bucket keeps it.
             drop(store.delete(&trial).await);
             return Ok(());
@@ -105,6 +137,26 @@ impl MonitoredStore {
         }
     }
 
+    /// A bucket that refuses long segments has no objects with such names, so splitting them hides nothing.
+    async fn learn_name_limit(&self, store: &Store) {
+        if matches!(self.place, ObjectPlace::S3 { .. }) && self.splits_names.get().is_none() {
+            match store.get(&long_names::long_path()).await {
+                Err(error) if is_about_one_name(&error) => drop(self.splits_names.set(true)),
+                Err(Error::NotFound { .. }) => drop(self.splits_names.set(false)),
+                _ => {}
+            }
+        }
+    }
+
+    fn splits_names(&self) -> bool {
+        self.splits_names.get() == Some(&true)
+    }
+
+    /// The name of an object in the store.
+    fn stored(&self, location: &Path) -> Result<Path> {
+        if self.splits_names() { long_names::split(location) } else { Ok(location.clone()) }
+    }
+
     fn opened(&self) -> Result<&Store> {
         self.store
             .get()
@@ -113,24 +165,17 @@ impl MonitoredStore {
 
     fn stream_of<T: Send + 'static>(
         &self,
-        request: impl FnOnce(&Store) -> BoxStream<'static, Result<T>>,
+        request: impl FnOnce(&Store) -> Result<BoxStream<'static, Result<T>>>,
     ) -> BoxStream<'static, Result<T>> {
-        self.opened().map_or_else(|error| stream::iter([Err(error)]).boxed(), request)
-    }
-
-    /// Notes a failed write. The failure of a write's condition is an ordinary result.
-    fn written<T>(&self, result: Result<T>) -> Result<T> {
-        if !matches!(result, Ok(_) | Err(Error::AlreadyExists { .. } | Error::Precondition { .. })) {
-            self.has_write_failed.store(true, Ordering::Relaxed);
-        }
-        result
+        self.opened().and_then(request).unwrap_or_else(|error| stream::iter([Err(error)]).boxed())
     }
 }
 
 #[async_trait]
 impl ObjectStore for MonitoredStore {
     async fn put_opts(&self, location: &Path, data: PutPayload, options: PutOptions) -> Result<PutResult> {
-        self.written(self.opened()?.put_opts(location, data, options).await)
+        let written = self.opened()?.put_opts(&self.stored(location)?, data, options).await;
+        self.failed.note(Operation::Write, location, written)
     }
 
     async fn put_multipart_opts(
@@ -138,31 +183,50 @@ impl ObjectStore for MonitoredStore {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.written(self.opened()?.put_multipart_opts(location, options).await)
+        match self.opened()?.put_multipart_opts(&self.stored(location)?, options).await {
+            Ok(inner) => Ok(Box::new(MonitoredUpload {
+                inner,
+                location: location.clone(),
+                failed: self.failed.clone(),
+            })),
+            failure => self.failed.note(Operation::WriteParts, location, failure),
+        }
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.opened()?.get_opts(location, options).await
-    }
-
-    async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        self.opened()?.get_ranges(location, ranges).await
+        let found = self.opened()?.get_opts(&self.stored(location)?, options).await;
+        let mut found = self.failed.note(Operation::Read, location, found)?;
+        found.meta.location = location.clone();
+        Ok(found)
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        self.stream_of(|store| store.delete_stream(locations))
+        if !self.splits_names() {
+            return self.stream_of(|store| Ok(store.delete_stream(locations)));
+        }
+        let stored = locations.map(|location| long_names::split(&location?)).boxed();
+        self.stream_of(|store| Ok(store.delete_stream(stored))).map_ok(long_names::join).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.stream_of(|store| store.list(prefix))
-    }
-
-    fn list_with_offset(
-        &self,
-        prefix: Option<&Path>,
-        offset: &Path,
-    ) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.stream_of(|store| store.list_with_offset(prefix, offset))
+        let listed = self.stream_of(|store| {
+            Ok(store.list(prefix.map(|prefix| self.stored(prefix)).transpose()?.as_ref()))
+        });
+        let (failed, prefix, splits_names) =
+            (self.failed.clone(), prefix.cloned().unwrap_or_default(), self.splits_names());
+        // `None` marks the end, so that an empty listing counts as a success.
+        let entries = listed.map_ok(Some).chain(stream::iter([Ok(None)]));
+        let whole = move |meta: ObjectMeta| {
+            if splits_names { ObjectMeta { location: long_names::join(meta.location), ..meta } } else { meta }
+        };
+        let mut has_failed = false;
+        let note = move |entry: Result<Option<ObjectMeta>>| {
+            let is_news = !has_failed && !matches!(entry, Ok(Some(_)));
+            has_failed |= entry.is_err();
+            let entry = if is_news { failed.note(Operation::List, &prefix, entry) } else { entry };
+            future::ready(entry.transpose())
+        };
+        entries.filter_map(note).map_ok(whole).boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
@@ -170,11 +234,35 @@ impl ObjectStore for MonitoredStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.written(self.opened()?.copy_opts(from, to, options).await)
+        self.opened()?.copy_opts(&self.stored(from)?, &self.stored(to)?, options).await
+    }
+}
+
+/// An upload in parts. Only its completion counts as a success.
+#[derive(Debug)]
+struct MonitoredUpload {
+    inner: Box<dyn MultipartUpload>,
+    location: Path,
+    failed: Arc<FailedRequests>,
+}
+
+#[async_trait]
+impl MultipartUpload for MonitoredUpload {
+    fn put_part(&mut self, data: PutPayload) -> UploadPart {
+        let (part, location, failed) =
+            (self.inner.put_part(data), self.location.clone(), self.failed.clone());
+        Box::pin(async move {
+            part.await.or_else(|error| failed.note(Operation::WriteParts, &location, Err(error)))
+        })
     }
 
-    async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
-        self.written(self.opened()?.rename_opts(from, to, options).await)
+    async fn complete(&mut self) -> Result<PutResult> {
+        let completed = self.inner.complete().await;
+        self.failed.note(Operation::WriteParts, &self.location, completed)
+    }
+
+    async fn abort(&mut self) -> Result<()> {
+        self.inner.abort().await
     }
 }
 
@@ -197,7 +285,9 @@ mod tests {
         store.put(&file, "a".into()).await.unwrap();
 
         // A file can't be a directory too. That says nothing about the store.
-        store.put(&Path::from("file/below"), "b".into()).await.unwrap_err();
+        for _ in 0..3 {
+            store.put(&Path::from("file/below"), "b".into()).await.unwrap_err();
+        }
         store.check().await.unwrap();
         assert!(!share.join(TRIAL_OBJECT).exists());
     }

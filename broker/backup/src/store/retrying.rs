@@ -7,8 +7,9 @@
 //! 1. A download that has received more bytes gets all its retries again. It never mixes two versions of an object.
 //! 2. An upload repeats only the part that has failed.
 //! 3. A refused key is retried only if a file can replace it, and the store has accepted a request before.
+//! 4. An upload in parts that is dropped before its completion is aborted.
 //!
-//! Streamed listings, aborts and the requests of `copying` get only the library's retries, and those of [`store_part`].
+//! Streamed listings and aborts get only the library's retries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,23 +26,19 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::retry::{RetryContext, RetryFailure, RetryPolicy};
 use object_store::{
-    CopyMode, CopyOptions, Error, GetOptions, GetRange, GetResult, GetResultPayload, ListResult, MultipartId,
+    CopyOptions, Error, GetOptions, GetRange, GetResult, GetResultPayload, ListResult, MultipartId,
     MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutMultipartOptions, PutOptions, PutPayload,
-    PutResult, RenameOptions, RenameTargetMode, Result, UploadPart,
+    PutResult, Result, UploadPart,
 };
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
-use super::copying;
-use super::failure::{
-    demands_checksum, is_key_refused, is_locked, is_transient, is_unimplemented, may_still_arrive,
-};
+use super::failure::{demands_checksum, is_key_refused, is_transient};
+use super::upload_records;
 
 /// The pause between two attempts grows by a second, up to this length.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// How often an unconfirmed block is sent again, and the pause before that.
-const BLOCK_REPETITIONS: usize = 2;
-const BLOCK_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long the users of a store can wait for it.
 #[derive(Clone, Copy, Debug)]
@@ -52,8 +49,8 @@ pub(super) struct RetryLimits {
     part_attempts: u32,
     /// The most time that an upload without visible progress gets for the bytes in buffers.
     pub(super) drain_max: Duration,
-    /// Whether names are written again, so that a request must not arrive after its repetition (`single_writes`).
-    pub(super) has_single_writes: bool,
+    /// Whether a sweep looks after unfinished uploads in parts (`upload_records`).
+    pub(super) has_sweep: bool,
 }
 
 impl RetryLimits {
@@ -62,21 +59,19 @@ impl RetryLimits {
         period: Duration::ZERO,
         part_attempts: 1,
         drain_max: Duration::from_secs(30),
-        has_single_writes: true,
+        has_sweep: true,
     };
+    /// An operator waits for the result of each request.
+    pub(super) const TRIAL: RetryLimits = RetryLimits { has_sweep: false, ..RetryLimits::DEVICE };
     /// A route has retries of its own and reports its failures, but it starts a failed file over.
-    pub(super) const ROUTE: RetryLimits = RetryLimits {
-        period: Duration::ZERO,
-        part_attempts: 3,
-        drain_max: DRAIN_TIME_MAX,
-        has_single_writes: false,
-    };
+    pub(super) const ROUTE: RetryLimits =
+        RetryLimits { period: Duration::ZERO, part_attempts: 3, drain_max: DRAIN_TIME_MAX, has_sweep: false };
     /// A backup or a restore may have run for hours.
     pub(super) const BACKUP: RetryLimits = RetryLimits {
         period: Duration::from_secs(300),
         part_attempts: 5,
         drain_max: DRAIN_TIME_MAX,
-        has_single_writes: false,
+        has_sweep: false,
     };
 }
 
@@ -112,25 +107,6 @@ pub(super) trait Cloud: ObjectStore + MultipartStore {}
 
 impl<T: ObjectStore + MultipartStore> Cloud for T {}
 
-/// Stores a part of an upload, and repeats a block of Azure that `single_writes` keeps the library from repeating. Each attempt
-/// has a new block ID, so no commit names a block that arrives late.
-pub(super) async fn store_part(
-    store: &dyn Cloud,
-    path: &Path,
-    id: &MultipartId,
-    index: usize,
-    data: PutPayload,
-) -> Result<PartId> {
-    for _ in 0..BLOCK_REPETITIONS {
-        match store.put_part(path, id, index, data.clone()).await {
-            Err(error) if may_still_arrive(&error) => {}
-            outcome => return outcome,
-        }
-        sleep(BLOCK_PAUSE).await;
-    }
-    store.put_part(path, id, index, data).await
-}
-
 /// A bucket or container with retries.
 #[derive(Clone, Debug, derive_more::Display)]
 #[display("{plain}")]
@@ -139,7 +115,8 @@ pub(super) struct Retrying {
     /// The same bucket with a checksum on each upload. Some stores refuse checksums, so they are sent only on demand.
     with_checksums: Option<Arc<dyn Cloud>>,
     needs_checksums: Arc<AtomicBool>,
-    is_azure: bool,
+    /// The folder for the records of uploads in parts.
+    records: Option<Path>,
     has_key_files: bool,
     /// Whether a request has succeeded. Until then, a refused key is more likely wrong than rotated.
     has_succeeded: Arc<AtomicBool>,
@@ -158,7 +135,7 @@ impl Retrying {
             plain,
             with_checksums,
             needs_checksums: Arc::default(),
-            is_azure: false,
+            records: None,
             has_key_files: false,
             has_succeeded: Arc::default(),
             retry_limits,
@@ -166,9 +143,9 @@ impl Retrying {
         }
     }
 
-    /// Says that the store is an Azure container.
-    pub(super) fn in_azure(self) -> Retrying {
-        Retrying { is_azure: true, ..self }
+    /// Keeps records of unfinished uploads in this folder. Azure needs none, because it discards their blocks after a week.
+    pub(super) fn with_records(self, records: Option<Path>) -> Retrying {
+        Retrying { records, ..self }
     }
 
     /// Says whether the keys follow files. A key can be revoked before its successor is written or noticed.
@@ -181,15 +158,11 @@ impl Retrying {
         Attempts { period: self.retry_limits.period, least, awaits_key, failures: 0, first_failure: None }
     }
 
-    fn shared(&self) -> &Arc<dyn Cloud> {
-        match &self.with_checksums {
-            Some(store) if self.needs_checksums.load(Ordering::Relaxed) => store,
-            _ => &self.plain,
-        }
-    }
-
     fn current(&self) -> &dyn Cloud {
-        self.shared().as_ref()
+        match &self.with_checksums {
+            Some(store) if self.needs_checksums.load(Ordering::Relaxed) => store.as_ref(),
+            _ => self.plain.as_ref(),
+        }
     }
 
     fn can_add_checksums(&self) -> bool {
@@ -233,7 +206,7 @@ impl Retrying {
     }
 
     async fn before_delete(self, location: Path) -> Result<Path> {
-        copying::before_delete(self.current(), &location).await?;
+        upload_records::before_delete(self.current(), &location).await?;
         Ok(location)
     }
 
@@ -270,8 +243,9 @@ impl ObjectStore for Retrying {
             options,
             created: tokio::sync::Mutex::new(created?),
             parts: Mutex::default(),
+            record: Mutex::default(),
         };
-        Ok(Box::new(Upload { state: Arc::new(state), begun: 0 }))
+        Ok(Box::new(Upload { state: Arc::new(state), begun: 0, is_over: false }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
@@ -323,31 +297,7 @@ impl ObjectStore for Retrying {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        let overwrites = options.mode == CopyMode::Overwrite;
-        if overwrites && self.is_azure {
-            return copying::by_blocks(self.current(), from, to).await;
-        }
-        match self.repeat(|| self.current().copy_opts(from, to, options.clone())).await {
-            Err(error) if overwrites && is_unimplemented(&error) => {
-                copying::by_transfer(self.shared().clone(), from, to).await
-            }
-            response => response,
-        }
-    }
-
-    /// Fails with `NotFound` if the source was deleted before the copy has ended, even if the target has changed. A source that a
-    /// retention policy protects stays, and so may one whose deletion is unconfirmed.
-    async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
-        let mode = match options.target_mode {
-            RenameTargetMode::Overwrite => CopyMode::Overwrite,
-            RenameTargetMode::Create => CopyMode::Create,
-        };
-        self.copy_opts(from, to, CopyOptions { mode, extensions: options.extensions }).await?;
-        self.head(from).await?;
-        match self.delete(from).await {
-            Err(error) if is_locked(&error) || may_still_arrive(&error) => Ok(()),
-            deleted => deleted,
-        }
+        self.repeat(|| self.current().copy_opts(from, to, options.clone())).await
     }
 }
 
@@ -399,6 +349,8 @@ struct Upload {
     state: Arc<UploadState>,
     /// The number of parts that have been begun.
     begun: usize,
+    /// Whether it is completed or aborted.
+    is_over: bool,
 }
 
 /// The state that the requests of an upload share.
@@ -410,6 +362,7 @@ struct UploadState {
     created: tokio::sync::Mutex<Created>,
     /// The stored parts, by their index.
     parts: Mutex<BTreeMap<usize, PartId>>,
+    record: Mutex<Option<Path>>,
 }
 
 /// An upload as the store knows it.
@@ -438,9 +391,30 @@ impl UploadState {
 
     async fn send_part(&self, index: usize, data: PutPayload) -> Result<()> {
         let id = self.id().await?;
-        let part = store_part(self.store.current(), &self.path, &id, index, data).await?;
+        let part = self.store.current().put_part(&self.path, &id, index, data).await?;
         self.parts.lock().insert(index, part);
+        // The ID is final once a part is stored.
+        if let (0, Some(folder)) = (index, &self.store.records) {
+            match upload_records::write(self.store.current(), folder, &self.path, &id).await {
+                Ok(record) => *self.record.lock() = Some(record),
+                Err(error) => tracing::debug!(%error, "an upload in parts has no record"),
+            }
+        }
         Ok(())
+    }
+
+    async fn abort(&self) -> Result<()> {
+        let id = self.created.lock().await.id.clone();
+        self.store.current().abort_multipart(&self.path, &id).await?;
+        self.delete_record().await;
+        Ok(())
+    }
+
+    async fn delete_record(&self) {
+        let Some(record) = self.record.lock().take() else { return };
+        if let Err(error) = self.store.current().delete(&record).await {
+            tracing::debug!(%error, "the record of an upload is left for the sweep");
+        }
     }
 
     async fn send_completion(&self, parts: Vec<PartId>) -> Result<PutResult> {
@@ -477,11 +451,27 @@ impl MultipartUpload for Upload {
         if parts.len() != self.begun {
             return Err(Error::Generic { store: "upload", source: "a part is missing".into() });
         }
-        state.store.repeat(|| state.send_completion(parts.clone())).await
+        let completed = state.store.repeat(|| state.send_completion(parts.clone())).await?;
+        self.is_over = true;
+        state.delete_record().await;
+        Ok(completed)
     }
 
     async fn abort(&mut self) -> Result<()> {
-        let id = self.state.created.lock().await.id.clone();
-        self.state.store.current().abort_multipart(&self.state.path, &id).await
+        self.is_over = true;
+        self.state.abort().await
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        if let (false, Ok(runtime)) = (self.is_over, Handle::try_current()) {
+            let state = self.state.clone();
+            runtime.spawn(async move {
+                if let Err(error) = state.abort().await {
+                    tracing::debug!(%error, "the parts of an abandoned upload are left in the store");
+                }
+            });
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The real S3 and Azure clients against scripted stores, without sockets and in virtual time.
 
-mod late_writes;
+mod uploads;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use fleetline_native::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo};
 use fleetline_types::{LogId, LogIndex, Term};
 use futures::{TryStreamExt, stream};
 use http::Method;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::StreamBody;
 use hyper::body::Frame;
 use object_store::aws::AmazonS3Builder;
 use object_store::client::{
@@ -26,7 +26,6 @@ use object_store::path::Path;
 use object_store::{ClientOptions, ObjectMeta, ObjectStoreExt, RetryConfig};
 use parking_lot::Mutex;
 use reqwest::Url;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::cloud::{build_bucket, open_container};
@@ -467,137 +466,4 @@ async fn prune_continues_after_a_locked_file() {
     assert_eq!(prune_with(&store, 0, 1 << 40, Check::Metadata, warn).await.unwrap(), Pruned::default());
     assert_eq!(deletions.load(Ordering::Relaxed), 2);
     assert!(warnings.lock()[0].contains("running/00000000000001.json"));
-}
-
-/// A bucket that can't copy. It has room for one multipart upload with one part.
-#[derive(Clone, Debug, Default)]
-struct WithoutCopy {
-    has_multipart: bool,
-    objects: Arc<Mutex<BTreeMap<String, Bytes>>>,
-    upload: Arc<Mutex<Option<Bytes>>>,
-    /// The request that would change the object `to` notifies `stalled`, and waits for `resume`.
-    stalled: Arc<Notify>,
-    resume: Arc<Notify>,
-}
-
-impl WithoutCopy {
-    /// Starts to rename `from`, which has the content `old`, to `to`. Returns when the last request is stalled.
-    async fn stalled_rename(&self) -> (Store, tokio::task::JoinHandle<object_store::Result<()>>) {
-        self.objects.lock().insert("from".to_owned(), "old".into());
-        let store: Store = Arc::new(bucket_at(self.clone(), RetryLimits::DEVICE));
-        let writer = store.clone();
-        let rename = tokio::spawn(async move { writer.rename(&Path::from("from"), &Path::from("to")).await });
-        self.stalled.notified().await;
-        (store, rename)
-    }
-
-    /// Deletes the source and then its records, as a later writer does.
-    async fn stop_rename(&self, store: &Store) -> object_store::Result<()> {
-        let names: Vec<String> = self.objects.lock().keys().cloned().collect();
-        for name in names {
-            store.delete(&Path::parse(name)?).await?;
-        }
-        Ok(())
-    }
-
-    fn assert_has_only_target(&self, content: &'static str) {
-        assert_eq!(*self.objects.lock(), BTreeMap::from([("to".to_owned(), Bytes::from(content))]));
-    }
-
-    fn on_upload(&self, method: &Method, name: String, body: Bytes) -> HttpResponse {
-        let mut upload = self.upload.lock();
-        let Some(part) = upload.take() else { return refusal(404, "NoSuchUpload") };
-        if method == Method::PUT {
-            *upload = Some(body);
-        } else if method == Method::POST {
-            self.objects.lock().insert(name, part);
-        }
-        answer(200, "<R><ETag>e</ETag></R>")
-    }
-
-    fn on_object(&self, method: &Method, name: String, body: Bytes, has_range: bool) -> HttpResponse {
-        let mut objects = self.objects.lock();
-        if method == Method::PUT {
-            objects.insert(name, body);
-            return answer(200, "");
-        }
-        if method == Method::DELETE {
-            objects.remove(&name);
-            return answer(204, "");
-        }
-        let Some(content) = objects.get(&name).cloned() else { return refusal(404, "NoSuchKey") };
-        let range = format!("bytes 0-{}/{}", content.len() - 1, content.len());
-        let mut response = answer(if has_range { 206 } else { 200 }, content);
-        response.headers_mut().insert("content-range", range.parse().unwrap());
-        response
-    }
-}
-
-impl HttpConnector for WithoutCopy {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
-    }
-}
-
-#[async_trait]
-impl HttpService for WithoutCopy {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let is_creation = parameter(&request, "uploads").is_some();
-        if request.headers().contains_key("x-amz-copy-source") || (is_creation && !self.has_multipart) {
-            return Ok(refusal(501, "NotImplemented"));
-        }
-        if is_creation {
-            *self.upload.lock() = Some(Bytes::new());
-            return Ok(accept(&request));
-        }
-        let name = request.uri().path().trim_start_matches("/bucket/").to_owned();
-        let method = request.method().clone();
-        let is_of_upload = parameter(&request, "uploadId").is_some();
-        let has_range = request.headers().contains_key("range");
-        let is_last = is_completion(&request) || (name == "to" && method == Method::PUT && !is_of_upload);
-        let body = request.into_body().collect().await?.to_bytes();
-        if is_last {
-            self.stalled.notify_one();
-            self.resume.notified().await;
-        }
-        Ok(if is_of_upload {
-            self.on_upload(&method, name, body)
-        } else {
-            self.on_object(&method, name, body, has_range)
-        })
-    }
-}
-
-#[tokio::test]
-async fn a_bucket_without_copies_renames() {
-    for has_multipart in [true, false] {
-        let bucket = WithoutCopy { has_multipart, ..WithoutCopy::default() };
-        let (_store, rename) = bucket.stalled_rename().await;
-        bucket.resume.notify_one();
-        rename.await.unwrap().unwrap();
-        bucket.assert_has_only_target("old");
-    }
-}
-
-#[tokio::test]
-async fn a_stalled_transfer_does_not_replace_newer_content() {
-    let bucket = WithoutCopy { has_multipart: true, ..WithoutCopy::default() };
-    let (store, rename) = bucket.stalled_rename().await;
-    bucket.stop_rename(&store).await.unwrap();
-    bucket.objects.lock().insert("to".to_owned(), "new".into());
-    bucket.resume.notify_one();
-    assert!(matches!(rename.await.unwrap(), Err(object_store::Error::NotFound { .. })));
-    bucket.assert_has_only_target("new");
-}
-
-#[tokio::test]
-async fn a_transfer_that_cannot_be_aborted_holds_back_later_writers() {
-    let bucket = WithoutCopy::default();
-    let (store, rename) = bucket.stalled_rename().await;
-    let error = bucket.stop_rename(&store).await.unwrap_err().to_string();
-    assert!(error.contains("may still arrive") && error.contains("delete from."), "{error}");
-    bucket.resume.notify_one();
-    // Whoever has deleted the source may not have seen this content, so the write must not be acknowledged.
-    assert!(matches!(rename.await.unwrap(), Err(object_store::Error::NotFound { .. })));
-    bucket.assert_has_only_target("old");
 }

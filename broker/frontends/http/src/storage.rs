@@ -6,7 +6,7 @@
 //! blocks/{device}/{name}/{block}     a block of a file, which stays until the upload ends
 //! finished/{hash of device and name} the upload is finished, for URLs that were signed below feature level 4
 //! properties/{the same hash}         its content type and metadata, if it has any
-//! pending/{2 digits}/{hash}.{…}      a write or a delete in progress (`fenced_store`)
+//! pending/{…}                        the store's notes on writes in progress, and leftovers of release 0.4.0 (`spares`)
 //! store-id                           tells the stores of a cluster's nodes apart
 //! ```
 //!
@@ -14,22 +14,26 @@
 //!
 //! Invariants:
 //! 1. A file is visible whole or not at all.
-//! 2. One request holds [`ObjectLimits::part_bytes`] of a file in memory, and only
+//! 2. One request holds [`ObjectLimits::part_bytes`] of a file in memory, or twice that while it joins blocks. Only
 //!    [`ObjectLimits::writers_max`] requests do so at a time. One device cannot use all of them.
 //! 3. Bytes are counted before they are written: per file, per device, in total, and against free disk space.
 //! 4. The URL of an upload can't write once its device has reported the result, or a later upload has written the file
 //!    (`open_uploads`).
-//! 5. From feature level 4 on, no stalled write or delete undoes a later upload of the file (`write`, `fenced_store`).
+//!
+//! Limit: a node that stalls between that check and the store's response can undo a later upload in a shared store. Not every
+//! store has conditional writes and deletes, and a lock without them costs each upload several copies.
 //!
 //! Not here: starting an upload (`crate::device`), and checksums of files.
 
 pub(super) mod blob_api;
 mod block_list;
+mod conditions;
 mod directory;
 mod disk_space;
 mod documents;
 mod errors;
-mod fenced_store;
+mod expiry;
+mod joins;
 mod locks;
 pub(super) mod open_uploads;
 mod peers;
@@ -38,17 +42,19 @@ mod properties;
 mod quotas;
 mod service;
 pub(super) mod signed_url;
+mod spares;
 mod write;
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_types::percent;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
+use object_store::{GetOptions, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
@@ -58,10 +64,12 @@ pub use disk_space::BytesLeft;
 use disk_space::Room;
 pub use documents::DOCUMENTS;
 use errors::StorageError;
-use fenced_store::{FencedStore, Object, if_present};
+use expiry::Undeleted;
+use joins::Joins;
 use locks::Locks;
 use quotas::Accounts;
 pub use service::UploadService;
+use spares::Spares;
 
 /// The Blob Storage container of all uploaded files.
 pub(crate) const CONTAINER: &str = "uploads";
@@ -71,8 +79,8 @@ const BLOCKS: &str = "blocks";
 const FINISHED: &str = "finished";
 /// Content types and metadata of files.
 const PROPERTIES: &str = "properties";
-/// Properties expire with their file. Those that are left behind are removed this much later.
-const PROPERTIES_GRACE: Duration = Duration::from_secs(24 * 60 * 60);
+/// Data of unfinished writes.
+const PENDING: &str = "pending";
 /// Bytes of a name in a directory, on the common file systems.
 const DISK_NAME_BYTES_MAX: usize = 255;
 /// The blocks of a file that are deleted concurrently. A device waits for this, and some SDKs wait only 10 seconds.
@@ -128,17 +136,19 @@ impl Default for ObjectLimits {
 #[derive(Debug)]
 pub struct ObjectFront {
     store: Arc<dyn ObjectStore>,
-    /// The same store, for reading and changing files and their properties, and for writing blocks.
-    fenced: FencedStore,
     limits: ObjectLimits,
     writers: Semaphore,
     accounts: Accounts,
     room: Option<Room>,
     /// Lets this node's writes and deletes of an object take turns. The names are paths in the store.
     replacing: Locks,
+    joins: Joins,
+    spares: Spares,
+    /// The expired files that the last sweep couldn't delete.
+    undeleted: Mutex<Option<Undeleted>>,
     /// Set by [`UploadService`] if other nodes may have other stores.
     directory: OnceLock<Weak<Directory>>,
-    /// Set by [`UploadService`]. It knows which files other nodes may be writing.
+    /// Set by [`UploadService`]. It knows which files other nodes may be writing or joining.
     cluster: OnceLock<Weak<dyn Cluster>>,
 }
 
@@ -189,13 +199,15 @@ impl ObjectFront {
             metrics::gauge!("fleetline_upload_bytes_max").set(limits.bytes_max as f64);
         }
         Arc::new(ObjectFront {
-            fenced: FencedStore::new(store.clone()),
             store,
             limits,
             writers,
             accounts: Accounts::default(),
             room,
             replacing: Locks::default(),
+            joins: Joins::default(),
+            spares: Spares::default(),
+            undeleted: Mutex::default(),
             directory: OnceLock::new(),
             cluster: OnceLock::new(),
         })
@@ -242,20 +254,39 @@ impl ObjectFront {
         }
     }
 
+    /// Reads a file, its properties or a block from this node's store.
+    async fn get(&self, location: &Path, options: GetOptions) -> object_store::Result<GetResult> {
+        let result = self.store.get_opts(location, options.clone()).await;
+        if matches!(result, Err(object_store::Error::NotFound { .. }))
+            && let Some(spare) = self.spares.of(&*self.store, location).await
+        {
+            return self.store.get_opts(&spare, options).await;
+        }
+        result
+    }
+
+    async fn head(&self, location: &Path) -> object_store::Result<Option<Found>> {
+        let options = GetOptions { head: true, ..GetOptions::default() };
+        Ok(if_present(self.get(location, options).await)?.map(|result| Found::from(&result.meta)))
+    }
+
     /// A file in this node's store; `None` when there is none.
     async fn find(&self, blob: &str) -> object_store::Result<Option<Found>> {
-        Ok(self.fenced.head(&Object::file(blob)).await?.as_ref().map(Found::from))
+        self.head(&file(blob)).await
+    }
+
+    async fn delete_if_present(&self, location: &Path) -> object_store::Result<()> {
+        self.spares.remove(&*self.store, location).await?;
+        if_present(self.store.delete(location).await).map(drop)
     }
 
     /// Removes a file and its properties, if it exists and meets a condition. Returns whether it did.
     async fn delete_if(&self, blob: &str, condition: impl Fn(&Found) -> bool) -> object_store::Result<bool> {
         let _lock = self.replacing.lock(file(blob).to_string()).await;
-        if self.find(blob).await?.is_none() {
-            return Ok(false);
-        }
-        let objects = [Object::file(blob), Object::properties(blob)];
-        let Some(found) = self.fenced.delete_if(&objects, condition).await? else { return Ok(false) };
+        let Some(found) = self.find(blob).await?.filter(condition) else { return Ok(false) };
+        self.delete_if_present(&file(blob)).await?;
         self.accounts.removed(blob, found.size);
+        self.delete_if_present(&hashed(PROPERTIES, blob)).await?;
         Ok(true)
     }
 
@@ -275,24 +306,37 @@ impl ObjectFront {
     /// Removes the blocks that a file wasn't joined from. The others stay, because a client repeats its block list if the
     /// response is lost. The quotas count the file instead of them.
     async fn forget_blocks_except(&self, blob: &str, joined: &[Vec<u8>]) {
-        let prefix = blocks(blob);
-        let kept: HashSet<Path> = joined.iter().map(|id| block(blob, id)).collect();
-        let remove = |meta: ObjectMeta| {
-            // The blocks of the file `a/b` are below those of the file `a`.
-            let is_own = meta.location.parent().as_ref() == Some(&prefix);
-            let is_unused = is_own && !kept.contains(&meta.location);
-            async move {
-                if is_unused {
-                    if_present(self.store.delete(&meta.location).await)?;
-                }
-                Ok::<(), object_store::Error>(())
-            }
-        };
-        let removed = self.store.list(Some(&prefix)).try_for_each_concurrent(BLOCK_DELETES_MAX, remove).await;
-        if let Err(error) = if_present(removed) {
-            tracing::warn!(%prefix, %error, "leftover upload data can't be removed");
+        if let Err(error) = self.delete_blocks_except(blob, joined).await {
+            tracing::warn!(file = ?blob, %error, "the blocks of an upload can't be removed");
         }
         self.accounts.forgot_blocks(blob);
+    }
+
+    /// Tries each block, and returns the first error.
+    async fn delete_blocks_except(&self, blob: &str, joined: &[Vec<u8>]) -> object_store::Result<()> {
+        let mut unused = self.list_blocks(blob).await?;
+        for id in joined {
+            unused.remove(&block(blob, id));
+        }
+        let delete = |location: Path| async move { self.delete_if_present(&location).await };
+        let deletes = stream::iter(unused.into_keys()).map(delete).buffer_unordered(BLOCK_DELETES_MAX);
+        deletes.collect::<Vec<_>>().await.into_iter().collect()
+    }
+
+    /// A file's blocks in this node's store.
+    async fn list_blocks(&self, blob: &str) -> object_store::Result<HashMap<Path, Found>> {
+        let prefix = blocks(blob);
+        let mut found = HashMap::new();
+        let mut listed = self.store.list(Some(&prefix));
+        while let Some(entry) = listed.next().await {
+            // The blocks of the file `a/b` are below those of the file `a`.
+            if let Some(meta) = if_present(entry)?
+                && meta.location.parent().as_ref() == Some(&prefix)
+            {
+                found.insert(meta.location.clone(), Found::from(&meta));
+            }
+        }
+        Ok(found)
     }
 
     /// Stops those of a file's URLs from writing that have no upload ID. Returns whether they could write until now.
@@ -306,34 +350,18 @@ impl ObjectFront {
 
     /// Lets those of a file's URLs write that have no upload ID.
     pub(super) async fn open(&self, blob: &str) -> object_store::Result<()> {
-        if_present(self.store.delete(&hashed(FINISHED, blob)).await).map(drop)
+        self.delete_if_present(&hashed(FINISHED, blob)).await
     }
 
     /// Whether the upload of a file is over.
     async fn is_finished(&self, blob: &str) -> object_store::Result<bool> {
-        match self.store.head(&hashed(FINISHED, blob)).await {
-            Ok(_) => Ok(true),
-            Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(error),
-        }
+        Ok(if_present(self.store.head(&hashed(FINISHED, blob)).await)?.is_some())
     }
 
     /// Removes expired blocks and files. Call it periodically. Several nodes can sweep a shared store.
     pub async fn sweep(&self, now_ms: u64) {
-        let before =
-            |kept: Duration| now_ms.saturating_sub(u64::try_from(kept.as_millis()).unwrap_or(u64::MAX));
-        for place in [BLOCKS, FINISHED] {
-            self.remove(&Path::from(place), before(self.limits.blocks_kept)).await;
-        }
-        if let Some(kept) = self.limits.files_kept {
-            self.remove(&Path::from(CONTAINER), before(kept)).await;
-            self.remove(&Path::from(PROPERTIES), before(kept.saturating_add(PROPERTIES_GRACE))).await;
-        }
-        self.fenced.end_failed_deletes(self.limits.blocks_kept).await;
-        let spares_before_ms = self.limits.files_kept.map_or(0, before);
-        if let Err(error) = self.fenced.expire(before(self.limits.blocks_kept), spares_before_ms).await {
-            tracing::warn!(%error, "the data of unfinished writes can't be removed");
-        }
+        let undeleted = expiry::sweep(self, now_ms).await;
+        *self.undeleted.lock() = undeleted;
         self.accounts.forget_idle();
         if self.limits.bytes_max < u64::MAX
             && let Err(error) = self.count().await
@@ -352,53 +380,14 @@ impl ObjectFront {
         self.accounts.set_total(bytes);
         Ok(())
     }
+}
 
-    /// Removes the objects below `prefix` that were last modified before a time.
-    async fn remove(&self, prefix: &Path, before_ms: u64) {
-        let mut listed = self.store.list(Some(prefix));
-        while let Some(meta) = listed.next().await {
-            let removed = match meta {
-                Ok(meta) => self.expire(&meta, before_ms).await,
-                Err(error) => Err(error),
-            };
-            match removed {
-                // Another node was quicker.
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => {
-                    tracing::warn!(%prefix, %error, "leftover upload data can't be removed");
-                    return;
-                }
-            }
-        }
-    }
-
-    /// Removes a listed object if it is old. A listing is read in pages, so the object may have been replaced since.
-    async fn expire(&self, listed: &ObjectMeta, before_ms: u64) -> object_store::Result<()> {
-        let is_old = move |found: &Found| found.modified_ms < before_ms;
-        let location = &listed.location;
-        if !is_old(&Found::from(listed)) {
-            return Ok(());
-        }
-        if let Some(blob) = blob_at(location) {
-            if !self.may_be_written(&blob).await {
-                self.delete_if(&blob, is_old).await?;
-            }
-        } else if location.prefix_matches(&Path::from(PROPERTIES)) {
-            self.fenced.delete_if(&[Object::properties_at(location.clone())], is_old).await?;
-        } else {
-            let _lock = self.replacing.lock(location.to_string()).await;
-            if is_old(&Found::from(&self.store.head(location).await?)) {
-                self.store.delete(location).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether a file has an upload that can write, or the hub can't say. Deleting the file would stop that upload's write.
-    async fn may_be_written(&self, blob: &str) -> bool {
-        let Some(cluster) = self.cluster.get() else { return false };
-        let Some(devices) = cluster.upgrade().map(|cluster| cluster.devices()) else { return true };
-        open_uploads::can_any_write(&*devices, blob).await.unwrap_or(true)
+/// Turns `NotFound` into `None`.
+fn if_present<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 

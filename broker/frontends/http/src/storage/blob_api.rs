@@ -4,13 +4,12 @@
 //! |---|---|
 //! | PUT with `x-ms-blob-type: BlockBlob` | writes the file |
 //! | PUT with `comp=block&blockid=…` | stores a block |
-//! | PUT with `comp=blocklist` | joins blocks into the file |
+//! | PUT with `comp=blocklist` | joins blocks into the file (`joins`) |
 //! | GET, HEAD | reads the file |
 //! | DELETE | deletes the file |
 //!
 //! All but a block honor `If-Match`. A write checks it only before it begins. Errors have the XML form of Blob Storage.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -21,29 +20,25 @@ use fleetline_access::http_request::token;
 use fleetline_access::login::authenticate_service;
 use fleetline_access::route::{Route, Scope};
 use fleetline_access::{Action, LoginError, Principal};
-use fleetline_devices::{Ask, DeviceKey, Request};
-use fleetline_hub::devices::hub::answered;
 use fleetline_hub::http::range::ByteRange;
 use fleetline_hub::http::rest::RestError;
-use fleetline_iothub::errors::ErrorCode;
-use fleetline_iothub::model::{IfMatch, parse_if_match};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use http::{Method, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
-use object_store::{GetOptions, GetRange, ObjectStoreExt};
+use object_store::path::Path;
+use object_store::{GetOptions, GetRange};
 use tokio::time::Instant;
 
+use super::conditions::Conditions;
 use super::directory::{Directory, Located, READ_ATTEMPTS};
-use super::documents::Location;
 use super::errors::{self, StorageError};
-use super::fenced_store::Object;
-use super::permit::Permit;
+use super::permit::{DEVICE_REVOKED, Permit, is_device_current};
 use super::properties::Properties;
 use super::quotas::{Part, Writing, device_of};
 use super::write::Writer;
-use super::{Found, ObjectFront, block, block_list, signed_url};
+use super::{Found, ObjectFront, block, block_list, file, joins, signed_url};
 use crate::call::{Call, Endpoint};
 use crate::reply::{self, Answer, Body};
 use crate::{authentication, refusal_log};
@@ -134,15 +129,11 @@ pub(crate) async fn authorize(call: &mut Call, action: Action) -> Result<(), Sto
             let refusal = authentication::refused(call, &error);
             Err(match error {
                 LoginError::Away => unavailable(refusal),
-                _ => forbidden("the URL is not signed, or has expired"),
+                _ => StorageError::forbidden("the URL is not signed, or has expired"),
             })
         }
         Err(Denied::Unaudited(error)) => Err(unavailable(error.into())),
     }
-}
-
-fn forbidden(text: &str) -> StorageError {
-    StorageError::new(StatusCode::FORBIDDEN, "AuthenticationFailed", text)
 }
 
 fn unavailable(error: RestError) -> StorageError {
@@ -152,65 +143,52 @@ fn unavailable(error: RestError) -> StorageError {
 /// The error for a body that can't be read, or whose sender has lost its access meanwhile.
 fn refused_body(error: RestError) -> StorageError {
     match error.status {
-        StatusCode::UNAUTHORIZED => forbidden("the credential was revoked during the request"),
+        StatusCode::UNAUTHORIZED => StorageError::forbidden("the credential was revoked during the request"),
         StatusCode::SERVICE_UNAVAILABLE => unavailable(error),
         _ => StorageError::bad("InvalidInput", error.text),
     }
 }
 
-/// A signed URL stops working when its device is disabled or deleted, or gets new credentials.
 async fn check_device(call: &Call, blob: &str) -> Result<(), StorageError> {
-    let id = device_of(blob);
-    let request = Request::Get(Ask { key: DeviceKey::device(id), epoch: 0, after: 0, limit: 1 });
-    let answer = call.hub().ask(call.gateway().partition_of(id), request).await;
-    let device = match answer.map_err(RestError::from).and_then(|answer| Ok(answered(answer)?)) {
-        Ok(answer) => answer.views.into_iter().next().map(|view| view.device),
-        Err(error) if error.code() == ErrorCode::DeviceNotFound => None,
-        Err(error) => return Err(unavailable(error)),
-    };
-    let is_current = |version| signed_url::auth_version(&call.query).is_none_or(|signed| signed == version);
-    if device.is_some_and(|device| !device.spec.disabled && is_current(device.auth_version)) {
+    if is_device_current(call.gateway(), blob, signed_url::auth_version(&call.query)).await? {
         return Ok(());
     }
-    let text = "the device of this upload was disabled or deleted, or its credentials have changed";
-    refusal_log::log(call.peer().address, call.path(), &text);
-    Err(forbidden(text))
+    refusal_log::log(call.peer().address, call.path(), &DEVICE_REVOKED);
+    Err(StorageError::forbidden(DEVICE_REVOKED))
 }
 
 async fn perform(call: &mut Call) -> Stored {
-    let context = call.context.clone();
-    let objects = context.objects.as_deref().ok_or_else(StorageError::missing)?;
-    let blob = &call.params.get("file").to_owned();
-    if call.method == Method::PUT {
-        permit(call, objects, blob).check().await?;
-    }
+    let objects = call.context.objects.clone().ok_or_else(StorageError::missing)?;
+    let blob = call.params.get("file").to_owned();
     let comp = call.query.get("comp").map(str::to_ascii_lowercase);
-    match (call.method.clone(), comp.as_deref()) {
-        (Method::GET, None) => if_unchanged(call, read(call, objects, blob).await?),
-        (Method::HEAD, None) => if_unchanged(call, head(objects, blob).await?),
-        (Method::DELETE, None) => delete(objects, blob, required_etag(call)).await,
-        (Method::PUT, None) => put_blob(call, objects, blob).await,
-        (Method::PUT, Some("block")) => put_block(call, objects, blob).await,
-        (Method::PUT, Some("blocklist")) => put_block_list(call, objects, blob).await,
-        _ => Err(StorageError::bad("InvalidQueryParameterValue", "comp is neither block nor blocklist")),
+    let unknown = || StorageError::bad("InvalidQueryParameterValue", "comp is neither block nor blocklist");
+    if call.method != Method::PUT {
+        return match (call.method.clone(), comp) {
+            (Method::GET, None) => if_unchanged(call, read(call, &objects, &blob).await?),
+            (Method::HEAD, None) => if_unchanged(call, head(&objects, &blob).await?),
+            (Method::DELETE, None) => delete(&objects, &blob, Conditions::of(call).etag).await,
+            _ => Err(unknown()),
+        };
     }
-}
-
-fn permit<'a>(call: &'a Call, objects: &'a ObjectFront, blob: &'a str) -> Permit<'a> {
-    Permit { objects, devices: &**call.hub(), blob, upload_id: signed_url::upload_id(&call.query) }
-}
-
-/// The ETag in the request's `If-Match`.
-fn required_etag(call: &Call) -> Option<String> {
-    match parse_if_match(call.header(header::IF_MATCH.as_str())?) {
-        IfMatch::Any => None,
-        IfMatch::Tag(etag) => Some(etag),
+    let permit = Permit {
+        objects,
+        gateway: call.gateway().clone(),
+        blob,
+        upload_id: signed_url::upload_id(&call.query).map(str::to_owned),
+        auth_version: signed_url::auth_version(&call.query),
+    };
+    permit.check().await?;
+    match comp.as_deref() {
+        None => put_blob(call, &permit).await,
+        Some("block") => put_block(call, &permit).await,
+        Some("blocklist") => put_block_list(call, permit).await,
+        Some(_) => Err(unknown()),
     }
 }
 
 /// The SDKs download a large file in ranges, and rely on `If-Match` to get all of them from one version.
 fn if_unchanged(call: &Call, response: Response<Body>) -> Stored {
-    let Some(required) = required_etag(call) else { return Ok(response) };
+    let Some(required) = Conditions::of(call).etag else { return Ok(response) };
     let served = response.headers().get(header::ETAG).and_then(|etag| etag.to_str().ok());
     let is_unchanged = served.is_some_and(|etag| etag.trim_matches('"') == required);
     if is_unchanged { Ok(response) } else { Err(StorageError::changed()) }
@@ -304,7 +282,7 @@ async fn read_located(
 
 async fn read_local(objects: &ObjectFront, blob: &str, range: Option<GetRange>) -> Stored {
     let options = GetOptions { range: range.clone(), ..GetOptions::default() };
-    let result = match objects.fenced.get(&Object::file(blob), options).await {
+    let result = match objects.get(&file(blob), options).await {
         Ok(result) => result,
         Err(error @ object_store::Error::NotFound { .. }) => return Err(error.into()),
         Err(error) => {
@@ -358,40 +336,15 @@ fn byte_range(text: &str) -> Option<GetRange> {
     })
 }
 
-async fn put_blob(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored {
+async fn put_blob(call: &mut Call, permit: &Permit) -> Stored {
     if !call.header("x-ms-blob-type").is_some_and(|kind| kind.eq_ignore_ascii_case("BlockBlob")) {
         return Err(StorageError::bad("InvalidHeaderValue", "x-ms-blob-type must be BlockBlob"));
     }
     let properties = Properties::of(call, true)?;
-    let replaced = replaced(call, objects, blob).await?;
-    let writing = Writing::begin(objects, blob, Part::File(replaced)).await?;
-    let writer = write_body(call, objects, blob, Writer::new(objects, Object::file(blob), writing)?).await?;
-    let found = writer.store_file(&permit(call, objects, blob), &properties).await?;
+    let replaced = Conditions::of(call).check_write(&permit.objects, &permit.blob).await?;
+    let writer = write_body(call, permit, file(&permit.blob), Part::File(replaced)).await?;
+    let found = writer.store_file(&properties).await?;
     Ok(taken(described(StatusCode::CREATED, &found)))
-}
-
-/// The size of the existing file in this node's store. `If-None-Match: *` forbids overwriting the file on any node.
-async fn replaced(call: &Call, objects: &ObjectFront, blob: &str) -> Result<u64, StorageError> {
-    if let Some(required) = required_etag(call)
-        && objects.find_in_cluster(blob).await?.is_none_or(|found| found.etag != required)
-    {
-        return Err(StorageError::changed());
-    }
-    let local = objects.find(blob).await?;
-    if call.header(header::IF_NONE_MATCH.as_str()).is_some_and(|value| value.trim() == "*") {
-        let exists = match objects.directory() {
-            Some(directory) => directory.exists(blob).await?,
-            None => local.is_some(),
-        };
-        if exists {
-            return Err(StorageError::new(
-                StatusCode::CONFLICT,
-                "BlobAlreadyExists",
-                "the file already exists",
-            ));
-        }
-    }
-    Ok(local.map_or(0, |found| found.size))
 }
 
 /// Java's client fails on a write response without this header.
@@ -400,13 +353,12 @@ fn taken(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-async fn put_block(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored {
+async fn put_block(call: &mut Call, permit: &Permit) -> Stored {
     let id = call.query.get("blockid").and_then(decode_id);
     let id = id.ok_or_else(|| StorageError::bad("InvalidBlockId", "blockid is not a block's id"))?;
-    let object = Object::block(blob, &id);
-    let writing = Writing::begin(objects, blob, objects.accounts.block(&object.location)).await?;
-    let writer = write_body(call, objects, blob, Writer::new(objects, object, writing)?).await?;
-    writer.store_block(&permit(call, objects, blob), &id).await?;
+    let location = block(&permit.blob, &id);
+    let part = permit.objects.accounts.block(&location);
+    write_body(call, permit, location, part).await?.store_block(&id).await?;
     Ok(taken(reply::empty(StatusCode::CREATED)))
 }
 
@@ -416,98 +368,32 @@ fn decode_id(text: &str) -> Option<Vec<u8>> {
     (!id.is_empty() && id.len() <= BLOCK_ID_MAX).then_some(id)
 }
 
-async fn put_block_list(call: &mut Call, objects: &ObjectFront, blob: &str) -> Stored {
+async fn put_block_list(call: &mut Call, permit: Permit) -> Stored {
     let properties = Properties::of(call, false)?;
-    let replaced = replaced(call, objects, blob).await?;
     let body = call.read_body(LIST_MAX).await.map_err(refused_body)?;
     let malformed = || StorageError::bad("InvalidXmlDocument", "the body is not a block list");
     let ids = block_list::parse(&body).ok_or_else(malformed)?;
-    if ids.len() > objects.limits.blocks_max {
+    if ids.len() > permit.objects.limits.blocks_max {
         return Err(StorageError::bad("BlockListTooLong", "the list has too many blocks"));
     }
-    let remote = match objects.directory() {
-        Some(directory) => directory.remote_blocks(blob, &ids).await?,
-        None => HashMap::new(),
-    };
-    let writing = Writing::begin(objects, blob, Part::Joined(replaced)).await?;
-    let mut writer = Writer::new(objects, Object::file(blob), writing)?;
-    let outcome = join_blocks(objects, blob, &ids, &remote, &mut writer).await;
-    let writer = check_written(call, objects, blob, writer, outcome).await?;
-    let found = writer.store_file(&permit(call, objects, blob), &properties).await?;
-    objects.forget_blocks_except(blob, &ids).await;
+    let found = joins::join(permit, ids, properties, &Conditions::of(call)).await?;
     Ok(taken(described(StatusCode::CREATED, &found)))
-}
-
-async fn join_blocks(
-    objects: &ObjectFront,
-    blob: &str,
-    ids: &[Vec<u8>],
-    remote: &HashMap<Vec<u8>, Location>,
-    writer: &mut Writer<'_>,
-) -> Result<(), StorageError> {
-    for id in ids {
-        let mut chunks = match remote.get(id).zip(objects.directory()) {
-            Some((location, directory)) => directory.read_block(id, location),
-            None => read_local_block(objects, blob, id).await?,
-        };
-        while let Some(chunk) = chunks.try_next().await? {
-            writer.push(&chunk).await?;
-        }
-    }
-    Ok(())
-}
-
-async fn read_local_block(
-    objects: &ObjectFront,
-    blob: &str,
-    id: &[u8],
-) -> Result<BoxStream<'static, Result<Bytes, StorageError>>, StorageError> {
-    let found = objects.store.get(&block(blob, id)).await.map_err(|error| match error {
-        object_store::Error::NotFound { .. } => StorageError::missing_block(),
-        error => StorageError::internal(error),
-    })?;
-    Ok(found.into_stream().map_err(StorageError::from).boxed())
 }
 
 /// Writes the request's body, and returns the writer for the caller to finish.
 async fn write_body<'a>(
     call: &mut Call,
-    objects: &ObjectFront,
-    blob: &str,
-    mut writer: Writer<'a>,
+    permit: &'a Permit,
+    location: Path,
+    part: Part,
 ) -> Result<Writer<'a>, StorageError> {
+    let writing = Writing::begin(&permit.objects, &permit.blob, part).await?;
+    let mut writer = Writer::new(permit, location, writing);
     let body: Incoming =
         call.take_body().map_err(|error| StorageError::bad("InvalidHeaderValue", error.text))?;
-    let outcome = copy_body(body, objects, &mut writer).await;
-    check_written(call, objects, blob, writer, outcome).await
-}
-
-/// Returns the writer if its bytes may be stored, and aborts it otherwise.
-async fn check_written<'a>(
-    call: &Call,
-    objects: &ObjectFront,
-    blob: &str,
-    writer: Writer<'a>,
-    mut outcome: Result<(), StorageError>,
-) -> Result<Writer<'a>, StorageError> {
-    if outcome.is_ok() {
-        // While the body was arriving, the device may have finished the upload,
-        outcome = permit(call, objects, blob).check().await;
-    }
-    if outcome.is_ok() {
-        // or it may have been revoked.
-        outcome = check_device(call, blob).await;
-    }
-    if outcome.is_ok() {
-        outcome = call.confirm_caller().await.map_err(refused_body);
-    }
-    match outcome {
-        Ok(()) => Ok(writer),
-        Err(error) => {
-            writer.abort().await;
-            Err(error)
-        }
-    }
+    copy_body(body, &permit.objects, &mut writer).await?;
+    call.confirm_caller().await.map_err(refused_body)?;
+    Ok(writer)
 }
 
 async fn copy_body(

@@ -36,13 +36,14 @@ use tokio::sync::Notify;
 
 use super::documents::{BLOCK_LOCATIONS, FILE_LOCATIONS, Location, delete_all, partition_of};
 use super::errors::StorageError;
+use super::joins::PROGRESS;
 use super::locks::Locks;
 use super::peers::{
     self, DELETE, DESCRIBE, DROP_BLOCKS, DROP_REPLACED, Description, Piece, READ, STORE_ID, node_failed,
 };
 use super::permit::Permit;
 use super::properties::Properties;
-use super::{CONTAINER, Found, ObjectFront, digest};
+use super::{CONTAINER, Found, ObjectFront, block, digest};
 use crate::call::hex;
 
 /// The object that holds the ID of a store.
@@ -68,14 +69,6 @@ impl Located {
     fn at(node: NodeId, description: Description) -> Option<Located> {
         description.file.map(|(found, properties)| Located { node, found, properties })
     }
-}
-
-/// The result of a write to this node's store.
-pub(super) struct Written {
-    /// The bytes before they got their name. A directory keeps their ETag when it renames them.
-    pub(super) staged: Found,
-    /// The object with that name afterwards. In a shared store, another node may have replaced it already.
-    pub(super) stored: Found,
 }
 
 /// One node's access to the files of all nodes.
@@ -117,6 +110,7 @@ impl Directory {
             .on(DROP_BLOCKS, |this, _, blob: String| async move {
                 this.drop_unused_blocks(&blob).await.map_err(StorageError::into_text)
             })
+            .on(PROGRESS, |this, _, key: String| async move { Ok(this.objects.joins.progress(&key)) })
             .serve(&*directory.cluster);
         directory
     }
@@ -240,19 +234,19 @@ impl Directory {
     /// Runs `write`, which stores a file on this node, and makes that file the newest content.
     pub(super) async fn store_file(
         &self,
-        permit: &Permit<'_>,
-        write: impl Future<Output = Result<Written, StorageError>>,
+        permit: &Permit,
+        write: impl Future<Output = Result<Found, StorageError>>,
     ) -> Result<Found, StorageError> {
-        let blob = permit.blob;
+        let blob = permit.blob.as_str();
         let key = digest(blob);
         let lock = self.locks.lock(key.clone()).await;
-        let Written { staged, stored: found } = write.await?;
+        let found = write.await?;
         let recorded = self.record(FILE_LOCATIONS, &key, permit, &found).await;
         drop(lock);
         self.changed.notify_one();
         // These bytes may have a later time than the newest content, and would then pass for an operator's copy of it.
         if recorded.is_err()
-            && let Err(error) = self.drop_replaced(blob, Some(&staged)).await
+            && let Err(error) = self.drop_replaced(blob, Some(&found)).await
         {
             tracing::debug!(?error, "the bytes of a refused write can't be removed");
         }
@@ -272,15 +266,15 @@ impl Directory {
         &self,
         table: Table<Location>,
         key: &str,
-        permit: &Permit<'_>,
+        permit: &Permit,
         found: &Found,
     ) -> Result<Option<NodeId>, StorageError> {
-        let location = self.location_here(permit.blob, found).await?;
-        let partition = self.partition(permit.blob);
+        let location = self.location_here(&permit.blob, found).await?;
+        let partition = self.partition(&permit.blob);
         for _ in 0..RECORD_ATTEMPTS {
             let Versioned { version, value: before } = table.get(&*self.devices, partition, key).await?;
             // A later upload closes this one before it changes the document.
-            permit.check().await?;
+            permit.check_after_write().await?;
             // A hub of one node needs no document for each file.
             if before.is_none() && self.others().is_empty() {
                 return Ok(None);
@@ -375,16 +369,18 @@ impl Directory {
     /// Runs `write`, which stores a block on this node, and makes that block the newest with its ID.
     pub(super) async fn store_block(
         &self,
-        permit: &Permit<'_>,
+        permit: &Permit,
         id: &[u8],
-        write: impl Future<Output = Result<Written, StorageError>>,
+        write: impl Future<Output = Result<(), StorageError>>,
     ) -> Result<(), StorageError> {
         if self.others().is_empty() {
-            return write.await.map(drop);
+            return write.await;
         }
-        let key = block_key(permit.blob, id);
+        let key = block_key(&permit.blob, id);
         let _lock = self.locks.lock(key.clone()).await;
-        let found = write.await?.stored;
+        write.await?;
+        let removed = || StorageError::unavailable("the block was removed at the same time");
+        let found = self.objects.head(&block(&permit.blob, id)).await?.ok_or_else(removed)?;
         self.record(BLOCK_LOCATIONS, &key, permit, &found).await.map(drop)
     }
 

@@ -21,6 +21,10 @@ impl StorageError {
         StorageError::new(StatusCode::BAD_REQUEST, code, text)
     }
 
+    pub(super) fn forbidden(text: &str) -> StorageError {
+        StorageError::new(StatusCode::FORBIDDEN, "AuthenticationFailed", text)
+    }
+
     pub(super) fn internal(error: impl std::fmt::Display) -> StorageError {
         // The store's error may name internal locations, so the client doesn't get it.
         tracing::warn!(%error, "the store of uploaded files failed");

@@ -18,9 +18,8 @@ use object_store::GetOptions;
 use serde::{Deserialize, Serialize};
 
 use super::errors::StorageError;
-use super::fenced_store::Object;
 use super::properties::Properties;
-use super::{Found, ObjectFront};
+use super::{Found, ObjectFront, block, file};
 
 /// The bytes of one call. Other calls between the two nodes wait behind them.
 const PIECE_BYTES: u64 = 512 << 10;
@@ -82,13 +81,13 @@ pub(super) fn read(
 
 /// Answers [`READ`].
 pub(super) async fn read_here(objects: &ObjectFront, piece: Piece) -> Result<Bytes, StorageError> {
-    let object = match &piece.block {
-        Some(id) => Object::block(&piece.blob, id),
-        None => Object::file(&piece.blob),
+    let location = match &piece.block {
+        Some(id) => block(&piece.blob, id),
+        None => file(&piece.blob),
     };
     let range = piece.start..piece.end.min(piece.start.saturating_add(PIECE_BYTES));
     let options = GetOptions { range: Some(range.into()), ..GetOptions::default() };
-    let result = objects.fenced.get(&object, options).await?;
+    let result = objects.get(&location, options).await?;
     if Found::from(&result.meta).etag != piece.etag {
         return Err(StorageError::unavailable("the file was replaced while it was read"));
     }

@@ -1,48 +1,91 @@
-//! Whether a request may still write a file. A node can stall at any point, so a writer asks again before each step that
-//! takes effect.
+//! Whether a request may still write a file. Its bytes can take long to arrive, so a writer asks again before they take effect.
 //!
-//! Not here: the signature of the URL (`signed_url`), and the state of the device.
+//! Not here: the signature of the URL (`signed_url`).
 
-use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_types::Feature;
-use http::StatusCode;
+use std::sync::Arc;
+
+use fleetline_devices::{Ask, DeviceKey, Request};
+use fleetline_hub::devices::DeviceGateway;
+use fleetline_hub::devices::hub::answered;
+use fleetline_hub::http::rest::RestError;
+use fleetline_iothub::errors::ErrorCode;
 
 use super::errors::StorageError;
+use super::quotas::device_of;
 use super::{ObjectFront, open_uploads};
 
+pub(super) const DEVICE_REVOKED: &str =
+    "the device of this upload was disabled or deleted, or its credentials have changed";
+
 /// The upload that a request belongs to.
-pub(super) struct Permit<'a> {
-    pub(super) objects: &'a ObjectFront,
-    pub(super) devices: &'a dyn DeviceHub,
-    pub(super) blob: &'a str,
+pub(super) struct Permit {
+    pub(super) objects: Arc<ObjectFront>,
+    pub(super) gateway: Arc<DeviceGateway>,
+    pub(super) blob: String,
     /// `None` for a URL that was signed below feature level 4.
-    pub(super) upload_id: Option<&'a str>,
+    pub(super) upload_id: Option<String>,
+    /// The version of the device's credentials in the URL.
+    pub(super) auth_version: Option<u64>,
 }
 
-impl Permit<'_> {
+impl Permit {
     /// Fails if the upload is over. A file must not change after services have been notified of it.
     pub(super) async fn check(&self) -> Result<(), StorageError> {
-        let is_open = match self.upload_id {
-            Some(id) => open_uploads::is_open(self.devices, self.blob, id).await?,
-            None => !self.objects.is_finished(self.blob).await?,
-        };
-        if is_open { Ok(()) } else { Err(finished()) }
+        if self.is_open().await? { Ok(()) } else { Err(finished()) }
     }
 
-    /// Like [`Permit::check`], and ends the earlier uploads of the file, whose requests may be waiting in a stalled node.
+    /// Like [`Permit::check`], for a write that has reached the store already.
+    pub(super) async fn check_after_write(&self) -> Result<(), StorageError> {
+        if self.is_open().await? {
+            return Ok(());
+        }
+        tracing::warn!(
+            file = ?self.blob,
+            "an upload ended while this node wrote it; in a shared store, the write may have replaced a later upload"
+        );
+        Err(finished())
+    }
+
+    /// Makes this the current upload of the file, by a compare-and-set that ends all earlier uploads. Fails if this upload is
+    /// over, or its device was revoked.
     pub(super) async fn claim(&self) -> Result<(), StorageError> {
-        let Some(id) = self.upload_id else { return self.check().await };
-        let is_open = open_uploads::close_earlier(self.devices, self.blob, id).await?;
+        if !is_device_current(&self.gateway, &self.blob, self.auth_version).await? {
+            tracing::info!(file = ?self.blob, "a write is refused: {DEVICE_REVOKED}");
+            return Err(StorageError::forbidden(DEVICE_REVOKED));
+        }
+        let Some(id) = &self.upload_id else { return self.check().await };
+        let is_open = open_uploads::close_earlier(&*self.gateway.hub, &self.blob, id).await?;
         if is_open { Ok(()) } else { Err(finished()) }
     }
 
-    /// Whether all nodes change files through `fenced_store`.
-    pub(super) fn are_all_nodes_fenced(&self) -> bool {
-        self.devices.supports(Feature::UploadDocuments)
+    async fn is_open(&self) -> Result<bool, StorageError> {
+        Ok(match &self.upload_id {
+            Some(id) => open_uploads::is_open(&*self.gateway.hub, &self.blob, id).await?,
+            None => !self.objects.is_finished(&self.blob).await?,
+        })
     }
+}
+
+/// A signed URL stops working when its device is disabled or deleted, or gets new credentials.
+pub(super) async fn is_device_current(
+    gateway: &DeviceGateway,
+    blob: &str,
+    auth_version: Option<u64>,
+) -> Result<bool, StorageError> {
+    let id = device_of(blob);
+    let request = Request::Get(Ask { key: DeviceKey::device(id), epoch: 0, after: 0, limit: 1 });
+    let answer = gateway.hub.ask(gateway.partition_of(id), request).await;
+    let device = match answer.map_err(RestError::from).and_then(|answer| Ok(answered(answer)?)) {
+        Ok(answer) => answer.views.into_iter().next().map(|view| view.device),
+        Err(error) if error.code() == ErrorCode::DeviceNotFound => None,
+        Err(error) => return Err(StorageError::unavailable(error.text)),
+    };
+    let is_signed_for = |version| auth_version.is_none_or(|signed| signed == version);
+    Ok(device.is_some_and(|device| !device.spec.disabled && is_signed_for(device.auth_version)))
 }
 
 fn finished() -> StorageError {
-    let text = "the upload is finished, or a later upload has written the file: start a new upload";
-    StorageError::new(StatusCode::FORBIDDEN, "AuthenticationFailed", text)
+    StorageError::forbidden(
+        "the upload is finished, or a later upload has written the file: start a new upload",
+    )
 }

@@ -9,9 +9,8 @@ use http::Response;
 use object_store::{GetOptions, ObjectStoreExt};
 use serde::{Deserialize, Serialize};
 
-use super::ObjectFront;
 use super::errors::StorageError;
-use super::fenced_store::{Object, Staged};
+use super::{ObjectFront, PROPERTIES, hashed};
 use crate::call::Call;
 use crate::message::header_text;
 use crate::reply::{self, Body};
@@ -58,28 +57,23 @@ impl Properties {
 
     /// The stored properties of a file.
     pub(super) async fn load(objects: &ObjectFront, blob: &str) -> Result<Properties, StorageError> {
-        match objects.fenced.get(&Object::properties(blob), GetOptions::default()).await {
+        match objects.get(&hashed(PROPERTIES, blob), GetOptions::default()).await {
             Ok(found) => serde_json::from_slice(&found.bytes().await?).map_err(StorageError::internal),
             Err(object_store::Error::NotFound { .. }) => Ok(Properties::default()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Stages the properties of a file, unless they are the default and none are stored. Stored properties are overwritten
-    /// even with the default, because a late delete could remove those of the next upload.
-    pub(super) async fn stage(
-        &self,
-        objects: &ObjectFront,
-        blob: &str,
-    ) -> Result<Option<Staged>, StorageError> {
-        let object = Object::properties(blob);
-        if *self == Properties::default() && objects.fenced.head(&object).await?.is_none() {
-            return Ok(None);
+    /// Stores the properties of a file, unless they are the default and none are stored. Stored properties are overwritten
+    /// even with the default, so that an upload needs no permission to delete.
+    pub(super) async fn save(&self, objects: &ObjectFront, blob: &str) -> Result<(), StorageError> {
+        let location = hashed(PROPERTIES, blob);
+        if *self == Properties::default() && objects.head(&location).await?.is_none() {
+            return Ok(());
         }
         let text = serde_json::to_vec(self).map_err(StorageError::internal)?;
-        let staged = objects.fenced.stage(object)?;
-        objects.store.put(&staged.path, text.into()).await?;
-        Ok(Some(staged))
+        objects.store.put(&location, text.into()).await.map_err(StorageError::internal)?;
+        Ok(objects.spares.remove(&*objects.store, &location).await?)
     }
 
     /// Adds the properties to a response.

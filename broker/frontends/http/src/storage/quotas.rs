@@ -280,9 +280,10 @@ impl<'a> Writing<'a> {
         Ok(())
     }
 
-    /// Marks the data as stored.
-    pub(super) fn stored(mut self) {
+    /// Marks the data as stored, and returns its size.
+    pub(super) fn stored(mut self) -> u64 {
         self.is_stored = true;
+        self.written
     }
 }
 

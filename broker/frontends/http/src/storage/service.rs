@@ -1,5 +1,5 @@
-//! The service that connects a node's uploaded files to the cluster. It reports files that have only one copy, and removes
-//! what abandoned uploads and missed calls leave behind.
+//! The service that connects a node's uploaded files to the cluster. It reports files that have only one copy or don't
+//! expire, and removes what abandoned uploads and missed calls leave behind.
 //!
 //! Not here: the expiry of the files and blocks themselves ([`ObjectFront::sweep`]).
 
@@ -10,8 +10,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
-use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::health::{Finding, State, issue};
 use fleetline_runtime::leader::leader_of;
+use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::{Service, Table};
 use fleetline_types::{Feature, PartitionId};
 use tokio::time::{Instant, sleep, timeout};
@@ -20,6 +21,8 @@ use super::ObjectFront;
 use super::directory::Directory;
 use super::documents::{BLOCK_LOCATIONS, FILE_LOCATIONS, OPEN_UPLOADS, delete_all};
 use super::errors::StorageError;
+use super::expiry::Undeleted;
+use super::joins::PROGRESS;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1800);
 /// The file locations that a partition keeps. Other services need the rest of its 20 million documents.
@@ -36,7 +39,7 @@ pub struct UploadService {
     cluster: Arc<dyn Cluster>,
     /// `None` for a store that all nodes are known to share.
     directory: Option<Arc<Directory>>,
-    blocks_kept: Duration,
+    objects: Arc<ObjectFront>,
     has_only_copies: AtomicBool,
 }
 
@@ -47,10 +50,14 @@ impl UploadService {
         let directory = (!is_shared).then(|| Directory::new(cluster.clone(), objects.clone()));
         if let Some(directory) = &directory {
             objects.directory.get_or_init(|| Arc::downgrade(directory));
+        } else {
+            Router::new(ServiceId::UPLOADS, Arc::downgrade(objects))
+                .on(PROGRESS, |objects, _, key: String| async move { Ok(objects.joins.progress(&key)) })
+                .serve(&*cluster);
         }
         objects.cluster.get_or_init(|| Arc::downgrade(&cluster));
-        let blocks_kept = objects.limits.blocks_kept;
-        Arc::new(UploadService { cluster, directory, blocks_kept, has_only_copies: AtomicBool::new(false) })
+        let objects = objects.clone();
+        Arc::new(UploadService { cluster, directory, objects, has_only_copies: AtomicBool::new(false) })
     }
 
     async fn watch_copies(&self) {
@@ -100,7 +107,7 @@ impl UploadService {
         if leader_of(&*devices, partition).is_none_or(|(node, _)| node != self.cluster.node()) {
             return Ok(());
         }
-        let kept_ms = u64::try_from(self.blocks_kept.as_millis()).unwrap_or(u64::MAX);
+        let kept_ms = u64::try_from(self.objects.limits.blocks_kept.as_millis()).unwrap_or(u64::MAX);
         let before_ms = devices.now_ms().saturating_sub(kept_ms);
         expire(OPEN_UPLOADS, &*devices, partition, before_ms).await?;
         expire(BLOCK_LOCATIONS, &*devices, partition, before_ms).await?;
@@ -154,15 +161,25 @@ impl Service for UploadService {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        if !self.has_only_copies.load(Ordering::Relaxed) {
-            return Vec::new();
-        }
         let node = self.cluster.node().0;
-        let what = format!(
-            "uploaded files have only one copy, on node {node}: they are unavailable while it is down, and lost with its disk"
-        );
-        let todo = "set the option `objects` to a store that all nodes share, and then copy the files there";
-        vec![Finding { node: Some(node), ..issue("uploads-one-copy", "", what, todo) }]
+        let mut issues = Vec::new();
+        if self.has_only_copies.load(Ordering::Relaxed) {
+            let what = format!(
+                "uploaded files have only one copy, on node {node}: they are unavailable while it is down, and lost with its disk"
+            );
+            let todo =
+                "set the option `objects` to a store that all nodes share, and then copy the files there";
+            issues.push(Finding { node: Some(node), ..issue("uploads-one-copy", "", what, todo) });
+        }
+        if let Some(Undeleted { count, first }) = self.objects.undeleted.lock().clone() {
+            let what =
+                format!("the store refuses to delete {count} of the expired uploaded files, such as {first}");
+            let todo = "remove the snapshots, leases or holds of these files, or let the key delete; the node's log has the error";
+            // A legal hold is deliberate, and can last for years.
+            let found = issue("uploads-not-deleted", "", what, todo);
+            issues.push(Finding { node: Some(node), state: State::Notice, ..found });
+        }
+        issues
     }
 }
 

@@ -1,36 +1,37 @@
-//! Writing a file or a block part by part: at most one part is in memory.
+//! Writes a file or a block to its final name, part by part.
 //!
-//! The bytes are staged first. Then the writer claims the file (`permit`), publishes the bytes (`fenced_store`), and records
-//! where they are (`directory`). In this order, a write of an earlier upload is either refused or seen and stopped.
+//! The store makes an object visible in one step: a single PUT, or the completion of a multipart upload. Just before that
+//! step, the writer claims the file in the hub's replicated document (`permit`), so an earlier upload is refused. Afterward,
+//! it records where the object is (`directory`).
 
-use bytes::BytesMut;
+use std::pin::pin;
+
+use bytes::{Bytes, BytesMut};
+use futures::future::try_join;
+use futures::{Stream, StreamExt, TryStreamExt};
+use http::StatusCode;
+use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectStoreExt, PutPayload};
 
-use super::directory::Written;
 use super::errors::StorageError;
-use super::fenced_store::{Object, Staged};
 use super::permit::Permit;
 use super::properties::Properties;
 use super::quotas::Writing;
 use super::{Found, ObjectFront};
 
-/// A file or a block that is being written. If the writer is dropped, nothing is stored.
+/// A file or a block that is being written. If the writer is dropped, nothing is stored, and the store discards its parts.
 pub(super) struct Writer<'a> {
     front: &'a ObjectFront,
-    staged: Staged,
+    permit: &'a Permit,
+    location: Path,
     writing: Writing<'a>,
     buffer: BytesMut,
     upload: Option<Box<dyn MultipartUpload>>,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(
-        front: &'a ObjectFront,
-        object: Object,
-        writing: Writing<'a>,
-    ) -> Result<Writer<'a>, StorageError> {
-        let staged = front.fenced.stage(object)?;
-        Ok(Writer { front, staged, writing, buffer: BytesMut::new(), upload: None })
+    pub(super) fn new(permit: &'a Permit, location: Path, writing: Writing<'a>) -> Writer<'a> {
+        Writer { front: &permit.objects, permit, location, writing, buffer: BytesMut::new(), upload: None }
     }
 
     /// Announces at least this many bytes, so that an upload without space is refused before it is sent.
@@ -50,14 +51,42 @@ impl<'a> Writer<'a> {
             let fits = (part_bytes - self.buffer.len()).min(bytes.len());
             self.buffer.extend_from_slice(&bytes[..fits]);
             bytes = &bytes[fits..];
-            if self.buffer.len() == part_bytes {
-                self.flush().await?;
-            }
+            self.flush_if_full().await?;
         }
         Ok(())
     }
 
-    /// Hands the full part to the store.
+    /// Takes all bytes of an empty writer from a stream. The next part is read while the store receives the current part.
+    pub(super) async fn copy_from(
+        &mut self,
+        chunks: impl Stream<Item = Result<Bytes, StorageError>>,
+    ) -> Result<(), StorageError> {
+        let part_bytes = self.front.limits.part_bytes;
+        let mut chunks = pin!(chunks.fuse());
+        let mut next = BytesMut::new();
+        loop {
+            let read = async {
+                while next.len() < part_bytes
+                    && let Some(chunk) = chunks.try_next().await?
+                {
+                    next.extend_from_slice(&chunk);
+                }
+                Ok(())
+            };
+            try_join(read, self.flush_if_full()).await?;
+            if next.is_empty() {
+                return Ok(());
+            }
+            self.buffer = next.split_to(next.len().min(part_bytes));
+            self.writing.take(self.buffer.len() as u64)?;
+        }
+    }
+
+    async fn flush_if_full(&mut self) -> Result<(), StorageError> {
+        if self.buffer.len() == self.front.limits.part_bytes { self.flush().await } else { Ok(()) }
+    }
+
+    /// Hands the buffer to the store as a part.
     async fn flush(&mut self) -> Result<(), StorageError> {
         let _under_way = match &self.front.room {
             Some(room) => Some(room.ask(self.buffer.len() as u64).await?),
@@ -66,99 +95,69 @@ impl<'a> Writer<'a> {
         let part = PutPayload::from(self.buffer.split().freeze());
         let upload = match &mut self.upload {
             Some(upload) => upload,
-            none => none.insert(self.front.store.put_multipart(&self.staged.path).await?),
+            none => none.insert(
+                self.front.store.put_multipart(&self.location).await.map_err(StorageError::internal)?,
+            ),
         };
-        upload.put_part(part).await?;
-        Ok(())
+        upload.put_part(part).await.map_err(StorageError::internal)
     }
 
-    /// Makes the written bytes the newest content of a file.
-    pub(super) async fn store_file(
-        self,
-        permit: &Permit<'_>,
-        properties: &Properties,
-    ) -> Result<Found, StorageError> {
-        let directory = self.front.directory();
-        let write = self.finish(permit, Some(properties));
-        match directory {
-            Some(directory) => directory.store_file(permit, write).await,
-            None => Ok(write.await?.stored),
+    /// Makes the written bytes the newest content of the file.
+    pub(super) async fn store_file(mut self, properties: &Properties) -> Result<Found, StorageError> {
+        let (front, permit) = (self.front, self.permit);
+        let write = async move {
+            let _lock = front.replacing.lock(self.location.to_string()).await;
+            self.commit().await?;
+            let size = self.writing.stored();
+            front.spares.remove(&*front.store, &self.location).await?;
+            properties.save(front, &permit.blob).await?;
+            let replaced =
+                || StorageError::unavailable("another request has changed the file at the same time");
+            front.find(&permit.blob).await?.filter(|found| found.size == size).ok_or_else(replaced)
+        };
+        if let Some(directory) = front.directory() {
+            return directory.store_file(permit, write).await;
         }
+        let found = write.await?;
+        permit.check_after_write().await?;
+        Ok(found)
     }
 
     /// Makes the written bytes the newest block with this ID.
-    pub(super) async fn store_block(self, permit: &Permit<'_>, id: &[u8]) -> Result<(), StorageError> {
-        let directory = self.front.directory();
-        let write = self.finish(permit, None);
-        match directory {
+    pub(super) async fn store_block(mut self, id: &[u8]) -> Result<(), StorageError> {
+        let (front, permit) = (self.front, self.permit);
+        let write = async move {
+            let _lock = front.replacing.lock(self.location.to_string()).await;
+            self.commit().await?;
+            let outcome = permit.check().await;
+            // SDKs use the same block IDs for each upload. A late block must not become part of a later upload.
+            if outcome.as_ref().is_err_and(|error| error.0.status == StatusCode::FORBIDDEN) {
+                front.delete_if_present(&self.location).await?;
+            } else {
+                self.writing.stored();
+            }
+            outcome
+        };
+        match front.directory() {
             Some(directory) => directory.store_block(permit, id, write).await,
-            None => write.await.map(drop),
+            None => write.await,
         }
     }
 
-    async fn finish(
-        mut self,
-        permit: &Permit<'_>,
-        properties: Option<&Properties>,
-    ) -> Result<Written, StorageError> {
-        let front = self.front;
-        let object = self.staged.object.clone();
-        let _lock = front.replacing.lock(object.location.to_string()).await;
-        if let Err(error) = self.put().await {
-            self.abort().await;
-            return Err(error);
-        }
-        let staged = Found::from(&front.store.head(&self.staged.path).await.map_err(not_published)?);
-        permit.claim().await?;
-        let pending =
-            front.fenced.stop_writers(&object, Some(&self.staged.path)).await.map_err(not_published)?;
-        let mut writes = vec![self.staged];
-        if let Some(properties) = properties {
-            writes.extend(properties.stage(front, permit.blob).await?);
-        }
-        front.fenced.publish(writes, &pending, permit.are_all_nodes_fenced()).await.map_err(not_published)?;
-        self.writing.stored();
-        let found = front.fenced.head(&object).await?.as_ref().map(Found::from);
-        let stored = found.filter(|found| found.size == staged.size).ok_or_else(overtaken)?;
-        Ok(Written { staged, stored })
-    }
-
-    async fn put(&mut self) -> Result<(), StorageError> {
-        if self.upload.is_some() {
-            if !self.buffer.is_empty() {
-                self.flush().await?;
-            }
-            if let Some(upload) = &mut self.upload {
-                upload.complete().await?;
-            }
-            return Ok(());
+    /// Makes the object visible, if the upload may still write.
+    async fn commit(&mut self) -> Result<(), StorageError> {
+        if self.upload.is_some() && !self.buffer.is_empty() {
+            self.flush().await?;
         }
         let _under_way = match &self.front.room {
-            Some(room) => Some(room.ask(self.buffer.len() as u64).await?),
-            None => None,
+            Some(room) if self.upload.is_none() => Some(room.ask(self.buffer.len() as u64).await?),
+            _ => None,
         };
-        let payload = PutPayload::from(self.buffer.split().freeze());
-        self.front.store.put(&self.staged.path, payload).await?;
-        Ok(())
+        self.permit.claim().await?;
+        let committed = match &mut self.upload {
+            Some(upload) => upload.complete().await,
+            None => self.front.store.put(&self.location, self.buffer.split().freeze().into()).await,
+        };
+        committed.map(drop).map_err(StorageError::internal)
     }
-
-    /// Aborts the write, and tells the store to discard its parts.
-    pub(super) async fn abort(mut self) {
-        if let Some(upload) = &mut self.upload
-            && let Err(error) = upload.abort().await
-        {
-            tracing::debug!(%error, "an unfinished upload can't be aborted");
-        }
-    }
-}
-
-fn not_published(error: object_store::Error) -> StorageError {
-    match error {
-        object_store::Error::NotFound { .. } => overtaken(),
-        error => StorageError::internal(error),
-    }
-}
-
-fn overtaken() -> StorageError {
-    StorageError::unavailable("another request has changed the file at the same time, try again")
 }

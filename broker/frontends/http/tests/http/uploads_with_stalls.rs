@@ -1,114 +1,24 @@
 //! A node stalls before each of its operations on the store in turn, while a device replaces the file through another node.
+//! Only a stall in the operation that changes a shared store can undo the later upload.
 
-use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fleetline_http_front::{HttpLimits, ObjectFront, ObjectLimits, UploadService};
 use futures::StreamExt;
-use futures::stream::{self, BoxStream};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
-use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, RenameOptions, Result,
-};
+use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::sync::Notify;
-use tokio::time::sleep;
 
+use crate::integration::gated_store::{Gate, GatedStore};
 use crate::integration::uploads::{BLOCK_BLOB, address, begin, storage};
 use crate::integration::world::World;
 
 const FILE: &str = "uploads/d/f";
-
-/// Holds one operation until it is told to resume.
-#[derive(Debug, Default)]
-struct Gate {
-    /// The operation that makes this 0 is held.
-    countdown: AtomicI64,
-    stalled: Notify,
-    resume: Notify,
-}
-
-impl Gate {
-    async fn pass(&self) {
-        if self.countdown.fetch_sub(1, Ordering::Relaxed) == 1 {
-            self.stalled.notify_one();
-            self.resume.notified().await;
-        }
-    }
-}
-
-#[derive(Clone, Debug)]
-struct GatedStore {
-    inner: Arc<dyn ObjectStore>,
-    gate: Arc<Gate>,
-}
-
-impl fmt::Display for GatedStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("gated")
-    }
-}
-
-#[async_trait]
-impl ObjectStore for GatedStore {
-    async fn put_opts(&self, location: &Path, data: PutPayload, options: PutOptions) -> Result<PutResult> {
-        self.gate.pass().await;
-        self.inner.put_opts(location, data, options).await
-    }
-
-    async fn put_multipart_opts(
-        &self,
-        location: &Path,
-        options: PutMultipartOptions,
-    ) -> Result<Box<dyn MultipartUpload>> {
-        self.inner.put_multipart_opts(location, options).await
-    }
-
-    async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.gate.pass().await;
-        self.inner.get_opts(location, options).await
-    }
-
-    fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        let this = self.clone();
-        let deleted = async move {
-            this.gate.pass().await;
-            this.inner.delete_stream(locations)
-        };
-        stream::once(deleted).flatten().boxed()
-    }
-
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (this, prefix) = (self.clone(), prefix.cloned());
-        let listed = async move {
-            this.gate.pass().await;
-            this.inner.list(prefix.as_ref())
-        };
-        stream::once(listed).flatten().boxed()
-    }
-
-    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.inner.list_with_delimiter(prefix).await
-    }
-
-    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.gate.pass().await;
-        self.inner.copy_opts(from, to, options).await
-    }
-
-    async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
-        self.gate.pass().await;
-        self.inner.rename_opts(from, to, options).await
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stores {
@@ -172,24 +82,26 @@ impl Pair {
         pair
     }
 
-    /// Stalls `work` before its operation number `step`, while `meanwhile` runs. Returns false if it has fewer operations.
-    async fn stall(&self, step: i64, work: impl Future, meanwhile: impl Future<Output = ()>) -> bool {
-        self.gate.countdown.store(step, Ordering::Relaxed);
+    /// Stalls `work` before its operation number `step`, while `meanwhile` runs. Returns that operation and the result of `work`,
+    /// or `None` if it has fewer operations.
+    async fn stall<T>(
+        &self,
+        step: i64,
+        work: impl Future<Output = T>,
+        meanwhile: impl Future<Output = ()>,
+    ) -> Option<(String, T)> {
+        self.gate.hold(step);
         let mut work = pin!(work);
-        let is_stalled = tokio::select! {
-            () = self.gate.stalled.notified() => true,
-            _ = &mut work => false,
+        let held = tokio::select! {
+            held = self.gate.stalled() => Some(held),
+            _ = &mut work => None,
         };
-        self.gate.countdown.store(0, Ordering::Relaxed);
-        if is_stalled {
-            meanwhile.await;
-            self.gate.resume.notify_one();
-            work.await;
-        }
-        assert!(is_stalled || step > 5, "the gate has missed the operations");
-        // A refused write removes its bytes in the background.
-        sleep(Duration::from_secs(1)).await;
-        is_stalled
+        self.gate.hold(0);
+        assert!(held.is_some() || step > 1, "the gate has missed the operations");
+        let held = held?;
+        meanwhile.await;
+        self.gate.resume();
+        Some((held, work.await))
     }
 
     /// A whole upload through the healthy node.
@@ -215,12 +127,11 @@ impl Pair {
         }
     }
 
-    /// The content is served, the store has it under the file's name, and nothing else is left.
+    /// The content is served, and the store has it under the file's name.
     async fn assert_stored(&self, content: &str, step: i64) {
         self.assert_served(content, step).await;
         let stored = self.store.get(&Path::from(FILE)).await.unwrap().bytes().await.unwrap();
         assert_eq!(&stored[..], content.as_bytes(), "step {step}");
-        assert_eq!(count(&self.slow_store, "pending").await, 0, "step {step}");
     }
 
     /// Uploads the file, and returns a time at which it has expired, while later uploads have not.
@@ -259,12 +170,15 @@ async fn a_stalled_write_does_not_replace_a_later_upload() {
         let pair = Pair::start(stores).await;
         for step in 1.. {
             let stalled = begin(&pair.healthy, "f").await;
-            if !pair.stall(step, put(&pair.slow, &stalled, "old"), pair.upload("new")).await {
-                break;
-            }
-            pair.assert_stored("new", step).await;
+            let outcome = pair.stall(step, put(&pair.slow, &stalled, "old"), pair.upload("new")).await;
+            let Some((held, status)) = outcome else { break };
             if stores == Stores::OwnDirectories {
-                assert_eq!(count(&pair.slow_store, "uploads").await, 0, "refused bytes stay at step {step}");
+                pair.assert_stored("new", step).await;
+                assert_eq!(count(&pair.slow_store, "uploads").await, 0, "refused bytes stay after {held}");
+            } else if held.starts_with("put ") {
+                assert_eq!(status, 403, "{stores:?}, {held}");
+            } else {
+                pair.assert_stored("new", step).await;
             }
             pair.finish(&stalled, false).await;
         }
@@ -279,15 +193,20 @@ async fn a_stalled_block_does_not_enter_a_later_upload() {
         for step in 1.. {
             let stalled = begin(&pair.healthy, "f").await;
             let later = begin(&pair.healthy, "f").await;
-            let meanwhile = async { assert_eq!(put_block(&pair.healthy, &later, "new").await, 201) };
-            if !pair.stall(step, put_block(&pair.slow, &stalled, "old"), meanwhile).await {
+            let send = async || assert_eq!(put_block(&pair.healthy, &later, "new").await, 201);
+            let Some((held, _)) = pair.stall(step, put_block(&pair.slow, &stalled, "old"), send()).await
+            else {
                 break;
-            }
+            };
             let list = b"<BlockList><Latest>AAAA</Latest></BlockList>";
-            let headers = ["x-ms-blob-content-type: text/new"];
-            let joined =
-                storage(&pair.healthy, "PUT", &address(&later, "&comp=blocklist"), &headers, list).await;
-            assert_eq!(joined.status, 201, "{stores:?}, step {step}");
+            let (target, headers) =
+                (address(&later, "&comp=blocklist"), ["x-ms-blob-content-type: text/new"]);
+            let join = async || storage(&pair.healthy, "PUT", &target, &headers, list).await.status;
+            if stores != Stores::OwnDirectories && held.starts_with("put blocks/") {
+                assert_eq!(join().await, 400, "the late block has replaced the right block, and is removed");
+                send().await;
+            }
+            assert_eq!(join().await, 201, "{stores:?}, {held}");
             pair.assert_stored("new", step).await;
             pair.finish(&later, true).await;
             pair.finish(&stalled, false).await;
@@ -301,87 +220,14 @@ async fn a_stalled_expiry_does_not_delete_a_later_upload() {
         let pair = Pair::start(stores).await;
         for step in 1.. {
             let now_ms = pair.upload_expired().await;
-            if !pair.stall(step, pair.slow_objects.sweep(now_ms), pair.upload("new")).await {
-                break;
+            let outcome = pair.stall(step, pair.slow_objects.sweep(now_ms), pair.upload("new")).await;
+            let Some((held, ())) = outcome else { break };
+            if !held.starts_with("delete ") {
+                pair.assert_stored("new", step).await;
             }
-            pair.assert_stored("new", step).await;
         }
-        for folder in ["uploads", "properties", "pending"] {
+        for folder in ["uploads", "properties"] {
             assert_eq!(count(&pair.store, folder).await, 0, "{folder}");
         }
     }
-}
-
-/// In step 1, the node looks for the file. A stall before that is like a request that arrives after the upload.
-#[tokio::test(start_paused = true)]
-async fn a_stalled_request_of_a_service_does_not_delete_a_later_upload() {
-    let pair = Pair::start(Stores::Cloud).await;
-    let (target, service) = (format!("/{FILE}"), pair.slow.policy("service"));
-    for step in 2.. {
-        let delete = async { storage(&pair.slow, "DELETE", &target, &[&service], b"").await.status };
-        if !pair.stall(step, delete, pair.upload("new")).await {
-            break;
-        }
-        pair.assert_stored("new", step).await;
-    }
-    assert_eq!(count(&pair.store, "uploads").await, 0);
-}
-
-/// Otherwise the replaced content would come back when the file is deleted.
-#[tokio::test(start_paused = true)]
-async fn a_replaced_copy_is_removed_with_its_spare() {
-    let pair = Pair::start(Stores::OwnDirectories).await;
-    let properties = pair.store.list(Some(&Path::from("properties"))).next().await.unwrap().unwrap();
-    let key = properties.location.filename().unwrap();
-    let marker = Path::from(format!("pending/{}/{key}.deleting.0.crashed", &key[..2]));
-    pair.store.put(&marker, PutPayload::default()).await.unwrap();
-    pair.upload("old").await;
-    // This store copies by a hard link. A real copy has another ETag.
-    let pending: Vec<_> = pair.store.list(Some(&Path::from("pending"))).collect().await;
-    let mut names = pending.into_iter().map(|meta| meta.unwrap().location);
-    let spare = names
-        .find(|name| name.as_ref().contains(".content.") && name.extension() != Some("confirmed"))
-        .unwrap();
-    pair.store.put(&spare, "old".into()).await.unwrap();
-
-    assert_eq!(put(&pair.slow, &begin(&pair.healthy, "f").await, "newer").await, 201);
-    assert_eq!((count(&pair.store, "uploads").await, count(&pair.store, "pending").await), (0, 1));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_file_survives_the_late_delete_of_a_crashed_node() {
-    let pair = Pair::start(Stores::Cloud).await;
-    let now_ms = pair.upload_expired().await;
-    // The sweep is dropped as soon as it has left its marker.
-    let mut step = 0;
-    while count(&pair.store, "pending").await == 0 {
-        step += 1;
-        pair.gate.countdown.store(step, Ordering::Relaxed);
-        tokio::select! {
-            () = pair.gate.stalled.notified() => {}
-            () = pair.slow_objects.sweep(now_ms) => panic!("the sweep has left no marker"),
-        }
-    }
-    pair.upload("new").await;
-    pair.upload("newest").await;
-    assert_eq!(
-        count(&pair.store, "pending").await,
-        5,
-        "the marker, and one spare with its confirmation each for content and properties"
-    );
-
-    let properties = pair.store.list(Some(&Path::from("properties"))).next().await.unwrap().unwrap();
-    for path in [Path::from(FILE), properties.location] {
-        pair.store.delete(&path).await.unwrap();
-    }
-    pair.assert_served("newest", step).await;
-
-    let service = pair.healthy.policy("service");
-    for (method, status) in [("DELETE", 202), ("GET", 404)] {
-        assert_eq!(
-            storage(&pair.healthy, method, &format!("/{FILE}"), &[&service], b"").await.status,
-            status
-        );
-    }
-    assert_eq!(count(&pair.store, "pending").await, 1);
 }
