@@ -6,14 +6,16 @@
 //!   for its sequence number. It is then appended again after the predecessor.
 //! - Any other batch waits for its predecessor.
 //!
-//! A partition that has forgotten a producer lets it continue at any sequence number (KIP-360). A new producer whose first
-//! batch is delayed looks the same. So the producer must first repeat the batch, which it does only with its oldest batch.
+//! A partition that doesn't know a producer lets it continue at any sequence number, as in Apache Kafka (KIP-360). Even a
+//! retryable error would make KafkaJS reuse the sequence numbers of the request's other partitions. A new producer whose first
+//! batch is delayed looks the same. So the batch waits for its predecessor, and is refused if an earlier batch has failed.
 //!
 //! Invariants:
 //! 1. A producer is told that its sequence is wrong only if that is certain, because librdkafka stops for good at that error.
 //! 2. A batch is called a duplicate only if it is stored, because clients take that error for success.
 
 use std::collections::HashMap;
+use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -51,6 +53,10 @@ const SEQUENCE_WRAP: u64 = 1 << 31;
 const RESUMED_SEQUENCES: u64 = 1 << 62;
 /// Set in every stored producer ID, which therefore is never 0 (no deduplication).
 const PRODUCER_ID_BIT: u64 = 1 << 62;
+/// The position of the first sequence number in an encoded Kafka batch.
+const BASE_SEQUENCE_AT: usize = 53;
+/// The most partitions for which a connection remembers a refused batch.
+const REFUSED_MAX: usize = 1024;
 
 /// Clients show the message of this error code, unlike that of an authorization error.
 pub(crate) fn no_transactions() -> Refusal {
@@ -86,6 +92,34 @@ pub(crate) fn init_producer(client: Client<'_>, request: &InitProducerIdRequest)
 #[derive(Default)]
 pub(crate) struct Producing {
     lanes: HashMap<PartitionId, Lane>,
+    refused: Refused,
+}
+
+/// The sequence number of each partition's latest batch, if that batch was refused before it reached a lane. Its topic may not
+/// have existed yet, so the key is a hash of the topic's name and the partition's index.
+#[derive(Default)]
+struct Refused(HashMap<u64, u64>);
+
+impl Refused {
+    fn note(&mut self, topic: &str, index: i32, sequence: u64) {
+        if self.0.len() >= REFUSED_MAX {
+            self.0.clear();
+        }
+        self.0.insert(self.0.hasher().hash_one((topic, index)), sequence);
+    }
+
+    fn take(&mut self, topic: &str, index: i32) -> Option<u64> {
+        if self.0.is_empty() {
+            return None;
+        }
+        self.0.remove(&self.0.hasher().hash_one((topic, index)))
+    }
+}
+
+/// The first sequence number of an idempotent producer's batch, without decoding the batch.
+fn base_sequence(batch: &[u8]) -> Option<u64> {
+    let bytes = batch.get(BASE_SEQUENCE_AT..)?.first_chunk()?;
+    u64::try_from(i32::from_be_bytes(*bytes)).ok()
 }
 
 /// A connection's batches for one partition.
@@ -119,10 +153,16 @@ impl Producing {
             let mut appends = Vec::with_capacity(data.partition_data.len());
             for partition in data.partition_data {
                 let index = partition.index;
-                let append = match &topic {
+                let sequence = partition.records.as_deref().and_then(base_sequence);
+                let mut append = match &topic {
                     Ok(topic) => self.prepare(client, version, topic, partition, &mut size),
                     Err(refusal) => Err(refusal.clone()),
                 };
+                match (&mut append, sequence) {
+                    (Ok(append), _) => append.refused = self.refused.take(&data.name, index),
+                    (Err(_), Some(sequence)) => self.refused.note(&data.name, index, sequence),
+                    (Err(_), None) => {}
+                }
                 appends.push((index, append));
             }
             size.stored += PARTITION_BYTES * appends.len().max(1);
@@ -178,6 +218,7 @@ impl Producing {
             can_resume: has_extensions,
             sequence: lane.sequence.clone(),
             previous: lane.last.replace(last),
+            refused: None,
             finished,
         })
     }
@@ -251,6 +292,8 @@ struct Append {
     can_resume: bool,
     sequence: Arc<AtomicU64>,
     previous: Option<oneshot::Receiver<Finished>>,
+    /// The sequence number of the previous batch, if it is in [`Refused`].
+    refused: Option<u64>,
     finished: oneshot::Sender<Finished>,
 }
 
@@ -279,13 +322,13 @@ impl Append {
             result => return result,
         };
         let own = self.producer;
+        let is_earlier = |sequence: u64| widen(sequence, own.first_sequence) < own.first_sequence;
         // The producer's previous batch, if it has failed.
         let failed = self.predecessor().await.filter(|previous| {
             !previous.is_stored && (previous.producer.id, previous.producer.epoch) == (own.id, own.epoch)
         });
-        let failed = failed.map(|previous| widen(previous.producer.first_sequence, own.first_sequence));
-        if failed.is_some_and(|previous| previous < own.first_sequence) {
-            return Err(busy("the producer's previous batch must be stored first"));
+        if failed.is_some_and(|previous| is_earlier(previous.producer.first_sequence)) {
+            return Err(previous_batch_first());
         }
         // A new connection doesn't know how often the sequence has wrapped, and the previous batch may have resumed it.
         let mut result = self.append_near(hub, expected).await;
@@ -297,10 +340,8 @@ impl Append {
         if !(self.can_resume && matches!(result, Err(HubError::OutOfSequence { expected: 0, .. }))) {
             return result;
         }
-        if failed.is_none() {
-            return Err(busy(
-                "the partition doesn't know the producer; send the oldest unacknowledged batch again",
-            ));
+        if self.refused.is_some_and(is_earlier) {
+            return Err(previous_batch_first());
         }
         self.producer.first_sequence = widen(own.first_sequence, RESUMED_SEQUENCES + SEQUENCE_WRAP);
         let first_sequence = self.producer.first_sequence | Producer::RESUME;
@@ -329,8 +370,9 @@ impl Append {
 }
 
 /// An error after which the producer sends its batches again.
-fn busy(reason: &str) -> HubError {
-    HubError::Busy { reason: reason.to_owned(), retry_after_ms: 100 }
+fn previous_batch_first() -> HubError {
+    let reason = "the producer's previous batch must be stored first".to_owned();
+    HubError::Busy { reason, retry_after_ms: 100 }
 }
 
 /// The Kafka error for a failed append of `count` records.

@@ -196,7 +196,7 @@ async fn wrong_sequences_and_epochs_have_their_own_errors() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forgotten_producer_continues_with_the_batch_that_it_repeats() {
+async fn a_forgotten_producer_continues_without_an_error() {
     let world = World::new();
     world.hub.raise_level(4);
     let mut client = world.client("service").await;
@@ -207,16 +207,63 @@ async fn a_forgotten_producer_continues_with_the_batch_that_it_repeats() {
         }
         codes
     };
-    // The first batch of a new producer is late.
-    assert_eq!(send(&[("b", 1), ("a", 0), ("b", 1)]).await, [19, 0, 0]);
+    assert_eq!(send(&[("a", 0), ("b", 1)]).await, [0, 0]);
     world.hub.forget_producers();
-    assert_eq!(send(&[("f", 5), ("g", 6), ("f", 5), ("g", 6), ("f", 5)]).await, [19, 19, 0, 0, 0]);
+    assert_eq!(send(&[("f", 5), ("g", 6), ("f", 5)]).await, [0, 0, 0]);
     // A batch that the partition never got is no duplicate.
     assert_eq!(send(&[("e", 4)]).await, [45]);
     let mut other = world.client("service").await;
     assert_eq!(other.produce(HUB, batch("h", Some((0, 7)))).await.error_code, ErrorCode::NONE);
     assert_eq!(other.produce(HUB, batch("i", Some((1, 0)))).await.error_code, ErrorCode::NONE);
     assert_eq!(world.bodies(FIRST), ["a", "b", "f", "g", "h", "i"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_producer_waits_for_its_slow_or_failed_batch() {
+    let unavailable = || Fate::refused(HubError::Unavailable("partition 0".to_owned()));
+    for (first, fails) in [(0, false), (0, true), (5, false), (5, true)] {
+        let world = World::new();
+        world.hub.raise_level(4);
+        let mut client = world.client("service").await;
+        let slow = world.hub.appends.hold(if fails { unavailable() } else { Fate::done() });
+        let batches = || (first..).zip(["a", "b", "c"]).map(|(at, value)| batch(value, Some((0, at))));
+        let mut headers = Vec::new();
+        for batch in batches() {
+            headers.push(client.send(produce_request(HUB, batch)).await);
+        }
+        sleep(Duration::from_secs(1)).await;
+        assert!(world.bodies(FIRST).is_empty());
+        drop(slow);
+        let mut codes = Vec::new();
+        for header in &headers {
+            codes.push(client.produced(header).await.error_code.0);
+        }
+        assert_eq!(codes, if fails { [6, 19, 19] } else { [0, 0, 0] }, "{first}");
+        for batch in batches() {
+            assert_eq!(client.produce(HUB, batch).await.error_code, ErrorCode::NONE);
+        }
+        assert_eq!(world.bodies(FIRST), ["a", "b", "c"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_does_not_overtake_a_batch_that_came_before_its_topic() {
+    let world = World::new();
+    world.hub.raise_level(4);
+    let mut client = world.client("service").await;
+    // KafkaJS gives the sequence number of a refused batch to its next batch.
+    for (topic, sequences, expected) in [("java", [6, 5, 6], [19, 0, 0]), ("js", [5, 6, 6], [0, 0, 0])] {
+        let refused = client.produce(topic, batch("5", Some((0, 5)))).await;
+        assert_eq!(refused.error_code, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+        let partition = world.stream(topic).await;
+        let mut codes = Vec::new();
+        for sequence in sequences {
+            let batch = batch(&sequence.to_string(), Some((0, sequence)));
+            codes.push(client.produce(topic, batch).await.error_code.0);
+        }
+        assert_eq!(codes, expected, "{topic}");
+        assert_eq!(world.bodies(partition), ["5", "6"]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
