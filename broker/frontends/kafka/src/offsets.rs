@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fleetline_access::Action;
 use fleetline_batch::BatchReader;
-use fleetline_hub::stream::{Hub, HubError, ReadFrom};
+use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_kafka::{
     ApiKey, ErrorCode, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest,
     ListOffsetsResponse, ListOffsetsTopicResponse,
@@ -103,7 +103,7 @@ async fn find(
             let found = client.front.searches.find(hub.as_ref(), search, deadline).await;
             found.map(|found| found.map_or((NONE, NONE), |(offset, time)| (offset.0 as i64, time.0 as i64)))
         }
-        time if time >= 0 => search(hub.as_ref(), topic, partition, time).await,
+        time if time >= 0 => search(client.front, topic, partition, time).await,
         _ => {
             let message = "only the start, the end and times can be looked up";
             return Err(Refusal::new(ErrorCode::UNSUPPORTED_VERSION, message));
@@ -126,13 +126,14 @@ async fn start(front: &KafkaFront, topic: &Topic, partition: PartitionId) -> Res
 }
 
 /// Finds the topic's first record that was enqueued at or after `time`. After a long run of hidden records it returns
-/// an offset among them, from which a consumer reaches the same record.
+/// an offset among them, from which a consumer reaches the same record. That offset is before the topic's end.
 async fn search(
-    hub: &dyn Hub,
+    front: &KafkaFront,
     topic: &Topic,
     partition: PartitionId,
     time: i64,
 ) -> Result<(i64, i64), HubError> {
+    let hub = front.hub.as_ref();
     let damaged = |error: fleetline_batch::BatchError| HubError::Damaged(error.to_string());
     let mut next = hub.resolve(partition, ReadFrom::Time(TimestampMs(time as u64))).await?;
     for attempt in 0..=SKIP_READS_MAX {
@@ -153,7 +154,7 @@ async fn search(
             break;
         }
     }
-    // The replica that was read may lag, so only a majority can tell that nothing follows.
-    let end = hub.resolve(partition, ReadFrom::Latest).await?;
-    Ok(if next >= end { (NONE, NONE) } else { (next.0 as i64, time) })
+    // The replica that was read may lag, and the rest of the partition may be hidden.
+    let readable = front.readable(partition, topic.event_hub()).await?;
+    Ok(if readable.is_empty() || next >= readable.end { (NONE, NONE) } else { (next.0 as i64, time) })
 }

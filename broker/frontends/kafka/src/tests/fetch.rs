@@ -374,6 +374,23 @@ async fn the_end_of_a_quiet_topic_stays_while_other_records_arrive() {
     assert_eq!(world.hub.counts.bytes_read.load(Ordering::SeqCst), read);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_search_by_time_never_passes_the_end_of_a_quiet_topic() {
+    let world = World::new();
+    world.hub.put("topic-streams", r#"{"machines":["site/#"],"silent":["other/#"]}"#);
+    store_copy(&world);
+    world.hub.advance(1000);
+    let later = world.hub.now_ms() as i64;
+    for _ in 0..40 {
+        store_telemetry(&world, FIRST, &vec![0; 200_000]);
+    }
+    let mut client = world.client("service").await;
+    assert_eq!(list_offset(&mut client, "machines", later).await, -1);
+    assert_eq!(list_offset(&mut client, "silent", 0).await, -1);
+    store_copy(&world);
+    assert!((1..=41).contains(&list_offset(&mut client, "machines", later).await));
+}
+
 async fn start_and_end(client: &mut TestClient, topic: &str) -> (i64, i64) {
     (list_offset(client, topic, -2).await, list_offset(client, topic, -1).await)
 }
