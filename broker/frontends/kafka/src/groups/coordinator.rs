@@ -347,6 +347,7 @@ impl Coordinator {
         {
             return Ok(Err(code));
         }
+        self.store.set_retention(request.retention_time_ms);
         let written = self.store.write_offsets(documents).await;
         // The member's heartbeats have waited behind this request on its connection.
         self.membership.renew(&request.member_id, Instant::now());

@@ -52,6 +52,9 @@ pub(super) struct GroupRow {
     /// The name of the policy that created the group or last joined it.
     #[prost(string, tag = "5")]
     pub(super) owner: String,
+    /// The last retention time that a commit has asked for, or 0. It needs `Feature::KafkaOffsetRetention`.
+    #[prost(uint64, tag = "6")]
+    pub(super) retention_ms: u64,
 }
 
 /// The members of a group.
@@ -148,6 +151,7 @@ mod tests {
             member_parts: 1,
             updated_ms: 9,
             owner: "o".into(),
+            retention_ms: 0,
         };
         let member = MemberRow {
             id: "m".into(),
@@ -168,6 +172,7 @@ mod tests {
             MEMBERS.operation(&format!("{prefix}00"), always(), Some(&Bytes::from(members.encode_to_vec()))),
             OFFSETS.operation(&format!("{prefix}devices/1"), always(), Some(&offset)),
             COUNTS.operation("groups", always(), Some(&1)),
+            GROUPS.operation("app-5", always(), Some(&GroupRow { retention_ms: 8, ..group })),
         ];
         let written: Vec<_> = written.iter().map(|put| (put.name.as_str(), &put.value[..])).collect();
         // `fleetline_runtime` writes that document, and pins the same bytes.

@@ -15,7 +15,7 @@ use super::documents::{COUNTS, GROUPS, GroupRow, MEMBERS, MembersRow, OFFSETS, k
 
 /// The most groups that one partition stores.
 pub(crate) const GROUPS_PER_PARTITION_MAX: u64 = 10_000;
-/// How long a group without members is kept after its last commit or its last member.
+/// How long a group without members is kept after its last commit or its last member, unless a commit asks for longer.
 const RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// The key of the only document in [`COUNTS`].
 const COUNT_KEY: &str = "groups";
@@ -87,6 +87,15 @@ impl Store {
         if self.exists() { self.write(Some(self.row.clone()), Vec::new()).await } else { Ok(()) }
     }
 
+    /// Sets the retention time of an OffsetCommit, which the next write stores. A negative time means that it has none.
+    pub(super) fn set_retention(&mut self, retention_ms: i64) {
+        if let Ok(retention_ms) = u64::try_from(retention_ms)
+            && self.devices.supports(Feature::KafkaOffsetRetention)
+        {
+            self.row.retention_ms = retention_ms;
+        }
+    }
+
     /// Replaces the generation and the members in one log entry.
     pub(super) async fn write_members(
         &mut self,
@@ -103,7 +112,7 @@ impl Store {
             generation,
             member_parts: parts.len() as u32,
             updated_ms: self.devices.now_ms(),
-            owner: self.row.owner.clone(),
+            ..self.row.clone()
         };
         self.write(Some(row), changes).await
     }
@@ -191,5 +200,5 @@ pub(super) async fn unused_groups(
 }
 
 fn is_unused(row: &GroupRow, now_ms: u64) -> bool {
-    now_ms.saturating_sub(row.updated_ms) >= RETENTION_MS
+    now_ms.saturating_sub(row.updated_ms) >= RETENTION_MS.max(row.retention_ms)
 }

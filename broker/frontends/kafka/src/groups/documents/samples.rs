@@ -15,6 +15,8 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
     ),
     ("kafka/o/3:app/devices/1", "\x08\x01\x10\x07\x1a\x01z"),
     ("kafka/count/groups", "1"),
+    // A group with the field of feature level 5.
+    ("kafka/g/app-5", "\x0a\x08consumer\x10\x02\x18\x01\x20\x09\x2a\x01o\x30\x08"),
     ("kafka/trim/ends", "\x0a\x02\x10\x03\x12\x05\x0a\x01t\x10\x04"),
     // The same document with the fields of feature level 4. Each sample needs a name of its own.
     (

@@ -195,6 +195,31 @@ async fn offsets_expire_seven_days_after_the_last_commit_or_member() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_commit_can_extend_the_retention_from_level_5_on() {
+    let hub = hub();
+    let node = Node::start(&hub, 1);
+    let commit = async |group: &str, days: u32| {
+        let retention_time_ms = (days * DAY).as_millis() as i64;
+        let request = OffsetCommitRequest { retention_time_ms, ..commit_request(group, TOPIC, 1) };
+        assert_eq!(node.commit(request).await, ErrorCode::NONE);
+    };
+    commit("before-upgrade", 30).await;
+    hub.raise_level(5);
+    commit("short", 1).await;
+    commit(GROUP, 30).await;
+    // Neither members nor a commit without a retention time change it.
+    let mut consumer = Consumer::new(&node);
+    consumer.rebalance().await;
+    assert_eq!(consumer.commit(2).await, ErrorCode::NONE);
+    consumer.leave().await;
+    for (days, groups) in [(6, 3), (23, 1), (1, 0)] {
+        hub.advance((days * DAY).as_millis() as u64);
+        pass(2 * SWEEP_INTERVAL).await;
+        assert_eq!(node.list().await.len(), groups);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_partition_stores_a_limited_number_of_groups() {
     let hub = hub();
     let (node, devices) = (Node::start(&hub, 1), hub.node(1));
