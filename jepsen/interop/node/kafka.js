@@ -2,7 +2,8 @@
 'use strict';
 
 const { randomUUID } = require('node:crypto');
-const { CompressionTypes, Kafka, Partitioners, logLevel } = require('kafkajs');
+const { join } = require('node:path');
+const { CompressionTypes, ConfigResourceTypes, Kafka, Partitioners, logLevel } = require('kafkajs');
 const { WAIT_MS, assert, expect, hub, main, newDevice, runner, test, until, within } = require('./kit');
 
 const KIND = 'lone/kafka';
@@ -17,6 +18,13 @@ function connect(policy) {
     requestTimeout: WAIT_MS,
     logLevel: logLevel.WARN,
   });
+}
+
+/// Creates a named stream, and waits for its leaders.
+async function createTopic(topic, partitions) {
+  const path = `/hub/streams/${topic}`;
+  await expect('PUT', path, { body: { partitions } });
+  await until('leaders', async () => (await expect('GET', path)).partitionDetails.every(({ leader }) => leader));
 }
 
 /// Starts a member of a group. Its messages are added to the returned array.
@@ -81,6 +89,88 @@ test(
     }
     assert.deepStrictEqual([...new Set(bodies())], ['message 1', 'message 2']);
     await consumer.disconnect();
+  },
+  KIND,
+);
+
+/// Sends concurrent requests to two partitions after `forget`. Each record must then be stored once.
+///
+/// If one partition of a request fails, this client reuses the sequence numbers of both. A later record then passes for a duplicate.
+async function forgottenProducer(forget) {
+  const kafka = connect('iothubowner');
+  const topic = `js-${randomUUID()}`;
+  await createTopic(topic, 2);
+  const producer = kafka.producer({ idempotent: true, createPartitioner: Partitioners.DefaultPartitioner });
+  await within('connect', producer.connect());
+  const send = async (name, partitions) => {
+    const messages = partitions.map((partition) => ({ partition, value: `${name}-${partition}` }));
+    await within(`send ${name}`, producer.send({ topic, messages }));
+    return messages.map(({ value }) => value);
+  };
+  await send('before', [0, 1]);
+  await forget(topic);
+  const acknowledged = await send('first', [0]);
+  const concurrent = Array.from({ length: 20 }, (_, number) => send(`concurrent-${number}`, [0, 1]));
+  acknowledged.push(...(await Promise.all(concurrent)).flat(), ...(await send('last', [0, 1])));
+  await producer.disconnect();
+
+  const { consumer, messages } = await consume(kafka, randomUUID(), topic);
+  const values = () => messages.map(({ value }) => String(value)).filter((value) => !value.startsWith('before'));
+  await until('the last records', () => values().includes('last-0') && values().includes('last-1'));
+  await consumer.disconnect();
+  const lost = acknowledged.filter((value) => !values().includes(value));
+  assert.deepStrictEqual(lost, [], `acknowledged records are missing: ${lost}`);
+  assert.deepStrictEqual(values().sort(), acknowledged.sort());
+}
+
+test(
+  'kafka.node.forgotten_producer.restore',
+  () =>
+    forgottenProducer(async () => {
+      const place = join((await runner('info')).files, randomUUID());
+      await runner('fleetline', { arguments: ['backup', 'create', place] });
+      await runner('lose_all', { place });
+    }),
+  'lone/kafka-restore',
+);
+
+test(
+  'kafka.node.forgotten_producer.new_topic',
+  () =>
+    forgottenProducer(async (topic) => {
+      await expect('DELETE', `/hub/streams/${topic}`);
+      await createTopic(topic, 2);
+    }),
+  KIND,
+);
+
+// Operators empty a topic in this way.
+test(
+  'kafka.node.purge',
+  async () => {
+    const kafka = connect('iothubowner');
+    const topic = `js-${randomUUID()}`;
+    await createTopic(topic, 1);
+    const [admin, producer] = [kafka.admin(), kafka.producer({ createPartitioner: Partitioners.DefaultPartitioner })];
+    await within('connect', Promise.all([admin.connect(), producer.connect()]));
+    const send = (value) => within('send', producer.send({ topic, messages: [{ value }] }));
+    const retain = (value) => {
+      const resource = { type: ConfigResourceTypes.TOPIC, name: topic, configEntries: [{ name: 'retention.ms', value }] };
+      return within('alterConfigs', admin.alterConfigs({ validateOnly: false, resources: [resource] }));
+    };
+    await send('old');
+    await send('newest');
+    await retain('1000');
+    await until('an empty topic', async () => {
+      const [{ low, high }] = await admin.fetchTopicOffsets(topic);
+      return low === '2' && high === '2';
+    });
+    await retain('86400000');
+    await send('new');
+    const { consumer, messages } = await consume(kafka, randomUUID(), topic);
+    await until('the new record', () => messages.length);
+    assert.deepStrictEqual([messages[0].offset, String(messages[0].value)], ['2', 'new']);
+    await Promise.all([consumer.disconnect(), producer.disconnect(), admin.disconnect()]);
   },
   KIND,
 );

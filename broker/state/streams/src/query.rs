@@ -204,7 +204,7 @@ impl<'a> StreamQuery<'a> {
     }
 
     /// The point up to which retention should trim: whole batches that are older than `before` or exceed `bytes_max`.
-    /// The newest batch is always kept. `None` if there is nothing to trim.
+    /// The newest batch is kept, unless it is an old batch of a named stream. `None` if there is nothing to trim.
     pub fn trim_point(&self, before: TimestampMs, bytes_max: u64) -> Result<Option<TrimPoint>, StateError> {
         self.trim_point_of(|place| place.time < before, bytes_max, LogIndex(0))
     }
@@ -238,6 +238,7 @@ impl<'a> StreamQuery<'a> {
         }
         let gaps = self.gaps()?;
         let may_empty = Feature::EmptyTrim.is_enabled_at(self.level()?);
+        let is_named = self.group.partition().and_then(PartitionId::stream_number).is_some();
         let mut point = TrimPoint {
             expected_start: head.start,
             first_kept: head.start,
@@ -248,7 +249,8 @@ impl<'a> StreamQuery<'a> {
             // This is independent of the bytes that an earlier trim has reported as freed.
             let too_much = head.bytes.saturating_sub(point.freed_bytes) > bytes_max;
             let is_newest = place.end() == head.next;
-            let is_expired = place.entry < expired_before;
+            // Kafka's users empty a topic by lowering its retention time.
+            let is_expired = place.entry < expired_before || (is_named && is_old(place));
             let goes =
                 if is_newest { is_expired && may_empty } else { is_expired || is_old(place) || too_much };
             point.first_kept_entry = if goes && is_newest { place.entry.next() } else { place.entry };
