@@ -108,7 +108,7 @@ RELEASE = {
     "the sandbox of native workers": Feature(
         _each("functions.dotnet.{}", "memory_limit", "ends_with_node"), kept="functions.custom.memory_limit"
     ),
-    "large uploads": Feature(("stored.*.large_blob_upload",), kept="stored.*.blocks"),
+    "large uploads": Feature(("stored.*.large_blob_upload", "stored.minio.long_name"), kept="stored.*.blocks"),
     # Cases that are slow, or that need a large installation.
     "MQTT applications": Feature(("*.home_assistant*", "*.node_red*"), kept="topics.paho.zigbee2mqtt"),
     "Kafka": Feature(("kafka.connect", "kafka.route_to_apache_kafka"), kept="kafka.java.*"),

@@ -5,13 +5,14 @@ send is sent by hand: one PUT, or blocks and their list. The store is asked what
 """
 
 import base64
+import json
 import os
 import tempfile
 import urllib.parse
 import urllib.request
 import xml.etree.ElementTree
 
-from kit import WAIT_S, case, equal, main, runner
+from kit import WAIT_S, case, equal, main, runner, skip
 from kit_device import client, new_device, transfer, within
 
 # More than one part of 5 MiB, and not a multiple of it.
@@ -95,6 +96,27 @@ def blocks():
     wanted = sent["a"] + sent["b"] + sent["c"]
     assert transfer("GET", info) == wanted, "the file came back changed"
     assert in_store(device_id) == {stored: wanted}, "the store has something else"
+
+
+@everywhere("check")
+def store_check():
+    """The command tries each operation, and leaves nothing."""
+    place = runner.info()["store"]["backups"]
+    steps = json.loads(runner.fleetline(arguments=["store", "check", f"{place}-checked/here", "--json"]))
+    equal([step["ok"] for step in steps], [True] * 8, "the results")
+    equal(in_store("here"), {}, "the store")
+
+
+@case("stored.minio.long_name", "backup-s3")
+def long_name():
+    """MinIO refuses a segment of more than 255 bytes, and each of these characters takes 9 bytes in a key."""
+    if missing := runner.info()["store"].get("missing"):
+        skip(missing)
+    device, _, info, _ = begun("温" * 40 + ".csv")
+    transfer("PUT", info, b"block", {"comp": "block", "blockid": "AAAA"})
+    transfer("PUT", info, b"<BlockList><Latest>AAAA</Latest></BlockList>", {"comp": "blocklist"})
+    finish(device, info)
+    equal(transfer("GET", info), b"block", "the file")
 
 
 @everywhere("backup")
