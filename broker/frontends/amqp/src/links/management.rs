@@ -284,7 +284,8 @@ fn partition_map(w: &mut Writer<'_>, request: &Request, partition: u32, start: O
     // These are Azure's values for a partition that never had an event.
     let (number, enqueued_ms) =
         last.map_or((-1, NO_TIME), |last| (last.offset as i64, last.enqueued_ms as i64));
-    let begin = if start.0 == 0 && last.is_none() { -1 } else { start.0 as i64 };
+    // If retention has deleted hidden records, the partition can start after the end that receivers see.
+    let begin = last.map_or(-1, |last| start.0.min(last.offset + 1) as i64);
     w.map(|w| {
         w.string("name");
         w.string(&request.name);

@@ -526,6 +526,8 @@ async fn end_of(client: &mut Client, links: (u32, u32)) -> (i64, bool) {
     .await;
     let Body::Value(Value::Map(map)) = Message::parse(answer).unwrap().body else { panic!() };
     let last = map.get("last_enqueued_sequence_number").unwrap().as_i64().unwrap();
+    let begin = map.get("begin_sequence_number").unwrap().as_i64().unwrap();
+    assert!(begin <= last + 1, "the partition begins at {begin}, and its last event is {last}");
     (last, map.get("is_partition_empty") == Some(Value::Bool(true)))
 }
 
