@@ -185,7 +185,10 @@ impl Files {
             }
         }
         for old in self.numbers()?.into_iter().filter(|old| old + FILES_MAX <= number) {
-            fs::remove_file(self.path(old))?;
+            let path = self.path(old);
+            if let Err(error) = fs::remove_file(&path) {
+                tracing::warn!(path = %path.display(), %error, "an old file of the audit log can't be deleted");
+            }
         }
         Ok((file, size))
     }
@@ -238,6 +241,18 @@ mod tests {
             from = chunk.end();
         }
         assert_eq!((read, Some(&from)), (lines, ends.last()));
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_deleted_stops_neither_writes_nor_other_deletions() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("hub-00000001.jsonl")).unwrap();
+        for name in ["hub-00000002.jsonl", "hub-00000020.jsonl"] {
+            File::create(folder.path().join(name)).unwrap();
+        }
+        let mut files = Files::open(folder.path(), "hub").unwrap();
+        files.write(&line(1), false).unwrap();
+        assert_eq!(files.numbers().unwrap(), [1, 20]);
     }
 
     /// Files follow each other, and the oldest go. Half a line of a crash stands alone.
