@@ -6,6 +6,7 @@
 //! 2. A piece stays while any backup may need it: a listed one, a running one, or one whose manifest can't be read.
 //! 3. Files of other programs stay, and so do manifests that can't be read.
 //! 4. Nothing is removed before all directories have been listed.
+//! 5. A file that is locked, or that may not be deleted, doesn't keep other files from being removed.
 
 use std::collections::BTreeSet;
 
@@ -59,7 +60,7 @@ pub async fn prune_with(
     let stored = group_files(store).await?;
     let manifests = names::files(store, BACKUPS).await?;
     let announcements = names::files(store, RUNNING).await?;
-    let mut removals = Removals { store, locked: Vec::new() };
+    let mut removals = Removals { store, locked: Vec::new(), forbidden: None };
     let mut pruned = Pruned::default();
     for backup in &expired {
         pruned.backups += usize::from(removals.remove(&backup.object()).await?);
@@ -97,7 +98,7 @@ pub async fn prune_with(
         let count = removals.locked.len();
         warn(format!("the store has locked {count} files, such as {first}; they stay until a later prune"));
     }
-    Ok(pruned)
+    removals.forbidden.map_or(Ok(pruned), |error| Err(error.into()))
 }
 
 /// The files of all groups.
@@ -189,6 +190,8 @@ impl Needed {
 struct Removals<'a> {
     store: &'a Store,
     locked: Vec<Path>,
+    /// The error of the first deletion that lacked permission.
+    forbidden: Option<Error>,
 }
 
 impl Removals<'_> {
@@ -200,7 +203,97 @@ impl Removals<'_> {
                 self.locked.push(path.clone());
                 Ok(false)
             }
+            Err(error) if is_forbidden(&error) => {
+                self.forbidden.get_or_insert(error);
+                Ok(false)
+            }
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+/// Whether a store or a file system has refused a deletion for lack of permission. The rule may cover only some files.
+fn is_forbidden(error: &Error) -> bool {
+    let text = error.to_string();
+    let phrases = ["code: 403", "AccessDenied", "Permission denied", "Operation not permitted"];
+    phrases.iter().any(|phrase| text.contains(phrase))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures::stream::BoxStream;
+    use futures::{StreamExt, TryStreamExt};
+    use object_store::memory::InMemory;
+    use object_store::{
+        CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectStore, PutMultipartOptions,
+        PutOptions, PutPayload, PutResult, Result,
+    };
+
+    use super::*;
+
+    /// A store in which the files of group 1 belong to another user.
+    #[derive(Debug, Default)]
+    struct Protected(InMemory);
+
+    impl std::fmt::Display for Protected {
+        fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            formatter.write_str("Protected")
+        }
+    }
+
+    #[async_trait::async_trait]
+    impl ObjectStore for Protected {
+        fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+            let check = |path: Path| async move {
+                if path.as_ref().starts_with("groups/1/") {
+                    let source = Box::new(std::io::Error::from_raw_os_error(13));
+                    return Err(Error::Generic { store: "directory", source });
+                }
+                Ok(path)
+            };
+            self.0.delete_stream(paths.and_then(check).boxed())
+        }
+
+        async fn put_opts(&self, path: &Path, bytes: PutPayload, options: PutOptions) -> Result<PutResult> {
+            self.0.put_opts(path, bytes, options).await
+        }
+
+        async fn put_multipart_opts(
+            &self,
+            path: &Path,
+            options: PutMultipartOptions,
+        ) -> Result<Box<dyn MultipartUpload>> {
+            self.0.put_multipart_opts(path, options).await
+        }
+
+        async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+            self.0.get_opts(path, options).await
+        }
+
+        fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+            self.0.list(prefix)
+        }
+
+        async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+            self.0.list_with_delimiter(prefix).await
+        }
+
+        async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+            self.0.copy_opts(from, to, options).await
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_without_permission_is_reported_after_the_others_are_removed() {
+        let store: Store = Arc::new(Protected::default());
+        let pieces = [1, 2].map(|group| Path::from(names::piece(group, 1, 1)));
+        for piece in &pieces {
+            store.put(piece, "leftover".into()).await.unwrap();
+        }
+        let error = prune(&store, 0, u64::MAX).await.unwrap_err().to_string();
+        assert!(error.contains("Permission denied"), "{error}");
+        assert!(store.head(&pieces[0]).await.is_ok() && store.head(&pieces[1]).await.is_err());
     }
 }
