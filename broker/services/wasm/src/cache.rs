@@ -173,7 +173,11 @@ impl Cache {
         let mut files = files_with(&self.folder, EXTENSION)?;
         files.sort();
         let excess = files.len().saturating_sub(CACHE_ENTRIES_MAX);
-        files[..excess].iter().try_for_each(|(_, path)| remove(path))
+        let mut result = Ok(());
+        for (_, path) in &files[..excess] {
+            result = result.and(remove(path));
+        }
+        result
     }
 }
 
@@ -319,6 +323,17 @@ mod tests {
         assert_eq!(cache.read(&key(1000)), Some(b"new".to_vec()));
         let files = fs::read_dir(folder.path()).unwrap().count();
         assert_eq!(files, CACHE_ENTRIES_MAX + 1, "with the key");
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_removed_does_not_keep_the_others() {
+        let folder = tempfile::tempdir().unwrap();
+        let cache = Cache::open(folder.path()).unwrap();
+        let stuck = cache.path(&key(1000));
+        fs::create_dir(&stuck).unwrap();
+        File::open(&stuck).and_then(|file| file.set_modified(SystemTime::UNIX_EPOCH)).unwrap();
+        (0..CACHE_ENTRIES_MAX + 3).for_each(|number| cache.write(&key(number), b"code"));
+        assert_eq!(files_with(folder.path(), EXTENSION).unwrap().len(), CACHE_ENTRIES_MAX + 1);
     }
 
     #[test]

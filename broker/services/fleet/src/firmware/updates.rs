@@ -261,7 +261,8 @@ impl Updates {
     }
 }
 
-/// Deletes the files that nothing names, and that were last written before this time.
+/// Deletes the files that nothing names, and that were last written before this time. Continues after a file that can't be
+/// deleted, and returns its error.
 pub(super) async fn sweep(
     context: &Context,
     before_ms: u64,
@@ -270,14 +271,15 @@ pub(super) async fn sweep(
     let mut unused = storage.older_than(before_ms).await?;
     let known = in_use(&context.updates.current(), &context.rollouts.current());
     unused.retain(|sha256| !known.contains_key(sha256));
+    let mut result = Ok(());
     for sha256 in unused {
         // This node's copy of the catalog may be old.
         let (updates, rollouts) = (context.updates.read().await?, context.rollouts.read().await?);
         if !in_use(&updates, &rollouts).contains_key(&sha256) {
-            storage.delete(&sha256).await?;
+            result = result.and(storage.delete(&sha256).await);
         }
     }
-    Ok(())
+    Ok(result?)
 }
 
 /// Checks that the manifest describes the update. If the hub has keys, the manifest must exist and be signed with one.

@@ -89,7 +89,7 @@ pub(crate) fn unpack(
     limits: &Limits,
 ) -> Result<(), FunctionsError> {
     // Several callers may need the directory at once. All but the first find it complete.
-    let (_turn, unfinished) = lock(folder)?;
+    let (_turn, unfinished) = lock(folder);
     if folder.is_dir() {
         return Ok(());
     }
@@ -102,20 +102,26 @@ pub(crate) fn unpack(
 
 /// Removes an unpacked directory. Nobody finds it partly removed.
 pub(crate) fn remove(folder: &Path) -> io::Result<()> {
-    let (_turn, unfinished) = lock(folder)?;
+    let (_turn, unfinished) = lock(folder);
     fs::rename(folder, &unfinished)?;
     fs::remove_dir_all(unfinished)
 }
 
 /// Locks `folder`, and returns a free path next to it to work in. Removes the files that a crash has left there.
-fn lock(folder: &Path) -> io::Result<(MutexGuard<'static, ()>, PathBuf)> {
+fn lock(folder: &Path) -> (MutexGuard<'static, ()>, PathBuf) {
     let index = number_of(folder.as_os_str().as_encoded_bytes()) as usize % LOCKS.len();
     let turn = LOCKS[index].lock();
-    let unfinished = folder.with_file_name(format!(".unfinished-{index}"));
-    if unfinished.exists() {
-        fs::remove_dir_all(&unfinished)?;
+    let mut unfinished = folder.with_file_name(format!(".unfinished-{index}"));
+    let mut stuck = 0;
+    // Other directories share this lock, so files that can't be removed must not block them.
+    while unfinished.exists()
+        && let Err(error) = fs::remove_dir_all(&unfinished)
+    {
+        tracing::warn!(path = %unfinished.display(), %error, "files of an earlier function app can't be removed");
+        stuck += 1;
+        unfinished.set_file_name(format!(".unfinished-{index}-{stuck}"));
     }
-    Ok((turn, unfinished))
+    (turn, unfinished)
 }
 
 /// Unpacks an archive of either format, and returns the app's directory.
@@ -381,6 +387,18 @@ mod tests {
             unpacked_files_max: 20,
             ..FunctionsOptions::new("/nowhere")
         }
+    }
+
+    #[test]
+    fn leftovers_that_cannot_be_removed_block_no_other_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = root.path().join("app");
+        // A plain file can't be removed as a directory.
+        fs::write(lock(&folder).1, "").unwrap();
+        unpack(&archive(&[("host.json", EntryType::Regular, b"{}")]), &folder, &options()).unwrap();
+        assert!(folder.join("host.json").is_file());
+        remove(&folder).unwrap();
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
     /// An archive of entries with these raw names and kinds.

@@ -206,11 +206,16 @@ impl Folder {
         }
     }
 
-    /// Deletes the index files that `is_needed` rejects. It gets a file's partition and name.
+    /// Deletes the index files that `is_needed` rejects. It gets a file's partition and name. Continues after a file that
+    /// can't be deleted, and returns its error.
     pub(crate) fn retain(&self, is_needed: impl Fn(PartitionId, &str) -> bool) -> io::Result<()> {
         let mut names = self.disk.list(&self.path)?;
         names.retain(|name| partition_of(name).is_some_and(|partition| !is_needed(partition, name)));
-        names.iter().try_for_each(|name| self.disk.remove(&self.path.join(name)))
+        let mut result = Ok(());
+        for name in names {
+            result = result.and(self.disk.remove(&self.path.join(name)));
+        }
+        result
     }
 
     /// Writes a span as a file. It replaces a file with the same range.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use fleetline_env::memory::MemDisk;
+use fleetline_env::memory::{FaultKind, FaultRule, MemDisk};
 use fleetline_types::PartitionId;
 
 use crate::index::file::{FileError, Folder};
@@ -80,4 +80,16 @@ fn a_file_with_many_buckets_has_all_its_entries() {
     folder.read_entries(&header, &mut all).unwrap();
     entries.sort_unstable();
     assert_eq!(all, entries);
+}
+
+#[test]
+fn a_file_that_cannot_be_deleted_does_not_keep_the_others() {
+    let disk = MemDisk::new();
+    let folder = folder(&disk);
+    for partition in 1..=3 {
+        folder.write(PartitionId(partition), sample(), false).unwrap();
+    }
+    disk.inject(FaultRule::for_ever(FaultKind::Remove, NAME));
+    assert!(folder.retain(|_, _| false).is_err());
+    assert_eq!(folder.disk.list(&folder.path).unwrap(), [NAME]);
 }

@@ -1,14 +1,19 @@
 //! Update files: uploads, copies, limits, signatures and downloads.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fleetline_access::policy::default_policies;
 use fleetline_devices::{Condition, DeleteDevice, DeviceKey, Op, PatchTwin};
+use fleetline_hub::devices::connections::Connections;
 use fleetline_updates::manifest::{Manifest, PrivateKey};
+use object_store::local::LocalFileSystem;
 use serde_json::json;
 
 use super::kit::{BYTES_MAX, Cluster, IMAGE, connect, sha256};
+use crate::firmware::context::Context;
 use crate::firmware::updates::sweep;
+use crate::firmware::{FirmwareOptions, UpdateStorage};
 use crate::testkit::{KEY, hub_before_upgrade, until};
 
 async fn has(cluster: &Cluster, node: u64, image: &[u8]) -> bool {
@@ -182,6 +187,27 @@ async fn a_file_is_deleted_only_when_nothing_names_it() {
     assert!(has(&cluster, 1, b"xyz").await, "a new file may belong to an upload in progress");
     sweep(context, u64::MAX).await.unwrap();
     assert!(!has(&cluster, 1, b"xyz").await && has(&cluster, 1, IMAGE).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_cannot_be_deleted_does_not_stop_the_sweep() {
+    let root = std::env::temp_dir().join(format!("fleetline-update-sweep-{}", std::process::id()));
+    let folder = root.join("updates");
+    // The sweep takes each of these directories for a file, because it holds a file of the same name.
+    for name in ["0", "z"] {
+        std::fs::create_dir_all(folder.join(name)).unwrap();
+        std::fs::write(folder.join(name).join(name), "").unwrap();
+    }
+    (0..30).for_each(|number| std::fs::write(folder.join(sha256(&[number])), "").unwrap());
+    let store = Arc::new(LocalFileSystem::new_with_prefix(&root).unwrap());
+    let storage = UpdateStorage { store, is_shared: true, bytes_left: None, bytes_max: BYTES_MAX };
+    let origin = Box::new(|host: &str| host.to_owned());
+    let options = FirmwareOptions { storage, origin, connections: Connections::new(1) };
+    let cluster = Cluster::new(1);
+    let swept = sweep(&Context::new(&cluster.first().context.fleet, options), u64::MAX).await;
+    let left = std::fs::read_dir(&folder).unwrap().count();
+    std::fs::remove_dir_all(&root).unwrap();
+    assert_eq!((swept.is_err(), left), (true, 2));
 }
 
 #[tokio::test(start_paused = true)]

@@ -86,6 +86,29 @@ async fn each_record_of_the_queues_stream_starts_one_run_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_group_of_an_unreadable_app_does_not_keep_other_unused_groups() {
+    let world = World::with(&[]).await;
+    world.hub.raise_level(Feature::WorkflowStreams.level());
+    assert!(connect(&world, "*").await);
+    let partition = create_orders(&world).await;
+    order(&world, partition, "1");
+    world.hub.put("workflow-app/broken", "{");
+    pass(5).await;
+    let (leader, term) = leader_of(&*world.hub.node(1).devices(), partition).unwrap();
+    let unused = ["$workflow/broken/w/1", "$workflow/deleted/w/1"];
+    for group in unused {
+        let mut checkpoint = Checkpoint::new(&*world.hub.node(leader.0), group, partition, term);
+        checkpoint.load().await.unwrap();
+        checkpoint.save(Offset(1)).await.unwrap();
+    }
+    // A new subscription starts the deletion.
+    world.deploy(&[("w", receiver(|trigger| trigger))]).await;
+    pass(60).await;
+    let left = groups(&world, partition).await;
+    assert_eq!(unused.map(|group| left.iter().any(|name| name == group)), [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_workflow_that_moves_to_a_stream_begins_at_its_end_and_passes_a_record_that_its_trigger_fails_on() {
     let world = World::with(&[]).await;
     world.hub.raise_level(Feature::WorkflowStreams.level());

@@ -149,11 +149,18 @@ async fn delete_unused_groups(
     term: Term,
     used: &BTreeSet<String>,
 ) -> Result<(), EngineError> {
+    let mut result = Ok(());
     for group in resources.cluster.hub().group_list(partition).await? {
         let name = group.strip_prefix(GROUP_PREFIX).and_then(|name| name.rsplit_once('/'));
         let Some((workflow, _)) = name.filter(|_| !used.contains(&group)) else { continue };
-        let current =
-            resources.confirmed(workflow).await?.as_ref().map(Subscription::all_of).unwrap_or_default();
+        let current = match resources.confirmed(workflow).await {
+            Ok(deployed) => deployed.as_ref().map(Subscription::all_of).unwrap_or_default(),
+            // An app that can't be loaded must not keep the groups of other apps.
+            Err(error) => {
+                result = Err(error);
+                continue;
+            }
+        };
         if !current.iter().any(|subscription| subscription.stream == stream && subscription.group() == group)
         {
             let mut checkpoint = Checkpoint::new(&*resources.cluster, &group, partition, term);
@@ -161,7 +168,7 @@ async fn delete_unused_groups(
             checkpoint.forget(&*resources.devices).await?;
         }
     }
-    Ok(())
+    result
 }
 
 /// One subscription in one partition.
