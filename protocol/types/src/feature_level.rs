@@ -207,8 +207,6 @@ pub enum Feature {
     KafkaOffsetRetention,
     /// A hub can have more than 16 topic partitions.
     ManyTopicPartitions,
-    /// A failing sender's messages wait in the log, and a document has only its position.
-    RouteCursors,
     /// Routes have options for converting times, grouping keys for windows, and larger messages.
     RouteValues,
 }
@@ -313,7 +311,6 @@ impl Feature {
             | Feature::FiveControlVoters
             | Feature::KafkaOffsetRetention
             | Feature::ManyTopicPartitions
-            | Feature::RouteCursors
             | Feature::RouteValues => 5,
         }
     }
