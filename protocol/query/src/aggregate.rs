@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use thiserror::Error;
 
 use crate::expr::Aggregate;
-use crate::number::{self, from_float, from_integer};
+use crate::functions::text_bytes;
+use crate::number::{self, as_number, from_float, from_integer};
 use crate::statement::Column;
 use crate::{Row, Statement};
 
@@ -137,7 +138,8 @@ impl<'a> Groups<'a> {
 
 /// The aggregates of a [`Projection`](crate::Projection) over some messages. Its size doesn't depend on the messages.
 ///
-/// As in SQL, `COUNT` ignores null, and the other aggregates have no value without input. They take only numbers.
+/// As in SQL, `COUNT` ignores null, and the other aggregates have no value without input. They take numbers, also from
+/// strings such as `"21.5"`. Any other value is left out, and [noted](Row::note_unconverted).
 #[derive(Clone, Debug)]
 pub struct Totals(Box<[Partial]>);
 
@@ -145,10 +147,20 @@ impl Totals {
     pub(crate) fn of(columns: &[Column], row: &dyn Row) -> Totals {
         let partials = columns.iter().filter_map(|column| {
             let aggregate = column.aggregate?;
-            let value = column.expr.value(row);
-            let value = value
-                .filter(|value| value.is_number() || (aggregate == Aggregate::Count && !value.is_null()));
-            Some(Partial::of(aggregate, value))
+            let Some(value) = column.expr.value(row) else {
+                if column.expr.has_unconverted(row) {
+                    row.note_unconverted();
+                }
+                return Some(Partial::default());
+            };
+            if value.is_null() || aggregate == Aggregate::Count {
+                return Some(Partial::of(aggregate, Some(value).filter(|value| !value.is_null())));
+            }
+            let number = row.spend(text_bytes(Some(&value))).then(|| as_number(&value)).flatten();
+            if number.is_none() {
+                row.note_unconverted();
+            }
+            Some(Partial::of(aggregate, number.map(Cow::Owned)))
         });
         Totals(partials.collect())
     }

@@ -93,7 +93,10 @@ impl Conversion {
             Conversion::Coalesce => {
                 return arguments.iter().find_map(|part| part.value(row).filter(|value| !value.is_null()));
             }
-            Conversion::AsString => text(0)?.into_owned().into(),
+            Conversion::AsString => match text(0) {
+                Some(text) => text.into_owned().into(),
+                None => json_of(arguments.first()?, row)?.into(),
+            },
             Conversion::Round => round(value(0)?.as_ref(), if has(1) { value(1)?.as_u64()? } else { 0 })?,
             Conversion::HexToNumber => {
                 let digits = text(0)?;
@@ -126,6 +129,14 @@ impl Conversion {
         };
         Some(Cow::Owned(converted))
     }
+}
+
+/// The JSON of an array or an object.
+fn json_of(argument: &Expr, row: &dyn Row) -> Option<String> {
+    let value = argument.value(row).filter(|value| value.is_array() || value.is_object());
+    let value = value.filter(|_| row.spend(0))?;
+    let json = argument.original(row).map_or_else(|| value.to_string(), |text| text.as_str().to_owned());
+    row.spend(json.len()).then_some(json)
 }
 
 /// Rounds a half away from zero.
@@ -201,8 +212,7 @@ mod tests {
 
     #[test]
     fn values_are_converted() {
-        let row =
-            json!({ "t": 1_798_510_101, "none": null, "zone": "Mars/Olympus", "state": "ON", "n": 21.456 });
+        let row = json!({ "t": 1_798_510_101, "none": null, "zone": "Mars/Olympus", "state": "ON", "n": 21.456, "list": [1, { "a": 2 }] });
         for (text, expected) in [
             ("FROM_UNIXTIME(t)", json!("2026-12-29T02:08:21.0000000Z")),
             ("from_unixtime('1798510101500')", json!("2026-12-29T02:08:21.5000000Z")),
@@ -216,6 +226,7 @@ mod tests {
             ("TO_UTC('2026-10-25T02:30:00', 'Europe/Berlin')", json!("2026-10-25T00:30:00.0000000Z")),
             ("FORMAT_TIME(t, '%Y-%m-%d %H:%M', 'America/New_York')", json!("2026-12-28 21:08")),
             ("'temp ' || AS_STRING(ROUND(n, 1))", json!("temp 21.5")),
+            ("AS_STRING(list) || AS_STRING(list[1])", json!(r#"[1,{"a":2}]{"a":2}"#)),
             ("ROUND(-2.5)", json!(-3)),
             ("COALESCE(missing, none, 0)", json!(0)),
             ("FROM_BASE64(TO_BASE64('é?'))", json!("é?")),

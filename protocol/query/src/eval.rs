@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::compare::{compares, is_in};
 use crate::conversions::Conversion;
 use crate::expr::{Case, Expr, Step};
-use crate::functions::text_bytes;
+use crate::functions::{Function, text_bytes};
 use crate::number::calculate;
 use crate::{Comparison, Condition, JsonText, Operand, Path, Query};
 
@@ -40,6 +40,9 @@ pub trait Row {
     fn spend(&self, _bytes: usize) -> bool {
         true
     }
+
+    /// Notes that a select list or an aggregate has left out a value, because it couldn't be converted.
+    fn note_unconverted(&self) {}
 }
 
 /// Compares two values, if the row allows the work.
@@ -91,6 +94,19 @@ impl Expr {
             }
             _ => None,
         }
+    }
+
+    /// For an expression without a value: whether that is because a conversion has refused a value of the row.
+    pub(crate) fn has_unconverted(&self, row: &dyn Row) -> bool {
+        let argument = match self {
+            Expr::Convert(Conversion::Coalesce, _) => None,
+            Expr::Convert(_, arguments) | Expr::Call(Function::AsNumber, arguments) => arguments.first(),
+            _ => None,
+        };
+        argument.is_some_and(|argument| match argument.value(row) {
+            Some(value) => !value.is_null(),
+            None => argument.has_unconverted(row),
+        })
     }
 
     /// The content of a string, or the text of a number or boolean. A number of the row keeps its spelling.

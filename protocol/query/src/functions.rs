@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::Comparison;
 use crate::compare::compares;
-use crate::number::from_float;
+use crate::number::{as_number, from_float};
 
 /// A longer result of `CONCAT` is undefined.
 const CONCAT_BYTES_MAX: usize = 64 << 10;
@@ -139,12 +139,6 @@ impl Function {
 /// The length of a string, or else 0.
 pub(crate) fn text_bytes(value: Option<&Value>) -> usize {
     value.and_then(Value::as_str).map_or(0, str::len)
-}
-
-fn as_number(value: &Value) -> Option<Value> {
-    let Value::String(text) = value else { return value.is_number().then(|| value.clone()) };
-    let text = text.trim();
-    text.parse::<i64>().map(Value::from).ok().or_else(|| from_float(text.parse().ok()?))
 }
 
 fn concat<'a>(parts: impl Iterator<Item = Option<&'a str>>) -> Option<Value> {

@@ -7,7 +7,7 @@
 //! | run a query | [`Statement`], and [`Groups`] for its aggregates |
 //! | select the devices of a job or configuration | [`Filter`] |
 //! | test and reshape messages in routes | [`Expression`], [`Projection`] and [`TextTemplate`] |
-//! | aggregate messages in routes | [`Projection::parse_with_aggregates`] and [`Totals`] |
+//! | aggregate messages in routes | [`Projection::parse_with_aggregates`], [`GroupingKey`] and [`Totals`] |
 //! | find out which indexes can answer a condition | [`Requirement`] |
 //! | test documents other than twins, such as MQTT clients | [`parse_condition`], which accepts a basic subset |
 //!
@@ -76,7 +76,8 @@ pub use fields::{DEVICE_OF_MODULE, TWIN_FIELDS, Table, UPDATE_FIELDS};
 pub use filter::Filter;
 pub use json_text::JsonText;
 pub use lexer::quote;
-pub use message::{Expression, Paths, Projection, TemplatePart, TextTemplate};
+pub use message::{Expression, GroupingKey, Paths, Projection, TemplatePart, TextTemplate};
+pub use number::parse_float;
 pub use parser::{parse, parse_condition};
 pub use requirement::Requirement;
 pub use statement::Statement;

@@ -259,6 +259,8 @@ impl Projection {
                 object.extend([separator, column.name.as_str(), ":", original.as_str()]);
             } else if let Some(value) = column.expr.value(row) {
                 write!(object, "{separator}{}:{value}", column.name).ok()?;
+            } else if column.expr.has_unconverted(row) {
+                row.note_unconverted();
             }
             if object.len() >= bytes_max {
                 return None;
@@ -266,6 +268,47 @@ impl Projection {
         }
         object.push('}');
         (object.len() <= bytes_max).then_some(object)
+    }
+}
+
+/// The values that divide rows into groups, such as `$item.name, $body.unit`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct GroupingKey {
+    values: Vec<Expr>,
+    paths: Paths,
+}
+
+impl GroupingKey {
+    /// Parses a list of expressions.
+    ///
+    /// # Errors
+    /// As [`Expression::parse`].
+    pub fn parse(text: &str) -> Result<GroupingKey, InvalidQuery> {
+        let (values, paths) = parse(text, Parser::key_list)?;
+        Ok(GroupingKey { values, paths })
+    }
+
+    /// The paths that the list reads.
+    pub fn paths(&self) -> &Paths {
+        &self.paths
+    }
+
+    /// A text that is the same for the rows of one group. Returns `None` if it has more than `bytes_max` bytes.
+    ///
+    /// A missing value counts as null. A number counts with its spelling, because parsing would round a long ID.
+    pub fn of(&self, row: &dyn Row, bytes_max: usize) -> Option<String> {
+        let mut key = String::new();
+        for value in &self.values {
+            match value.original(row).filter(|original| !original.is_string()) {
+                Some(original) => write!(key, "{},", original.as_str()).ok()?,
+                None => write!(key, "{},", value.value(row).unwrap_or_default()).ok()?,
+            }
+            if key.len() > bytes_max {
+                row.spend(key.len());
+                return None;
+            }
+        }
+        Some(key)
     }
 }
 
@@ -415,7 +458,7 @@ mod tests {
         let mut totals = projection.totals(&first);
         let object = |totals: &Totals| projection.project_totals(&first, totals, 1000).unwrap();
         assert_eq!(object(&totals), r#"{"count":"a","n":1,"given":0}"#);
-        for value in [json!(2), json!("much"), json!(-0.5), json!(3)] {
+        for value in [json!(2), json!("much"), json!(" -0.5"), json!("3")] {
             projection.merge(&mut totals, projection.totals(&json!({ "v": value })));
         }
         assert_eq!(

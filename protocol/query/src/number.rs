@@ -20,6 +20,17 @@ pub(crate) fn integer(number: &Number) -> Option<i128> {
     number.as_i64().map(i128::from).or(number.as_u64().map(i128::from))
 }
 
+/// The finite number in a text such as `21.5`. Expressions, aggregates and the columns of files all read texts this way.
+pub fn parse_float(text: &str) -> Option<f64> {
+    text.trim().parse().ok().filter(|number: &f64| number.is_finite())
+}
+
+/// A number, or the number in a string.
+pub(crate) fn as_number(value: &Value) -> Option<Value> {
+    let Value::String(text) = value else { return value.is_number().then(|| value.clone()) };
+    text.trim().parse::<i64>().map(Value::from).ok().or_else(|| from_float(parse_float(text)?))
+}
+
 /// Integers compare exactly. Beside a fraction, both numbers are rounded to 53 bits, which every integer of a twin fits.
 pub(crate) fn order(left: &Number, right: &Number) -> Option<Ordering> {
     match (integer(left), integer(right)) {

@@ -15,7 +15,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::budget::{Budget, Exceeded, TEXT, VALUE, Weights};
-use crate::decode::{DecodeError, cbor, check_values, gunzip};
+use crate::decode::{Bounds, DecodeError, cbor, gunzip};
 use crate::setting::Decode;
 use crate::{Birth, Message, sparkplug};
 
@@ -61,7 +61,7 @@ impl Decoded {
             }
         });
         let text = json.slice_ref(utf8(&json));
-        check_values(&text)?;
+        Bounds::of(format).check_values(&text)?;
         let decoded = Decoded::of_text(text, budget)?;
         let value: Value = serde_json::from_slice(&decoded.text)?;
         Ok(Decoded { value: OnceCell::from(value), ..decoded })

@@ -1,6 +1,6 @@
 //! Converts a body in CBOR, gzip or Sparkplug B to JSON text, for a route with `decode`.
 //!
-//! Invariant: no decoder reads or writes much more than [`BYTES_MAX`], or allocates for a length that a body only claims.
+//! Invariant: no decoder reads or writes much more than its [`Bounds`] allow, or allocates for a length that a body only claims.
 //!
 //! Not here: parsing that JSON (`body`), and the payloads of Sparkplug (`sparkplug`).
 
@@ -12,28 +12,51 @@ use fleetline_gzip::{InflateError, Limits};
 use serde::Serialize;
 
 use crate::budget::{Exceeded, Weights};
+use crate::setting::Decode;
 
-/// The size of a body, before and after decoding.
+/// The size of a body, before and after decoding. Only the JSON of a Sparkplug payload can be larger.
 pub const BYTES_MAX: usize = 2 << 20;
 /// The nesting of CBOR values and of Sparkplug templates.
 pub(crate) const DEPTH_MAX: usize = 64;
 pub(crate) const INFLATE_LIMITS: Limits = Limits { bytes: BYTES_MAX, blocks: 10_000 };
-/// The values of a decoded body. A parsed value takes up to 300 bytes however short its text is, so a body takes up to 30 MB.
-const VALUES_MAX: usize = 100_000;
 /// An object counts as this many values, because it reserves room for several members.
 const OBJECT_VALUES: usize = 5;
+
+/// The limits of the JSON that a decoder makes.
+#[derive(Clone, Copy)]
+pub(crate) struct Bounds {
+    bytes: usize,
+    /// A parsed value takes up to 300 bytes however short its text is.
+    values: usize,
+}
+
+impl Bounds {
+    pub(crate) fn of(format: Decode) -> Bounds {
+        match format {
+            Decode::Cbor | Decode::Gzip => Bounds { bytes: BYTES_MAX, values: 100_000 },
+            // This is enough for 25,000 metrics with long names and a few properties.
+            Decode::Sparkplug => Bounds { bytes: 4 * BYTES_MAX, values: 500_000 },
+        }
+    }
+
+    /// Counts the values of a JSON text before it is parsed.
+    pub(crate) fn check_values(self, json: &[u8]) -> Result<(), DecodeError> {
+        let values = 1 + Weights { comma: 1, colon: 0, array: 1, object: OBJECT_VALUES }.sum(json);
+        if values > self.values { Err(DecodeError::TooManyValues(self.values)) } else { Ok(()) }
+    }
+}
 
 /// Why a body can't be decoded. Each text completes a sentence about the body.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
     #[error("it is not valid {format}: {reason}")]
     Invalid { format: &'static str, reason: String },
-    #[error("it has more than {BYTES_MAX} bytes before or after decoding")]
-    TooLarge,
+    #[error("it has more than {0} bytes before or after decoding")]
+    TooLarge(usize),
     #[error("it is nested deeper than {DEPTH_MAX} levels")]
     TooDeep,
-    #[error("it has more than {VALUES_MAX} values, where an object counts as {OBJECT_VALUES}")]
-    TooManyValues,
+    #[error("it has more than {0} values, where an object counts as {OBJECT_VALUES}")]
+    TooManyValues(usize),
     #[error(transparent)]
     Inflate(#[from] InflateError),
     #[error(transparent)]
@@ -53,13 +76,7 @@ impl DecodeError {
 }
 
 pub(crate) fn check_size(bytes: &[u8]) -> Result<(), DecodeError> {
-    if bytes.len() > BYTES_MAX { Err(DecodeError::TooLarge) } else { Ok(()) }
-}
-
-/// Counts the values of a JSON text before it is parsed.
-pub(crate) fn check_values(json: &[u8]) -> Result<(), DecodeError> {
-    let values = 1 + Weights { comma: 1, colon: 0, array: 1, object: OBJECT_VALUES }.sum(json);
-    if values > VALUES_MAX { Err(DecodeError::TooManyValues) } else { Ok(()) }
+    if bytes.len() > BYTES_MAX { Err(DecodeError::TooLarge(BYTES_MAX)) } else { Ok(()) }
 }
 
 pub(crate) fn gunzip(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
@@ -68,23 +85,33 @@ pub(crate) fn gunzip(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
 }
 
 /// JSON text that can't grow beyond the limit.
-#[derive(Default)]
-pub(crate) struct JsonWriter(Vec<u8>);
+pub(crate) struct JsonWriter {
+    text: Vec<u8>,
+    bytes_max: usize,
+}
 
 impl JsonWriter {
+    pub(crate) fn new(format: Decode) -> JsonWriter {
+        JsonWriter { text: Vec::new(), bytes_max: Bounds::of(format).bytes }
+    }
+
     pub(crate) fn finish(self) -> Vec<u8> {
-        self.0
+        self.text
+    }
+
+    fn check_size(&self) -> Result<(), DecodeError> {
+        if self.text.len() > self.bytes_max { Err(DecodeError::TooLarge(self.bytes_max)) } else { Ok(()) }
     }
 
     /// Appends text that is JSON already.
     pub(crate) fn raw(&mut self, text: &str) -> Result<(), DecodeError> {
-        self.0.extend_from_slice(text.as_bytes());
-        check_size(&self.0)
+        self.text.extend_from_slice(text.as_bytes());
+        self.check_size()
     }
 
     /// Appends a comma, unless an array or an object has just begun.
     pub(crate) fn separate(&mut self) -> Result<(), DecodeError> {
-        if matches!(self.0.last(), Some(b'[' | b'{')) { Ok(()) } else { self.raw(",") }
+        if matches!(self.text.last(), Some(b'[' | b'{')) { Ok(()) } else { self.raw(",") }
     }
 
     /// Begins a member of an object.
@@ -100,8 +127,8 @@ impl JsonWriter {
     }
 
     pub(crate) fn value(&mut self, value: impl Serialize) -> Result<(), DecodeError> {
-        serde_json::to_writer(&mut self.0, &value).map_err(|error| DecodeError::invalid("JSON", error))?;
-        check_size(&self.0)
+        serde_json::to_writer(&mut self.text, &value).map_err(|error| DecodeError::invalid("JSON", error))?;
+        self.check_size()
     }
 
     pub(crate) fn base64(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {

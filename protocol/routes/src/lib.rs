@@ -45,7 +45,7 @@ mod window;
 
 pub use budget::Threads;
 pub use decode::BYTES_MAX as DECODED_BYTES_MAX;
-pub use fleetline_query::JsonText;
+pub use fleetline_query::{JsonText, parse_float};
 pub use fleetline_settings::definitions::routing as setting;
 pub use message::{Message, Origin};
 pub use output::{Output, Scope};

@@ -22,6 +22,8 @@ use crate::{Message, Origin, body};
 const PADDING_FACTOR: usize = 8;
 /// A body up to this size is stored with each item of its message, even if nothing reads it.
 const REPEATED_BYTES_MAX: usize = 4 << 10;
+/// EMQX's name for the body. In a template, `payload.a` is `$body.a`, unless the route selects a value of this name.
+pub(crate) const PAYLOAD: &str = "payload";
 
 /// The output that a route sends to an endpoint. Its serde form is the stored form of a parked message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,6 +43,8 @@ pub struct Output {
     pub scope: Scope,
     /// The JSON object that replaces the body, if the route has `select`.
     pub selected: Option<Bytes>,
+    /// The names in that `select`, also those without a value. In a template, no property of the sender stands in for them.
+    pub declared: Arc<[String]>,
     /// The decoder of its route, whose result is `$body` in templates.
     pub decode: Option<Decode>,
     /// That result, which the outputs of a message share. It isn't stored, so a template decodes a stored output again.
@@ -79,6 +83,7 @@ impl Output {
             route: Arc::default(),
             scope: Scope::Route,
             selected: None,
+            declared: Arc::default(),
             decode: None,
             decoded: None,
             parse_bytes_max: usize::MAX,
@@ -100,6 +105,17 @@ impl Output {
         // No selected field stands for such a body, as `is_whole_body` shows.
         let is_large = body.len() > REPEATED_BYTES_MAX.max(PADDING_FACTOR * self.body().len());
         if is_item && is_large && !self.needs_body { Bytes::new() } else { body.clone() }
+    }
+
+    /// The declared names in the stored form. Only those matter for which a property or the body could stand in.
+    pub(crate) fn stored_names(&self) -> Vec<String> {
+        let has_property = |name: &&String| {
+            let is_alike = |property: &[u8]| {
+                property.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name.as_bytes()))
+            };
+            self.message.record.property_slices().any(|(property, _)| is_alike(property))
+        };
+        self.declared.iter().filter(|name| *name == PAYLOAD || has_property(name)).cloned().collect()
     }
 
     /// The body, if it is JSON in UTF-8 and the message declares no other content type. It can contain line breaks.

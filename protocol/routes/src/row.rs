@@ -34,6 +34,7 @@ pub(crate) struct MessageRow<'a> {
     /// Whether the current route has read its decoded body.
     has_decoded: Cell<bool>,
     has_error: Cell<bool>,
+    has_unconverted: Cell<bool>,
     has_read_twin: Cell<bool>,
     pub(crate) budget: &'a Budget,
 }
@@ -58,6 +59,7 @@ impl<'a> MessageRow<'a> {
             known_text: None,
             has_decoded: Cell::new(false),
             has_error: Cell::new(false),
+            has_unconverted: Cell::new(false),
             has_read_twin: Cell::new(false),
         }
     }
@@ -125,6 +127,11 @@ impl<'a> MessageRow<'a> {
     /// Whether there was an error since the last call.
     pub(crate) fn take_error(&self) -> bool {
         self.has_error.take()
+    }
+
+    /// Like [`MessageRow::take_error`], for the route's counter. A value that couldn't be converted counts too.
+    pub(crate) fn take_counted_error(&self) -> bool {
+        self.has_unconverted.take() | self.take_error()
     }
 
     /// The parsed body, or why it has no fields.
@@ -208,6 +215,10 @@ impl Row for MessageRow<'_> {
 
     fn has_hyphenated_names(&self) -> bool {
         self.is_strict()
+    }
+
+    fn note_unconverted(&self) {
+        self.has_unconverted.set(true);
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {
@@ -306,6 +317,10 @@ impl Row for ItemRow<'_> {
 
     fn has_hyphenated_names(&self) -> bool {
         self.message.has_hyphenated_names()
+    }
+
+    fn note_unconverted(&self) {
+        self.message.note_unconverted();
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {

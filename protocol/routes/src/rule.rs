@@ -1,5 +1,6 @@
 //! One parsed route: whether it reads a message, whether the message matches, and what the route selects.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -9,21 +10,26 @@ use fleetline_topics::matching;
 use fleetline_types::partition_of_key;
 
 use crate::body::BodyError;
+use crate::budget::Budget;
 use crate::row::{ItemRow, MessageRow};
 use crate::setting::{DataRules, Decode, InvalidField, ParsedRoute, Route, Routing, Source};
 use crate::{Message, Origin};
 
 /// The most outputs that a route makes from one message.
-const OUTPUTS_MAX: usize = 1000;
+const OUTPUTS_MAX: usize = 25_000;
+/// The most bytes of one selected object.
+const OBJECT_BYTES_MAX: usize = 1 << 20;
 /// The most bytes that a route selects from one message.
-const SELECTED_BYTES_MAX: usize = 1 << 20;
+const SELECTED_BYTES_MAX: usize = 8 << 20;
+/// The most bytes of the values of `groupBy`.
+const KEY_BYTES_MAX: usize = 1024;
 /// A condition has few names for its length, so this many properties add one unit of work for each of its bytes.
 const PROPERTIES_PER_BYTE: usize = 8;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Rule {
     pub(crate) name: Arc<str>,
-    /// A hash of the name and of `each`, for [`Output::fingerprint`](crate::Output::fingerprint).
+    /// A hash of the name, `each` and `groupBy`, for [`Output::fingerprint`](crate::Output::fingerprint).
     pub(crate) identity: u32,
     pub(crate) source: Source,
     filter: String,
@@ -33,6 +39,8 @@ pub(crate) struct Rule {
     /// Those of the endpoint for which the route is evaluated.
     data_rules: DataRules,
     parsed: ParsedRoute,
+    /// The names in `select`.
+    pub(crate) declared: Arc<[String]>,
     pub(crate) reads_twin: bool,
     /// Whether the condition is evaluated for each element instead of once.
     filters_items: bool,
@@ -49,6 +57,15 @@ pub(crate) enum Outcome {
     Selected(Vec<(Option<u32>, Bytes)>),
     /// The message matches, but its body can't be read, or its outputs exceed a limit.
     Defect(String),
+}
+
+/// What one message adds to one group of a window.
+pub(crate) struct Share {
+    /// The values of `groupBy`. It is empty without that field.
+    pub(crate) key: String,
+    /// The number of the group's first item in `each`.
+    pub(crate) item: Option<u32>,
+    pub(crate) totals: Totals,
 }
 
 /// A hash that is the same in every release, and is never 0.
@@ -84,20 +101,25 @@ impl Rule {
         let item_roots: &[&str] = if has_wildcards { &["$item", "$key", "$parent"] } else { &["$item"] };
         let reads_item = |found: &Expression| item_roots.iter().any(|root| found.paths().has_root(root));
         let filters_items = parsed.condition.as_ref().is_some_and(reads_item);
+        let Route { name, each, group_by, select, decode, .. } = route;
+        let identity = if group_by.is_empty() {
+            format!("{name}\0{each}")
+        } else {
+            format!("{name}\0{each}\0{group_by}")
+        };
         Ok(Rule {
             name: route.name.as_str().into(),
-            identity: stable_hash(format!("{}\0{}", route.name, route.each).as_bytes()),
+            identity: stable_hash(identity.as_bytes()),
             source: route.source,
             filter: route.filter.clone(),
             stream: route.stream.to_ascii_lowercase().into(),
             decode: route.decode,
             data_rules,
+            declared: parsed.select.iter().flat_map(Projection::names).collect(),
             parsed,
             reads_twin,
             filters_items,
-            series: route
-                .window_ms()
-                .map(|_| format!("{}\0{:?}\0{}", route.name, route.decode, route.select).into()),
+            series: route.window_ms().map(|_| format!("{identity}\0{decode:?}\0{select}").into()),
         })
     }
 
@@ -111,10 +133,6 @@ impl Rule {
 
     pub(crate) fn twin_paths(&self) -> Vec<Vec<String>> {
         twin_paths_of(&self.parsed)
-    }
-
-    pub(crate) fn selected_names(&self) -> impl Iterator<Item = String> {
-        self.parsed.select.iter().flat_map(Projection::names)
     }
 
     /// Whether the route reads a message whose [`Message::source`] is `source`.
@@ -154,20 +172,99 @@ impl Rule {
         Outcome::Defect(format!("the route {} decodes the body, but {error}", self.name))
     }
 
-    /// Whether a message that the route reads counts in its window. A body that can't be read has no values.
-    pub(crate) fn aggregates(&self, row: &MessageRow<'_>) -> bool {
-        self.begin(row);
-        self.holds(row)
+    /// Whether a sender can have several groups in a window.
+    pub(crate) fn has_grouping_key(&self) -> bool {
+        self.parsed.group_by.is_some()
+    }
+
+    /// What a message that the route reads adds to its window, in the order of the items. A body that can't be read has no values.
+    pub(crate) fn shares(&self, message: &MessageRow<'_>) -> Vec<Share> {
+        self.begin(message);
+        let mut shares: Vec<Share> = Vec::new();
+        let Some(select) = self.select().filter(|_| self.filters_items || self.holds(message)) else {
+            return shares;
+        };
+        let key_of = |row: &dyn Row| {
+            let key =
+                self.parsed.group_by.as_ref().map_or(Some(String::new()), |key| key.of(row, KEY_BYTES_MAX));
+            if key.is_none() {
+                message.set_error();
+            }
+            key
+        };
+        let Some(each) = &self.parsed.each else {
+            shares.extend(key_of(message).map(|key| Share {
+                key,
+                item: None,
+                totals: select.totals(message),
+            }));
+            return shares;
+        };
+        let mut places: BTreeMap<String, usize> = BTreeMap::new();
+        let is_found = self.for_matching_items(each, message, |item, row| {
+            let Some(key) = key_of(row) else { return ControlFlow::Continue(()) };
+            let totals = select.totals(row);
+            if let Some(place) = places.get(&key) {
+                select.merge(&mut shares[*place].totals, totals);
+            } else if shares.len() < OUTPUTS_MAX
+                && message.budget.take(2 * key.len() + totals.bytes()).is_ok()
+            {
+                places.insert(key.clone(), shares.len());
+                shares.push(Share { key, item: Some(item), totals });
+            } else {
+                message.set_error();
+            }
+            ControlFlow::Continue(())
+        });
+        if !is_found {
+            message.set_error();
+        }
+        shares
     }
 
     pub(crate) fn select(&self) -> Option<&Projection> {
         self.parsed.select.as_ref()
     }
 
-    /// The object that a route with a window selects, or why there is none.
-    pub(crate) fn project_totals(&self, row: &dyn Row, totals: &Totals) -> Result<Bytes, String> {
-        let object = self.select().and_then(|select| select.project_totals(row, totals, SELECTED_BYTES_MAX));
-        object.map(Bytes::from).ok_or_else(|| self.too_large())
+    /// The objects for the groups that begin in a message. Each group has its first item and its totals, in the order of the
+    /// items. `row` is `message` with the names of the window.
+    pub(crate) fn select_totals<'t>(
+        &self,
+        message: &MessageRow<'_>,
+        row: &dyn Row,
+        groups: impl Iterator<Item = (Option<u32>, &'t Totals)>,
+    ) -> Outcome {
+        self.begin(message);
+        let (mut groups, mut objects, mut room) = (groups.peekable(), Vec::new(), SELECTED_BYTES_MAX);
+        let mut is_too_large = false;
+        let mut visit = |item: Option<u32>, row: &dyn Row| {
+            let Some((_, totals)) = groups.next_if(|(first, _)| *first == item) else {
+                return ControlFlow::Continue(());
+            };
+            let bytes_max = room.min(OBJECT_BYTES_MAX);
+            let Some(object) = self.select().and_then(|select| select.project_totals(row, totals, bytes_max))
+            else {
+                is_too_large = true;
+                return ControlFlow::Break(());
+            };
+            room -= object.len();
+            objects.push((item, Bytes::from(object)));
+            ControlFlow::Continue(())
+        };
+        match &self.parsed.each {
+            Some(each) => _ = for_items(each, row, message.budget, |item, row| visit(Some(item), row)),
+            None => _ = visit(None, row),
+        }
+        if is_too_large {
+            Outcome::Defect(self.too_large())
+        } else if groups.peek().is_some() || objects.is_empty() {
+            Outcome::Defect(format!(
+                "the route {} can't read the first message of its window again",
+                self.name
+            ))
+        } else {
+            Outcome::Selected(objects)
+        }
     }
 
     fn outcome(&self, row: &MessageRow<'_>) -> Outcome {
@@ -176,7 +273,7 @@ impl Rule {
         }
         let Some(select) = &self.parsed.select else { return Outcome::Unchanged };
         let Some(each) = &self.parsed.each else {
-            let selected = self.project(select, row, row, SELECTED_BYTES_MAX);
+            let selected = self.project(select, row, row, OBJECT_BYTES_MAX);
             return selected.map_or_else(Outcome::Defect, |object| Outcome::Selected(vec![(None, object)]));
         };
         if let Some(outcome) = self.select_items(select, each, row) {
@@ -204,6 +301,22 @@ impl Rule {
         condition.text().len() * (1 + message.record.property_slices().count() / PROPERTIES_PER_BYTE)
     }
 
+    /// Like [`for_items`], for the items that fulfill the condition. It ends early if the budget is spent.
+    fn for_matching_items(
+        &self,
+        each: &Expression,
+        message: &MessageRow<'_>,
+        mut visit: impl FnMut(u32, &dyn Row) -> ControlFlow<()>,
+    ) -> bool {
+        let item_work = self.item_work(message.message);
+        for_items(each, message, message.budget, |item, row| {
+            if !message.budget.spend(item_work) {
+                return ControlFlow::Break(());
+            }
+            if self.filters_items && !self.holds(row) { ControlFlow::Continue(()) } else { visit(item, row) }
+        })
+    }
+
     /// `None` if the message doesn't have what `each` names.
     fn select_items(
         &self,
@@ -211,21 +324,10 @@ impl Rule {
         each: &Expression,
         message: &MessageRow<'_>,
     ) -> Option<Outcome> {
-        let (mut objects, mut defect) = (Vec::new(), None);
-        let (mut room, mut visited) = (SELECTED_BYTES_MAX, 0_u32);
-        let (budget, item_work) = (message.budget, self.item_work(message.message));
-        let is_found = each.for_each(message, |item| {
-            if !budget.spend(item_work) {
-                defect = budget.check().err();
-                return ControlFlow::Break(());
-            }
-            let row = ItemRow { message, budget, item, has_wildcards: each.has_wildcards() };
-            visited += 1;
-            if self.filters_items && !self.holds(&row) {
-                return ControlFlow::Continue(());
-            }
+        let (mut objects, mut defect, mut room) = (Vec::new(), None, SELECTED_BYTES_MAX);
+        let is_found = self.for_matching_items(each, message, |item, row| {
             let selected = if objects.len() < OUTPUTS_MAX {
-                self.project(select, message, &row, room)
+                self.project(select, message, row, room.min(OBJECT_BYTES_MAX))
             } else {
                 Err(format!(
                     "the route {} makes more than {OUTPUTS_MAX} outputs from this message",
@@ -235,7 +337,7 @@ impl Rule {
             match selected {
                 Ok(object) => {
                     room -= object.len();
-                    objects.push((Some(visited - 1), object));
+                    objects.push((Some(item), object));
                     ControlFlow::Continue(())
                 }
                 Err(reason) => {
@@ -244,7 +346,7 @@ impl Rule {
                 }
             }
         });
-        is_found.then_some(match defect {
+        is_found.then_some(match defect.or_else(|| message.budget.check().err()) {
             Some(reason) => Outcome::Defect(reason),
             None if objects.is_empty() => Outcome::NoMatch,
             None => Outcome::Selected(objects),
@@ -275,10 +377,28 @@ impl Rule {
     }
 
     fn too_large(&self) -> String {
-        format!("the route {} selects more than {SELECTED_BYTES_MAX} bytes from this message", self.name)
+        format!(
+            "the route {} selects more than {OBJECT_BYTES_MAX} bytes for one output, or more than {SELECTED_BYTES_MAX} bytes \
+             from this message",
+            self.name
+        )
     }
 
     fn unreadable(&self, error: &BodyError) -> String {
         format!("the route {} selects from the body, but {error}", self.name)
     }
+}
+
+/// Visits the items that `each` names, with their numbers. Returns `false` if the message doesn't have what `each` names.
+fn for_items(
+    each: &Expression,
+    message: &dyn Row,
+    budget: &Budget,
+    mut visit: impl FnMut(u32, &dyn Row) -> ControlFlow<()>,
+) -> bool {
+    let mut visited = 0;
+    each.for_each(message, |item| {
+        visited += 1;
+        visit(visited - 1, &ItemRow { message, budget, item, has_wildcards: each.has_wildcards() })
+    })
 }

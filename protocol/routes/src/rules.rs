@@ -1,13 +1,16 @@
 //! [`Rules`], the routes and enrichments of one endpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fleetline_query::Paths;
 use serde_json::Value;
 
 use crate::budget::within;
 use crate::message::into_text;
+use crate::output::PAYLOAD;
 use crate::row::MessageRow;
 use crate::rule::{Outcome, Rule, data_rules_of, stable_hash, twin_paths_of};
 use crate::setting::{
@@ -22,8 +25,10 @@ pub const FALLBACK_ROUTE: &str = "$fallback";
 /// The size of a device message with its enrichments, as in Azure IoT Hub.
 const ENRICHED_BYTES_MAX: usize = 256 << 10;
 /// The memory for the outputs that all routes of an endpoint make from one message. The first output isn't counted, so a
-/// large MQTT message can pass.
-const OUTPUT_BYTES_MAX: usize = 8 << 20;
+/// large MQTT message can pass. It is half of the memory for a parsed body, within these bounds.
+const OUTPUT_BYTES: RangeInclusive<usize> = (8 << 20)..=(24 << 20);
+/// Templates may read a body of the size of a device message for this many items, before that counts as work.
+const FREE_READS: usize = 1000;
 
 /// A route, enrichment or template can't be parsed. The text names it and the position of the mistake.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +57,8 @@ impl Default for Inputs<'_> {
 pub struct RouteCount {
     /// Messages that matched.
     pub matched: u64,
-    /// Messages whose body wasn't JSON or couldn't be decoded although the route reads it, or that had no array for `each`.
+    /// Messages whose body wasn't JSON or couldn't be decoded although the route reads it, that had no array for `each`, or
+    /// of which `select` has left out a value that couldn't be converted.
     pub errors: u64,
 }
 
@@ -162,20 +168,17 @@ impl Rules {
         self.routes.iter().filter(move |rule| source.is_some_and(|source| rule.reads(source, message)))
     }
 
-    /// Appends the outputs of a message, given each route with its selected object or its defect.
+    /// Appends the outputs of a message, given each route with its outcome.
     pub(crate) fn append<'r>(
         &self,
         row: &MessageRow<'_>,
-        selected: impl Iterator<Item = (&'r Rule, Result<Bytes, String>)>,
+        outcomes: impl Iterator<Item = (&'r Rule, Outcome)>,
         outputs: &mut Vec<Output>,
     ) {
         let mut sink = Sink::new(self, row, outputs);
-        for (rule, object) in selected {
-            sink.add_to_fingerprint(rule.identity, 0);
-            match object {
-                Ok(object) => sink.push(rule, Scope::Route, Some(object), None),
-                Err(reason) => sink.push(rule, Scope::Route, None, Some(reason)),
-            }
+        for (rule, outcome) in outcomes {
+            sink.spend_on_templates(&outcome);
+            sink.add(rule, outcome);
         }
         sink.finish();
     }
@@ -199,7 +202,8 @@ impl Rules {
     /// The names that the routes select, each once, in the order of the routes.
     pub fn selected_names(&self) -> Vec<String> {
         let mut known = BTreeSet::new();
-        self.routes.iter().flat_map(Rule::selected_names).filter(|name| known.insert(name.clone())).collect()
+        let names = self.routes.iter().flat_map(|rule| rule.declared.iter());
+        names.filter(|name| known.insert(*name)).cloned().collect()
     }
 
     /// Whether [`Rules::evaluate`] can read the twin of the message's sender.
@@ -285,7 +289,7 @@ impl Rules {
             && !others.iter().any(|other| other.matches(row))
         {
             // The endpoints of the other routes count their errors.
-            row.take_error();
+            row.take_counted_error();
             sink.apply(rule, counter);
         }
         sink.finish();
@@ -329,11 +333,13 @@ pub fn twin_paths(routing: &Routing) -> Vec<Vec<String>> {
 
 /// How often the templates of an endpoint read `$body` for one output.
 fn body_reads(kind: &EndpointKind) -> usize {
-    let in_text =
-        |text: &str| parse_template(text).map_or(0, |template| template.paths().below("$body").len());
+    let in_paths = |paths: &Paths| {
+        paths.below("$body").len() + paths.below(PAYLOAD).iter().filter(|names| !names.is_empty()).count()
+    };
+    let in_text = |text: &str| parse_template(text).map_or(0, |template| in_paths(template.paths()));
     let in_piece = |piece: Piece| match piece {
         Piece::Text(_) => 0,
-        Piece::Value(expression, _) => expression.paths().below("$body").len(),
+        Piece::Value(expression, _) => in_paths(expression.paths()),
     };
     match kind {
         EndpointKind::Topic(setting) => in_text(&setting.topic),
@@ -366,7 +372,7 @@ struct Sink<'a> {
     has_unchanged: bool,
     /// How many routes have been applied.
     applied: usize,
-    /// The memory that counts towards [`OUTPUT_BYTES_MAX`].
+    /// The memory that counts towards [`OUTPUT_BYTES`].
     bytes: usize,
     /// The fingerprint of the outputs so far.
     fingerprint: u32,
@@ -384,13 +390,8 @@ impl<'a> Sink<'a> {
             return;
         }
         let outcome = rule.apply(self.row);
-        let is_error = self.row.take_error();
-        if let Outcome::Selected(objects) = &outcome {
-            // Templates read the body again for each further item. The size of a device message is always allowed.
-            let length = self.row.decoded_text().unwrap_or(&self.row.message.record.body).len();
-            let excess = length.saturating_sub(ENRICHED_BYTES_MAX);
-            budget.spend(((objects.len() - 1) * self.rules.template_reads).saturating_mul(excess));
-        }
+        let is_error = self.row.take_counted_error();
+        self.spend_on_templates(&outcome);
         if budget.must_repeat() {
             return;
         }
@@ -399,6 +400,19 @@ impl<'a> Sink<'a> {
             counter.counted = self.applied;
             counter.counts.add(&rule.name, !matches!(outcome, Outcome::NoMatch), is_error);
         }
+        self.add(rule, outcome);
+    }
+
+    /// Templates read the body again for each further item.
+    fn spend_on_templates(&self, outcome: &Outcome) {
+        let Outcome::Selected(objects) = outcome else { return };
+        let length = self.row.decoded_text().unwrap_or(&self.row.message.record.body).len();
+        let items = objects.len() - 1;
+        let excess = items.saturating_mul(length).saturating_sub(items.min(FREE_READS) * ENRICHED_BYTES_MAX);
+        self.row.budget.spend(excess.saturating_mul(self.rules.template_reads));
+    }
+
+    fn add(&mut self, rule: &Rule, outcome: Outcome) {
         match outcome {
             Outcome::Unchanged if !self.has_unchanged => {
                 self.has_unchanged = true;
@@ -414,7 +428,8 @@ impl<'a> Sink<'a> {
                 }
             }
             Outcome::Defect(reason) => {
-                self.add_to_fingerprint(rule.identity, u32::MAX);
+                // The ID of a window's result doesn't depend on whether it has a defect.
+                self.add_to_fingerprint(rule.identity, if rule.series.is_some() { 0 } else { u32::MAX });
                 self.push(rule, Scope::Route, None, Some(reason));
             }
         }
@@ -444,8 +459,12 @@ impl<'a> Sink<'a> {
         }
     }
 
+    fn bytes_max(&self) -> usize {
+        (self.row.budget.bytes_max / 2).clamp(*OUTPUT_BYTES.start(), *OUTPUT_BYTES.end())
+    }
+
     fn is_full(&self) -> bool {
-        self.bytes > OUTPUT_BYTES_MAX
+        self.bytes > self.bytes_max()
     }
 
     /// Adds an output. Beyond the limit, one output with a defect replaces all outputs of the message.
@@ -461,6 +480,7 @@ impl<'a> Sink<'a> {
             route: rule.name.clone(),
             scope,
             selected,
+            declared: rule.declared.clone(),
             decode: rule.decode,
             decoded: self.row.decoded_text().cloned(),
             parse_bytes_max: self.row.budget.bytes_max,
@@ -483,7 +503,7 @@ impl<'a> Sink<'a> {
         if self.is_full() {
             self.outputs.truncate(self.first);
             let reason =
-                format!("the routes make more than {OUTPUT_BYTES_MAX} bytes of outputs from this message");
+                format!("the routes make more than {} bytes of outputs from this message", self.bytes_max());
             output =
                 Output { index: 0, scope: Scope::Message, selected: None, defect: Some(reason), ..output };
         }

@@ -18,6 +18,7 @@ use fleetline_topics::sparkplug::{is_birth, is_state};
 use self::wire::{Datum, Metric, Payload, Template, parse};
 use crate::budget::{Budget, within};
 use crate::decode::{self, BYTES_MAX, DEPTH_MAX, DecodeError, INFLATE_LIMITS, JsonWriter};
+use crate::setting::Decode;
 
 /// The `uuid` of a payload whose `body` is another payload, compressed with gzip or zlib.
 const COMPRESSED: &str = "SPBV1.0_COMPRESSED";
@@ -59,10 +60,9 @@ impl Birth {
         let mut metrics = Vec::new();
         let mut bytes = 0;
         let mut add = |metric: Metric| {
-            // The same limit holds for the decoded message, where each metric takes more.
             bytes += metric.name.len() + size_of::<(String, Option<u64>, u32)>();
             metrics.push((metric.name, metric.alias, metric.datatype));
-            if bytes > BYTES_MAX { Err(DecodeError::TooLarge) } else { Ok(()) }
+            if bytes > BYTES_MAX { Err(DecodeError::TooLarge(BYTES_MAX)) } else { Ok(()) }
         };
         flatten(unpack(payload, budget)?.metrics, "", 0, None, &mut add)?;
         Ok(Birth::new(metrics))
@@ -115,7 +115,7 @@ pub(crate) fn to_json(
         return Ok(body.to_vec());
     }
     let payload = unpack(body, budget)?;
-    let mut json = JsonWriter::default();
+    let mut json = JsonWriter::new(Decode::Sparkplug);
     json.raw("{")?;
     for (name, number) in [("timestamp", payload.timestamp), ("seq", payload.seq)] {
         if let Some(number) = number {

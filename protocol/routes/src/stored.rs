@@ -30,6 +30,9 @@ pub(crate) struct StoredOutput {
     fingerprint: Option<NonZeroU32>,
     route: String,
     selected: Option<Base64>,
+    /// Release 0.4.0 ignores this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    declared: Vec<String>,
     /// A route has a decoder only from feature level 4 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     decode: Option<Decode>,
@@ -62,7 +65,7 @@ impl<'de> Deserialize<'de> for Base64 {
 
 impl From<Output> for StoredOutput {
     fn from(output: Output) -> StoredOutput {
-        let body = Base64(output.stored_body());
+        let (body, declared) = (Base64(output.stored_body()), output.stored_names());
         let Message { origin, partition, offset, enqueued, record } = output.message;
         StoredOutput {
             origin: match origin {
@@ -83,6 +86,7 @@ impl From<Output> for StoredOutput {
             fingerprint: NonZeroU32::new(output.fingerprint),
             route: output.route.to_string(),
             selected: output.selected.map(Base64),
+            declared,
             decode: output.decode,
             enrichments: output.enrichments,
             defect: output.defect,
@@ -125,6 +129,7 @@ impl TryFrom<StoredOutput> for Output {
             is_last: true,
             route: stored.route.into(),
             selected: stored.selected.map(|selected| selected.0),
+            declared: stored.declared.into(),
             decode: stored.decode,
             decoded: None,
             parse_bytes_max: usize::MAX,

@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::body::{BodyError, reserve};
 use crate::budget::{Budget, VALUE, within};
 use crate::message::into_text;
+use crate::output::PAYLOAD;
 use crate::row::MessageRow;
 use crate::setting::{DataRules, parse_template};
 use crate::{InvalidRule, Output};
@@ -21,8 +22,8 @@ const RENDERED_BYTES_MAX: usize = 4096;
 
 /// A text with values of an output, such as `alarms/${site}/${$connectionDeviceId}`.
 ///
-/// A plain name is a selected field, an enrichment or an application property, in that order. Names with `$` are those of
-/// conditions, and `$body` is what the route has decoded.
+/// A plain name is a selected field, an enrichment or an application property, in that order. A name that `select` declares
+/// is never a property. Names with `$` are those of conditions, and `$body` is what the route has decoded.
 #[derive(Clone, Debug)]
 pub struct Template {
     text: TextTemplate,
@@ -168,15 +169,32 @@ impl<'a> OutputRow<'a> {
         }
         Some(Cow::Owned(self.output.enrichment(&path.to_string())?.into()))
     }
+
+    /// The path in the message for a name that is neither a selected value nor an enrichment. `None` if `select` declares it.
+    fn message_path<'p>(&self, path: &'p Path) -> Option<Cow<'p, Path>> {
+        let (root, names) = path.0.split_first()?;
+        if root.starts_with('$') {
+            return Some(Cow::Borrowed(path));
+        }
+        // The name of a property can contain dots.
+        let whole = path.to_string();
+        if self.output.declared.iter().any(|name| name == root || *name == whole) {
+            return None;
+        }
+        if root == PAYLOAD && !names.is_empty() && self.output.message.property(&whole).is_none() {
+            return Some(Cow::Owned(Path([&["$body".to_owned()], names].concat())));
+        }
+        Some(Cow::Borrowed(path))
+    }
 }
 
 impl Row for OutputRow<'_> {
     fn field(&self, path: &Path) -> Option<Cow<'_, Value>> {
-        self.own_field(path).or_else(|| self.message.field(path))
+        self.own_field(path).or_else(|| self.message.field(&*self.message_path(path)?))
     }
 
     fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
-        self.own_field(path).or_else(|| self.message.indexed_field(path))
+        self.own_field(path).or_else(|| self.message.indexed_field(&*self.message_path(path)?))
     }
 
     fn has_hyphenated_names(&self) -> bool {
@@ -189,6 +207,7 @@ impl Row for OutputRow<'_> {
         }
         let selected =
             self.original.get_or_init(|| self.message.parse_original(self.output.selected.as_ref()?));
-        selected.as_ref()?.find(&path.0)
+        let own = selected.as_ref().and_then(|selected| selected.find(&path.0));
+        own.or_else(|| self.message.original(&*self.message_path(path)?))
     }
 }

@@ -6,6 +6,7 @@ mod decoders;
 mod lenient;
 mod memory;
 mod values;
+mod windows;
 
 use fleetline_batch::RecordRef;
 use fleetline_iothub::bag::SystemProperty;
@@ -222,11 +223,13 @@ fn a_message_over_a_limit_has_one_output_with_a_defect() {
         let body = json!({ "list": vec![0; count], "text": "x".repeat(text_bytes) });
         evaluate(&rules, &telemetry(&body.to_string())).0
     };
-    let allowed = outputs(1000, 0);
-    assert!(allowed.len() == 1000 && allowed.iter().all(|output| output.defect.is_none()));
-    for (outputs, reason) in
-        [(outputs(1001, 0), "more than 1000 outputs"), (outputs(20, 60_000), "more than 1048576 bytes")]
-    {
+    let allowed = outputs(25_000, 0);
+    assert!(allowed.len() == 25_000 && allowed.iter().all(|output| output.defect.is_none()));
+    for (outputs, reason) in [
+        (outputs(25_001, 0), "more than 25000 outputs"),
+        (outputs(140, 60_000), "more than 8388608 bytes"),
+        (outputs(1, 1 << 20), "more than 1048576 bytes"),
+    ] {
         assert_eq!(outputs.len(), 1);
         assert!(outputs[0].defect.as_ref().unwrap().contains(reason), "{:?}", outputs[0].defect);
     }
@@ -236,15 +239,18 @@ fn a_message_over_a_limit_has_one_output_with_a_defect() {
 fn the_outputs_of_all_routes_for_one_message_are_limited() {
     let message = telemetry(&json!({ "list": vec![0; 1000], "text": "x".repeat(200_000) }).to_string());
     let copies = |count: usize| routes(vec![json!({ "select": "$body.text" }); count].into());
-    assert_eq!(evaluate(&copies(40), &message).0.len(), 40);
+    assert_eq!(evaluate(&copies(120), &message).0.len(), 120);
+    let (mut outputs, inputs) = (Vec::new(), Inputs { parse_bytes_max: 16 << 20, ..Inputs::default() });
+    copies(50).evaluate_with(&message, inputs, &mut outputs, &mut Counts::default());
+    assert!(outputs[0].defect.as_ref().unwrap().contains("more than 8388608 bytes"));
 
     let enrichment = |key| json!({ "key": key, "value": "x".repeat(4096), "endpointNames": ["e"] });
     let route = json!({ "name": "r", "each": "$body.list", "select": "$item AS n", "endpointNames": ["e"] });
-    let enrichments = ["a", "b", "c"].map(enrichment);
-    for rules in [copies(50), rules(json!({ "routes": [route], "enrichments": enrichments }), "e")] {
+    let enrichments = ["a", "b", "c", "d", "e", "f", "g"].map(enrichment);
+    for rules in [copies(130), rules(json!({ "routes": [route], "enrichments": enrichments }), "e")] {
         let outputs = evaluate(&rules, &message).0;
         assert_eq!((outputs.len(), outputs[0].index, outputs[0].scope), (1, 0, Scope::Message));
-        assert!(outputs[0].defect.as_ref().unwrap().contains("more than 8388608 bytes"));
+        assert!(outputs[0].defect.as_ref().unwrap().contains("more than 25165824 bytes"));
     }
 }
 
@@ -324,6 +330,44 @@ fn templates_keep_values_within_their_topic_level() {
 }
 
 #[test]
+fn a_property_never_stands_in_for_a_name_that_select_declares() {
+    let rules = routes(json!([{ "select": "$twin.tags.room AS room, $twin.tags.place AS place, $body.n" }]));
+    let properties = [("ROOM", "forged"), ("place.floor", "forged"), ("line", "7")];
+    let output = evaluate(&rules, &from_device(&[], &properties, b"{}")).0.remove(0);
+    let stored = serde_json::to_value(&output).unwrap();
+    assert_eq!(stored["declared"], json!(["room", "place"]));
+    for output in [output, serde_json::from_value(stored).unwrap()] {
+        let render = |template: &str| Template::parse(template).unwrap().render(&output);
+        assert!(render("${room}").is_err() && render("${place.floor}").is_err());
+        assert_eq!(render("${room ?? 'none'}/${line}").as_deref(), Ok("none/7"));
+    }
+}
+
+#[test]
+fn payload_is_the_body_in_a_template_unless_select_declares_it() {
+    let template = Template::parse("${payload.temp}/${payload.list[0]}").unwrap();
+    let render = |select: &str| {
+        let message = telemetry(r#"{"temp":1.10,"list":[2],"inner":{"temp":3,"list":[4]}}"#);
+        template.render(&evaluate(&routes(json!([{ "select": select }])), &message).0[0]).ok()
+    };
+    let found = ["", "$body.inner AS payload", "$body.missing AS payload"].map(render);
+    assert_eq!(found, [Some("1.10/2".to_owned()), Some("3/4".to_owned()), None]);
+}
+
+#[test]
+fn a_selected_value_that_cannot_be_converted_counts_as_an_error() {
+    for (select, body, errors) in [
+        ("TO_UTC($body.t, '+01:00') AS t", r#"{"t":"01.07.2026"}"#, 1),
+        ("ROUND(AS_NUMBER($body)) AS n", "much", 1),
+        ("COALESCE(TO_UTC($body.t, '+01:00'), $enqueuedTime) AS t", r#"{"t":"01.07.2026"}"#, 0),
+        ("AS_NUMBER($body.n) AS n, AS_STRING($body.s) AS s", r#"{"n":null}"#, 0),
+    ] {
+        let (outputs, counts) = evaluate(&routes(json!([{ "select": select }])), &telemetry(body));
+        assert_eq!((&outputs[0].defect, counts[0].1), (&None, RouteCount { matched: 1, errors }), "{select}");
+    }
+}
+
+#[test]
 fn the_stored_form_of_an_output_is_pinned() {
     let stored = concat!(
         r#"{"origin":{"stream":"s"},"partition":3,"offset":7,"enqueuedMs":1500,"key":"cHVtcA==","timeMs":0,"flags":0,"#,
@@ -338,6 +382,7 @@ fn the_stored_form_of_an_output_is_pinned() {
         scope: Scope::Route,
         route: "r".into(),
         selected: Some("{}".into()),
+        declared: ["other".to_owned()].into(),
         decode: None,
         decoded: None,
         parse_bytes_max: usize::MAX,

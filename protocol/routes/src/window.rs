@@ -1,7 +1,8 @@
-//! [`Aggregation`], which adds up the messages of a tumbling [`Window`] by route and sender.
+//! [`Aggregation`], which adds up the messages of a tumbling [`Window`] by route, sender and grouping key.
 //!
-//! A *group* is the messages of one sender that match one route. Its result is an output of the group's first message, so it has
-//! a position in the log like any other output. The delivery service finds the window's records, and passes them in order.
+//! A *group* is the messages, or the items of `each`, that match one route and have the same sender and the same values of
+//! `groupBy`. Its result is an output of the group's first message, so it has a position in the log like any other output. The
+//! delivery service finds the window's records, and passes them in order.
 //!
 //! Invariants:
 //! 1. An aggregation has the groups that begin in one range of the window, and each of them is complete. Memory decides only
@@ -21,10 +22,10 @@ use serde_json::Value;
 
 use crate::budget::within;
 use crate::row::MessageRow;
-use crate::rule::Rule;
+use crate::rule::{Rule, Share};
 use crate::{Counts, Inputs, Message, Output, Rules};
 
-/// The memory of a sender's entry, without its key.
+/// The memory of a group's entry, without its ID.
 const ENTRY_BYTES: usize = 80;
 
 /// An interval of enqueue times. Windows begin at the multiples of their length since 1970.
@@ -55,11 +56,12 @@ impl Window {
         within(inputs.parse_bytes_max, |budget| {
             let message = MessageRow::with(message, inputs, budget);
             let row = WindowRow { message: &message, window: self };
-            let selected = results.iter().map(|result| {
-                result.rule.begin(&message);
-                (&*result.rule, result.rule.project_totals(&row, &result.totals))
+            let outcomes = results.chunk_by(|a, b| Arc::ptr_eq(&a.rule, &b.rule)).map(|results| {
+                let (rule, groups) =
+                    (&*results[0].rule, results.iter().map(|result| (result.item, &result.totals)));
+                (rule, rule.select_totals(&message, &row, groups))
             });
-            rules.append(&message, selected, outputs);
+            rules.append(&message, outcomes, outputs);
         });
     }
 }
@@ -69,6 +71,8 @@ impl Window {
 pub struct WindowResult {
     /// The offset of the group's first message.
     pub first: Offset,
+    /// The number of the group's first item in that message, if the route has `each`.
+    item: Option<u32>,
     rule: Arc<Rule>,
     totals: Totals,
     /// How many of its messages were counted in [`WindowCounts`].
@@ -100,15 +104,15 @@ pub struct WindowCounts {
 /// The groups of one route.
 struct Series {
     rule: Arc<Rule>,
-    /// Each sender's place in the results; `None` if its group begins before the range.
-    senders: BTreeMap<Box<[u8]>, Option<usize>>,
+    /// Each group's place in the results, by its [`group_id`]; `None` if it begins before the range.
+    groups: BTreeMap<Box<[u8]>, Option<usize>>,
 }
 
 /// What one route makes of a message.
 struct Sample<'r> {
     rule: &'r Rule,
-    /// `None` if the message doesn't match.
-    totals: Option<Totals>,
+    /// Empty if the message doesn't match.
+    shares: Vec<Share>,
     is_error: bool,
 }
 
@@ -117,7 +121,7 @@ struct Sample<'r> {
 /// Pass the window's messages before the range to [`Aggregation::exclude`], and all later messages to [`Aggregation::add`].
 pub struct Aggregation {
     series: BTreeMap<Arc<str>, Series>,
-    /// In the order of their first messages, and then of the routes.
+    /// In the order of their first messages, and then of the routes and the items.
     results: Vec<WindowResult>,
     counts: WindowCounts,
     bytes: usize,
@@ -142,22 +146,23 @@ impl Aggregation {
     /// Returns `false` if there is no room to remember them. Pass this message and the following ones again after the last
     /// [`Aggregation::add`], and ignore the result then.
     pub fn exclude(&mut self, rules: &Rules, message: &Message, inputs: Inputs<'_>) -> bool {
-        let key = &message.key()[..];
+        let sender = &message.key()[..];
         let has_room = self.bytes < self.bytes_max / 2;
         if !has_room && self.results.is_empty() {
             return false;
         }
-        let is_needed = |rule: &Rule| self.find(rule, key).map_or(has_room, |place| place.is_some());
+        let is_needed = |rule: &Rule| self.may_need(rule, sender, has_room);
         if !rules.reading(message).any(is_needed) {
             return true;
         }
-        for Sample { rule, .. } in
-            samples(rules, message, inputs).into_iter().filter(|sample| sample.totals.is_some())
-        {
-            match self.find(rule, key) {
-                Some(Some(place)) => self.results[place].is_excluded = true,
-                None if has_room => drop(self.insert(rule, key, None)),
-                _ => {}
+        for Sample { rule, shares, .. } in samples(rules, message, inputs) {
+            for share in shares {
+                let id = group_id(rule, sender, &share.key);
+                match self.find(rule, &id) {
+                    Some(Some(place)) => self.results[place].is_excluded = true,
+                    None if has_room => drop(self.insert(rule, &id, None)),
+                    _ => {}
+                }
             }
         }
         true
@@ -165,37 +170,40 @@ impl Aggregation {
 
     /// Adds the next message to its groups. With `is_counted`, it also counts in [`WindowCounts`].
     pub fn add(&mut self, rules: &Rules, message: &Message, inputs: Inputs<'_>, is_counted: bool) {
-        let key = &message.key()[..];
+        let sender = &message.key()[..];
         let is_open = self.until.is_none();
-        let is_needed = |rule: &Rule| self.find(rule, key).map_or(is_open, |place| place.is_some());
+        let is_needed = |rule: &Rule| self.may_need(rule, sender, is_open);
         if !is_counted && !rules.reading(message).any(is_needed) {
             return;
         }
         // This is decided once, because all outputs of a message must come from one aggregation.
         let has_room = is_open && (self.bytes < self.bytes_max || self.results.is_empty());
         let (counted, mut has_matched) = (u64::from(is_counted), false);
-        for Sample { rule, totals, is_error } in samples(rules, message, inputs) {
+        for Sample { rule, shares, is_error } in samples(rules, message, inputs) {
             if is_counted {
-                self.counts.routes.add(&rule.name, totals.is_some(), is_error);
+                self.counts.routes.add(&rule.name, !shares.is_empty(), is_error);
             }
-            let (Some(totals), Some(select)) = (totals, rule.select()) else { continue };
-            has_matched = true;
-            match self.find(rule, key) {
-                Some(Some(place)) => {
-                    let result = &mut self.results[place];
-                    select.merge(&mut result.totals, totals);
-                    result.counted += counted;
+            has_matched |= !shares.is_empty();
+            let Some(select) = rule.select() else { continue };
+            for Share { key, item, totals } in shares {
+                let id = group_id(rule, sender, &key);
+                match self.find(rule, &id) {
+                    Some(Some(place)) => {
+                        let result = &mut self.results[place];
+                        select.merge(&mut result.totals, totals);
+                        result.counted += counted;
+                    }
+                    Some(None) => self.counts.excluded += counted,
+                    None if has_room => {
+                        let place = self.results.len();
+                        let Some(rule) = self.insert(rule, &id, Some(place)) else { continue };
+                        let first = message.offset;
+                        let result = WindowResult { first, item, rule, totals, counted, is_excluded: false };
+                        self.bytes += result.bytes();
+                        self.results.push(result);
+                    }
+                    None => self.until = self.until.or(Some(message.offset)),
                 }
-                Some(None) => self.counts.excluded += counted,
-                None if has_room => {
-                    let place = self.results.len();
-                    let Some(rule) = self.insert(rule, key, Some(place)) else { continue };
-                    let result =
-                        WindowResult { first: message.offset, rule, totals, counted, is_excluded: false };
-                    self.bytes += result.bytes();
-                    self.results.push(result);
-                }
-                None => self.until = self.until.or(Some(message.offset)),
             }
         }
         self.counts.matched += u64::from(is_counted && has_matched);
@@ -211,17 +219,31 @@ impl Aggregation {
         (self.results, self.counts)
     }
 
-    fn find(&self, rule: &Rule, key: &[u8]) -> Option<Option<usize>> {
-        self.series.get(rule.series.as_deref()?)?.senders.get(key).copied()
+    /// Whether a message of this sender can change a result. `takes_new` tells whether a new group would be kept.
+    fn may_need(&self, rule: &Rule, sender: &[u8], takes_new: bool) -> bool {
+        rule.has_grouping_key() || self.find(rule, sender).map_or(takes_new, |place| place.is_some())
     }
 
-    /// Returns the route that the results of the series share. The key is copied, because it would keep its whole batch in memory.
-    fn insert(&mut self, rule: &Rule, key: &[u8], place: Option<usize>) -> Option<Arc<Rule>> {
-        let new = || Series { rule: Arc::new(rule.clone()), senders: BTreeMap::new() };
+    fn find(&self, rule: &Rule, id: &[u8]) -> Option<Option<usize>> {
+        self.series.get(rule.series.as_deref()?)?.groups.get(id).copied()
+    }
+
+    /// Returns the route that the results of the series share. The ID is copied, so that it keeps no batch in memory.
+    fn insert(&mut self, rule: &Rule, id: &[u8], place: Option<usize>) -> Option<Arc<Rule>> {
+        let new = || Series { rule: Arc::new(rule.clone()), groups: BTreeMap::new() };
         let series = self.series.entry(rule.series.clone()?).or_insert_with(new);
-        series.senders.insert(key.into(), place);
-        self.bytes += ENTRY_BYTES + key.len();
+        series.groups.insert(id.into(), place);
+        self.bytes += ENTRY_BYTES + id.len();
         Some(series.rule.clone())
+    }
+}
+
+/// What tells a group from the other groups of its route. A key is JSON, so it has no NUL.
+fn group_id<'a>(rule: &Rule, sender: &'a [u8], key: &str) -> Cow<'a, [u8]> {
+    if rule.has_grouping_key() {
+        Cow::Owned([key.as_bytes(), b"\0", sender].concat())
+    } else {
+        Cow::Borrowed(sender)
     }
 }
 
@@ -231,12 +253,12 @@ fn samples<'r>(rules: &'r Rules, message: &'r Message, inputs: Inputs<'_>) -> Ve
         let row = MessageRow::with(message, inputs, budget);
         let mut samples = Vec::new();
         for rule in rules.reading(message) {
-            let totals = rule.select().filter(|_| rule.aggregates(&row)).map(|select| select.totals(&row));
-            samples.push(Sample { rule, totals, is_error: row.take_error() });
+            let shares = rule.shares(&row);
+            samples.push(Sample { rule, shares, is_error: row.take_counted_error() });
         }
         if budget.check().is_err() {
             for sample in &mut samples {
-                (sample.totals, sample.is_error) = (None, true);
+                (sample.shares, sample.is_error) = (Vec::new(), true);
             }
         }
         samples

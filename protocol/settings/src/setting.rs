@@ -42,7 +42,7 @@ struct Rules {
 }
 
 /// The most calls of [`Setting::needs_level`] for one setting.
-const LEVEL_REQUIREMENTS_MAX: usize = 10;
+const LEVEL_REQUIREMENTS_MAX: usize = 12;
 
 /// The feature level that a cluster must have before it stores some values of a setting, because older nodes would ignore them.
 #[derive(Clone, Copy, Debug)]

@@ -23,7 +23,7 @@ use std::time::Duration;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::{Birth, Message};
+use fleetline_routes::{Birth, Message, Rules};
 use fleetline_runtime::health::Outages;
 use fleetline_runtime::retry::Retry;
 use fleetline_topics::sparkplug::birth_topic;
@@ -53,11 +53,20 @@ pub(crate) enum BirthSource<'a> {
 }
 
 impl BirthSource<'_> {
-    /// Must get the messages of a partition in order.
+    /// Must get the messages of a partition in order. It may get them again.
     pub(crate) fn observe(self, message: &Message) {
         if let BirthSource::Trial(trial) = self {
             trial.observe(message);
         }
+    }
+
+    /// Like [`BirthSource::find`], if a route reads the message as a Sparkplug payload.
+    pub(crate) async fn needed_by(
+        self,
+        rules: &Rules,
+        message: &Message,
+    ) -> Result<Option<Arc<Birth>>, HubError> {
+        if rules.needs_birth(message) { self.find(message).await } else { Ok(None) }
     }
 
     /// The birth message that applies to a message, if it has one and that is known.

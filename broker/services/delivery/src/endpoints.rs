@@ -1,5 +1,6 @@
 //! The kinds of endpoints. Each kind is a module, and is constructed here.
 
+mod conversion;
 pub(crate) mod copied;
 mod copies;
 pub(crate) mod files;

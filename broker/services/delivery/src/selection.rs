@@ -256,6 +256,7 @@ impl<'a> Selector<'a> {
             windows,
             reader: self.reader,
             current: self.rules,
+            births: self.births,
             origin: self.origin,
             partition: page.partition,
             length_ms,
@@ -303,6 +304,8 @@ impl<'a> Selector<'a> {
             let later = pass.results_from(message.offset);
             let results = &later[..later.partition_point(|result| result.first == message.offset)];
             if !results.is_empty() {
+                let birth = self.births.needed_by(rules, &message).await?;
+                let inputs = Inputs { birth: birth.as_deref(), ..inputs };
                 let _turn = turn_for(&bodies, &message).await;
                 let known = selection.outputs.len();
                 pass.window.append_outputs(rules, &message, inputs, results, &mut selection.outputs);

@@ -20,6 +20,7 @@ use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use tokio::time::Instant;
 
+use crate::births::BirthSource;
 use crate::history::reader::{Reader, Span};
 use crate::records::{messages_of, turn_for};
 use crate::window_cache::{Pass, Windows};
@@ -59,6 +60,7 @@ pub(crate) struct Scan<'a> {
     /// Finds the rules of each record. Without it, or without a history, `current` applies.
     pub(crate) reader: Option<&'a Reader>,
     pub(crate) current: &'a Rules,
+    pub(crate) births: BirthSource<'a>,
     pub(crate) origin: &'a Origin,
     pub(crate) partition: PartitionId,
     pub(crate) length_ms: u64,
@@ -228,6 +230,9 @@ impl Scan<'_> {
                     tokio::task::yield_now().await;
                     decoding_since = decoding_since.map(|_| Instant::now());
                 }
+                self.births.observe(&message);
+                let birth = self.births.needed_by(rules, &message).await?;
+                let inputs = Inputs { birth: birth.as_deref(), ..inputs };
                 let _turn = turn_for(&bodies, &message).await;
                 if matches!(phase, Phase::Add) {
                     aggregation.add(rules, &message, inputs, message.offset >= self.count_from);

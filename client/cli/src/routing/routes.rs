@@ -108,6 +108,9 @@ pub struct SetArgs {
     /// Make one output for each sender and window of this length, from 10s to 1h. --select then needs an aggregate such as AVG.
     #[arg(long, value_name = "DURATION")]
     window: Option<String>,
+    /// Divide each sender's window by these values, such as `$item.name`.
+    #[arg(long, value_name = "VALUES")]
+    group_by: Option<String>,
     /// Turn the route off, so that new messages don't match it. For maintenance, use `fleetline endpoint pause`.
     #[arg(long, conflicts_with = "enabled")]
     disabled: bool,
@@ -208,6 +211,7 @@ impl SetArgs {
             ("each", &self.each),
             ("select", &self.select),
             ("window", &self.window),
+            ("groupBy", &self.group_by),
         ] {
             match given.as_deref() {
                 None => {}

@@ -169,6 +169,17 @@ impl Parser<'_> {
         self.extension("GROUP BY")?;
         self.advance()?;
         self.require_word("BY", "BY")?;
+        self.keys()
+    }
+
+    /// Parses the whole text as the values of a grouping key.
+    pub(crate) fn key_list(&mut self) -> Result<Vec<Expr>, QueryError> {
+        let keys = self.keys()?;
+        self.expect(self.token == Token::End, "a comma or the end")?;
+        Ok(keys)
+    }
+
+    fn keys(&mut self) -> Result<Vec<Expr>, QueryError> {
         let mut keys = vec![self.or()?];
         while self.take_sign(",")? {
             keys.push(self.or()?);

@@ -1,7 +1,8 @@
 //! Converts CBOR (RFC 8949) to JSON text.
 //!
-//! Byte strings become Base64, integer keys become strings, and `undefined` becomes null. Big numbers and decimal fractions
-//! become numbers with all their digits. Every other tag is dropped, and its content stays.
+//! Byte strings become Base64, and `undefined` becomes null. An integer key becomes a string, and a key such as LwM2M's
+//! `[3303, 0]` becomes `3303/0`. Big numbers and decimal fractions become numbers with all their digits. String references are
+//! resolved, and references to shared values are refused. Every other tag is dropped, and its content stays.
 
 use std::borrow::Cow;
 
@@ -10,10 +11,14 @@ use base64::engine::general_purpose::STANDARD;
 use ciborium_ll::{Decoder, Header, simple};
 
 use super::{DEPTH_MAX, DecodeError, JsonWriter, check_size};
+use crate::setting::Decode;
 
 const POSITIVE_BIG_NUMBER: u64 = 2;
 const NEGATIVE_BIG_NUMBER: u64 = 3;
 const DECIMAL_FRACTION: u64 = 4;
+const STRING_REFERENCE: u64 = 25;
+const SHARED_REFERENCE: u64 = 29;
+const STRING_NAMESPACE: u64 = 256;
 /// The first byte of a float with single precision.
 const SINGLE: u8 = 0xfa;
 const BREAK: u8 = 0xff;
@@ -21,7 +26,8 @@ const BREAK: u8 = 0xff;
 /// The JSON of a body that has exactly one data item.
 pub(crate) fn to_json(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     check_size(body)?;
-    let (mut reader, mut json) = (Reader { body, at: 0 }, JsonWriter::default());
+    let (mut reader, mut json) =
+        (Reader { body, at: 0, strings: None, referenced: None }, JsonWriter::new(Decode::Cbor));
     reader.item(&mut json, 0)?;
     if reader.at < body.len() {
         return Err(reader.invalid("further bytes follow the value"));
@@ -32,6 +38,10 @@ pub(crate) fn to_json(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
 struct Reader<'a> {
     body: &'a [u8],
     at: usize,
+    /// The strings that references can name, each with whether it is a text. `None` outside a namespace.
+    strings: Option<Vec<(&'a [u8], bool)>>,
+    /// The content for the last header, if that header stands for a reference.
+    referenced: Option<&'a [u8]>,
 }
 
 impl<'a> Reader<'a> {
@@ -39,7 +49,38 @@ impl<'a> Reader<'a> {
         DecodeError::invalid("CBOR", format!("{reason} at byte {}", self.at))
     }
 
+    /// The next header. For a reference, that is the header of its string.
     fn header(&mut self) -> Result<Header, DecodeError> {
+        let header = self.written_header()?;
+        if header != Header::Tag(STRING_REFERENCE) {
+            return Ok(header);
+        }
+        let string = match self.written_header()? {
+            Header::Positive(index) => {
+                self.strings.as_ref().and_then(|strings| strings.get(usize::try_from(index).ok()?))
+            }
+            _ => None,
+        };
+        let &(bytes, is_text) = string.ok_or_else(|| self.invalid("a string reference names no string"))?;
+        self.referenced = Some(bytes);
+        Ok(if is_text { Header::Text(Some(bytes.len())) } else { Header::Bytes(Some(bytes.len())) })
+    }
+
+    /// A string gets a number only if it is at least as long as a reference with that number.
+    fn remember(&mut self, bytes: &'a [u8], is_text: bool) {
+        let Some(strings) = &mut self.strings else { return };
+        let reference_bytes = match strings.len() {
+            ..24 => 3,
+            24..0x100 => 4,
+            0x100..0x1_0000 => 5,
+            _ => 7,
+        };
+        if bytes.len() >= reference_bytes {
+            strings.push((bytes, is_text));
+        }
+    }
+
+    fn written_header(&mut self) -> Result<Header, DecodeError> {
         let mut decoder = Decoder::from(&self.body[self.at..]);
         let header = decoder.pull().map_err(|_| self.invalid("a value is malformed or incomplete"))?;
         self.at += decoder.offset();
@@ -70,12 +111,17 @@ impl<'a> Reader<'a> {
     }
 
     fn bytes(&mut self, length: Option<usize>, is_text: bool) -> Result<Cow<'a, [u8]>, DecodeError> {
+        if let Some(bytes) = self.referenced.take() {
+            return Ok(Cow::Borrowed(bytes));
+        }
         if let Some(length) = length {
-            return self.take(length).map(Cow::Borrowed);
+            let bytes = self.take(length)?;
+            self.remember(bytes, is_text);
+            return Ok(Cow::Borrowed(bytes));
         }
         let mut joined = Vec::new();
         while self.has_more(&mut None) {
-            match (self.header()?, is_text) {
+            match (self.written_header()?, is_text) {
                 (Header::Text(Some(length)), true) | (Header::Bytes(Some(length)), false) => {
                     joined.extend_from_slice(self.take(length)?);
                 }
@@ -102,6 +148,9 @@ impl<'a> Reader<'a> {
                 let Header::Bytes(length) = self.header()? else {
                     return Err(self.invalid("a big number is not a byte string"));
                 };
+                if self.referenced.is_some_and(|bytes| bytes.len() > size_of::<i128>()) {
+                    return Err(self.invalid("a number has more than 127 bits"));
+                }
                 let push = |number: i128, byte: &u8| number.checked_mul(256)?.checked_add(i128::from(*byte));
                 let number = self.bytes(length, false)?.iter().try_fold(0, push);
                 (
@@ -128,6 +177,14 @@ impl<'a> Reader<'a> {
         match self.header()? {
             Header::Text(length) => self.text(length),
             Header::Bytes(length) => Ok(STANDARD.encode(self.bytes(length, false)?).into()),
+            Header::Array(mut left) => {
+                let mut path = String::new();
+                while self.has_more(&mut left) {
+                    let header = self.header()?;
+                    path.extend([if path.is_empty() { "" } else { "/" }, &self.integer(header)?.to_string()]);
+                }
+                Ok(path.into())
+            }
             other => Ok(self.integer(other)?.to_string().into()),
         }
     }
@@ -150,6 +207,15 @@ impl<'a> Reader<'a> {
             Header::Text(length) => json.value(self.text(length)?),
             Header::Tag(_) | Header::Array(_) | Header::Map(_) if depth == DEPTH_MAX => {
                 Err(DecodeError::TooDeep)
+            }
+            Header::Tag(SHARED_REFERENCE) => {
+                Err(self.invalid("an unsupported reference to a shared value (tag 29) is"))
+            }
+            Header::Tag(STRING_NAMESPACE) => {
+                let outer = self.strings.replace(Vec::new());
+                self.item(json, depth + 1)?;
+                self.strings = outer;
+                Ok(())
             }
             Header::Tag(_) => self.item(json, depth + 1),
             Header::Array(mut left) => {

@@ -65,13 +65,24 @@ pub(super) fn write(json: &mut JsonWriter, datum: Option<Datum>, datatype: u32) 
         Some(Datum::Float(number)) => json.float(number),
         Some(Datum::Double(number)) => json.double(number),
         Some(Datum::Boolean(flag)) => json.value(flag),
-        Some(Datum::Text(text)) => json.value(text),
+        Some(Datum::Text(bytes)) => text(json, &bytes),
         Some(Datum::Binary(bytes)) => match datatype.strip_suffix("Array") {
             Some(element) => array(json, &bytes, element),
             None => json.base64(&bytes),
         },
         Some(Datum::DataSet(bytes)) => data_set(json, parse(bytes)?),
     }
+}
+
+/// A text that isn't UTF-8 keeps its bytes, in the form of a binary body.
+fn text(json: &mut JsonWriter, bytes: &[u8]) -> Result<(), DecodeError> {
+    if let Ok(text) = std::str::from_utf8(bytes) {
+        return json.value(text);
+    }
+    json.raw("{")?;
+    json.name("base64")?;
+    json.base64(bytes)?;
+    json.raw("}")
 }
 
 /// Encoders differ in whether they extend the sign of a short integer, so only its own bits count.
@@ -90,9 +101,9 @@ fn array(json: &mut JsonWriter, bytes: &[u8], element: &str) -> Result<(), Decod
     match element {
         "Boolean" => booleans(json, bytes)?,
         "String" => {
-            for text in std::str::from_utf8(bytes).map_err(invalid)?.split_terminator('\0') {
+            for terminated in bytes.split_inclusive(|byte| *byte == 0) {
                 json.separate()?;
-                json.value(text)?;
+                text(json, terminated.strip_suffix(&[0]).unwrap_or(terminated))?;
             }
         }
         _ => numbers(json, bytes, element)?,

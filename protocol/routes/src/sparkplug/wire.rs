@@ -57,8 +57,9 @@ pub(super) enum Datum {
     Double(f64),
     #[prost(bool, tag = "14")]
     Boolean(bool),
-    #[prost(string, tag = "15")]
-    Text(String),
+    /// The schema says `string`. But some senders write Latin-1, and one such value must not invalidate the payload.
+    #[prost(bytes = "bytes", tag = "15")]
+    Text(Bytes),
     #[prost(bytes = "bytes", tag = "16")]
     Binary(Bytes),
     #[prost(bytes = "bytes", tag = "17")]
@@ -112,8 +113,8 @@ pub(super) struct Cell {
     pub(super) double: Option<f64>,
     #[prost(bool, optional, tag = "5")]
     pub(super) boolean: Option<bool>,
-    #[prost(string, optional, tag = "6")]
-    pub(super) text: Option<String>,
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub(super) text: Option<Bytes>,
 }
 
 /// A property of a metric. Nested property sets are not read.
@@ -131,8 +132,8 @@ pub(super) struct Property {
     pub(super) double: Option<f64>,
     #[prost(bool, optional, tag = "7")]
     pub(super) boolean: Option<bool>,
-    #[prost(string, optional, tag = "8")]
-    pub(super) text: Option<String>,
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    pub(super) text: Option<Bytes>,
 }
 
 impl Cell {

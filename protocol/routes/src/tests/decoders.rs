@@ -63,6 +63,41 @@ fn cbor_and_gzip_become_json_with_all_digits() {
 }
 
 #[test]
+fn cbor_resolves_string_references_and_joins_array_keys() {
+    // `ab` is too short for a number, and the inner namespace has its own numbers.
+    let references = hex("d9010085626162a16474656d7001d901008263787978d81900a1d8190002d81900");
+    assert_eq!(
+        decoded("cbor", &references, None).unwrap(),
+        r#"["ab",{"temp":1},["xyx","xyx"],{"temp":2},"temp"]"#
+    );
+    assert_eq!(decoded("cbor", &hex("a182190ce700a119164415"), None).unwrap(), r#"{"3303/0":{"5700":21}}"#);
+}
+
+#[test]
+fn a_latin_1_value_keeps_its_bytes_and_its_birth() {
+    // The metric `u` with the alias 1 has the text `°C`.
+    let payload = hex("120b0a01751001200c7a02b043");
+    assert_eq!(Birth::of_payload(&payload.clone().into()).unwrap().encode(), r#"[["u",1,12]]"#);
+    let expected = r#"{"metrics":[{"name":"u","dataType":"String","value":{"base64":"sEM="}}]}"#;
+    assert_eq!(decoded("sparkplug", &payload, None).unwrap(), expected);
+}
+
+#[test]
+fn a_flush_of_stored_sparkplug_values_has_an_output_for_each_value() {
+    let birth = Birth::decode(json!([["Tank/".repeat(40), 1, 11]]).to_string().as_bytes()).unwrap();
+    // A historical boolean with the alias 1.
+    let payload = hex("1206100128017001").repeat(20_000);
+    let rules = routes(json!([{
+        "source": "Topics", "filter": "#", "decode": "sparkplug", "each": "$body.metrics", "select": "$item.name, $item.value",
+    }]));
+    let outgoing = Outgoing { topic: "spBv1.0/g/DDATA/e/d", payload: &payload, ..Outgoing::default() };
+    let (mut outputs, inputs) = (Vec::new(), Inputs { birth: Some(&birth), ..Inputs::default() });
+    let message = message(Origin::Topics, &outgoing.record(TimestampMs(0)));
+    rules.evaluate_with(&message, inputs, &mut outputs, &mut Counts::default());
+    assert_eq!((outputs.len(), &outputs[0].defect), (20_000, &None));
+}
+
+#[test]
 fn sparkplug_takes_names_and_types_from_the_birth() {
     let birth = Birth::of_payload(&hex(BIRTH).into()).unwrap();
     let body: Value = serde_json::from_str(&decoded("sparkplug", &hex(DATA), Some(&birth)).unwrap()).unwrap();
@@ -96,6 +131,8 @@ fn an_invalid_or_excessive_body_is_a_defect_that_says_why() {
         ("cbor", hex("a161"), "not valid CBOR: a string is incomplete at byte 2"),
         ("cbor", hex("9bffffffffffffffff"), "malformed or incomplete"),
         ("cbor", hex("0101"), "further bytes follow"),
+        ("cbor", hex("8263616263d81900"), "a string reference names no string"),
+        ("cbor", hex("82d81c80d81d00"), "a shared value (tag 29)"),
         ("cbor", vec![0x81; 100_000], "nested deeper than 64 levels"),
         ("cbor", [vec![0x9f], vec![0xf4; 400_000]].concat(), "more than 2097152 bytes"),
         ("gzip", b"{}".to_vec(), "not valid gzip"),
@@ -130,11 +167,12 @@ fn a_small_body_cannot_expand_to_more_values_than_the_limit() {
         ("gzip", list(r#""\\""#, 100_000)),
         ("gzip", list(r#"{"":0}"#, 20_000)),
         ("cbor", [vec![0x9f], hex("a16000").repeat(20_000), vec![0xff]].concat()),
-        ("sparkplug", hex("12030a0174").repeat(20_000)),
     ] {
         let defect = decoded(format, &body, None).unwrap_err();
         assert!(defect.contains("more than 100000 values"), "{format}: {defect}");
     }
+    let defect = decoded("sparkplug", &hex("12030a0174").repeat(70_000), None).unwrap_err();
+    assert!(defect.contains("more than 500000 values"), "{defect}");
 }
 
 #[test]

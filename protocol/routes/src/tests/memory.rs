@@ -205,6 +205,11 @@ fn a_template_that_reads_the_body_for_each_item_counts_as_work() {
         assert_eq!(made(endpoint, 100).len(), 100);
     }
     assert_eq!(made(json!({ "kind": "topic", "topic": "t/${n}" }), 1000).len(), 1000);
+    assert_too_much_work(&item_outputs(
+        json!({ "kind": "topic", "topic": "t/${$body.id}" }),
+        10_000,
+        100_000,
+    ));
 }
 
 #[test]

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 pub use endpoints::{
     ColumnType, DataRules, Encoding, Endpoint, EndpointKind, Files, Influxdb, Kafka, OnConflict, Postgres,
-    SaslMechanism, StreamTarget, TopicTarget, VERSION_COLUMN, Webhook, WebhookFormat, signing_key,
+    SaslMechanism, StreamTarget, TimeRules, TopicTarget, VERSION_COLUMN, Webhook, WebhookFormat, signing_key,
 };
 pub use expressions::{EnrichmentValue, InvalidField, ParsedRoute, parse_template};
 pub use postgres_url::{PostgresAddress, PostgresTls};
@@ -36,6 +36,8 @@ pub const BUILT_IN: &str = "events";
 
 /// The JSON name of [`Endpoint::data_rules`].
 const DATA_RULES: &str = "dataRules";
+/// The JSON name of the [`TimeRules`] of an endpoint.
+const TIME_RULES: &str = "timeRules";
 
 /// A new endpoint starts this long before its creation, which covers differences between the clocks of nodes.
 const START_MARGIN_MS: u64 = 5_000;
@@ -120,6 +122,16 @@ pub const ROUTING: Setting<Routing> = Setting::new(
     level: Feature::CompatibilityOptions.level(),
     feature: "changes of an endpoint's dataRules",
     applies_to: |routing| has_endpoint_with(routing, DATA_RULES),
+})
+.needs_level(LevelRequirement {
+    level: Feature::RouteValues.level(),
+    feature: "changes of an endpoint's timeRules",
+    applies_to: |routing| has_endpoint_with(routing, TIME_RULES),
+})
+.needs_level(LevelRequirement {
+    level: Feature::RouteValues.level(),
+    feature: "windows with groupBy, each or sparkplug",
+    applies_to: windows::has_keys_or_items,
 });
 
 setting_struct! {
@@ -194,6 +206,9 @@ setting_struct! {
         /// A duration from `10s` to `1h`. The route then makes one output for each sender and window, with aggregates in `select`.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub window: String => Schema::text(windows::length),
+        /// Values such as `$item.name`, separated by commas. A window then has one output for each sender and combination of values.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub group_by: String => Schema::text(checks::any),
         /// The endpoints that get the messages.
         pub endpoint_names: Vec<String> => Schema::list(&Schema::text(checks::name), 64).required(),
         /// Whether the route is used.
@@ -277,7 +292,7 @@ fn update_built_in_endpoint(routing: &mut Value, _current: &Value) {
 }
 
 /// Sets `generation` and `startMs` of every endpoint in a value that is about to be stored. An endpoint that `current`
-/// has keeps both, whatever the user wrote. It also keeps `paused` and `dataRules`, unless the user wrote them.
+/// has keeps both, whatever the user wrote. It also keeps `paused`, `dataRules` and `timeRules`, unless the user wrote them.
 pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
     let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
     for (name, endpoint) in endpoints {
@@ -300,19 +315,26 @@ pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
         if let Some(kept) = current["endpoints"][name].get(DATA_RULES) {
             endpoint.entry(DATA_RULES).or_insert_with(|| kept.clone());
         }
+        let known = &current["endpoints"][name];
+        if let Some(kept) = known.get(TIME_RULES).filter(|_| endpoint.get("kind") == known.get("kind")) {
+            endpoint.entry(TIME_RULES).or_insert_with(|| kept.clone());
+        }
         endpoint.insert("generation".to_owned(), generation.into());
         endpoint.insert("startMs".to_owned(), start_ms.into());
     }
 }
 
-/// Removes the `dataRules` that all endpoints have below feature level 4, from a value that is about to be stored at `level`.
+/// Removes the lenient rules that all endpoints have at `level`, from a value that is about to be stored at that level. These are
+/// `dataRules` below feature level 4, and `timeRules` below level 5.
 pub fn remove_implied_data_rules(routing: &mut Value, level: u32) {
-    if Feature::WaitingSenders.is_enabled_at(level) {
-        return;
-    }
     let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
-    for endpoint in endpoints.values_mut().filter_map(Value::as_object_mut) {
-        endpoint.retain(|field, value| field != DATA_RULES || *value != "lenient");
+    for (option, feature) in [(DATA_RULES, Feature::WaitingSenders), (TIME_RULES, Feature::RouteValues)] {
+        if feature.is_enabled_at(level) {
+            continue;
+        }
+        for endpoint in endpoints.values_mut().filter_map(Value::as_object_mut) {
+            endpoint.retain(|field, value| field != option || *value != "lenient");
+        }
     }
 }
 

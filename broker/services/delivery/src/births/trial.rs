@@ -20,6 +20,8 @@ use super::stored::{RETAINED_MESSAGES, SENDERS, birth_in, digest};
 
 /// The size that is counted for an entry without its metrics.
 const ENTRY_BYTES: usize = 128;
+/// How many birth messages of a sender are kept. A window is read more than once, and can contain rebirths.
+const VERSIONS_MAX: usize = 8;
 
 /// A birth message, if it is known, and the offset from which it applies.
 type Latest = (Option<Arc<Birth>>, u64);
@@ -27,8 +29,8 @@ type Latest = (Option<Arc<Birth>>, u64);
 /// The state of one test for one endpoint.
 pub(crate) struct TrialBirths {
     devices: Arc<dyn DeviceHub>,
-    /// The latest birth message of each sender.
-    latest: Mutex<Cache<Latest>>,
+    /// The latest birth messages of each sender, from the oldest. Each has its size.
+    latest: Mutex<Cache<Vec<(Latest, usize)>>>,
     losses: Mutex<BTreeMap<PartitionId, Arc<Losses>>>,
 }
 
@@ -47,9 +49,9 @@ impl TrialBirths {
     pub(super) async fn find(&self, topic: &str, message: &Message) -> Result<Option<Arc<Birth>>, HubError> {
         let losses = self.losses_of(message.partition).await?;
         let key = digest(topic.as_bytes());
-        let known = self.latest.lock().get(&key);
-        let (birth, from) = match known {
-            Some(latest) => latest,
+        let known = self.latest.lock().get(&key).unwrap_or_default();
+        let (birth, from) = match known.into_iter().rfind(|((_, from), _)| *from <= message.offset.0) {
+            Some((latest, _)) => latest,
             None => {
                 let latest = self.read(topic, &key, message).await?;
                 self.keep(key, latest.clone());
@@ -87,8 +89,17 @@ impl TrialBirths {
         Ok(losses)
     }
 
+    /// Adds a birth message, unless that or a later one is known.
     fn keep(&self, key: String, latest: Latest) {
         let bytes = ENTRY_BYTES + latest.0.as_ref().map_or(0, |birth| birth.encode().len());
-        self.latest.lock().insert(key, latest, bytes);
+        let mut cache = self.latest.lock();
+        let mut versions = cache.get(&key).unwrap_or_default();
+        if versions.last().is_some_and(|((_, from), _)| *from >= latest.1) {
+            return;
+        }
+        versions.drain(..versions.len().saturating_sub(VERSIONS_MAX - 1));
+        versions.push((latest, bytes));
+        let bytes = versions.iter().map(|(_, bytes)| bytes).sum();
+        cache.insert(key, versions, bytes);
     }
 }

@@ -1,29 +1,11 @@
-//! The JSON forms of a message's system properties and body, as tables and files store them, and the times in JSON values.
+//! The JSON forms of a message's system properties and body, as tables and files store them.
 
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
+use fleetline_routes::Output;
 use fleetline_routes::setting::DataRules;
-use fleetline_routes::{JsonText, Output};
-use fleetline_values::Decimal;
-use fleetline_values::time::ParsedTime;
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
-
-/// A time in nanoseconds since 1970. A Unix time can be a number or a string.
-pub(super) fn unix_nanos(value: &JsonText) -> Option<i64> {
-    let text = value.unquoted()?;
-    if value.is_string()
-        && let Ok(time) = ParsedTime::parse(&text)
-    {
-        return i64::try_from(time.since_1970().as_nanos()).ok();
-    }
-    Decimal::parse(text.trim())?.to_unix_nanos()
-}
-
-/// Whether this is a decoder's text for a float that JSON can't express.
-pub(super) fn is_non_finite(text: &str) -> bool {
-    matches!(text, "NaN" | "Infinity" | "-Infinity")
-}
 
 /// The system properties as an object.
 pub(super) struct SystemProperties<'a>(pub(super) &'a Output);

@@ -13,6 +13,7 @@
 
 mod columns;
 mod connection;
+mod defaults;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_hub::grid::guid_of;
-use fleetline_routes::setting::{OnConflict, Postgres};
+use fleetline_routes::setting::{OnConflict, Postgres, TimeRules};
 use fleetline_routes::{Output, Position};
 use fleetline_types::{PartitionId, Term};
 use parking_lot::Mutex;
@@ -32,7 +33,7 @@ use tokio_postgres::types::{ToSql, Type};
 
 use self::columns::Columns;
 use self::connection::{Connection, Connector};
-use self::rows::Rows;
+use self::defaults::Defaults;
 use self::upsert::Upsert;
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
 use crate::parked::sender_of;
@@ -87,6 +88,7 @@ pub(super) struct PostgresTable {
     positions: String,
     on_conflict: &'static str,
     upsert: Option<Upsert>,
+    time_rules: TimeRules,
     /// [`Limits::in_flight`] limits their number.
     idle: Mutex<Vec<Connection>>,
 }
@@ -107,6 +109,7 @@ impl PostgresTable {
                 OnConflict::Ignore => " ON CONFLICT DO NOTHING",
             },
             upsert: Upsert::of(setting),
+            time_rules: setting.time_rules,
             idle: Mutex::default(),
         })
     }
@@ -187,18 +190,32 @@ impl PostgresTable {
 
     /// Returns how many of the outputs have changed no row.
     async fn insert_from(&self, client: &Client, outputs: &[Output], first: usize) -> Result<u64, Failure> {
-        let mut columns = Columns::new(self.context.data_rules);
+        let mut columns = Columns::new(self.context.data_rules, self.time_rules);
         if outputs[first..].iter().any(|output| output.selected.is_some()) {
             columns.read(client, &self.table).await.map_err(failed)?;
         }
-        let groups = rows::group(&outputs[first..], &columns, self.upsert.as_ref())
+        let rows = rows::make(&outputs[first..], &columns, self.upsert.as_ref())
             .map_err(|(index, reason)| Failure::refused_at(first + index, reason))?;
+        // An upsert must know which fields a row has, so it needs a statement for each set of fields.
+        let defaults = if self.upsert.is_none() && rows::differ(&rows) {
+            Defaults::read(client, &self.table).await.map_err(failed)?
+        } else {
+            Defaults::default()
+        };
+        let groups = rows::group(rows, &defaults);
         if self.upsert.is_some() && !groups.is_empty() {
             self.lock_for_upsert(client, groups.len()).await.map_err(failed)?;
         }
         let mut unchanged = outputs[first..].len() as u64;
         for rows in groups {
-            unchanged = unchanged.saturating_sub(self.insert(client, rows).await.map_err(refused_or_failed)?);
+            let statement = match &self.upsert {
+                Some(upsert) => rows.upsert_statement(&self.table, upsert, &columns),
+                None => rows.insert_statement(&self.table, &defaults) + self.on_conflict,
+            };
+            let json = rows.into_json();
+            let parameters: [Parameter<'_>; 1] = [(&json, Type::TEXT)];
+            let changed = client.execute_typed(&statement, &parameters).await.map_err(refused_or_failed)?;
+            unchanged = unchanged.saturating_sub(changed);
         }
         Ok(unchanged)
     }
@@ -300,13 +317,6 @@ impl PostgresTable {
         }
         let leader = format!("{endpoint}{LEADER_SUFFIX}");
         self.lock(client, (leader.as_str(), batch.partition), batch.term.0.cast_signed()).await.map(drop)
-    }
-
-    async fn insert(&self, client: &Client, rows: Rows) -> Result<u64, tokio_postgres::Error> {
-        let statement = rows.statement(&self.table, self.upsert.as_ref()) + self.on_conflict;
-        let json = rows.into_json();
-        let parameters: [Parameter<'_>; 1] = [(&json, Type::TEXT)];
-        client.execute_typed(&statement, &parameters).await
     }
 }
 

@@ -1,8 +1,6 @@
 //! What an endpoint would do with an output, as far as that is known without its destination. Route tests show this.
 
-use std::collections::BTreeMap;
-
-use fleetline_routes::setting::{ColumnType, EndpointKind};
+use fleetline_routes::setting::{EndpointKind, Files};
 use fleetline_routes::{JsonText, Output, RequestTemplate};
 use serde_json::{Value, json};
 
@@ -14,7 +12,7 @@ pub(crate) enum Preview {
     Unchanged,
     Webhook(RequestTemplate),
     Upsert(Upsert),
-    Parquet(BTreeMap<String, ColumnType>),
+    Parquet(Box<Files>),
 }
 
 impl Preview {
@@ -25,7 +23,7 @@ impl Preview {
                 template.map_or(Preview::Unchanged, Preview::Webhook)
             }
             EndpointKind::Postgres(table) => Upsert::of(table).map_or(Preview::Unchanged, Preview::Upsert),
-            EndpointKind::Files(files) => Preview::Parquet(files.column_types.clone()),
+            EndpointKind::Files(files) => Preview::Parquet(Box::new(files.clone())),
             _ => Preview::Unchanged,
         })
     }
@@ -38,9 +36,9 @@ impl Preview {
         match self {
             Preview::Unchanged => Ok(None),
             Preview::Upsert(upsert) => {
-                upsert.key_of(output.selected.as_ref().and_then(JsonText::parse).as_ref()).map(|_| None)
+                upsert.check_key(output.selected.as_ref().and_then(JsonText::parse).as_ref()).map(|()| None)
             }
-            Preview::Parquet(types) => check_types(types, output).map(|()| None),
+            Preview::Parquet(files) => check_types(files, output).map(|()| None),
             Preview::Webhook(template) => {
                 let request = template.render(output)?;
                 Ok(Some(json!({ "urlSuffix": request.url_suffix, "body": request.body })))

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::setting::{ROUTING, Routing};
-use fleetline_routes::{Origin, Rules};
+use fleetline_routes::setting::{ROUTING, Route, Routing, Source};
+use fleetline_routes::{Origin, Rules, twin_paths};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::settings::are_confirmed;
 use fleetline_types::Offset;
@@ -106,6 +106,7 @@ impl Reader {
 
 /// Takes each `select` from the current route of that name, unless that route reads other data or serves other endpoints.
 fn correct_selects(stored: &mut Routing, current: &Routing) {
+    let recorded = twin_paths(stored);
     for route in &mut stored.routes {
         let Some(newer) = current.routes.iter().find(|newer| newer.name == route.name) else { continue };
         let keeps_endpoints = route.endpoint_names.iter().all(|name| newer.endpoint_names.contains(name));
@@ -114,8 +115,44 @@ fn correct_selects(stored: &mut Routing, current: &Routing) {
             && newer.each == route.each
             && newer.decode == route.decode
             && newer.window.is_empty() == route.window.is_empty()
+            && newer.group_by == route.group_by
+            && newer.select != route.select
+            && has_twin_history(newer, &recorded)
         {
             route.select.clone_from(&newer.select);
+        }
+    }
+}
+
+/// Whether the earlier values are known of all twin paths that a route selects. Only changes at the `recorded` paths were kept.
+fn has_twin_history(route: &Route, recorded: &[Vec<String>]) -> bool {
+    let select = Route { condition: String::new(), ..route.clone() };
+    let paths = twin_paths(&Routing { routes: vec![select], ..Routing::default() });
+    // The event of a creation or a deletion contains the twin.
+    route.source == Source::DeviceLifecycleEvents
+        || paths.iter().all(|path| recorded.iter().any(|known| path.starts_with(known)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_select_is_corrected_unless_it_reads_a_twin_value_without_a_history() {
+        let with = |select: &str| {
+            let route = Route {
+                condition: "$twin.tags.site = 'b'".into(),
+                select: select.into(),
+                ..Route::default()
+            };
+            Routing { routes: vec![route], ..Routing::default() }
+        };
+        for (select, is_taken) in
+            [("$body.b", true), ("$twin.tags.site.hall", true), ("$twin.tags.room", false)]
+        {
+            let mut stored = with("$body.a");
+            correct_selects(&mut stored, &with(select));
+            assert_eq!(stored.routes[0].select == select, is_taken, "{select}");
         }
     }
 }

@@ -255,7 +255,7 @@ async fn a_resent_dead_letter_keeps_its_array_element() {
 async fn a_message_that_had_too_many_outputs_is_resent_whole() {
     let (world, mock) = start(one_by_one(), 1);
     world.configure(elements_where("$item > 0"));
-    send(&world.hub, "d", &json!({ "all": Vec::from_iter(1..=1001) }).to_string());
+    send(&world.hub, "d", &json!({ "all": Vec::from_iter(1..=25_001) }).to_string());
     until(async || parked(&world).await.len() == 1).await;
     world.configure(elements_where("$item < 4"));
     assert_eq!(post(&world, "dead-letters/resend", json!({ "all": true })).await.1["count"], 1);

@@ -288,3 +288,28 @@ async fn births_are_stored_once_and_end_with_their_records_and_routes() {
     world.hub.trim(partition().0, end - 1);
     until(async || documents(&world, "route-births/") == 0).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_window_groups_metrics_by_the_names_of_their_time() {
+    let (world, mock) = without_route();
+    world.hub.raise_level(Feature::RouteValues.level());
+    let mut setting = setting();
+    for (field, value) in
+        [("window", "1h"), ("groupBy", "$item.name"), ("select", "$item.name, SUM($item.value) AS sum")]
+    {
+        setting["routes"][0][field] = json!(value);
+    }
+    world.hub.advance(3_600_000 - world.hub.now_ms() % 3_600_000);
+    for (name, count) in [("speed", 2), ("heat", 1), ("speed", 1)] {
+        birth(&world, "pump", name);
+        (0..count).for_each(|_| _ = data(&world, "pump"));
+    }
+    let expected = [r#"{"name":"speed","sum":-3}"#, r#"{"name":"heat","sum":-1}"#];
+    let (_, result) = world.request(1, "POST", "/routing/test", json!({ "routing": setting })).await;
+    let samples = result["endpoints"][0]["samples"].as_array().unwrap();
+    assert!(samples.iter().map(|sample| sample["message"]["body"].to_string()).eq(expected), "{result}");
+
+    world.configure(setting);
+    sleep(Duration::from_secs(3600)).await;
+    mock.expect(&expected).await;
+}

@@ -118,8 +118,17 @@ async fn stored_script() -> (Arc<dyn Cluster>, Vec<Sent>) {
 }
 
 /// The selections of a follower that starts at `from` without a cache, and has counted the records before `counted`.
-async fn follow(node: &Arc<dyn Cluster>, mut from: Offset, mut counted: Offset) -> (Vec<Selection>, Windows) {
-    let rules = Rules::new(&serde_json::from_value(setting()).unwrap(), "out", "hub").unwrap();
+async fn follow(node: &Arc<dyn Cluster>, from: Offset, counted: Offset) -> (Vec<Selection>, Windows) {
+    follow_with(setting(), node, from, counted).await
+}
+
+async fn follow_with(
+    setting: Value,
+    node: &Arc<dyn Cluster>,
+    mut from: Offset,
+    mut counted: Offset,
+) -> (Vec<Selection>, Windows) {
+    let rules = Rules::new(&serde_json::from_value(setting).unwrap(), "out", "hub").unwrap();
     let windows = Windows::new(node.clone(), "out", 0, Turns::shared());
     let (hub, devices) = (node.hub(), node.devices());
     let mut selections = Vec::new();
@@ -170,6 +179,41 @@ async fn window_results_and_their_ids_depend_neither_on_the_position_nor_on_the_
     let (_, windows) = follow(&node, Offset(0), Offset(0)).await;
     let mut cached = (0..MESSAGES as u64).filter_map(|offset| windows.find(Offset(offset)));
     assert!(cached.any(|pass| pass.covered.start > pass.records.start));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_groups_of_items_depend_neither_on_the_position_nor_on_the_memory() {
+    let hub = memory_hub(1, 1);
+    hub.advance(LENGTH_MS - hub.now_ms() % LENGTH_MS);
+    // The device, the ID, the first offset and the sum of each group, in the order of their first items.
+    let mut groups: Vec<(String, usize, u64, usize)> = Vec::new();
+    for number in 0..MESSAGES {
+        let (device, ids) = (format!("d{}", number % 2), [number % 5, number / 3, number % 5]);
+        send(&hub, &device, &json!(ids.map(|id| json!({ "id": id, "v": number }))).to_string());
+        for id in ids {
+            match groups.iter_mut().find(|group| (&group.0, group.1) == (&device, id)) {
+                Some(group) => group.3 += number,
+                None => groups.push((device.clone(), id, number as u64, number)),
+            }
+        }
+    }
+    hub.advance(2 * LENGTH_MS);
+    let node: Arc<dyn Cluster> = hub.node(1);
+    let route = json!({ "window": "10s", "each": "$body", "groupBy": "$item.id", "select": "$item.id, SUM($item.v) AS v" });
+    for limit in [1 << 20, 4_000, 1] {
+        node.devices().memory_pool().set_limit(Purpose::RouteWindows, limit);
+        for from in 0..MESSAGES as u64 {
+            let (selections, _) = follow_with(routing(route.clone()), &node, Offset(from), Offset(0)).await;
+            let rows = outputs_of(&selections).map(|output| (output.message.offset.0, row_of(output.body())));
+            let expected = groups.iter().filter(|group| group.2 >= from);
+            let expected = expected.map(|(_, id, first, v)| (*first, rounded(json!({ "id": id, "v": v }))));
+            assert_eq!(
+                rows.collect::<Vec<_>>(),
+                expected.collect::<Vec<_>>(),
+                "from {from} with {limit} bytes"
+            );
+        }
+    }
 }
 
 /// The follower has closed a window at each offset in turn, and the rest of that window has arrived afterwards.

@@ -1,10 +1,15 @@
-//! Keeps the behavior of release 0.3.0 for the routing endpoints of a hub that comes from feature level 3.
+//! Keeps the behavior of earlier releases for the routing endpoints of an upgraded hub.
 //!
-//! That behavior is an endpoint's option `"dataRules": "lenient"`, which can be stored only from level 5 on. Below level 4, readers
-//! get the setting with the option added. The entry that raises the level from there to 5 stores the same value, so no message meets
-//! other rules in between. A hub that reaches level 4 runs release 0.4.0, whose endpoints are all strict.
+//! | Option of an endpoint | Behavior of | Implied below |
+//! |---|---|---|
+//! | `"dataRules": "lenient"` | 0.3.0 | level 4 |
+//! | `"timeRules": "lenient"` | 0.4.0 | level 5 |
 //!
-//! Not here: the meaning of the option (`protocol/settings`).
+//! Both options can be stored only from level 5 on. While an option is implied, readers get the setting with the option added. The
+//! entry that raises the level from there to 5 stores the same value, so no message meets other rules in between. A hub that reaches
+//! level 4 runs release 0.4.0, whose data rules are all strict.
+//!
+//! Not here: the meaning of the options (`protocol/settings`).
 
 use bytes::Bytes;
 use fleetline_types::Feature;
@@ -14,26 +19,35 @@ use super::ControlState;
 use crate::command::LARGE_SETTING_BYTES_MAX;
 
 pub(crate) const ROUTING_SETTING: &str = "routing";
+/// The kinds of endpoints that have the option `timeRules`.
+const KINDS_WITH_TIMES: [&str; 3] = ["postgres", "influxdb", "files"];
 
 /// The value that the setting `routing` must get when the level rises to `to`, if it changes.
 pub(crate) fn routing_after_rise(state: &ControlState, to: u32) -> Option<Bytes> {
     if Feature::CompatibilityOptions.is_enabled_at(to) { lenient_routing(state) } else { None }
 }
 
-/// The setting `routing` with the option added. `None` if nothing changes, or if the setting has no room for the option.
+/// The setting `routing` with the implied options added. `None` if nothing changes, or if the setting has no room for them.
 pub(super) fn lenient_routing(state: &ControlState) -> Option<Bytes> {
-    if Feature::WaitingSenders.is_enabled_at(state.settings.feature_level) {
+    let level = state.settings.feature_level;
+    if Feature::RouteValues.is_enabled_at(level) {
         return None;
     }
-    let mut routing: Value = serde_json::from_slice(&state.hub_value(ROUTING_SETTING)).ok()?;
-    let endpoints = routing.get_mut("endpoints")?.as_object_mut().filter(|all| !all.is_empty())?;
-    for endpoint in endpoints.values_mut().filter_map(Value::as_object_mut) {
+    let stored: Value = serde_json::from_slice(&state.hub_value(ROUTING_SETTING)).ok()?;
+    let mut routing = stored.clone();
+    for endpoint in
+        routing.get_mut("endpoints")?.as_object_mut()?.values_mut().filter_map(Value::as_object_mut)
+    {
         // A leased setting can be newer than the level, and then have endpoints that were created after the rise.
-        if !endpoint.contains_key("createdVersion") {
+        if !Feature::WaitingSenders.is_enabled_at(level) && !endpoint.contains_key("createdVersion") {
             endpoint.entry("dataRules").or_insert_with(|| "lenient".into());
         }
+        if endpoint.get("kind").and_then(Value::as_str).is_some_and(|kind| KINDS_WITH_TIMES.contains(&kind)) {
+            endpoint.entry("timeRules").or_insert_with(|| "lenient".into());
+        }
     }
-    Some(Bytes::from(routing.to_string())).filter(|value| value.len() <= LARGE_SETTING_BYTES_MAX)
+    let changed = (routing != stored).then(|| Bytes::from(routing.to_string()));
+    changed.filter(|value| value.len() <= LARGE_SETTING_BYTES_MAX)
 }
 
 #[cfg(test)]
@@ -80,13 +94,31 @@ mod tests {
 
     #[test]
     fn a_hub_that_reaches_level_4_gets_no_data_rules() {
-        let mut state = hub(3, json!({ "db": { "kind": "influxdb" } }));
+        let mut state = hub(3, json!({ "db": { "kind": "kafka" } }));
         let before = state.hub.clone();
         for level in [4, 5] {
             raise(&mut state, level);
             assert_eq!(state.hub, before);
             assert_eq!(rules(&state.hub_value_in_effect(ROUTING_SETTING), "db"), Value::Null);
         }
+    }
+
+    #[test]
+    fn the_rise_from_level_4_stores_the_time_rules_that_were_in_effect() {
+        let mut state = hub(
+            4,
+            json!({ "db": { "kind": "postgres", "createdVersion": 1 }, "hook": { "kind": "webhook" } }),
+        );
+        let before = state.hub_value_in_effect(ROUTING_SETTING);
+        let expected = json!({
+            "db": { "kind": "postgres", "createdVersion": 1, "timeRules": "lenient" },
+            "hook": { "kind": "webhook" },
+        });
+        assert_eq!(serde_json::from_slice::<Value>(&before).unwrap()["endpoints"], expected);
+        assert_eq!(raise(&mut state, 5).hub_value(ROUTING_SETTING), before);
+
+        let new = hub(5, json!({ "db": { "kind": "postgres" } }));
+        assert_eq!(new.hub_value_in_effect(ROUTING_SETTING), new.hub_value(ROUTING_SETTING));
     }
 
     #[test]

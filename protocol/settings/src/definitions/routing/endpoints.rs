@@ -68,6 +68,23 @@ impl DataRules {
     }
 }
 
+setting_enum! {
+    /// How an endpoint reads the value for a time column.
+    pub enum TimeRules {
+        /// A time without an offset is in UTC, and an ambiguous time makes a dead letter.
+        Strict,
+        /// PostgreSQL reads a text with its own date style and time zone. InfluxDB and Parquet take `07/01/2026` for July 1.
+        Lenient,
+    }
+}
+
+impl TimeRules {
+    /// Whether this is [`TimeRules::Strict`].
+    pub fn is_strict(&self) -> bool {
+        *self == TimeRules::Strict
+    }
+}
+
 /// The kinds of endpoints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(tag = "kind", rename_all = "lowercase")]
@@ -195,7 +212,7 @@ pub fn signing_key(secret: &str) -> Result<Vec<u8>, String> {
     })
 }
 
-/// The column in which a table with [`Postgres::upsert_key`] records the message that each row is from.
+/// The column in which a table with [`Postgres::upsert_key`] records the messages that each row is from.
 pub const VERSION_COLUMN: &str = "fleetline_version";
 
 endpoint_struct! {
@@ -216,6 +233,9 @@ endpoint_struct! {
         /// The column that decides which row of a key is newer, before the enqueued time does.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub time_field: String,
+        /// How times are read. Below feature level 5 the field isn't stored, and the control state supplies it.
+        #[serde(skip_serializing_if = "TimeRules::is_strict")]
+        pub time_rules: TimeRules,
         /// The CA certificates of the server (PEM).
         pub authority: String,
     }
@@ -250,6 +270,9 @@ endpoint_struct! {
         pub integers: Vec<String>,
         /// The field that holds the timestamp.
         pub time_field: String,
+        /// How times are read. Below feature level 5 the field isn't stored, and the control state supplies it.
+        #[serde(skip_serializing_if = "TimeRules::is_strict")]
+        pub time_rules: TimeRules,
         /// The CA certificates of the server (PEM).
         pub authority: String,
     }
@@ -279,6 +302,9 @@ endpoint_struct! {
         /// The types of Parquet columns, by their selected names. It is stored only if it is set, from feature level 4 on.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         pub column_types: BTreeMap<String, ColumnType>,
+        /// How times are read. Below feature level 5 the field isn't stored, and the control state supplies it.
+        #[serde(skip_serializing_if = "TimeRules::is_strict")]
+        pub time_rules: TimeRules,
         /// The pattern of file names.
         pub file_name_format: String = "{iothub}/{partition}/{YYYY}/{MM}/{DD}/{HH}/{mm}".to_owned(),
         /// The longest time that a message waits for its file.
@@ -456,7 +482,7 @@ pub(super) const ENDPOINT: Schema = object![
     ),
     Property::new(
         "upsertKey",
-        "`postgres`: the columns of a unique key. The table then has one row for each key, from its newest message.",
+        "`postgres`: the columns of a unique key. The table then has one row for each key, with the newest value of each column.",
         Schema::list(&Schema::text(checks::non_empty), 32),
     ),
     Property::new(
@@ -474,6 +500,11 @@ pub(super) const ENDPOINT: Schema = object![
         "timeField",
         "`influxdb`: the field with the timestamp. `postgres`: the column that decides which row of a key is newer. The default is the enqueued time.",
         TEXT
+    ),
+    Property::new(
+        "timeRules",
+        "`postgres`, `influxdb`, `files`: how times are read. The default is `strict`. If omitted, an existing endpoint keeps its value.",
+        TimeRules::SCHEMA,
     ),
     Property::new("folder", "`files`: a directory below the node option `files_folder`.", TEXT),
     Property::new("bucket", "`files`: an S3 bucket.", TEXT),

@@ -2,7 +2,7 @@
 //!
 //! Validation and evaluation both call these functions, so a stored route can always be evaluated.
 
-use fleetline_query::{Expression, InvalidQuery, Path, Paths, Projection, TextTemplate, shown};
+use fleetline_query::{Expression, GroupingKey, InvalidQuery, Path, Paths, Projection, TextTemplate, shown};
 use serde_json::Value;
 
 use super::{Route, Source};
@@ -14,7 +14,7 @@ const TWIN_PARTS: [&str; 3] = ["tags", "properties.desired", "properties.reporte
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{field}: {error}")]
 pub struct InvalidField {
-    /// `condition`, `each` or `select`.
+    /// `condition`, `each`, `select` or `groupBy`.
     pub field: &'static str,
     /// The mistake and its position.
     pub error: InvalidQuery,
@@ -29,6 +29,8 @@ pub struct ParsedRoute {
     pub each: Option<Expression>,
     /// See [`Route::select`].
     pub select: Option<Projection>,
+    /// See [`Route::group_by`].
+    pub group_by: Option<GroupingKey>,
 }
 
 impl ParsedRoute {
@@ -43,14 +45,15 @@ impl ParsedRoute {
         let each = unless_blank("each", &route.each, |text| {
             let parsed = Expression::parse_each(text)?;
             parsed.paths().check(|path| check_path(path, has_twin, false))?;
+            if has_window {
+                parsed.paths().check(|path| check_in_window(path).and(check_outside_window(path)))?;
+            }
             Ok(parsed)
         });
         let has_parent = matches!(&each, Ok(Some(each)) if each.has_wildcards());
         let check = |path: &Path| match path.0.first() {
             Some(root) if has_parent && root.eq_ignore_ascii_case("$parent") => Ok(()),
-            Some(root) if has_window && root.eq_ignore_ascii_case("$twin") => {
-                Err("a route with a window can't read $twin".to_owned())
-            }
+            _ if has_window => check_in_window(path).and(check_path(path, has_twin, has_item)),
             _ => check_path(path, has_twin, has_item),
         };
         let expression = |text: &str| -> Result<Expression, InvalidQuery> {
@@ -66,10 +69,16 @@ impl ParsedRoute {
             parsed.paths().check(check)?;
             Ok(parsed)
         };
+        let key = |text: &str| -> Result<GroupingKey, InvalidQuery> {
+            let parsed = GroupingKey::parse(text)?;
+            parsed.paths().check(|path| check(path).and(check_outside_window(path)))?;
+            Ok(parsed)
+        };
         Ok(ParsedRoute {
             each: each?,
             condition: unless_blank("condition", &route.condition, expression)?,
             select: unless_blank("select", &route.select, projection)?,
+            group_by: unless_blank("groupBy", &route.group_by, key)?,
         })
     }
 }
@@ -85,6 +94,13 @@ fn parse_select(text: &str, has_window: bool) -> Result<Projection, InvalidQuery
         },
         Err(_) => error,
     })
+}
+
+fn check_in_window(path: &Path) -> Result<(), String> {
+    if path.0.first().is_some_and(|root| root.eq_ignore_ascii_case("$twin")) {
+        return Err("a route with a window can't read $twin".to_owned());
+    }
+    Ok(())
 }
 
 fn check_outside_window(path: &Path) -> Result<(), String> {

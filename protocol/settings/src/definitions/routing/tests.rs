@@ -99,11 +99,23 @@ fn invalid_windows_name_their_cause() {
             json!({ "condition": "$windowEnd > 1" }),
             "condition: line 1, column 1: $windowEnd is available only",
         ),
-        (json!({ "each": "$body.list" }), "each: can't be combined with window"),
-        (json!({ "source": "Topics", "filter": "#", "decode": "sparkplug" }), "decode: sparkplug can't"),
+        (json!({ "each": "$twin.tags.list" }), "each: line 1, column 1: a route with a window can't"),
+        (json!({ "groupBy": "a b" }), "groupBy: line 1, column 3: expected a comma or the end"),
+        (json!({ "groupBy": "a, $item.b" }), "groupBy: line 1, column 4: $item is available only"),
+        (json!({ "groupBy": "$windowStart" }), "groupBy: line 1, column 1: $windowStart is available only"),
+        (json!({ "groupBy": "a", "window": "", "select": "a" }), "groupBy: needs a route with a window"),
         (json!({ "source": "Stream", "stream": "s" }), "source: a route with a window can't read"),
     ] {
         assert_one_problem(&with_window(fields), &format!("routes[0].{expected}"));
+    }
+    for fields in [
+        json!({ "groupBy": "$body.sensor, unit" }),
+        json!({ "each": "$body.list" }),
+        json!({ "source": "Topics", "filter": "#", "decode": "sparkplug" }),
+    ] {
+        let value = with_window(fields);
+        assert_eq!(problems(&value), [""; 0]);
+        assert!(ROUTING.unmet_level(&value, 4).is_some() && ROUTING.unmet_level(&value, 5).is_none());
     }
     let valid = with_window(json!({}));
     assert!(ROUTING.unmet_level(&valid, 3).is_some() && ROUTING.unmet_level(&valid, 4).is_none());
@@ -130,6 +142,15 @@ fn invalid_windows_name_their_cause() {
 fn invalid_endpoints_name_their_field() {
     for (endpoint, expected) in [
         (json!({ "kind": "webhook" }), "url: is missing"),
+        (json!({ "kind": "webhook", "url": "https://a/${site}" }), "url: ${…} would be sent as it is"),
+        (
+            json!({ "kind": "webhook", "url": "https://a", "headers": { "Site": "${site}" } }),
+            "headers: ${…} would",
+        ),
+        (
+            json!({ "kind": "stream", "stream": "s", "timeRules": "strict" }),
+            "timeRules: an endpoint of the kind",
+        ),
         (json!({ "kind": "webhook", "url": "ftp://a" }), "url: use a URL that begins"),
         (json!({ "kind": "webhook", "url": "https://u:p@a" }), "url: remove the user name"),
         (
@@ -247,6 +268,27 @@ fn an_endpoint_stays_paused_until_a_write_says_otherwise() {
     assert!(ROUTING.unmet_level(&replaced, Feature::Routes.level()).is_some());
     let resumed = write(json!({ "kind": "stream", "stream": "t", "paused": false }), &replaced);
     assert_eq!(resumed["endpoints"]["a"].get("paused"), None);
+}
+
+#[test]
+fn time_rules_stay_until_a_write_says_otherwise_and_are_stored_only_from_level_5() {
+    let current = json!({ "endpoints": { "e": { "kind": "files", "folder": "a", "timeRules": "lenient" } } });
+    for (endpoint, level, expected) in [
+        (json!({ "kind": "files", "folder": "b" }), 5, Ok(json!("lenient"))),
+        (json!({ "kind": "files", "folder": "b" }), 4, Ok(Value::Null)),
+        (json!({ "kind": "files", "folder": "b", "timeRules": "strict" }), 5, Ok(json!("strict"))),
+        (json!({ "kind": "files", "folder": "b", "timeRules": "strict" }), 4, Err(5)),
+        (json!({ "kind": "stream", "stream": "s" }), 5, Ok(Value::Null)),
+    ] {
+        let given = json!({ "endpoints": { "e": endpoint } });
+        assert_eq!(problems(&given), [""; 0]);
+        let mut value = ROUTING.to_stored(given, &current);
+        stamp(&mut value, &current, 1);
+        remove_implied_data_rules(&mut value, level);
+        let stored = value["endpoints"]["e"]["timeRules"].clone();
+        let found = ROUTING.unmet_level(&value, level).map_or(Ok(stored), |unmet| Err(unmet.level));
+        assert_eq!(found, expected, "{endpoint} at level {level}");
+    }
 }
 
 #[test]

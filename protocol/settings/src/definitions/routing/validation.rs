@@ -14,8 +14,8 @@ use super::endpoints::ENDPOINT;
 use super::host::is_host;
 use super::{
     BUILT_IN, DATA_RULES, Decode, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, Files,
-    OnConflict, ParsedRoute, Postgres, Route, Source, VERSION_COLUMN, Webhook, WebhookFormat, parse_template,
-    signing_key, windows,
+    OnConflict, ParsedRoute, Postgres, Route, Source, TIME_RULES, VERSION_COLUMN, Webhook, WebhookFormat,
+    parse_template, signing_key, windows,
 };
 use crate::{Form, Problem, checks};
 
@@ -226,8 +226,17 @@ fn webhook_checks(webhook: &Webhook) -> Vec<(&'static str, Checked)> {
             "a template makes a request for each message, so remove format and maxEventsPerBatch",
         )
     };
+    let is_fixed = |text: &str| !text.split_once("${").is_some_and(|(_, rest)| rest.contains('}'));
     vec![
         ("url", http_url(&webhook.url)),
+        ("url", require(is_fixed(&webhook.url), "${…} would be sent as it is: put that part into urlSuffix")),
+        (
+            "headers",
+            require(
+                webhook.headers.values().all(|value| is_fixed(value)),
+                "${…} would be sent as it is: only urlSuffix and body are templates",
+            ),
+        ),
         ("tokenHeader", optional(&webhook.token_header, header_name)),
         ("body", optional(&webhook.body, is_single).and(webhook.body_pieces().map(drop))),
         ("contentType", optional(&webhook.content_type, |_| require(!webhook.body.is_empty(), "needs body"))),
@@ -309,6 +318,11 @@ fn check_endpoint(name: &str, value: &Value, out: &mut Vec<Problem>) {
             ENDPOINT.form.at(field).is_some_and(|(_, form)| !matches!(form, Form::Secret(_)));
         // Every kind has these fields, but their defaults aren't serialized.
         let is_common = ["paused", DATA_RULES].contains(&field.as_str());
+        let has_times = matches!(
+            endpoint.kind,
+            EndpointKind::Postgres(_) | EndpointKind::Influxdb(_) | EndpointKind::Files(_)
+        );
+        let is_common = is_common || (has_times && field == TIME_RULES);
         if is_plain_field && !is_common && own.get(field).is_none() && !is_unset(given) {
             let text = format!("an endpoint of the kind {} doesn't have this field", endpoint.kind.name());
             out.push(Problem::new(&format!("{place}.{field}"), text));

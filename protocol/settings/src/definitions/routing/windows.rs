@@ -9,7 +9,8 @@ use fleetline_query::Projection;
 use fleetline_values::parse_duration;
 use serde_json::Value;
 
-use super::{BUILT_IN, Decode, Route, Routing, Source};
+use super::validation::is_unset;
+use super::{BUILT_IN, Route, Routing, Source};
 
 type Checked = Result<(), String>;
 
@@ -44,8 +45,21 @@ impl Routing {
     }
 }
 
+/// Whether a value of the setting has a window that release 0.4.0 would compute in another way.
+pub(super) fn has_keys_or_items(routing: &Value) -> bool {
+    let has = |route: &Value, field: &str| route[field].as_str().is_some_and(|text| !text.trim().is_empty());
+    let mut routes = routing["routes"].as_array().into_iter().flatten();
+    routes.any(|route| {
+        !is_unset(&route["window"])
+            && (has(route, "groupBy") || has(route, "each") || route["decode"] == "sparkplug")
+    })
+}
+
 /// The failed checks of a route, each with its field.
 pub(super) fn route_checks(route: &Route, routing: &Value) -> Vec<(&'static str, Checked)> {
+    if route.window.is_empty() && !route.group_by.trim().is_empty() {
+        return vec![("groupBy", Err("needs a route with a window, such as 1m".to_owned()))];
+    }
     let Some(window_ms) = route.window_ms() else { return Vec::new() };
     let lacks_aggregate = route.select.trim().is_empty()
         || Projection::parse_with_aggregates(&route.select).is_ok_and(|select| !select.has_aggregates());
@@ -55,8 +69,6 @@ pub(super) fn route_checks(route: &Route, routing: &Value) -> Vec<(&'static str,
             lacks_aggregate,
             "a route with a window needs an aggregate, such as AVG($body.temp) AS temp",
         ),
-        ("each", !route.each.trim().is_empty(), "can't be combined with window"),
-        ("decode", route.decode == Some(Decode::Sparkplug), "sparkplug can't be combined with window"),
         ("source", route.source == Source::Stream, "a route with a window can't read a named stream"),
     ];
     let mistakes = mistakes.into_iter().filter(|(_, is_made, _)| *is_made);

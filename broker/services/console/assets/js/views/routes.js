@@ -63,7 +63,7 @@ function edit(stored, route, onSaved) {
   name.readOnly = route !== null;
   const source = select(SOURCES.map((value) => [value, value]), route?.source);
   const format = select(FORMATS, route?.decode ?? "");
-  const texts = { filter: input("filter"), stream: input("stream"), condition: input("condition"), each: input("each"), select: input("select"), window: input("window") };
+  const texts = { filter: input("filter"), stream: input("stream"), condition: input("condition"), each: input("each"), select: input("select"), window: input("window"), groupBy: input("groupBy") };
   const endpoints = textInput({ value: route?.endpointNames.join(", ") ?? "", required: true });
   const ofSource = h("div");
   const showSource = () => fill(ofSource, source.value === "Topics" && labeled("Topic filter", texts.filter), source.value === "Stream" && labeled("Stream", texts.stream));
@@ -92,6 +92,7 @@ function edit(stored, route, onSaved) {
       labeled("For each", texts.each, "Optional. An array such as `$body.readings`, or a path such as `$body.values.*`. Each of its values is `$item`."),
       labeled("Select", texts.select, "Optional. The fields that replace the body, such as `$body.temp AS celsius`."),
       labeled("Window", texts.window, "Optional. A length from `10s` to `1h`. Each sender then has one output per window, with aggregates such as `AVG($body.temp) AS temp`."),
+      labeled("Group by", texts.groupBy, "Optional. Values that divide each sender's window, such as `$item.name`."),
       labeled("Endpoints", endpoints, `Separated by commas. The hub's endpoints: ${known}.`),
       store.session.may.testRoutes && h("div", null, button("Test on the last hour", test)), result,
     ],
@@ -158,6 +159,7 @@ function definition(stored, name, refresh) {
     ["For each", code(found.each)],
     ["Select", code(found.select)],
     found.window && ["Window", code(found.window)],
+    found.groupBy && ["Group by", code(found.groupBy)],
   ])));
 }
 

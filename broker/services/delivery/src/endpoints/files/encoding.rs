@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use apache_avro::types::Value;
 use apache_avro::{Codec, DeflateSettings, Schema, Writer};
 use fleetline_routes::Output;
-use fleetline_routes::setting::{ColumnType, DataRules, Encoding};
+use fleetline_routes::setting::{DataRules, Encoding, Files};
 use fleetline_types::utc::format_time;
 use serde::Serialize;
 
@@ -38,21 +38,20 @@ pub(super) trait Encoder: Send {
 }
 
 /// The encoder of a new file. `selected` has the names that the endpoint's routes select. With lenient rules, only the names in
-/// `types` become Parquet columns.
+/// `columnTypes` become Parquet columns.
 pub(super) fn encoder(
-    encoding: Encoding,
+    setting: &Files,
     data_rules: DataRules,
     selected: Vec<String>,
-    types: &BTreeMap<String, ColumnType>,
 ) -> io::Result<Box<dyn Encoder>> {
-    Ok(match encoding {
+    Ok(match setting.encoding {
         Encoding::Json => Box::new(JsonLines(data_rules)),
         Encoding::Avro => Box::new(AvroFile::new(Codec::Null, data_rules)?),
         Encoding::AvroDeflate => {
             Box::new(AvroFile::new(Codec::Deflate(DeflateSettings::default()), data_rules)?)
         }
-        Encoding::Parquet if data_rules.is_strict() => Box::new(ParquetFile::new(selected, types)?),
-        Encoding::Parquet => Box::new(ParquetFile::new(Vec::new(), types)?),
+        Encoding::Parquet if data_rules.is_strict() => Box::new(ParquetFile::new(selected, setting)?),
+        Encoding::Parquet => Box::new(ParquetFile::new(Vec::new(), setting)?),
     })
 }
 

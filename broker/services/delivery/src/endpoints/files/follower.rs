@@ -175,9 +175,10 @@ impl FileFollower {
 
     /// Writes the plan's records from `from` on. There is no file if none of them matches any more.
     async fn write(&mut self, store: Store, plan: &Plan, from: Offset) -> Result<(), Interruption> {
+        let selected = self.selected_names(from, Offset(plan.next)).await?;
         let uploads = self.endpoint.uploads.clone();
         let _permit = uploads.acquire().await;
-        let mut upload = Upload::new(&self.endpoint, store, plan, self.source.rules.selected_names())?;
+        let mut upload = Upload::new(&self.endpoint, store, plan, selected)?;
         match self.fill(&mut upload, from, Offset(plan.next)).await {
             Ok(lost) => {
                 let (messages, bytes) = upload.finish().await?;
@@ -194,6 +195,19 @@ impl FileFollower {
                 Err(interruption)
             }
         }
+    }
+
+    /// The names that the current routes select, and then those that only the routes of these records select.
+    async fn selected_names(&self, mut from: Offset, end: Offset) -> Result<Vec<String>, HubError> {
+        let mut names = self.source.rules.selected_names();
+        while from < end {
+            let span = self.source.reader.span(from..end).await?;
+            let mut earlier = span.rules_or(&self.source.rules).selected_names();
+            earlier.retain(|name| !names.contains(name));
+            names.append(&mut earlier);
+            from = span.until;
+        }
+        Ok(names)
     }
 
     /// Appends the outputs of a range. Returns the number of its records that are deleted or lost.
@@ -215,7 +229,7 @@ impl FileFollower {
                 self.count(&selection);
                 from = selection.next;
                 for output in selection.outputs.iter_mut().filter(|output| output.defect.is_none()) {
-                    output.defect = check_types(&self.endpoint.setting.column_types, output).err();
+                    output.defect = check_types(&self.endpoint.setting, output).err();
                 }
                 self.source.park_defects(&mut selection.outputs).await?;
                 upload.append(std::mem::take(&mut selection.outputs)).await?;

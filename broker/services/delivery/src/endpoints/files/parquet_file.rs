@@ -3,11 +3,11 @@
 //! Each selected name is also a column. A file's schema is fixed before its values are known, and only a string holds every
 //! value unchanged (P43). So a column has another type only if the endpoint declares it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use fleetline_routes::setting::ColumnType;
+use fleetline_routes::setting::{ColumnType, Files, TimeRules};
 use fleetline_routes::{JsonText, Output};
 use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as PhysicalType, ZstdLevel};
 use parquet::data_type::{BoolType, ByteArray, ByteArrayType, DataType, DoubleType, Int64Type};
@@ -50,8 +50,9 @@ struct SelectedColumn {
 
 impl SelectedColumn {
     /// Adds the value of a selected object, and returns the memory that it takes.
-    fn push(&mut self, selected: Option<&JsonText>) -> io::Result<usize> {
-        let value = typed_value(selected, &self.name, self.column_type).map_err(io::Error::other)?;
+    fn push(&mut self, selected: Option<&JsonText>, time_rules: TimeRules) -> io::Result<usize> {
+        let value =
+            typed_value(selected, &self.name, self.column_type, time_rules).map_err(io::Error::other)?;
         self.levels.push(i16::from(value.is_some()));
         let mut bytes = size_of::<i16>() + size_of::<i64>();
         match value {
@@ -105,7 +106,7 @@ impl Columns {
         Columns { selected, ..Columns::default() }
     }
 
-    fn push(&mut self, output: &Output) -> io::Result<()> {
+    fn push(&mut self, output: &Output, time_rules: TimeRules) -> io::Result<()> {
         let message = &output.message;
         let key = || (String::from_utf8_lossy(message.key()).into_owned(), String::new());
         let (device, module) = message.sender().unwrap_or_else(key);
@@ -125,7 +126,7 @@ impl Columns {
         }
         let object = output.selected.as_ref().and_then(JsonText::parse);
         for column in &mut self.selected {
-            self.bytes += column.push(object.as_ref())?;
+            self.bytes += column.push(object.as_ref(), time_rules)?;
         }
         Ok(())
     }
@@ -136,14 +137,13 @@ pub(super) struct ParquetFile {
     /// It counts its offsets itself, so the bytes that it has written can be taken out.
     writer: SerializedFileWriter<Vec<u8>>,
     columns: Columns,
+    time_rules: TimeRules,
 }
 
 impl ParquetFile {
     /// A column with a declared type exists even if no route selects it now, so that the schema stays the same.
-    pub(super) fn new(
-        selected: Vec<String>,
-        types: &BTreeMap<String, ColumnType>,
-    ) -> io::Result<ParquetFile> {
+    pub(super) fn new(selected: Vec<String>, setting: &Files) -> io::Result<ParquetFile> {
+        let (types, time_rules) = (&setting.column_types, setting.time_rules);
         let unselected: Vec<String> = types.keys().filter(|name| !selected.contains(name)).cloned().collect();
         let with_type = |name: String| {
             let column_type = types.get(&name).copied().unwrap_or_default();
@@ -153,7 +153,7 @@ impl ParquetFile {
         let schema = Arc::new(schema(&selected)?);
         let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::default()));
         let writer = SerializedFileWriter::new(Vec::new(), schema, Arc::new(properties.build()))?;
-        Ok(ParquetFile { writer, columns: Columns::new(selected.into_iter()) })
+        Ok(ParquetFile { writer, columns: Columns::new(selected.into_iter()), time_rules })
     }
 
     fn write_row_group(&mut self) -> Result<(), ParquetError> {
@@ -180,7 +180,7 @@ impl ParquetFile {
 impl Encoder for ParquetFile {
     fn append(&mut self, outputs: &[Output]) -> io::Result<Vec<u8>> {
         for output in outputs {
-            self.columns.push(output)?;
+            self.columns.push(output, self.time_rules)?;
             if self.columns.bytes >= ROW_GROUP_BYTES {
                 self.write_row_group()?;
             }

@@ -1,12 +1,11 @@
 //! The endpoint on the in-memory hub with a temporary directory, and the formats.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_routes::Output;
-use fleetline_routes::setting::{DataRules, Encoding, ROUTING};
+use fleetline_routes::setting::{DataRules, Encoding, ROUTING, TimeRules};
 use fleetline_runtime::Services;
 use fleetline_types::PartitionId;
 use parquet::file::reader::{FileReader, SerializedFileReader};
@@ -139,6 +138,26 @@ async fn a_window_that_is_longer_than_the_period_is_written_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_open_parquet_file_keeps_the_columns_of_a_disabled_route() {
+    let lake = Lake::new();
+    lake.world.hub.raise_level(fleetline_types::Feature::RouteHistory.level());
+    let mut setting = routing();
+    setting["routes"][0]["select"] = json!("$body.n");
+    setting["endpoints"]["lake"]["encoding"] = json!("parquet");
+    lake.world.configure(setting.clone());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    lake.send(&[7]);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    setting["routes"][0]["isEnabled"] = json!(false);
+    lake.world.configure(setting);
+    until(async || lake.world.status("lake").await["delivered"] == 1).await;
+    let file = std::fs::read_dir(lake.root.path().join("lake")).unwrap().next().unwrap().unwrap();
+    let reader = SerializedFileReader::new(Bytes::from(std::fs::read(file.path()).unwrap())).unwrap();
+    let row = reader.get_row_iter(None).unwrap().next().unwrap().unwrap();
+    assert_eq!((row.len(), row.get_string(8).unwrap().as_str()), (9, "7"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_route_that_arrives_with_the_lease_misses_nothing() {
     let lake = Lake::served_by(0);
     let node = lake.world.hub.node(1);
@@ -263,9 +282,13 @@ fn the_number_of_a_name_precedes_its_extension() {
     }
 }
 
+fn setting(encoding: Encoding, column_types: Value) -> Files {
+    Files { encoding, column_types: serde_json::from_value(column_types).unwrap(), ..Files::default() }
+}
+
 /// Encodes the outputs one by one.
 fn encode(encoding: Encoding, outputs: &[Output]) -> Vec<u8> {
-    let mut encoder = encoder(encoding, DataRules::Strict, Vec::new(), &BTreeMap::new()).unwrap();
+    let mut encoder = encoder(&setting(encoding, json!({})), DataRules::Strict, Vec::new()).unwrap();
     let mut bytes: Vec<u8> = outputs.chunks(1).flat_map(|one| encoder.append(one).unwrap()).collect();
     bytes.extend(encoder.finish().unwrap());
     bytes
@@ -321,7 +344,8 @@ fn selected_values_are_parquet_columns() {
     let selected = Some(Bytes::from(r#"{"version":1.10,"Device":"a","none":null}"#));
     let outputs = [Output { selected, ..output(0, "pump", "") }, output(1, "pump", r#"{"version":2}"#)];
     let names = ["version", "Device", "none"].map(str::to_owned);
-    let mut encoder = encoder(Encoding::Parquet, DataRules::Strict, names.into(), &BTreeMap::new()).unwrap();
+    let mut encoder =
+        encoder(&setting(Encoding::Parquet, json!({})), DataRules::Strict, names.into()).unwrap();
     let bytes = [encoder.append(&outputs).unwrap(), encoder.finish().unwrap()].concat();
     let reader = SerializedFileReader::new(Bytes::from(bytes)).unwrap();
     let rows: Vec<_> = reader.get_row_iter(None).unwrap().map(Result::unwrap).collect();
@@ -335,10 +359,11 @@ fn selected_values_are_parquet_columns() {
 fn lenient_files_have_no_encoding_mark_no_nullable_body_and_only_declared_columns() {
     use apache_avro::types::Value::{Bytes as AvroBytes, Record};
 
-    let types = serde_json::from_value(json!({ "declared": "int64" })).unwrap();
     let encode = |encoding| {
         let selected = vec!["other".to_owned(), "declared".to_owned()];
-        let mut encoder = encoder(encoding, DataRules::Lenient, selected, &types).unwrap();
+        let mut encoder =
+            encoder(&setting(encoding, json!({ "declared": "int64" })), DataRules::Lenient, selected)
+                .unwrap();
         [encoder.append(&[output(0, "pump", "text")]).unwrap(), encoder.finish().unwrap()].concat()
     };
     let line: Value = serde_json::from_slice(&encode(Encoding::Json)).unwrap();
@@ -357,11 +382,11 @@ fn lenient_files_have_no_encoding_mark_no_nullable_body_and_only_declared_column
 #[test]
 fn declared_columns_have_their_types() {
     let types = json!({ "a": "int64", "b": "double", "c": "boolean", "d": "timestamp" });
-    let types = serde_json::from_value(types).unwrap();
+    let types = setting(Encoding::Parquet, types);
     let with =
         |selected: &'static str| Output { selected: Some(Bytes::from(selected)), ..output(0, "pump", "") };
     let outputs = [with(r#"{"a":9007199254740993.0,"b":"2.5","c":"ON","d":1700000000.123456}"#), with("{}")];
-    let mut encoder = encoder(Encoding::Parquet, DataRules::Strict, Vec::new(), &types).unwrap();
+    let mut encoder = encoder(&types, DataRules::Strict, Vec::new()).unwrap();
     let bytes = [encoder.append(&outputs).unwrap(), encoder.finish().unwrap()].concat();
     let reader = SerializedFileReader::new(Bytes::from(bytes)).unwrap();
     let rows: Vec<_> = reader.get_row_iter(None).unwrap().map(Result::unwrap).collect();
@@ -381,5 +406,16 @@ fn declared_columns_have_their_types() {
     }
     for unfit in [r#"{"a":1.5}"#, r#"{"b":1e999}"#, r#"{"b":[1]}"#, r#"{"c":2}"#, r#"{"d":"noon"}"#] {
         assert!(typed_value::check_types(&types, &with(unfit)).is_err(), "{unfit}");
+    }
+    let lenient = Files { time_rules: TimeRules::Lenient, ..types.clone() };
+    for guessed in [r#"{"d":"07/01/2026"}"#, r#"{"d":86400}"#].map(with) {
+        assert!(typed_value::check_types(&types, &guessed).is_err());
+        assert_eq!(typed_value::check_types(&lenient, &guessed), Ok(()));
+        assert!(
+            super::encoding::encoder(&lenient, DataRules::Strict, Vec::new())
+                .unwrap()
+                .append(&[guessed])
+                .is_ok()
+        );
     }
 }

@@ -3,13 +3,12 @@
 //! Invariant: a value that doesn't fit its column makes a dead letter. It never becomes null.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
-use fleetline_routes::setting::ColumnType;
+use fleetline_routes::setting::{ColumnType, Files, TimeRules};
 use fleetline_routes::{JsonText, Output};
-use fleetline_values::{Decimal, parse_bool};
+use fleetline_values::parse_bool;
 
-use crate::endpoints::json::{is_non_finite, unix_nanos};
+use crate::endpoints::conversion;
 
 /// A value in the physical type of its column.
 pub(super) enum TypedValue<'a> {
@@ -27,37 +26,33 @@ pub(super) fn typed_value<'a>(
     selected: Option<&'a JsonText>,
     name: &str,
     column: ColumnType,
+    time_rules: TimeRules,
 ) -> Result<Option<TypedValue<'a>>, String> {
     let found = selected.and_then(|selected| selected.member(name));
     let Some(value) = found.filter(|value| !value.is_null()) else { return Ok(None) };
     let text = || value.unquoted().unwrap_or(Cow::Borrowed(value.as_str()));
-    let (typed, expected) = match column {
-        ColumnType::String => (Some(TypedValue::Text(text())), "a string"),
-        ColumnType::Json => (Some(TypedValue::Text(Cow::Borrowed(value.as_str()))), "JSON"),
-        ColumnType::Boolean => (parse_bool(&text()).ok().map(TypedValue::Boolean), "a boolean"),
+    let typed = match column {
+        ColumnType::String => Ok(TypedValue::Text(text())),
+        ColumnType::Json => Ok(TypedValue::Text(Cow::Borrowed(value.as_str()))),
+        ColumnType::Boolean => {
+            parse_bool(&text()).map(TypedValue::Boolean).map_err(|_| "it is not a boolean")
+        }
         ColumnType::Int64 => {
-            let integer = Decimal::parse(text().trim()).and_then(Decimal::to_integer);
-            (integer.map(TypedValue::Integer), "a whole number of 64 bits")
+            conversion::integer(&text()).map(TypedValue::Integer).ok_or("it is not a whole number of 64 bits")
         }
-        ColumnType::Double => {
-            let written = text();
-            // Decoders write these names. A number that is too large doesn't become infinity.
-            let is_named = is_non_finite(written.trim());
-            let number = written.trim().parse::<f64>().ok().filter(|number| number.is_finite() || is_named);
-            (number.map(TypedValue::Double), "a number")
-        }
-        ColumnType::Timestamp => {
-            let micros = unix_nanos(value).map(|nanos| nanos.div_euclid(1000));
-            (micros.map(TypedValue::Integer), "a time in ISO 8601 or a Unix time")
-        }
+        ColumnType::Double => conversion::float(&text()).map(TypedValue::Double).ok_or("it is not a number"),
+        // The microseconds of all years with four digits fit into 64 bits.
+        ColumnType::Timestamp => conversion::time(&text(), time_rules)
+            .map(|time| TypedValue::Integer(conversion::unix_nanos(time).div_euclid(1000) as i64)),
     };
-    typed
-        .map(Some)
-        .ok_or_else(|| format!("the column {name:?} can't hold its value, which is not {expected}"))
+    typed.map(Some).map_err(|cause| format!("the column {name:?} can't hold its value: {cause}"))
 }
 
 /// Checks that the selected values of an output fit their columns.
-pub(crate) fn check_types(types: &BTreeMap<String, ColumnType>, output: &Output) -> Result<(), String> {
+pub(crate) fn check_types(setting: &Files, output: &Output) -> Result<(), String> {
+    let types = &setting.column_types;
     let selected = output.selected.as_ref().filter(|_| !types.is_empty()).and_then(JsonText::parse);
-    types.iter().try_for_each(|(name, column)| typed_value(selected.as_ref(), name, *column).map(drop))
+    types.iter().try_for_each(|(name, column)| {
+        typed_value(selected.as_ref(), name, *column, setting.time_rules).map(drop)
+    })
 }

@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt::Write as _;
 
-use fleetline_routes::setting::{DataRules, Decode, Influxdb};
+use fleetline_routes::setting::{DataRules, Decode, Influxdb, TimeRules};
 use fleetline_routes::{JsonText, Output, Template};
-use fleetline_values::Decimal;
 use serde_json::Value;
 
-use crate::endpoints::json::{is_non_finite, unix_nanos};
+use crate::endpoints::conversion::{self, is_non_finite};
 use crate::failure::Unfit;
 
 /// The tag with the device ID or topic, for messages without `select`.
@@ -39,6 +38,7 @@ pub(super) struct LineFormat {
     tags: Vec<String>,
     integers: Vec<String>,
     time_field: Option<String>,
+    time_rules: TimeRules,
     data_rules: DataRules,
 }
 
@@ -51,6 +51,7 @@ impl LineFormat {
             tags: setting.tags.clone(),
             integers: setting.integers.clone(),
             time_field: (!setting.time_field.is_empty()).then(|| setting.time_field.clone()),
+            time_rules: setting.time_rules,
             data_rules,
         })
     }
@@ -101,7 +102,7 @@ impl LineFormat {
         let mut fields = self.values_of(output, body)?;
         let time = match self.time_field.as_ref().and_then(|name| fields.remove(name)) {
             Some(value) => {
-                unix_nanos(value).ok_or("the time field is neither an ISO 8601 time nor a Unix time")?
+                self.time_of(value).map_err(|cause| format!("the time field can't be read: {cause}"))?
             }
             None => default_time(output),
         };
@@ -149,10 +150,15 @@ impl LineFormat {
         Ok(())
     }
 
+    fn time_of(&self, value: &JsonText) -> Result<i64, &'static str> {
+        let time = conversion::time(&value.unquoted().unwrap_or_default(), self.time_rules)?;
+        i64::try_from(conversion::unix_nanos(time)).map_err(|_| "it is not between the years 1678 and 2262")
+    }
+
     fn write_value(&self, name: &str, value: &JsonText, out: &mut String) -> Result<(), String> {
         let json = value.as_str();
         if self.integers.iter().any(|integer| integer == name) {
-            let integer = Decimal::parse(json).and_then(Decimal::to_integer);
+            let integer = value.unquoted().and_then(|text| conversion::integer(&text));
             let integer = integer.ok_or_else(|| format!("the field {name:?} is not a 64-bit integer"))?;
             out.push_str(&integer.to_string());
             out.push('i');

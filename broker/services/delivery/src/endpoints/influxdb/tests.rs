@@ -163,6 +163,8 @@ fn what_the_protocol_cannot_express_is_refused() {
         (json!({"m": "a", "v": null}), "no value"),
         (json!({"m": "a", "n": 1.5}), "not a 64-bit integer"),
         (json!({"m": "a", "v": 1, "at": "noon"}), "time field"),
+        (json!({"m": "a", "v": 1, "at": "07/01/2026"}), "ambiguous"),
+        (json!({"m": "a", "v": 1, "at": 86_400}), "not a Unix time"),
         (json!({"m": "a", long_name: vec![0; 1000]}), "too long"),
         (json!({"m": "a", "color": {"temp": 1}, "color_temp": 2}), "two values"),
         (json!({"m": "a", "time": 1, "time_": 2}), "two values"),
@@ -218,6 +220,9 @@ fn the_time_field_takes_iso_times_and_unix_times() {
         let text = line_of(json!({"timeField": "at"}), &selected(&json!({"v": 1, "at": at}))).unwrap();
         assert_eq!(text, format!("telemetry v=1 {expected}\n"));
     }
+    let lenient = json!({"timeField": "at", "timeRules": "lenient", "integers": ["v"]});
+    let text = line_of(lenient, &selected(&json!({"v": "1", "at": "07/01/2026"}))).unwrap();
+    assert_eq!(text, "telemetry v=1i 1782864000000000000\n");
 }
 
 #[test]

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use fleetline_routes::setting::DataRules;
+use fleetline_routes::setting::{DataRules, TimeRules};
 use fleetline_routes::{JsonText, Output};
-use fleetline_types::utc::format_time;
 use fleetline_values::Decimal;
-use serde_json::Value;
 use tokio_postgres::Client;
 use tokio_postgres::types::{ToSql, Type};
+
+use crate::endpoints::conversion;
 
 /// The type of each column, and the types that it is a domain over or an array of.
 const TYPES: &str = "WITH RECURSIVE typed (name, type, is_array) AS (\
@@ -20,29 +20,30 @@ const TYPES: &str = "WITH RECURSIVE typed (name, type, is_array) AS (\
     FROM typed JOIN pg_type ON pg_type.oid = type WHERE typtype = 'd' OR typcategory = 'A') \
     SELECT name::text, type, is_array FROM typed";
 
-const NANOS_PER_SECOND: u64 = 1_000_000_000;
-/// A smaller number is more likely an uptime or a counter than a Unix time.
-const YEAR_2000_NANOS: i64 = 946_684_800_000_000_000;
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Integer,
+    Float,
+    Numeric,
     Time,
+    Date,
     Bytes,
 }
 
 /// How values are written to the columns of a table.
 #[derive(Default)]
 pub(super) struct Columns {
-    /// The columns whose values can need rewriting, each with whether it is an array.
+    /// The columns of numbers, times and bytes, each with whether it is an array.
     kinds: BTreeMap<String, (Kind, bool)>,
-    /// Lenient rules leave bytes to the server, and also the numbers that aren't Unix times.
+    /// Lenient rules leave bytes to the server.
     pub(super) data_rules: DataRules,
+    /// Lenient rules leave written times to the server. If both rules are lenient, it also gets numbers that aren't Unix times.
+    time_rules: TimeRules,
 }
 
 impl Columns {
-    pub(super) fn new(data_rules: DataRules) -> Columns {
-        Columns { kinds: BTreeMap::new(), data_rules }
+    pub(super) fn new(data_rules: DataRules, time_rules: TimeRules) -> Columns {
+        Columns { kinds: BTreeMap::new(), data_rules, time_rules }
     }
 
     /// Reads the catalog. Each transaction does this, because a table can be altered at any time. `table` must be quoted.
@@ -58,8 +59,14 @@ impl Columns {
         let is_one_of = |types: &[Type]| types.iter().any(|known| known.oid() == type_oid);
         let kind = if is_one_of(&[Type::INT2, Type::INT4, Type::INT8]) {
             Kind::Integer
-        } else if is_one_of(&[Type::TIMESTAMPTZ, Type::TIMESTAMP, Type::DATE]) {
+        } else if is_one_of(&[Type::FLOAT4, Type::FLOAT8]) && !is_array {
+            Kind::Float
+        } else if type_oid == Type::NUMERIC.oid() && !is_array {
+            Kind::Numeric
+        } else if is_one_of(&[Type::TIMESTAMPTZ, Type::TIMESTAMP]) {
             Kind::Time
+        } else if type_oid == Type::DATE.oid() {
+            Kind::Date
         } else if type_oid == Type::BYTEA.oid() && self.data_rules.is_strict() {
             Kind::Bytes
         } else {
@@ -71,6 +78,17 @@ impl Columns {
     /// Whether [`Columns::rewrite`] can take a selected value apart.
     pub(super) fn has_arrays(&self) -> bool {
         self.kinds.values().any(|(_, is_array)| *is_array)
+    }
+
+    /// An expression of the type `numeric` that has the order of `value`, which is an expression for this column. `None` unless
+    /// the column has times or numbers.
+    pub(super) fn as_numeric(&self, name: &str, value: &str) -> Option<String> {
+        match self.kinds.get(name)? {
+            (Kind::Integer | Kind::Numeric, false) => Some(format!("{value}::numeric")),
+            (Kind::Float, false) => Some(format!("{value}::float8::numeric")),
+            (Kind::Time | Kind::Date, false) => Some(format!("extract(epoch FROM {value})::numeric")),
+            _ => None,
+        }
     }
 
     /// The JSON that replaces a selected value of the output, or `None` if the value stays as it is.
@@ -88,50 +106,58 @@ impl Columns {
                 Ok(Some(hex(&output.message.record.body)))
             }
             _ if output.is_binary_body(value) => Err("a binary body needs the type bytea"),
-            Some((kind, is_array)) if self.data_rules.is_strict() => rewrite(kind, is_array, value),
-            Some((kind, is_array)) => Ok(rewrite(kind, is_array, value).unwrap_or_default()),
-            None => Ok(None),
+            Some((Kind::Float | Kind::Numeric, _)) | None => Ok(None),
+            Some((kind, is_array)) if self.data_rules.is_strict() || self.time_rules.is_strict() => {
+                self.rewrite_as(kind, is_array, value)
+            }
+            Some((kind, is_array)) => Ok(self.rewrite_as(kind, is_array, value).unwrap_or_default()),
         };
         rewritten.map_err(|reason| format!("the column {name:?} can't hold its value: {reason}"))
     }
-}
 
-fn rewrite(kind: Kind, is_array: bool, value: &JsonText) -> Result<Option<String>, &'static str> {
-    if is_array && let Some(elements) = value.elements() {
-        let mut rewritten = Vec::new();
-        for element in elements {
-            rewritten.push(rewrite(kind, is_array, element)?.unwrap_or_else(|| element.as_str().to_owned()));
+    fn rewrite_as(
+        &self,
+        kind: Kind,
+        is_array: bool,
+        value: &JsonText,
+    ) -> Result<Option<String>, &'static str> {
+        if is_array && let Some(elements) = value.elements() {
+            let mut rewritten = Vec::new();
+            for element in elements {
+                rewritten.push(
+                    self.rewrite_as(kind, is_array, element)?.unwrap_or_else(|| element.as_str().to_owned()),
+                );
+            }
+            return Ok(Some(format!("[{}]", rewritten.join(","))));
         }
-        return Ok(Some(format!("[{}]", rewritten.join(","))));
+        // A text in braces is an array in PostgreSQL's own syntax.
+        let Some(text) = value.unquoted().filter(|text| !(is_array && text.starts_with('{'))) else {
+            let is_structure = kind == Kind::Bytes && !is_array && !value.is_null();
+            return Ok(is_structure.then(|| hex(value.as_str().as_bytes())));
+        };
+        Ok(match kind {
+            Kind::Integer if text.contains(['.', 'e', 'E']) => {
+                conversion::integer(&text).map(|integer| integer.to_string())
+            }
+            Kind::Time | Kind::Date => self.rewrite_time(kind, &text)?,
+            // The server would take the backslashes of any other text for escapes.
+            Kind::Bytes if !text.starts_with("\\x") => Some(hex(text.as_bytes())),
+            _ => None,
+        })
     }
-    // A text in braces is an array in PostgreSQL's own syntax.
-    let Some(text) = value.unquoted().filter(|text| !(is_array && text.starts_with('{'))) else {
-        let is_structure = kind == Kind::Bytes && !is_array && !value.is_null();
-        return Ok(is_structure.then(|| hex(value.as_str().as_bytes())));
-    };
-    Ok(match kind {
-        Kind::Integer if text.contains(['.', 'e', 'E']) => {
-            Decimal::parse(&text).and_then(Decimal::to_integer).map(|integer| integer.to_string())
+
+    /// A time as a JSON string in UTC, so that neither the server's date style nor its time zone matters.
+    fn rewrite_time(&self, kind: Kind, text: &str) -> Result<Option<String>, &'static str> {
+        let is_written = conversion::is_compact_date(text) || Decimal::parse(text.trim()).is_none();
+        if is_written && !self.time_rules.is_strict() {
+            return Ok(None);
         }
-        Kind::Time if !is_compact_date(&text) => Decimal::parse(text.trim()).map(unix_time).transpose()?,
-        // The server would take the backslashes of any other text for escapes.
-        Kind::Bytes if !text.starts_with("\\x") => Some(hex(text.as_bytes())),
-        _ => None,
-    })
-}
-
-/// Whether the text is a date such as `20260131`.
-fn is_compact_date(text: &str) -> bool {
-    text.len() == 8 && matches!(text.parse::<u32>(), Ok(19_000_101..=21_991_231))
-}
-
-/// A Unix time as a JSON string in ISO 8601. The server would take some Unix times for dates without separators.
-fn unix_time(number: Decimal<'_>) -> Result<String, &'static str> {
-    let nanos = number.to_unix_nanos().filter(|nanos| *nanos >= YEAR_2000_NANOS);
-    let nanos = nanos.ok_or("the number is not a Unix time between the years 2000 and 2262")?.cast_unsigned();
-    let time = format_time(nanos / 1_000_000);
-    let (seconds, _) = time.split_once('.').unwrap_or_default();
-    Ok(Value::from(format!("{seconds}.{:09}Z", nanos % NANOS_PER_SECOND)).to_string())
+        let time = conversion::time(text, TimeRules::Strict)?;
+        let is_in_utc = text.ends_with('Z') && text.as_bytes().get(10) == Some(&b'T');
+        // A date column gets the day that the sender has written, which can differ from the day in UTC.
+        let stays = is_in_utc || (is_written && kind == Kind::Date);
+        Ok((!stays).then(|| format!("\"{time}Z\"")))
+    }
 }
 
 /// Bytes as a JSON string in the hex format of `bytea`.

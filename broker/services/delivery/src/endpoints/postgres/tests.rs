@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 
+use super::rows::Rows;
 use super::*;
 use crate::testkit::{batch, context, memory_hub, output};
 
@@ -13,11 +14,27 @@ fn selected(offset: u64, device: &str, fields: &'static str) -> Output {
     Output { selected: Some(Bytes::from(fields)), ..output(offset, device, "") }
 }
 
+fn group(
+    outputs: &[Output],
+    columns: &Columns,
+    upsert: Option<&Upsert>,
+) -> Result<Vec<Rows>, (usize, String)> {
+    rows::make(outputs, columns, upsert).map(|rows| rows::group(rows, &Defaults::default()))
+}
+
 /// The statement and the parameter of each group.
+fn inserts_with(outputs: &[Output], defaults: &Defaults) -> Vec<(String, Value)> {
+    let insert = |rows: Rows| {
+        (rows.insert_statement("t", defaults), serde_json::from_str::<Value>(&rows.into_json()).unwrap())
+    };
+    rows::group(rows::make(outputs, &Columns::default(), None).unwrap(), defaults)
+        .into_iter()
+        .map(insert)
+        .collect()
+}
+
 fn inserts(outputs: &[Output]) -> Vec<(String, Value)> {
-    let insert =
-        |rows: Rows| (rows.statement("t", None), serde_json::from_str::<Value>(&rows.into_json()).unwrap());
-    rows::group(outputs, &Columns::default(), None).unwrap().into_iter().map(insert).collect()
+    inserts_with(outputs, &Defaults::default())
 }
 
 fn table(setting: Value) -> PostgresTable {
@@ -34,7 +51,7 @@ fn values_stay_out_of_the_statement_and_names_are_quoted() {
 }
 
 #[test]
-fn rows_share_a_statement_unless_that_reorders_a_sender() {
+fn rows_without_known_defaults_share_a_statement_unless_that_reorders_a_sender() {
     let outputs = [
         selected(0, "a", r#"{"x":0}"#),
         selected(1, "b", r#"{"y":1}"#),
@@ -48,6 +65,22 @@ fn rows_share_a_statement_unless_that_reorders_a_sender() {
         groups,
         [json!([{"x": 0}, {"x": 2}, {"x": 5}]), json!([{"y": 1}, {"y": 3}]), json!([{"x": 4}])]
     );
+}
+
+#[test]
+fn rows_with_different_fields_share_a_statement_that_has_the_defaults() {
+    let known = [("x", None), ("it's", Some("(7)::integer")), ("always", Some("(1)::integer"))];
+    let defaults =
+        Defaults(known.map(|(name, default)| (name.to_owned(), default.map(str::to_owned))).into());
+    let outputs =
+        [r#"{"always":0,"x":0}"#, r#"{"always":1,"it's":1}"#, r#"{"always":2,"x":2}"#, r#"{"id":3}"#];
+    let found = inserts_with(&outputs.map(|fields| selected(0, "a", fields)), &defaults);
+    let statement = concat!(
+        r#"INSERT INTO t ("always", "it's", "x") SELECT "always", "#,
+        r#"CASE WHEN fleetline_row -> E'it''s' IS NULL THEN (7)::integer ELSE "it's" END, "x" FROM ROWS FROM ("#,
+    );
+    assert!(found[0].0.starts_with(statement), "{}", found[0].0);
+    assert_eq!(found.iter().map(|(_, rows)| rows.as_array().unwrap().len()).collect::<Vec<_>>(), [3, 1]);
 }
 
 #[test]
@@ -73,7 +106,7 @@ fn stored(column: &Type, is_array: bool, value: &str, body: &'static [u8]) -> Re
     let mut output =
         Output { selected: Some(format!(r#"{{"v":{value},"w":1.10}}"#).into()), ..output(0, "a", "") };
     output.message.record.body = Bytes::from_static(body);
-    let json = rows::group(&[output], &columns, None).map_err(|(_, reason)| reason)?.remove(0).into_json();
+    let json = group(&[output], &columns, None).map_err(|(_, reason)| reason)?.remove(0).into_json();
     Ok(json.strip_prefix(r#"[{"v":"#).unwrap().strip_suffix(r#","w":1.10}]"#).unwrap().to_owned())
 }
 
@@ -84,9 +117,13 @@ fn values_are_rewritten_only_where_the_server_would_misread_them() {
         (Type::INT8, "9007199254740993.0", "9007199254740993"),
         (Type::INT4, "1.5", "1.5"),
         (Type::TEXT, "1.0", "1.0"),
-        (Type::TIMESTAMPTZ, "1700000000", r#""2023-11-14T22:13:20.000000000Z""#),
-        (Type::TIMESTAMP, r#""1700000000123456""#, r#""2023-11-14T22:13:20.123456000Z""#),
-        (Type::TIMESTAMPTZ, r#""2023-11-14 22:13""#, r#""2023-11-14 22:13""#),
+        (Type::TIMESTAMPTZ, "1700000000", r#""2023-11-14T22:13:20Z""#),
+        (Type::TIMESTAMP, r#""1700000000123456""#, r#""2023-11-14T22:13:20.123456Z""#),
+        (Type::TIMESTAMPTZ, r#""2023-11-14 22:13""#, r#""2023-11-14T22:13:00Z""#),
+        (Type::TIMESTAMP, r#""2026-07-01T14:00:00+02:00""#, r#""2026-07-01T12:00:00Z""#),
+        (Type::TIMESTAMP, r#""2026-07-01T12:00:00.0000000Z""#, r#""2026-07-01T12:00:00.0000000Z""#),
+        (Type::TIMESTAMPTZ, "20260131", r#""2026-01-31T00:00:00Z""#),
+        (Type::DATE, r#""2026-07-01T00:30:00+02:00""#, r#""2026-07-01T00:30:00+02:00""#),
         (Type::DATE, "20260131", "20260131"),
         (Type::BYTEA, r#""a\\\\""#, r#""\\x615c5c""#),
         (Type::BYTEA, r#""\\x00""#, r#""\\x00""#),
@@ -98,6 +135,9 @@ fn values_are_rewritten_only_where_the_server_would_misread_them() {
     for value in ["0", "120101", "-1700000000", "20260131120000"] {
         let reason = stored(&Type::TIMESTAMPTZ, false, value, b"{}").unwrap_err();
         assert!(reason.contains("not a Unix time"), "{value}: {reason}");
+    }
+    for column in [Type::TIMESTAMPTZ, Type::DATE] {
+        assert!(stored(&column, false, r#""01.07.2026""#, b"{}").unwrap_err().contains("ambiguous"));
     }
 }
 
@@ -112,22 +152,34 @@ fn a_whole_body_reaches_a_bytea_column_byte_for_byte() {
 
 #[test]
 fn lenient_rules_leave_bytes_and_short_dates_to_the_server_and_mark_no_body() {
-    let mut columns = Columns::new(DataRules::Lenient);
+    let mut columns = Columns::new(DataRules::Lenient, TimeRules::Lenient);
     for (name, column) in [("b", Type::BYTEA), ("d", Type::DATE), ("t", Type::TIMESTAMPTZ)] {
         columns.add(name.to_owned(), column.oid(), false);
     }
     let outputs = [selected(0, "a", r#"{"b":"\\000","d":"260131","t":1700000000}"#), output(1, "a", "text")];
-    let groups = rows::group(&outputs, &columns, None).unwrap().into_iter();
+    let groups = group(&outputs, &columns, None).unwrap().into_iter();
     let rows: Vec<Value> = groups.map(|rows| serde_json::from_str(&rows.into_json()).unwrap()).collect();
-    assert_eq!(rows[0], json!([{"b": "\\000", "d": "260131", "t": "2023-11-14T22:13:20.000000000Z"}]));
+    assert_eq!(rows[0], json!([{"b": "\\000", "d": "260131", "t": "2023-11-14T22:13:20Z"}]));
     assert_eq!(rows[1][0]["properties"], json!({}));
+}
+
+#[test]
+fn lenient_time_rules_leave_written_times_to_the_server() {
+    let mut columns = Columns::new(DataRules::Strict, TimeRules::Lenient);
+    columns.add("t".to_owned(), Type::TIMESTAMP.oid(), false);
+    let stored = |fields| {
+        group(&[selected(0, "a", fields)], &columns, None).ok().map(|mut rows| rows.remove(0).into_json())
+    };
+    for fields in [r#"{"t":"07/01/2026"}"#, r#"{"t":"2026-07-01 12:00"}"#, r#"{"t":20260701}"#] {
+        assert_eq!(stored(fields), Some(format!("[{fields}]")));
+    }
+    assert_eq!(stored(r#"{"t":86400}"#), None);
 }
 
 #[test]
 fn an_output_without_fields_is_refused() {
     let refused =
-        rows::group(&[selected(0, "a", r#"{"x":0}"#), selected(1, "a", "{}")], &Columns::default(), None)
-            .err();
+        group(&[selected(0, "a", r#"{"x":0}"#), selected(1, "a", "{}")], &Columns::default(), None).err();
     assert_eq!(refused, Some((1, "the message has none of the selected fields".to_owned())));
 }
 
@@ -187,20 +239,20 @@ fn a_position_fits_into_its_two_columns() {
 }
 
 #[test]
-fn an_upsert_keeps_the_order_of_each_key_and_adds_versions() {
+fn an_upsert_has_a_statement_for_each_set_of_fields_and_adds_versions() {
     let upsert = Upsert::of(&Postgres { upsert_key: vec!["k".to_owned()], ..Postgres::default() });
-    let group = |outputs: &[Output]| rows::group(outputs, &Columns::default(), upsert.as_ref());
+    let group = |outputs: &[Output]| group(outputs, &Columns::default(), upsert.as_ref());
     let outputs = [
         selected(0, "a", r#"{"k":1,"x":0}"#),
         selected(1, "b", r#"{"k":1,"y":1}"#),
         selected(2, "c", r#"{"k":1,"x":2}"#),
     ];
     let groups = group(&outputs).unwrap();
-    assert_eq!(groups.len(), 3);
-    let last: Value = serde_json::from_str(&groups.into_iter().next_back().unwrap().into_json()).unwrap();
+    assert_eq!(groups.len(), 2);
+    let first: Value = serde_json::from_str(&groups.into_iter().next().unwrap().into_json()).unwrap();
     assert_eq!(
-        last,
-        json!([{ "k": 1, "x": 2, "fleetline_version": [outputs[2].message.enqueued.0, 0, 2, 0] }])
+        first[1],
+        json!({ "k": 1, "x": 2, "fleetline_version": [outputs[2].message.enqueued.0, 0, 2, 0] })
     );
     for keyless in [selected(3, "a", r#"{"k":null,"x":0}"#), output(3, "a", r#"{"k":1}"#)] {
         assert_eq!(
@@ -217,7 +269,7 @@ fn an_array_column_keeps_the_memory_limit() {
     let selected = Some(Bytes::from(json!({ "v": vec![0; 10_000] }).to_string()));
     let refusal = |parse_bytes_max: usize| {
         let output = Output { selected: selected.clone(), parse_bytes_max, ..output(0, "a", "") };
-        rows::group(&[output], &columns, None).err()
+        group(&[output], &columns, None).err()
     };
     assert_eq!(refusal(16 << 20), None);
     assert!(refusal(1 << 20).unwrap().1.contains("memory limit"));
