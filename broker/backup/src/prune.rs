@@ -17,7 +17,7 @@ use crate::catalog::Catalog;
 use crate::check::{Check, check_group};
 use crate::manifest::Backup;
 use crate::names::{self, BACKUPS, GROUPS, Name, RUNNING};
-use crate::store::failure::is_locked;
+use crate::store::failure::{is_locked, is_refused};
 use crate::{ArchiveError, Store, running};
 
 /// A file that no manifest names is a leftover once it is this old. Until then its backup may still be running.
@@ -203,20 +203,13 @@ impl Removals<'_> {
                 self.locked.push(path.clone());
                 Ok(false)
             }
-            Err(error) if is_forbidden(&error) => {
+            Err(error) if is_refused(&error) => {
                 self.forbidden.get_or_insert(error);
                 Ok(false)
             }
             Err(error) => Err(error.into()),
         }
     }
-}
-
-/// Whether a store or a file system has refused a deletion for lack of permission. The rule may cover only some files.
-fn is_forbidden(error: &Error) -> bool {
-    let text = error.to_string();
-    let phrases = ["code: 403", "AccessDenied", "Permission denied", "Operation not permitted"];
-    phrases.iter().any(|phrase| text.contains(phrase))
 }
 
 #[cfg(test)]

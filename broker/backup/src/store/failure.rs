@@ -59,11 +59,17 @@ pub(super) fn is_key_refused(error: &Error) -> bool {
     matches!(error, Error::Unauthenticated { .. }) || says(error, &codes)
 }
 
-/// Whether the store knows the key, but denies it this operation.
-pub(super) fn is_refused(error: &Error) -> bool {
+/// Whether a store or a file system knows the caller, but denies it this operation.
+pub(crate) fn is_refused(error: &Error) -> bool {
     let is_forbidden = matches!(error, Error::PermissionDenied { .. })
-        || says(error, &["status code: 403", "(code: 403)", "Permission denied"]);
+        || says(error, &["code: 403", "AccessDenied", "Permission denied", "Operation not permitted"]);
     is_forbidden && !is_key_refused(error)
+}
+
+/// Whether granting a permission would help. Azure answers `AuthorizationFailure` for its network rules, and Azurite for a wrong
+/// key.
+pub(super) fn lacks_permission(error: &Error) -> bool {
+    is_refused(error) && !is_locked(error) && !says(error, &["AuthorizationFailure"])
 }
 
 /// Whether a request has failed because of the name or the state of its object, which says nothing about other objects.

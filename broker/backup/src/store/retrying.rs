@@ -391,15 +391,16 @@ impl UploadState {
 
     async fn send_part(&self, index: usize, data: PutPayload) -> Result<()> {
         let id = self.id().await?;
-        let part = self.store.current().put_part(&self.path, &id, index, data).await?;
-        self.parts.lock().insert(index, part);
-        // The ID is final once a part is stored.
         if let (0, Some(folder)) = (index, &self.store.records) {
+            // An earlier attempt may have had another ID.
+            self.delete_record().await;
             match upload_records::write(self.store.current(), folder, &self.path, &id).await {
                 Ok(record) => *self.record.lock() = Some(record),
                 Err(error) => tracing::debug!(%error, "an upload in parts has no record"),
             }
         }
+        let part = self.store.current().put_part(&self.path, &id, index, data).await?;
+        self.parts.lock().insert(index, part);
         Ok(())
     }
 

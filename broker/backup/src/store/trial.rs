@@ -8,7 +8,7 @@ use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 
 use super::cloud::{build_cloud, with_cause};
-use super::failure::{is_locked, is_refused};
+use super::failure::lacks_permission;
 use super::monitored::StoreFailure;
 use super::open_directory;
 use super::retrying::RetryLimits;
@@ -56,7 +56,7 @@ pub struct TrialStep {
 /// Why a step has failed.
 enum Failure {
     Store(Error),
-    WrongResult(&'static str),
+    Other(String),
 }
 
 impl From<Error> for Failure {
@@ -66,20 +66,25 @@ impl From<Error> for Failure {
 }
 
 fn expect(is_right: bool, otherwise: &'static str) -> Result<(), Failure> {
-    if is_right { Ok(()) } else { Err(Failure::WrongResult(otherwise)) }
+    if is_right { Ok(()) } else { Err(Failure::Other(otherwise.to_owned())) }
 }
 
 /// Tries each operation in a directory, a bucket or a container. A missing directory is created. If no object can be written,
 /// the operations that need an object are left out.
 ///
 /// # Errors
-/// If the store's settings are missing or invalid, or the directory can't be written.
+/// If the store's settings are missing or invalid.
 pub async fn try_store(place: &ObjectPlace) -> Result<Vec<TrialStep>, ArchiveError> {
-    let opened = match place {
-        ObjectPlace::Folder(path) => open_directory(path, 0),
-        _ => build_cloud(place, RetryLimits::TRIAL).map(|(store, _)| store),
+    let store = match place {
+        ObjectPlace::Folder(path) => match open_directory(path, 0) {
+            Ok(store) => store,
+            Err(error) => return Ok(vec![step(place, WRITE, Some(Failure::Other(error)))]),
+        },
+        _ => {
+            let built = build_cloud(place, RetryLimits::TRIAL);
+            built.map_err(|error| ArchiveError::Unusable(format!("{place}: {error}")))?.0
+        }
     };
-    let store = opened.map_err(|error| ArchiveError::Unusable(format!("{place}: {error}")))?;
     let folder = format!("fleetline-trial-{:016x}", rand::random::<u64>());
     let steps = try_operations(&*store, place, &Path::from(folder.as_str())).await;
     if let ObjectPlace::Folder(path) = place {
@@ -116,12 +121,15 @@ pub(super) async fn try_operations(
         let deleted = store.delete(&small).await;
         let deleted = if has_parts { deleted.and(store.delete(&large).await) } else { deleted };
         note(DELETE, deleted.map_err(Failure::Store));
+        if let Some(TrialStep { error: Some(error), .. }) = steps.last_mut() {
+            error.push_str(&format!(", so objects stay in {folder}/"));
+        }
     }
     steps
 }
 
 fn step(place: &ObjectPlace, operation: Operation, failure: Option<Failure>) -> TrialStep {
-    let is_denied = matches!(&failure, Some(Failure::Store(error)) if is_refused(error) && !is_locked(error));
+    let is_denied = matches!(&failure, Some(Failure::Store(error)) if lacks_permission(error));
     let needed = match place {
         ObjectPlace::S3 { .. } => Some(operation.in_s3),
         ObjectPlace::Azure { .. } => Some(operation.in_azure),
@@ -129,7 +137,7 @@ fn step(place: &ObjectPlace, operation: Operation, failure: Option<Failure>) -> 
     };
     let error = failure.map(|failure| match failure {
         Failure::Store(error) => StoreFailure::new(&with_cause(&error)).to_string(),
-        Failure::WrongResult(text) => text.to_owned(),
+        Failure::Other(text) => text,
     });
     TrialStep { operation: operation.name, error, missing_permission: needed.filter(|_| is_denied) }
 }

@@ -144,7 +144,7 @@ pub struct ObjectFront {
     replacing: Locks,
     joins: Joins,
     spares: Spares,
-    /// The expired files that the last sweep couldn't delete.
+    /// The expired objects that the last sweep couldn't delete.
     undeleted: Mutex<Option<Undeleted>>,
     /// Set by [`UploadService`] if other nodes may have other stores.
     directory: OnceLock<Weak<Directory>>,
@@ -300,27 +300,20 @@ impl ObjectFront {
 
     /// Removes a file's blocks. [`ObjectFront::sweep`] removes those that fail now.
     async fn forget_blocks(&self, blob: &str) {
-        self.forget_blocks_except(blob, &[]).await;
+        self.delete_blocks(blob, self.list_blocks(blob).await).await;
     }
 
-    /// Removes the blocks that a file wasn't joined from. The others stay, because a client repeats its block list if the
-    /// response is lost. The quotas count the file instead of them.
-    async fn forget_blocks_except(&self, blob: &str, joined: &[Vec<u8>]) {
-        if let Err(error) = self.delete_blocks_except(blob, joined).await {
+    /// Tries to delete each of the listed blocks. The quotas no longer count any of the file's blocks.
+    async fn delete_blocks(&self, blob: &str, listed: object_store::Result<HashMap<Path, Found>>) {
+        let delete = |location: Path| async move { self.delete_if_present(&location).await };
+        let deleted = async {
+            let deletes = stream::iter(listed?.into_keys()).map(delete).buffer_unordered(BLOCK_DELETES_MAX);
+            deletes.collect::<Vec<_>>().await.into_iter().collect::<object_store::Result<()>>()
+        };
+        if let Err(error) = deleted.await {
             tracing::warn!(file = ?blob, %error, "the blocks of an upload can't be removed");
         }
         self.accounts.forgot_blocks(blob);
-    }
-
-    /// Tries each block, and returns the first error.
-    async fn delete_blocks_except(&self, blob: &str, joined: &[Vec<u8>]) -> object_store::Result<()> {
-        let mut unused = self.list_blocks(blob).await?;
-        for id in joined {
-            unused.remove(&block(blob, id));
-        }
-        let delete = |location: Path| async move { self.delete_if_present(&location).await };
-        let deletes = stream::iter(unused.into_keys()).map(delete).buffer_unordered(BLOCK_DELETES_MAX);
-        deletes.collect::<Vec<_>>().await.into_iter().collect()
     }
 
     /// A file's blocks in this node's store.

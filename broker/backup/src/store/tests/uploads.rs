@@ -67,7 +67,7 @@ async fn a_dropped_upload_is_aborted_and_a_completed_upload_is_not() {
         sleep(Duration::from_secs(1)).await;
         assert_eq!(
             *requests.lock(),
-            ["POST file", "PUT file 1", "PUT record", "PUT file 1", end, "DELETE record"]
+            ["POST file", "PUT record", "PUT file 1", "PUT file 1", end, "DELETE record"]
         );
     }
 }
@@ -229,4 +229,9 @@ async fn the_trial_leaves_nothing_in_a_directory() {
     let steps = try_store(&ObjectPlace::Folder(folder.path().to_owned())).await.unwrap();
     assert!(steps.len() == 8 && steps.iter().all(|step| step.error.is_none()), "{steps:?}");
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+
+    let file = folder.path().join("file");
+    std::fs::write(&file, "in the way").unwrap();
+    let steps = try_store(&ObjectPlace::Folder(file)).await.unwrap();
+    assert!(steps.len() == 1 && steps[0].error.is_some(), "{steps:?}");
 }

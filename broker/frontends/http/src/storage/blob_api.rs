@@ -11,6 +11,7 @@
 //! All but a block honor `If-Match`. A write checks it only before it begins. Errors have the XML form of Blob Storage.
 
 use std::ops::Range;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -176,6 +177,7 @@ async fn perform(call: &mut Call) -> Stored {
         blob,
         upload_id: signed_url::upload_id(&call.query).map(str::to_owned),
         auth_version: signed_url::auth_version(&call.query),
+        turn: OnceLock::new(),
     };
     permit.check().await?;
     match comp.as_deref() {

@@ -25,12 +25,13 @@ pub(super) struct Undeleted {
     pub(super) first: Path,
 }
 
-/// Removes all that has expired at this time. Returns the files that should have gone.
+/// Removes all that has expired at this time. Returns the objects that should have gone.
 pub(super) async fn sweep(front: &ObjectFront, now_ms: u64) -> Option<Undeleted> {
     let before = |kept: Duration| now_ms.saturating_sub(u64::try_from(kept.as_millis()).unwrap_or(u64::MAX));
     let limits = &front.limits;
+    let mut undeleted = None;
     for folder in [BLOCKS, FINISHED] {
-        remove(front, folder, |_| before(limits.blocks_kept)).await;
+        remove(front, folder, |_| before(limits.blocks_kept), &mut undeleted).await;
     }
     match front.spares.list_needed(&*front.store).await {
         Ok(needed) => {
@@ -43,19 +44,24 @@ pub(super) async fn sweep(front: &ObjectFront, now_ms: u64) -> Option<Undeleted>
                     before(limits.blocks_kept)
                 }
             };
-            remove(front, PENDING, before_ms).await;
+            remove(front, PENDING, before_ms, &mut undeleted).await;
         }
         Err(error) => tracing::warn!(%error, "the data of unfinished writes can't be listed"),
     }
-    let kept = limits.files_kept?;
-    let undeleted = remove(front, CONTAINER, |_| before(kept)).await;
-    remove(front, PROPERTIES, |_| before(kept.saturating_add(PROPERTIES_GRACE))).await;
+    if let Some(kept) = limits.files_kept {
+        remove(front, CONTAINER, |_| before(kept), &mut undeleted).await;
+        remove(front, PROPERTIES, |_| before(kept.saturating_add(PROPERTIES_GRACE)), &mut undeleted).await;
+    }
     undeleted
 }
 
 /// Removes each object in a folder that was last modified before its time.
-async fn remove(front: &ObjectFront, folder: &str, before_ms: impl Fn(&Path) -> u64) -> Option<Undeleted> {
-    let mut undeleted: Option<Undeleted> = None;
+async fn remove(
+    front: &ObjectFront,
+    folder: &str,
+    before_ms: impl Fn(&Path) -> u64,
+    undeleted: &mut Option<Undeleted>,
+) {
     let mut first_error = None;
     let mut listed = front.store.list(Some(&Path::from(folder)));
     while let Some(entry) = listed.next().await {
@@ -74,10 +80,8 @@ async fn remove(front: &ObjectFront, folder: &str, before_ms: impl Fn(&Path) -> 
         first_error.get_or_insert(error);
     }
     if let Some(error) = first_error {
-        let count = undeleted.as_ref().map(|undeleted| undeleted.count);
-        tracing::warn!(folder, count, %error, "expired upload data can't be removed");
+        tracing::warn!(folder, %error, "expired upload data can't be removed");
     }
-    undeleted
 }
 
 /// Removes a listed object if it is old. A listing is read in pages, so the object may have been replaced since.

@@ -3,8 +3,11 @@
 //! The node reads the blocks and sends their bytes again, because S3 accepts no part below 5 MiB, and the SDKs send smaller
 //! blocks. That can take longer than a client waits. So a join runs in a task of its own, and a repeated request waits for it,
 //! on whichever node it runs. Nothing about a join is stored: if its node stops, the next request starts it again.
+//!
+//! A client that has given up may write again meanwhile. So a join fails if a later write of the file has begun, or if one of its
+//! blocks has changed. It leaves blocks alone that arrive after its start.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -14,6 +17,7 @@ use fleetline_runtime::rpc::{Method, ServiceId};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use object_store::ObjectStoreExt;
+use object_store::path::Path;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -119,7 +123,8 @@ pub(super) async fn join(
     conditions: &Conditions,
 ) -> Result<Found, StorageError> {
     let objects = permit.objects.clone();
-    let blocks = locate(&objects, &permit.blob, &ids).await?;
+    let local = objects.list_blocks(&permit.blob).await?;
+    let blocks = locate(&objects, &permit.blob, &ids, &local).await?;
     let request = (&permit.blob, &permit.upload_id, &blocks, &properties, conditions);
     let key = digest(&serde_json::to_string(&request).map_err(StorageError::internal)?);
     if let Some(found) = wait_for_earlier(&objects, &key).await
@@ -133,10 +138,20 @@ pub(super) async fn join(
         let writing = Writing::begin(objects, blob, Part::Joined(replaced)).await?;
         let mut writer = Writer::new(&permit, file(blob), writing);
         writer.expect(blocks.iter().map(|block| block.size).sum()).await?;
+        permit.take_turn().await?;
+        let is_local = |block: &&Block| block.elsewhere.is_none();
+        let used: HashSet<Path> = blocks.iter().filter(is_local).map(|own| block(blob, &own.id)).collect();
         let chunks = stream::iter(blocks).then(|block| read(objects, blob, block)).try_flatten().boxed();
         writer.copy_from(chunks).await?;
+        let mut unchanged = objects.list_blocks(blob).await?;
+        unchanged.retain(|location, found| local.get(location) == Some(found));
+        if !used.iter().all(|location| unchanged.contains_key(location)) {
+            return Err(StorageError::unavailable("a block has changed while the blocks were joined"));
+        }
         let found = writer.store_file(&properties).await?;
-        objects.forget_blocks_except(blob, &ids).await;
+        // The blocks of the list stay, because the next list may name them again. The quotas count the file instead.
+        unchanged.retain(|location, _| !used.contains(location));
+        objects.delete_blocks(blob, Ok(unchanged)).await;
         Ok(found)
     };
     objects.joins.run(key, work).await
@@ -161,12 +176,16 @@ async fn wait_for_earlier(objects: &ObjectFront, key: &String) -> Option<Found> 
 }
 
 /// Finds the blocks of a list, before any bytes are moved.
-async fn locate(objects: &ObjectFront, blob: &str, ids: &[Vec<u8>]) -> Result<Vec<Block>, StorageError> {
+async fn locate(
+    objects: &ObjectFront,
+    blob: &str,
+    ids: &[Vec<u8>],
+    local: &HashMap<Path, Found>,
+) -> Result<Vec<Block>, StorageError> {
     let remote = match objects.directory() {
         Some(directory) => directory.remote_blocks(blob, ids).await?,
         None => HashMap::new(),
     };
-    let local = objects.list_blocks(blob).await?;
     let describe = |id: &Vec<u8>| {
         let elsewhere = remote.get(id).cloned();
         let (size, etag, modified_ms) = match &elsewhere {

@@ -2,7 +2,8 @@
 //!
 //! Each upload has a random ID, which is part of its URL and of its correlation ID. Finishing an upload closes only its own
 //! URL, and no later upload opens that URL again. The expiry times order a file's uploads: once an upload writes, the
-//! earlier ones are closed.
+//! earlier ones are closed. Each write of the whole file also adds a millisecond to them. So an upload's time is the *turn* of
+//! its latest write, and a slow write can tell that another write has followed it.
 
 use std::collections::BTreeMap;
 
@@ -27,22 +28,29 @@ pub(crate) async fn close(devices: &dyn DeviceHub, blob: &str, id: &str) -> Resu
     set(devices, blob, id, None).await
 }
 
-/// Stops the uploads of a file that were opened before this one. Returns whether this one may write.
-pub(super) async fn close_earlier(devices: &dyn DeviceHub, blob: &str, id: &str) -> Result<bool, AskError> {
+/// Stops the uploads of a file that were opened before this one, and advances its turn by `step`. Returns the turn, or `None`
+/// if this upload may not write.
+pub(super) async fn close_earlier(
+    devices: &dyn DeviceHub,
+    blob: &str,
+    id: &str,
+    step: u64,
+) -> Result<Option<u64>, AskError> {
     let change = |stored: Option<&BTreeMap<String, u64>>| {
         let mut uploads = stored.cloned().unwrap_or_default();
         if let Some(own_ms) = uploads.get(id).copied() {
             uploads.retain(|_, until_ms| *until_ms >= own_ms);
+            uploads.values_mut().for_each(|until_ms| *until_ms += step);
         }
         Ok::<_, AskError>((!uploads.is_empty()).then_some(uploads))
     };
     let updated = OPEN_UPLOADS.update(devices, partition_of(devices, blob), &digest(blob), change).await?;
-    Ok(updated.after.is_some_and(|uploads| uploads.contains_key(id)))
+    Ok(updated.after.and_then(|uploads| uploads.get(id).copied()))
 }
 
-/// Whether the URL of an upload may write.
-pub(super) async fn is_open(devices: &dyn DeviceHub, blob: &str, id: &str) -> Result<bool, AskError> {
-    Ok(read(devices, blob).await?.contains_key(id))
+/// The turn of an upload's latest write, or `None` if its URL may not write.
+pub(super) async fn turn(devices: &dyn DeviceHub, blob: &str, id: &str) -> Result<Option<u64>, AskError> {
+    Ok(read(devices, blob).await?.get(id).copied())
 }
 
 /// Whether any upload of a file is in progress.

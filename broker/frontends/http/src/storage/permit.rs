@@ -2,7 +2,7 @@
 //!
 //! Not here: the signature of the URL (`signed_url`).
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use fleetline_devices::{Ask, DeviceKey, Request};
 use fleetline_hub::devices::DeviceGateway;
@@ -26,6 +26,8 @@ pub(super) struct Permit {
     pub(super) upload_id: Option<String>,
     /// The version of the device's credentials in the URL.
     pub(super) auth_version: Option<u64>,
+    /// The turn that this write of the whole file has taken (`open_uploads`).
+    pub(super) turn: OnceLock<u64>,
 }
 
 impl Permit {
@@ -46,21 +48,46 @@ impl Permit {
         Err(finished())
     }
 
+    /// Makes this the latest write of the whole file, unless it has taken its turn already. Earlier writes that are still
+    /// running then fail.
+    pub(super) async fn take_turn(&self) -> Result<(), StorageError> {
+        if let (Some(id), None) = (&self.upload_id, self.turn.get()) {
+            let turn = open_uploads::close_earlier(&*self.gateway.hub, &self.blob, id, 1).await?;
+            let turn = turn.ok_or_else(finished)?;
+            self.turn.get_or_init(|| turn);
+        }
+        Ok(())
+    }
+
+    /// Fails if a long write is known to be in vain. It continues if the hub can't say.
+    pub(super) async fn check_progress(&self) -> Result<(), StorageError> {
+        let Some(id) = &self.upload_id else { return Ok(()) };
+        let latest = open_uploads::turn(&*self.gateway.hub, &self.blob, id).await;
+        latest.map_or(Ok(()), |latest| self.check_turn(latest))
+    }
+
     /// Makes this the current upload of the file, by a compare-and-set that ends all earlier uploads. Fails if this upload is
-    /// over, or its device was revoked.
+    /// over, another write has taken a later turn, or the device was revoked.
     pub(super) async fn claim(&self) -> Result<(), StorageError> {
         if !is_device_current(&self.gateway, &self.blob, self.auth_version).await? {
             tracing::info!(file = ?self.blob, "a write is refused: {DEVICE_REVOKED}");
             return Err(StorageError::forbidden(DEVICE_REVOKED));
         }
         let Some(id) = &self.upload_id else { return self.check().await };
-        let is_open = open_uploads::close_earlier(&*self.gateway.hub, &self.blob, id).await?;
-        if is_open { Ok(()) } else { Err(finished()) }
+        self.check_turn(open_uploads::close_earlier(&*self.gateway.hub, &self.blob, id, 0).await?)
+    }
+
+    fn check_turn(&self, latest: Option<u64>) -> Result<(), StorageError> {
+        let latest = latest.ok_or_else(finished)?;
+        if self.turn.get().is_some_and(|own| *own != latest) {
+            return Err(StorageError::unavailable("a later request of this upload writes the file"));
+        }
+        Ok(())
     }
 
     async fn is_open(&self) -> Result<bool, StorageError> {
         Ok(match &self.upload_id {
-            Some(id) => open_uploads::is_open(&*self.gateway.hub, &self.blob, id).await?,
+            Some(id) => open_uploads::turn(&*self.gateway.hub, &self.blob, id).await?.is_some(),
             None => !self.objects.is_finished(&self.blob).await?,
         })
     }

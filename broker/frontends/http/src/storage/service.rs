@@ -172,9 +172,10 @@ impl Service for UploadService {
             issues.push(Finding { node: Some(node), ..issue("uploads-one-copy", "", what, todo) });
         }
         if let Some(Undeleted { count, first }) = self.objects.undeleted.lock().clone() {
-            let what =
-                format!("the store refuses to delete {count} of the expired uploaded files, such as {first}");
-            let todo = "remove the snapshots, leases or holds of these files, or let the key delete; the node's log has the error";
+            let what = format!(
+                "the store refuses to delete {count} of the expired files and blocks of uploads, such as {first}"
+            );
+            let todo = "remove the snapshots, leases or holds of these objects, or let the key delete; the node's log has the error";
             // A legal hold is deliberate, and can last for years.
             let found = issue("uploads-not-deleted", "", what, todo);
             issues.push(Finding { node: Some(node), state: State::Notice, ..found });

@@ -77,6 +77,7 @@ impl<'a> Writer<'a> {
             if next.is_empty() {
                 return Ok(());
             }
+            self.permit.check_progress().await?;
             self.buffer = next.split_to(next.len().min(part_bytes));
             self.writing.take(self.buffer.len() as u64)?;
         }
@@ -107,6 +108,7 @@ impl<'a> Writer<'a> {
         let (front, permit) = (self.front, self.permit);
         let write = async move {
             let _lock = front.replacing.lock(self.location.to_string()).await;
+            permit.take_turn().await?;
             self.commit().await?;
             let size = self.writing.stored();
             front.spares.remove(&*front.store, &self.location).await?;

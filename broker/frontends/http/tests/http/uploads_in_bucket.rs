@@ -70,6 +70,11 @@ impl Hub {
         (upload, list + "</BlockList>", content)
     }
 
+    /// Sends a PUT to the second node.
+    async fn send(&self, upload: &Value, more: &str, body: &[u8]) -> u16 {
+        storage(&self.nodes[1], "PUT", &address(upload, more), &[BLOCK_BLOB], body).await.status
+    }
+
     /// The SDKs forbid overwriting by default.
     async fn commit(&self, node: usize, upload: &Value, list: &str) -> u16 {
         let target = address(upload, "&comp=blocklist");
@@ -196,6 +201,55 @@ async fn a_join_writes_nothing_after_its_upload_has_ended() {
     }
 }
 
+/// The client has given up on its list, and writes newer content through the other node.
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_join_does_not_replace_a_later_write_of_its_upload() {
+    for has_blocks in [false, true] {
+        let hub = Hub::with_slow_link().await;
+        let (upload, list, _) = hub.send_blocks().await;
+        timeout(PART_TIME, hub.commit(0, &upload, &list)).await.unwrap_err();
+        let more = if has_blocks { "&comp=block&blockid=BBBB" } else { "" };
+        assert_eq!(hub.send(&upload, more, b"newer").await, 201);
+        if has_blocks {
+            let mut list = list.replace("</BlockList>", "<Latest>BBBB</Latest></BlockList>");
+            list = list.replace("<Latest>AAA0</Latest>", "");
+            assert_eq!(hub.commit(1, &upload, &list).await, 201);
+        }
+        sleep(10 * PART_TIME).await;
+        assert!(hub.ask("GET").await.1.ends_with(b"newer"));
+        assert!(
+            hub.count("get blocks/") < 10 + 10 * usize::from(has_blocks),
+            "the first join has stopped early"
+        );
+    }
+}
+
+/// The Python SDK chooses new block IDs when an application calls it again.
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_join_keeps_the_blocks_that_follow_it() {
+    let hub = Hub::with_slow_link().await;
+    let (upload, list, content) = hub.send_blocks().await;
+    timeout(PART_TIME, hub.commit(0, &upload, &list)).await.unwrap_err();
+    assert_eq!(hub.send(&upload, "&comp=block&blockid=BBBB", b"newer").await, 201);
+    sleep(10 * PART_TIME).await;
+    assert_eq!(hub.ask("GET").await.1, content);
+    assert_eq!(
+        hub.send(&upload, "&comp=blocklist", b"<BlockList><Latest>BBBB</Latest></BlockList>").await,
+        201
+    );
+    assert_eq!(hub.ask("GET").await.1, b"newer");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_join_does_not_mix_two_versions_of_its_blocks() {
+    let hub = Hub::with_slow_link().await;
+    let (upload, list, _) = hub.send_blocks().await;
+    timeout(PART_TIME, hub.commit(0, &upload, &list)).await.unwrap_err();
+    assert_eq!(hub.send(&upload, "&comp=block&blockid=AAA9", b"newer").await, 201);
+    sleep(10 * PART_TIME).await;
+    assert_eq!(hub.ask("GET").await.0, 404);
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_result_of_a_join_does_not_stand_for_a_file_that_has_changed() {
     let hub = Hub::start(ThrottleConfig::default(), None).await;
@@ -222,7 +276,7 @@ async fn a_protected_object_holds_back_no_other() {
     assert_eq!(hub.names().await, protected);
     let issues = hub.services[0].health_issues();
     assert!(
-        issues.len() == 1 && issues[0].is_notice() && issues[0].what.contains("uploads/d/a"),
+        issues.len() == 1 && issues[0].is_notice() && issues[0].what.contains("5 of the expired"),
         "{issues:?}"
     );
 
