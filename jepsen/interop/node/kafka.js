@@ -160,6 +160,11 @@ test(
     };
     await send('old');
     await send('newest');
+    // A longer retention time leaves the newest batch.
+    const start = async () => (await admin.fetchTopicOffsets(topic))[0].low;
+    await retain('10500');
+    await until('the first record to expire', async () => (await start()) !== '0');
+    assert.strictEqual(await start(), '1');
     await retain('1000');
     await until('an empty topic', async () => {
       const [{ low, high }] = await admin.fetchTopicOffsets(topic);

@@ -24,6 +24,8 @@ use crate::retention_policy::RetentionPolicy;
 
 /// How often a deletion is planned. Each conflict means that a trim or a compaction was faster.
 const DELETE_ATTEMPTS: usize = 16;
+/// A retention time up to this is a request to empty a named stream, as Kafka's users make it.
+const PURGE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The start that a request to delete the records before `before` asks for. `None` means all records. The start stays before
 /// a gap, because a reader in that gap loses nothing.
@@ -63,6 +65,9 @@ impl Partition {
             return Ok(None);
         }
         let head = self.head();
+        // Readers of a quiet stream rely on its newest batch.
+        let before_newest = Offset(head.next.0.saturating_sub(1));
+        let old = if policy.time > PURGE_TIME_MAX { old.min(before_newest) } else { old };
         if old <= head.start && head.bytes <= policy.bytes && expired_before <= head.first_entry {
             return Ok(None);
         }

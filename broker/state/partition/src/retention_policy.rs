@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// A partition keeps records and other log entries until one of these is reached. The newest batch stays for as long as
-/// little has been written behind it, but in a named stream only for the retention time.
+/// little has been written behind it, unless a named stream has a retention time of at most ten seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetentionPolicy {
     /// How long a record is kept; it may stay for a hundredth longer, and for as long as all replicas were off
