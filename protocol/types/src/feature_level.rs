@@ -207,7 +207,7 @@ pub enum Feature {
     KafkaOffsetRetention,
     /// A hub can have more than 16 topic partitions.
     ManyTopicPartitions,
-    /// Routes have options for converting times, grouping keys for windows, and larger messages.
+    /// Endpoints have `timeRules`, and windows can have `groupBy`, `each` and Sparkplug.
     RouteValues,
 }
 

@@ -142,11 +142,6 @@ fn invalid_windows_name_their_cause() {
 fn invalid_endpoints_name_their_field() {
     for (endpoint, expected) in [
         (json!({ "kind": "webhook" }), "url: is missing"),
-        (json!({ "kind": "webhook", "url": "https://a/${site}" }), "url: ${…} would be sent as it is"),
-        (
-            json!({ "kind": "webhook", "url": "https://a", "headers": { "Site": "${site}" } }),
-            "headers: ${…} would",
-        ),
         (
             json!({ "kind": "stream", "stream": "s", "timeRules": "strict" }),
             "timeRules: an endpoint of the kind",

@@ -226,17 +226,8 @@ fn webhook_checks(webhook: &Webhook) -> Vec<(&'static str, Checked)> {
             "a template makes a request for each message, so remove format and maxEventsPerBatch",
         )
     };
-    let is_fixed = |text: &str| !text.split_once("${").is_some_and(|(_, rest)| rest.contains('}'));
     vec![
         ("url", http_url(&webhook.url)),
-        ("url", require(is_fixed(&webhook.url), "${…} would be sent as it is: put that part into urlSuffix")),
-        (
-            "headers",
-            require(
-                webhook.headers.values().all(|value| is_fixed(value)),
-                "${…} would be sent as it is: only urlSuffix and body are templates",
-            ),
-        ),
         ("tokenHeader", optional(&webhook.token_header, header_name)),
         ("body", optional(&webhook.body, is_single).and(webhook.body_pieces().map(drop))),
         ("contentType", optional(&webhook.content_type, |_| require(!webhook.body.is_empty(), "needs body"))),
