@@ -109,7 +109,7 @@ fn services(node: Arc<MemoryNode>, front_ends: &FrontEnds) -> Services {
 ///
 /// `is_wide` selects the version of the rule of [`CHANGING`]. `recreated` is the generation of [`RECREATED`], if it exists.
 fn configure(cluster: &Cluster, is_wide: bool, recreated: Option<u64>) {
-    let items = json!({ "each": "$body.items", "select": "$body.n AS n, $item AS item" });
+    let items = json!({ "each": "$body.items", "select": messages::items_select() });
     let changing = json!({ "condition": if is_wide { "$body.kind <= 1" } else { "$body.kind = 0" } });
     let (mut routes, mut endpoints) = (Vec::new(), Map::new());
     for (name, mut route, generation) in
