@@ -11,7 +11,8 @@ use fleetline_runtime::documents::hub_error;
 use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 
-use crate::outbox::{NODE_BYTES_MAX, Outbox};
+use crate::gate::NODE_BYTES_MAX;
+use crate::outbox::Outbox;
 use crate::parked::backlog;
 use crate::progress::{Progress, Report};
 use crate::{issues, parked};

@@ -2,7 +2,6 @@
 
 mod accounting;
 mod api;
-mod budget;
 mod data_rules;
 mod failures;
 mod full_partition;
@@ -12,7 +11,6 @@ mod memory;
 mod monitoring;
 mod owners;
 mod recreation;
-mod scheduler_model;
 mod sparkplug;
 mod window_model;
 mod windows;
