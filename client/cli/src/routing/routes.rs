@@ -53,7 +53,7 @@ pub enum RouteCommand {
       An empty text removes that part.
 
 Create the endpoint first, with `fleetline endpoint set`. From feature level 4 on, waiting messages keep their condition.")]
-    Set(SetArgs),
+    Set(Box<SetArgs>),
     /// Deletes a route. Its endpoints remain.
     #[command(after_help = "Example:
   fleetline route delete hot")]
