@@ -111,3 +111,16 @@ async fn may_be_written(front: &ObjectFront, blob: &str) -> bool {
     let Some(devices) = cluster.upgrade().map(|cluster| cluster.devices()) else { return true };
     open_uploads::can_any_write(&*devices, blob).await.unwrap_or(true)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::file;
+
+    /// Otherwise a device could write a record, and its deletion would abort another upload.
+    #[test]
+    fn no_file_has_the_name_of_a_record() {
+        let location = file(&format!("d/f.0{TRANSFER_RECORD_SUFFIX}"));
+        assert!(!location.as_ref().ends_with(TRANSFER_RECORD_SUFFIX));
+    }
+}
