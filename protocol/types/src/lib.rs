@@ -34,8 +34,8 @@ pub use zoo::{mutant, situation};
 #[doc(hidden)]
 pub use batch_delay as gather;
 
-/// Ends the name `{source}.{random}~transfer` of an object that stands for a copy in progress, in an object store that can't
-/// copy. Deleting that object stops the copy. No uploaded file has such a name, because its `~` would be escaped.
+/// Ends the name of an object that stands for an unfinished multipart upload. Deleting that object aborts the upload. No
+/// uploaded file has such a name, because its `~` would be escaped.
 pub const TRANSFER_RECORD_SUFFIX: &str = "~transfer";
 
 /// Picks the partition of a device (or any other key): a stable hash of its id (FNV-1a, 64 bit,
