@@ -16,9 +16,9 @@ use fleetline_types::TimestampMs;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use crate::budget;
 use crate::destination::{Context, OwnFollower, Sink};
 use crate::failure::Failure;
-use crate::gate;
 use crate::history::History;
 use crate::history::reader::Reader;
 use crate::outbox::Outbox;
@@ -295,7 +295,7 @@ impl ActiveEndpoint {
             Err(reason) => return self.progress.set_up(&Err(Failure::endpoint(reason))),
         };
         let mut wakeups = self.outbox.wakeups.subscribe();
-        let mut retry = gate::RETRY;
+        let mut retry = budget::RETRY;
         loop {
             let outcome = outlet.destination.prepare().await;
             self.progress.set_up(&outcome);
@@ -303,7 +303,7 @@ impl ActiveEndpoint {
             tokio::select! {
                 biased;
                 _ = wakeups.changed() => {}
-                () = sleep(gate::pause(&mut retry, failure.retry_after())) => {}
+                () = sleep(budget::pause(&mut retry, failure.retry_after())) => {}
             }
         }
     }

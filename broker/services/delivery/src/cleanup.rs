@@ -15,8 +15,8 @@ use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, Term};
 
+use crate::budget::RETRY;
 use crate::documents::DOCUMENTS;
-use crate::gate;
 use crate::owner_kind::OwnerKind;
 use crate::owner_name::split_name;
 use crate::partitions::{GROUP_PREFIX, group_name};
@@ -28,7 +28,7 @@ pub(crate) async fn run(
     partition: PartitionId,
     term: Term,
 ) {
-    let mut retry = gate::RETRY;
+    let mut retry = RETRY;
     while let Err(error) = clean(&*cluster, &kinds, partition, term).await {
         tracing::debug!(%partition, %error, "removing the state of deleted endpoints failed, and will be retried");
         retry.wait().await;

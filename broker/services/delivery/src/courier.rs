@@ -3,10 +3,11 @@
 //! The owner's loop reads the log from [`Courier::next`], passes the outputs to [`Courier::deliver`], and then calls
 //! [`Courier::wait`]. Each step makes one attempt, and moves to the first output that is neither delivered nor parked.
 //!
-//! After a failure, the courier repeats one failed output while it searches for a witness. If the destination accepts another
-//! message, the senders that have failed are held: their outputs go into their own queues, and the courier continues.
+//! After a failure, the courier repeats one failed output, and looks ahead for a witness: a message of another sender that the
+//! destination accepts. The senders that have failed are then held. The scheduler takes their outputs over, and the courier
+//! continues. Without a witness, everything stays in the log.
 //!
-//! Invariant: if senders can wait apart, each call has a short time limit, or a search runs beside it and can end it.
+//! Invariant: if senders can wait apart, each call is awaited only briefly, or a search runs beside it and can end the wait.
 //!
 //! Not here: reading the log, and storing the position.
 
@@ -14,30 +15,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_hub::memory_pool::Reservation;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Position};
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{Feature, Offset, PartitionId, Term, mutant};
 use futures::FutureExt;
-use futures::future::BoxFuture;
-use tokio::sync::watch;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::attempt::{Attempt, Lane, Stop};
-use crate::destination::Batch;
+use crate::budget::{self, RETRY};
 use crate::failure::{Failure, Unfit};
-use crate::gate::{self, Pass};
 use crate::outbox::Outbox;
 use crate::outlet::Outlet;
 use crate::owner::{Outputs, Owner};
 use crate::owner_name::needs_level;
 use crate::parked::{Parking, Sorted, WhenFull, sender_of};
-use crate::probes::Probes;
 use crate::progress::PartitionProgress;
-use crate::resend::Resender;
+use crate::scheduler::Scheduler;
+use crate::scheduler::dispatch::{Dispatch, Source, Stop};
+use crate::scheduler::lane::Lane;
+use crate::scheduler::lookahead::{Lookahead, SUSPECT_FAILURES};
+use crate::scheduler::witness;
 use crate::selection::SELECTION_OUTPUTS_MAX;
-use crate::witness::{Search, Witness};
 
 /// The fewest outputs that a step selects, if the page has them.
 const SELECTION_OUTPUTS_MIN: usize = 256;
@@ -46,17 +49,24 @@ const BLOCKED_PAUSE: Duration = Duration::from_secs(10);
 const BLOCKED_SEARCH_DELAY: Duration = Duration::from_millis(100);
 /// The most outputs in a batch of [`Courier::deliver_apart`]. All outputs of a failed batch become documents.
 const APART_OUTPUTS_MAX: usize = 200;
+/// If this many outputs of a record are left when a step ends, the scheduler sends them. Each step would evaluate it again.
+const LONG_RECORD_OUTPUTS: usize = 256;
+/// After this many server errors, the tries of later messages start again, because an outage may have ended.
+const OVERTAKE_ROUNDS: usize = 10;
 
 /// The failures since the courier last made progress.
 struct Streak {
     /// The time of the latest failure.
     failed_ms: Option<u64>,
-    /// The outputs that have failed alone, with their senders.
-    stuck: BTreeMap<Position, String>,
+    /// The outputs that have failed alone, or are in an overdue call, with their senders.
+    stuck: BTreeMap<Position, (String, Failure)>,
     /// Whether a witness was found after that failure.
     has_witness: bool,
     retry: Retry,
-    probes: Probes,
+    /// The consecutive server errors.
+    suspect_failures: usize,
+    /// Where [`Lookahead::overtake`] continues.
+    next_try: Position,
 }
 
 impl Streak {
@@ -64,8 +74,9 @@ impl Streak {
         failed_ms: None,
         stuck: BTreeMap::new(),
         has_witness: false,
-        retry: gate::RETRY,
-        probes: Probes::NONE,
+        retry: RETRY,
+        suspect_failures: 0,
+        next_try: Position { offset: 0, fingerprint: 0, index: 0 },
     };
 
     /// The index of the first of these outputs that is stuck.
@@ -75,6 +86,17 @@ impl Streak {
         }
         outputs.iter().position(|output| self.stuck.contains_key(&Position::before(output)))
     }
+}
+
+/// Why a lane of a step has ended early.
+enum End {
+    Failed(Stop),
+    /// The output was refused, and its sender's quota is full.
+    Full,
+    /// The output was refused, and its sender is held. The next step takes that sender's outputs out.
+    Held,
+    /// The output couldn't be parked.
+    Hub(HubError),
 }
 
 /// The event that an owner waits for after a step.
@@ -92,7 +114,7 @@ pub enum Wait {
 
 /// What [`Courier::wait`] has obtained for the next step. Other partitions may be waiting for it, so don't keep it for long.
 #[derive(Default)]
-pub struct Turn(Option<Pass>);
+pub struct Turn(Option<(Option<OwnedMutexGuard<()>>, Reservation)>);
 
 /// The waiting messages and dead letters of one owner in one partition.
 pub struct ParkedMessages(Arc<Parking>);
@@ -146,15 +168,19 @@ pub struct Courier {
     pub(crate) parking: Arc<Parking>,
     wakeups: watch::Receiver<()>,
     next: Offset,
-    /// The outputs at or after `next` that are delivered or parked, because lanes advance at different speeds.
-    finished: BTreeSet<Position>,
+    /// The outputs at or after `next` that are delivered or parked, because lanes advance at different speeds. A search
+    /// reads them too.
+    finished: Arc<Mutex<BTreeSet<Position>>>,
     /// Follows the destination's speed, so that a step doesn't evaluate much more than it can deliver.
     outputs_max: usize,
+    /// These shrink after a `Retry-After` and after an overdue batch, and double with each step that succeeds.
+    lanes_max: usize,
+    batch_max: usize,
     /// Whether something was delivered since the owner has reset this.
     pub(crate) has_delivered: bool,
     streak: Streak,
     /// At most one search. While it runs, the courier sends only a stuck output.
-    search: JoinSet<Witness>,
+    search: JoinSet<u64>,
     /// The offset of the latest witness. It also counts for the failures before it, so a run of them needs only one search.
     proven_until: u64,
     /// The latest output that has overtaken failing outputs. Earlier outputs are set aside at their next server error.
@@ -174,8 +200,10 @@ impl Courier {
             term,
             progress,
             next: Offset(0),
-            finished: BTreeSet::new(),
+            finished: Arc::default(),
             outputs_max: SELECTION_OUTPUTS_MAX,
+            lanes_max: usize::MAX,
+            batch_max: usize::MAX,
             has_delivered: false,
             streak: Streak::NONE,
             search: JoinSet::new(),
@@ -186,7 +214,7 @@ impl Courier {
 
     /// Sends the waiting messages and the resent dead letters. It never returns, and must run beside the owner's loop.
     pub fn resending(&self) -> BoxFuture<'static, ()> {
-        Resender::new(self.owner.clone(), self.parking.clone()).run(self.outbox.wakeups.subscribe()).boxed()
+        Scheduler::new(self.owner.clone(), self.parking.clone()).run(self.outbox.wakeups.subscribe()).boxed()
     }
 
     /// Reads what was parked earlier. Call this before the first delivery.
@@ -210,8 +238,9 @@ impl Courier {
     /// Continues at this record.
     pub fn move_to(&mut self, next: Offset) {
         self.next = next;
-        self.finished = self.finished.split_off(&Position::at(next.0));
         self.progress.advanced(next);
+        let mut finished = self.finished.lock();
+        *finished = finished.split_off(&Position::at(next.0));
     }
 
     /// Counts records that were deleted or lost before the owner read them.
@@ -227,12 +256,12 @@ impl Courier {
     /// The outputs from [`Courier::next`] on are delivered again.
     pub(crate) fn forget_finished(&mut self) {
         self.end_search();
-        self.finished.clear();
+        self.finished.lock().clear();
     }
 
     /// How many outputs the next step can use.
     pub(crate) fn wanted_outputs(&self) -> usize {
-        self.outputs_max + self.finished.len()
+        self.outputs_max + self.finished.lock().len()
     }
 
     /// Waits before the next step. An operator or a witness can end the wait early.
@@ -246,8 +275,10 @@ impl Courier {
         let is_failing = self.streak.failed_ms.is_some();
         let end = async move {
             match wait {
-                Wait::Pass(bytes) if is_failing => return Some(outbox.gate.pass(bytes).await),
-                Wait::Pass(bytes) => return Some(outbox.gate.bypass(bytes).await),
+                Wait::Pass(bytes) => {
+                    let turn = if is_failing { outbox.progress.gate.turn().await } else { None };
+                    return Some((turn, outbox.memory.reserve(bytes).await));
+                }
                 Wait::Time(time) => sleep(time).await,
                 Wait::Room => {
                     tokio::time::timeout(BLOCKED_PAUSE, parking.room.notified()).await.unwrap_or_default();
@@ -259,7 +290,7 @@ impl Courier {
         tokio::select! {
             biased;
             _ = self.wakeups.changed() => {}
-            Some(Ok(witness)) = self.search.join_next() => self.found(&witness),
+            Some(Ok(witness)) = self.search.join_next() => self.found(witness),
             pass = end => return Turn(pass),
         }
         Turn(None)
@@ -290,9 +321,12 @@ impl Courier {
             self.skip(&work.outputs[self.streak.first_stuck(&work.outputs).unwrap_or(0)]).await?;
             return Ok(Wait::Nothing);
         }
+        // Waiting for a call that still runs costs no token.
+        let stuck = self.streak.first_stuck(&work.outputs).map(|at| &work.outputs[at]);
+        let is_free = self.streak.failed_ms.is_none()
+            || stuck.is_some_and(|stuck| self.parking.slow_calls.find(stuck).is_some());
         let pass = match turn.0 {
-            None if self.streak.failed_ms.is_some() => self.outbox.gate.try_pass(work.bytes),
-            None => self.outbox.gate.try_bypass(work.bytes),
+            None if is_free => self.outbox.memory.try_reserve(work.bytes).map(|memory| (None, memory)),
             waited_for => waited_for,
         };
         let Some(_pass) = pass else { return Ok(Wait::Pass(work.bytes)) };
@@ -315,42 +349,26 @@ impl Courier {
             let list = if is_held || is_unfit { &mut aside } else { &mut deliver };
             list.push(output.clone());
         }
-        let mut rest = &deliver[..];
-        while !rest.is_empty() {
-            let (sent, later) = rest.split_at(outlet.batch_len(rest).min(APART_OUTPUTS_MAX));
-            rest = later;
-            if self.send_apart(outlet, sent).await.is_ok() {
-                continue;
-            }
-            if isolates {
-                aside.extend_from_slice(sent);
-                continue;
-            }
-            for output in sent {
-                if self.retry_apart(outlet, output).await {
-                    aside.push(output.clone());
+        let dispatch = Dispatch::new(outlet, &self.parking, Source::Apart);
+        let (mut lane, mut retry) = (Lane::new(deliver), RETRY);
+        while let Some(first) = lane.rest().first() {
+            let count = outlet.batch_len(lane.offered()).min(APART_OUTPUTS_MAX);
+            match dispatch.call(&lane, count, dispatch.admit(&lane).await).await {
+                Ok(()) => retry.reset(),
+                Err(_) if count > 1 && !isolates => {
+                    lane.limit = 1;
+                    continue;
                 }
+                Err(stop) if !self.parking.may_park() && outlet.inspect(first) != Err(Unfit::Empty) => {
+                    self.progress.failed(&needs_level(&stop.failure.reason()));
+                    retry.wait().await;
+                    continue;
+                }
+                Err(_) => aside.extend_from_slice(&lane.rest()[..count]),
             }
+            lane.delivered(count);
         }
         self.parking.enqueue(&aside, |output| outlet.inspect(output)).await
-    }
-
-    /// Sends one output until it is accepted or can be parked. Returns whether it is left for [`Parking::enqueue`].
-    async fn retry_apart(&self, outlet: &Outlet, output: &Output) -> bool {
-        let mut retry = gate::RETRY;
-        while let Err(failure) = self.send_apart(outlet, std::slice::from_ref(output)).await {
-            if self.parking.may_park() || outlet.inspect(output) == Err(Unfit::Empty) {
-                return true;
-            }
-            self.progress.failed(&needs_level(&failure.reason()));
-            retry.wait().await;
-        }
-        false
-    }
-
-    async fn send_apart(&self, outlet: &Outlet, outputs: &[Output]) -> Result<(), Failure> {
-        let _permit = outlet.admit().await;
-        outlet.deliver(Batch { is_resend: true, ..Batch::new(self.partition, outputs) }).await
     }
 
     /// Returns whether a sender can wait apart from the others, and fences earlier couriers if that matters.
@@ -362,30 +380,36 @@ impl Courier {
         Ok(isolates)
     }
 
-    fn remove_finished(&self, outputs: &mut Vec<Output>) {
-        if !self.finished.is_empty() {
-            outputs.retain(|output| !self.finished.contains(&Position::before(output)));
+    fn remove_finished(&mut self, outputs: &mut Vec<Output>) {
+        let (slow_calls, mut finished) = (&self.parking.slow_calls, self.finished.lock());
+        if !finished.is_empty() || !slow_calls.is_empty() {
+            outputs.retain(|output| {
+                let position = Position::before(output);
+                if !finished.contains(&position) && slow_calls.take_success(output) {
+                    finished.insert(position);
+                    self.has_delivered = true;
+                }
+                !finished.contains(&position)
+            });
         }
     }
 
     /// The lanes to send, and the outputs that are left for later. After a failure, only one output is sent.
-    fn lanes(&mut self, outlet: &Outlet, mut outputs: Vec<Output>) -> (Vec<Lane>, Lane) {
-        let stuck = self.streak.first_stuck(&outputs).filter(|at| *at == 0 || outlet.limits.lanes > 1);
-        if stuck.is_none() && !outputs.is_empty() {
-            self.streak.stuck.clear();
-            if !self.search.is_empty() {
-                self.end_search();
-                self.remove_finished(&mut outputs);
-            }
-        }
+    fn lanes(&mut self, outlet: &Outlet, mut outputs: Vec<Output>) -> (Vec<Lane>, Vec<Output>) {
         if outputs.is_empty() {
-            (Vec::new(), Lane::default())
-        } else if self.streak.failed_ms.is_some() {
-            let repeated = outputs.remove(stuck.unwrap_or(0));
-            (vec![Lane::new(vec![repeated])], Lane::new(outputs))
-        } else {
-            (Lane::split(outputs, outlet.limits.lanes), Lane::default())
+            return (Vec::new(), outputs);
         }
+        let stuck = self.streak.first_stuck(&outputs).filter(|at| *at == 0 || outlet.limits.lanes > 1);
+        if stuck.is_none() {
+            self.streak.stuck.clear();
+            self.end_search();
+        }
+        if self.streak.failed_ms.is_some() {
+            return (vec![Lane::new(vec![outputs.remove(stuck.unwrap_or(0))])], outputs);
+        }
+        let mut lanes = Lane::spread(outputs, outlet.limits.lanes.min(self.lanes_max));
+        lanes.iter_mut().for_each(|lane| lane.limit = self.batch_max);
+        (lanes, Vec::new())
     }
 
     /// Parks the outputs that need it, and delivers the others.
@@ -393,53 +417,66 @@ impl Courier {
         let Sorted { deliver, aside, verdicts, blocked } =
             self.parking.sort(work.outputs, |output| outlet.screen(output));
         let (mut lanes, unsent) = self.lanes(outlet, deliver);
-        let is_retry = self.streak.failed_ms.is_some();
-        let long_call = if is_retry && !self.search.is_empty() { outlet.long_call() } else { None };
-        let call_timeout = outlet.call_timeout().filter(|_| isolates && long_call.is_none());
-        let (outbox, parking) = (self.outbox.clone(), self.parking.clone());
-        let attempt = Attempt::new(self.term, outlet, &outbox.gate, &parking, isolates, call_timeout);
-        let stored = if outlet.limits.lanes > 1 && !is_retry {
+        let (parking, is_retry) = (self.parking.clone(), self.streak.failed_ms.is_some());
+        let is_urgent = isolates && (self.search.is_empty() || !is_retry || outlet.limits.stores_positions);
+        let dispatch =
+            Dispatch { is_urgent, is_retry, ..Dispatch::new(outlet, &parking, Source::Follower(self.term)) };
+        let mut running = Vec::with_capacity(lanes.len());
+        for lane in &mut lanes {
+            running.push(send_lane(&dispatch, lane, self.term, isolates));
+        }
+        let (stored, ends) = if outlet.limits.lanes > 1 && !is_retry {
             // A destination with lanes has no position that could pass an output before it is parked.
-            tokio::join!(biased; parking.store(&aside, &verdicts), attempt.deliver(&mut lanes)).0
+            tokio::join!(biased; parking.store(&aside, &verdicts), join_all(running))
         } else {
             parking.store(&aside, &verdicts).await?;
+            // The scheduler can deliver them during a retry, and the search must not repeat them.
+            self.finished.lock().extend(aside.iter().map(Position::before));
             tokio::select! {
                 biased;
-                () = attempt.deliver(&mut lanes) => {}
-                Some(Ok(witness)) = self.search.join_next() => self.found(&witness),
+                ends = join_all(running) => (Ok(()), ends),
+                Some(Ok(witness)) = self.search.join_next(), if is_retry => {
+                    self.found(witness);
+                    (Ok(()), Vec::new())
+                }
             }
-            Ok(())
         };
-        drop(long_call);
 
         let mut without_room =
             blocked.first().filter(|_| lanes.is_empty()).map(|output| sender_of(output).into_owned());
         if lanes.iter().any(|lane| lane.finished > 0) || (lanes.is_empty() && blocked.is_empty()) {
             self.recovered();
         }
-        let finished = if stored.is_ok() { aside.len() } else { 0 };
-        lanes.extend([unsent, Lane { finished, ..Lane::new(aside) }, Lane::new(blocked)]);
+        let mut aside = Lane::new(aside);
+        aside.finished = if stored.is_ok() { aside.outputs.len() } else { 0 };
+        lanes.extend([Lane::new(unsent), aside, Lane::new(blocked)]);
         let is_complete = self.settle(&lanes, work.next);
         stored?;
-        let mut first_failure = None;
-        for Lane { outputs, finished, stop } in lanes {
-            let (Some(stop), Some(output)) = (stop, outputs.get(finished)) else { continue };
-            match stop {
-                Stop::Failed(failure) => {
-                    if self.set_aside(output, &failure).await? {
+        let is_clean = !is_retry && ends.iter().all(|end| !matches!(end, Some(End::Failed(_))));
+        if is_clean {
+            self.lanes_max = self.lanes_max.saturating_mul(2);
+            self.batch_max = self.batch_max.saturating_mul(2);
+        }
+        let mut first_stop = None;
+        for (lane, end) in lanes.iter().zip(ends) {
+            match end {
+                Some(End::Failed(stop)) => {
+                    if self.set_aside(&lane.rest()[0], &stop.failure).await? {
                         continue;
                     }
-                    self.streak.stuck.insert(Position::before(output), sender_of(output).into_owned());
-                    first_failure = first_failure.or(Some(failure));
+                    self.note_stuck(lane.rest(), &stop);
+                    first_stop = first_stop.or(Some(stop));
                 }
-                Stop::Full => without_room = Some(sender_of(output).into_owned()),
-                Stop::Held => self.recovered(),
-                Stop::Hub(error) => return Err(error),
+                Some(End::Full) => without_room = Some(sender_of(&lane.rest()[0]).into_owned()),
+                Some(End::Held) => self.recovered(),
+                Some(End::Hub(error)) => return Err(error),
+                None if is_clean && isolates && outlet.limits.lanes > 1 => self.hold_long_record(lane),
+                None => {}
             }
         }
-        Ok(match (first_failure, without_room) {
-            (Some(failure), _) => self.failed(self.next, outlet, &failure, isolates).await,
-            (None, Some(sender)) => self.blocked(self.next, sender),
+        Ok(match (first_stop, without_room) {
+            (Some(stop), _) => self.failed(outlet, &stop, isolates).await,
+            (None, Some(sender)) => self.blocked(outlet, sender).await,
             (None, None) if is_complete && work.lag == 0 && !outlet.limits.linger.is_zero() => {
                 Wait::Time(outlet.limits.linger)
             }
@@ -447,15 +484,43 @@ impl Courier {
         })
     }
 
+    /// Remembers the first output of each sender in the call at which a lane has stopped.
+    fn note_stuck(&mut self, rest: &[Output], stop: &Stop) {
+        let mut senders = BTreeSet::new();
+        for output in &rest[..stop.running.max(1)] {
+            if senders.insert(sender_of(output)) {
+                let entry = (sender_of(output).into_owned(), stop.failure.clone());
+                self.streak.stuck.insert(Position::before(output), entry);
+            }
+        }
+        if stop.running > 1 {
+            self.batch_max = stop.running / 2;
+        }
+        if stop.failure.retry_after().is_some() {
+            self.lanes_max = 1;
+        }
+    }
+
+    fn hold_long_record(&self, lane: &Lane) {
+        if let Some([first, .., last]) = lane.rest().get(..LONG_RECORD_OUTPUTS)
+            && lane.is_inside_record()
+            && first.message.offset == last.message.offset
+        {
+            self.parking.hold(&sender_of(first), Position::before(first), None);
+        }
+    }
+
     /// Moves to the first unfinished output, and returns whether all outputs are finished.
     fn settle(&mut self, lanes: &[Lane], end: Offset) -> bool {
-        let pending = lanes.iter().filter_map(|lane| lane.outputs.get(lane.finished));
+        let pending = lanes.iter().filter_map(|lane| lane.rest().first());
         let first_pending = pending.map(|output| output.message.offset).min();
         let next = first_pending
             .filter(|_| !mutant("a route's checkpoint passes an undelivered message"))
             .unwrap_or(end);
         let finished = lanes.iter().flat_map(|lane| &lane.outputs[..lane.finished]);
-        self.finished.extend(finished.map(Position::before).filter(|position| position.offset >= next.0));
+        self.finished
+            .lock()
+            .extend(finished.map(Position::before).filter(|position| position.offset >= next.0));
         self.move_to(next);
         let count: usize = lanes.iter().map(|lane| lane.finished).sum();
         self.has_delivered |= count > 0;
@@ -469,10 +534,10 @@ impl Courier {
         let outage = self.progress.report.lock().outage.clone().unwrap_or_default();
         let reason = format!("skipped by an operator after this error: {}", outage.reason);
         self.parking.park(output, &reason, WhenFull::Store).await?;
-        self.finished.insert(Position::before(output));
+        self.finished.lock().insert(Position::before(output));
         self.has_delivered = true;
         self.recovered();
-        self.outbox.gate.open();
+        self.outbox.progress.gate.resumed();
         Ok(())
     }
 
@@ -483,7 +548,7 @@ impl Courier {
         if !is_overtaken || !self.parking.set_aside(output, failure).await? {
             return Ok(false);
         }
-        self.finished.insert(position);
+        self.finished.lock().insert(position);
         self.has_delivered = true;
         Ok(true)
     }
@@ -494,15 +559,18 @@ impl Courier {
         self.progress.recovered();
     }
 
+    fn lookahead(&self) -> Lookahead {
+        let (owner, parking) = (self.owner.clone(), self.parking.clone());
+        Lookahead { owner, parking, from: self.next, finished: self.finished.clone() }
+    }
+
     /// Starts a search for a witness, unless a search is running.
-    fn start_search(&mut self, from: Offset, failing: BTreeSet<String>, delay: Duration) {
+    fn start_search(&mut self, failing: BTreeSet<String>, delay: Duration) {
         if self.search.is_empty() {
-            let (owner, parking, finished) =
-                (self.owner.clone(), self.parking.clone(), self.finished.clone());
-            let wakeups = self.outbox.wakeups.subscribe();
+            let (lookahead, wakeups) = (self.lookahead(), self.outbox.wakeups.subscribe());
             self.search.spawn(async move {
                 sleep(delay).await;
-                Search { owner, parking, from, finished, failing, wakeups }.run().await
+                witness::search(&lookahead, failing, wakeups).await
             });
         }
     }
@@ -510,78 +578,134 @@ impl Courier {
     /// Cancels the search for a witness. The next failure starts another search.
     pub(crate) fn end_search(&mut self) {
         if let Some(Ok(witness)) = self.search.try_join_next() {
-            self.found(&witness);
+            self.found(witness);
         }
         if !self.search.is_empty() {
             self.search = JoinSet::new();
         }
     }
 
-    fn found(&mut self, witness: &Witness) {
-        if witness.is_delivered {
-            self.finished.insert(witness.position);
-        }
-        self.proven_until = witness.position.offset;
+    fn found(&mut self, witness: u64) {
+        self.proven_until = witness;
         self.streak.has_witness = !self.streak.stuck.is_empty();
     }
 
     /// Holds the senders of the stuck outputs. Returns false if the destination doesn't release them.
     async fn hold_stuck(&mut self, outlet: &Outlet) -> bool {
-        for (position, sender) in &self.streak.stuck {
+        for (position, (sender, failure)) in &self.streak.stuck {
             let _permit = outlet.admit().await;
             if outlet.destination.release(self.partition, self.term, *position).await.is_err() {
                 return false;
             }
-            self.parking.hold(sender, *position);
+            self.parking.hold(sender, *position, Some(failure.clone()));
         }
         self.recovered();
-        self.outbox.gate.open();
+        self.outbox.progress.gate.resumed();
         true
     }
 
-    /// A sender's quota is full. A witness allows dropping its messages.
-    fn blocked(&mut self, next: Offset, sender: String) -> Wait {
-        self.streak = Streak::NONE;
+    /// Tries later messages, even of the same sender. Returns whether one of them, or a witness, has succeeded.
+    async fn overtake(&mut self, outlet: &Outlet, refused: Option<&str>) -> bool {
+        let lookahead = self.lookahead();
+        let delivered = tokio::select! {
+            biased;
+            delivered = lookahead.overtake(outlet, &mut self.streak.next_try, refused) => delivered,
+            Some(Ok(witness)) = self.search.join_next() => {
+                self.found(witness);
+                return true;
+            }
+        };
+        if let Some(position) = delivered.filter(|_| refused.is_none()) {
+            self.overtaken_until = self.overtaken_until.max(position);
+            self.recovered();
+        }
+        delivered.is_some()
+    }
+
+    /// A sender's quota is full. Any message that succeeds allows dropping its dead letters.
+    async fn blocked(&mut self, outlet: &Outlet, sender: String) -> Wait {
+        let next_try =
+            if self.streak.failed_ms.is_some() { Position::default() } else { self.streak.next_try };
+        self.streak = Streak { next_try, ..Streak::NONE };
         self.progress.recovered();
+        if self.overtake(outlet, Some(&sender)).await {
+            return Wait::Time(BLOCKED_SEARCH_DELAY);
+        }
         self.progress.report.lock().is_blocked = true;
-        self.start_search(next, BTreeSet::from([sender]), BLOCKED_SEARCH_DELAY);
+        self.start_search(BTreeSet::from([sender]), BLOCKED_SEARCH_DELAY);
         Wait::Room
     }
 
-    async fn failed(&mut self, next: Offset, outlet: &Outlet, failure: &Failure, isolates: bool) -> Wait {
-        self.progress.failed(failure);
+    async fn failed(&mut self, outlet: &Outlet, stop: &Stop, isolates: bool) -> Wait {
+        let failure = &stop.failure;
+        if stop.running == 0 {
+            self.progress.failed(failure);
+        }
         let previous_ms = self.streak.failed_ms.replace(self.outbox.devices.now_ms());
         if isolates {
             let totals = &self.outbox.progress;
-            let is_before_witness = self.streak.stuck.keys().all(|stuck| stuck.offset < self.proven_until);
+            // A rate limit may have let only the witness through, and would then refuse every sender before it.
+            let is_before_witness = failure.retry_after().is_none()
+                && self.streak.stuck.keys().all(|stuck| stuck.offset < self.proven_until);
             let others_succeed = previous_ms.is_some_and(|previous_ms| totals.accepted_ms() > previous_ms)
                 || (is_before_witness && totals.recently_accepted_ms().is_some());
             if others_succeed && self.hold_stuck(outlet).await {
                 return Wait::Nothing;
             }
-            let failing = self.streak.stuck.values().cloned().collect();
-            self.start_search(next, failing, Duration::ZERO);
+            let failing = self.streak.stuck.values().map(|(sender, _)| sender.clone()).collect();
+            self.start_search(failing, Duration::ZERO);
         }
-        if !outlet.limits.is_ordered && self.streak.probes.count(failure) {
-            let probes = &mut self.streak.probes;
-            let delivered = tokio::select! {
-                biased;
-                delivered = probes.run(&*self.owner, &self.parking, outlet, next, &self.finished) => delivered,
-                Some(Ok(witness)) = self.search.join_next() => {
-                    self.found(&witness);
-                    return Wait::Nothing;
-                }
-            };
-            if let Some(position) = delivered {
-                self.finished.insert(position);
-                self.overtaken_until = self.overtaken_until.max(position);
-                self.recovered();
-                self.outbox.gate.open();
-                return Wait::Nothing;
-            }
+        if stop.running > 0 {
+            return Wait::Nothing;
         }
-        let pause = gate::pause(&mut self.streak.retry, failure.retry_after());
-        // Other partitions keep opening the gate if only this partition fails. It then needs pauses of its own.
-        if self.outbox.gate.close(failure.retry_after()) { Wait::Time(pause) } else { Wait::Nothing }
+        let streak = &mut self.streak;
+        streak.suspect_failures = if failure.is_suspect() { streak.suspect_failures + 1 } else { 0 };
+        if streak.suspect_failures.is_multiple_of(OVERTAKE_ROUNDS) {
+            streak.next_try = Position::default();
+        }
+        if !outlet.limits.is_ordered
+            && streak.suspect_failures >= SUSPECT_FAILURES
+            && self.overtake(outlet, None).await
+        {
+            return Wait::Nothing;
+        }
+        let pause = budget::pause(&mut self.streak.retry, failure.retry_after());
+        self.outbox.progress.gate.stopped(pause, failure).map_or(Wait::Nothing, Wait::Time)
     }
+}
+
+/// Sends a lane of the follower, and makes dead letters of its refused outputs. If it ends early, the other lanes end too.
+async fn send_lane(dispatch: &Dispatch<'_>, lane: &mut Lane, term: Term, isolates: bool) -> Option<End> {
+    let Dispatch { outlet, parking, .. } = *dispatch;
+    let end = loop {
+        let stop = dispatch.send(lane).await.err()?;
+        let reason = match &stop.failure {
+            Failure::Refused { reason, .. } | Failure::Suspect(reason) if !parking.may_park() => {
+                break End::Failed(needs_level(reason).into());
+            }
+            Failure::Refused { reason, .. } => reason,
+            _ => break End::Failed(stop),
+        };
+        let output = &lane.rest()[0];
+        let is_parked = match parking.park(output, reason, WhenFull::Stop).await {
+            Ok(is_parked) => is_parked,
+            Err(error) => break End::Hub(error),
+        };
+        // If only a call finds out that a sender's messages are refused, they would spoil the batches of all senders.
+        let position = Position::before(output);
+        let is_held = isolates
+            && outlet.inspect(output).is_ok()
+            && outlet.destination.release(parking.progress.partition, term, position).await.is_ok();
+        if is_held {
+            parking.hold(&sender_of(output), position, None);
+        }
+        if is_parked {
+            lane.pass();
+        }
+        if is_held || !is_parked {
+            break if is_held { End::Held } else { End::Full };
+        }
+    };
+    dispatch.end();
+    Some(end)
 }

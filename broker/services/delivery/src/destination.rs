@@ -129,8 +129,8 @@ pub struct Limits {
     /// How many batches of one partition are delivered at once. A key always uses the same lane. A destination that stores
     /// positions needs one lane.
     pub lanes: usize,
-    /// The most concurrent calls of [`Destination::deliver`] on one node. Parked messages have half as many more, unless the
-    /// endpoint's data rules are lenient.
+    /// The most concurrent calls of [`Destination::deliver`] on one node. Parked messages have half as many more, and overdue
+    /// calls as many more, unless the endpoint's data rules are lenient.
     pub in_flight: usize,
     /// The pause after a delivery that has caught up with the log, which makes the next batch larger.
     pub linger: Duration,
@@ -139,7 +139,8 @@ pub struct Limits {
     /// Whether it stores positions to deliver exactly once. It must then implement [`Destination::rehearse`] and
     /// [`Destination::release`], unless it `is_ordered` and [`Destination::inspect`] finds all that it refuses.
     pub stores_positions: bool,
-    /// The shortest time after which a call that holds up its partition is cancelled; `None` for never.
+    /// The shortest time after which a call no longer holds up its partition; `None` for never. The call goes on, unless the
+    /// destination stores positions, or has one lane and the batch can be split.
     pub call_timeout: Option<Duration>,
 }
 

@@ -17,7 +17,7 @@ const REASON_BYTES_MAX: usize = 500;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// Any error that may pass, also with an unknown outcome. The batch is repeated, but not before `retry_after`. Whether the
-    /// endpoint or a sender is at fault follows from the messages of other senders (`witness`).
+    /// endpoint or a sender is at fault follows from the messages of other senders.
     Endpoint {
         /// What went wrong.
         reason: String,
@@ -26,8 +26,8 @@ pub enum Failure {
     },
     /// The endpoint says that it no longer exists. The batch is repeated, and the endpoint's health is `dead`.
     Gone(String),
-    /// A server error. It is handled like [`Failure::Endpoint`], but later messages of the same sender may overtake the message
-    /// (`probes`). A destination that stores positions must not return this.
+    /// A server error. It is handled like [`Failure::Endpoint`], but later messages of the same sender may overtake the message.
+    /// A destination that stores positions must not return this.
     Suspect(String),
     /// An output will never be accepted. Neither that output nor a later output was stored. A larger batch is only split,
     /// and the output becomes a dead letter when it is refused alone.

@@ -3,7 +3,7 @@
 //! ```text
 //! log ──► follower ──► selection (routes, twins) ──► courier ──► destination
 //!            ▲                                          │            ▲
-//!        checkpoint                                   parked ───► resend
+//!        checkpoint                                   parked ──► scheduler
 //! ```
 //!
 //! The log is the queue. The leader of each partition runs one follower for each endpoint, and that follower stores only a
@@ -14,7 +14,7 @@
 //! 2. A destination that stores positions gets an output only after all earlier outputs are delivered, parked or counted.
 //! 3. A follower holds no records while it waits for a failing endpoint.
 //! 4. A sender's messages wait apart from the others only after the destination has refused one of them, or has accepted a
-//!    message of another sender (`witness`). A message is set aside only after a later message was accepted (`probes`).
+//!    message of another sender. A message is set aside only after a later message was accepted.
 //! 5. All endpoints evaluate a record with the same routes (`history`), the same twin and the same Sparkplug birth
 //!    message (`births`), however late they read it.
 //! 6. The result of a window is an output of its sender's first message in that window, and is recomputed from the log
@@ -25,10 +25,8 @@
 
 mod active;
 mod api;
-mod attempt;
-mod backlog_round;
 mod births;
-mod catch_up;
+mod budget;
 mod cleanup;
 mod courier;
 mod destination;
@@ -48,11 +46,10 @@ mod owner_name;
 mod parked;
 mod partitions;
 mod pause;
-mod probes;
 mod progress;
 mod records;
-mod resend;
 mod route_owner;
+mod scheduler;
 mod selection;
 mod service;
 mod source;
@@ -63,7 +60,6 @@ mod tests;
 mod threads;
 mod window_cache;
 mod window_scan;
-mod witness;
 
 /// What another service needs to give its messages the retries, dead letters, commands and health issues of routes.
 pub mod owners {

@@ -1,55 +1,51 @@
 //! [`Outlet`], through which every batch reaches a [`Destination`]. It applies the limits of the endpoint, and counts deliveries.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_routes::Output;
 use fleetline_routes::setting::DataRules;
-use fleetline_types::PartitionId;
+use futures::FutureExt;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::destination::{Batch, Destination, Limits};
 use crate::failure::{Failure, Unfit};
+use crate::parked::slow_calls::Call;
 use crate::progress::Progress;
 
-/// A call is cancelled when it has taken this many times as long as the slowest recent success.
-const CALL_TIMEOUT_FACTOR: u32 = 4;
+/// A call is overdue when it has taken this many times as long as the slowest recent success.
+const OVERDUE_FACTOR: u32 = 4;
 /// The shortest time limit of a call while a failed batch is being split.
-const SPLIT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const SPLIT_WAIT_MIN: Duration = Duration::from_secs(1);
 /// The initial estimate of the slowest success.
 const FIRST_SLOWEST: Duration = Duration::from_secs(1);
 /// How often the time limit of a call in progress is adjusted to the speed of other calls.
 const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a call for parked messages may take.
-#[derive(Clone, Copy)]
-pub(crate) enum ParkedTimeout {
-    /// It waits until it may take the destination's full time.
-    Full,
-    /// It gets the full time, unless too many other calls have it.
-    FullIfFree,
-    /// It gets [`Outlet::call_timeout`], because other senders wait for it.
-    Usual,
-}
+/// The right to have a call in progress.
+pub(crate) type Permit = [Option<OwnedSemaphorePermit>; 3];
 
 /// A destination with its limits on one node.
 pub struct Outlet {
     pub(crate) destination: Arc<dyn Destination>,
     pub(crate) limits: Limits,
     progress: Arc<Progress>,
-    in_flight: Semaphore,
-    /// Parked messages have their own calls, because those may all time out.
-    parked_in_flight: Semaphore,
-    /// Whether those calls also count toward [`Limits::in_flight`].
-    counts_parked_calls: bool,
-    /// The shares of both kinds of calls that may take the destination's full time. Hanging calls leave the rest to other senders.
-    long_calls: Semaphore,
-    long_parked_calls: Semaphore,
+    in_flight: Arc<Semaphore>,
+    /// Parked messages and slow calls have their own calls, because those may all time out.
+    parked_calls: Arc<Semaphore>,
+    slow_calls: Arc<Semaphore>,
+    /// The share of `parked_calls` that retries may take.
+    retries: Arc<Semaphore>,
+    /// Whether all calls count toward [`Limits::in_flight`].
+    counts_all_calls: bool,
+    /// Whether the destination takes one batch of a partition at a time, whatever the rate is.
+    has_one_lane: bool,
     /// The time of the slowest recent success.
-    slowest: Mutex<Duration>,
+    slowest: Arc<Mutex<Duration>>,
     /// Whether [`Destination::inspect`] has rejected an output. Until then, its cost is saved.
     screens: AtomicBool,
     /// Messages per second; 0 for no limit.
@@ -61,22 +57,25 @@ pub struct Outlet {
 impl Outlet {
     pub(crate) fn new(destination: Arc<dyn Destination>, rate: u32, progress: Arc<Progress>) -> Outlet {
         let mut limits = destination.limits();
+        let has_one_lane = limits.lanes <= 1;
         if rate > 0 {
             // A batch holds at most one second's messages, and a partition reserves the time for one batch at once.
             limits.batch_outputs = limits.batch_outputs.min(rate as usize);
             limits.lanes = limits.lanes.min(rate as usize / limits.batch_outputs.max(1));
         }
         let half = (limits.in_flight / 2).max(1);
+        let calls = |count: usize| Arc::new(Semaphore::new(count.max(1)));
         Outlet {
             destination,
             limits,
             progress,
-            in_flight: Semaphore::new(limits.in_flight.max(1)),
-            parked_in_flight: Semaphore::new(half),
-            counts_parked_calls: false,
-            long_calls: Semaphore::new(half),
-            long_parked_calls: Semaphore::new((half * 3 / 4).max(1)),
-            slowest: Mutex::new(FIRST_SLOWEST),
+            in_flight: calls(limits.in_flight),
+            parked_calls: calls(half),
+            slow_calls: calls(limits.in_flight),
+            retries: calls(half * 3 / 4),
+            counts_all_calls: false,
+            has_one_lane,
+            slowest: Arc::new(Mutex::new(FIRST_SLOWEST)),
             screens: AtomicBool::new(false),
             rate,
             next_slot: Mutex::new(Instant::now()),
@@ -85,7 +84,7 @@ impl Outlet {
 
     /// A lenient endpoint never has more than [`Limits::in_flight`] calls, because its destination may allow no more connections.
     pub(crate) fn with_data_rules(self, data_rules: DataRules) -> Outlet {
-        Outlet { counts_parked_calls: !data_rules.is_strict(), ..self }
+        Outlet { counts_all_calls: !data_rules.is_strict(), ..self }
     }
 
     /// Tells whether an output needs no call.
@@ -105,14 +104,17 @@ impl Outlet {
         }
     }
 
-    /// How long a call may hold up other senders.
-    pub(crate) fn call_timeout(&self) -> Option<Duration> {
-        Some(self.limits.call_timeout?.max(*self.slowest.lock() * CALL_TIMEOUT_FACTOR))
+    /// How long a call may hold up other senders. Splitting a batch can take a dozen calls, so those get less time if repeating
+    /// them is harmless.
+    pub(crate) fn wait_limit(&self, is_splitting: bool) -> Option<Duration> {
+        let usual = self.limits.call_timeout?;
+        let shortest = if is_splitting && self.limits.stores_positions { SPLIT_WAIT_MIN } else { usual };
+        Some(shortest.max(*self.slowest.lock() * OVERDUE_FACTOR))
     }
 
-    /// The same while a failed batch is being split, which can take a dozen calls. Use it only if repeating a call is harmless.
-    pub(crate) fn split_timeout(&self) -> Duration {
-        SPLIT_TIMEOUT_MIN.max(*self.slowest.lock() * CALL_TIMEOUT_FACTOR)
+    /// Whether an overdue call with this many outputs is cancelled, because no other sender could continue beside it.
+    pub(crate) fn may_cancel(&self, count: usize) -> bool {
+        self.limits.stores_positions || (self.has_one_lane && count > 1)
     }
 
     /// How many of these outputs fit into the next batch. That is at least one, and a batch ends before a defect.
@@ -127,90 +129,33 @@ impl Outlet {
         outputs.iter().take(count).rposition(|output| output.is_last).map_or(count, |last| last + 1)
     }
 
-    /// Waits until fewer than [`Limits::in_flight`] calls are in progress. Hold the result during [`Outlet::deliver`].
-    pub(crate) async fn admit(&self) -> Option<SemaphorePermit<'_>> {
-        // The semaphore is never closed.
-        self.in_flight.acquire().await.ok()
+    /// Waits until fewer than [`Limits::in_flight`] calls are in progress.
+    pub(crate) async fn admit(&self) -> Permit {
+        [acquire(&self.in_flight, true).await, None, None]
     }
 
-    /// The permission for an admitted call to go without [`Outlet::call_timeout`], unless too many calls have it.
-    pub(crate) fn long_call(&self) -> Option<SemaphorePermit<'_>> {
-        self.long_calls.try_acquire().ok()
+    /// Waits for one of the calls of parked messages.
+    pub(crate) async fn admit_parked(&self, is_retry: bool) -> Permit {
+        [
+            acquire(&self.retries, is_retry).await,
+            acquire(&self.parked_calls, true).await,
+            acquire(&self.in_flight, self.counts_all_calls).await,
+        ]
     }
 
-    /// Waits for one of the calls of parked messages, and delivers a batch of them.
-    pub(crate) async fn deliver_parked(
-        &self,
-        partition: PartitionId,
-        outputs: &[Output],
-        is_held: bool,
-        timeout: ParkedTimeout,
-    ) -> Result<(), Failure> {
-        let long_call = match timeout {
-            ParkedTimeout::Full => self.long_parked_calls.acquire().await.ok(),
-            ParkedTimeout::FullIfFree => self.long_parked_calls.try_acquire().ok(),
-            ParkedTimeout::Usual => None,
-        };
-        let _permit = self.parked_in_flight.acquire().await.ok();
-        let _admitted = if self.counts_parked_calls { self.admit().await } else { None };
-        let call_timeout = self.call_timeout().filter(|_| long_call.is_none());
-        let batch = Batch::new(partition, outputs);
-        self.deliver(Batch { is_resend: true, is_parked: true, is_held, call_timeout, ..batch }).await
+    /// Frees the permit of a slow call for other senders, unless too many calls are slow.
+    pub(crate) fn for_slow_call(&self, permit: Permit) -> Permit {
+        match self.slow_calls.clone().try_acquire_owned() {
+            Ok(slow) if !self.counts_all_calls => [Some(slow), None, None],
+            _ => permit,
+        }
     }
 
-    pub(crate) async fn rehearse(&self, batch: Batch<'_>) -> Result<(), Failure> {
-        self.within(batch.call_timeout, self.destination.rehearse(batch)).await?;
-        self.progress.accepted();
-        Ok(())
-    }
-
-    pub(crate) async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
+    /// Waits until the endpoint's rate allows this many messages.
+    pub(crate) async fn keep_rate(&self, messages: usize) {
         if self.rate > 0 {
-            sleep_until(self.reserve_slot(batch.outputs.len())).await;
+            sleep_until(self.reserve_slot(messages)).await;
         }
-        let started = Instant::now();
-        self.within(batch.call_timeout, self.destination.deliver(batch)).await?;
-        self.record_time(started.elapsed());
-        let bytes: usize = batch.outputs.iter().map(Output::size).sum();
-        self.progress.delivered(batch.outputs.len() as u64, bytes as u64);
-        if !batch.is_resend {
-            self.progress.record_latency(batch.outputs[0].message.enqueued);
-        }
-        Ok(())
-    }
-
-    async fn within(
-        &self,
-        call_timeout: Option<Duration>,
-        call: impl Future<Output = Result<(), Failure>>,
-    ) -> Result<(), Failure> {
-        let Some(call_timeout) = call_timeout else { return call.await };
-        tokio::select! {
-            biased;
-            outcome = call => outcome,
-            limit = self.overdue(call_timeout) => {
-                let seconds = limit.as_secs_f64();
-                Err(Failure::endpoint(format!("no answer within {seconds:.1} s, which is much longer than usual")))
-            }
-        }
-    }
-
-    /// Waits for a time limit, and returns it. The limit shrinks if other calls turn out to be fast, as they do on a node that
-    /// has just started. A destination that stores positions keeps its lock for the original time, so its limit stays.
-    async fn overdue(&self, mut limit: Duration) -> Duration {
-        let started = Instant::now();
-        while started.elapsed() < limit {
-            sleep(limit.saturating_sub(started.elapsed()).min(ADJUST_INTERVAL)).await;
-            if !self.limits.stores_positions {
-                limit = limit.min(self.call_timeout().unwrap_or(limit));
-            }
-        }
-        limit
-    }
-
-    fn record_time(&self, time: Duration) {
-        let mut slowest = self.slowest.lock();
-        *slowest = time.max(*slowest / 16 * 15);
     }
 
     fn reserve_slot(&self, messages: usize) -> Instant {
@@ -219,4 +164,62 @@ impl Outlet {
         *next_slot = slot + Duration::from_secs_f64(messages as f64 / f64::from(self.rate));
         slot
     }
+
+    pub(crate) async fn rehearse(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        let outcome = self.destination.rehearse(batch).await;
+        self.progress.gate.record(&outcome);
+        outcome.map(|()| self.progress.accepted())
+    }
+
+    /// Delivers and counts a range of outputs. `batch` has the other fields.
+    pub(crate) fn call(&self, outputs: Arc<Vec<Output>>, range: Range<usize>, batch: Batch<'static>) -> Call {
+        let (destination, progress, slowest) =
+            (self.destination.clone(), self.progress.clone(), self.slowest.clone());
+        async move {
+            let (outputs, started) = (&outputs[range], Instant::now());
+            let outcome = destination.deliver(Batch { outputs, ..batch }).await;
+            progress.gate.record(&outcome);
+            outcome?;
+            progress.delivered(outputs.len() as u64, outputs.iter().map(Output::size).sum::<usize>() as u64);
+            if !batch.is_resend {
+                progress.record_latency(outputs[0].message.enqueued);
+            }
+            let mut slowest = slowest.lock();
+            *slowest = started.elapsed().max(*slowest / 16 * 15);
+            Ok(())
+        }
+        .boxed()
+    }
+
+    /// Waits for a call until it is overdue. The limit shrinks if other calls turn out to be fast, as they do on a node that has
+    /// just started. A destination that stores positions keeps its lock for the original time, so its limit stays.
+    pub(crate) async fn within<T>(
+        &self,
+        limit: Option<Duration>,
+        call: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        let Some(mut limit) = limit else { return Ok(call.await) };
+        let overdue = async move {
+            let started = Instant::now();
+            while started.elapsed() < limit {
+                sleep(limit.saturating_sub(started.elapsed()).min(ADJUST_INTERVAL)).await;
+                if !self.limits.stores_positions {
+                    limit = limit.min(self.wait_limit(false).unwrap_or(limit));
+                }
+            }
+            limit.as_secs_f64()
+        };
+        tokio::select! {
+            biased;
+            outcome = call => Ok(outcome),
+            seconds = overdue => {
+                Err(Failure::endpoint(format!("no answer within {seconds:.1} s, which is much longer than usual")))
+            }
+        }
+    }
+}
+
+async fn acquire(calls: &Arc<Semaphore>, is_needed: bool) -> Option<OwnedSemaphorePermit> {
+    // The semaphores are never closed.
+    if is_needed { calls.clone().acquire_owned().await.ok() } else { None }
 }

@@ -1,10 +1,9 @@
 //! [`Owner`], all that the handling of failures needs to know about the loop that delivers a partition's messages.
 //!
-//! `courier`, `parked`, `attempt`, `resend` and `witness` don't read the setting `routing`, and evaluate no route. An endpoint of routes
+//! `courier`, `parked` and `scheduler` don't read the setting `routing`, and evaluate no route. An endpoint of routes
 //! is one owner (`route_owner`). MQTT bridges and functions are others.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -58,20 +57,5 @@ pub trait Owner: Send + Sync + 'static {
     /// Whether the courier of an earlier term must be kept from parking a message that this courier has delivered.
     fn needs_fencing(&self) -> bool {
         false
-    }
-}
-
-/// The latest checkpoint that was saved for held messages.
-#[derive(Default)]
-pub(crate) struct SavedCheckpoint(AtomicU64);
-
-impl SavedCheckpoint {
-    /// Makes sure that no later leader reads the records before `end` again. The follower has passed those before `passed`.
-    pub(crate) async fn cover(&self, owner: &dyn Owner, end: u64, passed: u64) -> Result<(), HubError> {
-        if end > self.0.load(Ordering::Relaxed) {
-            owner.save_checkpoint(Offset(passed)).await?;
-            self.0.fetch_max(passed, Ordering::Relaxed);
-        }
-        Ok(())
     }
 }

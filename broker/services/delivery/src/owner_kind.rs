@@ -11,8 +11,7 @@ use fleetline_runtime::documents::hub_error;
 use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 
-use crate::gate::NODE_BYTES_MAX;
-use crate::outbox::Outbox;
+use crate::outbox::{NODE_BYTES_MAX, Outbox};
 use crate::parked::backlog;
 use crate::progress::{Progress, Report};
 use crate::{issues, parked};

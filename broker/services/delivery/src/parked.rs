@@ -3,15 +3,16 @@
 //! A parked message with a time for its next attempt is waiting. Without that time it is a dead letter. Its key comes from its
 //! position in the log, so parking the same output again after a failover replaces the document.
 //!
-//! Not here: delivering parked messages (`resend`).
+//! Not here: delivering parked messages (`scheduler`).
 
 pub(crate) mod backlog;
 mod index;
+pub(crate) mod recent_senders;
+pub(crate) mod slow_calls;
 mod store;
 pub(crate) mod takeover;
 
 use std::borrow::Cow;
-use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;
@@ -20,10 +21,10 @@ use fleetline_runtime::{Codec, Table};
 use fleetline_types::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::index::{PARKED_MAX, Queue, Room, Sendable};
+pub(crate) use self::index::{Cursor, PARKED_MAX, Queue, Room};
 pub(crate) use self::store::{Change, Parking, Sorted, WhenFull, delete_all};
-use crate::failure::printable;
-use crate::gate::RETRY;
+use crate::budget::{self, RETRY};
+use crate::failure::{Failure, printable};
 
 const CODEC: Codec<Parked> = Codec::json();
 /// The key is `<owner>/<offset>-<index>`, with leading zeros.
@@ -110,8 +111,9 @@ impl Parked {
 
     /// The outputs to send. `rebuilt` has the outputs that the owner makes of the record now. They are preferred, so that a
     /// corrected route repairs its parked messages.
-    pub(crate) fn outputs(&self, id: ParkedId, mut rebuilt: Vec<Output>) -> Vec<Output> {
-        rebuilt.retain(|output| self.stands_for(output));
+    pub(crate) fn outputs(&self, id: ParkedId, rebuilt: &[Output]) -> Vec<Output> {
+        let mut rebuilt: Vec<Output> =
+            rebuilt.iter().filter(|output| self.stands_for(output)).cloned().collect();
         if self.is_held && rebuilt.len() > 1 {
             rebuilt.retain(|output| output.index == self.index);
         }
@@ -135,22 +137,19 @@ impl Parked {
     /// twin shifts it.
     fn stands_for(&self, output: &Output) -> bool {
         match self.scope {
-            Scope::Element(_) => *output.route == *self.route && output.scope == self.scope,
+            Scope::Element(_) => output.scope == self.scope && *output.route == *self.route,
             Scope::Route => *output.route == *self.route,
             Scope::Message => true,
         }
     }
 
-    /// The pause after its next failure.
-    pub(crate) fn pause(&self) -> Duration {
-        let mut retry = RETRY;
-        (0..=self.retries.min(GROWING_RETRIES)).map(|_| retry.next_delay()).max().unwrap_or_default()
-    }
-
     /// Records a failed attempt, and schedules the next attempt.
-    pub(crate) fn retry(&mut self, reason: &str, pause: Duration, now_ms: u64) {
-        self.fail(reason, now_ms);
-        self.next_attempt_ms = Some(now_ms + pause.as_millis() as u64);
+    pub(crate) fn retry(&mut self, failure: &Failure, now_ms: u64) {
+        let mut retry = RETRY;
+        let pauses =
+            (0..=self.retries.min(GROWING_RETRIES)).map(|_| budget::pause(&mut retry, failure.retry_after()));
+        self.next_attempt_ms = Some(now_ms + pauses.max().unwrap_or_default().as_millis() as u64);
+        self.fail(&failure.reason(), now_ms);
         self.retries += 1;
     }
 
@@ -192,7 +191,7 @@ pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn
 pub(crate) struct ParkedId {
     pub(crate) partition: PartitionId,
     pub(crate) offset: u64,
-    index: u32,
+    pub(crate) index: u32,
 }
 
 impl ParkedId {
@@ -230,9 +229,10 @@ mod tests {
     #[test]
     fn pauses_grow_to_a_minute() {
         let mut parked = Parked::held(&output(0, "d", "{}"), 0);
-        assert_eq!(parked.pause(), Duration::from_millis(250));
-        (0..100).for_each(|_| parked.retry("500", Duration::ZERO, 1));
-        assert_eq!((parked.pause(), parked.expiry_ms()), (Duration::from_secs(60), None));
+        parked.retry(&Failure::endpoint("500"), 0);
+        assert_eq!(parked.next_attempt_ms, Some(250));
+        (1..100).for_each(|_| parked.retry(&Failure::endpoint("500"), 0));
+        assert_eq!((parked.next_attempt_ms, parked.expiry_ms()), (Some(60_000), None));
         parked.give_up("500", 2);
         assert_eq!((parked.attempts, parked.expiry_ms()), (101, Some(2 + KEEP_MS)));
     }
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn a_dead_letter_keeps_its_offset_when_a_restore_has_moved_its_record() {
         let letter = Parked::dead(&output(7, "d", "stored"), "400", 0);
-        let resent = letter.outputs(ParkedId::parse("0-7-0").unwrap(), vec![output(1007, "d", "rebuilt")]);
+        let resent = letter.outputs(ParkedId::parse("0-7-0").unwrap(), &[output(1007, "d", "rebuilt")]);
         assert_eq!((resent[0].message.offset, &resent[0].body()[..]), (Offset(7), &b"rebuilt"[..]));
     }
 

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, printable};
+use crate::gate::Gate;
 use crate::selection::Selection;
 
 /// An endpoint that has failed for this long is unhealthy.
@@ -224,6 +225,8 @@ pub(crate) struct Progress {
     partitions: Mutex<Vec<Weak<PartitionProgress>>>,
     /// Its parts are the partitions and the setup.
     pub(crate) outages: Outages,
+    /// Limits the calls that follow failures.
+    pub(crate) gate: Gate,
     /// When the destination last accepted a delivery or a rehearsal.
     accepted_ms: AtomicU64,
     delivered: Counter,
@@ -251,6 +254,7 @@ impl Progress {
             totals: Mutex::default(),
             partitions: Mutex::default(),
             outages: outages.until_success(),
+            gate: Gate::new(),
             accepted_ms: AtomicU64::new(0),
             delivered: counter!("fleetline_routing_delivered_total", "endpoint" => name.to_owned()),
             delivered_bytes: counter!("fleetline_routing_delivered_bytes_total", "endpoint" => name.to_owned()),

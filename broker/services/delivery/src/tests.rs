@@ -2,6 +2,7 @@
 
 mod accounting;
 mod api;
+mod budget;
 mod data_rules;
 mod failures;
 mod full_partition;
@@ -11,6 +12,7 @@ mod memory;
 mod monitoring;
 mod owners;
 mod recreation;
+mod scheduler_model;
 mod sparkplug;
 mod window_model;
 mod windows;

@@ -52,43 +52,15 @@ pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestR
         if partition == from.partition {
             scan = scan.starting_at(&from.key(outbox.name()));
         }
-        let mut filter = ListFilter::default();
         while found.len() <= top {
             let Some(page) = scan.next_page().await? else { break };
-            found.extend(
-                with_ids(partition, page).into_iter().filter(|(_, entry)| filter.shows(&entry.value)),
-            );
+            found.extend(with_ids(partition, page));
         }
     }
     let next = found.get(top).map(|(id, _)| id.to_string());
     let items: Vec<Value> = found.iter().take(top).map(|(id, entry)| describe(*id, &entry.value)).collect();
     let page = json!({ "items": items, "next": next });
     Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, page)))
-}
-
-/// Leaves out the messages that are in a queue only because their sender has a dead letter. They haven't failed, and don't
-/// wait for a message that has. A page that starts after that dead letter shows them.
-#[derive(Default)]
-struct ListFilter {
-    /// The senders with a dead letter.
-    refused: BTreeSet<String>,
-    /// The senders with a failed message in their queue.
-    failing: BTreeSet<String>,
-}
-
-impl ListFilter {
-    /// Call this for the messages of one partition, in the order of the log.
-    fn shows(&mut self, parked: &Parked) -> bool {
-        if parked.is_held && parked.attempts == 0 {
-            return self.failing.contains(&parked.key) || !self.refused.contains(&parked.key);
-        }
-        if parked.is_held {
-            self.failing.insert(parked.key.clone());
-        } else if parked.next_attempt_ms.is_none() {
-            self.refused.insert(parked.key.clone());
-        }
-        true
-    }
 }
 
 fn with_ids(partition: PartitionId, page: Vec<Entry<Parked>>) -> Vec<(ParkedId, Entry<Parked>)> {

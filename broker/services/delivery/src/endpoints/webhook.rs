@@ -37,7 +37,7 @@ const REQUESTS_MAX: usize = 32;
 const BATCH_LANES: usize = 4;
 /// The size of a request body. Only a single event can exceed it.
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// The shortest time after which a request that holds up other senders is cancelled.
+/// The shortest time after which other senders no longer wait for a request.
 const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// How much of a response is quoted when the receiver refuses a message.
 const QUOTED_BYTES_MAX: usize = 200;

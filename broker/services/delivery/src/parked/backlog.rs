@@ -1,7 +1,6 @@
-//! [`Backlog`], the waiting messages of a sender that have no room in its queue, and therefore stay in the log.
+//! [`Backlog`], the stored form of a cursor: the waiting messages of a sender that are only in the log.
 //!
-//! The follower extends the end of a backlog, and `catch_up` moves its first messages into the queue. A direct backlog is
-//! sent without the queue (`backlog_round`).
+//! The follower extends the end of a backlog, and the scheduler moves its start.
 //!
 //! Invariants:
 //! 1. While a sender has a backlog, the follower adds all its later outputs to it, and no held message after its start is sent.
@@ -27,8 +26,6 @@ const CODEC: Codec<Backlog> = Codec::json();
 pub(crate) const BACKLOGS: Table<Backlog> = Table::new("route/backlog/", CODEC);
 /// The most senders that have a backlog.
 const BACKLOGS_MAX: usize = 50_000;
-/// A backlog becomes direct when it has this many messages.
-const DIRECT_MESSAGES_MIN: u64 = 256;
 
 /// The outputs of one sender in a range of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,11 +51,6 @@ impl Backlog {
     /// Whether the deletion of a retained message still waits in it.
     fn has_deletion(&self) -> bool {
         self.deletion.is_some_and(|deletion| deletion >= self.offset)
-    }
-
-    /// Whether it is too long for its queue to keep up.
-    pub(super) fn is_busy(&self) -> bool {
-        self.messages >= DIRECT_MESSAGES_MIN
     }
 
     pub(super) fn start(&self, partition: PartitionId) -> ParkedId {
@@ -90,25 +82,12 @@ pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn
     Some(CODEC.encode(&backlog))
 }
 
-/// The first part of a backlog, which moves into the queue or is sent directly.
-pub(super) struct Part {
-    pub(super) start: ParkedId,
-    /// The first record that stays in the backlog.
-    pub(super) until: u64,
-    /// The sender's records that were found.
-    pub(super) messages: u64,
-}
-
 /// The backlogs of one owner in one partition.
 #[derive(Default)]
 pub(super) struct Backlogs {
     by_sender: BTreeMap<String, Backlog>,
     /// The senders whose documents must be written.
     unsaved: BTreeSet<String>,
-    /// The senders whose backlogs are sent without their queues, each with the number of its latest round, or 0.
-    pub(super) direct: BTreeMap<String, u64>,
-    /// The senders that are in a round of `backlog_round`.
-    pub(super) sending: BTreeSet<String>,
     /// The sum over all backlogs.
     messages: u64,
 }
@@ -122,8 +101,9 @@ impl Backlogs {
         self.by_sender.contains_key(sender)
     }
 
-    pub(super) fn get(&self, sender: &str) -> Option<&Backlog> {
-        self.by_sender.get(sender)
+    /// Whether no further sender can get a backlog.
+    pub(super) fn is_full(&self) -> bool {
+        self.by_sender.len() >= BACKLOGS_MAX
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Backlog> {
@@ -146,7 +126,7 @@ impl Backlogs {
     /// Makes the sender's backlog include an output. Returns false if too many senders have a backlog.
     pub(super) fn add(&mut self, sender: &str, id: ParkedId) -> bool {
         let ParkedId { partition, offset, index } = id;
-        let is_full = self.by_sender.len() >= BACKLOGS_MAX;
+        let is_full = self.is_full();
         match self.by_sender.get_mut(sender) {
             None if is_full => return false,
             None => {
@@ -189,21 +169,22 @@ impl Backlogs {
         }
     }
 
-    /// Removes a part that is in the queue, or was sent. Returns the number of messages that have turned out to be gone from the log.
-    pub(super) fn remove(&mut self, sender: &str, part: &Part) -> u64 {
+    /// Removes the outputs in `part`, among which `messages` records were found. Returns the number of messages that have turned
+    /// out to be gone from the log.
+    pub(super) fn remove(&mut self, sender: &str, part: Range<ParkedId>, messages: u64) -> u64 {
         let Some(backlog) = self.by_sender.get_mut(sender) else { return 0 };
-        if backlog.start(part.start.partition) != part.start {
+        if backlog.start(part.start.partition) != part.start || part.is_empty() {
             return 0;
         }
-        backlog.offset = part.until;
-        backlog.index = 0;
+        backlog.offset = part.end.offset;
+        backlog.index = part.end.index;
         self.messages -= backlog.messages;
-        let expected = backlog.messages.saturating_sub(part.messages);
+        let expected = backlog.messages.saturating_sub(messages);
         backlog.messages = expected.min(backlog.end.saturating_sub(backlog.offset));
         self.messages += backlog.messages;
         let lost = expected - backlog.messages;
         // Passing the records of other senders isn't worth a write.
-        if part.messages > 0 || lost > 0 || backlog.is_empty() {
+        if messages > 0 || backlog.index != part.start.index || lost > 0 || backlog.is_empty() {
             self.unsaved.insert(sender.to_owned());
         }
         lost
@@ -219,7 +200,6 @@ impl Backlogs {
             self.unsaved.remove(&backlog.sender);
             if backlog.is_empty() {
                 self.by_sender.remove(&backlog.sender);
-                self.direct.remove(&backlog.sender);
             }
         }
     }
@@ -233,7 +213,6 @@ impl Backlogs {
                 self.by_sender.insert(sender, known);
             }
         }
-        self.direct.retain(|sender, _| self.by_sender.contains_key(sender));
         self.messages = self.all().map(|backlog| backlog.messages).sum();
     }
 }
@@ -256,7 +235,7 @@ mod tests {
         assert_eq!([id(5, 0), id(5, 1), id(20, 0)].map(|id| backlogs.covers("d", id)), [false, true, true]);
 
         let written = backlogs.unsaved();
-        assert_eq!(backlogs.remove("d", &Part { start: id(5, 1), until: 10, messages: 1 }), 2);
+        assert_eq!(backlogs.remove("d", id(5, 1)..id(10, 0), 1), 2);
         backlogs.saved(&written[0]);
         assert!(backlogs.covers("d", id(10, 0)));
         let deleted = backlogs.unsaved();
@@ -268,12 +247,12 @@ mod tests {
     fn a_deletion_is_stored_and_waits_until_it_leaves_the_backlog() {
         let mut backlogs = Backlogs::default();
         assert!([5, 7, 9].into_iter().all(|offset| backlogs.add("d", id(offset, 0))));
-        assert!(!backlogs.get("d").unwrap().has_deletion());
+        assert!(!backlogs.by_sender["d"].has_deletion());
         backlogs.note_deletion("d", 7);
         assert!(CODEC.decode(CODEC.encode(&backlogs.unsaved()[0])).unwrap().has_deletion());
         for (start, until, waits) in [(5, 7, true), (7, 8, false)] {
-            backlogs.remove("d", &Part { start: id(start, 0), until, messages: 1 });
-            assert_eq!(backlogs.get("d").unwrap().has_deletion(), waits);
+            backlogs.remove("d", id(start, 0)..id(until, 0), 1);
+            assert_eq!(backlogs.by_sender["d"].has_deletion(), waits);
         }
     }
 
@@ -281,7 +260,7 @@ mod tests {
     fn a_replay_during_a_read_keeps_its_messages() {
         let mut backlogs = Backlogs::default();
         assert!(backlogs.add("d", id(5, 0)) && backlogs.add("d", id(2, 0)));
-        assert_eq!(backlogs.remove("d", &Part { start: id(5, 0), until: 6, messages: 1 }), 0);
+        assert_eq!(backlogs.remove("d", id(5, 0)..id(6, 0), 1), 0);
         assert!(backlogs.covers("d", id(2, 0)));
     }
 }

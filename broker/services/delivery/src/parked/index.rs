@@ -6,14 +6,15 @@
 //! its owner can't wait for room.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, Range};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use fleetline_routes::Output;
 use fleetline_types::PartitionId;
 
-use super::backlog::{Backlog, Backlogs, Part};
-use super::{DOCUMENT_BYTES_MAX, KEEP_MS, Parked, ParkedId, sender_of};
+use super::backlog::Backlogs;
+use super::{DOCUMENT_BYTES_MAX, KEEP_MS, Parked, ParkedId};
+use crate::failure::Failure;
 
 /// The quota of a sender for its dead letters.
 const SENDER_QUOTA: usize = 1000;
@@ -26,13 +27,9 @@ pub(crate) const PARKED_MAX: usize = 200_000;
 const LONG_QUEUES_MAX: usize = 150_000;
 /// The quota of a sender for its queue.
 const QUEUE_QUOTA: usize = 10_000;
-/// A queue is refilled from its sender's backlog up to this many messages.
-const REFILL_MESSAGES: usize = 256;
 const WEIGHT_BYTES: usize = 4 << 10;
 /// A sender stays apart from the others until this many of its consecutive messages were delivered.
-const PROBATION_MESSAGES: u32 = 20;
-/// The weight that is sent in one round.
-const ROUND_WEIGHT: usize = 64;
+const PROBATION_MESSAGES: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
@@ -110,31 +107,42 @@ struct Sender {
     /// Resent dead letters are included.
     dead_weight: usize,
     last_dead_ms: u64,
-    /// Its consecutive waiting messages that were given up. A failure of its direct backlog counts too.
-    strikes: u32,
     /// The latest held message that was tried before its turn, and the latest that was delivered in this way.
-    probed: ParkedId,
+    tried: ParkedId,
     overtaken_until: ParkedId,
     /// The first message that is held even if none waits, and the number of deliveries that ends this.
-    probation: Option<(ParkedId, u32)>,
+    probation: Option<(ParkedId, usize)>,
+    /// The failure of that message, until it has a document.
+    cause: Option<Failure>,
+    /// Whether its waiting messages are delivered so slowly that retention could overtake them.
+    is_slow: bool,
 }
 
 /// The held or the resent messages of a sender.
 pub(crate) struct Queue {
     pub(crate) sender: Arc<str>,
     pub(crate) is_held: bool,
-    /// Whether its first message has failed before.
-    pub(crate) is_retry: bool,
+    /// The failures of its first message, and when that became due.
+    pub(crate) retries: usize,
+    pub(crate) due_ms: u64,
 }
 
-/// A direct backlog that can be sent.
-pub(crate) struct Sendable {
+impl Queue {
+    /// Whether its first message has failed before.
+    pub(crate) fn is_retry(&self) -> bool {
+        !self.is_held || self.retries > 0
+    }
+}
+
+/// A backlog that can be served.
+#[derive(Clone)]
+pub(crate) struct Cursor {
     pub(crate) sender: String,
     pub(crate) start: ParkedId,
     /// The first record that must not be sent.
     pub(crate) end: u64,
-    /// The number of its latest round, or 0.
-    pub(crate) latest_round: u64,
+    /// Whether its messages are copied into the sender's queue instead of being sent.
+    pub(crate) needs_copies: bool,
 }
 
 #[derive(Default)]
@@ -152,23 +160,17 @@ impl Index {
         self.senders.is_empty() && self.backlogs.is_empty()
     }
 
-    pub(crate) fn has_backlogs(&self) -> bool {
-        !self.backlogs.is_empty()
-    }
-
     pub(crate) fn has_backlog(&self, sender: &str) -> bool {
         self.backlogs.has(sender)
     }
 
     /// Whether the sender's next waiting message would go into its queue, and not into a backlog.
     pub(crate) fn has_room_in_queue(&self, sender: &str) -> bool {
-        !self.has_backlog(sender) && self.room_for_held(sender) == Room::Free
-    }
-
-    /// The senders whose backlogs start at one of these records.
-    pub(crate) fn backlogs_starting_in(&self, records: &Range<u64>) -> Vec<String> {
-        let found = self.backlogs.all().filter(|backlog| records.contains(&backlog.offset));
-        found.map(|backlog| backlog.sender.clone()).collect()
+        let is_apart =
+            self.senders.get(sender).is_some_and(|known| known.probation.is_some() || !known.held.is_empty());
+        !self.has_backlog(sender)
+            && self.room_for_held(sender) == Room::Free
+            && (!is_apart || self.needs_copies(sender))
     }
 
     /// The number of waiting messages, the number of dead letters, and since when the first held message waits.
@@ -250,11 +252,36 @@ impl Index {
     }
 
     /// Keeps a sender's messages from this message on apart from those of other senders.
-    pub(super) fn hold(&mut self, sender: &str, from: ParkedId) {
-        self.senders.entry(sender.into()).or_default().probation = Some((from, PROBATION_MESSAGES));
+    pub(crate) fn hold(&mut self, sender: &str, from: ParkedId, cause: Option<Failure>) {
+        let sender = self.senders.entry(sender.into()).or_default();
+        (sender.probation, sender.cause) = (Some((from, PROBATION_MESSAGES)), cause);
     }
 
-    /// Whether a message must go into its sender's queue.
+    /// The failure for which a sender was held, if it is that of this message.
+    pub(super) fn take_cause(&mut self, sender: &str, id: ParkedId) -> Option<Failure> {
+        let sender = self.senders.get_mut(sender)?;
+        sender.cause.take().filter(|_| sender.probation.is_some_and(|(from, _)| from == id))
+    }
+
+    /// Whether the sender's waiting messages must outlast retention: the sender is slow, or its first waiting message has failed
+    /// or is just being stored.
+    pub(super) fn needs_copies(&self, sender: &str) -> bool {
+        self.senders.get(sender).is_some_and(|sender| {
+            let first = sender.held.first().and_then(|id| self.slots.get(id));
+            sender.is_slow
+                || sender.cause.is_some()
+                || first.is_some_and(|slot| slot.retries > 0 || !slot.is_stored)
+        })
+    }
+
+    /// Records the speed of the latest deliveries of a waiting sender.
+    pub(crate) fn set_slow(&mut self, sender: &str, is_slow: bool) {
+        if is_slow || self.senders.contains_key(sender) {
+            self.senders.entry(sender.into()).or_default().is_slow = is_slow;
+        }
+    }
+
+    /// Whether a message must wait apart from those of other senders.
     pub(super) fn holds(&self, sender: &str, id: ParkedId) -> bool {
         self.senders.get(sender).is_some_and(|sender| {
             sender.held.first().is_some_and(|first| *first <= id)
@@ -272,46 +299,34 @@ impl Index {
             || self.backlogs.has(sender)
     }
 
-    pub(super) fn has_any_held(&self) -> bool {
-        !self.held.is_empty()
+    /// Whether any sender has messages that wait for their first delivery.
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.held.is_empty() || !self.backlogs.is_empty()
     }
 
-    /// Records that a held message was delivered.
-    pub(crate) fn delivered(&mut self, sender: &str) {
+    /// Records that waiting messages were delivered.
+    pub(crate) fn delivered(&mut self, sender: &str, count: usize) {
         let Some(sender) = self.senders.get_mut(sender) else { return };
-        sender.strikes = 0;
         sender.probation =
-            sender.probation.filter(|(_, left)| *left > 1).map(|(from, left)| (from, left - 1));
+            sender.probation.filter(|(_, left)| *left > count).map(|(from, left)| (from, left - count));
     }
 
-    /// Records that a held message was given up.
-    pub(crate) fn gave_up(&mut self, sender: &str, id: ParkedId) {
-        let Some(sender) = self.senders.get_mut(sender) else { return };
-        sender.strikes = sender.strikes.saturating_add(1);
-        sender.probation = Some((id, PROBATION_MESSAGES));
-    }
-
-    /// Whether the sender's latest held message was given up, or has failed in its direct backlog.
-    pub(crate) fn has_strikes(&self, sender: &str) -> bool {
-        self.senders.get(sender).is_some_and(|sender| sender.strikes > 0)
-    }
-
-    /// The held messages to try after `failed` has caused a server error. At the end of the queue, they start again.
-    pub(crate) fn probes(&self, sender: &str, failed: ParkedId, count: usize) -> Vec<ParkedId> {
+    /// The held messages to try before the message `failed`. At the end of the queue, they start again.
+    pub(crate) fn overtakers(&self, sender: &str, failed: ParkedId, count: usize) -> Vec<ParkedId> {
+        let is_ready = |id: &ParkedId| self.has_stored(*id) && !self.backlogs.covers(sender, *id);
         let Some(sender) = self.senders.get(sender) else { return Vec::new() };
-        let is_stored = |id: &ParkedId| self.slots.get(id).is_some_and(|slot| slot.is_stored);
         let after = |start: ParkedId| -> Vec<ParkedId> {
             let later = sender.held.range((Bound::Excluded(start), Bound::Unbounded));
-            later.copied().take_while(is_stored).take(count).collect()
+            later.copied().take_while(is_ready).take(count).collect()
         };
-        let untried = after(sender.probed.max(failed));
+        let untried = after(sender.tried.max(failed));
         if untried.is_empty() { after(failed) } else { untried }
     }
 
     /// Records that a held message was tried before its turn.
-    pub(crate) fn probed(&mut self, sender: &str, id: ParkedId, is_delivered: bool) {
+    pub(crate) fn tried(&mut self, sender: &str, id: ParkedId, is_delivered: bool) {
         let Some(sender) = self.senders.get_mut(sender) else { return };
-        sender.probed = id;
+        sender.tried = id;
         if is_delivered {
             sender.overtaken_until = id;
         }
@@ -330,7 +345,7 @@ impl Index {
         self.slots.contains_key(&id)
     }
 
-    pub(super) fn has_stored(&self, id: ParkedId) -> bool {
+    pub(crate) fn has_stored(&self, id: ParkedId) -> bool {
         self.slots.get(&id).is_some_and(|slot| slot.is_stored)
     }
 
@@ -359,145 +374,23 @@ impl Index {
         if weight < QUEUE_QUOTA && self.weight < shared_max { Room::Free } else { Room::Full }
     }
 
-    /// How many messages of a backlog can move into the queue. An empty queue always takes one, so that no sender is left behind.
-    fn refill_room(&self, backlog: &Backlog, partition: PartitionId) -> usize {
-        if self.backlogs.direct.contains_key(&backlog.sender)
-            || self.backlogs.sending.contains(&backlog.sender)
-        {
-            return 0;
-        }
-        let wanted = match self.weight {
-            0..LONG_QUEUES_MAX => REFILL_MESSAGES,
-            LONG_QUEUES_MAX..PARKED_MAX => REDUCED_QUOTA,
-            _ => 1,
-        };
-        let queued = |sender: &Sender| sender.held.range(..backlog.start(partition)).take(wanted).count();
-        wanted - self.senders.get(backlog.sender.as_str()).map_or(0, queued)
-    }
-
-    /// The first record before `passed` that a short queue needs.
-    pub(super) fn refill_from(&self, partition: PartitionId, passed: u64) -> Option<u64> {
-        let readable = self.backlogs.all().filter(|backlog| backlog.offset < backlog.end.min(passed));
-        readable
-            .filter(|backlog| self.refill_room(backlog, partition) > 0)
-            .map(|backlog| backlog.offset)
-            .min()
-    }
-
-    /// Keeps those outputs of the records in `read` that must be stored in queues. Returns the part that each sender's backlog
-    /// gives up for that. The outputs of a record stay together.
-    pub(super) fn plan_refill(
-        &self,
-        partition: PartitionId,
-        read: &Range<u64>,
-        outputs: &mut Vec<Output>,
-    ) -> Vec<(String, Part)> {
-        // Each part has the room that is left, and the latest record that it has taken.
-        let mut parts: BTreeMap<&str, (Part, usize, Option<u64>)> = BTreeMap::new();
-        for backlog in self.backlogs.all().filter(|backlog| read.contains(&backlog.offset)) {
-            let room = self.refill_room(backlog, partition);
-            if room > 0 && !backlog.is_empty() {
-                let part =
-                    Part { start: backlog.start(partition), until: backlog.end.min(read.end), messages: 0 };
-                parts.insert(&backlog.sender, (part, room, None));
-            }
-        }
-        outputs.retain(|output| {
-            let id = ParkedId { partition, offset: output.message.offset.0, index: output.index };
-            let Some((part, room, latest)) = parts.get_mut(&*sender_of(output)) else { return false };
-            if id < part.start || id.offset >= part.until {
-                return false;
-            }
-            if latest.replace(id.offset) != Some(id.offset) {
-                if *room == 0 {
-                    part.until = id.offset;
-                    return false;
-                }
-                part.messages += 1;
-            }
-            *room = room.saturating_sub(1);
-            !self.slots.get(&id).is_some_and(|slot| slot.is_stored)
-        });
-        parts.into_iter().map(|(sender, (part, ..))| (sender.to_owned(), part)).collect()
-    }
-
-    /// Makes the backlogs of busy senders direct, unless their queues need a refill. Returns whether any backlog became direct.
-    pub(super) fn choose_direct(&mut self, partition: PartitionId) -> bool {
-        let mut changes = Vec::new();
-        for backlog in self.backlogs.all() {
-            let name = backlog.sender.as_str();
-            // A failing message needs later messages for probes, and only a refill uncovers held messages in the backlog's range.
-            let needs_refill = self.senders.get(name).is_some_and(|sender| {
-                sender.held.first().and_then(|id| self.slots.get(id)).is_some_and(|slot| slot.retries > 0)
-                    || sender.held.last().is_some_and(|last| *last >= backlog.start(partition))
-            });
-            let was_direct = self.backlogs.direct.contains_key(name);
-            let is_direct = !needs_refill && (was_direct || (backlog.is_busy() && !self.has_strikes(name)));
-            if is_direct != was_direct {
-                changes.push((name.to_owned(), is_direct));
-            }
-        }
-        let mut has_new = false;
-        for (name, is_direct) in changes {
-            if is_direct {
-                has_new |= self.backlogs.direct.insert(name, 0).is_none();
-            } else {
-                self.backlogs.direct.remove(&name);
-            }
-        }
-        has_new
-    }
-
-    /// A sender's direct backlog, if its queue is empty and it isn't in a round.
-    fn sendable(&self, name: &str) -> Option<&Backlog> {
-        let is_next = self.backlogs.direct.contains_key(name)
-            && !self.backlogs.sending.contains(name)
-            && self.senders.get(name).is_none_or(|sender| sender.held.is_empty());
-        self.backlogs.get(name).filter(|_| is_next)
-    }
-
-    /// The direct backlogs that can be sent, and have records before `passed`.
-    pub(crate) fn sendable_backlogs(&self, partition: PartitionId, passed: u64) -> Vec<Sendable> {
+    /// The backlogs that can be served, and have records before `passed`. A backlog is sent when its sender's queue is empty. It
+    /// is copied into the queue while its sender fails or is slow, or `all_fail`. An empty queue always takes a copy.
+    pub(crate) fn cursors(&self, partition: PartitionId, passed: u64, all_fail: bool) -> Vec<Cursor> {
         let mut found = Vec::new();
-        for (name, round) in &self.backlogs.direct {
-            let Some(backlog) = self.sendable(name) else { continue };
-            let (start, end) = (backlog.start(partition), backlog.end.min(passed));
-            if start.offset < end {
-                found.push(Sendable { sender: name.clone(), start, end, latest_round: *round });
+        for backlog in self.backlogs.all() {
+            let (sender, start, end) =
+                (backlog.sender.as_str(), backlog.start(partition), backlog.end.min(passed));
+            let held = self.senders.get(sender).map(|sender| &sender.held);
+            let is_next = held.and_then(BTreeSet::first).is_none_or(|first| *first >= start);
+            // A failover or a replay can leave documents inside a backlog. Only copying merges the two.
+            let overlaps = held.and_then(BTreeSet::last).is_some_and(|last| *last >= start);
+            let needs_copies = all_fail || overlaps || self.needs_copies(sender);
+            if start.offset < end && (is_next || (needs_copies && self.room_for_held(sender) == Room::Free)) {
+                found.push(Cursor { sender: sender.to_owned(), start, end, needs_copies });
             }
         }
         found
-    }
-
-    /// Puts a sender into a round. Returns false if its backlog has changed since it was listed.
-    pub(crate) fn start_sending(&mut self, listed: &Sendable, round: u64) -> bool {
-        let start = self.sendable(&listed.sender).map(|backlog| backlog.start(listed.start.partition));
-        if start != Some(listed.start) {
-            return false;
-        }
-        self.backlogs.direct.insert(listed.sender.clone(), round);
-        self.backlogs.sending.insert(listed.sender.clone());
-        true
-    }
-
-    /// Keeps those of a sender's outputs from `start` on that have no document. Returns the offsets of the records from `start` on.
-    pub(crate) fn keep_unsent(&self, start: ParkedId, outputs: &mut Vec<Output>) -> Vec<u64> {
-        let id = |output: &Output| ParkedId { offset: output.message.offset.0, index: output.index, ..start };
-        outputs.retain(|output| id(output) >= start);
-        let mut records: Vec<u64> = outputs.iter().map(|output| output.message.offset.0).collect();
-        records.dedup();
-        outputs.retain(|output| !self.has_stored(id(output)));
-        records
-    }
-
-    /// Removes a part of a direct backlog, and returns the number of lost messages. After a failure, the backlog goes through the
-    /// queue until a message is delivered.
-    pub(super) fn sent_directly(&mut self, sender: &str, part: &Part, has_failed: bool) -> u64 {
-        if has_failed {
-            self.backlogs.direct.remove(sender);
-            self.senders.entry(sender.into()).or_default().strikes = 1;
-        }
-        if part.until > part.start.offset { self.backlogs.remove(sender, part) } else { 0 }
     }
 
     /// The first messages of a queue that can be sent. Held messages must be before the offset `passed`, and before
@@ -514,42 +407,33 @@ impl Index {
         })
     }
 
-    /// At most one due queue of each sender that isn't busy, and the time when the next queue is due. The queues with the
-    /// fewest retries are last, so that senders that always fail don't delay those that have failed once.
-    pub(crate) fn due(
-        &self,
-        now_ms: u64,
-        passed: u64,
-        busy: &BTreeSet<Arc<str>>,
-    ) -> (Vec<Queue>, Option<u64>) {
-        let mut due = Vec::new();
-        let mut next_ms: Option<u64> = None;
+    /// At most one due queue of each sender, and the time when the next queue is due.
+    pub(crate) fn due(&self, now_ms: u64, passed: u64) -> (Vec<Queue>, u64) {
+        let (mut due, mut next_ms) = (Vec::new(), u64::MAX);
         for (name, sender) in &self.senders {
-            if busy.contains(name) || self.backlogs.sending.contains(&**name) {
-                continue;
-            }
             for is_held in [false, true] {
-                let Some((_, head)) = self.ready(sender, is_held, passed).next() else { continue };
-                if head.due_ms <= now_ms {
-                    let is_retry = !is_held || head.retries > 0;
-                    due.push((head.retries, head.due_ms, Queue { sender: name.clone(), is_held, is_retry }));
+                let Some((_, &Slot { retries, due_ms, .. })) = self.ready(sender, is_held, passed).next()
+                else {
+                    continue;
+                };
+                if due_ms <= now_ms {
+                    due.push(Queue { sender: name.clone(), is_held, retries, due_ms });
                     break;
                 }
-                next_ms = Some(next_ms.map_or(head.due_ms, |next_ms| next_ms.min(head.due_ms)));
+                next_ms = next_ms.min(due_ms);
             }
         }
-        due.sort_by_key(|(retries, due_ms, _)| std::cmp::Reverse((*retries, *due_ms)));
-        (due.into_iter().map(|(_, _, queue)| queue).collect(), next_ms)
+        (due, next_ms)
     }
 
-    /// The messages to send in one round. A message that has failed is sent alone.
-    pub(crate) fn round(&self, queue: &Queue, passed: u64) -> Vec<ParkedId> {
+    /// The first messages of a queue, up to a weight. A message that has failed ends the list.
+    pub(crate) fn first_of(&self, queue: &Queue, passed: u64, weight_max: usize) -> Vec<ParkedId> {
         let Some(sender) = self.senders.get(&queue.sender) else { return Vec::new() };
         let (mut ids, mut weight) = (Vec::new(), 0);
         for (id, slot) in self.ready(sender, queue.is_held, passed) {
             ids.push(id);
             weight += slot.weight;
-            if weight >= ROUND_WEIGHT || slot.retries > 0 {
+            if weight >= weight_max || slot.retries > 0 {
                 break;
             }
         }
@@ -590,39 +474,21 @@ mod tests {
     }
 
     #[test]
-    fn one_read_refills_several_queues_up_to_their_room() {
-        let (mut index, partition) = (Index::default(), PartitionId(0));
-        let mut outputs: Vec<Output> = (0..300)
-            .map(|offset| output(offset, if offset % 100 == 1 { "quiet" } else { "busy" }, "{}"))
-            .collect();
-        for waiting in &outputs[1..] {
-            let id = ParkedId { partition, offset: waiting.message.offset.0, index: 0 };
-            assert!(index.backlogs.add(&sender_of(waiting), id));
-        }
-        assert_eq!([1, 2].map(|passed| index.refill_from(partition, passed)), [None, Some(1)]);
-        let parts = index.plan_refill(partition, &(0..300), &mut outputs);
-        let parts: Vec<_> =
-            parts.iter().map(|(sender, part)| (sender.as_str(), part.until, part.messages)).collect();
-        assert_eq!(parts, [("busy", 260, 256), ("quiet", 202, 3)]);
-        assert_eq!(outputs.len(), 259);
-    }
+    fn a_cursor_is_sent_after_its_queue_and_copied_while_its_sender_fails() {
+        let (mut index, id) = (Index::default(), |offset| ParkedId { offset, ..ParkedId::default() });
+        let served = |index: &Index, passed, all_fail| {
+            index.cursors(PartitionId(0), passed, all_fail).first().map(|cursor| cursor.needs_copies)
+        };
+        assert!(index.backlogs.add("d", id(5)));
+        assert_eq!([served(&index, 5, false), served(&index, 6, false)], [None, Some(false)]);
+        assert_eq!(served(&index, 6, true), Some(true));
 
-    #[test]
-    fn a_direct_backlog_is_in_one_round_at_a_time_and_gets_no_refill() {
-        let (mut index, partition) = (Index::default(), PartitionId(0));
-        for offset in 0..300 {
-            assert!(index.backlogs.add("a", ParkedId { offset: offset * 100, ..ParkedId::default() }));
-        }
-        assert!(index.choose_direct(partition));
-        let listed = index.sendable_backlogs(partition, 500).remove(0);
-        assert_eq!((listed.start.offset, listed.end), (0, 500));
-        assert!(index.start_sending(&listed, 1) && !index.start_sending(&listed, 2));
-
-        let part = Part { start: listed.start, until: 100, messages: 1 };
-        assert_eq!(index.sent_directly("a", &part, true), 0);
-        assert_eq!(index.refill_from(partition, 500), None);
-        index.backlogs.sending.clear();
-        assert_eq!(index.refill_from(partition, 500), Some(100));
+        let mut first = Parked::held(&output(4, "d", "{}"), 0);
+        index.set(id(4), Some(Slot::stored(&first)));
+        assert_eq!(served(&index, 6, false), None);
+        first.retry(&Failure::endpoint("404"), 0);
+        index.set(id(4), Some(Slot::stored(&first)));
+        assert_eq!(served(&index, 6, false), Some(true));
     }
 
     #[test]

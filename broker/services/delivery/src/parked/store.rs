@@ -8,7 +8,7 @@
 //!    that has timed out therefore can't take effect after a later insertion.
 
 use std::collections::BTreeSet;
-use std::ops::{Bound, Range};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,8 +23,10 @@ use fleetline_types::{Offset, PartitionId, Term, mutant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};
 
-use super::backlog::{BACKLOGS, Part};
-use super::index::{Index, Room, Slot, State};
+use super::backlog::BACKLOGS;
+use super::index::{Cursor, Index, Room, Slot, State};
+use super::recent_senders::RecentSenders;
+use super::slow_calls::SlowCalls;
 use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
 use crate::failure::{Failure, Unfit};
 use crate::owner_name::may_park;
@@ -36,7 +38,8 @@ const BULK_BYTES: usize = 1 << 20;
 
 /// The handling of an output that isn't sent with those of other senders.
 pub(crate) enum Verdict {
-    Wait,
+    /// It waits in its sender's queue. It may have failed already.
+    Wait(Option<Failure>),
     /// It waits in the log, as a part of its sender's backlog.
     Defer,
     /// It becomes a dead letter with this reason.
@@ -94,14 +97,12 @@ pub(crate) struct Parking {
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) progress: Arc<PartitionProgress>,
     pub(crate) index: Mutex<Index>,
-    /// Signals the resender that a message may have become due.
+    pub(crate) slow_calls: SlowCalls,
+    pub(crate) recent_senders: RecentSenders,
+    /// Signals the scheduler that a message may have become due.
     pub(crate) changed: Notify,
     /// Signals the follower that there may be room again.
     pub(crate) room: Notify,
-    /// Signals `catch_up` that a queue may have become short.
-    pub(crate) refillable: Notify,
-    /// Signals `backlog_round` that a direct backlog may have become sendable.
-    pub(crate) sendable: Notify,
     /// Keeps the writes of backlogs in order.
     saving: tokio::sync::Mutex<()>,
     /// It is locked before `writers`.
@@ -122,8 +123,8 @@ impl Parking {
             index: Mutex::default(),
             changed: Notify::new(),
             room: Notify::new(),
-            refillable: Notify::new(),
-            sendable: Notify::new(),
+            slow_calls: SlowCalls::default(),
+            recent_senders: RecentSenders::new(),
             saving: tokio::sync::Mutex::new(()),
             claim: tokio::sync::Mutex::default(),
             writers: RwLock::new(()),
@@ -141,7 +142,7 @@ impl Parking {
         may_park(self.name(), &*self.devices)
     }
 
-    fn id(&self, position: Position) -> ParkedId {
+    pub(crate) fn id(&self, position: Position) -> ParkedId {
         ParkedId { partition: self.progress.partition, offset: position.offset, index: position.index }
     }
 
@@ -198,6 +199,29 @@ impl Parking {
         Ok(())
     }
 
+    /// Reads the documents again, and deletes the expired dead letters.
+    pub(crate) async fn maintain(&self, ends_pauses: bool) -> Result<(), HubError> {
+        let next = self.progress.report.lock().next.unwrap_or(0);
+        self.slow_calls.prune(|offset, sender| offset >= next || self.index.lock().has_any(sender));
+        if self.index.lock().is_empty() {
+            return Ok(());
+        }
+        self.load().await?;
+        if ends_pauses {
+            self.index.lock().end_pauses();
+        }
+        let now_ms = self.devices.now_ms();
+        let expired = self.index.lock().expired(now_ms);
+        for id in expired {
+            let Versioned { version, value } = self.get(id).await?;
+            if value.and_then(|parked| parked.expiry_ms()).is_some_and(|expiry_ms| expiry_ms <= now_ms) {
+                self.change(vec![Change { id, version, parked: None }]).await?;
+                tracing::info!(endpoint = self.name(), %id, "a dead letter has expired");
+            }
+        }
+        Ok(())
+    }
+
     /// Keeps earlier leaders from parking a message that this leader delivers. Repeating this costs nothing.
     pub(crate) async fn claim(&self, term: Term) -> Result<(), HubError> {
         if self.claimed.load(Ordering::Relaxed) == term.0 {
@@ -242,16 +266,8 @@ impl Parking {
 
     /// Records that the follower won't read the records before this offset again.
     pub(crate) fn pass(&self, next: Offset) {
-        if self.passed.swap(next.0, Ordering::Relaxed) == next.0 {
-            return;
-        }
-        let index = self.index.lock();
-        if index.has_any_held() {
+        if self.passed.swap(next.0, Ordering::Relaxed) != next.0 && self.index.lock().has_waiting() {
             self.changed.notify_one();
-        }
-        if index.has_backlogs() {
-            self.refillable.notify_one();
-            self.sendable.notify_one();
         }
     }
 
@@ -259,9 +275,9 @@ impl Parking {
         self.passed.load(Ordering::Relaxed)
     }
 
-    /// Makes [`Parking::sort`] put a sender's outputs into its queue, from this output on.
-    pub(crate) fn hold(&self, sender: &str, from: Position) {
-        self.index.lock().hold(sender, self.id(from));
+    /// Makes [`Parking::sort`] take a sender's outputs out, from this output on. `cause` is the failure of that output.
+    pub(crate) fn hold(&self, sender: &str, from: Position, cause: Option<Failure>) {
+        self.index.lock().hold(sender, self.id(from), cause);
     }
 
     pub(crate) fn room_for_dead(&self, sender: &str) -> Room {
@@ -280,9 +296,9 @@ impl Parking {
             Err(Unfit::Refused(_)) if !self.may_park() => None,
             Err(unfit) => Some(Verdict::from(unfit)),
             Ok(()) if index.is_empty() => None,
-            Ok(()) => {
-                index.holds(&sender_of(output), self.id(Position::before(output))).then_some(Verdict::Wait)
-            }
+            Ok(()) => index
+                .holds(&sender_of(output), self.id(Position::before(output)))
+                .then_some(Verdict::Wait(None)),
         };
         let mut sorted = Sorted { deliver: outputs, ..Sorted::default() };
         let Some(first) = sorted.deliver.iter().position(|output| verdict_on(&index, output).is_some())
@@ -306,14 +322,18 @@ impl Parking {
         sorted
     }
 
-    /// Like [`Parking::reserve`], for an output that can be read from the log again. It can therefore wait in a backlog.
+    /// Like [`Parking::reserve`], for an output that can be read from the log again. It waits there, unless its sender needs copies.
     fn place(&self, index: &mut Index, output: &Output, verdict: Verdict) -> Option<Verdict> {
         let (sender, id) = (sender_of(output), self.id(Position::before(output)));
         if !index.backlogs.covers(&sender, id) {
-            let is_waiting = matches!(verdict, Verdict::Wait);
-            let reserved = self.reserve(index, output, verdict);
-            if reserved.is_some() || !is_waiting {
-                return reserved;
+            if !matches!(verdict, Verdict::Wait(_)) {
+                return self.reserve(index, output, verdict);
+            }
+            if index.needs_copies(&sender) || index.contains(id) || index.backlogs.is_full() {
+                let verdict = Verdict::Wait(index.take_cause(&sender, id));
+                if let Some(reserved) = self.reserve(index, output, verdict) {
+                    return Some(reserved);
+                }
             }
         }
         let is_added = index.backlogs.add(&sender, id);
@@ -328,7 +348,7 @@ impl Parking {
         let (sender, id) = (sender_of(output), self.id(Position::before(output)));
         let accepted_ms = self.progress.endpoint.recently_accepted_ms();
         let (state, room) = match verdict {
-            Verdict::Wait => (State::Held, index.room_for_held(&sender)),
+            Verdict::Wait(_) => (State::Held, index.room_for_held(&sender)),
             Verdict::Dead(_) => (State::Dead, index.room_for_dead(&sender, accepted_ms)),
             Verdict::Defer | Verdict::Skip | Verdict::Drop => return Some(verdict),
         };
@@ -381,7 +401,7 @@ impl Parking {
         }
         let (id, now_ms) = (self.id(Position::before(output)), self.devices.now_ms());
         let mut parked = Parked::new(output, now_ms);
-        parked.retry(&failure.reason(), parked.pause(), now_ms);
+        parked.retry(failure, now_ms);
         let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
         self.insert(vec![write], vec![(id, Slot::stored(&parked))]).await?;
         self.progress.endpoint.held();
@@ -403,7 +423,7 @@ impl Parking {
     ) -> Result<(), HubError> {
         let mut verdicts = Vec::with_capacity(outputs.len());
         for output in outputs {
-            let verdict = inspect(output).map_or_else(Verdict::from, |()| Verdict::Wait);
+            let verdict = inspect(output).map_or_else(Verdict::from, |()| Verdict::Wait(None));
             verdicts.push(self.reserve(&mut self.index.lock(), output, verdict).unwrap_or(Verdict::Drop));
         }
         self.store(outputs, &verdicts).await
@@ -416,7 +436,13 @@ impl Parking {
         for (output, verdict) in outputs.iter().zip(verdicts) {
             let id = self.id(Position::before(output));
             let parked = match verdict {
-                Verdict::Wait => Parked::held(output, self.devices.now_ms()),
+                Verdict::Wait(failure) => {
+                    let mut parked = Parked::held(output, self.devices.now_ms());
+                    if let Some(failure) = failure {
+                        parked.retry(failure, parked.parked_ms);
+                    }
+                    parked
+                }
                 Verdict::Dead(_) if mutant("a refused message isn't parked") => continue,
                 Verdict::Dead(reason) => Parked::dead(output, reason, self.devices.now_ms()),
                 Verdict::Defer | Verdict::Skip | Verdict::Drop => continue,
@@ -438,7 +464,7 @@ impl Parking {
         }
         for (output, verdict) in outputs.iter().zip(verdicts) {
             match verdict {
-                Verdict::Wait => endpoint.held(),
+                Verdict::Wait(_) => endpoint.held(),
                 Verdict::Defer => {}
                 Verdict::Dead(reason) => {
                     endpoint.parked(&self.id(Position::before(output)).to_string(), reason)
@@ -450,51 +476,28 @@ impl Parking {
         Ok(())
     }
 
-    /// The first record before `passed` that must be read for [`Parking::refill`].
-    pub(crate) fn refill_from(&self, passed: u64) -> Option<u64> {
-        self.index.lock().refill_from(self.progress.partition, passed)
-    }
-
-    /// Moves messages from backlogs into short queues. `outputs` has all outputs of the records in `read`.
-    pub(crate) async fn refill(&self, read: Range<u64>, mut outputs: Vec<Output>) -> Result<(), HubError> {
-        self.claim_own_term().await?;
-        let parts = self.index.lock().plan_refill(self.progress.partition, &read, &mut outputs);
-        let verdicts: Vec<Verdict> = std::iter::repeat_with(|| Verdict::Wait).take(outputs.len()).collect();
-        self.store(&outputs, &verdicts).await?;
-        let lost: u64 =
-            parts.iter().map(|(sender, part)| self.index.lock().backlogs.remove(sender, part)).sum();
-        self.backlogs_shortened(lost);
-        self.save_backlogs().await
-    }
-
-    /// Decides which backlogs are sent without their queues. Don't call this during [`Parking::refill`].
-    pub(crate) fn choose_direct_backlogs(&self) {
-        if self.index.lock().choose_direct(self.progress.partition) {
-            self.sendable.notify_one();
-        }
-    }
-
-    /// Records that the `messages` of a direct backlog from `start` on and before the record `until` are delivered or parked.
-    /// [`Parking::save_backlogs`] stores that.
-    pub(crate) fn shorten_backlog(
+    /// Copies the first outputs of a cursor into its sender's queue, as far as that has room, and returns their number. That is at
+    /// least one. `failure` is that of the first output.
+    pub(crate) async fn copy(
         &self,
-        sender: &str,
-        start: ParkedId,
-        until: u64,
-        messages: u64,
-        has_failed: bool,
-    ) {
-        let lost = self.index.lock().sent_directly(sender, &Part { start, until, messages }, has_failed);
-        self.backlogs_shortened(lost);
+        outputs: &[Output],
+        mut failure: Option<Failure>,
+    ) -> Result<usize, HubError> {
+        self.claim_own_term().await?;
+        let mut verdicts = Vec::new();
+        for output in outputs {
+            let verdict = self.reserve(&mut self.index.lock(), output, Verdict::Wait(None));
+            if verdict.is_none() && !verdicts.is_empty() {
+                break;
+            }
+            verdicts.push(Verdict::Wait(failure.take()));
+        }
+        self.store(outputs, &verdicts).await.map(|()| verdicts.len())
     }
 
-    /// Takes a sender out of its round of `backlog_round`.
-    pub(crate) fn end_sending(&self, sender: &str) {
-        self.index.lock().backlogs.sending.remove(sender);
-        self.wake_senders();
-    }
-
-    fn backlogs_shortened(&self, lost: u64) {
+    /// Moves a cursor past `messages` records that are delivered or parked. [`Parking::save_backlogs`] stores that.
+    pub(crate) fn move_cursor(&self, cursor: &Cursor, until: ParkedId, messages: u64) {
+        let lost = self.index.lock().backlogs.remove(&cursor.sender, cursor.start..until, messages);
         if lost > 0 {
             self.progress.lost(lost);
         }
@@ -583,12 +586,17 @@ impl Parking {
         Ok(stored)
     }
 
-    /// Applies the changes of one round. A document that somebody else has changed stays as it is. Returns whether all
+    /// Applies changes. A document that somebody else has changed stays as it is. Returns whether all
     /// changes were applied.
     pub(crate) async fn change(&self, changes: Vec<Change>) -> Result<bool, HubError> {
-        if changes.is_empty() {
-            return Ok(true);
+        let mut is_complete = true;
+        for changes in changes.chunks(BULK_DOCUMENTS) {
+            is_complete &= self.change_at_once(changes).await?;
         }
+        Ok(is_complete)
+    }
+
+    async fn change_at_once(&self, changes: &[Change]) -> Result<bool, HubError> {
         let write = |change: &Change| {
             PARKED.operation(
                 &change.id.key(self.name()),
@@ -609,16 +617,7 @@ impl Parking {
 
     fn publish(&self) {
         self.report();
-        self.wake_senders();
-    }
-
-    /// Signals all tasks that send or refill waiting messages.
-    pub(crate) fn wake_senders(&self) {
         self.changed.notify_one();
-        self.refillable.notify_one();
-        if self.index.lock().has_backlogs() {
-            self.sendable.notify_one();
-        }
     }
 
     /// Puts the counts of the index into the partition's report.

@@ -2,11 +2,13 @@
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_routes::setting::{DataRules, ROUTING};
-use fleetline_types::FEATURE_LEVEL;
+use fleetline_types::{FEATURE_LEVEL, Term};
 
 use super::*;
-use crate::outlet::{Outlet, ParkedTimeout};
+use crate::outlet::Outlet;
+use crate::parked::Parking;
 use crate::progress::Progress;
+use crate::scheduler::dispatch::{Dispatch, Source};
 use crate::testkit::output;
 
 #[tokio::test(start_paused = true)]
@@ -52,10 +54,12 @@ async fn a_backlog_of_earlier_routes_keeps_the_data_rules_of_its_endpoint() {
 async fn parked_messages_of_a_lenient_endpoint_get_no_further_connections() {
     for (data_rules, calls) in [(DataRules::Strict, 1), (DataRules::Lenient, 0)] {
         let mock = Mock::new(Limits { in_flight: 1, ..Limits::default() });
-        let progress = Progress::new("out", memory_hub(1, 1).node(1).devices());
+        let devices = memory_hub(1, 1).node(1).devices();
+        let progress = Progress::new("out", devices.clone());
+        let parking = Parking::new(devices, progress.add_partition(PartitionId(0), Term(1)));
         let outlet = Outlet::new(mock.clone(), 0, progress).with_data_rules(data_rules);
-        let outputs = [output(0, "pump", "{}")];
-        let deliver = || outlet.deliver_parked(PartitionId(0), &outputs, false, ParkedTimeout::Usual);
+        let (dispatch, message) = (Dispatch::new(&outlet, &parking, Source::Resent), output(0, "pump", "{}"));
+        let deliver = || dispatch.send_one(&message);
         let only_call = outlet.admit().await;
         let _ = tokio::time::timeout(Duration::from_secs(60), deliver()).await;
         assert_eq!(mock.calls(), calls);

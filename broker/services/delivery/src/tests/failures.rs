@@ -113,14 +113,17 @@ async fn too_many_parked_messages_stop_the_follower() {
     world.configure(routing(json!({ "each": "$body.all", "select": "$item AS v" })));
     mock.fail_on("0", Failure::refused_at(0, "400"));
     send(&world.hub, "d", &json!({ "all": vec![0; SENDER_QUOTA] }).to_string());
-    send(&world.hub, "d", r#"{"all":[0,1]}"#);
+    send(&world.hub, "d", r#"{"all":[0]}"#);
     until(async || issues(&world) == ["endpoint-blocked", "dead-letters"]).await;
     let status = world.status("out").await;
     assert_eq!((&status["deadLetters"], &status["backlog"]), (&json!(SENDER_QUOTA), &json!(1)), "{status}");
     assert!(mock.received().is_empty());
 
     assert_eq!(post(&world, "dead-letters/delete", json!({ "all": true })).await.1["count"], SENDER_QUOTA);
+    until(async || world.status("out").await["backlog"] == 0).await;
+    send(&world.hub, "d", r#"{"all":[1]}"#);
     mock.expect(&[r#"{"v":1}"#]).await;
+    assert_eq!(world.status("out").await["dropped"], 0);
     assert_eq!(issues(&world), ["dead-letters"]);
 }
 

@@ -16,7 +16,7 @@ use crate::owner::{Outputs, Owner};
 use crate::parked::backlog::{BACKLOGS, Backlog};
 use crate::parked::{ParkedId, Parking, WhenFull, sender_of};
 use crate::progress::Progress;
-use crate::resend::Resender;
+use crate::scheduler::Scheduler;
 use crate::testkit::output;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -546,7 +546,7 @@ async fn many_recovered_gateways_share_one_read_of_the_log() {
     let (started, wakeups) = (Instant::now(), tokio::sync::watch::Sender::new(()));
     tokio::select! {
         biased;
-        () = Resender::new(log.clone(), parking).run(wakeups.subscribe()) => {}
+        () = Scheduler::new(log.clone(), parking).run(wakeups.subscribe()) => {}
         () = until(async || faulty.stored.lock().len() >= 39 * 300) => {}
     }
     assert!(

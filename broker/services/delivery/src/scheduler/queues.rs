@@ -1,0 +1,233 @@
+//! Serves the queues of documents: the copied messages of a failing or slow sender, and those that were resent or set aside.
+
+use std::sync::Arc;
+
+use fleetline_hub::stream::HubError;
+use fleetline_routes::Output;
+use fleetline_runtime::documents::Versioned;
+use fleetline_types::Offset;
+use futures::future::try_join_all;
+use tokio::time::Instant;
+
+use super::dispatch::{Dispatch, Source};
+use super::lane::Lane;
+use super::lookahead::{OVERTAKERS_MAX, REFUSALS_MAX, SUSPECT_FAILURES};
+use super::{Scheduler, pause_after};
+use crate::failure::Failure;
+use crate::outlet::Outlet;
+use crate::parked::{Change, Parked, ParkedId, Queue, Room};
+
+/// A job takes the documents of one batch, within these weights.
+const WEIGHT_MIN: usize = 64;
+const WEIGHT_MAX: usize = 500;
+/// A job reads no further record after this many bytes.
+const RECORD_BYTES_MAX: usize = 1 << 20;
+/// How long a message is retried.
+const RETRY_MS: u64 = 24 * 60 * 60 * 1000;
+const TOO_LARGE: &str = "the message was too large to keep, and the log or the routes no longer provide it";
+
+/// A document with the outputs to send for it. A held message has at most one.
+struct Item {
+    id: ParkedId,
+    version: u64,
+    parked: Parked,
+    outputs: Vec<Output>,
+}
+
+impl Item {
+    fn deletion(&self) -> Change {
+        Change { id: self.id, version: self.version, parked: None }
+    }
+
+    /// Why it fails without a call.
+    fn defect(&self) -> Option<Failure> {
+        let defect = self.outputs.iter().find_map(|output| output.defect.as_deref());
+        defect.or(self.outputs.is_empty().then_some(TOO_LARGE)).map(Failure::refused)
+    }
+}
+
+impl Scheduler {
+    /// Sends the first messages of a queue.
+    pub(super) async fn serve_queue(&self, queue: Queue) -> Queue {
+        let gate = &self.parking.progress.endpoint.gate;
+        if queue.is_retry() {
+            gate.retry_token().await;
+        } else if gate.is_failing() {
+            gate.token().await;
+        }
+        if let Some(outlet) = self.owner.outlet() {
+            pause_after(self.send_queue(&queue, &outlet).await).await;
+        }
+        queue
+    }
+
+    async fn send_queue(&self, queue: &Queue, outlet: &Result<Arc<Outlet>, Failure>) -> Result<(), HubError> {
+        let batch_outputs = outlet.as_ref().map_or(0, |outlet| outlet.limits.batch_outputs);
+        let weight = if queue.is_held { batch_outputs.clamp(WEIGHT_MIN, WEIGHT_MAX) } else { WEIGHT_MIN };
+        let ids = self.parking.index.lock().first_of(queue, self.passed(outlet), weight);
+        if let (true, Ok(outlet), Some(last)) = (queue.is_held, outlet, ids.last()) {
+            self.save_checkpoint(outlet, last.offset + 1).await?;
+        }
+        let items = self.load(ids, queue.is_held).await?;
+        let source = if queue.is_held { Source::Waiting } else { Source::Resent };
+        let dispatch = outlet.as_ref().map(|outlet| Dispatch {
+            is_retry: queue.is_retry(),
+            ..Dispatch::new(outlet, &self.parking, source)
+        });
+        let mut changes = Vec::new();
+        // Resent messages have no position in the destination, so a failed batch of them could arrive twice.
+        let share_lane = |a: &Item, b: &Item| queue.is_held && a.defect().is_none() && b.defect().is_none();
+        let groups: Vec<&[Item]> = items.chunk_by(share_lane).collect();
+        for group in groups {
+            let goes_on = self.send_items(&dispatch, group, &mut changes).await?;
+            if !goes_on || dispatch.as_ref().is_ok_and(|dispatch| Instant::now() >= dispatch.deadline) {
+                break;
+            }
+        }
+        self.parking.change(changes).await.map(drop)
+    }
+
+    /// Sends one item, or several items with one output each. Returns whether all of them have left the queue.
+    async fn send_items(
+        &self,
+        dispatch: &Result<Dispatch<'_>, &Failure>,
+        items: &[Item],
+        changes: &mut Vec<Change>,
+    ) -> Result<bool, HubError> {
+        let mut lane = Lane::new(items.iter().flat_map(|item| item.outputs.clone()).collect());
+        let mut done = 0;
+        loop {
+            let outcome = match (items[done].defect(), dispatch) {
+                (Some(defect), _) => Err(defect),
+                (None, Err(failure)) => Err(Failure::clone(failure)),
+                (None, Ok(dispatch)) => dispatch.send(&mut lane).await.map_err(|stop| stop.failure),
+            };
+            let reached = if items.len() > 1 {
+                lane.finished
+            } else {
+                usize::from(outcome.is_ok() && lane.rest().is_empty())
+            };
+            changes.extend(items[done..reached].iter().map(Item::deletion));
+            let Err(failure) = outcome else { return Ok(reached == items.len()) };
+            if let Ok(dispatch) = dispatch {
+                self.overtake(dispatch, &items[reached], &failure).await?;
+            }
+            let change = self.failed(&items[reached], &failure);
+            let is_waiting = change.parked.as_ref().is_some_and(|parked| parked.next_attempt_ms.is_some());
+            changes.push(change);
+            // The next delivery moves the sender's position past this message.
+            let goes_on = self.parking.change(std::mem::take(changes)).await? && !is_waiting;
+            done = reached + 1;
+            if !goes_on || done == items.len() {
+                return Ok(goes_on);
+            }
+            lane.pass();
+        }
+    }
+
+    /// Tries the later messages of a queue, if its first message keeps causing server errors, or has no room as a dead letter.
+    /// A success lets [`Scheduler::failed`] set that message aside, or drop it.
+    async fn overtake(
+        &self,
+        dispatch: &Dispatch<'_>,
+        failed: &Item,
+        failure: &Failure,
+    ) -> Result<(), HubError> {
+        let (parking, outlet, sender) = (&*self.parking, dispatch.outlet, failed.parked.key.as_str());
+        let count = match failure {
+            _ if !failed.parked.is_held => return Ok(()),
+            Failure::Refused { .. } if parking.room_for_dead(sender) == Room::Full => REFUSALS_MAX,
+            Failure::Suspect(_)
+                if failed.parked.retries + 1 >= SUSPECT_FAILURES
+                    && !parking.index.lock().is_overtaken(sender, failed.id) =>
+            {
+                OVERTAKERS_MAX
+            }
+            _ => return Ok(()),
+        };
+        let rehearses = outlet.limits.stores_positions;
+        let source = if rehearses { Source::Ahead } else { Source::Waiting };
+        let ids = parking.index.lock().overtakers(sender, failed.id, count);
+        for item in self.load(ids, true).await? {
+            if let Some(output) = item.outputs.first().filter(|output| outlet.inspect(output).is_ok()) {
+                if !parking.progress.endpoint.gate.try_token() {
+                    break;
+                }
+                let trial = Dispatch { is_retry: true, ..Dispatch::new(outlet, parking, source) };
+                match trial.send_one(output).await {
+                    Ok(()) if rehearses => break,
+                    Ok(()) => {
+                        parking.index.lock().tried(sender, item.id, true);
+                        return parking.change(vec![item.deletion()]).await.map(drop);
+                    }
+                    Err(Failure::Refused { .. }) => {}
+                    Err(Failure::Suspect(_)) if failure.is_suspect() => {}
+                    Err(_) => break,
+                }
+            }
+            parking.index.lock().tried(sender, item.id, false);
+        }
+        Ok(())
+    }
+
+    /// Reads the documents, up to the first document that has left the queue. Each record is evaluated once.
+    async fn load(&self, ids: Vec<ParkedId>, is_held: bool) -> Result<Vec<Item>, HubError> {
+        let mut reads = Vec::with_capacity(ids.len());
+        for id in &ids {
+            reads.push(self.parking.get(*id));
+        }
+        let documents = try_join_all(reads).await?;
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        let (mut rebuilt_offset, mut rebuilt) = (None, Vec::new());
+        for (id, Versioned { version, value }) in ids.into_iter().zip(documents) {
+            let waiting =
+                value.filter(|parked| parked.next_attempt_ms.is_some() && parked.is_held == is_held);
+            let Some(parked) = waiting else { break };
+            if parked.offset != rebuilt_offset {
+                if bytes >= RECORD_BYTES_MAX {
+                    break;
+                }
+                (rebuilt_offset, rebuilt) = (parked.offset, Vec::new());
+                if let Some(offset) = parked.offset {
+                    let record = self.owner.rebuild(Offset(offset), &parked.key, is_held).await?;
+                    bytes += record.bytes;
+                    rebuilt = record.outputs;
+                }
+            }
+            items.push(Item { id, version, outputs: parked.outputs(id, &rebuilt), parked });
+        }
+        Ok(items)
+    }
+
+    /// Schedules the next attempt, or gives the message up.
+    fn failed(&self, item: &Item, failure: &Failure) -> Change {
+        let Item { id, version, .. } = *item;
+        let mut parked = item.parked.clone();
+        let (endpoint, now_ms) = (&self.parking.progress.endpoint, self.parking.devices.now_ms());
+        let others_succeed = parked.retries > 0 && endpoint.accepted_ms() > parked.failed_ms;
+        let is_final = matches!(failure, Failure::Refused { .. })
+            || (others_succeed && now_ms >= parked.parked_ms + RETRY_MS);
+        let room = if parked.is_held { self.parking.room_for_dead(&parked.key) } else { Room::Free };
+        if !is_final || room == Room::Full {
+            if failure.is_suspect()
+                && room == Room::Free
+                && self.parking.index.lock().is_overtaken(&parked.key, id)
+            {
+                parked.is_held = false;
+            }
+            parked.retry(failure, now_ms);
+            endpoint.resend_failed(failure);
+            return Change { id, version, parked: Some(parked) };
+        }
+        if parked.is_held {
+            self.parking.index.lock().hold(&parked.key, id, None);
+        }
+        if room == Room::Drop {
+            endpoint.dropped(&parked.key);
+            return item.deletion();
+        }
+        parked.give_up(&failure.reason(), now_ms);
+        endpoint.gave_up(&id.to_string(), &parked.reason);
+        Change { id, version, parked: Some(parked) }
+    }
+}

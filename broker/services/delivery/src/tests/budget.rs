@@ -1,0 +1,203 @@
+//! What failures cost: the calls that a failing destination gets, and the batches of a sender with refused messages.
+
+use fleetline_types::Feature;
+
+use super::*;
+
+async fn start_isolating(limits: Limits, partitions: u32, route: Value) -> (World, Arc<Mock>) {
+    let mock = Mock::new(Limits { call_timeout: Some(Duration::from_secs(1)), ..limits });
+    let world = world_with(&mock, 2, partitions);
+    world.hub.raise_level(Feature::WaitingSenders.level());
+    world.configure(routing(route));
+    sleep(Duration::from_secs(1)).await;
+    (world, mock)
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_senders_share_the_retry_after_of_their_endpoint() {
+    let (world, mock) = start_isolating(one_by_one(), 4, json!({})).await;
+    let next = Mutex::new(Instant::now());
+    *mock.verdict.lock() = Arc::new(move |_: &str| {
+        let (mut next, second) = (next.lock(), Duration::from_secs(1));
+        if Instant::now() < *next {
+            return Err(Failure::Endpoint { reason: "429".into(), retry_after: Some(second) });
+        }
+        *next = Instant::now() + second;
+        Ok(())
+    });
+    (0..300).for_each(|number| send(&world.hub, &format!("d{number}"), "alarm"));
+    until(async || mock.received().len() >= 300).await;
+    assert!(mock.received().len() == 300 && mock.calls() <= 5 * 300, "{} calls", mock.calls());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_token_costs_one_call_per_second_however_many_senders_wait() {
+    let (world, mock) = start_isolating(one_by_one(), 4, json!({})).await;
+    mock.fail_on("", Failure::endpoint("401"));
+    (0..2000).for_each(|number| send(&world.hub, &format!("d{number}"), "alarm"));
+    sleep(Duration::from_secs(30)).await;
+    // The first calls of all lanes, the budget, and a token per second.
+    assert!(mock.calls() <= 4 * 8 + 32 + 31, "{} calls", mock.calls());
+    mock.accept_all();
+    until(async || mock.received().len() == 2000).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_retry_after_of_one_sender_does_not_delay_the_others() {
+    let (world, mock) = start_isolating(one_by_one(), 1, json!({})).await;
+    mock.fail_on(
+        "odd",
+        Failure::Endpoint { reason: "429".into(), retry_after: Some(Duration::from_secs(3000)) },
+    );
+    send(&world.hub, "odd", "odd");
+    sleep(Duration::from_secs(10)).await;
+    send_all(&world.hub, "pump", &["1", "2", "3"]);
+    mock.expect(&["1", "2", "3"]).await;
+    sleep(Duration::from_secs(2900)).await;
+    assert_eq!(mock.calls(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_request_is_not_repeated_and_other_senders_continue() {
+    let (world, mock) = start_isolating(one_by_one(), 1, json!({})).await;
+    *mock.delay.lock() = Duration::from_secs(25);
+    send_all(&world.hub, "pump", &["slow", "next"]);
+    until(async || mock.calls() == 1).await;
+    *mock.delay.lock() = Duration::from_millis(1);
+    send_all(&world.hub, "fan", &["1", "2"]);
+    mock.expect(&["1", "2", "slow", "next"]).await;
+    assert_eq!((mock.calls(), &world.status("out").await["failures"]), (4, &json!(0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_items_beside_a_refused_item_go_in_batches() {
+    let (world, mock) =
+        start_isolating(Limits::default(), 1, json!({ "each": "$body.all", "select": "$item AS n" })).await;
+    mock.fail_on("bad", Failure::refused_at(0, "400"));
+    let mut items = vec![json!(1); 501];
+    items[0] = json!("bad");
+    for message in 1..=8 {
+        send(&world.hub, "gateway", &json!({ "all": items }).to_string());
+        until(async || mock.received().len() == message * 500).await;
+    }
+    assert!(mock.calls() <= 8 * 3, "{} calls", mock.calls());
+    assert_eq!(parked(&world).await.len(), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_sender_with_a_full_quota_continues_at_its_next_good_message() {
+    let (world, mock) = start_isolating(Limits::default(), 1, json!({})).await;
+    mock.fail_on("bad", Failure::refused_at(0, "400"));
+    (0..1002).for_each(|_| send(&world.hub, "gateway", "bad"));
+    until(async || world.status("out").await["deadLetters"] == 1000).await;
+    sleep(Duration::from_secs(120)).await;
+    send_all(&world.hub, "gateway", &["1", "2"]);
+    mock.expect(&["1", "2"]).await;
+    assert_eq!(world.status("out").await["dropped"], 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_fails_after_a_dead_letter_outlasts_retention() {
+    let (world, mock) = start_isolating(Limits::default(), 1, json!({})).await;
+    mock.fail_on("bad", Failure::refused("400"));
+    send(&world.hub, "d", "bad");
+    until(async || parked(&world).await.len() == 1).await;
+    mock.fail_on("", Failure::endpoint("404"));
+    send_all(&world.hub, "d", &["1", "2", "3"]);
+    until(async || parked(&world).await.len() == 4).await;
+    world.hub.trim(0, 3);
+    mock.accept_all();
+    mock.expect(&["1", "2", "3"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_is_slow_after_a_dead_letter_outlasts_retention() {
+    let (world, mock) = start_isolating(one_by_one(), 1, json!({})).await;
+    mock.fail_on("bad", Failure::refused("400"));
+    send(&world.hub, "d", "bad");
+    until(async || parked(&world).await.len() == 1).await;
+    *mock.delay.lock() = Duration::from_millis(1500);
+    send_under_short_retention(&world, &mock, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_whose_queue_drains_slowly_outlasts_retention() {
+    let (world, mock) = start_isolating(one_by_one(), 1, json!({})).await;
+    mock.fail_on("old", Failure::endpoint("404"));
+    (0..30).for_each(|_| send(&world.hub, "d", "old"));
+    send(&world.hub, "other", "witness");
+    until(async || parked(&world).await.len() == 30).await;
+    *mock.delay.lock() = Duration::from_millis(700);
+    mock.accept_all();
+    until(async || mock.received().len() > 2).await;
+    send_under_short_retention(&world, &mock, 31).await;
+}
+
+/// Sends two messages per second from this offset on. The log keeps only the last ten seconds.
+async fn send_under_short_retention(world: &World, mock: &Mock, first: u64) {
+    let bodies: Vec<String> = (0..100).map(|number| number.to_string()).collect();
+    for (offset, body) in (first..).zip(&bodies) {
+        send(&world.hub, "d", body);
+        sleep(Duration::from_millis(500)).await;
+        if offset > 20 {
+            world.hub.trim(0, offset - 20);
+        }
+    }
+    until(async || world.status("out").await["retrying"] == 0).await;
+    assert!(mock.received().ends_with(&bodies), "{:?}", mock.received());
+}
+
+/// Sends a message of the sender `good`, and returns how long its delivery takes.
+async fn latency_of_good_sender(world: &World, mock: &Mock, meanwhile: impl FnOnce()) -> Duration {
+    let (sent_at, before) = (Instant::now(), mock.received().len());
+    send(&world.hub, "good", "fine");
+    meanwhile();
+    until(async || mock.received().len() > before).await;
+    sent_at.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_good_sender_does_not_wait_for_each_failing_sender() {
+    let throttled =
+        |seconds| Failure::Endpoint { reason: "429".into(), retry_after: Some(Duration::from_secs(seconds)) };
+    for failure in [Failure::endpoint("404"), throttled(1), throttled(5), throttled(300)] {
+        for (senders, was_accepted) in [(3, false), (8, false), (500, false), (500, true)] {
+            let (world, mock) = start_isolating(one_by_one(), 1, json!({})).await;
+            mock.fail_on("odd", failure.clone());
+            let send_odd = |numbers: std::ops::Range<usize>| {
+                numbers.for_each(|number| send(&world.hub, &format!("d{number}"), "odd"));
+            };
+            if was_accepted {
+                latency_of_good_sender(&world, &mock, || ()).await;
+            }
+            send_odd(0..senders);
+            for round in 1..=5 {
+                sleep(Duration::from_secs(10)).await;
+                // A sender that has succeeded before is found even in the middle of failing senders.
+                let more = if was_accepted { round * senders..(round + 1) * senders } else { 0..0 };
+                let latency = latency_of_good_sender(&world, &mock, || send_odd(more)).await;
+                assert!(latency <= Duration::from_secs(15), "{latency:?} behind {senders} with {failure:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limit_per_minute_refuses_few_requests() {
+    let (world, mock) = start_isolating(one_by_one(), 1, json!({})).await;
+    let window = Mutex::new((Instant::now(), 0));
+    *mock.verdict.lock() = Arc::new(move |_: &str| {
+        let ((end, left), now) = (&mut *window.lock(), Instant::now());
+        if now >= *end {
+            (*end, *left) = (now + Duration::from_secs(60), 30);
+        }
+        if *left == 0 {
+            return Err(Failure::Endpoint { reason: "429".into(), retry_after: Some(*end - now) });
+        }
+        *left -= 1;
+        Ok(())
+    });
+    (0..300).for_each(|number| send(&world.hub, &format!("d{number}"), "alarm"));
+    sleep(Duration::from_secs(620)).await;
+    assert!(mock.received().len() == 300 && mock.calls() <= 2 * 300, "{} calls", mock.calls());
+}
