@@ -199,10 +199,14 @@ pub enum Feature {
     WorkflowStreams,
 
     // Level 5
+    /// A command that a function returns becomes a dead letter if its device's queue has no room.
+    CommandDeadLetters,
     /// Apps, endpoints, streams and hub settings have options that keep the behavior of an earlier release.
     CompatibilityOptions,
     /// A cluster of five or more nodes has five control voters.
     FiveControlVoters,
+    /// A node without workers forwards an invocation of any trigger to another node.
+    ForwardedInvocations,
     /// A Kafka group records the retention time that a commit has asked for.
     KafkaOffsetRetention,
     /// A hub can have more than 16 topic partitions.
@@ -307,8 +311,10 @@ impl Feature {
             | Feature::WebhookTemplates
             | Feature::WorkflowSources
             | Feature::WorkflowStreams => 4,
-            Feature::CompatibilityOptions
+            Feature::CommandDeadLetters
+            | Feature::CompatibilityOptions
             | Feature::FiveControlVoters
+            | Feature::ForwardedInvocations
             | Feature::KafkaOffsetRetention
             | Feature::ManyTopicPartitions
             | Feature::RouteValues => 5,
