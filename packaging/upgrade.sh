@@ -14,6 +14,8 @@ set -euo pipefail
 oldest_supported=0.2.0
 # jepsen/interop/upgrade.py needs routes and Kafka.
 first_with_routes=0.3.0
+# The mixed fleet needs senders that wait apart.
+first_with_waiting_senders=0.4.0
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/fleetline-releases
 old=${FLEETLINE_OLD_BIN:+$(realpath -e "$FLEETLINE_OLD_BIN")}
 archives=${FLEETLINE_RELEASES:+$(realpath -e "$FLEETLINE_RELEASES")}
@@ -68,6 +70,11 @@ upgrade_from() {
   echo "== routes, an app, a compacted topic and an upload in an upgrade from $1"
   jepsen/interop/setup.sh test
   target/interop/venv/bin/python jepsen/interop/upgrade.py "$1" "$binary" "${CARGO_TARGET_DIR:-target}/debug/fleetline"
+  if [[ $(releases_since "$first_with_waiting_senders") != *"$1 $2"* ]]; then return; fi
+  echo "== the waiting senders of a mixed fleet in an upgrade from $1"
+  .ci/setup.sh '/usr/lib/postgresql/*/bin/initdb:postgresql'
+  .ci/cargo build --quiet -p fleetline-jepsen --bins
+  "${CARGO_TARGET_DIR:-target}/debug/fleetline-jepsen" routes --mixed-fleet --no-time-limits --devices 120 --seconds 50 --every 5 --upgrade-from "$binary"
 }
 
 version=${1:?which release? packaging/releases/README.md lists them}

@@ -114,8 +114,13 @@ pub async fn run(options: Options) -> Outcome<Value> {
     }))
 }
 
+fn binary_under_test(options: &Options) -> std::io::Result<PathBuf> {
+    options.binary.clone().map_or_else(fleetline_binary, Ok)
+}
+
 fn start_nodes(options: &Options) -> Outcome<LocalCluster> {
-    let layout = Layout::plain(options.binary.clone().map_or_else(fleetline_binary, Ok)?);
+    let layout =
+        Layout::plain(options.fleet.upgrade_from.clone().map_or_else(|| binary_under_test(options), Ok)?);
     let cluster = LocalCluster::start_at(&ClusterOptions { nodes: NODES, partitions: PARTITIONS }, layout)?;
     cluster.write_endpoints()?;
     Ok(cluster)

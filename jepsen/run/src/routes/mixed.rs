@@ -10,6 +10,7 @@ mod accounts;
 mod destinations;
 mod fleet;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -26,7 +27,9 @@ use tokio::time::sleep;
 use self::accounts::{Accounts, Endpoint, Found, Ledger};
 use self::destinations::Destinations;
 use self::fleet::{Device, SITES};
-use super::{Options, Outcome, PARTITIONS, POLL_INTERVAL, STALL_TIMEOUT, START_TIME, start_nodes};
+use super::{
+    Options, Outcome, PARTITIONS, POLL_INTERVAL, STALL_TIMEOUT, START_TIME, binary_under_test, start_nodes,
+};
 use crate::devices::{Doors, Registry};
 use crate::leaders;
 
@@ -51,6 +54,9 @@ pub struct FleetOptions {
     /// Checks only the accounts of the mixed fleet, and skips the run without odd devices.
     #[arg(long)]
     no_time_limits: bool,
+    /// Starts the mixed fleet's nodes with this binary of an earlier release. When senders wait, the nodes are upgraded one by one.
+    #[arg(long, value_name = "PATH", requires_all = ["mixed_fleet", "no_time_limits"])]
+    pub(super) upgrade_from: Option<PathBuf>,
 }
 
 /// Runs the campaign, and returns its report.
@@ -86,14 +92,22 @@ async fn run_fleet(options: &Options, has_odd_devices: bool) -> Outcome<(Account
 
     let is_sent = Arc::new(AtomicBool::new(false));
     let (every, sent) = (Duration::from_secs_f64(options.every), is_sent.clone());
-    let killer = spawn_blocking(move || kill_leaders(cluster, every, &sent));
+    let killer = async {
+        if options.fleet.upgrade_from.is_some() {
+            wait_for_waiting_senders(&mut Registry::new(&doors)?).await?;
+            let binary = binary_under_test(options)?;
+            cluster = spawn_blocking(move || upgrade(cluster, &binary, every)).await??;
+        }
+        spawn_blocking(move || kill_leaders(cluster, every, &sent)).await?
+    };
     let sending = async {
         let sent = try_join_all(devices.into_iter().map(|device| device.run(options.fleet.seconds))).await;
         is_sent.store(true, Ordering::Relaxed);
         sent
     };
-    let (sent, changed) = tokio::join!(sending, change_routes(&mut registry, &destinations, &is_sent));
-    let (_cluster, kills) = killer.await??;
+    let (sent, changed, killed) =
+        tokio::join!(sending, change_routes(&mut registry, &destinations, &is_sent), killer);
+    let (_cluster, kills) = killed?;
     changed?;
     let ledger: Ledger = sent?.into_iter().flatten().collect();
 
@@ -108,6 +122,33 @@ async fn run_fleet(options: &Options, has_odd_devices: bool) -> Outcome<(Account
     accounts.missing_of_good_devices = before.missing_of_good_devices;
     accounts.waited_for_repair = before.waiting;
     Ok((accounts, kills))
+}
+
+async fn wait_for_waiting_senders(registry: &mut Registry) -> Outcome<()> {
+    let deadline = Instant::now() + STALL_TIMEOUT;
+    while parked(registry).await?.1 == 0 {
+        if Instant::now() > deadline {
+            return Err("no sender waits, so the upgrade would show nothing".into());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Restarts each node with this binary after a pause, and then raises the feature level.
+fn upgrade(mut cluster: LocalCluster, binary: &Path, pause: Duration) -> Outcome<LocalCluster> {
+    for place in 0..cluster.len() {
+        std::thread::sleep(pause);
+        let node = cluster.node(place);
+        node.stop()?;
+        node.set_binary(binary);
+        node.start(&[])?;
+        node.wait_ready()?;
+        cluster.wait_replicated(cluster.len())?;
+    }
+    cluster.use_binary(binary);
+    cluster.fleetline(&["cluster", "upgrade", "finish"])?;
+    Ok(cluster)
 }
 
 /// Kills leaders until all messages are sent, and at least once.
