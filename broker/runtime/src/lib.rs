@@ -7,6 +7,7 @@
 //! | [`follower`] | process a partition's records at least once, from a stored [`cursor`] |
 //! | [`read_interval`] | read new records on a timer, while the log still has them in memory |
 //! | [`commit`] | store the changes that records cause in the same log entry as the follower's checkpoint |
+//! | [`lag`] | measure how far a reader is behind, and warn before retention deletes its records |
 //! | [`documents`] | keep small replicated values, with compare-and-set |
 //! | [`consumer_groups`] | list, reset and delete the consumer groups of applications |
 //! | [`rpc`] | call the same service on other nodes |
@@ -39,6 +40,7 @@ pub mod cursor;
 pub mod documents;
 pub mod follower;
 pub mod health;
+pub mod lag;
 pub mod leader;
 pub mod outbound;
 pub mod ownership;

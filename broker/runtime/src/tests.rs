@@ -6,6 +6,7 @@ mod consumer_groups;
 mod documents;
 mod example;
 mod follower;
+mod lag;
 mod leader;
 mod outbound;
 mod page;

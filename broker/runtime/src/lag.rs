@@ -1,0 +1,140 @@
+//! Measures how far a reader is behind in a partition, and whether retention will soon delete its records.
+//!
+//! A lag is measured from the reader's position and the partition, never from what the reader has seen last. So it also grows
+//! while the reader is blocked or doesn't run. [`LagWatch`] measures a service's readers regularly, for its health issues.
+//!
+//! Cost: nothing is read from the log for a reader that has caught up. Otherwise one batch is read, for its time.
+
+mod watch;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_hub::cluster::Cluster;
+use fleetline_hub::stream::{Hub, HubError};
+use fleetline_types::streams::StreamCatalog;
+use fleetline_types::{Gaps, Offset, PartitionId, TimestampMs};
+
+pub use self::watch::{LagWatch, Reader};
+use crate::page::Page;
+
+/// The most partitions that a health issue names.
+const NAMED_MAX: usize = 8;
+
+/// The records that a reader hasn't processed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lag {
+    /// The records that can still be read.
+    pub waiting: u64,
+    /// The records before those, which retention has deleted or that are lost to damage.
+    pub deleted: u64,
+    /// When the first waiting record was enqueued.
+    pub oldest: Option<TimestampMs>,
+}
+
+impl Lag {
+    /// The lag of a reader that continues at `next`.
+    ///
+    /// # Errors
+    /// Those of [`Page::read`].
+    pub async fn after(hub: &dyn Hub, partition: PartitionId, next: Offset) -> Result<Lag, HubError> {
+        let page = Page::read(hub, partition, next, 1, Duration::ZERO).await?;
+        let oldest = page.batches.first().map(|batch| batch.enqueued);
+        Ok(Lag { oldest, ..Lag::count(&page.gaps, next, page.first..page.end) })
+    }
+
+    /// Like [`Lag::after`], up to a known end. If the first record can't be read, all records count as waiting, without a time.
+    ///
+    /// # Errors
+    /// Those of [`Hub::gaps`].
+    pub async fn within(
+        hub: &dyn Hub,
+        partition: PartitionId,
+        unread: Range<Offset>,
+    ) -> Result<Lag, HubError> {
+        let records = hub.count_records(partition, unread.clone()).await?;
+        if records == 0 {
+            return Ok(Lag::default());
+        }
+        let Lag { deleted, oldest, .. } = Lag::after(hub, partition, unread.start).await.unwrap_or_default();
+        let waiting = records.saturating_sub(deleted);
+        Ok(Lag { waiting, deleted: records - waiting, oldest: oldest.filter(|_| waiting > 0) })
+    }
+
+    /// The lag in a partition whose `readable` offsets are known. It has no time.
+    pub fn count(gaps: &Gaps, next: Offset, readable: Range<Offset>) -> Lag {
+        let first = next.max(readable.start);
+        Lag { waiting: gaps.count(first..readable.end), deleted: gaps.count(next..first), oldest: None }
+    }
+
+    /// All records after the reader's position.
+    pub fn records(&self) -> u64 {
+        self.waiting + self.deleted
+    }
+
+    /// How long the first waiting record has waited, in milliseconds.
+    pub fn age_ms(&self, now_ms: u64) -> Option<u64> {
+        self.oldest.map(|oldest| now_ms.saturating_sub(oldest.0))
+    }
+}
+
+/// The lag in several partitions.
+impl std::iter::Sum for Lag {
+    fn sum<I: Iterator<Item = Lag>>(lags: I) -> Lag {
+        lags.fold(Lag::default(), |sum, lag| Lag {
+            waiting: sum.waiting + lag.waiting,
+            deleted: sum.deleted + lag.deleted,
+            oldest: sum.oldest.into_iter().chain(lag.oldest).min(),
+        })
+    }
+}
+
+/// The retention of all partitions at one time.
+pub struct Retention {
+    hub: Arc<dyn Hub>,
+    streams: Arc<StreamCatalog>,
+    /// The hub's limits in milliseconds and bytes.
+    default: (u64, u64),
+    now_ms: u64,
+}
+
+impl Retention {
+    /// The retention as this node knows it now.
+    pub fn of(cluster: &dyn Cluster) -> Retention {
+        let hub = cluster.hub();
+        let default = hub.metadata().retention.unwrap_or((u64::MAX, u64::MAX));
+        Retention { streams: hub.streams(), default, now_ms: cluster.devices().now_ms(), hub }
+    }
+
+    /// Whether the waiting records take up more than half of the partition's retention time or size. Their size is estimated
+    /// from the average record.
+    ///
+    /// # Errors
+    /// The partition's leader doesn't answer.
+    pub async fn threatens(&self, partition: PartitionId, lag: &Lag) -> Result<bool, HubError> {
+        let own = self.streams.of_partition(partition).map(|stream| stream.retention).unwrap_or_default();
+        let Some(age_ms) = lag.age_ms(self.now_ms).filter(|_| !own.keep_all) else { return Ok(false) };
+        if age_ms > own.time_ms.unwrap_or(self.default.0) / 2 {
+            return Ok(true);
+        }
+        let info = self.hub.partition_info(partition).await?;
+        let retained = self.hub.count_records(partition, info.start..info.high_watermark).await?.max(1);
+        let bytes = u128::from(info.bytes) * u128::from(lag.waiting) / u128::from(retained);
+        Ok(bytes > u128::from(own.bytes.unwrap_or(self.default.1) / 2))
+    }
+}
+
+/// Names partitions for an operator, such as "partition 0, partition 3 of the stream orders".
+pub fn name_partitions(streams: &StreamCatalog, partitions: &[PartitionId]) -> String {
+    let name = |id: &PartitionId| match streams.of_partition(*id) {
+        Some(stream) => format!("partition {} of the stream {}", id.index(), stream.name),
+        None if id.number_of_topics().is_some() => format!("topic partition {}", id.index()),
+        None => format!("partition {}", id.index()),
+    };
+    let names = partitions.iter().take(NAMED_MAX).map(name).collect::<Vec<_>>().join(", ");
+    match partitions.len().saturating_sub(NAMED_MAX) {
+        0 => names,
+        more => format!("{names} and {more} more"),
+    }
+}
