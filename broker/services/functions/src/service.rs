@@ -48,6 +48,7 @@ use crate::status::StatusReader;
 use crate::storage::app_store::AppStore;
 use crate::triggers::durable::DurableInvoker;
 use crate::triggers::signalr;
+use crate::triggers::stream::watch_lag;
 use crate::{peer_handler, platforms};
 
 /// The functions service of a node. It hosts the cluster's function apps, and deploys and manages them.
@@ -177,7 +178,10 @@ impl Functions {
 
     /// Follows the cluster's apps until it is dropped; apps end with it.
     pub async fn run(self: Arc<Self>) {
-        self.reconciler.run().await;
+        tokio::select! {
+            () = self.reconciler.run() => {}
+            () = watch_lag(&self.core, &self.apps) => {}
+        }
     }
 
     /// Runs the app in `folder` under a name, and reloads it when it changes. `print` gets every log line. Settings

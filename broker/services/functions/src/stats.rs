@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use fleetline_runtime::lag::Lag;
+use fleetline_types::{Offset, PartitionId};
 use metrics::{Counter, Gauge, Histogram};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -30,6 +33,7 @@ struct Meters {
     refused_effects: Counter,
     duration: Histogram,
     lag: Gauge,
+    lag_age: Gauge,
 }
 
 impl Meters {
@@ -42,6 +46,7 @@ impl Meters {
             refused_effects: metrics::counter!("fleetline_function_effects_refused_total", &labels),
             duration: metrics::histogram!("fleetline_function_duration_seconds", &labels),
             lag: metrics::gauge!("fleetline_function_lag", &labels),
+            lag_age: metrics::gauge!("fleetline_function_lag_age_seconds", &labels),
         }
     }
 }
@@ -56,8 +61,10 @@ pub(crate) struct FunctionStats {
     refused_effects: AtomicU64,
     buckets: Vec<AtomicU64>,
     last_error: Mutex<Option<(u64, String)>>,
-    /// The records after the checkpoint, for each partition that this node processes.
-    lag: Mutex<BTreeMap<u32, u64>>,
+    /// The positions of this node's runs.
+    runs: Mutex<Vec<(PartitionId, Weak<AtomicU64>)>>,
+    /// This node's share of the lag, at the last measurement.
+    lag: AtomicU64,
     /// When something was processed last, in milliseconds since 1970.
     last_work: AtomicU64,
     is_member: AtomicU64,
@@ -74,7 +81,8 @@ impl FunctionStats {
             refused_effects: AtomicU64::new(0),
             buckets: (0..BUCKETS).map(|_| AtomicU64::new(0)).collect(),
             last_error: Mutex::default(),
-            lag: Mutex::default(),
+            runs: Mutex::default(),
+            lag: AtomicU64::new(0),
             last_work: AtomicU64::new(0),
             is_member: AtomicU64::new(0),
             desired: AtomicU64::new(0),
@@ -115,28 +123,27 @@ impl FunctionStats {
         self.meters.refused_effects.increment(count);
     }
 
-    pub(crate) fn set_lag(&self, partition: u32, lag: u64) {
-        self.lag.lock().insert(partition, lag);
-        self.show_lag();
+    /// A place for the first offset that a run hasn't processed. The partition counts as processed here until it is dropped.
+    pub(crate) fn add_run(&self, partition: PartitionId, position: u64) -> Arc<AtomicU64> {
+        let position = Arc::new(AtomicU64::new(position));
+        let mut runs = self.runs.lock();
+        runs.retain(|(_, position)| position.strong_count() > 0);
+        runs.push((partition, Arc::downgrade(&position)));
+        position
     }
 
-    pub(crate) fn forget_lag(&self, partition: u32) {
-        self.lag.lock().remove(&partition);
-        self.show_lag();
+    /// The partitions that this node processes, each with the position of its newest run.
+    pub(crate) fn positions(&self) -> BTreeMap<PartitionId, Offset> {
+        let current = |(partition, position): &(PartitionId, Weak<AtomicU64>)| {
+            Some((*partition, Offset(position.upgrade()?.load(Ordering::Relaxed))))
+        };
+        self.runs.lock().iter().filter_map(current).collect()
     }
 
-    fn show_lag(&self) {
-        self.meters.lag.set(self.lag() as f64);
-    }
-
-    /// Records that wait in the partitions of this node.
-    pub(crate) fn lag(&self) -> u64 {
-        self.lag.lock().values().sum()
-    }
-
-    /// Partitions that this node processes.
-    pub(crate) fn partitions(&self) -> usize {
-        self.lag.lock().len()
+    pub(crate) fn show_lag(&self, lag: Lag, now_ms: u64) {
+        self.lag.store(lag.records(), Ordering::Relaxed);
+        self.meters.lag.set(lag.records() as f64);
+        self.meters.lag_age.set(Duration::from_millis(lag.age_ms(now_ms).unwrap_or(0)));
     }
 
     pub(crate) fn last_work_ms(&self) -> u64 {
@@ -162,8 +169,8 @@ impl FunctionStats {
             buckets: self.buckets.iter().map(|count| count.load(Ordering::Relaxed)).collect(),
             last_error_ms: last_error.as_ref().map_or(0, |(at, _)| *at),
             last_error: last_error.map(|(_, text)| text),
-            lag: self.lag(),
-            partitions: self.partitions() as u64,
+            lag: self.lag.load(Ordering::Relaxed),
+            partitions: self.positions().len() as u64,
             desired: self.desired.load(Ordering::Relaxed),
             members: self.is_member.load(Ordering::Relaxed),
         }
@@ -267,13 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn lag_is_that_of_owned_partitions() {
+    fn a_partition_has_the_position_of_its_newest_run() {
         let stats = FunctionStats::new("a", "f");
-        stats.set_lag(0, 5);
-        stats.set_lag(1, 7);
-        stats.set_lag(0, 1);
-        assert_eq!(stats.lag(), 8);
-        stats.forget_lag(1);
-        assert_eq!((stats.lag(), stats.partitions()), (1, 1));
+        let [old, other, new] =
+            [(0, 5), (1, 7), (0, 6)].map(|(id, next)| stats.add_run(PartitionId(id), next));
+        new.store(9, Ordering::Relaxed);
+        assert_eq!(Vec::from_iter(stats.positions().into_values()), [Offset(9), Offset(7)]);
+        drop((old, other));
+        assert_eq!(Vec::from_iter(stats.positions()), [(PartitionId(0), Offset(9))]);
     }
 }

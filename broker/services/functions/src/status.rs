@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use fleetline_runtime::lag::Lag;
 use fleetline_types::NodeId;
+use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
 use crate::app::App;
@@ -16,6 +18,7 @@ use crate::rpc::{AppNumbers, CONTROL, LogQuery, PeerAnswer, PeerCall};
 use crate::stats::FunctionNumbers;
 use crate::storage::app_store::AppStore;
 use crate::storage::manifest::{Manifest, Version};
+use crate::triggers::stream::StreamFunction;
 
 /// Describes apps to operators. It changes nothing.
 pub(crate) struct StatusReader {
@@ -44,7 +47,7 @@ impl StatusReader {
     /// The status of all apps, for the console.
     pub(crate) async fn status_all(&self) -> Json {
         let names: Vec<String> = self.store.all_visible().into_keys().collect();
-        let all = futures::future::join_all(names.iter().map(|name| self.status(name))).await;
+        let all = join_all(names.iter().map(|name| self.status(name))).await;
         json!({ "apps": all.into_iter().filter_map(Result::ok).collect::<Vec<_>>() })
     }
 
@@ -70,7 +73,7 @@ impl StatusReader {
         }
         let versions: Vec<Json> = manifest.versions.iter().map(version_json).collect();
         let functions: Vec<Json> = match &hosted {
-            Some(app) => app.functions.iter().map(|spec| function_json(app, spec, &sums)).collect(),
+            Some(app) => join_all(app.functions.iter().map(|spec| function_json(app, spec, &sums))).await,
             None => Vec::new(),
         };
         Ok(json!({
@@ -137,7 +140,15 @@ fn version_json(version: &Version) -> Json {
     })
 }
 
-fn function_json(app: &App, spec: &FunctionSpec, sums: &BTreeMap<String, FunctionNumbers>) -> Json {
+async fn function_json(
+    app: &Arc<App>,
+    spec: &Arc<FunctionSpec>,
+    sums: &BTreeMap<String, FunctionNumbers>,
+) -> Json {
+    let lag = match StreamFunction::of(app, spec) {
+        Some(function) => function.lag().await,
+        None => Lag::default(),
+    };
     let numbers = sums.get(&spec.name).cloned().unwrap_or_default();
     let state = match (&spec.trigger, spec.disabled) {
         (_, true) => "disabled",
@@ -159,7 +170,8 @@ fn function_json(app: &App, spec: &FunctionSpec, sums: &BTreeMap<String, Functio
         "lastErrorMs": (numbers.last_error_ms > 0).then_some(numbers.last_error_ms),
         "p50Ms": numbers.quantile_ms(0.5),
         "p99Ms": numbers.quantile_ms(0.99),
-        "lag": numbers.lag,
+        "lag": lag.records(),
+        "lagAgeMs": lag.age_ms(app.core.now_ms()),
         "instances": numbers.members,
         "desiredInstances": numbers.desired,
     })

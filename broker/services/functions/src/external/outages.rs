@@ -1,15 +1,22 @@
 //! Remembers which functions fail or can't read, and which bindings can't use their services, for `fleetline cluster health`.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::time::Duration;
 
-use fleetline_runtime::health::{self, Description, Finding};
-
-/// How long the loss of records is reported.
-const LOSS_REPORTED: Duration = Duration::from_secs(60 * 60);
+use fleetline_runtime::health::{self, Attempts, Description, Finding};
+use fleetline_runtime::lag::LagWatch;
 
 /// The names of an app, a function and a binding.
 type Place<'a> = [&'a str; 3];
+
+/// The names of an app and a function.
+struct Subject<'a>(&'a str, &'a str);
+
+impl Display for Subject<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.0, self.1)
+    }
+}
 
 /// The outages of the hosted apps.
 pub(crate) struct Outages {
@@ -17,7 +24,17 @@ pub(crate) struct Outages {
     functions: health::Outages,
     /// By `app/function`, with the parts of the trigger.
     triggers: health::Outages,
-    losses: health::Outages,
+    /// By `app/function`.
+    pub(crate) lag: LagWatch,
+}
+
+fn describe_backlog(function: &str) -> (String, String) {
+    let app = function.split('/').next().unwrap_or_default();
+    let todo = format!(
+        "`fleetline functions status {app}` shows whether the function is disabled, failing or slow; enable it, repair it or \
+         add nodes, or raise the retention before its records are deleted"
+    );
+    (format!("the function {function}"), todo)
 }
 
 impl Default for Outages {
@@ -43,12 +60,13 @@ impl Default for Outages {
                     "remove the cause, or disable the function",
                 )
             }),
-            losses: health::Outages::new("function-lost-records", |function, reason| {
-                Description::new(
-                    format!("the function {function} has missed records: {reason}"),
-                    "unless a disk was damaged, raise the retention; this issue ends an hour after the last loss",
-                )
-            }),
+            lag: LagWatch::new(
+                "function-behind",
+                describe_backlog,
+                health::Outages::new("function-lost-records", |function, reason| {
+                    LagWatch::describe_loss(&format!("the function {function}"), reason)
+                }),
+            ),
         }
     }
 }
@@ -77,6 +95,15 @@ impl Outages {
         }
     }
 
+    /// Tracks the attempts of one invocation. It is reported while it keeps failing, even if other invocations succeed.
+    pub(crate) fn retries<'a>(
+        &'a self,
+        app: &'a str,
+        function: &'a str,
+    ) -> Attempts<'a, impl Display + Send + Sync> {
+        self.functions.attempts(Subject(app, function))
+    }
+
     /// Records that a part of a stream trigger can't continue, and returns whether that begins an outage.
     pub(crate) fn stalled(&self, app: &str, function: &str, part: impl Display, reason: &str) -> bool {
         self.triggers.part_failed(format_args!("{app}/{function}"), part, reason)
@@ -86,13 +113,9 @@ impl Outages {
         self.triggers.part_succeeded(format_args!("{app}/{function}"), part);
     }
 
-    /// Records that a function will never get some records.
-    pub(crate) fn lost(&self, app: &str, function: &str, reason: &str) {
-        self.losses.failed_until(format_args!("{app}/{function}"), reason, LOSS_REPORTED);
-    }
-
+    /// Ends the outages that a new revision of the app may have cured. Its lag and its losses remain.
     pub(crate) fn forget_app(&self, app: &str) {
-        for outages in [&self.bindings, &self.functions, &self.triggers, &self.losses] {
+        for outages in [&self.bindings, &self.functions, &self.triggers] {
             outages.forget(|subject| subject.split('/').next() == Some(app));
         }
     }
@@ -107,14 +130,19 @@ impl Outages {
         });
         issues.append(&mut functions);
         issues.extend(self.triggers.issues());
-        issues.extend(self.losses.issues());
+        issues.extend(self.lag.issues());
         issues
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+    use fleetline_types::PartitionId;
+
     use super::*;
+
+    const LOSS_REPORTED: Duration = Duration::from_secs(60 * 60);
 
     #[tokio::test(start_paused = true)]
     async fn a_failing_function_is_reported_unless_its_binding_is() {
@@ -132,16 +160,33 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn other_successes_do_not_hide_an_invocation_that_keeps_failing() {
+        let outages = Outages::default();
+        let mut retries = outages.retries("app", "f");
+        for _ in 0..3 {
+            retries.failed("");
+            outages.invoked("app", "f", true);
+            tokio::time::advance(Duration::from_secs(60)).await;
+        }
+        assert!(
+            matches!(&outages.issues()[..], [issue] if issue.id == "function-failing" && issue.subject == "app/f")
+        );
+        drop(retries);
+        assert!(outages.issues().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_stalled_trigger_is_reported_until_all_parts_resume_and_a_loss_for_an_hour() {
         let outages = Outages::default();
         let reported = || outages.issues().into_iter().map(|found| found.id).collect::<Vec<_>>();
         assert!(outages.stalled("app", "f", 0, "refused") && outages.stalled("app", "f", 1, "refused"));
-        outages.lost("app", "f", "deleted");
+        outages.lag.lost(&*MemoryHub::new(MemoryOptions::default()).node(1), "app/f", PartitionId(0), 1);
         tokio::time::advance(Duration::from_secs(10)).await;
         for partition in [0, 1] {
             assert_eq!(reported(), ["function-stalled", "function-lost-records"]);
             outages.resumed("app", "f", partition);
         }
+        outages.forget_app("app");
         tokio::time::advance(LOSS_REPORTED / 2).await;
         assert_eq!(reported(), ["function-lost-records"]);
         tokio::time::advance(LOSS_REPORTED).await;

@@ -28,6 +28,7 @@ mod commit;
 mod consumer_group;
 mod dead_letters;
 mod idle_letters;
+mod lag;
 mod member;
 mod partition;
 mod poison;
@@ -48,6 +49,7 @@ use crate::stats::FunctionStats;
 
 pub(crate) use consumer_group::{GroupNames, group_of, is_group_of_app, private_prefix};
 pub(crate) use idle_letters::count_idle_letters;
+pub(crate) use lag::watch_lag;
 pub(crate) use scaler::{ScalingOrders, rank, scale};
 
 /// A function that the stream starts, on this node.

@@ -11,6 +11,7 @@ mod fakes;
 mod groups;
 mod http;
 mod instances;
+mod lag;
 mod named_streams;
 mod node_log;
 mod races;

@@ -75,6 +75,7 @@ async fn attempt_with(
 ) -> Attempted {
     let StreamFunction { core, app, spec, stats, .. } = function;
     let mut delays = core.retry();
+    let mut retries = core.outages.retries(&app.name, &spec.name);
     let mut count = 0u32;
     let mut crashes = 0u32;
     let mut apart = false;
@@ -88,6 +89,9 @@ async fn attempt_with(
         let terms = InvokeOptions { apart, events: job.data.events.clone(), ..InvokeOptions::default() };
         let outcome = once(function, &job, context, terms).await;
         core.outages.invoked(&app.name, &spec.name, outcome.is_ok());
+        if outcome.is_err() {
+            retries.failed("");
+        }
         let wait = match outcome {
             Ok(done) => return done,
             Err(error @ (CallError::Failed(_) | CallError::TimedOut(_))) => {

@@ -1,12 +1,14 @@
 //! Reading a partition, and cutting it into batches of records that the function wants.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use fleetline_batch::BatchReader;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::page::Page;
-use fleetline_types::{Gaps, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 
 use super::{Stop, StreamFunction};
 use crate::bindings::records::{StreamRecord, wanted};
@@ -39,28 +41,22 @@ pub(crate) struct Cursor {
     skipped_from: u64,
     /// When that was.
     skipped_at: Instant,
-    end: u64,
-    gaps: Gaps,
+    /// The first record that hasn't been processed, for measuring the lag.
+    shown: Option<Arc<AtomicU64>>,
 }
 
 impl Cursor {
     pub(crate) fn new(partition: PartitionId, position: u64) -> Cursor {
         let ready = VecDeque::new();
         let skipped_at = Instant::now();
-        Cursor {
-            partition,
-            position,
-            ready,
-            skipped_from: position,
-            skipped_at,
-            end: position,
-            gaps: Gaps::default(),
-        }
+        Cursor { partition, position, ready, skipped_from: position, skipped_at, shown: None }
     }
 
-    /// The records between an offset and the last known end of the stream.
-    pub(crate) fn lag(&self, from: u64) -> u64 {
-        self.gaps.count(Offset(from)..Offset(self.end))
+    /// Call this only when all batches that were given out are committed.
+    fn show_position(&mut self, function: &StreamFunction) {
+        let next = self.ready.front().map_or(self.position, |record| record.offset);
+        let shown = self.shown.get_or_insert_with(|| function.stats.add_run(self.partition, next));
+        shown.store(next, Ordering::Relaxed);
     }
 
     /// Collects a batch of at most `most` records; waits for the first.
@@ -70,6 +66,7 @@ impl Cursor {
         let mut retry = function.core.retry();
         let mut since: Option<Instant> = None;
         loop {
+            self.show_position(function);
             if stop.is_set() {
                 return Filled::Stopped;
             }
@@ -115,7 +112,6 @@ impl Cursor {
                     }
                 }
             }
-            function.stats.set_lag(self.partition.0, self.lag(self.position) + self.ready.len() as u64);
         }
     }
 
@@ -174,10 +170,6 @@ impl Cursor {
         }
         self.ready.extend(found);
         self.position = page.next.0;
-        self.end = page.end.0;
-        if !page.gaps.is_empty() {
-            self.gaps = page.gaps;
-        }
         Ok(())
     }
 

@@ -123,16 +123,14 @@ impl Run {
             origin,
             function,
         };
-        let ended = match run.take(member).await {
+        match run.take(member).await {
             Ok(()) => tokio::select! {
                 biased;
                 ended = run.process(resent) => ended,
                 () = resending => Ended::Fenced,
             },
             Err(ended) => ended,
-        };
-        run.function.stats.forget_lag(partition.0);
-        ended
+        }
     }
 
     fn owner(&self) -> Owner<'_> {
@@ -228,7 +226,6 @@ impl Run {
             if let Err(ended) = outcome {
                 return ended;
             }
-            function.stats.set_lag(self.partition.0, cursor.lag(self.position));
         }
     }
 

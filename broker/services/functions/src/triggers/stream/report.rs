@@ -39,12 +39,8 @@ impl StreamFunction {
 
     /// Reports records that the function will never get.
     pub(super) fn report_gap(&self, partition: PartitionId, records: u64) {
-        let reason = format!(
-            "{records} records of partition {} were deleted by retention or lost to disk damage before the trigger read them",
-            partition.index()
-        );
         metrics::counter!("fleetline_function_gaps_total").increment(records);
-        self.core.outages.lost(&self.app.name, &self.spec.name, &reason);
+        let reason = self.core.outages.lag.lost(&*self.core.hub, &self.origin(), partition, records);
         self.report_error(&reason);
     }
 

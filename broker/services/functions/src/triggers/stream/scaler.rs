@@ -2,7 +2,7 @@
 //!
 //! For each function, every node ranks the live nodes by rendezvous hashing. The first node is always a member of the
 //! function's group. It waits in reads without a worker, so an idle function costs only those reads, and the first
-//! record starts it at once. The first node also measures the lag, and orders the next nodes by rank to join. An order
+//! record starts it at once. The first node also knows the whole lag (`lag`), and orders the next nodes by rank to join. An order
 //! expires after a few rounds, so the orders of a dead node lapse.
 //!
 //! ```text
@@ -20,8 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fleetline_hub::named_streams::{BUILT_IN_STREAM, Source, built_in};
-use fleetline_types::{NodeId, PartitionId};
-use futures::StreamExt;
+use fleetline_types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -35,8 +34,6 @@ use crate::rpc::{CONTROL, PeerCall, ScalingOrder};
 const ROUNDS_TO_SHRINK: usize = 12;
 /// Rounds for which an order holds.
 const ROUNDS_OF_ORDER: u32 = 3;
-/// Checkpoints that are asked for at once.
-const READS_AT_ONCE: usize = 16;
 
 /// This node's rank among the candidates for a task; 0 is the first.
 pub(crate) fn rank(key: &str, node: NodeId, alive: &[NodeId]) -> usize {
@@ -166,7 +163,7 @@ async fn lead(
 ) -> usize {
     let core = &function.core;
     let partitions = function.partitions().len();
-    let lag = lag(function, partitions).await;
+    let lag = function.last_backlog();
     let idle = u64::try_from(core.options.idle_stop.as_millis()).unwrap_or(u64::MAX);
     let is_recent = core.now_ms().saturating_sub(function.stats.last_work_ms()) < idle;
     let now = desired(lag, function.app.host.lag_target, alive.len(), partitions, is_recent);
@@ -192,23 +189,6 @@ async fn lead(
         }
     }
     wanted
-}
-
-/// The records after the group's checkpoints in all partitions. This node knows the lag of its own partitions. A
-/// partition that can't be read counts as 0.
-async fn lag(function: &StreamFunction, partitions: usize) -> u64 {
-    if function.stats.partitions() >= partitions {
-        return function.stats.lag();
-    }
-    let read = |partition: PartitionId| async move {
-        let hub = &function.core.hub;
-        let Ok(found) = hub.checkpoint_read(partition, &function.group).await else { return 0 };
-        let end = found.high_watermark;
-        hub.count_records(partition, found.next.unwrap_or(end)..end).await.unwrap_or(0)
-    };
-    let all =
-        futures::stream::iter(function.partitions().into_iter().map(read)).buffer_unordered(READS_AT_ONCE);
-    all.fold(0, |sum, lag| async move { sum + lag }).await
 }
 
 #[cfg(test)]
