@@ -29,6 +29,7 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
 use fleetline_hub::stream::{Hub, HubError};
+use fleetline_runtime::lag::Lag;
 use fleetline_runtime::page::Page;
 use fleetline_runtime::read_interval::ReadInterval;
 use fleetline_runtime::settings::are_confirmed;
@@ -89,6 +90,8 @@ pub(crate) struct Status {
     pub(crate) is_in_use: bool,
     pub(crate) active_by_rule: BTreeMap<String, u64>,
     pub(crate) incidents: usize,
+    /// The first record that the rules haven't seen, if there are rules.
+    pub(crate) position: Option<Offset>,
     pub(crate) lag: Duration,
     /// Whether the lag is that of records that wait for the settings lease.
     pub(crate) awaits_lease: bool,
@@ -127,6 +130,8 @@ pub(crate) struct Monitor {
     behind: Option<(Instant, TimestampMs)>,
     /// The time of the first record that waits for the settings lease.
     first_waiting: Option<TimestampMs>,
+    /// The records that were gone before the rules saw them, until the driver has reported them.
+    pub(crate) missed: u64,
     confirmed: Option<ConfirmedEnd>,
     /// The clock when the monitor has last finished its work.
     worked_ms: u64,
@@ -215,6 +220,7 @@ impl Monitor {
             reload_at: Instant::now() + RELOAD_INTERVAL + Duration::from_secs(u64::from(partition.0 % 64)),
             behind: None,
             first_waiting: None,
+            missed: 0,
             confirmed: None,
             worked_ms: clock_ms,
             pace: handover.pace,
@@ -371,8 +377,7 @@ impl Monitor {
         // A monitor that is behind doesn't pause.
         self.behind = None;
         if self.first_waiting.is_none() {
-            let page = Page::read(&*self.hub, self.partition, self.next, PAGE_BYTES, Duration::ZERO).await?;
-            self.first_waiting = page.batches.first().map(|batch| batch.enqueued);
+            self.first_waiting = Lag::after(&*self.hub, self.partition, self.next).await?.oldest;
         }
         let clock_ms = self.devices.now_ms();
         // An old end would resume a suspended timeline too early.
@@ -429,6 +434,7 @@ impl Monitor {
             is_in_use: self.evaluator.is_in_use(),
             active_by_rule: ledger.active_by_rule().clone(),
             incidents: ledger.open_count(),
+            position: (!self.evaluator.rules().is_empty()).then_some(self.next),
             lag: self.first_waiting.map_or(lag, age),
             awaits_lease: self.first_waiting.is_some(),
             shortage: self.evaluator.shortage(),
@@ -477,6 +483,9 @@ impl Monitor {
 
     async fn evaluate(&mut self, page: &Page) -> Result<(), AskError> {
         let has_rules = !self.evaluator.rules().is_empty();
+        if has_rules {
+            self.missed += page.skipped;
+        }
         let messages =
             if has_rules { sources::messages(page) } else { sources::last_messages(page, page.next) };
         let mut stale: BTreeSet<Arc<str>> = BTreeSet::new();

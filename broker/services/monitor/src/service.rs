@@ -15,13 +15,14 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Description, Finding, Outages, issue};
+use fleetline_runtime::lag::{LagWatch, Reader};
 use fleetline_runtime::leader::while_leading;
 use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::settings::WatchSetting;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::PartitionId;
-use futures::future::join;
+use futures::future::join3;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -58,6 +59,7 @@ pub(crate) struct Monitors {
     epoch: Instant,
     tasks: Mutex<BTreeMap<PartitionId, Task>>,
     failures: Outages,
+    lag: LagWatch,
 }
 
 impl Monitors {
@@ -69,6 +71,13 @@ impl Monitors {
                 "resolve the other health issues first; the monitors then continue where they stopped",
             )
         });
+        let describe_backlog = |_: &str| {
+            let todo = "resolve the other health issues, simplify the alarm rules, or raise the retention";
+            ("the alarm rules".to_owned(), todo.to_owned())
+        };
+        let losses = Outages::new("monitor-lost-records", |_, reason| {
+            LagWatch::describe_loss("a monitor of alarm rules", reason)
+        });
         let started_ms = cluster.devices().now_ms();
         let service = Arc::new(Monitors {
             cluster,
@@ -76,6 +85,7 @@ impl Monitors {
             epoch: Instant::now(),
             tasks: Mutex::default(),
             failures,
+            lag: LagWatch::new("monitor-behind", describe_backlog, losses),
         });
         Router::new(ServiceId::MONITOR, Arc::downgrade(&service))
             .on(CALL, |service, _, (partition, request)| async move {
@@ -149,7 +159,11 @@ impl Monitors {
                 let Ok(envelope) = mailbox.try_recv() else { break };
                 serve(&mut monitor, envelope).await?;
             }
-            monitor.work().await?;
+            let outcome = monitor.work().await;
+            if let missed @ 1.. = std::mem::take(&mut monitor.missed) {
+                self.lag.lost(&*self.cluster.hub(), "monitors", partition, missed);
+            }
+            outcome?;
             has_worked();
             handover.failing_since = None;
             *status.lock() = monitor.status();
@@ -166,6 +180,20 @@ impl Monitors {
         }
         *handover = monitor.hand_over().await?;
         Ok(())
+    }
+
+    /// A monitor stores its position only once a minute, so its position in memory counts.
+    fn readers(&self) -> Vec<Reader> {
+        let reader = |(partition, task): (&PartitionId, &Task)| {
+            let position = task.status.lock().position.filter(|_| !task.mailbox.is_closed());
+            position.map(|_| Reader {
+                name: "monitors".to_owned(),
+                partition: *partition,
+                groups: Vec::new(),
+                position,
+            })
+        };
+        self.tasks.lock().iter().filter_map(reader).collect()
     }
 
     /// Visits the status and the number of waiting requests of each running task.
@@ -212,7 +240,7 @@ impl Service for Monitors {
             self.tasks.lock().insert(partition, Task { mailbox: sender, status: status.clone() });
             self.clone().lead(partition, mailbox, status)
         });
-        join(store_start(&*self.cluster), monitors).await;
+        join3(store_start(&*self.cluster), monitors, self.lag.run(&*self.cluster, || self.readers())).await;
     }
 
     fn health_issues(&self) -> Vec<Finding> {
@@ -227,6 +255,7 @@ impl Service for Monitors {
             }
         });
         let mut issues = self.failures.issues();
+        issues.extend(self.lag.issues());
         if lag > LAG_MAX {
             let what = "alarms are more than a minute late: the rules are evaluated too slowly";
             issues.push(issue(

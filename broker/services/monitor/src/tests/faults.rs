@@ -94,6 +94,7 @@ async fn records_that_retention_has_deleted_are_an_outage() {
     world.hub.trim(0, world.hub.records_in(PartitionId(0)).len() as u64 - 1);
     world.lead(1);
     only_the_dead_device_alarms(&world).await;
+    assert_eq!(world.issues(1), ["monitor-lost-records"]);
 }
 
 /// The entry that raises the alarm times out, and arrives after the monitor has raised the alarm again.
