@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::stream::HubError;
+use fleetline_runtime::lag::Lag;
 use fleetline_types::{Gaps, Offset, PartitionId};
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
@@ -59,7 +60,20 @@ impl Extents {
     /// The end of a position's partition, and the position's lag.
     pub(crate) fn end_and_lag(&self, position: &Position) -> Option<(Offset, u64)> {
         let extent = self.0.get(&view_of(position))?;
-        Some((extent.end, extent.gaps.count(position.next.max(extent.start)..extent.end)))
+        Some((extent.end, Lag::count(&extent.gaps, position.next, extent.start..extent.end).waiting))
+    }
+
+    /// How long the oldest record after these positions has waited. This reads a batch from each partition that has a lag.
+    pub(crate) async fn age_ms(&self, front: &KafkaFront, positions: &[Position]) -> Option<u64> {
+        let mut reads = Vec::new();
+        for position in positions {
+            let Some(extent) = self.0.get(&view_of(position)) else { continue };
+            let lag =
+                Lag::within(&*front.hub, position.partition, position.next.max(extent.start)..extent.end);
+            reads.push(async move { timeout(PARTITION_TIMEOUT, lag).await.ok()?.ok() });
+        }
+        let lags: Vec<Option<Lag>> = stream::iter(reads).buffer_unordered(CONCURRENCY).collect().await;
+        lags.into_iter().flatten().sum::<Lag>().age_ms(front.devices.now_ms())
     }
 }
 

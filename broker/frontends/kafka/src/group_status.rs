@@ -141,7 +141,10 @@ impl KafkaGroupStatus {
         let positions: Vec<&Position> = listed.iter().flat_map(|group| &group.positions).collect();
         let mut extents = Extents::default();
         extents.update(&self.front, &positions).await;
-        let shown: Vec<Value> = listed.iter().map(|group| group.to_json(&extents)).collect();
+        let mut shown: Vec<Value> = listed.iter().map(|group| group.to_json(&extents)).collect();
+        if let (Some(_), [group], [json]) = (only_group, &listed[..], &mut shown[..]) {
+            json["lagAgeMs"] = extents.age_ms(&self.front, &group.positions).await.into();
+        }
         Ok(json!({ "groups": shown, "more": more }))
     }
 

@@ -33,11 +33,14 @@ async fn a_group_is_reported_and_measured_with_its_lag() {
 
     let status = KafkaGroupStatus::new(world.front.clone());
     let partition = json!({ "topic": "alarms", "partition": 0, "next": 1, "end": 3, "lag": 2 });
-    let group =
+    let mut group =
         json!({ "group": "app", "state": "Empty", "lag": 2, "members": [], "partitions": [partition] });
-    for (name, stream) in [(None, None), (Some("app"), Some("ALARMS"))] {
-        assert_eq!(status.report(name, stream).await.unwrap(), json!({ "groups": [&group], "more": false }));
-    }
+    assert_eq!(status.report(None, None).await.unwrap(), json!({ "groups": [&group], "more": false }));
+    world.hub.advance(5000);
+    let report = status.report(Some("app"), Some("ALARMS")).await.unwrap();
+    group["lagAgeMs"] = report["groups"][0]["lagAgeMs"].clone();
+    assert!(group["lagAgeMs"].as_u64() >= Some(5000), "{report}");
+    assert_eq!(report, json!({ "groups": [&group], "more": false }));
     for (name, stream) in [(Some("other"), None), (None, Some("other"))] {
         assert_eq!(status.report(name, stream).await.unwrap()["groups"], json!([]));
     }

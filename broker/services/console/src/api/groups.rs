@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_hub::http::rest::RestRequest;
 use fleetline_hub::stream::{CheckpointInfo, GroupDescription, ReadFrom};
+use fleetline_runtime::lag::Lag;
 use fleetline_types::PartitionId;
 use fleetline_types::streams::{group_of_start_marker, is_hub_group};
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ const CHECKPOINTS_MAX: usize = 512;
 /// `GET groups?group=`: the groups that have a checkpoint, or only the named group.
 ///
 /// `names` lists all groups, and `groups` describes as many as the limits allow. A partition that doesn't answer is left
-/// out, and the total lag of its groups is null.
+/// out, and the total lag of its groups is null. Only a named group has `lagAgeMs`, because that costs a read in each partition.
 pub(crate) async fn get(console: &Console, call: &RestRequest) -> Value {
     let partitions: Vec<PartitionId> = (0..console.devices.partitions()).map(PartitionId).collect();
     let names = within(partitions.clone(), COUNTS_WAIT, |id| async move { console.hub.group_list(id).await });
@@ -30,20 +31,23 @@ pub(crate) async fn get(console: &Console, call: &RestRequest) -> Value {
     let asked = names.len().min(GROUPS_MAX) * partitions.len();
     let more = names.len() > GROUPS_MAX || asked > CHECKPOINTS_MAX;
     let names: Vec<String> = names.into_iter().take(GROUPS_MAX).cloned().collect();
-    let (checkpoints, members) =
-        futures::join!(checkpoints(console, &names, &partitions), descriptions(console, &names));
+    let (checkpoints, members) = futures::join!(
+        checkpoints(console, &names, &partitions, only.is_some()),
+        descriptions(console, &names)
+    );
     let groups = names.iter().map(|name| {
         let of_group = checkpoints.iter().filter(|(found, ..)| found == name);
         let is_whole = of_group.clone().count() == partitions.len();
         // Partitions that the group has never claimed are left out.
         let claimed = of_group.filter(|(_, _, info, _)| info.epoch > 0 || info.next.is_some());
         let rows: Vec<Value> =
-            claimed.clone().map(|(_, partition, info, lag)| row(*partition, info, *lag)).collect();
-        let lag = is_whole.then(|| claimed.map(|(.., lag)| *lag).sum::<u64>());
+            claimed.clone().map(|(_, partition, info, lag)| row(*partition, info, lag.records())).collect();
+        let lag = is_whole.then(|| claimed.map(|(.., lag)| *lag).sum::<Lag>());
         json!({
             "group": name,
             "internal": is_hub_group(name),
-            "lag": lag,
+            "lag": lag.map(|lag| lag.records()),
+            "lagAgeMs": lag.and_then(|lag| lag.age_ms(console.devices.now_ms())),
             "partitions": rows,
             "state": members.get(name).map(description),
         })
@@ -52,9 +56,14 @@ pub(crate) async fn get(console: &Console, call: &RestRequest) -> Value {
 }
 
 /// A group's checkpoint in a partition, and its lag.
-type Checkpoint = (String, PartitionId, CheckpointInfo, u64);
+type Checkpoint = (String, PartitionId, CheckpointInfo, Lag);
 
-async fn checkpoints(console: &Console, names: &[String], partitions: &[PartitionId]) -> Vec<Checkpoint> {
+async fn checkpoints(
+    console: &Console,
+    names: &[String],
+    partitions: &[PartitionId],
+    with_age: bool,
+) -> Vec<Checkpoint> {
     let pairs = names.iter().flat_map(|name| partitions.iter().map(move |id| (name.clone(), *id)));
     let found = within(pairs.take(CHECKPOINTS_MAX).collect(), COUNTS_WAIT, |(name, id)| async move {
         let info = console.hub.checkpoint_read(id, &name).await.ok()?;
@@ -62,7 +71,12 @@ async fn checkpoints(console: &Console, names: &[String], partitions: &[Partitio
             Some(next) => next,
             None => console.hub.resolve(id, ReadFrom::Earliest).await.ok()?,
         };
-        let lag = console.hub.count_records(id, next..info.high_watermark).await.ok()?;
+        let unread = next..info.high_watermark;
+        let lag = if with_age {
+            Lag::within(&*console.hub, id, unread).await.ok()?
+        } else {
+            Lag { waiting: console.hub.count_records(id, unread).await.ok()?, ..Lag::default() }
+        };
         Some((name, id, info, lag))
     });
     let mut found: Vec<Checkpoint> = found.await.into_iter().flatten().collect();

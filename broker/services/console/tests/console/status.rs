@@ -80,6 +80,10 @@ async fn groups() {
         json!([{ "partition": 0, "next": null, "end": 100, "lag": 100, "epoch": 1 }])
     );
     assert_eq!(answer["more"], false);
+    let age_ms = async || world.get("groups?group=alarms").await["groups"][0]["lagAgeMs"].as_u64().unwrap();
+    let before = age_ms().await;
+    world.hub.advance(5000);
+    assert!(age_ms().await >= before + 5000);
     world.hub.lead(PartitionId(1), None);
     let groups = world.get("groups").await["groups"].clone();
     assert_eq!((&groups[0]["lag"], groups[0]["partitions"].as_array().unwrap().len()), (&json!(null), 1));

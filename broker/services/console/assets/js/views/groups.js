@@ -3,7 +3,7 @@
 import * as api from "../api.js";
 import { confirmDialog, formDialog } from "../dialog.js";
 import { append, empty, h, panel } from "../dom.js";
-import { count } from "../format.js";
+import { count, duration } from "../format.js";
 import * as hub from "../hub.js";
 import * as router from "../router.js";
 import * as store from "../store.js";
@@ -17,6 +17,7 @@ const KAFKA_REFRESH_MS = 10_000;
  * @property {string} group
  * @property {boolean} [internal] The group belongs to a function or another service of the hub.
  * @property {number | null} [lag] Null if a partition didn't answer.
+ * @property {number | null} [lagAgeMs] How long the oldest unread record has waited.
  * @property {{partition: number, next: number | null, end: number, lag: number}[]} [partitions]
  * @property {{members: {name: string, partitions: number[]}[]} | null} [state]
  */
@@ -136,7 +137,8 @@ function groupDetails(group, refresh) {
   const mayChange = store.session.may.changeGroups && !group.internal;
   const buttons = [button("Reset offsets", () => resetOffsets(group.group, refresh)), button("Delete", () => deleteGroup(group.group))];
   for (const one of buttons) one.disabled = isActive;
-  const summary = facts([["State", stateBadge(group)], ["Members", members(group).length], ["Lag (records)", count(group.lag)]]);
+  const age = typeof group.lagAgeMs === "number" ? duration(Math.floor(group.lagAgeMs / 1000), 2) : "–";
+  const summary = facts([["State", stateBadge(group)], ["Members", members(group).length], ["Lag (records)", count(group.lag)], ["Lag (age)", age]]);
   const owner = (/** @type {number} */ partition) => members(group).find((member) => member.partitions.includes(partition))?.name ?? "–";
   return [
     panel("Summary", mayChange && buttons, h("div", { class: "pad" }, summary),
