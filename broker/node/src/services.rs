@@ -54,6 +54,8 @@ use crate::storage::data_dir::{DataDir, FrontPorts};
 #[derive(Clone)]
 pub(crate) struct NodeServices {
     all: Services,
+    /// All services except the functions.
+    before_functions: Services,
     functions: Option<Arc<Functions>>,
     topics: Arc<Topics>,
     provisioning: Arc<Provisioning>,
@@ -169,11 +171,12 @@ impl NodeServices {
         let mut resources = all.resources();
         resources.extend(functions.clone().into_iter().flat_map(Service::resources));
         all.add(fleetline_http_frontend::HubFileApi::with_options(cluster.clone(), resources, hub_file));
+        let before_functions = all.clone();
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {
             all.add(functions.clone());
         }
-        NodeServices { all, functions, topics, provisioning }
+        NodeServices { all, before_functions, functions, topics, provisioning }
     }
 
     /// The HTTP routes of all services, in order of precedence.
@@ -211,9 +214,13 @@ impl NodeServices {
         self.functions.clone()
     }
 
-    /// Lets running functions finish, and tells SignalR clients to reconnect elsewhere.
+    /// Tells SignalR clients to reconnect elsewhere, and lets running functions finish. Functions stop last, because
+    /// they handle the clients' disconnect events.
     pub(crate) async fn drain(&self) {
-        self.all.drain().await;
+        self.before_functions.drain().await;
+        if let Some(functions) = &self.functions {
+            functions.drain().await;
+        }
     }
 
     /// Call this after all client connections have ended.

@@ -1,21 +1,24 @@
 //! One app on one node: its functions, and the workers that run them on demand.
 //!
 //! ```text
-//!   invoke ─┬─► main   at most `concurrency` at a time
-//!           └─► apart  one at a time: isolates invocations that were in a crash
+//!   invoke ─► the function's limits ─┬─► main worker
+//!                                    └─► isolated worker, one invocation at a time
 //! ```
 //!
-//! `app/worker_slot.rs` starts and stops the workers.
+//! `app/limits.rs` admits invocations, `app/generations.rs` starts and stops the workers, and `app/crashes.rs` decides which
+//! invocations are isolated.
 //!
 //! Invariants:
-//! 1. A worker has at most `concurrency` invocations, including those whose callers have gone.
+//! 1. An invocation counts against its function's limit until the worker has finished it, even if its caller has gone.
 //! 2. A worker never has two invocations with the same ID, even if the first caller has gone. So the result of an
 //!    earlier call can't be mistaken for the result of a later call.
 //! 3. A crash ends all invocations of the process. It is blamed on an invocation only if that invocation ran alone
-//!    ([`CallError::Crashed`]). The others are retried in isolation, where they can't harm other invocations.
+//!    ([`CallError::Crashed`]).
 
+mod crashes;
+mod generations;
+mod limits;
 mod worker_kind;
-mod worker_slot;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -35,9 +38,13 @@ use fleetline_workers::{AppFolder, HttpStream, LocalRun, LogSink, Worker, Worker
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value as Json;
 use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use self::worker_slot::WorkerSlot;
+pub(crate) use self::crashes::Crashes;
+use self::generations::Slot;
+use self::limits::Limits;
 use crate::app_rules::{AZURE, SETTING};
 use crate::config::host_json::{HostJson, LogLevels};
 use crate::config::spec::FunctionSpec;
@@ -67,7 +74,7 @@ pub(crate) enum Source {
 /// Options of one invocation.
 #[derive(Default)]
 pub(crate) struct InvokeOptions {
-    /// Run it in the isolated worker, because a worker has crashed during an earlier attempt.
+    /// Run it in the isolated worker, as [`Crashes`] decides.
     pub(crate) apart: bool,
     /// Its HTTP request, which counts as outstanding until the worker has finished.
     pub(crate) request: Option<Arc<Outstanding>>,
@@ -92,9 +99,10 @@ pub(crate) enum CallError {
     /// It took too long; it may have run.
     #[error("{0}")]
     TimedOut(String),
-    /// The worker crashed; the invocation may have run. It caused the crash if no other invocation ran meanwhile.
+    /// The worker crashed; the invocation may have run. It caused the crash if no other invocation ran meanwhile. An overdue
+    /// invocation has used up its time in a worker that some invocation had blocked.
     #[error("{reason}")]
-    Crashed { reason: String, was_alone: bool },
+    Crashed { reason: String, was_alone: bool, is_overdue: bool },
 }
 
 impl CallError {
@@ -114,6 +122,7 @@ impl CallError {
 /// An HTTP request of an app that is running or queued.
 pub(crate) struct Outstanding {
     app: Arc<App>,
+    count: Arc<AtomicUsize>,
     body: Mutex<Reservation>,
 }
 
@@ -133,7 +142,7 @@ impl Outstanding {
 
 impl Drop for Outstanding {
     fn drop(&mut self) {
-        self.app.outstanding.fetch_sub(1, Ordering::AcqRel);
+        self.count.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -160,24 +169,29 @@ pub(crate) struct App {
     keys_version: parking_lot::Mutex<u64>,
     source: Source,
     /// It runs from a local directory, and its main worker may pause in a debugger.
-    is_debugged: bool,
-    /// Becomes `true` when the previous revision has stopped on this node.
+    pub(crate) is_debugged: bool,
+    /// Becomes `true` when the previous revision can't have the debugger's port any more.
     pub(crate) has_taken_over: watch::Sender<bool>,
     pub(crate) settings: BTreeMap<String, String>,
-    main: Arc<WorkerSlot>,
-    apart: Arc<WorkerSlot>,
-    /// Limits the running activities, so that a fan-out leaves room for the app's other functions.
-    pub(crate) activities: Semaphore,
+    main: Arc<Slot>,
+    isolated: Arc<Slot>,
+    /// The one permit for the isolated worker.
+    isolation: Arc<Semaphore>,
+    limits: Limits,
+    /// The requests, triggers and invocations that need this revision. After a replacement, its workers wait for them.
+    pub(crate) calls: TaskTracker,
+    /// Ends the triggers that haven't finished in time.
+    pub(crate) cutoff: CancellationToken,
+    /// Ends the workers, and the triggers too.
+    stopped: CancellationToken,
+    /// The tasks that start and stop workers.
+    workers: TaskTracker,
     /// Idle appenders for invocations that don't come from the stream. The pool grows to the peak concurrency.
     pub(crate) appenders: Mutex<Vec<Appender>>,
-    /// The HTTP requests that are running or queued.
-    outstanding: AtomicUsize,
     /// The memory for the bodies of HTTP requests.
     bodies: Account,
     /// Lets one request at a time take room, so that two requests can't refuse each other.
     body_turn: Mutex<()>,
-    /// The node that last ran an HTTP function on behalf of this node.
-    pub(crate) helper: AtomicU64,
     /// The invocations in progress, with their function names.
     running: Arc<Mutex<HashMap<String, String>>>,
     cold_starts: AtomicU64,
@@ -251,10 +265,15 @@ impl App {
         }
         let readers = functions.iter().filter(|spec| spec.may_have_dead_letters()).map(|spec| &spec.name);
         let dead_letter_owners = readers.chain(stored.former_readers.keys()).cloned().collect();
-        let concurrency = core.options.concurrency.max(1);
-        let activities = host.activities.unwrap_or(concurrency / 2).clamp(1, concurrency);
+        let warn = |text| core.say(name, "", LogLevel::Warning, text);
+        let limits = Limits::new(&functions, &host, settings, core.options.concurrency, warn);
+        let stopped = CancellationToken::new();
         Arc::new(App {
-            activities: Semaphore::new(activities),
+            limits,
+            calls: TaskTracker::new(),
+            cutoff: stopped.child_token(),
+            stopped,
+            workers: TaskTracker::new(),
             functions,
             dead_letter_owners,
             private_groups: manifest.private_groups.clone(),
@@ -271,17 +290,16 @@ impl App {
             settings: settings.clone(),
             keys: RwLock::new(manifest.keys.clone()),
             keys_version: Default::default(),
-            main: WorkerSlot::new(&core, concurrency),
-            apart: WorkerSlot::new(&core, 1),
+            main: Slot::new(&core),
+            isolated: Slot::new(&core),
+            isolation: Arc::new(Semaphore::new(1)),
             appenders: Mutex::default(),
-            outstanding: AtomicUsize::new(0),
             body_turn: Mutex::default(),
             bodies: core
                 .devices
                 .memory_pool()
                 .account(Purpose::FunctionRequests)
                 .guaranteed_share(usize::MAX),
-            helper: AtomicU64::new(0),
             running: Arc::default(),
             cold_starts: AtomicU64::new(0),
             failed_starts: Mutex::default(),
@@ -373,12 +391,17 @@ impl App {
         (*count, *last) = (*count + 1, Instant::now());
     }
 
-    /// Counts an HTTP request, and returns the previous count.
-    pub(crate) fn count_request(self: &Arc<Self>) -> (usize, Outstanding) {
-        (
-            self.outstanding.fetch_add(1, Ordering::AcqRel),
-            Outstanding { app: self.clone(), body: Mutex::new(self.bodies.charge(0)) },
-        )
+    /// Counts an HTTP request for a function, or for another route if the name is empty. Returns the previous count.
+    pub(crate) fn count_request(self: &Arc<Self>, function: &str) -> (usize, Outstanding) {
+        let count = self.limits.requests(function).clone();
+        let before = count.fetch_add(1, Ordering::AcqRel);
+        (before, Outstanding { app: self.clone(), count, body: Mutex::new(self.bodies.charge(0)) })
+    }
+
+    /// Runs a trigger's work, and keeps this revision's workers for it. `None` if it was cut off.
+    pub(crate) async fn until_cutoff<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let _token = self.calls.token();
+        self.cutoff.run_until_cancelled(work).await
     }
 
     /// Whether the worker takes records without conversion to JSON (`broker/services/wasm`).
@@ -391,7 +414,7 @@ impl App {
         self.kind == "wasm"
     }
 
-    /// Runs a function once. Waits for a concurrency permit, and starts a worker if none is running.
+    /// Runs a function once. Waits until its limits allow that, and starts a worker if none is running.
     pub(crate) async fn invoke(
         self: &Arc<Self>,
         spec: &FunctionSpec,
@@ -419,13 +442,16 @@ impl App {
         terms: InvokeOptions,
     ) -> Result<InvocationResult, CallError> {
         let InvokeOptions { apart, request, stream, events } = terms;
-        let place = if apart { &self.apart } else { &self.main };
-        let turn = place.turn().await.ok_or_else(|| CallError::NotRun("the app ends".to_owned()))?;
+        let token = self.calls.token();
+        let unknown = || CallError::Refused(format!("the app has no function {}", spec.name));
+        let permits = self.limits.admit(&spec.name).await.ok_or_else(unknown)?;
+        let isolation = if apart { self.isolation.clone().acquire_owned().await.ok() } else { None };
+        let slot = if apart { &self.isolated } else { &self.main };
         let running = self.enter(&invocation.id, &spec.name)?;
-        let up = self.ensure(place).await.map_err(|error| CallError::NotRun(error.to_string()))?;
+        let up = self.generation(slot).await.map_err(|error| CallError::NotRun(error.to_string()))?;
         // The function loaded when the app was deployed, so this start of the worker is at fault.
         let missing = |reason: &str| {
-            self.renew(place, &up, &spec.name);
+            self.renew(slot, &up, &spec.name);
             CallError::NotRun(format!("the worker has started without function {}: {reason}", spec.name))
         };
         invocation.function = up.id_of(&spec.name).map_err(|reason| missing(&reason))?;
@@ -435,14 +461,13 @@ impl App {
         // away.
         let host = up.clone();
         let call = tokio::spawn(async move {
-            let _taken = (running, turn, request);
-            let guest = host.enter();
-            let outcome = match (stream, events) {
-                (Some(stream), _) => host.worker.invoke_stream(invocation, stream, limit).await,
-                (None, Some(events)) => host.worker.invoke_events(invocation, events, limit).await,
-                (None, None) => host.worker.invoke(invocation, limit).await,
+            let _taken = (running, permits, isolation, request, token);
+            let call = match (stream, events) {
+                (Some(stream), _) => host.worker.invoke_stream(invocation, stream, limit),
+                (None, Some(events)) => host.worker.invoke_events(invocation, events, limit),
+                (None, None) => host.worker.invoke(invocation, limit),
             };
-            (outcome, guest.was_alone())
+            host.run(call).await
         });
         let (outcome, was_alone) = match call.await {
             Ok(ended) => ended,
@@ -455,7 +480,11 @@ impl App {
             WorkerError::NotLoaded(reason) => missing(&reason),
             WorkerError::Refused(_) => CallError::Refused(error.to_string()),
             WorkerError::TimedOut { .. } => CallError::TimedOut(error.to_string()),
-            WorkerError::Exited { .. } => CallError::Crashed { reason: error.to_string(), was_alone },
+            WorkerError::Exited { .. } => CallError::Crashed {
+                reason: error.to_string(),
+                was_alone: was_alone && !self.stopped.is_cancelled(),
+                is_overdue: started.elapsed() >= limit,
+            },
         });
         if !matches!(outcome, Err(CallError::NotRun(_) | CallError::Refused(_))) {
             self.core.stats(&self.name, &spec.name).invoked(started.elapsed(), self.core.now_ms());
@@ -476,7 +505,7 @@ impl App {
 
     /// Whether this node has a worker of the app's kind. A running worker stays in use while its runtime is replaced.
     pub(crate) fn can_run(&self) -> bool {
-        self.installation().is_some() || self.main.is_running()
+        self.installation().is_some() || self.is_warm()
     }
 
     fn worker_kind(&self) -> Option<&Arc<dyn WorkerKind>> {
@@ -488,7 +517,23 @@ impl App {
         self.worker_kind()?.installation()
     }
 
+    /// Starts a worker, and records the outcome.
     async fn start(&self, has_debugger: bool) -> Result<Arc<dyn Worker>, WorkerError> {
+        if has_debugger {
+            drop(self.has_taken_over.subscribe().wait_for(|is_so| *is_so).await);
+        }
+        let started = Instant::now();
+        let outcome = self.launch(has_debugger).await;
+        self.note_start("", outcome.is_ok());
+        self.cold_starts.fetch_add(1, Ordering::Relaxed);
+        let labels = [("app", self.name.clone()), ("worker", self.kind.clone())];
+        metrics::counter!("fleetline_function_cold_starts_total", &labels).increment(1);
+        metrics::histogram!("fleetline_function_cold_start_seconds", &labels)
+            .record(started.elapsed().as_secs_f64());
+        outcome.inspect_err(|error| self.core.say(&self.name, "", LogLevel::Error, error.to_string()))
+    }
+
+    async fn launch(&self, has_debugger: bool) -> Result<Arc<dyn Worker>, WorkerError> {
         let failed = |reason: String| WorkerError::NotStarted { kind: "function", reason };
         let root = match &self.source {
             Source::Folder(path) => path.clone(),

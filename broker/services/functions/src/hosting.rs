@@ -8,8 +8,8 @@
 //!  HTTP mount, realtime events, calls of other nodes ─► App
 //! ```
 //!
-//! A new revision of an app answers HTTP requests at once. Its stream triggers and timers start when those of the old
-//! revision have stopped, so that they never run in two revisions on one node.
+//! A new revision of an app answers HTTP requests at once. Its other triggers take over when its worker has started and
+//! the function's own invocations have finished, so that a timer or a partition never runs in two revisions on one node.
 
 mod dead_letter_owners;
 mod hosted_apps;

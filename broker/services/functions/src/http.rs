@@ -54,6 +54,7 @@ use crate::config::route::segments;
 use crate::context::Core;
 use crate::hosting::HostedApps;
 use crate::ids::same_secret;
+use crate::storage::manifest;
 use admin::AdminRoute;
 use cors::Cors;
 use management::Management;
@@ -155,7 +156,9 @@ impl HttpMount for AppRouter {
     }
 
     fn owns(&self, host: &str, path: &str) -> bool {
-        let Some(app) = self.app_at(host) else { return false };
+        let Some(app) = self.app_at(host) else {
+            return !is_hub_path(path) && !is_realtime(path) && self.is_host_of_deployed(host);
+        };
         if begins(path, "/admin") && segments(path).is_some_and(|path| AdminRoute::of(&app, &path).is_some())
         {
             return true;
@@ -302,11 +305,26 @@ impl AppRouter {
         if !self.apps.any(|app| app.name.eq_ignore_ascii_case(label)) {
             return None;
         }
+        if self.is_hub_name(name) { None } else { self.apps.get(&label.to_ascii_lowercase()) }
+    }
+
+    fn is_hub_name(&self, name: &str) -> bool {
         let settings = self.core.devices.settings();
         let mut names = settings.host_names.iter().chain(&settings.access.host_names);
-        let is_hub =
-            settings.host_name.eq_ignore_ascii_case(name) || names.any(|own| own.eq_ignore_ascii_case(name));
-        if is_hub { None } else { self.apps.get(&label.to_ascii_lowercase()) }
+        settings.host_name.eq_ignore_ascii_case(name) || names.any(|own| own.eq_ignore_ascii_case(name))
+    }
+
+    /// Whether the cluster has this app. A node doesn't host it while the node starts or shuts down.
+    fn is_deployed(&self, app: &str) -> bool {
+        let setting = self.core.cluster.setting(&format!("{}{app}", manifest::PREFIX));
+        matches!(manifest::read(&setting), Ok(Some(manifest)) if manifest.active().is_some())
+    }
+
+    /// Whether this is the own host name of an app in the cluster.
+    fn is_host_of_deployed(&self, host: &str) -> bool {
+        let name = host_name(host);
+        !self.is_hub_name(name)
+            && self.is_deployed(&name.split('.').next().unwrap_or_default().to_ascii_lowercase())
     }
 
     fn has_sign_in(&self, app: &App) -> bool {
@@ -380,8 +398,8 @@ impl AppRouter {
             return durable::manage_instances(app, path, request).await;
         }
         if path.first().is_some_and(|first| first.eq_ignore_ascii_case("runtime")) {
-            event_grid::admit_webhook(app, &request, &path[1..])?;
-            let outstanding = trigger::enter_http(app)?;
+            let spec = event_grid::admit_webhook(app, &request, &path[1..])?;
+            let outstanding = trigger::enter_http(app, &spec.name)?;
             buffer_body(app, &mut request, options.http_body_max, Some(&outstanding)).await?;
             let spec = event_grid::admit_webhook(app, &request, &path[1..])?;
             return event_grid::webhook(app, &spec, request).await;
@@ -401,7 +419,7 @@ impl AppRouter {
             sign_in.identify(&mut request.headers);
         }
         let admitted = admitted?;
-        let outstanding = trigger::enter_http(app)?;
+        let outstanding = trigger::enter_http(app, admitted.function())?;
         if app.stored.streams_http
             && app.can_run()
             && let Some(body) = request.take_body()
@@ -427,10 +445,20 @@ impl AppRouter {
             if self.owner(host).is_some_and(|owner| owner.name != *name && self.has_sign_in(&owner)) {
                 return Ok(None);
             }
-            return Ok(self.apps.get(name).map(|app| place(app, rest.to_vec())));
+            return match self.apps.get(name) {
+                None if self.is_deployed(name) => Err(not_hosted()),
+                app => Ok(app.map(|app| place(app, rest.to_vec()))),
+            };
         }
-        Ok(self.app_at(host).map(|app| place(app, all)))
+        match self.app_at(host) {
+            None if self.is_host_of_deployed(host) => Err(not_hosted()),
+            app => Ok(app.map(|app| place(app, all))),
+        }
     }
+}
+
+fn not_hosted() -> RestError {
+    RestError::unavailable("this node is still loading the app, or is shutting down")
 }
 
 /// Reads a body up to its size limit. With `outstanding`, it also counts against the app's budget for request bodies.

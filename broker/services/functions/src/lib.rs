@@ -29,6 +29,7 @@ mod documents;
 mod durable;
 mod error;
 mod external;
+mod forwarding;
 mod hosting;
 mod http;
 mod ids;

@@ -32,9 +32,9 @@ pub struct FunctionsOptions {
     pub read_bytes: u64,
     /// How long a read waits for a record. Default 20 s.
     pub read_wait: Duration,
-    /// Invocations of one app at a time on this node. Default 64: what a worker's threads take.
+    /// Invocations of one function at a time on this node, unless its app sets a limit. Default 64, and half for an activity.
     pub concurrency: usize,
-    /// HTTP requests of one app that run or wait on this node; beyond it they get 429. Default 200.
+    /// HTTP requests of one function that run or wait on this node; beyond it they get 429. Default 200.
     pub http_outstanding: usize,
     /// Bytes of an HTTP request's body. Default 8 MiB.
     pub http_body_max: usize,
@@ -45,7 +45,7 @@ pub struct FunctionsOptions {
     pub http_body_timeout: Duration,
     /// How long a worker lives without an invocation. Default 5 minutes.
     pub idle_stop: Duration,
-    /// How long a stopping worker may finish its invocations. Default 5 s.
+    /// The margin after a drain's time limit, in which the last invocations may deliver their results. Default 5 s.
     pub stop_grace: Duration,
     /// How often a worker may crash during one batch before the batch is given up. Default 3.
     pub crashes_max: u32,
@@ -56,7 +56,8 @@ pub struct FunctionsOptions {
     pub timer_grace: Duration,
     /// How long a member of a consumer group may be silent. Default 10 s.
     pub session_timeout: Duration,
-    /// How long a revoked partition may be kept to finish its batch. Default 30 s.
+    /// How long triggers may finish when their app is deleted or the node shuts down. Default 30 s. In all other cases, they
+    /// have the function's timeout.
     pub revoke_grace: Duration,
     /// How often the lag is measured. Default 5 s.
     pub scale_interval: Duration,
@@ -134,6 +135,12 @@ fleetline_types::debug_without_secrets!(LocalOptions {
 
 /// The time limit of an invocation that may pause in a debugger.
 pub(crate) const DEBUGGED_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The app setting with the limit for each function's concurrent invocations. With `__FUNCTION` appended, it is for one function.
+pub(crate) const CONCURRENCY: &str = "FLEETLINE_MAX_CONCURRENCY";
+/// The invocations of all functions of an app at a time. A worker process has a thread for each of them.
+pub(crate) const WORKER_PLACES: usize = 256;
+/// The replaced revisions of an app that may drain on a node. Each has its own workers. A further revision waits.
+pub(crate) const DRAINING_MAX: usize = 8;
 /// Records of one invocation at the most, whatever `host.json` says: a batch is held in memory, and its
 /// metadata is an object per record.
 pub(crate) const EVENT_BATCH_MAX: usize = 5_000;

@@ -23,6 +23,9 @@ pub(crate) const DURABLE_CALL: Method<DurableCall, DurableReply> =
 /// Asks for a node's language runtimes (`platforms.rs`).
 pub(crate) const PLATFORMS: Method<(), Vec<Platform>> =
     Method::new(ServiceId::FUNCTIONS, 2, Codec::EMPTY, Codec::json());
+/// Runs a SignalR or Event Grid trigger for a node that has no suitable worker (`triggers/events.rs`). Sent from feature level 5 on.
+pub(crate) const FORWARD_EVENT: Method<ForwardedEvent, DurableReply> =
+    Method::new(ServiceId::FUNCTIONS, 3, Codec::protobuf(), Codec::protobuf());
 
 /// A language runtime on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,6 +143,23 @@ pub(crate) struct ForwardedResponse {
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) body: Bytes,
 }
+
+#[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
+pub(crate) struct ForwardedEvent {
+    #[prost(string, tag = "1")]
+    pub(crate) app: String,
+    #[prost(string, tag = "2")]
+    pub(crate) function: String,
+    /// The invocation ID.
+    #[prost(string, tag = "3")]
+    pub(crate) id: String,
+    /// The trigger's value, as JSON.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(crate) event: Bytes,
+}
+
+fleetline_types::debug_without_secrets!(ForwardedEvent { app, function, id });
 
 /// An invocation of an orchestrator or an activity.
 #[derive(Clone, PartialEq, Eq, Message)]

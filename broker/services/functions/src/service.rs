@@ -42,13 +42,15 @@ use crate::http::internal_calls::InternalCalls;
 use crate::http::management::Management;
 use crate::logs::KeptLine;
 use crate::options::{FunctionsOptions, LocalOptions};
-use crate::rpc::{CONTROL, DURABLE_CALL, DurableCall, DurableOutcome, FORWARD_HTTP, PLATFORMS};
+use crate::rpc::{
+    CONTROL, DURABLE_CALL, DurableCall, DurableOutcome, DurableReply, FORWARD_EVENT, FORWARD_HTTP, PLATFORMS,
+};
 use crate::signalr_api::{ClientEvent, ClientReply};
 use crate::status::StatusReader;
 use crate::storage::app_store::AppStore;
 use crate::triggers::durable::DurableInvoker;
-use crate::triggers::signalr;
 use crate::triggers::stream::watch_lag;
+use crate::triggers::{events, signalr};
 use crate::{peer_handler, platforms};
 
 /// The functions service of a node. It hosts the cluster's function apps, and deploys and manages them.
@@ -104,6 +106,11 @@ fn peer_router(this: Weak<Functions>) -> Router<Functions> {
         })
         .on(FORWARD_HTTP, async |functions, _, request| {
             functions.calls.on_forwarded(request).await.map_err(|error| error.to_string())
+        })
+        .on(FORWARD_EVENT, async |functions, _, event| {
+            let Some(app) = functions.apps.get(&event.app) else { return Ok(DurableReply::default()) };
+            let (app, _token) = functions.apps.for_request(&app);
+            Ok(events::on_forwarded(&app, event).await)
         })
         .on(PLATFORMS, async |functions, _, ()| platforms::of_node(functions.core.clone()).await)
         .on(DURABLE_CALL, async |functions, _, call| Ok(functions.durable.on_forwarded(call).await))

@@ -5,6 +5,7 @@
 pub(crate) mod blob;
 pub(crate) mod direct;
 pub(crate) mod durable;
+pub(crate) mod events;
 mod invocation;
 pub(crate) mod queue;
 pub(crate) mod signalr;

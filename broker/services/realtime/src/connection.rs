@@ -134,6 +134,8 @@ pub(crate) struct Core {
     client_timeout_ms: u64,
     /// When a close request stops waiting for earlier messages.
     end_at_ms: Option<u64>,
+    /// Lets a shutdown wait for the disconnect event.
+    _source: tokio::sync::watch::Receiver<()>,
 }
 
 impl Core {
@@ -145,6 +147,7 @@ impl Core {
         Core {
             session: Session::new(start.options, start.transport, start.reconnect, now).evicting(),
             relay: start.member.tunnel.is_some().then(Box::default),
+            _source: start.shared.events.sources.subscribe(),
             shared: start.shared,
             member: start.member,
             protocol: None,

@@ -14,7 +14,7 @@ use fleetline_realtime_protocol::upstream::{self, Caller, UpstreamEvent};
 use fleetline_realtime_protocol::{Invocation, Outcome, Protocol, Value};
 use fleetline_runtime::health::{Description, Finding, Outages};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::limits::RealtimeLimits;
 use crate::member::Member;
@@ -164,6 +164,8 @@ pub(crate) struct Events {
     turns: Mutex<HashMap<HubName, Arc<Semaphore>>>,
     per_hub: usize,
     wait: std::time::Duration,
+    /// Each connection holds a receiver until its last event is delivered.
+    pub(crate) sources: watch::Sender<()>,
 }
 
 /// The payload of one event.
@@ -195,6 +197,7 @@ impl Events {
             turns: Mutex::default(),
             per_hub: limits.events_per_hub.max(1),
             wait: limits.upstream_wait,
+            sources: watch::Sender::new(()),
         }
     }
 

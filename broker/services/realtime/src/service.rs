@@ -48,6 +48,8 @@ use crate::tokens::Tokens;
 use crate::upstream::Upstream;
 use crate::user_groups::Store;
 
+/// How long a shutdown waits for the disconnect events.
+const DISCONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 /// The interval of periodic maintenance.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Hubs that are listed in [`RealtimeStats`].
@@ -467,8 +469,10 @@ impl Service for Realtime {
         [self.parts.app_servers.health_issues(), self.events.health_issues()].concat()
     }
 
+    /// Returns when the user's code has handled the clients' disconnect events, or after a time limit.
     async fn drain(&self) {
         self.shut_down();
+        drop(tokio::time::timeout(DISCONNECT_TIMEOUT, self.events.sources.closed()).await);
     }
 }
 

@@ -27,7 +27,7 @@ use crate::port_rules::{self, PortRules};
 use crate::process::{Launch, Process};
 use crate::runtimes::{Command, Runtimes};
 use crate::sandbox::{Confinement, Kernel, Ports};
-use crate::session::{Runner, StopSignal};
+use crate::session::{Runner, Session};
 use crate::shared_temp::{close_data, shared_temp_directory_of};
 use crate::start::{Contact, Starter};
 use crate::trust;
@@ -303,7 +303,6 @@ impl Host {
         app: &AppFolder,
         local: Option<LocalRun>,
         lines: &Arc<Lines>,
-        stop: StopSignal,
     ) -> Result<(Runner, Vec<LoadedFunction>), String> {
         let (host, own) = (Arc::clone(self), with_valid_settings(app, lines));
         let prepared = tokio::task::spawn_blocking(move || host.prepare(language, own, local.as_ref())).await;
@@ -327,7 +326,19 @@ impl Host {
             Starter { options: &self.options, language, app, launcher: &launcher, root: &root, lines };
         let mut started = starter.run(process, contact).await?;
         let functions = std::mem::take(&mut started.functions);
-        Ok((Runner::new(started, &self.options, Arc::clone(lines), watched, stop), functions))
+        let session = Arc::new(Session::new(&started, &self.options));
+        let threads =
+            app.settings.get("PYTHON_THREADPOOL_THREAD_COUNT").filter(|_| language == Language::Python);
+        let runner = Runner {
+            session,
+            process: started.process,
+            channel: started.channel,
+            lines: Arc::clone(lines),
+            watched,
+            terminate: self.options.limits.terminate,
+            threads: threads.and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX).max(1),
+        };
+        Ok((runner, functions))
     }
 
     /// Returns how to start a process, how to reach it, and where it finds the app's files. This call blocks.

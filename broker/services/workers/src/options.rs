@@ -29,8 +29,8 @@ pub struct Options {
     /// The bytes to keep free on the disk of the homes. Below that, the worker that uses the most space is killed, if
     /// that helps. Default 512 MiB, which protects the log's reserve.
     pub disk_free: u64,
-    /// Invocations that one process has at a time. Default 200. Too low: slow functions leave the node
-    /// idle; too high: a process that ends takes more invocations with it. Further ones are `NotSent`.
+    /// Invocations that one process has at a time. Default 256, which is what the engine sends at most. The
+    /// stacks of as many threads fit into the process's data limit. Further ones are `NotSent`.
     pub in_flight: usize,
     /// Bytes of one message between node and worker. Default 64 MiB. A larger invocation is refused, a
     /// larger result is a failure of its invocation.
@@ -62,7 +62,7 @@ impl Options {
             disk: 2 << 30,
             disk_files: 100_000,
             disk_free: 512 << 20,
-            in_flight: 200,
+            in_flight: 256,
             message_bytes: 64 << 20,
             line_bytes: 16 << 10,
             lines_per_second: 2000,
@@ -101,8 +101,7 @@ pub struct Limits {
     pub init: Duration,
     /// The time limit for listing the functions, and again for loading them. Default 60 s.
     pub load: Duration,
-    /// For the other invocations of a process that is ended because one has run out of time, and for a
-    /// process that was told to end. Default 5 s.
+    /// How long a process may take to end when it is told to, or to answer a status request. Default 5 s.
     pub terminate: Duration,
     /// Between the starts of an app's processes after the first. Default 10 s.
     pub between: Duration,
@@ -127,9 +126,9 @@ pub struct Restarts {
     pub failures: u32,
     /// How long a failure counts. Default 30 min.
     pub window: Duration,
-    /// Wait before the first restart; it doubles with each failure in the window. Default 500 ms.
+    /// The wait before a process is replaced that has asked for it. A failed process is replaced at once. Default 500 ms.
     pub first_wait: Duration,
-    /// Longest wait. Default 1 min.
+    /// Has no effect. The engine delays the next start of an app that doesn't start.
     pub longest_wait: Duration,
 }
 

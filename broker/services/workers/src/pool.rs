@@ -1,16 +1,20 @@
 //! An app's pool of worker processes: load balancing and restarts.
 //!
 //! The app counts as started once its first process is up. The other processes follow ten seconds apart. A call goes
-//! to the process with the fewest running calls. A process that exits is replaced after a growing delay. After too
-//! many failures the app is abandoned, which [`Worker::exited`] reports.
+//! to the process with the fewest running calls. A process that exits or has a timeout is replaced at once. After
+//! too many failures the app is abandoned, which [`Worker::exited`] reports. The engine decides when to try again.
+//!
+//! A replaced process ends within the time limit of its calls. Its successor can't have a timeout sooner than that, so
+//! replaced processes don't pile up.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_worker::{Invocation, InvocationResult, LogLevel, Value};
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, watch};
+use futures::FutureExt;
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -38,9 +42,7 @@ struct Shared {
     app: AppFolder,
     local: Option<LocalRun>,
     lines: Arc<Lines>,
-    sessions: RwLock<Vec<Option<Arc<Session>>>>,
-    /// A process has come up.
-    published: Notify,
+    sessions: watch::Sender<Vec<Arc<Session>>>,
     history: Mutex<History>,
     stop: watch::Sender<Option<Instant>>,
     exited: watch::Sender<Option<String>>,
@@ -62,20 +64,18 @@ impl Pool {
             app,
             local,
             lines,
-            sessions: RwLock::new(vec![None; count]),
-            published: Notify::new(),
+            sessions: watch::Sender::default(),
             history,
             stop: watch::channel(None).0,
             exited: watch::channel(None).0,
         });
-        let (runner, functions) = shared.start_one().await.map_err(|reason| shared.not_started(reason))?;
+        let not_started = |reason| WorkerError::NotStarted { kind: language.name(), reason };
+        let (runner, functions) = shared.start_one().await.map_err(not_started)?;
         let streams_http = runner.session.http.is_some();
-        // Before the app counts as started: a call must not come ahead of the slot's task.
-        shared.publish(0, Some(Arc::clone(&runner.session)));
-        let mut slots = JoinSet::new();
-        slots.spawn(Arc::clone(&shared).run_slot(0, Some(runner)));
-        if count > 1 {
-            slots.spawn(Arc::clone(&shared).start_others(count));
+        let (mut slots, mut first) = (JoinSet::new(), Some(runner));
+        for slot in (0..).take(count) {
+            let wait = shared.host.options.limits.between.saturating_mul(slot);
+            slots.spawn(Arc::clone(&shared).run_slot(first.take(), wait));
         }
         Ok(Self { shared, functions, streams_http, slots: Mutex::new(slots) })
     }
@@ -97,122 +97,69 @@ fn process_count(app: &AppFolder) -> usize {
 }
 
 impl Shared {
-    fn not_started(&self, reason: String) -> WorkerError {
-        WorkerError::NotStarted { kind: self.language.name(), reason }
-    }
-
     async fn start_one(&self) -> Result<(Runner, Vec<LoadedFunction>), String> {
-        self.host
-            .start_process(self.language, &self.app, self.local.clone(), &self.lines, self.stop.subscribe())
-            .await
+        let started =
+            self.host.start_process(self.language, &self.app, self.local.clone(), &self.lines).await?;
+        self.sessions.send_modify(|sessions| {
+            sessions.retain(|session| session.is_open());
+            sessions.push(Arc::clone(&started.0.session));
+        });
+        Ok(started)
     }
 
-    async fn start_others(self: Arc<Self>, count: usize) {
-        let mut slots = JoinSet::new();
-        for slot in 1..count {
-            if self.wait(self.host.options.limits.between).await {
-                break;
-            }
-            slots.spawn(Arc::clone(&self).run_slot(slot, None));
-        }
-        while slots.join_next().await.is_some() {}
-    }
-
-    /// Keeps one process up until the app is stopped or given up.
-    async fn run_slot(self: Arc<Self>, slot: usize, mut first: Option<Runner>) {
+    /// Keeps one process open for calls, from `wait` on, until the app is stopped or given up.
+    async fn run_slot(self: Arc<Self>, mut first: Option<Runner>, mut wait: Duration) {
+        let (mut processes, mut stop) = (JoinSet::new(), self.stop.subscribe());
         loop {
             // The first process already exists, so it must be stopped even if the app was stopped meanwhile.
-            let end = match first.take() {
-                Some(runner) => self.run_one(slot, runner).await,
-                None if self.is_over() => return,
-                None => {
-                    let mut stop = self.stop.subscribe();
-                    let started = tokio::select! {
-                        started = self.start_one() => started,
-                        _ = stop.wait_for(Option::is_some) => return,
-                    };
-                    match started {
-                        Ok((runner, _)) => self.run_one(slot, runner).await,
-                        Err(reason) => End::Failed(reason),
-                    }
-                }
+            let started = match first.take() {
+                Some(runner) => Ok(runner),
+                None => tokio::select! {
+                    biased;
+                    _ = stop.wait_for(Option::is_some) => break,
+                    started = sleep(wait).then(|()| self.start_one()) => started.map(|(runner, _)| runner),
+                },
             };
-            let Some(wait) = self.handle_exit(&end) else { return };
-            if self.wait(wait).await {
-                return;
-            }
-        }
-    }
-
-    /// Waits, and says whether the app was stopped or given up meanwhile.
-    async fn wait(&self, time: Duration) -> bool {
-        let mut stop = self.stop.subscribe();
-        tokio::select! {
-            () = sleep(time) => false,
-            _ = stop.wait_for(Option::is_some) => true,
-        }
-    }
-
-    async fn run_one(&self, slot: usize, runner: Runner) -> End {
-        self.publish(slot, Some(Arc::clone(&runner.session)));
-        let end = runner.run().await;
-        self.publish(slot, None);
-        end
-    }
-
-    fn publish(&self, slot: usize, session: Option<Arc<Session>>) {
-        if let Some(place) = self.sessions.write().get_mut(slot) {
-            *place = session;
-        }
-        self.published.notify_waiters();
-    }
-
-    fn has_open_session(&self) -> bool {
-        self.sessions.read().iter().flatten().any(|session| session.is_open())
-    }
-
-    fn is_over(&self) -> bool {
-        self.stop.borrow().is_some()
-    }
-
-    /// Wait before the next process; `None` when there is none.
-    fn handle_exit(&self, end: &End) -> Option<Duration> {
-        match end {
-            End::Stopped => None,
-            // The process was well, one of its functions was slow.
-            End::TimedOut => Some(Duration::ZERO),
-            End::AskedRestart => Some(self.history.lock().asked()),
-            End::Failed(reason) => {
-                let wait = self.history.lock().failed(std::time::Instant::now());
-                match wait {
-                    Some(wait) => {
-                        let text = format!("restarting a worker in {wait:?}: {reason}");
-                        self.lines.say(LogLevel::Warning, text);
-                    }
-                    None => self.give_up(reason),
+            let (replace, due) = oneshot::channel();
+            let end = match started {
+                Ok(runner) => {
+                    processes.spawn(runner.run(stop.clone(), replace));
+                    due.await.unwrap_or_else(|error| End::Failed(error.to_string()))
                 }
-                wait
-            }
+                Err(reason) => End::Failed(reason),
+            };
+            while processes.try_join_next().is_some() {}
+            let Some(next) = self.wait_after(end) else { break };
+            wait = next;
         }
+        while processes.join_next().await.is_some() {}
     }
 
-    fn give_up(&self, reason: &str) {
-        let text = format!("the workers stop after too many failures, until the next invocation: {reason}");
-        self.lines.say(LogLevel::Error, text.clone());
-        self.stop.send_replace(Some(Instant::now()));
-        set_once(&self.exited, text);
+    /// The wait before the next process; `None` if there is none.
+    fn wait_after(&self, end: End) -> Option<Duration> {
+        let reason = match end {
+            End::Stopped => return None,
+            End::AskedRestart => return Some(self.host.options.restarts.first_wait),
+            End::TimedOut => "an invocation ran out of time".to_owned(),
+            End::Failed(reason) if self.history.lock().failed(std::time::Instant::now()) => {
+                let text =
+                    format!("the workers stop after too many failures, until the next invocation: {reason}");
+                self.lines.say(LogLevel::Error, text.clone());
+                set_once(&self.exited, text);
+                return None;
+            }
+            End::Failed(reason) => reason,
+        };
+        self.lines.say(LogLevel::Warning, format!("restarting a worker: {reason}"));
+        Some(Duration::ZERO)
     }
 
+    /// The open process with the fewest calls, of those that have loaded the function if there are any.
     fn session_for(&self, invocation: &Invocation) -> Result<Arc<Session>, WorkerError> {
-        let not_sent = || WorkerError::NotSent { reason: "no worker process is up".to_owned() };
-        self.least_loaded(&invocation.function).ok_or_else(not_sent)
-    }
-
-    /// The process with the fewest calls, of those that take calls and have loaded the function if there are any.
-    fn least_loaded(&self, function: &str) -> Option<Arc<Session>> {
-        let sessions = self.sessions.read();
-        let order = |session: &&Arc<Session>| (!session.is_open(), !session.has(function), session.load());
-        sessions.iter().flatten().min_by_key(order).map(Arc::clone)
+        let sessions = self.sessions.borrow();
+        let open = sessions.iter().filter(|session| session.is_open());
+        let session = open.min_by_key(|session| (!session.has(&invocation.function), session.load()));
+        session.cloned().ok_or_else(|| WorkerError::NotSent { reason: "no worker process is up".to_owned() })
     }
 }
 
@@ -238,16 +185,11 @@ impl Worker for Pool {
     }
 
     async fn ready(&self) {
-        loop {
-            let published = self.shared.published.notified();
-            if self.shared.has_open_session() {
-                return;
-            }
-            let mut exited = self.exited();
-            tokio::select! {
-                () = published => {}
-                _ = exited.wait_for(Option::is_some) => return,
-            }
+        let (mut sessions, mut exited) = (self.shared.sessions.subscribe(), self.exited());
+        tokio::select! {
+            biased;
+            _ = sessions.wait_for(|sessions| sessions.iter().any(|session| session.is_open())) => {}
+            _ = exited.wait_for(Option::is_some) => {}
         }
     }
 

@@ -1,12 +1,13 @@
 //! The session with a running worker process: its pending invocations, their results, and its shutdown.
 //!
-//! [`Session`] is the shared side (the pool's callers begin calls on it), [`run`] the one task that owns
+//! [`Session`] is the shared side (the pool's callers begin calls on it), [`Runner`] the one task that owns
 //! the process and its stream. A call is in the table from before it is sent until its answer, its time
 //! limit, or the end of the process: whichever comes first takes it out and answers it, so each is
 //! answered once, whether its caller still waits or not.
 //!
-//! A timed-out call cannot be stopped within the language runtime, so its process is terminated. The process's other
-//! calls get a short time to finish first.
+//! A timed-out call cannot be stopped within the language runtime. So its process takes no more calls, and is killed
+//! when its other calls have ended. The call may only have waited for another call that blocks the event loop or the last
+//! thread. Then nobody is blamed: the process is killed, and all its calls end as after a crash.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -102,7 +103,7 @@ pub(crate) enum End {
 pub(crate) type StopSignal = watch::Receiver<Option<Instant>>;
 
 impl Session {
-    fn new(started: &Started, options: &Options) -> Self {
+    pub(crate) fn new(started: &Started, options: &Options) -> Self {
         Self {
             outbox: started.channel.outbox(),
             language: started.language,
@@ -217,25 +218,21 @@ impl Session {
             // The caller may have given up, so a failed send is ignored.
             let _ = call.reply.send(result);
         }
+        if !self.is_open() {
+            self.wake.notify_one();
+        }
     }
 
-    /// Fails all calls that have timed out, and returns whether there were any.
-    fn end_overdue(&self, now: Instant) -> bool {
-        let mut overdue = Vec::new();
-        {
-            let mut calls = self.calls.lock();
-            while let Some((deadline, id)) = calls.deadlines.first().cloned() {
-                if deadline > now {
-                    break;
-                }
-                overdue.extend(calls.remove(&id));
-            }
+    /// Fails all calls that have timed out.
+    fn end_overdue(&self) {
+        let (now, mut calls) = (Instant::now(), self.calls.lock());
+        while let Some((_, id)) = calls.deadlines.first().filter(|(deadline, _)| *deadline <= now).cloned() {
+            drop(
+                calls
+                    .remove(&id)
+                    .map(|call| call.reply.send(Err(WorkerError::TimedOut { limit: call.limit }))),
+            );
         }
-        let found = !overdue.is_empty();
-        for call in overdue {
-            let _ = call.reply.send(Err(WorkerError::TimedOut { limit: call.limit }));
-        }
-        found
     }
 
     fn close(&self) {
@@ -244,13 +241,8 @@ impl Session {
 
     /// Answers what is left.
     fn abandon(&self, reason: &str) {
-        let calls = {
-            let mut calls = self.calls.lock();
-            calls.is_closed = true;
-            calls.deadlines.clear();
-            std::mem::take(&mut calls.by_id)
-        };
-        for call in calls.into_values() {
+        let calls = std::mem::replace(&mut *self.calls.lock(), Calls { is_closed: true, ..Calls::default() });
+        for call in calls.by_id.into_values() {
             let _ = call.reply.send(Err(WorkerError::Exited { reason: reason.to_owned() }));
         }
     }
@@ -269,206 +261,124 @@ fn not_sent(reason: &str) -> WorkerError {
 /// The task's side of a process.
 pub(crate) struct Runner {
     pub(crate) session: Arc<Session>,
-    process: Process,
-    channel: Channel,
-    lines: Arc<Lines>,
-    watched: Watched,
-    stop: StopSignal,
-    terminate: Duration,
-    /// The process has ended.
-    exited: Option<ExitStatus>,
-    /// The worker's stream has ended.
-    is_silent: bool,
-    /// The pool has requested a stop.
-    is_stop_requested: bool,
-}
-
-/// The current phase of the process's shutdown.
-struct Ending {
-    end: End,
-    until: Instant,
-    phase: Phase,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// Calls may finish.
-    Calls,
-    /// The process was asked to stop.
-    Terminating,
-    /// The process or its stream has ended, and the remaining messages are being read.
-    Rest,
+    pub(crate) process: Process,
+    pub(crate) channel: Channel,
+    pub(crate) lines: Arc<Lines>,
+    pub(crate) watched: Watched,
+    pub(crate) terminate: Duration,
+    /// How many calls the process can run at a time. Further calls wait inside it.
+    pub(crate) threads: usize,
 }
 
 impl Runner {
-    pub(crate) fn new(
-        started: Started,
-        options: &Options,
-        lines: Arc<Lines>,
-        watched: Watched,
-        stop: StopSignal,
-    ) -> Self {
-        let session = Arc::new(Session::new(&started, options));
-        let Started { process, channel, .. } = started;
-        let terminate = options.limits.terminate;
-        Self {
-            session,
-            process,
-            channel,
-            lines,
-            watched,
-            stop,
-            terminate,
-            exited: None,
-            is_silent: false,
-            is_stop_requested: false,
+    /// Runs until the process has ended and all its calls are answered. `replace` says when a successor is due.
+    pub(crate) async fn run(mut self, stop: StopSignal, replace: oneshot::Sender<End>) {
+        let mut replace = Some(replace);
+        let end = self.serve(stop, &mut replace).await;
+        self.session.close();
+        if end == End::Stopped && self.session.capabilities.terminates {
+            let seconds = i64::try_from(self.terminate.as_secs()).unwrap_or(i64::MAX);
+            let grace_period = Some(prost_types::Duration { seconds, nanos: 0 });
+            self.session.send(Content::WorkerTerminate(rpc::WorkerTerminate { grace_period }).into());
+            self.read_rest(self.terminate).await;
         }
-    }
-
-    /// Runs until the process has ended, for whatever reason; all its calls are answered then.
-    pub(crate) async fn run(mut self) -> End {
-        let mut ending: Option<Ending> = None;
-        loop {
-            if let Some(ending) = &mut ending
-                && self.is_over(ending)
-            {
-                break;
-            }
-            let deadline = ending.as_ref().map(|ending| ending.until);
-            let step = self.next(deadline).await;
-            self.handle(step, &mut ending);
-        }
-        let end = ending.map_or(End::Stopped, |ending| ending.end);
-        let reason = self.reason(&end);
-        self.session.abandon(&reason);
+        self.session.abandon(match &end {
+            End::Failed(reason) => reason,
+            End::AskedRestart => "the worker asked to be started again",
+            End::TimedOut => "an invocation blocked the worker process until a time limit was reached",
+            End::Stopped => "the app was stopped",
+        });
         drop(self.channel);
         self.process.finish().await;
-        match end {
-            End::Failed(_) => End::Failed(reason),
-            other => other,
-        }
+        drop(replace.map(|replace| replace.send(end)));
     }
 
-    /// Why calls that are left have no result.
-    fn reason(&self, end: &End) -> String {
-        match end {
-            End::Failed(reason) => self.process.tail.explain(reason),
-            End::AskedRestart => "the worker asked to be started again".to_owned(),
-            End::TimedOut => "another invocation of the same process ran out of time".to_owned(),
-            End::Stopped => "the app was stopped".to_owned(),
-        }
-    }
-
-    /// Whether the shutdown is complete. Advances to the next phase if there is one.
-    fn is_over(&mut self, ending: &mut Ending) -> bool {
-        let now = Instant::now();
-        match ending.phase {
-            Phase::Calls if now >= ending.until || self.session.load() == 0 => {
-                if ending.end != End::Stopped || !self.session.capabilities.terminates {
-                    return true;
+    async fn serve(&mut self, mut stop: StopSignal, replace: &mut Option<oneshot::Sender<End>>) -> End {
+        let never = after(Instant::now(), Duration::MAX);
+        let (mut stop_by, mut status_by) = (None, None);
+        while self.session.is_open() || self.session.load() > 0 {
+            let due = status_by.or(self.session.calls.lock().nearest()).unwrap_or(never);
+            tokio::select! {
+                received = self.channel.receive(false) => match received {
+                    Some(received) => if self.take(received) && status_by.take().is_some() {
+                        self.session.end_overdue();
+                    },
+                    None => return self.exited().await,
+                },
+                _ = self.process.ended() => return self.exited().await,
+                what = self.watched.exceeded.wait() => return self.failed(&format!("the worker process {what}")),
+                // An error means that the pool is gone, which counts as a request to stop immediately.
+                until = async { stop.wait_for(Option::is_some).await.ok().and_then(|until| *until) }, if stop_by.is_none() => {
+                    self.session.close();
+                    stop_by = Some(until.unwrap_or_else(Instant::now));
                 }
-                self.tell_to_end();
-                *ending =
-                    Ending { end: End::Stopped, until: now + self.terminate, phase: Phase::Terminating };
-                false
-            }
-            Phase::Calls => false,
-            Phase::Terminating => self.exited.is_some() || now >= ending.until,
-            Phase::Rest => (self.is_silent && self.exited.is_some()) || now >= ending.until,
-        }
-    }
-
-    fn tell_to_end(&self) {
-        let seconds = i64::try_from(self.terminate.as_secs()).unwrap_or(i64::MAX);
-        let grace_period = Some(prost_types::Duration { seconds, nanos: 0 });
-        let message = Content::WorkerTerminate(rpc::WorkerTerminate { grace_period });
-        // A full queue means that the worker is not reading. It is killed when its grace period ends.
-        self.session.send(StreamingMessage::from(message));
-    }
-
-    async fn next(&mut self, until: Option<Instant>) -> Step {
-        let far = Instant::now() + Duration::from_secs(3600);
-        let overdue = self.session.calls.lock().nearest().unwrap_or(far);
-        tokio::select! {
-            received = self.channel.receive(self.exited.is_some()), if !self.is_silent => {
-                received.map_or(Step::Silent, Step::Received)
-            }
-            status = self.process.ended(), if self.exited.is_none() => Step::Exited(status),
-            what = self.watched.exceeded.wait() => Step::Exceeded(what),
-            // An error means that the pool is gone, which counts as a request to stop immediately.
-            requested = self.stop.wait_for(Option::is_some), if !self.is_stop_requested => {
-                Step::Stop(requested.ok().and_then(|until| *until))
-            }
-            () = sleep_until(overdue) => Step::Tick,
-            () = sleep_until(until.unwrap_or(far)) => Step::Tick,
-            () = self.session.wake.notified() => Step::Tick,
-        }
-    }
-
-    fn handle(&mut self, step: Step, ending: &mut Option<Ending>) {
-        let now = Instant::now();
-        let overdue = self.session.end_overdue(now);
-        if overdue && ending.is_none() {
-            self.begin_end(ending, End::TimedOut, Phase::Calls, now + self.terminate);
-        }
-        match step {
-            Step::Received(Received::Message(message)) => self.take(*message),
-            Step::Received(Received::Result(id, result)) => self.session.answer(&id, result),
-            Step::Tick => {}
-            Step::Silent => {
-                self.is_silent = true;
-                let reason = "the worker closed its stream".to_owned();
-                self.begin_end(ending, End::Failed(reason), Phase::Rest, now + DRAIN_TIMEOUT);
-            }
-            Step::Exited(status) => {
-                self.exited = Some(status);
-                let end = match status.code() {
-                    Some(RESTART_CODE) => End::AskedRestart,
-                    _ => End::Failed(format!("the worker process {}", describe(status))),
-                };
-                self.process_ended(ending, end, now);
-            }
-            Step::Exceeded(what) => {
-                self.begin_end(ending, End::Failed(format!("the worker process {what}")), Phase::Rest, now);
-            }
-            Step::Stop(until) => {
-                self.is_stop_requested = true;
-                self.begin_end(ending, End::Stopped, Phase::Calls, until.unwrap_or(now));
+                () = sleep_until(stop_by.unwrap_or(never)) => return End::Stopped,
+                () = sleep_until(due) => {
+                    // The call may have been answered outside of this task.
+                    if status_by.is_none() && self.session.calls.lock().nearest() != Some(due) {
+                        continue;
+                    }
+                    if status_by.is_some() || self.session.load() > self.threads {
+                        return End::TimedOut;
+                    }
+                    self.session.close();
+                    let has_others = self.session.load() > 1;
+                    drop(replace.take_if(|_| has_others).map(|replace| replace.send(End::TimedOut)));
+                    if has_others && self.session.capabilities.status {
+                        self.session.send(Content::WorkerStatusRequest(rpc::WorkerStatusRequest {}).into());
+                        status_by = Some(Instant::now() + self.terminate);
+                    } else {
+                        self.session.end_overdue();
+                    }
+                }
+                () = self.session.wake.notified() => {}
             }
         }
+        if stop_by.is_some() { End::Stopped } else { End::TimedOut }
     }
 
-    fn begin_end(&self, ending: &mut Option<Ending>, end: End, phase: Phase, until: Instant) {
+    fn failed(&self, reason: &str) -> End {
+        End::Failed(self.process.tail.explain(reason))
+    }
+
+    /// The process or its stream has ended. The exit status says more, and comes a moment after the end of the stream.
+    async fn exited(&mut self) -> End {
         self.session.close();
-        match ending {
-            None => *ending = Some(Ending { end, until, phase }),
-            // Told to stop while it ends for another reason: it isn't started again, and not later.
-            Some(old) if end == End::Stopped => {
-                old.end = End::Stopped;
-                old.until = old.until.min(until);
-            }
-            Some(old) if phase == Phase::Rest && old.phase == Phase::Calls => {
-                old.phase = Phase::Rest;
-                old.until = old.until.min(until);
-            }
-            Some(_) => {}
+        match self.read_rest(DRAIN_TIMEOUT).await {
+            Some(status) if status.code() == Some(RESTART_CODE) => End::AskedRestart,
+            Some(status) => self.failed(&format!("the worker process {}", describe(status))),
+            None => self.failed("the worker closed its stream"),
         }
     }
 
-    /// The exit status is more informative than the end of the stream, which comes a moment earlier.
-    fn process_ended(&self, ending: &mut Option<Ending>, end: End, now: Instant) {
-        if let Some(old) = ending
-            && matches!(old.end, End::Failed(_))
-            && old.phase == Phase::Rest
-        {
-            old.end = end;
-            return;
+    /// Reads messages until both the stream and the process have ended, for at most `limit`.
+    async fn read_rest(&mut self, limit: Duration) -> Option<ExitStatus> {
+        let (mut status, mut is_silent, mut until) = (None, false, Instant::now() + limit);
+        while !is_silent || status.is_none() {
+            tokio::select! {
+                received = self.channel.receive(status.is_some()), if !is_silent => {
+                    is_silent = received.map(|received| self.take(received)).is_none();
+                }
+                ended = self.process.ended(), if status.is_none() => {
+                    (status, until) = (Some(ended), until.min(Instant::now() + DRAIN_TIMEOUT));
+                }
+                () = sleep_until(until) => break,
+            }
         }
-        self.begin_end(ending, end, Phase::Rest, now + DRAIN_TIMEOUT);
+        status
     }
 
-    fn take(&self, message: StreamingMessage) {
-        match message.content {
+    /// Handles a message, and returns whether it answers a status request.
+    fn take(&self, received: Received) -> bool {
+        let content = match received {
+            Received::Message(message) => message.content,
+            Received::Result(id, result) => {
+                self.session.answer(&id, result);
+                None
+            }
+        };
+        match content {
+            Some(Content::WorkerStatusResponse(_)) => return true,
             Some(Content::RpcLog(log)) => {
                 if let Some(line) = log_line(log, self.lines.line_bytes()) {
                     self.lines.take(line);
@@ -487,16 +397,6 @@ impl Runner {
             }
             _ => {}
         }
+        false
     }
-}
-
-enum Step {
-    Received(Received),
-    Silent,
-    Exited(ExitStatus),
-    /// The process has exceeded the named limit.
-    Exceeded(String),
-    /// Until when calls may run; `None`: not at all.
-    Stop(Option<Instant>),
-    Tick,
 }

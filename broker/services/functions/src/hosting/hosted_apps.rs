@@ -1,6 +1,7 @@
 //! The apps that run on this node, by name. Requests and events find their app here, and only the reconciler adds apps.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
@@ -14,8 +15,10 @@ use crate::triggers::stream::ScalingOrders;
 #[derive(Default)]
 pub(crate) struct HostedApps {
     by_name: RwLock<BTreeMap<String, Hosted>>,
-    /// App names with their revisions, in the order of their starts. A revision is dropped when its triggers have stopped.
+    /// App names with their revisions, in the order of their starts. A revision is dropped when its work has ended.
     revisions: Mutex<Vec<(String, Weak<str>)>>,
+    /// The node is shutting down.
+    is_stopped: AtomicBool,
     /// How many nodes should process each stream function, as other nodes have decided.
     pub(crate) orders: Arc<ScalingOrders>,
 }
@@ -30,15 +33,20 @@ impl HostedApps {
         self.by_name.read().values().any(|hosted| predicate(&hosted.app))
     }
 
+    /// The first result that `find` gives for an app. No app is replaced meanwhile.
+    pub(crate) fn find_map<T>(&self, find: impl Fn(&Arc<App>) -> Option<T>) -> Option<T> {
+        self.by_name.read().values().find_map(|hosted| find(&hosted.app))
+    }
+
     /// The app of this name, as it runs here.
     pub(crate) fn get(&self, name: &str) -> Option<Arc<App>> {
         self.by_name.read().get(name).map(|hosted| hosted.app.clone())
     }
 
-    /// The newest revision of an app, for an HTTP request. If that revision is replaced, its workers wait for the token.
+    /// The newest revision of an app, for a request. If that revision is replaced, its workers wait for the token.
     pub(crate) fn for_request(&self, app: &Arc<App>) -> (Arc<App>, Option<TaskTrackerToken>) {
         match self.by_name.read().get(&app.name) {
-            Some(hosted) => (hosted.app.clone(), Some(hosted.requests.token())),
+            Some(hosted) => (hosted.app.clone(), Some(hosted.app.calls.token())),
             None => (app.clone(), None),
         }
     }
@@ -49,6 +57,15 @@ impl HostedApps {
         revisions.iter().filter(|(app, _)| app == name).find_map(|(_, revision)| revision.upgrade())
     }
 
+    /// The number of an app's revisions that haven't ended, including the newest.
+    pub(super) fn revision_count(&self, name: &str) -> usize {
+        self.revisions
+            .lock()
+            .iter()
+            .filter(|(app, revision)| app == name && revision.strong_count() > 0)
+            .count()
+    }
+
     /// Starts an app, in place of its previous revision.
     pub(super) fn start(&self, app: Arc<App>) {
         let revision: Arc<str> = app.revision.as_str().into();
@@ -57,8 +74,11 @@ impl HostedApps {
         revisions.push((app.name.clone(), Arc::downgrade(&revision)));
         drop(revisions);
         let mut all = self.by_name.write();
-        let previous = all.remove(&app.name);
-        all.insert(app.name.clone(), Hosted::new(app, revision, self.orders.clone(), previous));
+        if let Some(hosted) = all.get_mut(&app.name) {
+            hosted.replace((app, revision));
+        } else if !self.is_stopped.load(Ordering::Relaxed) {
+            all.insert(app.name.clone(), Hosted::new((app, revision), self.orders.clone()));
+        }
     }
 
     /// Stops the apps that aren't wanted, in the background.
@@ -73,6 +93,7 @@ impl HostedApps {
 
     /// Stops all apps gracefully.
     pub(crate) async fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
         let all = std::mem::take(&mut *self.by_name.write());
         futures::future::join_all(all.into_values().map(Hosted::retire)).await;
     }

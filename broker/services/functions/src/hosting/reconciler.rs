@@ -13,6 +13,7 @@ use crate::config::external_binding::service_of;
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::context::Core;
 use crate::error::FunctionsError;
+use crate::options::DRAINING_MAX;
 use crate::storage::app_store::{AppStore, LocalApp};
 use crate::storage::function_metadata::{LATER_TRIGGER, StoredApp};
 use crate::storage::manifest::{self, Manifest};
@@ -71,15 +72,14 @@ impl Reconciler {
     pub(crate) async fn run(&self) {
         let mut changes = self.core.cluster.changes();
         let _all = Ending(&self.apps);
-        let mut seen = None;
+        let (mut seen, mut waiting) = (None, BTreeSet::new());
         loop {
             changes.mark_unchanged();
             let now = self.versions();
             if seen.as_ref() != Some(&now) {
-                seen = self.reconcile().await.then_some(now);
+                seen = self.reconcile(&mut waiting).await.then_some(now);
             }
-            let apps: Vec<Arc<App>> = self.apps.all();
-            futures::future::join_all(apps.iter().map(|app| app.rest())).await;
+            self.apps.all().iter().for_each(|app| app.rest());
             tokio::select! {
                 () = periodic::tick(MAINTENANCE_INTERVAL) => {}
                 _ = changes.changed() => {}
@@ -96,8 +96,10 @@ impl Reconciler {
         (versions.collect(), local.unwrap_or_default())
     }
 
-    /// Starts and stops apps to match the settings. Returns whether all apps could be loaded.
-    async fn reconcile(&self) -> bool {
+    /// Starts and stops apps to match the settings. Returns whether all apps could be loaded. `waiting` has the apps
+    /// whose next revision waits for older revisions to end.
+    async fn reconcile(&self, waiting: &mut BTreeSet<String>) -> bool {
+        let has_waited = std::mem::take(waiting);
         let mut is_complete = true;
         let mut wanted = manifest::all(self.core.cluster.as_ref());
         wanted.retain(|_, manifest| manifest.active().is_some());
@@ -118,6 +120,17 @@ impl Reconciler {
                 } else {
                     app.refresh_keys();
                 }
+                continue;
+            }
+            if self.apps.revision_count(name) > DRAINING_MAX {
+                if !has_waited.contains(name) {
+                    let text = format!(
+                        "the change waits, because {DRAINING_MAX} earlier workers are still finishing invocations"
+                    );
+                    self.core.say(name, "", LogLevel::Warning, text);
+                }
+                waiting.insert(name.clone());
+                is_complete = false;
                 continue;
             }
             match self.load(name, manifest, revision, local.as_deref()).await {

@@ -1,108 +1,181 @@
-//! The task that runs the triggers of one revision of an app, and stops them again.
+//! The task that runs an app's triggers through all its revisions, and drains the revisions that were replaced.
+//!
+//! Each function has its own task, which moves to the newest revision when the function's invocations have finished. A stream
+//! function stays in its consumer group, and moves one partition at a time (`triggers/stream/member.rs`).
+//!
+//! A replaced revision has `functionTimeout` to finish. A deletion or a shutdown shortens that to `revoke_grace`.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_runtime::outbound;
-use tokio::sync::watch;
+use futures::future::join_all;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::app::App;
 use crate::config::spec::Trigger;
 use crate::triggers::stream::{ScalingOrders, Stop, StreamFunction, count_idle_letters, scale};
 use crate::triggers::{blob, queue, timer};
 
+/// How long the triggers stay with the old revision while the new worker starts.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long group members may take to leave, after their invocations have ended.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Stands for the work that belongs to no single function.
+const WHOLE_APP: &str = "";
+
+/// A revision with its ID. The ID is dropped when the revision's work has ended.
+type Revision = (Arc<App>, Arc<str>);
+
 /// An app that is hosted here.
 pub(super) struct Hosted {
-    task: AbortOnDropHandle<()>,
+    /// The newest revision.
     pub(super) app: Arc<App>,
-    /// The HTTP requests that have found this revision.
-    pub(super) requests: TaskTracker,
-    stop: watch::Sender<bool>,
+    /// The reconciler limits the number of revisions.
+    successors: mpsc::UnboundedSender<Revision>,
+    ending: CancellationToken,
+    task: AbortOnDropHandle<()>,
 }
 
 impl Hosted {
-    /// Keeps `revision` until the app's triggers have stopped.
-    pub(super) fn new(
-        app: Arc<App>,
-        revision: Arc<str>,
-        orders: Arc<ScalingOrders>,
-        previous: Option<Hosted>,
-    ) -> Hosted {
-        let (sender, stop) = Stop::new();
-        let requests = TaskTracker::new();
-        let (hosted, awaited) = (app.clone(), requests.clone());
-        let task = tokio::spawn(async move {
-            supervise(&hosted, orders, stop, previous).await;
-            drop(revision);
-            stop_workers(&hosted, &awaited).await;
-        });
-        Hosted { task: AbortOnDropHandle::new(task), app, requests, stop: sender }
+    pub(super) fn new(first: Revision, orders: Arc<ScalingOrders>) -> Hosted {
+        let (app, ending) = (first.0.clone(), CancellationToken::new());
+        let (successors, received) = mpsc::unbounded_channel();
+        let task = AbortOnDropHandle::new(tokio::spawn(supervise(first, received, orders, ending.clone())));
+        Hosted { app, successors, ending, task }
+    }
+
+    pub(super) fn replace(&mut self, next: Revision) {
+        self.app = next.0.clone();
+        drop(self.successors.send(next));
     }
 
     /// Stops the app gracefully.
     pub(super) async fn retire(self) {
-        self.stop.send_replace(true);
+        self.ending.cancel();
+        drop(self.successors);
         drop(self.task.await);
     }
 }
 
-/// Runs an app's stream triggers, storage triggers and timers.
-async fn supervise(app: &Arc<App>, orders: Arc<ScalingOrders>, mut stop: Stop, previous: Option<Hosted>) {
-    if let Some(previous) = previous {
-        previous.retire().await;
+async fn supervise(
+    (mut app, mut id): Revision,
+    mut successors: mpsc::UnboundedReceiver<Revision>,
+    orders: Arc<ScalingOrders>,
+    ending: CancellationToken,
+) {
+    let mut functions = HashMap::<String, watch::Sender<Arc<App>>>::new();
+    let (mut triggers, mut draining, cutoff) = (JoinSet::new(), JoinSet::new(), CancellationToken::new());
+    while !ending.is_cancelled() || !successors.is_empty() {
+        app.has_taken_over.send_replace(true);
+        functions.values().for_each(|function| drop(function.send_replace(app.clone())));
+        for name in app.functions.iter().map(|spec| spec.name.as_str()).chain([WHOLE_APP]) {
+            functions.entry(name.to_owned()).or_insert_with(|| {
+                let (sender, revisions) = watch::channel(app.clone());
+                triggers.spawn(follow(name.to_owned(), revisions, orders.clone()));
+                sender
+            });
+        }
+        let Some((next, next_id)) = successors.recv().await else { break };
+        // A function that is disabled or removed doesn't wait for the new worker.
+        let is_off =
+            |name: &str| name != WHOLE_APP && next.function(name).is_none_or(|spec| spec.active().is_none());
+        functions
+            .iter()
+            .filter(|(name, _)| is_off(name))
+            .for_each(|(_, off)| drop(off.send_replace(next.clone())));
+        if app.is_debugged {
+            // The new worker needs the debugger's port.
+            app.stop().await;
+        }
+        next.has_taken_over.send_replace(true);
+        if app.is_warm() {
+            drop(ending.run_until_cancelled(timeout(WARM_UP_TIMEOUT, next.warm_up())).await);
+        }
+        app.core.outages.forget_app(&app.name);
+        let (old, old_id) = (std::mem::replace(&mut app, next), std::mem::replace(&mut id, next_id));
+        while draining.try_join_next().is_some() {}
+        draining.spawn(drain(old, Some(old_id), cutoff.clone()));
     }
-    app.has_taken_over.send_replace(true);
+    drop(functions);
+    draining.spawn(drain(app.clone(), None, cutoff.clone()));
+    for limit in [app.core.options.revoke_grace, LEAVE_TIMEOUT] {
+        drop(timeout(limit, async { while triggers.join_next().await.is_some() {} }).await);
+        cutoff.cancel();
+    }
+    triggers.shutdown().await;
+    app.core.outages.forget_app(&app.name);
+    drop(id);
+    while draining.join_next().await.is_some() {}
+}
+
+/// Stops a revision's workers when its triggers and accepted requests have finished.
+async fn drain(app: Arc<App>, _id: Option<Arc<str>>, cutoff: CancellationToken) {
+    app.calls.close();
+    if cutoff.run_until_cancelled(timeout(app.host.function_timeout, app.calls.wait())).await.is_none() {
+        app.cutoff.cancel();
+    }
+    drop(timeout(app.core.options.stop_grace, app.calls.wait()).await);
+    app.stop().await;
+}
+
+/// Runs the trigger of one function in one revision at a time, until the sender is dropped.
+async fn follow(name: String, mut revisions: watch::Receiver<Arc<App>>, orders: Arc<ScalingOrders>) {
+    let reader =
+        |app: &Arc<App>| StreamFunction::new(app, app.functions.iter().find(|spec| spec.name == name)?);
+    while revisions.has_changed().is_ok() {
+        let app = revisions.borrow_and_update().clone();
+        let (readers, (stopping, stop)) = (reader(&app).map(watch::Sender::new), Stop::new());
+        let stream = readers.as_ref().map(|readers| (readers.subscribe(), orders.clone()));
+        let trigger = AbortOnDropHandle::new(tokio::spawn(run(app, name.clone(), stream, stop)));
+        while revisions.changed().await.is_ok() {
+            let next = reader(&revisions.borrow_and_update());
+            let Some((readers, next)) = readers.as_ref().zip(next) else { break };
+            readers.send_replace(next);
+        }
+        drop(stopping);
+        if let Err(error) = trigger.await {
+            tracing::error!(%error, function = name, "a part of a function app failed");
+        }
+    }
+}
+
+type StreamTrigger = (watch::Receiver<Arc<StreamFunction>>, Arc<ScalingOrders>);
+
+async fn run(app: Arc<App>, name: String, stream: Option<StreamTrigger>, mut stop: Stop) {
     // After a restore, users' code runs only on request until the operator allows more.
     tokio::select! {
         biased;
-        () = outbound::allowed(app.core.cluster.as_ref()) => {}
         () = stop.stopped() => return,
+        () = outbound::allowed(app.core.cluster.as_ref()) => {}
     }
-    if app.local().is_some() {
-        app.start_ahead();
+    if let Some((readers, orders)) = stream {
+        drop(app);
+        return scale(readers, orders, stop).await;
     }
-    let mut tasks = JoinSet::new();
-    for function in &app.dead_letter_owners {
-        tasks.spawn(count_idle_letters(app.clone(), function.clone(), stop.clone()));
+    if name == WHOLE_APP {
+        if app.local().is_some() {
+            app.start_ahead();
+        }
+        let count = |owner: &String| count_idle_letters(app.clone(), owner.clone(), stop.clone());
+        join_all(app.dead_letter_owners.iter().map(count).collect::<Vec<_>>()).await;
     }
-    for spec in &app.functions {
-        if let Some(function) = StreamFunction::new(app, spec) {
-            tasks.spawn(scale(function, orders.clone(), stop.clone()));
-        }
-        if let Some(Trigger::Queue(_) | Trigger::Blob(_)) = spec.active() {
-            tasks.spawn(queue::run(app.clone(), spec.clone(), stop.clone()));
-        }
-        if let Some(Trigger::Blob(_)) = spec.active() {
-            tasks.spawn(blob::watch(app.clone(), spec.clone(), stop.clone()));
-        }
-        if let Some(Trigger::Timer(timer)) = spec.active() {
-            tasks.spawn(timer::run(app.clone(), spec.clone(), timer.as_ref().clone(), stop.clone()));
-        }
-    }
-    stop.stopped().await;
-    // Group members have their own grace period, and then need a moment to leave.
-    let grace = app.core.options.revoke_grace + Duration::from_secs(5);
-    let all = async {
-        while let Some(ended) = tasks.join_next().await {
-            if let Err(error) = ended
-                && error.is_panic()
-            {
-                tracing::error!(%error, app = app.name, "a part of a function app failed");
+    let Some(spec) = app.functions.iter().find(|spec| spec.name == name) else { return };
+    let trigger = async {
+        let (app, own) = (app.clone(), spec.clone());
+        match spec.active() {
+            Some(Trigger::Timer(timer)) => timer::run(app, own, timer.as_ref().clone(), stop).await,
+            Some(Trigger::Queue(_)) => queue::run(app, own, stop).await,
+            Some(Trigger::Blob(_)) => {
+                tokio::join!(queue::run(app.clone(), own.clone(), stop.clone()), blob::watch(app, own, stop));
             }
+            _ => {}
         }
     };
-    drop(tokio::time::timeout(grace, all).await);
-    tasks.shutdown().await;
-    app.core.outages.forget_app(&app.name);
-}
-
-/// Lets the accepted requests finish first, so that a deployment fails no request. Both steps share one grace period.
-async fn stop_workers(app: &App, requests: &TaskTracker) {
-    let deadline = Instant::now() + app.core.options.stop_grace;
-    requests.close();
-    let _ = tokio::time::timeout_at(deadline, requests.wait()).await;
-    app.stop(deadline.saturating_duration_since(Instant::now())).await;
+    app.until_cutoff(trigger).await;
 }

@@ -81,7 +81,7 @@ pub(super) async fn answer(
     let spec = app
         .function(function)
         .ok_or_else(|| RestError::not_found(format!("the app has no function {function}")))?;
-    let outstanding = enter_http(app)?;
+    let outstanding = enter_http(app, &spec.name)?;
     if !app.can_run() && spec.trigger.is_ok() {
         return pass_on(app, request, path, address).await;
     }

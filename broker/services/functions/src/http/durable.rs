@@ -35,7 +35,7 @@ pub(super) async fn manage_instances(
     check_key(app, &request)?;
     let api = app.core.durable.api();
     let api = api.ok_or_else(|| RestError::unavailable("this node doesn't run Durable Functions"))?;
-    let outstanding = enter_http(app)?;
+    let outstanding = enter_http(app, "")?;
     buffer_body(app, &mut request, DURABLE_VALUE_BYTES_MAX, Some(&outstanding)).await?;
     check_key(app, &request)?;
     let request = DurableRequest {

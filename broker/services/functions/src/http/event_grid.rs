@@ -9,7 +9,6 @@ use std::sync::Arc;
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{RestError, RestRequest, json_response};
-use fleetline_worker::Value;
 use http::{HeaderValue, Method, Response, StatusCode};
 use serde_json::{Map, Value as Json, json};
 
@@ -17,7 +16,8 @@ use super::trigger::may_call;
 use crate::app::{App, CallError};
 use crate::config::spec::{AuthLevel, FunctionSpec};
 use crate::ids::guid_of;
-use crate::triggers::direct::{Call, call};
+use crate::triggers::direct::Call;
+use crate::triggers::events::{dispatch, grid_call};
 
 /// Events in one request; Event Grid sends at most 5,000.
 const EVENTS_MAX: usize = 5_000;
@@ -85,7 +85,7 @@ async fn events(
         return Err(RestError::invalid("an event is not an object"));
     }
     for event in events.into_iter().filter(|event| !is_kind(event, DELETION)) {
-        match call(app, spec, event_call(app, spec, event)).await {
+        match dispatch(app, spec, invocation_id(app, spec, &event), event).await {
             Ok(_) => {}
             // The sender repeats the request.
             Err(CallError::NotRun(reason)) => return Err(RestError::unavailable(reason)),
@@ -109,18 +109,16 @@ fn binary_event(request: &RestRequest, body: &[Json]) -> Option<Json> {
 }
 
 pub(super) fn event_call(app: &App, spec: &FunctionSpec, event: Json) -> Call {
-    // Use the event's ID, so that a redelivered event has the same invocation ID.
+    grid_call(invocation_id(app, spec, &event), event)
+}
+
+/// Uses the event's ID, so that a redelivered event has the same invocation ID.
+fn invocation_id(app: &App, spec: &FunctionSpec, event: &Json) -> String {
     let text = |name: &str| event[name].as_str().unwrap_or_default().to_owned();
-    let id = match text("id") {
+    match text("id") {
         id if id.is_empty() => app.core.guid(),
         id => guid_of(&["webhook", &app.name, &spec.name, &text("source"), &text("topic"), &id]),
-    };
-    let data = event.get("data").cloned().unwrap_or(Json::Null);
-    let body = event.as_object().cloned().unwrap_or_default();
-    let mut fields = Map::new();
-    fields.insert("data".to_owned(), data.clone());
-    let metadata = vec![("data".to_owned(), Value::json(&data))];
-    Call { id, value: Value::json(&event), metadata, fields, body, ..Call::default() }
+    }
 }
 
 /// The handshake of CloudEvents webhooks.

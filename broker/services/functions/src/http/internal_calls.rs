@@ -117,7 +117,8 @@ impl InternalCalls {
             "" => admit(app, &request, path)?,
             function => Admitted::by_name(app, function)?,
         };
-        let entered = (admitted, enter_http(app)?);
+        let outstanding = enter_http(app, admitted.function())?;
+        let entered = (admitted, outstanding);
         if app.stored.streams_http {
             let body = Full::new(std::mem::take(request.buffered_body_mut()));
             let body = body.map_err(|never| match never {}).boxed_unsync();

@@ -177,11 +177,11 @@ fn local_origin(app: &App, request: &RestRequest) -> Option<String> {
     (app.local().is_some() && request.extensions().get::<Unencrypted>().is_some()).then(|| origin(request))
 }
 
-/// Counts a request that runs or waits.
-pub(super) fn enter_http(app: &Arc<App>) -> Result<Arc<Outstanding>, RestError> {
+/// Counts a request that runs or waits. `function` is empty for the app's other routes.
+pub(super) fn enter_http(app: &Arc<App>, function: &str) -> Result<Arc<Outstanding>, RestError> {
     let most = app.host.http_outstanding.unwrap_or(app.core.options.http_outstanding);
     let most = app.host.http_concurrency.map_or(most, |limit| most.max(limit));
-    let (before, outstanding) = app.count_request();
+    let (before, outstanding) = app.count_request(function);
     if before >= most {
         Err(RestError::too_many_requests(format!("the app already has {before} outstanding requests")))
     } else {
@@ -229,8 +229,10 @@ fn answer(produced: Produced) -> Response<Body> {
 fn refusal(error: CallError) -> RestError {
     match error {
         CallError::Failed(_) | CallError::Refused(_) => RestError::internal("the function failed"),
-        CallError::Crashed { .. } => RestError::internal("the function's worker ended"),
-        CallError::TimedOut(_) => RestError::new(StatusCode::GATEWAY_TIMEOUT, "the function took too long"),
+        CallError::Crashed { is_overdue: false, .. } => RestError::internal("the function's worker ended"),
+        CallError::TimedOut(_) | CallError::Crashed { .. } => {
+            RestError::new(StatusCode::GATEWAY_TIMEOUT, "the function took too long")
+        }
         CallError::NotRun(reason) => RestError::unavailable(reason),
     }
 }

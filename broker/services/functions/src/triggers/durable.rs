@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_hub::stream::HubError;
 use fleetline_worker::Value;
 use serde_json::{Value as Json, json};
 
-use crate::app::{App, CallError, no_node_runs};
+use crate::app::{App, CallError, Crashes, no_node_runs};
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::context::Core;
 use crate::durable::ManagementUrls;
 use crate::error::FunctionsError;
+use crate::forwarding::to_another_node;
 use crate::hosting::HostedApps;
 use crate::rpc::{DURABLE_CALL, DurableCall, DurableFailure, DurableOutcome, DurableReply};
 use crate::storage::app_store::AppStore;
@@ -111,32 +111,26 @@ impl DurableInvoker {
     }
 
     async fn forward(&self, call: &DurableCall) -> DurableOutcome {
-        let cluster = self.core.cluster.as_ref();
         // The call may also wait for other activities on the other node.
         let limit = 2 * self.core.options.function_timeout_max;
-        let mut others = cluster.alive();
-        others.retain(|node| *node != cluster.node());
-        let first = self.core.random_number() as usize % others.len().max(1);
-        others.rotate_left(first);
-        for node in others {
-            match DURABLE_CALL.call(cluster, node, call, limit).await {
-                Ok(DurableReply { outcome: Some(outcome) }) => return outcome,
-                Ok(_) | Err(HubError::Unavailable(_)) => {}
-                Err(error) => return DurableOutcome::TryAgain(error.to_string()),
-            }
+        match to_another_node(&self.core, DURABLE_CALL, call, limit, |reply| reply.outcome).await {
+            Ok(Some(outcome)) => outcome,
+            Ok(None) => DurableOutcome::TryAgain(no_node_runs(self.apps.get(&call.app).as_deref())),
+            Err(error) => DurableOutcome::TryAgain(error.to_string()),
         }
-        DurableOutcome::TryAgain(no_node_runs(self.apps.get(&call.app).as_deref()))
     }
 }
 
-/// Runs a function on this node. After a crash it runs in isolation, and fails if it keeps crashing its worker.
+/// Runs a function on this node. It is repeated after a crash, and fails if it keeps crashing its worker.
 async fn run(app: &Arc<App>, spec: &FunctionSpec, request: &DurableCall) -> DurableOutcome {
-    let _permit = if request.is_activity { app.activities.acquire().await.ok() } else { None };
-    let mut crashes = 0;
+    let _token = app.calls.token();
+    let mut crashes = Crashes::default();
     loop {
         let mut invocation = trigger_data(spec, request);
-        invocation.terms.apart = crashes > 0;
-        return match call(app, spec, invocation).await {
+        invocation.terms.apart = crashes.is_isolated();
+        let outcome = call(app, spec, invocation).await;
+        crashes.note(&outcome);
+        return match outcome {
             Ok(produced) => match returned_json(produced.returned) {
                 json if json.len() > DURABLE_CALL_BYTES_MAX => failed(format!(
                     "the result has {} bytes, the limit is {DURABLE_CALL_BYTES_MAX}",
@@ -151,10 +145,7 @@ async fn run(app: &Arc<App>, spec: &FunctionSpec, request: &DurableCall) -> Dura
                 kind: shortened(error.kind, 256),
             }),
             Err(CallError::NotRun(reason)) => DurableOutcome::TryAgain(reason),
-            Err(CallError::Crashed { .. }) if crashes < app.core.options.crashes_max => {
-                crashes += 1;
-                continue;
-            }
+            Err(CallError::Crashed { .. }) if crashes.caused() < app.core.options.crashes_max => continue,
             Err(error) => failed(error.to_string()),
         };
     }

@@ -16,7 +16,7 @@ use fleetline_worker::{LogLevel, Value};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::app::{App, CallError};
+use crate::app::{App, CallError, Crashes};
 use crate::bindings::caller::Caller;
 use crate::bindings::dotnet;
 use crate::bindings::external_inputs::content_value;
@@ -198,7 +198,7 @@ impl Listener {
 
     async fn process(&self, message: &QueueMessage, mut stop: Stop) -> Processed {
         let mut retry = self.app.core.retry();
-        let mut apart = false;
+        let mut crashes = Crashes::default();
         loop {
             let prepared = match self.spec.active() {
                 Some(Trigger::Blob(trigger)) => blob::blob_call(self.caller(), trigger, message).await,
@@ -206,11 +206,12 @@ impl Listener {
             };
             match prepared {
                 Ok(Some(mut prepared)) => {
-                    prepared.terms.apart = apart;
-                    match call(&self.app, &self.spec, prepared).await {
+                    prepared.terms.apart = crashes.is_isolated();
+                    let outcome = call(&self.app, &self.spec, prepared).await;
+                    crashes.note(&outcome);
+                    match outcome {
                         Ok(_) => return Processed::Done,
-                        Err(CallError::NotRun(_)) => {}
-                        Err(CallError::Crashed { was_alone: false, .. }) => apart = true,
+                        Err(CallError::NotRun(_) | CallError::Crashed { was_alone: false, .. }) => {}
                         Err(error) => return Processed::Failed(error.to_string()),
                     }
                 }

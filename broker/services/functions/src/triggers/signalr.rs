@@ -2,26 +2,23 @@
 
 use std::sync::Arc;
 
-use fleetline_worker::Value;
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::app::App;
 use crate::config::spec::{FunctionSpec, SignalRTrigger, Trigger};
 use crate::hosting::HostedApps;
 use crate::principal_headers;
 use crate::signalr_api::{ClientEvent, ClientReply};
-use crate::triggers::direct::{Call, call, returned_json};
+use crate::triggers::direct::Call;
+use crate::triggers::events;
 
 /// Handles a SignalR client's connect, disconnect or method call. Returns the reply for the client, or `None` if
 /// no function has this trigger.
 pub(crate) async fn on_client_event(apps: &HostedApps, event: ClientEvent) -> Option<ClientReply> {
-    let (app, spec, trigger) = for_client(apps, [&event.hub, &event.category, &event.event])?;
-    let outcome = call(&app, &spec, client_call(app.core.guid(), &trigger, event)).await;
-    Some(match outcome {
-        Ok(produced) => {
-            let value = produced.returned.or_else(|| produced.response.and_then(|response| response.body));
-            ClientReply::Result(returned_json(value))
-        }
+    let (app, spec, _token) = for_client(apps, [&event.hub, &event.category, &event.event])?;
+    Some(match events::dispatch(&app, &spec, app.core.guid(), as_json(event)).await {
+        Ok(json) => ClientReply::Result(json),
         // The client gets the exception's message, as with Azure's extension.
         Err(error) => ClientReply::Error(error.to_string()),
     })
@@ -35,28 +32,27 @@ pub(crate) fn wants_client_event(apps: &HostedApps, hub: &str, category: &str, e
 fn for_client(
     apps: &HostedApps,
     [hub, category, event]: [&str; 3],
-) -> Option<(Arc<App>, Arc<FunctionSpec>, SignalRTrigger)> {
-    for app in apps.all() {
-        for spec in &app.functions {
-            if let Some(Trigger::SignalR(trigger)) = spec.active()
-                && trigger.hub.eq_ignore_ascii_case(hub)
+) -> Option<(Arc<App>, Arc<FunctionSpec>, TaskTrackerToken)> {
+    let fits = |spec: &&Arc<FunctionSpec>| {
+        matches!(spec.active(), Some(Trigger::SignalR(trigger))
+            if trigger.hub.eq_ignore_ascii_case(hub)
                 && trigger.category.eq_ignore_ascii_case(category)
-                && trigger.event.eq_ignore_ascii_case(event)
-            {
-                return Some((app.clone(), spec.clone(), trigger.clone()));
-            }
-        }
-    }
-    None
+                && trigger.event.eq_ignore_ascii_case(event))
+    };
+    apps.find_map(|app| {
+        app.functions.iter().find(fits).map(|spec| (app.clone(), spec.clone(), app.calls.token()))
+    })
 }
 
-pub(crate) fn client_call(id: String, trigger: &SignalRTrigger, mut event: ClientEvent) -> Call {
+pub(crate) fn client_call(id: String, trigger: &SignalRTrigger, event: ClientEvent) -> Call {
+    events::signalr_call(id, &trigger.parameters, as_json(event))
+}
+
+fn as_json(mut event: ClientEvent) -> Json {
     event.headers.retain(|(name, _)| !principal_headers::is_reserved(name));
     let arguments: Vec<Json> = serde_json::from_slice(&event.arguments).unwrap_or_default();
     let texts = |pairs: &[(String, String)]| pairs.iter().cloned().collect::<Json>();
-    let fields: Map<String, Json> =
-        trigger.parameters.iter().cloned().zip(arguments.iter().cloned()).collect();
-    let value = json!({
+    json!({
         "Arguments": arguments,
         "Error": event.error,
         "Category": event.category,
@@ -67,10 +63,7 @@ pub(crate) fn client_call(id: String, trigger: &SignalRTrigger, mut event: Clien
         "Headers": texts(&event.headers),
         "Query": texts(&event.query),
         "Claims": texts(&event.claims),
-    });
-    let metadata = fields.iter().map(|(name, value)| (name.clone(), Value::json(value))).collect();
-    let body = value.as_object().cloned().unwrap_or_default();
-    Call { id, value: Value::json(&value), metadata, fields, body, ..Call::default() }
+    })
 }
 
 #[cfg(test)]

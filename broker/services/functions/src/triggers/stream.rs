@@ -142,6 +142,12 @@ impl StreamFunction {
         self.stream.as_ref().map_or_else(|| group.to_owned(), |stream| stream.group_name(group))
     }
 
+    /// Whether another revision of the function can continue this revision's membership in the consumer group.
+    fn shares_group_with(&self, other: &StreamFunction) -> bool {
+        self.coordinated(&self.group) == other.coordinated(&other.group)
+            && self.partitions() == other.partitions()
+    }
+
     /// The name that marks the records that this function wrote.
     pub(crate) fn origin(&self) -> String {
         format!("{}/{}", self.app.name, self.spec.name)

@@ -23,7 +23,7 @@ use fleetline_worker::{FunctionError, LogLevel, RetryContext, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::app::{App, CallError, InvokeOptions};
+use crate::app::{App, CallError, Crashes, InvokeOptions};
 use crate::config::retry;
 use crate::config::spec::{FunctionSpec, TimerTrigger};
 use crate::error::FunctionsError;
@@ -320,8 +320,7 @@ impl Timer {
         let id = guid_of(&["timer", &self.app.name, &self.spec.name, &row.tick.to_string()]);
         let policy = self.spec.metadata.retry;
         let mut count = 0;
-        let mut crashes = 0;
-        let mut apart = false;
+        let mut crashes = Crashes::default();
         let mut delays = core.retry();
         let mut last: Option<FunctionError> = None;
         loop {
@@ -330,20 +329,18 @@ impl Timer {
                 max: retry::max_on_wire(policy),
                 error: last.clone(),
             });
-            let terms = InvokeOptions { apart, ..InvokeOptions::default() };
+            let terms = InvokeOptions { apart: crashes.is_isolated(), ..InvokeOptions::default() };
             let tick = Call { retry, terms, ..tick_call(id.clone(), &self.trigger, row) };
-            let wait = match call(&self.app, &self.spec, tick).await {
+            let outcome = call(&self.app, &self.spec, tick).await;
+            crashes.note(&outcome);
+            let wait = match outcome {
                 Ok(_) => return Ended::Done,
                 Err(CallError::NotRun(_)) if self.is_unable() => return Ended::Unable,
                 Err(CallError::NotRun(_)) => delays.next_delay(),
-                Err(CallError::Crashed { reason, was_alone }) => {
-                    apart = true;
-                    crashes += u32::from(was_alone);
-                    if crashes >= core.options.crashes_max {
-                        return self.give_up(&reason);
-                    }
-                    delays.next_delay()
+                Err(CallError::Crashed { reason, .. }) if crashes.caused() >= core.options.crashes_max => {
+                    return self.give_up(&reason);
                 }
+                Err(CallError::Crashed { .. }) => delays.next_delay(),
                 Err(error) => {
                     let error = error.into_failure();
                     count += 1;

@@ -1,5 +1,6 @@
 //! The HTTP interfaces: management, functions, webhooks, as raw HTTP over the mount.
 
+mod dispatch;
 mod host;
 mod installation;
 mod local;

@@ -8,6 +8,7 @@ mod dead_letters;
 mod deployments;
 mod external;
 mod fakes;
+mod generations;
 mod groups;
 mod http;
 mod instances;

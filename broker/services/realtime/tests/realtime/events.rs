@@ -130,6 +130,21 @@ async fn functions_receive_events_and_answer() {
     assert_eq!(names, ["echo", "fail", "void", "stream", "echo", "last", "disconnected"]);
 }
 
+#[tokio::test]
+async fn a_drain_ends_after_the_disconnect_events() {
+    let (world, nodes) = World::cluster(1).await;
+    let (functions, mut events) = functions();
+    nodes[0].service.on_client_event(functions);
+    let mut client = Client::with(&world, &nodes[0], &Wants::of("chat")).await;
+    assert_eq!(events.recv().await.expect("event").kind, ClientEventKind::Connected);
+    let drained = async {
+        nodes[0].service.drain().await;
+        events.try_recv().expect("the event has come before the drain's end")
+    };
+    let (event, ()) = tokio::join!(drained, async move { while client.message().await.is_ok() {} });
+    assert_eq!(event.kind.name(), "disconnected");
+}
+
 /// A call with streams comes once, when the client has ended them: each is one more argument.
 #[tokio::test]
 async fn streams_of_clients_are_arguments() {

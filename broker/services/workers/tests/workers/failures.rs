@@ -91,6 +91,42 @@ async fn others_may_finish_when_one_runs_out_of_time() {
     assert_eq!(result.returned, Some(Value::Text("slow but done".to_owned())));
 }
 
+/// The process is replaced at once, and its other invocations may use their whole time limit.
+#[tokio::test]
+async fn a_process_with_a_timeout_drains_beside_its_successor() {
+    let node = Node::start().await;
+    let worker = node.app("node_v4").await;
+    let pid = acted_json(&*worker, "about").await["pid"].as_i64().unwrap();
+    let beside = Arc::clone(&worker);
+    let other = tokio::spawn(async move { beside.invoke(act("wait"), LONG).await });
+    let limit = Duration::from_millis(300);
+    assert_eq!(worker.invoke(act("wait"), limit).await.unwrap_err(), WorkerError::TimedOut { limit });
+    worker.ready().await;
+    assert_ne!(acted_json(&*worker, "about").await["pid"].as_i64().unwrap(), pid);
+    assert!(is_alive(pid) && !other.is_finished());
+    worker.stop(Duration::ZERO).await;
+    assert!(!is_alive(pid));
+}
+
+/// An invocation that waits for a blocked event loop, or for the only thread, isn't blamed for its timeout.
+#[tokio::test]
+async fn a_blocked_process_blames_no_invocation() {
+    for name in APPS {
+        let node = Node::with(|options| options.limits.terminate = Duration::from_millis(200)).await;
+        let worker =
+            node.try_app(with_settings(name, &[("PYTHON_THREADPOOL_THREAD_COUNT", "1")])).await.unwrap();
+        let (culprit, bystander) = tokio::join!(
+            biased;
+            worker.invoke(act("hang"), LONG),
+            worker.invoke(act("wait"), Duration::from_secs(1)),
+        );
+        for outcome in [culprit, bystander] {
+            assert!(matches!(outcome, Err(WorkerError::Exited { .. })), "{name}: {outcome:?}");
+        }
+        acted_when_up(&*worker, "number").await;
+    }
+}
+
 /// A caller that goes away doesn't keep a hanging function alive.
 #[tokio::test]
 async fn a_given_up_invocation_still_has_its_limit() {

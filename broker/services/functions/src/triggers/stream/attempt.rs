@@ -5,7 +5,7 @@
 //! |---|---|
 //! | success, outputs that can be read | its effects |
 //! | failure, time-out, outputs that can't be read | again as the policy says, then poison |
-//! | the worker ended | again, apart from others; after the third time that nothing else ran there, poison |
+//! | the worker ended | again, in isolation after a second crash; after the third time that nothing else ran there, poison |
 //! | it did not run (no worker, too busy) | again, for as long as it takes |
 //! | the worker refuses it for good | poison |
 
@@ -16,7 +16,7 @@ use fleetline_bindings::placement::Placed;
 use fleetline_worker::{FunctionError, Invocation, RetryContext, RetryPolicy, Value};
 
 use super::{Stop, StreamFunction};
-use crate::app::{CallError, InvokeOptions};
+use crate::app::{CallError, Crashes, InvokeOptions};
 use crate::bindings::outputs::STATE;
 use crate::bindings::records::TriggerData;
 use crate::bindings::service_bus;
@@ -77,8 +77,7 @@ async fn attempt_with(
     let mut delays = core.retry();
     let mut retries = core.outages.retries(&app.name, &spec.name);
     let mut count = 0u32;
-    let mut crashes = 0u32;
-    let mut apart = false;
+    let mut crashes = Crashes::default();
     let mut last: Option<FunctionError> = None;
     loop {
         if stop.is_set() {
@@ -86,12 +85,14 @@ async fn attempt_with(
         }
         let context =
             policy.map(|policy| RetryContext { count, max: retry::max_on_wire(policy), error: last.clone() });
+        let apart = crashes.is_isolated();
         let terms = InvokeOptions { apart, events: job.data.events.clone(), ..InvokeOptions::default() };
         let outcome = once(function, &job, context, terms).await;
         core.outages.invoked(&app.name, &spec.name, outcome.is_ok());
         if outcome.is_err() {
             retries.failed("");
         }
+        crashes.note(&outcome);
         let wait = match outcome {
             Ok(done) => return done,
             Err(error @ (CallError::Failed(_) | CallError::TimedOut(_))) => {
@@ -107,10 +108,9 @@ async fn attempt_with(
                 last = Some(error);
                 wait
             }
-            Err(CallError::Crashed { reason, was_alone }) => {
+            Err(CallError::Crashed { reason, .. }) => {
                 stats.note_error(core.now_ms(), &reason);
-                apart = true;
-                crashes += u32::from(was_alone);
+                let crashes = crashes.caused();
                 if crashes >= core.options.crashes_max {
                     stats.failed(core.now_ms(), &reason);
                     return Attempted::Poison(format!("the worker ended {crashes} times: {reason}"));

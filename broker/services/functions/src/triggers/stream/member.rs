@@ -5,6 +5,9 @@
 //! when its run has stopped or the grace period has ended. A partition that is already lost is dropped at once, and
 //! its epoch fences the work in progress.
 //!
+//! A new revision of the function keeps the membership, so a deployment moves no partition between nodes. Each run finishes its
+//! invocation, and the new revision's run follows it at once.
+//!
 //! Runs continue while the coordinator doesn't answer, because their own partitions may be healthy. If another member
 //! has taken a partition meanwhile, the run is fenced by its epoch.
 
@@ -44,25 +47,31 @@ struct Member {
 }
 
 /// Stays a member until it has to stop. Then it releases its partitions and leaves.
-pub(crate) async fn member(function: Arc<StreamFunction>, mut stop: Stop) {
+pub(crate) async fn member(mut revisions: watch::Receiver<Arc<StreamFunction>>, mut stop: Stop) {
+    let function = revisions.borrow_and_update().clone();
     let session_timeout = function.core.options.session_timeout;
     let mut member = Member {
-        function: function.clone(),
         group: function.coordinated(&function.group),
+        function,
         member: None,
         generation: 0,
         session_timeout,
         slots: HashMap::new(),
         runs: JoinSet::new(),
     };
-    function.stats.set_member(true);
-    member.work(&mut stop).await;
+    member.function.stats.set_member(true);
+    member.work(&mut revisions, &mut stop).await;
     member.leave().await;
-    function.stats.set_member(false);
+    member.function.stats.set_member(false);
 }
 
 impl Member {
-    async fn work(&mut self, stop: &mut Stop) {
+    /// How long a run may take to finish its invocation.
+    fn grace(&self) -> Duration {
+        self.function.app.host.function_timeout + self.function.core.options.stop_grace
+    }
+
+    async fn work(&mut self, revisions: &mut watch::Receiver<Arc<StreamFunction>>, stop: &mut Stop) {
         let mut retry = self.function.core.retry();
         let mut restarts = self.function.core.retry();
         while !stop.is_set() {
@@ -96,6 +105,10 @@ impl Member {
                 tokio::select! {
                     () = tokio::time::sleep_until(deadline.into()) => break,
                     () = stop.stopped() => return,
+                    Ok(()) = revisions.changed() => {
+                        self.function = revisions.borrow_and_update().clone();
+                        self.stop_runs();
+                    }
                     Some(ended) = self.runs.join_next_with_id() => {
                         if self.on_end(ended) {
                             // The next assignment restarts the run. Wait a little, to avoid a busy loop.
@@ -118,7 +131,7 @@ impl Member {
 
     async fn heartbeat(&mut self, member: MemberId) -> Result<(), HubError> {
         let now = Instant::now();
-        let grace = self.function.core.options.revoke_grace;
+        let grace = self.grace();
         for slot in self.slots.values_mut() {
             let is_over = slot.revoked.is_some_and(|since| now.duration_since(since) >= grace);
             if is_over && slot.ended.is_none() {
@@ -182,7 +195,10 @@ impl Member {
     fn start(&mut self, partition: PartitionId, epoch: u64, member: MemberId) {
         let (sender, stop) = Stop::new();
         let function = self.function.clone();
-        let run = async move { (partition, Run::run(function, partition, epoch, member, stop).await) };
+        let run = async move {
+            let run = Run::run(function.clone(), partition, epoch, member, stop);
+            (partition, function.app.until_cutoff(run).await.unwrap_or(Ended::Released))
+        };
         let run = self.runs.spawn(run);
         self.slots.insert(partition, Slot { epoch, stop: sender, run, revoked: None, ended: None });
     }
@@ -196,6 +212,12 @@ impl Member {
                 };
                 if slot.revoked.is_some() {
                     slot.ended = Some(ended);
+                    return false;
+                }
+                if let Some(member) = self.member.filter(|_| *slot.stop.borrow()) {
+                    // The run has made way for a new revision.
+                    let epoch = slot.epoch;
+                    self.start(partition, epoch, member);
                     return false;
                 }
                 // Claimed again with the next heartbeat, if it is still this member's.
@@ -214,13 +236,18 @@ impl Member {
         }
     }
 
-    /// Stops all runs within the grace period, and leaves the group.
-    async fn leave(&mut self) {
+    fn stop_runs(&self) {
         for slot in self.slots.values() {
             slot.stop.send_replace(true);
         }
+    }
+
+    /// Stops all runs within the grace period, and leaves the group.
+    async fn leave(&mut self) {
+        self.stop_runs();
+        let grace = self.grace();
         let all = async { while self.runs.join_next().await.is_some() {} };
-        drop(tokio::time::timeout(self.function.core.options.revoke_grace, all).await);
+        drop(tokio::time::timeout(grace, all).await);
         self.runs.shutdown().await;
         if let Some(member) = self.member.take() {
             let hub = self.function.core.hub.clone();

@@ -78,10 +78,16 @@ struct Working {
     /// A member that is dropped without a graceful stop is aborted.
     task: AbortOnDropHandle<()>,
     stop: watch::Sender<bool>,
+    function: watch::Sender<Arc<StreamFunction>>,
 }
 
 /// Joins and leaves a function's group as the scaling demands, until it has to stop.
-pub(crate) async fn scale(mut function: Arc<StreamFunction>, orders: Arc<ScalingOrders>, mut stop: Stop) {
+pub(crate) async fn scale(
+    mut revisions: watch::Receiver<Arc<StreamFunction>>,
+    orders: Arc<ScalingOrders>,
+    mut stop: Stop,
+) {
+    let mut function = revisions.borrow_and_update().clone();
     let mut working: Option<Working> = None;
     let mut recent = VecDeque::new();
     let key = function.origin();
@@ -121,6 +127,13 @@ pub(crate) async fn scale(mut function: Arc<StreamFunction>, orders: Arc<Scaling
         tokio::select! {
             () = tokio::time::sleep(core.options.scale_interval) => {}
             () = changed => {}
+            Ok(()) = revisions.changed() => {
+                let previous = std::mem::replace(&mut function, revisions.borrow_and_update().clone());
+                match working.as_ref().filter(|_| previous.shares_group_with(&function)) {
+                    Some(working) => drop(working.function.send_replace(function.clone())),
+                    None => end(working.take()).await,
+                }
+            }
             () = stop.stopped() => {}
         }
     }
@@ -144,7 +157,8 @@ fn report_missing_stream(function: &StreamFunction) {
 
 fn start(function: &Arc<StreamFunction>) -> Working {
     let (sender, stop) = Stop::new();
-    Working { task: AbortOnDropHandle::new(tokio::spawn(member(function.clone(), stop))), stop: sender }
+    let (function, revisions) = watch::channel(function.clone());
+    Working { task: AbortOnDropHandle::new(tokio::spawn(member(revisions, stop))), stop: sender, function }
 }
 
 async fn end(working: Option<Working>) {

@@ -1,0 +1,130 @@
+//! Replacements of workers: deployments under load, crashes and shutdowns.
+
+use std::sync::Arc;
+
+use fleetline_workers::WorkerError;
+use serde_json::{Value as Json, json};
+use tokio::sync::watch;
+
+use super::fakes::{Handler, Rig, bodies, handler, outputs};
+use super::races;
+
+const GROUP: &str = "$fn-app-f";
+
+/// A stream function. The invocations of the second version have a retry context.
+fn reader(is_second: bool) -> Json {
+    let mut function = json!({ "name": "f", "bindings": [{ "type": "eventHubTrigger", "name": "e" }] });
+    if is_second {
+        function["retry"] = json!({ "max": 1 });
+    }
+    function
+}
+
+fn timer() -> Json {
+    let trigger =
+        json!({ "type": "timerTrigger", "name": "t", "schedule": "0 0 0 1 1 *", "runOnStartup": true });
+    json!({ "name": "tick", "bindings": [trigger] })
+}
+
+/// The timer and the record `0` take until the sender is dropped.
+fn slow() -> (watch::Sender<()>, Handler) {
+    let (release, released) = watch::channel(());
+    let handler: Handler = Arc::new(move |_, function, invocation| {
+        let mut released = released.clone();
+        Box::pin(async move {
+            if function == "tick" || bodies(&invocation.inputs[0].1) == ["0"] {
+                released.changed().await.unwrap_err();
+            }
+            outputs(&[])
+        })
+    });
+    (release, handler)
+}
+
+fn calls_of(rig: &Rig, function: &str) -> usize {
+    rig.workers.seen.lock().iter().filter(|(_, name, _)| name == function).count()
+}
+
+/// Sends a record, and returns whether the second version has processed it.
+async fn reaches_second_version(rig: &Rig, device: &str) -> bool {
+    let before = calls_of(rig, "f");
+    rig.world.send(device, "1");
+    rig.world.until(|| calls_of(rig, "f") > before).await;
+    rig.workers.seen.lock().iter().rfind(|(_, name, _)| name == "f").unwrap().2.retry.is_some()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deployment_neither_waits_for_a_timer_nor_repeats_it() {
+    let (release, handler) = slow();
+    let rig = Rig::new(1, 1, handler);
+    rig.deploy("app", json!([reader(false), timer()])).await;
+    rig.world.until(|| calls_of(&rig, "tick") == 1).await;
+    rig.deploy("app", json!([reader(true), timer()])).await;
+    while !reaches_second_version(&rig, "d").await {}
+    drop(release);
+    let row = || serde_json::from_slice::<Json>(&rig.world.document("fn/t/app/tick", 0)).unwrap();
+    rig.world.until(|| row()["done"] == true).await;
+    assert_eq!(calls_of(&rig, "tick"), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_partition_is_handed_over_when_its_own_invocation_has_finished() {
+    let (release, handler) = slow();
+    let rig = Rig::new(1, 2, handler);
+    let devices = [0, 1].map(|partition| rig.world.device_in(partition, 0));
+    rig.world.send(&devices[0], "0");
+    rig.deploy("app", json!([reader(false)])).await;
+    rig.world.until(|| rig.workers.calls() == 1).await;
+    rig.deploy("app", json!([reader(true)])).await;
+    while !reaches_second_version(&rig, &devices[1]).await {}
+    drop(release);
+    rig.until_processed(GROUP, 2).await;
+    assert_eq!(rig.workers.bodies().iter().filter(|body| *body == "0").count(), 1);
+    assert!(reaches_second_version(&rig, &devices[0]).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_version_processes_records_while_the_new_worker_starts() {
+    let rig = races::rig();
+    rig.deploy("app", json!([reader(false)])).await;
+    assert!(!reaches_second_version(&rig, "d").await);
+    rig.workers.held_node.send_replace(1);
+    let starts = rig.workers.starts();
+    races::deploy_slowly(&rig, "app", &json!([reader(true)])).await.unwrap().unwrap();
+    // Node 2 has listed the functions, and node 1 has begun to start its worker.
+    rig.world.until(|| rig.workers.starts() == starts + 2).await;
+    assert!(!reaches_second_version(&rig, "d").await);
+    rig.workers.held_node.send_replace(0);
+    while !reaches_second_version(&rig, "d").await {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_cuts_off_the_invocations_of_a_replaced_version() {
+    let (_release, handler) = slow();
+    let rig = Rig::new(1, 1, handler);
+    rig.deploy_with("app", json!([reader(false), timer()]), json!({ "functionTimeout": "00:30:00" })).await;
+    rig.world.until(|| calls_of(&rig, "tick") == 1).await;
+    rig.deploy("app", json!([reader(true), timer()])).await;
+    while !reaches_second_version(&rig, "d").await {}
+    rig.services[0].stop().await;
+    assert_eq!(rig.workers.stops.load(std::sync::atomic::Ordering::SeqCst), rig.workers.starts());
+}
+
+/// Each round of four invocations ends only when all four are running.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_invocations_of_one_crash_are_repeated_concurrently() {
+    let rig = Rig::new(1, 4, handler(|_, _| outputs(&[])));
+    let begun = watch::Sender::new(0);
+    *rig.workers.handler.lock() = Arc::new(move |_, _, _| {
+        let (mut all, mut round) = (begun.subscribe(), 0);
+        begun.send_modify(|count| (round, *count) = (*count / 4 + 1, *count + 1));
+        Box::pin(async move {
+            all.wait_for(|count| *count >= round * 4).await.unwrap();
+            if round == 1 { Err(WorkerError::Exited { reason: "killed".into() }) } else { outputs(&[]) }
+        })
+    });
+    (0..4).for_each(|partition| rig.world.send(&rig.world.device_in(partition, 0), "1"));
+    rig.deploy("app", json!([reader(false)])).await;
+    rig.until_processed(GROUP, 4).await;
+    assert_eq!((rig.workers.calls(), rig.world.records_from("functionPoison").len()), (8, 0));
+}
