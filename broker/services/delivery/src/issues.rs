@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::stream::{Hub, HubError};
+use fleetline_hub::stream::HubError;
 use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::lag::{Lag, Retention, name_partitions};
 use fleetline_runtime::leader::leading_term;
-use fleetline_runtime::page::Page;
+use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{Offset, PartitionId};
 use futures::future::join_all;
 use metrics::gauge;
@@ -19,35 +20,12 @@ const LOSS_REPORTED_MS: u64 = 60 * 60 * 1000;
 /// How long measuring may take. Partitions that haven't answered by then keep their previous values.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number of records from an offset on, and the time when the first of them was enqueued.
-pub(crate) async fn backlog(
-    hub: &dyn Hub,
-    partition: PartitionId,
-    next: Offset,
-) -> Result<(u64, Option<u64>), HubError> {
-    let page = Page::read(hub, partition, next, 1, Duration::ZERO).await?;
-    Ok((page.lag_from(page.first), page.batches.first().map(|batch| batch.enqueued.0)))
-}
-
-/// The retention of a partition in milliseconds and bytes; `None` if it keeps all records. `default` is the hub's retention.
-fn retention(
-    cluster: &dyn Cluster,
-    partition: PartitionId,
-    default: Option<(u64, u64)>,
-) -> Option<(u64, u64)> {
-    let settings = cluster.devices().settings();
-    let Some(stream) = settings.streams().of_partition(partition) else { return default };
-    let (time_ms, bytes) = default.unwrap_or((u64::MAX, u64::MAX));
-    let own = stream.retention;
-    (!own.keep_all).then_some((own.time_ms.unwrap_or(time_ms), own.bytes.unwrap_or(bytes)))
-}
-
 /// Updates the backlogs in the reports of these partitions.
 pub(crate) async fn measure(cluster: &dyn Cluster, partitions: &[Arc<PartitionProgress>]) {
-    let default = cluster.hub().metadata().retention;
+    let retention = Retention::of(cluster);
     let mut measurements = Vec::with_capacity(partitions.len());
     for progress in partitions {
-        measurements.push(measure_one(cluster, progress, retention(cluster, progress.partition, default)));
+        measurements.push(measure_one(cluster, progress, &retention));
     }
     let outcomes = tokio::time::timeout(MEASURE_TIMEOUT, join_all(measurements)).await.unwrap_or_default();
     if let Some(error) = outcomes.into_iter().find_map(Result::err) {
@@ -58,23 +36,16 @@ pub(crate) async fn measure(cluster: &dyn Cluster, partitions: &[Arc<PartitionPr
 async fn measure_one(
     cluster: &dyn Cluster,
     progress: &PartitionProgress,
-    retention: Option<(u64, u64)>,
+    retention: &Retention,
 ) -> Result<(), HubError> {
     let next = progress.report.lock().next;
     let Some(next) = next else { return Ok(()) };
-    let hub = cluster.hub();
-    let (records, oldest_ms) = backlog(&*hub, progress.partition, Offset(next)).await?;
-    let mut is_behind = false;
-    if let (Some(oldest_ms), Some((time_ms, bytes))) = (oldest_ms, retention) {
-        let info = hub.partition_info(progress.partition).await?;
-        let retained = hub.count_records(progress.partition, info.start..info.high_watermark).await?.max(1);
-        let backlog_bytes = u128::from(info.bytes) * u128::from(records) / u128::from(retained);
-        let age_ms = cluster.devices().now_ms().saturating_sub(oldest_ms);
-        is_behind = age_ms > time_ms / 2 || backlog_bytes > u128::from(bytes / 2);
-    }
+    let lag = Lag::after(&*cluster.hub(), progress.partition, Offset(next)).await?;
+    let is_behind = retention.threatens(progress.partition, &lag).await?;
     let mut report = progress.report.lock();
-    report.backlog = records;
-    report.oldest_ms = oldest_ms.map(|enqueued_ms| progress.due_ms(enqueued_ms));
+    report.backlog = lag.waiting;
+    report.deleted = lag.deleted;
+    report.oldest_ms = lag.oldest.map(|enqueued| progress.due_ms(enqueued.0));
     report.is_behind = is_behind;
     Ok(())
 }
@@ -110,7 +81,7 @@ pub(crate) fn set_gauges(endpoint: &str, report: &Report, now_ms: u64) {
 }
 
 /// The issues of one endpoint, other than its outages.
-pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Finding> {
+pub(crate) fn of_endpoint(name: &str, report: &Report, streams: &StreamCatalog, now_ms: u64) -> Vec<Finding> {
     let mut issues = Vec::new();
     if report.is_blocked() {
         let what =
@@ -134,15 +105,19 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, now_ms: u64) -> Vec<Findi
         issues.push(issue("endpoint-dropped-messages", name, what, todo));
     }
     if report.is_behind() {
-        let what = format!("the backlog of the endpoint {name} takes up more than half of the retention");
-        let todo =
-            "make the destination faster, or raise the retention before undelivered messages are deleted";
+        let behind = report.partitions.iter().filter(|(_, partition)| partition.is_behind);
+        let partitions = name_partitions(streams, &Vec::from_iter(behind.map(|(id, _)| PartitionId(*id))));
+        let what = format!(
+            "the backlog of the endpoint {name} takes up more than half of the retention in {partitions}"
+        );
+        let todo = "resume the endpoint, repair its destination or make it faster, or raise the retention before undelivered messages are deleted";
         issues.push(issue("endpoint-behind", name, what, todo));
     }
-    if report.last_lost_ms.is_some_and(|lost_ms| now_ms < lost_ms + LOSS_REPORTED_MS) {
+    let deleted = report.sum(|partition| partition.deleted);
+    if deleted > 0 || report.last_lost_ms.is_some_and(|lost_ms| now_ms < lost_ms + LOSS_REPORTED_MS) {
         let what = format!(
             "{} records were deleted by retention or lost before the endpoint {name} read them",
-            report.lost
+            report.lost + deleted
         );
         let todo = "unless a disk was damaged, raise the retention above the longest expected outage; this issue ends an hour after the last loss";
         issues.push(issue("endpoint-lost-messages", name, what, todo));

@@ -75,6 +75,8 @@ pub(crate) struct PartitionReport {
     pub(crate) next: Option<u64>,
     /// The number of records from `next` on.
     pub(crate) backlog: u64,
+    /// The records from `next` on that are gone. They count as lost when the follower passes them.
+    pub(crate) deleted: u64,
     /// When the first of those records was enqueued. With windows, when its window ends.
     pub(crate) oldest_ms: Option<u64>,
     /// The backlog takes up half of the retention.
@@ -584,6 +586,7 @@ impl PartitionProgress {
             );
         }
         endpoint.lost.increment(records);
+        self.report.lock().deleted = 0;
         let mut totals = endpoint.totals.lock();
         totals.lost += records;
         totals.last_lost_ms = Some(endpoint.devices.now_ms());

@@ -342,11 +342,17 @@ impl Service for Delivery {
     fn health_issues(&self) -> Vec<Finding> {
         let now_ms = self.devices.now_ms();
         let endpoints = self.active();
+        let settings = self.devices.settings();
         let mut found = self.history_outages.issues();
         found.extend(self.birth_outages.issues());
         for outbox in self.outboxes() {
             found.extend(outbox.progress.outages.issues());
-            found.extend(issues::of_endpoint(outbox.name(), &outbox.progress.report(), now_ms));
+            found.extend(issues::of_endpoint(
+                outbox.name(),
+                &outbox.progress.report(),
+                settings.streams(),
+                now_ms,
+            ));
         }
         for endpoint in &endpoints {
             if endpoint.is_paused_by_operator() {

@@ -8,6 +8,7 @@ use fleetline_hub::outbound;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_routes::Window;
 use fleetline_routes::setting::ROUTING;
+use fleetline_runtime::lag::Lag;
 use fleetline_types::utc::format_time;
 use fleetline_types::{Feature, Offset, TimestampMs};
 use fleetline_values::parse_time;
@@ -20,9 +21,9 @@ use super::{CALL_TIMEOUT, read_json};
 use crate::active::{ActiveEndpoint, Pipeline, Target};
 use crate::endpoints::webhook::handshake::validate_manually;
 use crate::owner_name::split_name;
+use crate::partitions;
 use crate::pause::{RESUMED_SETTING, Resumed};
 use crate::service::{Delivery, SKIP};
-use crate::{issues, partitions};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -94,8 +95,8 @@ async fn backlog_start_ms(
             (Some(stored), running) => stored.max(Offset(running.unwrap_or(0))),
             (None, _) => hub.resolve(partition, ReadFrom::Time(TimestampMs(start_ms))).await?,
         };
-        let (_, oldest_ms) = issues::backlog(&*hub, partition, next).await?;
-        earliest_ms = earliest_ms.min(oldest_ms.unwrap_or(u64::MAX));
+        let oldest = Lag::after(&*hub, partition, next).await?.oldest;
+        earliest_ms = earliest_ms.min(oldest.map_or(u64::MAX, |oldest| oldest.0));
     }
     Ok(earliest_ms)
 }

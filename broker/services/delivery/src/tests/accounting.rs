@@ -306,3 +306,17 @@ async fn pausing_needs_the_feature_level() {
     let (status, error) = world.request(2, "POST", "/hub/routing/endpoints/out/pause", Value::Null).await;
     assert!(status == 400 && error.to_string().contains("feature level 4"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_is_reported_while_the_endpoint_is_still_paused() {
+    let (world, mock) = with_history();
+    change(&world, routing(json!({}))).await;
+    pause(&world, "out").await;
+    send_all(&world.hub, "d", &["1", "2", "3"]);
+    world.hub.trim(0, world.hub.records_in(PartitionId(0)).len() as u64 - 1);
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!(issues(&world), ["endpoint-lost-messages", "endpoint-paused"]);
+    resume(&world, 2, "out").await;
+    mock.expect(&["3"]).await;
+    assert_eq!(issues(&world), ["endpoint-lost-messages"]);
+}
