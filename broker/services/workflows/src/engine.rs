@@ -102,6 +102,7 @@ impl Engine {
             biased;
             () = self.publish_topic_filters() => {}
             () = triggers::named_streams::run(&self.resources) => {}
+            () = triggers::watch_lag(&self.resources) => {}
             () = while_leading(&*self.resources.cluster, partitions, lead) => {}
         }
     }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use fleetline_hub::stream::Hub;
 use fleetline_runtime::health::{Description, Finding, Outages};
+use fleetline_runtime::lag::LagWatch;
 use fleetline_types::PartitionId;
 
 /// How long a stall is reported after it was last seen.
@@ -15,6 +17,8 @@ pub(super) struct Failures {
     pub(super) workflows: Outages,
     /// The partitions whose engine keeps restarting or can't read.
     pub(super) partitions: Outages,
+    /// The workflows whose records retention will soon delete, or has deleted.
+    pub(super) lag: LagWatch,
 }
 
 impl Failures {
@@ -37,7 +41,16 @@ impl Failures {
                 "resolve the other findings first; then read this node's log, and restart the node",
             )
         });
+        let describe_backlog = |workflow: &str| {
+            let todo = "see `fleetline workflows status`; cancel runs that you don't need, allow more concurrent runs, or raise \
+                        the retention before its records are deleted";
+            (format!("the workflow {workflow}"), todo.to_owned())
+        };
+        let losses = Outages::new("workflow-lost-records", |workflow, reason| {
+            LagWatch::describe_loss(&format!("the workflow {workflow}"), reason)
+        });
         Failures {
+            lag: LagWatch::new("workflow-behind", describe_backlog, losses),
             stalls: stalls.reported_at_once().forgotten_after(STALL_REPORT_TIME),
             workflows,
             partitions,
@@ -45,13 +58,10 @@ impl Failures {
     }
 
     /// Counts records that a workflow's trigger will never read.
-    pub(super) fn records_missed(&self, workflow: &str, partition: PartitionId, records: u64) {
+    pub(super) fn records_missed(&self, hub: &dyn Hub, workflow: &str, partition: PartitionId, records: u64) {
         metrics::counter!("fleetline_workflow_records_missed_total", "workflow" => workflow.to_owned())
             .increment(records);
-        let reason = format!(
-            "{records} records of partition {partition} were deleted by retention or lost to disk damage before the trigger read them"
-        );
-        self.stalls.failed(workflow, reason);
+        self.stalls.failed(workflow, self.lag.lost(hub, workflow, partition, records));
     }
 
     /// Counts events for which a workflow's trigger couldn't be evaluated.
@@ -62,6 +72,7 @@ impl Failures {
     }
 
     pub(super) fn issues(&self) -> Vec<Finding> {
-        [&self.stalls, &self.workflows, &self.partitions].into_iter().flat_map(Outages::issues).collect()
+        let outages = [&self.stalls, &self.workflows, &self.partitions];
+        outages.into_iter().flat_map(Outages::issues).chain(self.lag.issues()).collect()
     }
 }

@@ -97,11 +97,12 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    fn add_reports(&mut self, reports: Vec<TriggerReport>) {
+    fn add_reports(&mut self, reports: Vec<TriggerReport>, now_ms: u64) {
         for report in reports {
             let sum = self.workflows.entry(report.workflow).or_default();
             sum.started += report.started;
             sum.lag += report.lag;
+            sum.lag_age_ms = sum.lag_age_ms.max(report.oldest_ms.map(|oldest| now_ms.saturating_sub(oldest)));
             sum.missed += report.missed;
             sum.trigger_errors += report.errors;
             sum.last_error = report.last_error.or(sum.last_error.take());
@@ -122,6 +123,9 @@ pub(crate) struct WorkflowStatus {
     pub(crate) bytes: u64,
     /// The records that its trigger hasn't read yet.
     pub(crate) lag: u64,
+    /// How long the oldest of those records has waited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lag_age_ms: Option<u64>,
     /// The records that retention deleted before they were read, since the leaders took over.
     pub(crate) missed: u64,
     /// How often a trigger couldn't be evaluated, since the leaders took over.
@@ -341,7 +345,7 @@ impl Handle {
                 sum.failed += row.failed;
                 sum.bytes += row.live_bytes + row.history_bytes;
             }
-            status.add_reports(reports);
+            status.add_reports(reports, self.cluster.devices().now_ms());
         }
         status
     }
@@ -364,7 +368,7 @@ impl Handle {
         let ask = |partition: PartitionId| async move { (partition, self.trigger_reports(partition).await) };
         for (partition, reports) in join_all(partitions.into_iter().map(ask)).await {
             match reports {
-                Ok(reports) => status.add_reports(reports),
+                Ok(reports) => status.add_reports(reports, self.cluster.devices().now_ms()),
                 Err(_) => status.unavailable.push(partition.0),
             }
         }

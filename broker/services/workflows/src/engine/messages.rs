@@ -162,4 +162,7 @@ pub(super) struct TriggerReport {
     pub(super) last_error: Option<String>,
     #[prost(uint64, tag = "6")]
     pub(super) started: u64,
+    /// When the first unread record was enqueued. Earlier releases don't send it.
+    #[prost(uint64, optional, tag = "7")]
+    pub(super) oldest_ms: Option<u64>,
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_expression::Value;
 use fleetline_hub::memory_pool::{Purpose, Reservation};
-use fleetline_hub::stream::ReadFrom;
 use fleetline_runs::{RunHead, RunId};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -22,6 +21,7 @@ use super::responses::{LARGE_VALUE_BYTES, parsed_bytes};
 use super::run::{ask, cancel, deliver};
 use super::start::{NewRuns, Origin, start};
 use super::stored::{self, CLOCK_ROW, Detail};
+use super::stream_progress::{Progress, with_lag};
 use super::turn::Run;
 
 /// How long a large input waits for the memory to parse it.
@@ -274,20 +274,15 @@ async fn response(partition: &Arc<Partition>, run: RunId, wait: Duration) -> Res
 }
 
 async fn trigger_reports(partition: &Partition) -> Result<Answer, EngineError> {
-    let hub = partition.resources.cluster.hub();
-    let end = hub.resolve(partition.id, ReadFrom::Latest).await?;
-    let gaps = hub.gaps(partition.id, end).await?;
-    let state = partition.state.lock();
-    let reported = state
-        .workflows
-        .iter()
-        .filter(|(_, state)| state.position.is_some() || state.report != TriggerReport::default());
-    let triggers = reported.map(|(name, state)| TriggerReport {
-        workflow: name.clone(),
-        lag: state.position.map_or(0, |next| gaps.count(next..end)),
-        ..state.report.clone()
-    });
-    Ok(Answer { triggers: triggers.collect(), ..Answer::default() })
+    let mut readers = Vec::new();
+    for (name, state) in &partition.state.lock().workflows {
+        if state.position.is_some() || state.report != TriggerReport::default() {
+            let report = TriggerReport { workflow: name.clone(), ..state.report.clone() };
+            readers.push(Progress { position: state.position, report });
+        }
+    }
+    let triggers = with_lag(&*partition.resources.cluster.hub(), partition.id, readers).await?;
+    Ok(Answer { triggers, ..Answer::default() })
 }
 
 /// Makes starts with the same key wait for each other, so that each sees the previous start's run.

@@ -48,6 +48,7 @@ async fn at_the_limit_of_live_runs_only_that_workflow_waits() {
     pass(200).await;
     let status = world.status("w").await;
     assert_eq!((status.ended, status.missed, status.lag), (4, 1, 0));
+    assert!(world.first_engine().health_issues().iter().any(|issue| issue.id == "workflow-lost-records"));
 }
 
 #[tokio::test(start_paused = true)]

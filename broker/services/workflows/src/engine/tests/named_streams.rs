@@ -188,3 +188,26 @@ async fn a_record_after_a_deployment_waits_for_the_new_conditions() {
     pass(10).await;
     assert_eq!(world.emitted(), ["1"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_trigger_is_reported_before_and_after_retention_reaches_it() {
+    let world = World::with(&[]).await;
+    world.hub.raise_level(Feature::WorkflowStreams.level());
+    assert!(connect(&world, "*").await);
+    let retention = StreamRetention { time_ms: Some(200_000), ..StreamRetention::default() };
+    let stream = named_streams::create(world.hub.node(1).as_ref(), "orders", 1, retention).await.unwrap();
+    let partition = stream.partition(0).unwrap();
+    world.deploy(&[("w", receiver(|trigger| limited(trigger, 1, 1)))]).await;
+    let has = |id: &str| world.first_engine().health_issues().iter().any(|issue| issue.id == id);
+    pass(1).await;
+    (0..20).for_each(|_| order(&world, partition, "1"));
+    pass(80).await;
+    assert!(!has("workflow-behind"));
+    pass(40).await;
+    assert!(has("workflow-behind") && !has("workflow-lost-records"));
+    assert!(world.status("w").await.lag_age_ms > Some(100_000));
+
+    world.hub.trim(partition.0, 19);
+    pass(600).await;
+    assert!(!has("workflow-behind") && has("workflow-lost-records"));
+}

@@ -86,6 +86,17 @@ pub(in crate::engine) async fn run(resources: &Arc<Resources>) {
     supervise_on(&*resources.cluster, resources.apps.watch(), || wanted(resources), start).await;
 }
 
+/// The workflow, the partition and the consumer group of each reader on this node.
+pub(super) fn readers(resources: &Resources) -> Vec<(String, PartitionId, String)> {
+    let reader = |task| match task {
+        Task::Read(subscription, partition) => {
+            Some((subscription.workflow.clone(), partition, subscription.group()))
+        }
+        _ => None,
+    };
+    wanted(resources).into_keys().filter_map(reader).collect()
+}
+
 fn wanted(resources: &Resources) -> BTreeMap<Task, Term> {
     let devices = &*resources.devices;
     // A deleted app leaves an empty setting, so its groups are still deleted.
@@ -195,7 +206,7 @@ impl Reader<'_> {
             self.progress.lock().position = Some(cursor.next);
             let page = Page::read(&*hub, self.partition, cursor.next, READ_BYTES, READ_WAIT).await?;
             if page.skipped > 0 {
-                self.resources.failures.records_missed(workflow, self.partition, page.skipped);
+                self.resources.failures.records_missed(&*hub, workflow, self.partition, page.skipped);
                 self.progress.lock().report.missed += page.skipped;
             }
             let stream = &self.subscription.stream;

@@ -164,7 +164,7 @@ async fn reconcile(partition: &Partition, subscribers: &mut Subscribers) -> bool
     is_complete
 }
 
-fn group(workflow: &str) -> String {
+pub(super) fn group(workflow: &str) -> String {
     format!("$workflow/{workflow}")
 }
 
@@ -293,7 +293,8 @@ impl Subscriber {
         let missed = gaps.count(self.next..first);
         if missed > 0 {
             partition.state.lock().workflow(&self.workflow).report.missed += missed;
-            partition.resources.failures.records_missed(&self.workflow, partition.id, missed);
+            let hub = partition.resources.cluster.hub();
+            partition.resources.failures.records_missed(&*hub, &self.workflow, partition.id, missed);
             self.next = first;
         }
     }
