@@ -3,6 +3,7 @@
 pub(crate) mod caller;
 pub(crate) mod dotnet;
 pub(crate) mod external_inputs;
+pub(crate) mod hub_outputs;
 pub(crate) mod inputs;
 pub(crate) mod outputs;
 pub(crate) mod record_metadata;

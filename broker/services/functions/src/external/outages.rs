@@ -22,6 +22,7 @@ impl Display for Subject<'_> {
 pub(crate) struct Outages {
     bindings: health::Outages,
     functions: health::Outages,
+    outputs: health::Outages,
     /// By `app/function`, with the parts of the trigger.
     triggers: health::Outages,
     /// By `app/function`.
@@ -52,6 +53,17 @@ impl Default for Outages {
                 Description::new(
                     format!("invocations of the function {function} fail"),
                     format!("`fleetline functions logs {app}` says why"),
+                )
+            }),
+            outputs: health::Outages::new("function-lost-outputs", |function, _| {
+                let app = function.split('/').next().unwrap_or_default();
+                Description::new(
+                    format!(
+                        "the hub has rejected outputs of the function {function}, which have no dead letters"
+                    ),
+                    format!(
+                        "`fleetline functions logs {app}` says why; this issue ends an hour after the last rejection"
+                    ),
                 )
             }),
             triggers: health::Outages::new("function-stalled", |function, reason| {
@@ -104,6 +116,11 @@ impl Outages {
         self.functions.attempts(Subject(app, function))
     }
 
+    /// Records that a rejected output isn't kept anywhere. That is reported for an hour.
+    pub(crate) fn outputs_lost(&self, app: &str, function: &str) {
+        self.outputs.failed_until(format_args!("{app}/{function}"), "", Duration::from_secs(60 * 60));
+    }
+
     /// Records that a part of a stream trigger can't continue, and returns whether that begins an outage.
     pub(crate) fn stalled(&self, app: &str, function: &str, part: impl Display, reason: &str) -> bool {
         self.triggers.part_failed(format_args!("{app}/{function}"), part, reason)
@@ -129,6 +146,7 @@ impl Outages {
             !issues.iter().any(|binding| binding.subject.starts_with(&of_function))
         });
         issues.append(&mut functions);
+        issues.extend(self.outputs.issues());
         issues.extend(self.triggers.issues());
         issues.extend(self.lag.issues());
         issues

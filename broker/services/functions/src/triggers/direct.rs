@@ -1,17 +1,18 @@
 //! Invocations that don't come from the stream: HTTP requests, timers, webhooks, queues, blobs and SignalR clients.
 //!
 //! There is no checkpoint to commit with, so all outputs are delivered directly, before the caller learns of success.
-//! They are delivered at least once if the caller retries.
+//! They are delivered at least once if the caller retries. If the hub rejects an output, the invocation fails, although its other
+//! outputs take effect.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use fleetline_bindings::delivery::Delivery;
 use fleetline_worker::{Invocation, RetryContext, Value};
 use serde_json::{Map, Value as Json, json};
 
 use crate::app::{App, CallError, InvokeOptions};
 use crate::bindings::caller::Caller;
+use crate::bindings::hub_outputs::HubOutputs;
 use crate::bindings::outputs::Produced;
 use crate::bindings::writes;
 use crate::config::spec::{FunctionSpec, Trigger};
@@ -120,22 +121,23 @@ async fn invoke(
     })?;
     let deadline = Instant::now() + app.host.function_timeout;
     let appender = app.appenders.lock().pop().unwrap_or_default();
-    let doer = Delivery {
-        sender: &core.outputs,
-        on_refused: &|reason| core.output_refused(&app.name, &spec.name, reason),
-        appender: &appender,
-        must_stop: &|| Instant::now() >= deadline,
-    };
-    let done = doer.all(placed.outside).await;
+    let must_stop = || Instant::now() >= deadline;
+    let outputs = HubOutputs { core, app: &app.name, function: &spec.name, must_stop };
+    let done = outputs.deliver(&appender, placed.outside).await;
     app.appenders.lock().push(appender);
-    done.map_err(|error| match spec.trigger {
+    let rejected = done.map_err(|error| match spec.trigger {
         // An outage of the hub must not use up the function's retries.
         Ok(Trigger::Queue(_) | Trigger::Blob(_) | Trigger::Activity(_) | Trigger::Timer(_)) => {
             CallError::NotRun(error.to_string())
         }
         _ => CallError::TimedOut(error.to_string()),
     })?;
-    Ok(all)
+    let Some(first) = rejected.first() else { return Ok(all) };
+    if matches!(spec.trigger, Ok(Trigger::Timer(_))) {
+        // A tick has neither a caller nor a poison queue.
+        core.outages.outputs_lost(&app.name, &spec.name);
+    }
+    Err(CallError::failed(format!("the hub has rejected an output: {}", first.reason)))
 }
 
 /// A return value as JSON text; empty if there is no value.

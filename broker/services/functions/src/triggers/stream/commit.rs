@@ -4,7 +4,7 @@
 //! unknown outcome. If the checkpoint is after the batch, the commit was applied. Otherwise the same commit is sent
 //! again: the first copy to arrive is applied, and the other is rejected.
 
-use fleetline_devices::{Bulk, BulkItem, Commit, DeviceReply, Op, Request};
+use fleetline_devices::{Bulk, BulkItem, Commit, DeviceReply, ErrorReply, Op, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::hub_error;
@@ -17,8 +17,8 @@ use crate::bindings::state::require_current_versions;
 /// The outcome of a commit.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Committed {
-    /// It is applied.
-    Done,
+    /// It is applied, except for the changes at these positions. They are unknown if the answer was lost.
+    Done(Vec<(usize, ErrorReply)>),
     /// Another member owns the partition. This commit has changed nothing, and never will.
     Fenced,
     /// It was given up because the run has to stop; the checkpoint says whether it was applied.
@@ -46,17 +46,14 @@ impl Owner<'_> {
     }
 
     /// Sends a commit until its outcome is known.
-    pub(crate) async fn commit(&self, commit: Commit, stop: &mut Stop) -> Committed {
+    pub(crate) async fn commit(&self, commit: &Commit, stop: &mut Stop) -> Committed {
         let devices = &self.function.core.devices;
         let mut retry = self.function.core.retry();
         let mut maybe_applied = false;
         loop {
             let answer = devices.ask(self.partition, Request::Commit(commit.clone())).await;
             let error = match answer.map(answered) {
-                Ok(Ok(answer)) => {
-                    self.note_refusals(answer.committed.unwrap_or_default());
-                    return Committed::Done;
-                }
+                Ok(Ok(answer)) => return Committed::Done(errors(answer.committed.unwrap_or_default())),
                 Ok(Err(refused)) => return Committed::Refused(refused.to_string()),
                 Err(error) => error,
             };
@@ -65,14 +62,14 @@ impl Owner<'_> {
                 HubError::Fenced { .. } | HubError::NotFound(_) => return Committed::Fenced,
                 HubError::OutOfSequence { expected, .. } => {
                     return if maybe_applied && expected == commit.next {
-                        Committed::Done
+                        Committed::Done(Vec::new())
                     } else {
                         Committed::Moved(expected)
                     };
                 }
                 error if !error.is_definite() => {
                     maybe_applied = true;
-                    if let Some(committed) = self.outcome(&commit, stop).await {
+                    if let Some(committed) = self.outcome(commit, stop).await {
                         return committed;
                     }
                 }
@@ -96,8 +93,9 @@ impl Owner<'_> {
         let devices = &*self.function.core.devices;
         require_current_versions(devices, self.partition, &mut changes).await.map_err(hub_error)?;
         self.check_claim().await?;
-        self.note_refusals(devices.change(self.partition, Op::Bulk(changes)).await.map_err(hub_error)?);
-        self.check_claim().await
+        let reply = devices.change(self.partition, Op::Bulk(changes)).await.map_err(hub_error)?;
+        self.check_claim().await?;
+        errors(reply).into_iter().next().map_or(Ok(()), |(_, error)| Err(HubError::Invalid(error.text)))
     }
 
     /// Fails if another run has claimed the partition.
@@ -119,7 +117,7 @@ impl Owner<'_> {
                 Ok(found) if found.epoch != self.epoch => return Some(Committed::Fenced),
                 Ok(found) => {
                     let is_applied = found.next.is_some_and(|next| next.0 >= commit.next);
-                    return is_applied.then_some(Committed::Done);
+                    return is_applied.then_some(Committed::Done(Vec::new()));
                 }
                 Err(error) => {
                     tracing::debug!(%error, partition = %self.partition, "outcome of a commit is unknown")
@@ -130,12 +128,9 @@ impl Owner<'_> {
             }
         }
     }
+}
 
-    /// Logs the changes that were rejected individually. They don't block the other changes, and aren't repeated.
-    fn note_refusals(&self, reply: DeviceReply) {
-        let function = self.function;
-        for error in reply.replies.iter().filter_map(|reply| reply.error.as_ref()) {
-            function.core.output_refused(&function.app.name, &function.spec.name, &error.text);
-        }
-    }
+/// The changes of a bulk that were rejected individually, by their position. They don't block the other changes.
+fn errors(reply: DeviceReply) -> Vec<(usize, ErrorReply)> {
+    reply.replies.into_iter().enumerate().filter_map(|(at, reply)| Some((at, reply.error?))).collect()
 }

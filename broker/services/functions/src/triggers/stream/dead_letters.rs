@@ -1,12 +1,17 @@
-//! [`DeadLetters`], the poison records of one function in one partition, as the delivery service keeps and resends them.
+//! [`DeadLetters`], the poison records and rejected outputs of one function in one partition, as the delivery service keeps and
+//! resends them.
 //!
 //! The delivery service's courier runs beside the partition's run. It passes each resent record to that run, which processes it
-//! between two batches. So a resent record never overlaps with the partition's other invocations.
+//! between two batches. So a resent record never overlaps with the partition's other invocations. A resent output (`output`) goes
+//! straight to its device.
 //!
 //! Invariant: a dead letter is stored before the checkpoint passes its record, and is deleted after its outputs are delivered.
 //!
 //! Not here: the commands, the quotas and the expiry (`broker/services/delivery`), and the copy in the stream (`poison`).
 
+mod output;
+
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,16 +20,19 @@ use fleetline_delivery::owners::{
     Batch, Courier, Destination, Failure, Message, Origin, Outbox, Outlet, Output, Outputs, Owner,
     ParkedMessages,
 };
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::page::{Page, Record};
 use fleetline_runtime::retry::{Retry, is_transient};
-use fleetline_types::{Feature, Offset, PartitionId, Term, TimestampMs};
+use fleetline_types::{Feature, Offset, PartitionId, Term, TimestampMs, partition_of_key};
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, oneshot};
 
+pub(super) use self::output::target;
 use super::{Stop, StreamFunction};
 use crate::app::App;
+use crate::bindings::hub_outputs::{HubOutputs, Rejected};
 use crate::bindings::records::StreamRecord;
 use crate::ids::dead_letter_owner;
 
@@ -37,6 +45,7 @@ pub(super) struct Resent {
 
 /// See the module's header.
 pub(super) struct DeadLetters {
+    devices: Arc<dyn DeviceHub>,
     log: Arc<Log>,
     outbox: Arc<Outbox>,
     parked: ParkedMessages,
@@ -58,10 +67,20 @@ impl DeadLetters {
             hub: core.hub.clone(),
             partition,
             origin: stream.map_or(Origin::Devices, |name| Origin::Stream(name.into())),
-            outlet: outbox.outlet(Arc::new(ToRun { app: function.app.clone(), run: sender })),
+            outlet: outbox.outlet(Arc::new(ToRun {
+                app: function.app.clone(),
+                function: function.spec.name.clone(),
+                run: sender,
+            })),
         });
         let courier = Courier::new(outbox.clone(), log.clone(), partition, Term(epoch));
-        let letters = DeadLetters { log, outbox, parked: courier.parked(), retry: core.retry() };
+        let letters = DeadLetters {
+            devices: core.devices.clone(),
+            log,
+            outbox,
+            parked: courier.parked(),
+            retry: core.retry(),
+        };
         let resending = courier.resending();
         let (devices, handover) =
             (core.devices.clone(), core.options.revoke_grace + core.options.session_timeout);
@@ -81,20 +100,51 @@ impl DeadLetters {
     }
 
     /// Stores records as dead letters. Returns `false` if the run had to stop first.
-    pub(super) async fn add(&self, records: &[StreamRecord], reason: &str, stop: &mut Stop) -> bool {
-        let output = |record: &StreamRecord| {
-            let (offset, enqueued) = (Offset(record.offset), TimestampMs(record.enqueued_ms));
-            self.log.output(Record { offset, enqueued, view: record.view.clone() })
-        };
-        let outputs: Vec<Output> = records.iter().map(output).collect();
+    pub(super) async fn add(&self, records: &[StreamRecord], reason: &str, stop: &Stop) -> bool {
+        let letters = records.iter().map(|record| self.letter_of(record)).collect();
+        self.store(letters, reason, stop.clone()).await
+    }
+
+    /// Stores rejected outputs, each with the records of its invocation. If an output can't have a dead letter of its own, those
+    /// records become dead letters instead. Returns `false` if the run had to stop first.
+    pub(super) async fn add_rejected(&self, rejected: &[(&[StreamRecord], Rejected)], stop: &Stop) -> bool {
+        let is_supported = self.devices.supports(Feature::CommandDeadLetters);
+        let mut by_reason: BTreeMap<&str, Vec<Output>> = BTreeMap::new();
+        let mut kept_invocations = HashSet::new();
+        for (records, Rejected { index, change, reason }) in rejected {
+            let letters = by_reason.entry(reason).or_default();
+            let change = change.as_ref().filter(|_| is_supported);
+            match change.and_then(|op| output::encode(self.letter_of(&records[0]).message, *index, op)) {
+                Some(letter) => letters.push(letter),
+                None if kept_invocations.insert(records[0].offset) => {
+                    letters.extend(records.iter().map(|record| self.letter_of(record)));
+                }
+                None => {}
+            }
+        }
+        let mut writes = Vec::with_capacity(by_reason.len());
+        for (reason, letters) in by_reason {
+            writes.push(self.store(letters, reason, stop.clone()));
+        }
+        !join_all(writes).await.contains(&false)
+    }
+
+    fn letter_of(&self, record: &StreamRecord) -> Output {
+        let (offset, enqueued) = (Offset(record.offset), TimestampMs(record.enqueued_ms));
+        self.log.output(Record { offset, enqueued, view: record.view.clone() })
+    }
+
+    async fn store(&self, letters: Vec<Output>, reason: &str, mut stop: Stop) -> bool {
         let mut retry = self.retry;
         loop {
-            match self.parked.add_dead_letters(&outputs, reason).await {
+            match self.parked.add_dead_letters(&letters, reason).await {
                 Ok(()) => return true,
                 Err(error) if is_transient(&error) => {}
                 Err(error) => {
                     let reason = format!("its dead letter can't be stored: {error}");
-                    records.iter().for_each(|record| self.outbox.dropped(&record.key(), &reason));
+                    for letter in &letters {
+                        self.outbox.dropped(&String::from_utf8_lossy(letter.message.key()), &reason);
+                    }
                     return true;
                 }
             }
@@ -154,10 +204,24 @@ impl Owner for Log {
     }
 }
 
-/// Passes resent records to the partition's run.
+/// Passes resent records to the partition's run, and resent outputs to their devices.
 struct ToRun {
     app: Arc<App>,
+    function: String,
     run: mpsc::Sender<Resent>,
+}
+
+impl ToRun {
+    async fn send_output(&self, letter: &Output) -> Result<(), Failure> {
+        let damaged = || Failure::refused("the stored output can't be decoded");
+        let op = output::decode(letter).ok_or_else(damaged)?;
+        let core = &*self.app.core;
+        let device = &target(&op).ok_or_else(damaged)?.device;
+        let partition = partition_of_key(device.as_bytes(), core.devices.partitions());
+        let must_stop = || self.run.is_closed();
+        let outputs = HubOutputs { core, app: &self.app.name, function: &self.function, must_stop };
+        outputs.change(partition, &op).await.map_err(Failure::endpoint)?.map_err(Failure::refused)
+    }
 }
 
 #[async_trait]
@@ -169,8 +233,12 @@ impl Destination for ToRun {
             tokio::time::sleep(self.app.core.options.scale_interval).await;
         }
         let stopped = || Failure::endpoint("the function has stopped in this partition");
-        for output in batch.outputs {
-            let Message { offset, enqueued, record, .. } = &output.message;
+        for letter in batch.outputs {
+            if output::is_output(letter) {
+                self.send_output(letter).await?;
+                continue;
+            }
+            let Message { offset, enqueued, record, .. } = &letter.message;
             let record = StreamRecord { offset: offset.0, enqueued_ms: enqueued.0, view: record.clone() };
             let (outcome, processed) = oneshot::channel();
             self.run.send(Resent { record, outcome }).await.map_err(|_| stopped())?;

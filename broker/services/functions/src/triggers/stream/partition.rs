@@ -2,35 +2,37 @@
 //!
 //! A function that takes many records gets one invocation for each batch. A function that takes single records gets
 //! one invocation for each record. These run one at a time, or else concurrently for different devices
-//! ([`StreamFunction::is_sequential`]). Their outputs are committed in the order of the records, as many at a time as fit into an entry.
+//! ([`StreamFunction::is_sequential`]). Their outputs are committed in the order of the records, while later invocations run.
 //!
 //! If the outputs of an invocation don't fit into an entry, it runs again with fewer records, and so do later
 //! invocations (`batch_size.rs`). For a single record, that is a failure. The size is checked before any output is
 //! delivered.
 //!
-//! A resent dead letter gets its own invocation between two batches, and doesn't move the checkpoint.
+//! Not here: the commits (`store`), and resent poison records (`resend`).
+
+mod resend;
+mod store;
 
 use std::collections::{BTreeMap, HashMap};
-use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_bindings::delivery::{Appender, Delivery};
+use fleetline_bindings::delivery::{Appender, DeliveryError};
 use fleetline_bindings::placement::{self, Outside, Placed};
-use fleetline_devices::{Commit, Op};
+use fleetline_devices::{Commit, ErrorReply, Op};
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_types::{MemberId, PartitionId, TimestampMs};
 use fleetline_worker::LogLevel;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::{join, join_all};
 use tokio::sync::mpsc;
 
-use super::attempt::{Attempted, Job, attempt, attempt_without_retries};
+use super::attempt::{Attempted, Job, attempt};
 use super::batch::{Cursor, Filled, RecordBatch};
 use super::batch_size::BatchSize;
 use super::commit::{Committed, Owner};
 use super::dead_letters::{DeadLetters, Resent};
 use super::{Stop, StreamFunction, poison};
+use crate::bindings::hub_outputs::{HubOutputs, Rejected};
 use crate::bindings::records::{Origin, StreamRecord};
 use crate::bindings::state::KeyedState;
 use crate::bindings::writes::{self, Write};
@@ -48,6 +50,13 @@ pub(crate) enum Ended {
     /// Another member owns the partition, or the checkpoint has moved unexpectedly. The member claims the partition
     /// again if it is still assigned.
     Fenced,
+}
+
+impl From<DeliveryError> for Ended {
+    fn from(error: DeliveryError) -> Ended {
+        tracing::debug!(%error, "the function's outputs are left for the partition's next owner");
+        Ended::Released
+    }
 }
 
 /// Why an invocation's effects are not committed.
@@ -82,11 +91,18 @@ struct Checked {
     state: BTreeMap<String, Option<Bytes>>,
 }
 
-/// The outputs of one record or one batch.
-struct Settled {
+/// The result of one record or one batch, which is ready for its commit.
+#[derive(Default)]
+struct Settled<'a> {
+    records: &'a [StreamRecord],
+    /// The checkpoint that follows them.
+    next: u64,
     /// The share of an entry that it takes.
     share: f64,
-    own: Vec<Op>,
+    /// The changes for the commit, each with its position among the invocation's outputs.
+    own: Vec<(usize, Op)>,
+    /// The outputs that must become dead letters before the commit.
+    rejected: Vec<Rejected>,
     state: BTreeMap<String, Option<Bytes>>,
     poisoned: u64,
 }
@@ -135,6 +151,11 @@ impl Run {
 
     fn owner(&self) -> Owner<'_> {
         Owner { function: &self.function, partition: self.partition, epoch: self.epoch }
+    }
+
+    fn outputs(&self) -> HubOutputs<'_, impl Fn() -> bool + Send + Sync> {
+        let StreamFunction { core, app, spec, .. } = self.function.as_ref();
+        HubOutputs { core, app: &app.name, function: &spec.name, must_stop: || self.stop.is_set() }
     }
 
     /// Claims the partition, and finds out where to go on.
@@ -215,8 +236,7 @@ impl Run {
                 Filled::Stopped => return Ended::Released,
                 Filled::Skipped(next) => {
                     let commit = self.owner().make(self.position, next, Vec::new());
-                    let committed = self.owner().commit(commit, &mut stop).await;
-                    self.after(committed, next)
+                    self.commit(&commit).await.map(|_| self.position = next)
                 }
                 Filled::Batch(batch) if function.trigger.many => {
                     self.many(batch, &mut cursor, &mut size).await
@@ -229,44 +249,15 @@ impl Run {
         }
     }
 
-    /// Processes resent dead letters until the next batch has been read.
-    async fn resend_during(
-        &mut self,
-        filling: impl Future<Output = Filled>,
-        resent: &mut mpsc::Receiver<Resent>,
-    ) -> Result<Filled, Ended> {
-        let mut filling = pin!(filling);
-        loop {
-            // Not biased, so that neither a backlog nor many dead letters can starve the other.
-            let Resent { record, outcome } = tokio::select! {
-                filled = &mut filling => return Ok(filled),
-                Some(letter) = resent.recv() => letter,
-            };
-            let mut processing = Box::pin(self.process_again(&record));
-            // The read goes on meanwhile, because it may hold something that the outputs need.
-            let (result, filled) = tokio::select! {
-                result = &mut processing => (result, None),
-                filled = &mut filling => ((&mut processing).await, Some(filled)),
-            };
-            drop(outcome.send(result?));
-            if let Some(filled) = filled {
-                return Ok(filled);
-            }
-        }
-    }
-
-    /// Handles the result of a commit.
-    fn after(&mut self, committed: Committed, next: u64) -> Result<(), Ended> {
-        match committed {
-            Committed::Done => {
-                self.position = next;
-                Ok(())
-            }
+    /// Applies a commit, and returns the changes that it has rejected, by their position.
+    async fn commit(&self, commit: &Commit) -> Result<Vec<(usize, ErrorReply)>, Ended> {
+        match self.owner().commit(commit, &mut self.stop.clone()).await {
+            Committed::Done(errors) => Ok(errors),
             Committed::Fenced => Err(Ended::Fenced),
             Committed::Stopped => Err(Ended::Released),
             // One owner can't have two runs. Whatever the cause is, claim the partition again.
             Committed::Moved(to) => {
-                tracing::warn!(partition = %self.partition, at = self.position, to, "checkpoint moved without this run");
+                tracing::warn!(partition = %self.partition, at = commit.first, to, "checkpoint moved without this run");
                 Err(Ended::Fenced)
             }
             Committed::Refused(reason) => {
@@ -297,7 +288,7 @@ impl Run {
         }
     }
 
-    async fn poison(&self, records: &[StreamRecord], reason: &str) -> Result<Settled, Ended> {
+    async fn check_may_add_dead_letters(&self) -> Result<(), Ended> {
         // The next owner processes these records again, and wouldn't know of this run's dead letters.
         if matches!(self.owner().check_claim().await, Err(HubError::Fenced { .. })) {
             return Err(Ended::Fenced);
@@ -306,11 +297,17 @@ impl Run {
         if !matches!(self.function.app.is_deleted().await, Ok(false)) {
             return Err(Ended::Fenced);
         }
+        Ok(())
+    }
+
+    /// Makes records dead letters, and returns the changes that append their copies to this partition.
+    async fn poison(&self, records: &[StreamRecord], reason: &str) -> Result<Vec<Op>, Ended> {
+        self.check_may_add_dead_letters().await?;
         let text =
             format!("{} records from offset {} on are given up: {reason}", records.len(), records[0].offset);
         let function = &self.function;
         function.core.say(&function.app.name, &function.spec.name, LogLevel::Error, text);
-        if !self.dead_letters.add(records, reason, &mut self.stop.clone()).await {
+        if !self.dead_letters.add(records, reason, &self.stop).await {
             return Err(Ended::Released);
         }
         let mut own =
@@ -322,25 +319,23 @@ impl Run {
             let changes = std::mem::take(&mut own).into_iter().map(change).collect();
             self.deliver(changes).await?;
         }
-        Ok(Settled { share: 0.0, own, state: BTreeMap::new(), poisoned: records.len() as u64 })
+        Ok(own)
     }
 
-    /// Delivers the outputs that can't be part of the commit.
-    async fn deliver(&self, outside: Vec<Outside>) -> Result<(), Ended> {
-        let stop = self.stop.clone();
-        let function = &self.function;
-        let delivery = Delivery {
-            sender: &function.core.outputs,
-            on_refused: &|reason| {
-                function.core.output_refused(&function.app.name, &function.spec.name, reason)
-            },
-            appender: &self.appender,
-            must_stop: &move || stop.is_set(),
-        };
-        delivery.all(outside).await.map_err(|error| {
-            tracing::debug!(%error, "the function's outputs are left for the partition's next owner");
-            Ended::Released
-        })
+    /// The result of records that the function can't process.
+    async fn give_up<'a>(
+        &self,
+        records: &'a [StreamRecord],
+        next: u64,
+        reason: &str,
+    ) -> Result<Settled<'a>, Ended> {
+        let own = self.poison(records, reason).await?.into_iter().enumerate().collect();
+        Ok(Settled { records, next, own, poisoned: records.len() as u64, ..Settled::default() })
+    }
+
+    /// Delivers the outputs that can't be part of the commit, and returns those that the hub has rejected.
+    async fn deliver(&self, outside: Vec<Outside>) -> Result<Vec<Rejected>, Ended> {
+        Ok(self.outputs().deliver(&self.appender, outside).await?)
     }
 
     /// Delivers the outputs for external services, and returns the number of poison records.
@@ -349,11 +344,11 @@ impl Run {
     /// cause may be just a row that an interrupted attempt has stored with a different timestamp.
     async fn write(&self, writes: &[Write], records: &[StreamRecord]) -> Result<u64, Ended> {
         let Err(reason) = self.try_write(writes).await? else { return Ok(0) };
-        let Settled { own, poisoned, .. } = self.poison(records, &reason).await?;
+        let own = self.poison(records, &reason).await?;
         // The commit may have no room for them.
         let changes = own.into_iter().map(|op| Outside::Change(self.partition, Box::new(op))).collect();
         self.deliver(changes).await?;
-        Ok(poisoned)
+        Ok(records.len() as u64)
     }
 
     /// Delivers the outputs for external services. The inner error is the reason why a service has rejected an output.
@@ -369,30 +364,6 @@ impl Run {
         }
     }
 
-    /// Processes a resent dead letter. The inner error is the reason why it stays a dead letter.
-    async fn process_again(&mut self, record: &StreamRecord) -> Result<Result<(), String>, Ended> {
-        let job = self.job(std::slice::from_ref(record), &self.state);
-        let outcome = attempt_without_retries(&self.function, job, &mut self.stop.clone()).await;
-        let Checked { commit, outside, writes, state, .. } =
-            match self.check(outcome, &self.state, self.position + 1)? {
-                Ok(checked) => checked,
-                Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => return Ok(Err(reason)),
-            };
-        if let Err(reason) = self.try_write(&writes).await? {
-            return Ok(Err(reason));
-        }
-        self.deliver(outside).await?;
-        match self.owner().apply_without_checkpoint(commit.changes).await {
-            Ok(()) => self.state.apply(&state),
-            Err(HubError::Invalid(reason)) => return Ok(Err(reason)),
-            Err(error) => {
-                tracing::debug!(partition = %self.partition, %error, "a resent dead letter is left for the next claim");
-                return Err(Ended::Fenced);
-            }
-        }
-        Ok(Ok(()))
-    }
-
     /// All records in one invocation. When their effects don't fit into one entry, they are in the cursor again.
     async fn many(
         &mut self,
@@ -406,10 +377,9 @@ impl Run {
         }
         let function = self.function.clone();
         let job = self.job(&records, &self.state);
-        let mut stop = self.stop.clone();
-        let outcome = attempt(&function, job, &mut stop).await;
-        let result = match self.settle(outcome, &records, &self.state, next).await? {
-            Ok(result) => result,
+        let outcome = attempt(&function, job, &mut self.stop.clone()).await;
+        let mut result = match self.check(outcome, &self.state, next)? {
+            Ok(checked) => self.settle(checked, &records).await?,
             Err(GivenUp::TooLarge { reason, share }) if records.len() > 1 => {
                 size.too_large(records.len(), share);
                 let text = format!("{reason}: the batch runs again with {} records", size.get());
@@ -418,29 +388,24 @@ impl Run {
                 return Ok(());
             }
             Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => {
-                self.poison(&records, &reason).await?
+                self.give_up(&records, next, &reason).await?
             }
         };
         size.fitted(records.len(), result.share);
-        self.store(vec![(result, next)], &mut stop).await
+        let state = std::mem::take(&mut result.state);
+        self.position = self.store(self.position, vec![result]).await?;
+        self.state.apply(&state);
+        Ok(())
     }
 
-    /// Turns an attempt into the operations of a commit, after delivering the other outputs.
-    async fn settle(
-        &self,
-        outcome: Attempted,
-        records: &[StreamRecord],
-        state: &KeyedState,
-        next: u64,
-    ) -> Result<Result<Settled, GivenUp>, Ended> {
-        let Checked { commit, share, outside, writes, state } = match self.check(outcome, state, next)? {
-            Ok(checked) => checked,
-            Err(given_up) => return Ok(Err(given_up)),
-        };
+    /// Delivers the outputs that precede the commit.
+    async fn settle<'a>(&self, checked: Checked, records: &'a [StreamRecord]) -> Result<Settled<'a>, Ended> {
+        let Checked { commit, share, outside, writes, state } = checked;
         let poisoned = self.write(&writes, records).await?;
-        self.deliver(outside).await?;
-        let own = commit.changes.ops.into_iter().filter_map(|item| item.op).collect();
-        Ok(Ok(Settled { share, own, state, poisoned }))
+        let first_index = outside.len();
+        let rejected = self.deliver(outside).await?;
+        let own = (first_index..).zip(commit.changes.ops.into_iter().filter_map(|item| item.op)).collect();
+        Ok(Settled { records, next: commit.next, share, own, rejected, state, poisoned })
     }
 
     /// Checks that the outputs of an attempt fit into an entry.
@@ -468,99 +433,51 @@ impl Run {
         Ok(Ok(Checked { commit, share, outside, writes, state: changes }))
     }
 
-    /// An invocation for each record.
+    /// An invocation for each record. Finished records are committed even if the run has to stop, so that they aren't repeated.
     async fn each(&mut self, batch: RecordBatch) -> Result<(), Ended> {
-        let RecordBatch { records, next } = batch;
-        let next_of = |index: usize| records.get(index + 1).map_or(next, |record| record.offset);
-        let mut results: Vec<Option<Settled>> = records.iter().map(|_| None).collect();
-        let mut ended = None;
-        if self.function.is_sequential() {
-            // Each invocation sees the state that the previous invocation left.
-            let mut state = self.state.clone();
-            for (index, record) in records.iter().enumerate() {
-                match self.single(record, &state, next_of(index)).await {
-                    Ok(result) => {
-                        state.apply(&result.state);
-                        results[index] = Some(result);
-                    }
-                    Err(end) => {
-                        ended = Some(end);
-                        break;
-                    }
-                }
-            }
-        } else {
-            let mut chains: HashMap<Bytes, Vec<usize>> = HashMap::new();
-            for (index, record) in records.iter().enumerate() {
-                chains.entry(record.view.device.clone()).or_default().push(index);
-            }
-            let run = &*self;
-            let records = &records;
-            let chain = |indexes: Vec<usize>| async move {
-                let mut done = Vec::new();
-                for index in indexes {
-                    match run.single(&records[index], &run.state, next_of(index)).await {
-                        Ok(result) => done.push((index, result)),
-                        Err(end) => return (done, Some(end)),
-                    }
-                }
-                (done, None)
-            };
-            let mut running: FuturesUnordered<_> = chains.into_values().map(chain).collect();
-            while let Some((done, end)) = running.next().await {
-                done.into_iter().for_each(|(index, result)| results[index] = Some(result));
-                ended = ended.or(end);
-            }
+        let is_sequential = self.function.is_sequential();
+        let mut chains: HashMap<&[u8], Vec<usize>> = HashMap::new();
+        for (index, record) in batch.records.iter().enumerate() {
+            let key: &[u8] = if is_sequential { &[] } else { &record.view.device };
+            chains.entry(key).or_default().push(index);
         }
-        // Commit even if the run has to stop, so that the finished records aren't repeated.
-        let finished = results.into_iter().enumerate();
-        let stored = finished.map_while(|(index, result)| Some((result?, next_of(index)))).collect();
-        let mut stop = self.stop.clone();
-        self.store(stored, &mut stop).await?;
-        ended.map_or(Ok(()), Err)
-    }
-
-    async fn single(&self, record: &StreamRecord, state: &KeyedState, next: u64) -> Result<Settled, Ended> {
-        let job = self.job(std::slice::from_ref(record), state);
-        let outcome = attempt(&self.function, job, &mut self.stop.clone()).await;
-        match self.settle(outcome, std::slice::from_ref(record), state, next).await? {
-            Ok(result) => Ok(result),
-            Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => {
-                self.poison(std::slice::from_ref(record), &reason).await
-            }
+        let (results, finished) = mpsc::channel(batch.records.len().max(1));
+        let mut running = Vec::with_capacity(chains.len());
+        for indexes in chains.into_values() {
+            running.push(self.chain(&batch, indexes, results.clone()));
         }
-    }
-
-    /// Commits results in order, as many at a time as fit into an entry. Each result carries the checkpoint that
-    /// follows it.
-    async fn store(&mut self, results: Vec<(Settled, u64)>, stop: &mut Stop) -> Result<(), Ended> {
-        let mut results = results.into_iter().peekable();
-        while results.peek().is_some() {
-            let mut ops = Vec::new();
-            let mut bytes = 0;
-            let mut poisoned = 0;
-            let mut next = self.position;
-            let mut changed = Vec::new();
-            while let Some((result, _)) = results.peek() {
-                let more: usize = result.own.iter().map(placement::size).sum();
-                if next > self.position && !placement::fits(ops.len() + result.own.len(), bytes + more) {
-                    break;
-                }
-                let Some((result, behind)) = results.next() else { break };
-                bytes += more;
-                ops.extend(result.own);
-                changed.push(result.state);
-                poisoned += result.poisoned;
-                next = behind;
-            }
-            let commit = self.owner().make(self.position, next, ops);
-            let committed = self.owner().commit(commit, stop).await;
-            self.after(committed, next)?;
-            changed.iter().for_each(|changes| self.state.apply(changes));
-            if poisoned > 0 {
-                self.function.stats.poisoned(poisoned);
-            }
+        drop(results);
+        let (states, position) = join(join_all(running), self.store_in_order(finished)).await;
+        self.position = position?;
+        // A function with state has only one chain.
+        for state in states {
+            self.state = state?;
         }
         Ok(())
+    }
+
+    /// Processes some records of a batch one after another. Each invocation sees the state that the previous invocation left.
+    async fn chain<'a>(
+        &self,
+        batch: &'a RecordBatch,
+        indexes: Vec<usize>,
+        results: mpsc::Sender<(usize, Settled<'a>)>,
+    ) -> Result<KeyedState, Ended> {
+        let mut state = self.state.clone();
+        for index in indexes {
+            let records = &batch.records[index..=index];
+            let next = batch.records.get(index + 1).map_or(batch.next, |record| record.offset);
+            let outcome = attempt(&self.function, self.job(records, &state), &mut self.stop.clone()).await;
+            let result = match self.check(outcome, &state, next)? {
+                Ok(checked) => self.settle(checked, records).await?,
+                Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => {
+                    self.give_up(records, next, &reason).await?
+                }
+            };
+            state.apply(&result.state);
+            // The receiver is gone after a failed commit.
+            results.send((index, result)).await.map_err(|_| Ended::Fenced)?;
+        }
+        Ok(state)
     }
 }

@@ -1,0 +1,186 @@
+//! Commits the results of invocations, in the order of their records.
+//!
+//! A commit takes only the commands that fit into their queues, so it may have to wait for a device. The commands for a device that
+//! isn't receiving become dead letters before the checkpoint moves. The hub can still reject a change in a commit, such as an
+//! invalid twin patch, or a command whose room another sender has taken. That is known, and handled, only after the commit.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use fleetline_bindings::placement;
+use fleetline_devices::{Commit, DeviceKey, ErrorReply, Op};
+use futures::future::try_join_all;
+use tokio::sync::mpsc;
+
+use super::{Ended, Run, Settled};
+use crate::bindings::hub_outputs::{QUEUE_MAX, Room, is_queue_full};
+use crate::bindings::records::StreamRecord;
+
+/// How long a finished invocation waits for later invocations, to share a commit with them.
+const COMMIT_DELAY: Duration = Duration::from_millis(50);
+
+impl Run {
+    /// Commits results as they finish, and returns the checkpoint. Each result comes with its position in the batch.
+    pub(super) async fn store_in_order(
+        &self,
+        mut finished: mpsc::Receiver<(usize, Settled<'_>)>,
+    ) -> Result<u64, Ended> {
+        let (mut position, mut stored) = (self.position, 0);
+        let mut waiting = BTreeMap::new();
+        while let Some((index, result)) = finished.recv().await {
+            waiting.insert(index, result);
+            if index != stored {
+                continue;
+            }
+            let collecting = async {
+                while let Some((index, result)) = finished.recv().await {
+                    waiting.insert(index, result);
+                }
+            };
+            let _ = tokio::time::timeout(COMMIT_DELAY, collecting).await;
+            let mut results = Vec::new();
+            while let Some(result) = waiting.remove(&stored) {
+                results.push(result);
+                stored += 1;
+            }
+            position = self.store(position, results).await?;
+        }
+        Ok(position)
+    }
+
+    /// Commits the results that follow the checkpoint `position`, and returns the new checkpoint.
+    pub(super) async fn store(&self, mut position: u64, mut results: Vec<Settled<'_>>) -> Result<u64, Ended> {
+        while !results.is_empty() {
+            let fitting = fitting_into_entry(&results);
+            let admitted = self.admit_commands(&mut results[..fitting]).await?;
+            let (mut ops, mut sources, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
+            let (mut next, mut poisoned) = (position, 0);
+            for result in results.drain(..admitted) {
+                for (index, op) in result.own {
+                    ops.push(op);
+                    sources.push((result.records, index));
+                }
+                for output in result.rejected {
+                    rejected.push((result.records, output));
+                }
+                poisoned += result.poisoned;
+                next = result.next;
+            }
+            if !rejected.is_empty() {
+                self.check_may_add_dead_letters().await?;
+                if !self.dead_letters.add_rejected(&rejected, &self.stop).await {
+                    return Err(Ended::Released);
+                }
+            }
+            let commit = self.owner().make(position, next, ops);
+            let errors = self.commit(&commit).await?;
+            if poisoned > 0 {
+                self.function.stats.poisoned(poisoned);
+            }
+            self.keep_rejected_changes(commit, &sources, errors).await;
+            position = next;
+        }
+        Ok(position)
+    }
+
+    /// Returns how many results can be committed now, which is at least one. Their commands then fit into the queues.
+    async fn admit_commands(&self, results: &mut [Settled<'_>]) -> Result<usize, Ended> {
+        let outputs = self.outputs();
+        let wanted = count_commands(results);
+        let mut reads = Vec::with_capacity(wanted.len());
+        for (key, count) in &wanted {
+            reads.push(outputs.room(self.partition, key, *count));
+        }
+        let found = try_join_all(reads).await?;
+        let mut rooms: HashMap<DeviceKey, Room> = wanted.into_keys().zip(found).collect();
+        for (position, result) in results.iter_mut().enumerate() {
+            for (key, count) in count_commands(std::slice::from_ref(result)) {
+                if !rooms.get(&key).is_some_and(|room| room.is_receiving && room.free < count) {
+                    continue;
+                }
+                if position > 0 {
+                    return Ok(position);
+                }
+                if count > QUEUE_MAX {
+                    self.send_before_commit(result, &key).await?;
+                    rooms.entry(key).and_modify(|room| room.free = 0);
+                } else {
+                    let room = outputs.wait_for_room(self.partition, &key, count).await?;
+                    rooms.insert(key, room);
+                }
+            }
+            for (index, op) in std::mem::take(&mut result.own) {
+                let room = command_target(&op).and_then(|key| rooms.get_mut(key));
+                match room {
+                    Some(room) if room.free == 0 => {
+                        result.rejected.push(outputs.reject(index, Some(op), room.reason.clone()));
+                        continue;
+                    }
+                    Some(room) => room.free -= 1,
+                    None => {}
+                }
+                result.own.push((index, op));
+            }
+        }
+        Ok(results.len())
+    }
+
+    /// Sends a result's commands for one device at least once, because no queue could take them in one commit.
+    async fn send_before_commit(&self, result: &mut Settled<'_>, key: &DeviceKey) -> Result<(), Ended> {
+        let outputs = self.outputs();
+        for (index, op) in std::mem::take(&mut result.own) {
+            if command_target(&op) != Some(key) {
+                result.own.push((index, op));
+            } else if let Err(reason) = outputs.change(self.partition, &op).await? {
+                result.rejected.push(outputs.reject(index, Some(op), reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the changes that an applied commit has rejected. `sources` has the records and the index of each of its changes.
+    async fn keep_rejected_changes(
+        &self,
+        mut commit: Commit,
+        sources: &[(&[StreamRecord], usize)],
+        errors: Vec<(usize, ErrorReply)>,
+    ) {
+        let outputs = self.outputs();
+        let mut rejected = Vec::new();
+        for (at, error) in errors {
+            let Some(op) = commit.changes.ops.get_mut(at).and_then(|item| item.op.take()) else { continue };
+            if is_queue_full(&error) && outputs.change(self.partition, &op).await == Ok(Ok(())) {
+                continue;
+            }
+            let (records, index) = sources[at];
+            rejected.push((records, outputs.reject(index, Some(op), error.text)));
+        }
+        if !rejected.is_empty() && !self.dead_letters.add_rejected(&rejected, &self.stop).await {
+            outputs.core.outages.outputs_lost(outputs.app, outputs.function);
+        }
+    }
+}
+
+/// How many of the first results fit into one entry. The first result always fits.
+fn fitting_into_entry(results: &[Settled<'_>]) -> usize {
+    let (mut count, mut bytes) = (0, 0);
+    let is_beyond = |result: &Settled<'_>| {
+        count += result.own.len();
+        bytes += result.own.iter().map(|(_, op)| placement::size(op)).sum::<usize>();
+        !placement::fits(count, bytes)
+    };
+    results.iter().position(is_beyond).unwrap_or(results.len()).max(1)
+}
+
+fn command_target(op: &Op) -> Option<&DeviceKey> {
+    if let Op::SendCommand(send) = op { Some(&send.key) } else { None }
+}
+
+/// The number of commands for each device.
+fn count_commands(results: &[Settled<'_>]) -> HashMap<DeviceKey, usize> {
+    let mut counts = HashMap::new();
+    for key in results.iter().flat_map(|result| &result.own).filter_map(|(_, op)| command_target(op)) {
+        *counts.entry(key.clone()).or_default() += 1;
+    }
+    counts
+}
