@@ -108,7 +108,13 @@ impl FileAccess {
         if is_reachable(&found, self.user) {
             Ok(found)
         } else {
-            let text = format!("user {} can't run {}, nor a copy of it", self.user.0, program.display());
+            let text = format!(
+                "user {} can't run {}, nor a copy of it\nhint: a node that runs as root starts workers as other users, who \
+                 can't read root's home. Install the workers with an interpreter outside it, for example with \
+                 PYTHON=/usr/bin/python3, or run the node as an ordinary user",
+                self.user.0,
+                program.display()
+            );
             Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
         }
     }
@@ -354,6 +360,7 @@ mod tests {
         symlink(closed.join("secret"), closed.join("venv/bin/python")).unwrap();
         let refused = reach.to_program(&closed.join("venv/bin/python")).unwrap_err();
         assert!(refused.to_string().contains("can't run"), "{refused}");
+        assert!(refused.to_string().contains("PYTHON=/usr/bin/python3"), "{refused}");
     }
 
     #[test]

@@ -243,18 +243,30 @@ function expand(root, pattern) {
   if (!/[*?{]/.test(pattern)) {
     return [plain, `${plain}.js`, path.join(plain, 'index.js')].filter(isFile).slice(0, 1);
   }
-  const regex = new RegExp(`^${toRegex(path.posix.normalize(pattern))}$`);
+  const normal = path.posix.normalize(pattern);
+  const regex = new RegExp(`^${toRegex(normal)}$`);
   const found = [];
   const visit = (folder) => {
-    for (const entry of fs.readdirSync(path.join(root, folder), { withFileTypes: true })) {
+    for (const entry of entries(path.join(root, folder))) {
       const name = path.posix.join(folder, entry.name);
       if (entry.isDirectory() && entry.name !== 'node_modules') visit(name);
       else if (regex.test(name)) found.push(path.join(root, name));
       if (found.length > MOST_FILES) throw new Error(`"main" matches more than ${MOST_FILES} files: ${pattern}`);
     }
   };
-  visit('');
+  // Only the directory before the first wildcard can have matches.
+  visit(normal.slice(0, normal.lastIndexOf('/', normal.search(/[*?{]/)) + 1));
   return found.filter(isFile).sort();
+}
+
+/** The entries of a directory. A missing or closed directory has none: a local node keeps its data inside the app. */
+function entries(folder) {
+  try {
+    return fs.readdirSync(folder, { withFileTypes: true });
+  } catch (error) {
+    if (['EACCES', 'ENOENT', 'ENOTDIR'].includes(error.code)) return [];
+    throw error;
+  }
 }
 
 const isFile = (file) => fs.existsSync(file) && fs.statSync(file).isFile();
