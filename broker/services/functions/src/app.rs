@@ -313,6 +313,11 @@ impl App {
         self.core.local_options(&self.name).filter(|_| matches!(self.source, Source::Folder(_)))
     }
 
+    /// The app's archive, unless it runs from a local directory.
+    pub(crate) fn archive(&self) -> Option<&BlobRef> {
+        if let Source::Stored(archive) = &self.source { Some(archive) } else { None }
+    }
+
     /// The named streams that the app uses, each with its current definition. A deleted stream has none.
     pub(crate) fn current_streams(&self) -> Vec<(&str, Option<NamedStream>)> {
         self.stored.named_streams.iter().map(|name| (name.as_str(), self.core.stream(name))).collect()
@@ -343,7 +348,7 @@ impl App {
     /// Whether this version was deleted, alone or with its app. The settings lease covers apps, so the answer includes every
     /// deletion that has begun to remove data. Fails if this node can't renew an expired lease.
     pub(crate) async fn is_deleted(&self) -> Result<bool, HubError> {
-        let Source::Stored(archive) = &self.source else { return Ok(false) };
+        let Some(archive) = self.archive() else { return Ok(false) };
         settings_lease::confirm(self.core.devices.as_ref()).await?;
         let setting = self.core.cluster.setting(&format!("{}{}", manifest::PREFIX, self.name));
         // A later app of this name repeats the version numbers, but not the IDs of blobs.

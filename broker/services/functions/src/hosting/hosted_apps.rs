@@ -15,12 +15,26 @@ use crate::triggers::stream::ScalingOrders;
 #[derive(Default)]
 pub(crate) struct HostedApps {
     by_name: RwLock<BTreeMap<String, Hosted>>,
-    /// App names with their revisions, in the order of their starts. A revision is dropped when its work has ended.
-    revisions: Mutex<Vec<(String, Weak<str>)>>,
+    /// The revisions of all apps, in the order of their starts.
+    revisions: Mutex<Vec<Started>>,
     /// The node is shutting down.
     is_stopped: AtomicBool,
     /// How many nodes should process each stream function, as other nodes have decided.
     pub(crate) orders: Arc<ScalingOrders>,
+}
+
+/// A revision that was started on this node.
+struct Started {
+    app: String,
+    /// It is dropped when the revision's work has ended.
+    id: Weak<str>,
+    archive: Option<String>,
+}
+
+impl Started {
+    fn is_running(&self) -> bool {
+        self.id.strong_count() > 0
+    }
 }
 
 impl HostedApps {
@@ -54,24 +68,27 @@ impl HostedApps {
     /// The oldest revision of an app whose triggers haven't stopped. The app may be deleted or replaced already.
     pub(crate) fn oldest_revision(&self, name: &str) -> Option<Arc<str>> {
         let revisions = self.revisions.lock();
-        revisions.iter().filter(|(app, _)| app == name).find_map(|(_, revision)| revision.upgrade())
+        revisions.iter().filter(|revision| revision.app == name).find_map(|revision| revision.id.upgrade())
     }
 
     /// The number of an app's revisions that haven't ended, including the newest.
     pub(super) fn revision_count(&self, name: &str) -> usize {
-        self.revisions
-            .lock()
-            .iter()
-            .filter(|(app, revision)| app == name && revision.strong_count() > 0)
-            .count()
+        self.revisions.lock().iter().filter(|revision| revision.app == name && revision.is_running()).count()
+    }
+
+    /// Whether a revision that hasn't ended runs from the archive with this hash.
+    pub(super) fn uses_archive(&self, sha256: &str) -> bool {
+        let uses = |revision: &Started| revision.is_running() && revision.archive.as_deref() == Some(sha256);
+        self.revisions.lock().iter().any(uses)
     }
 
     /// Starts an app, in place of its previous revision.
     pub(super) fn start(&self, app: Arc<App>) {
         let revision: Arc<str> = app.revision.as_str().into();
         let mut revisions = self.revisions.lock();
-        revisions.retain(|(_, revision)| revision.strong_count() > 0);
-        revisions.push((app.name.clone(), Arc::downgrade(&revision)));
+        revisions.retain(Started::is_running);
+        let archive = app.archive().map(|archive| archive.sha256.clone());
+        revisions.push(Started { app: app.name.clone(), id: Arc::downgrade(&revision), archive });
         drop(revisions);
         let mut all = self.by_name.write();
         if let Some(hosted) = all.get_mut(&app.name) {

@@ -151,8 +151,7 @@ impl Reconciler {
             Some(function) => functions.contains(&(app.to_owned(), function.to_owned())),
             None => wanted.contains_key(app),
         });
-        self.clean(&wanted).await;
-        is_complete
+        self.clean(&wanted).await && is_complete
     }
 
     async fn load(
@@ -205,22 +204,28 @@ impl Reconciler {
         self.apps.start(app);
     }
 
-    /// Removes unpacked folders of archives that no app names.
-    async fn clean(&self, wanted: &BTreeMap<String, Manifest>) {
-        let Ok(_guard) = self.store.deploying.try_lock() else { return };
+    /// Removes unpacked folders of archives that no app names. Returns `false` if a replaced revision still runs from one.
+    async fn clean(&self, wanted: &BTreeMap<String, Manifest>) -> bool {
+        let Ok(_guard) = self.store.deploying.try_lock() else { return true };
         let named: BTreeSet<&str> = wanted
             .values()
             .flat_map(|manifest| manifest.versions.iter().map(|version| version.archive.sha256.as_str()))
             .collect();
         let folder = self.core.options.scratch.join("apps");
-        let Ok(mut entries) = tokio::fs::read_dir(&folder).await else { return };
+        let Ok(mut entries) = tokio::fs::read_dir(&folder).await else { return true };
+        let mut is_clean = true;
         while let Ok(Some(entry)) = entries.next_entry().await {
             let name = entry.file_name().to_string_lossy().into_owned();
             // A directory that is being unpacked starts with a dot, and its creator deletes it.
             if name.starts_with('.') || named.contains(name.as_str()) {
                 continue;
             }
-            unpacked::discard(&self.core, &name).await;
+            if self.apps.uses_archive(&name) {
+                is_clean = false;
+            } else {
+                unpacked::discard(&self.core, &name).await;
+            }
         }
+        is_clean
     }
 }

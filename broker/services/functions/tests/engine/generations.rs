@@ -110,6 +110,29 @@ async fn a_shutdown_cuts_off_the_invocations_of_a_replaced_version() {
     assert_eq!(rig.workers.stops.load(std::sync::atomic::Ordering::SeqCst), rig.workers.starts());
 }
 
+/// The hub keeps five versions, but a worker may read its files until it ends.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_version_keeps_its_files_until_it_has_finished() {
+    let (release, handler) = slow();
+    let rig = races::rig();
+    *rig.workers.handler.lock() = handler;
+    let deploy =
+        async |functions: Json| races::deploy_slowly(&rig, "app", &functions).await.unwrap().unwrap();
+    deploy(json!([timer()])).await;
+    rig.world.until(|| calls_of(&rig, "tick") == 1).await;
+    let folders = std::fs::read_dir(rig.services[0].core.options.scratch.join("apps")).unwrap();
+    let first = folders.map(|entry| entry.unwrap().path()).next().unwrap();
+    for version in 2..=8 {
+        let name = format!("f{version}");
+        deploy(json!([timer(), { "name": name, "bindings": [{ "type": "httpTrigger", "name": "r" }] }]))
+            .await;
+        rig.world.until(|| rig.services[0].has_http_function("app", &name)).await;
+    }
+    assert!(first.exists());
+    drop(release);
+    rig.world.until(|| !first.exists()).await;
+}
+
 /// Each round of four invocations ends only when all four are running.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_invocations_of_one_crash_are_repeated_concurrently() {
