@@ -5,12 +5,13 @@
 
 mod tools;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use fleetline_cli::{CliError, ContextArgs, StartArgs, Starting, app_name_of, output};
+use fleetline_cli::{CliError, ContextArgs, StartArgs, Starting, app_name_of, output, simulate_device};
 use fleetline_config::{FrontListen, NodeConfig};
 use fleetline_functions::{KeptLine, LocalOptions};
 use fleetline_node::Node;
@@ -25,6 +26,8 @@ use crate::{command_line, failed, free_ports, workers_install};
 /// The default of `--workers`, in the data directory. An installation replaces directories in it and makes it readable for all
 /// users, so neither the node nor a project may use this name.
 const WORKERS_FOLDER: &str = "installed-workers";
+/// The device of `--simulate`.
+const SIMULATED_DEVICE: &str = "simulated-1";
 
 /// Runs the app until Ctrl-C.
 pub async fn run(args: &StartArgs, matches: &ArgMatches) -> Result<(), CliError> {
@@ -45,9 +48,15 @@ pub async fn run(args: &StartArgs, matches: &ArgMatches) -> Result<(), CliError>
     let mut config = node_config(args, listen_address(args.listen, matches))?;
     if config.workers.as_os_str().is_empty() {
         config.workers = std::path::absolute(config.data.join(WORKERS_FOLDER))?;
-        if let Some(language @ (Language::Python | Language::Node | Language::Java)) = language {
+        if let Some(language) = language.filter(workers_install::has_worker) {
             let interpreter = python.as_ref().map(|python| python.root.join("bin/python"));
-            workers_install::install_language(&config.workers, language, interpreter).await?;
+            workers_install::install_language(
+                &config.workers,
+                language,
+                interpreter,
+                output::for_child(std::io::stdout()),
+            )
+            .await?;
         }
     }
     init_logs("warn,openraft=error", LogFormat::Text).map_err(failed)?;
@@ -89,7 +98,10 @@ pub async fn run(args: &StartArgs, matches: &ArgMatches) -> Result<(), CliError>
             output::print(&format!("programs on this machine need no function key at {}", origin(listen)));
         }
         print_ports(&context);
-        functions.run_local_with(&app, args.folder.clone(), options, Arc::new(print)).await
+        tokio::select! {
+            ended = functions.run_local_with(&app, args.folder.clone(), options, Arc::new(print)) => ended,
+            never = simulate(&context), if args.simulate => match never {},
+        }
     };
     let outcome = tokio::select! {
         ended = running => ended.map_err(failed),
@@ -100,8 +112,17 @@ pub async fn run(args: &StartArgs, matches: &ArgMatches) -> Result<(), CliError>
     outcome
 }
 
+/// Sends the telemetry of `--simulate`. The app keeps running if that fails, for example because the user has disabled the device.
+async fn simulate(context: &ContextArgs) -> Infallible {
+    output::print(&format!("the device {SIMULATED_DEVICE} sends a temperature every second"));
+    if let Err(error) = simulate_device(context, SIMULATED_DEVICE).await {
+        output::progress(format!("warning: the simulated device has stopped: {error}"));
+    }
+    std::future::pending().await
+}
+
 /// The language as the app's files show it. The node decides again when it loads the app, and explains a failure.
-fn language_of(folder: &Path) -> Option<Language> {
+pub fn language_of(folder: &Path) -> Option<Language> {
     let (settings, host_json) = Default::default();
     Language::of(&AppFolder { root: folder.to_owned(), settings, host_json }).ok()
 }

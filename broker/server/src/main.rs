@@ -134,7 +134,12 @@ async fn hub(context: &ContextArgs, command: HubCommand, matches: &ArgMatches) -
         HubCommand::Functions(args) => match (args.start(), args.install()) {
             (Some(args), _) => functions_start::run(args, matches).await,
             (_, Some(args)) => workers_install::install(args).await,
-            _ => fleetline_cli::hub(context, command).await,
+            _ => {
+                if let Some(app) = args.deployed_folder() {
+                    dev::install_worker(context, app).await;
+                }
+                fleetline_cli::hub(context, command).await
+            }
         },
         _ => fleetline_cli::hub(context, command).await,
     }

@@ -5,6 +5,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use fleetline_cli::{CliError, InstallArgs, output};
 use fleetline_workers::Language;
@@ -15,7 +16,7 @@ const SETUP: &str = include_str!("../../services/workers/setup.sh");
 /// Runs the script, which prints its progress.
 pub async fn install(args: &InstallArgs) -> Result<(), CliError> {
     let folder = std::path::absolute(&args.folder)?;
-    run_script(&folder, Vec::new()).await?;
+    run_script(&folder, Vec::new(), output::for_child(io::stdout())).await?;
     output::print(&format!(
         "The workers are installed in {0}. To use them: `fleetline serve --workers {0}`",
         folder.display()
@@ -23,19 +24,29 @@ pub async fn install(args: &InstallArgs) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Whether apps in a language need an installed worker.
+pub fn has_worker(language: &Language) -> bool {
+    matches!(language, Language::Python | Language::Node | Language::Java)
+}
+
 /// Installs or updates the worker of one language. It gets the version of `python`, unless the variable `PYTHON` is set.
 pub async fn install_language(
     folder: &Path,
     language: Language,
     python: Option<PathBuf>,
+    progress: Stdio,
 ) -> Result<(), CliError> {
     let mut variables = vec![("WORKER_LANGUAGES", OsString::from(language.name()))];
     let python = python.filter(|_| fleetline_saved::variable("PYTHON").is_none());
     variables.extend(python.map(|python| ("PYTHON", python.into_os_string())));
-    run_script(folder, variables).await
+    run_script(folder, variables, progress).await
 }
 
-async fn run_script(folder: &Path, variables: Vec<(&str, OsString)>) -> Result<(), CliError> {
+async fn run_script(
+    folder: &Path,
+    variables: Vec<(&str, OsString)>,
+    progress: Stdio,
+) -> Result<(), CliError> {
     // Checked first, because the directory may not be writable in an image without a shell.
     Command::new("bash").args(["-c", ":"]).status().await.map_err(|error| no_shell(&error))?;
     let sources = folder.join(".fleetline-sources");
@@ -46,7 +57,7 @@ async fn run_script(folder: &Path, variables: Vec<(&str, OsString)>) -> Result<(
         .arg(folder)
         .arg(java)
         .envs(variables)
-        .stdout(output::for_child(io::stdout()))
+        .stdout(progress)
         .stderr(output::for_child(io::stderr()))
         .status()
         .await;

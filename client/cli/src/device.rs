@@ -29,6 +29,7 @@ pub use args::{
 pub use export::ExportArgs;
 pub(crate) use identity::connection_string;
 pub use import::ImportArgs;
+pub use simulate::simulate_device;
 
 #[cfg(test)]
 use crate::parsed_args::parsed;

@@ -158,6 +158,7 @@ An archive is stored with all its files, so leave secrets out of it.")]
     /// Runs an app locally for development, and reloads it when a file changes.
     #[command(after_help = "Examples:
   fleetline functions start
+  fleetline functions start --simulate
   fleetline functions start examples/flights/alarm --workers ./workers --debug
 
 The command starts its own node in --data, and telemetry sent to that node triggers the functions. If a default port
@@ -300,6 +301,9 @@ pub struct StartArgs {
     /// Ask programs on this machine for function keys too. Use it if you forward the port to other machines.
     #[arg(long)]
     pub require_keys: bool,
+    /// Create the device `simulated-1`, and send a temperature from it every second.
+    #[arg(long)]
+    pub simulate: bool,
 }
 
 impl FunctionsArgs {
@@ -307,6 +311,15 @@ impl FunctionsArgs {
     pub fn start(&self) -> Option<&StartArgs> {
         match &self.command {
             AnyCommand::Released(FunctionsCommand::Start(args)) => Some(args),
+            _ => None,
+        }
+    }
+
+    /// The app's directory, if the command deploys it to the hub of the context.
+    pub fn deployed_folder(&self) -> Option<&Path> {
+        let uses_context = self.hub.connection_string.is_none() && self.hub.https.is_none();
+        match &self.command {
+            AnyCommand::Released(FunctionsCommand::Deploy(args)) if uses_context => Some(&args.folder),
             _ => None,
         }
     }
@@ -580,6 +593,10 @@ async fn deploy_folder_and_show(
             }
         }
         out(show::status(&found));
+        let hub = rest.hub();
+        let public_port =
+            hub.context.as_deref().and_then(|context| HubArgs::default().public_https_port(context));
+        show::urls(&found, &hub.name, public_port.unwrap_or(hub.port)).into_iter().for_each(&mut *out);
     }
     let broken = show::broken(&found);
     if broken.is_empty() {

@@ -91,7 +91,7 @@ pub use console::{ConsoleAddresses, ConsoleArgs, addresses as console_addresses}
 pub use context::ContextArgs;
 pub use device::{
     Ack, ConnectionStringArgs, CreateArgs, DeviceArgs, DeviceCommand, ExportArgs, ImportArgs, InvokeArgs,
-    ListArgs, ModulesCommand, MonitorArgs, SendArgs, SimulateArgs, TwinArgs, UpdateArgs,
+    ListArgs, ModulesCommand, MonitorArgs, SendArgs, SimulateArgs, TwinArgs, UpdateArgs, simulate_device,
 };
 pub use enroll::EnrollArgs;
 pub use error::CliError;

@@ -1,4 +1,4 @@
-"""The development loop of functions without root: `functions new`, `start`, `invoke` and `deploy --install`."""
+"""The development loop of functions: `functions new`, `start`, `invoke` and `deploy --install`."""
 
 import concurrent.futures
 import http.client
@@ -103,8 +103,8 @@ def python_loop() -> None:
     with reading(section, terminals=3, without_root=True) as (page, (hub, node, shell)):
         needs(shell, f"fleetline --version && {PYTHON} --version")
         # This hub has the default ports, so the local node must choose others.
-        hub.paste("fleetline serve --data hub --https-listen 127.0.0.1:9443")
-        shell.run("fleetline ready --wait 10min --context hub/client")
+        hub.paste("fleetline serve --data hub/fleetline-data --https-listen 127.0.0.1:9443")
+        shell.run("fleetline ready --wait 10min --context hub/fleetline-data/client")
         node.run(page["functions new"])
         shell.run(f"cd thermo && {PYTHON} -m venv --without-pip .venv")
         source, packages = Path("thermo/function_app.py"), next(Path("thermo").glob(".venv/lib/*/site-packages"))
@@ -114,9 +114,10 @@ def python_loop() -> None:
 
         node.paste(page["functions start"])
         node.expect(page["runs from"])
-        shell.paste(page["device simulate"])
         until("the page is served", lambda: get("/api/page")[0] == 200)
-        assert first_list_item("http://localhost:7071/api/page").startswith("boiler-7: {")
+        assert first_list_item("http://localhost:7071/api/page").startswith("simulated-1: {")
+        shell.paste(page["device simulate"])
+        until("the second device's telemetry", lambda: "telemetry: boiler-7 sent {" in node.output())
         shell.interrupt()
         shell.run(page["functions invoke"])
         shell.expect(page["telemetry succeeded"])
@@ -148,7 +149,7 @@ def python_loop() -> None:
         Path("thermo/requirements.txt").write_text("only-here\nmissing; sys_platform == 'win32'\n")
         shell.run(f"export PIP_FIND_LINKS={Path('wheels').resolve()}")
         shell.run(page["--install"])
-        assert "deployed" in shell.run("fleetline functions invoke thermo word --context ../hub/client")
+        assert "deployed" in shell.run("fleetline functions invoke thermo word --context ../hub/fleetline-data/client")
         assert not Path("thermo/.python_packages").exists()
 
 
@@ -196,6 +197,49 @@ def node_loop() -> None:
         equal(get("/apps/copy/api/word")[0], 401, "the status of a deployed app without a key")
         assert not Path("lamps/node_modules").exists()
         node.interrupt()
+
+
+def one_command(language: str, worker: str) -> None:
+    """Runs the command that `functions new` prints. As root, its worker can't read the app's data directory."""
+    os.environ.update(FLEETLINE_PARTITIONS="1", npm_config_offline="true", PIP_NO_INDEX="1")
+    with open_terminals(1) as (shell,):
+        command = shell.run(f"fleetline functions new thermo --language {language}").splitlines()[1]
+        # What the first start would download.
+        installed = "thermo/fleetline-data/installed-workers"
+        shell.run(f"mkdir -p {installed} && cp -a {WORKERS}/{worker}* {installed}")
+        shell.paste(command)
+        shell.expect("09:30:02 information page: http://localhost:7071/api/page")
+        until("the page is served", lambda: get("/api/page")[0] == 200)
+        assert first_list_item("http://localhost:7071/api/page").startswith("simulated-1: {")
+        shell.interrupt()
+
+
+@case("functions.template.python")
+def python_template() -> None:
+    one_command("python", "python")
+
+
+@case("functions.template.javascript")
+def javascript_template() -> None:
+    one_command("javascript", "node")
+
+
+@case("functions.template.development_hub")
+def development_hub() -> None:
+    """`deploy` installs the worker of a development hub, and prints a URL whose page works."""
+    with open_terminals(2) as (hub, shell):
+        npm = Path("npm").absolute()
+        npm.write_text(f'#!/bin/sh\ncp -a {WORKERS}/node/node_modules "$3"\n')
+        npm.chmod(0o755)
+        hub.paste("fleetline dev --https-listen 127.0.0.1:9443")
+        shell.run("fleetline ready --wait 10min && fleetline functions new thermo --language javascript")
+        address = "https://thermo.localhost:9443/api/page"
+        assert f"\npage: {address}\n" in shell.run(f"NPM={npm} fleetline functions deploy thermo")
+        key = shell.run("fleetline functions keys thermo --new browser").split()[0]
+        shell.paste("fleetline device simulate device1")
+        assert first_list_item(address, key).startswith("device1: {")
+        shell.interrupt()
+        hub.interrupt()
 
 
 def compiled_template(language: str, build: list[str]) -> None:

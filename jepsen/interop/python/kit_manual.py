@@ -31,11 +31,15 @@ LANGUAGES = {"sh", "python", "java", "js", "html", "text"}
 VARIABLE = re.compile(r"[^\s=]*…|\b(?=[a-f-]*\d)[0-9a-f-]{16,}\b|\d+")
 # The user and group `nobody`.
 NOBODY = 65534
-# Opens the page at argv[1], and prints its first list item.
+# Opens the page at argv[1], and prints its first list item. It first submits argv[2], if any, in its form.
 BROWSER = """
 const { opened, withBrowser } = require('./kit_browser');
 withBrowser(async (browser) => {
   const page = await opened(browser, process.argv[1]);
+  if (process.argv[2]) {
+    await page.locator('input').fill(process.argv[2]);
+    await page.locator('button').click();
+  }
   console.log(await page.locator('li').first().textContent());
 });
 """
@@ -82,9 +86,10 @@ def shows(output: str, sample: str, exact: bool = False) -> bool:
     return True
 
 
-def first_list_item(address: str) -> str:
+def first_list_item(address: str, form_input: str = "") -> str:
     """The text of a page's first list item, as soon as a browser shows one."""
-    return subprocess.check_output(["node", "--eval", BROWSER, address], cwd=ROOT / "jepsen/interop/browser", text=True)
+    command = ["node", "--eval", BROWSER, "--", address, form_input]
+    return subprocess.check_output(command, cwd=ROOT / "jepsen/interop/browser", text=True)
 
 
 class Terminal:

@@ -9,8 +9,20 @@ use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{SimulateArgs, identity};
-use crate::CliError;
 use crate::rest::{Call, Rest};
+use crate::{CliError, ContextArgs, HubArgs};
+
+/// Creates a device in the context's hub unless it exists, and sends a message from it every second.
+///
+/// # Errors
+/// When the hub can't be reached, or refuses the device. It returns only then.
+pub async fn simulate_device(context: &ContextArgs, id: &str) -> Result<(), CliError> {
+    let mut rest = Rest::new(HubArgs::default().find(context)?);
+    if rest.find(Call::new(Method::GET, &["devices", id])).await?.is_none() {
+        rest.call(Call::new(Method::PUT, &["devices", id]).json(&json!({ "deviceId": id }))).await?;
+    }
+    run(&mut rest, &SimulateArgs { id: id.to_owned(), every: 1000, count: None }, &mut drop).await
+}
 
 /// Sends the requested number of messages, or until it is stopped. Reports each message to `out`.
 pub(super) async fn run(

@@ -4,7 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 
@@ -77,19 +77,22 @@ impl Language {
     }
 
     /// The commands that build and run the app, in its directory.
-    fn commands(self) -> &'static [&'static str] {
-        const START: &str = "fleetline functions start";
+    fn commands(self) -> &'static str {
         match self {
-            Language::Python => {
-                &["python3 -m venv .venv", ".venv/bin/pip install -r requirements.txt", START]
-            }
-            Language::Javascript => &["npm install", START],
-            Language::Typescript => &["npm install", "npm run build", START],
-            Language::Csharp => &["dotnet build -o bin/APP_NAME", "fleetline functions start bin/APP_NAME"],
-            Language::Java => &["mvn package", "fleetline functions start target/azure-functions/APP_NAME"],
-            Language::Go => &["CGO_ENABLED=0 go build -o handler .", START],
+            Language::Python | Language::Javascript => "fleetline functions start",
+            Language::Typescript => "npm install && npm run build && fleetline functions start",
+            Language::Csharp => "dotnet build -o bin/APP_NAME && fleetline functions start bin/APP_NAME",
+            Language::Java => "mvn package && fleetline functions start target/azure-functions/APP_NAME",
+            Language::Go => "CGO_ENABLED=0 go build -o handler . && fleetline functions start",
         }
     }
+}
+
+/// A path as one word for a shell.
+fn shell_word(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = text.chars().all(|letter| letter.is_alphanumeric() || "/._-".contains(letter));
+    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// Writes the app, and returns the text for the user.
@@ -133,8 +136,13 @@ pub(super) fn create(NewArgs { folder, language }: &NewArgs) -> Result<String, C
             return Err(CliError::Failed(format!("{} can't be written: {error}", path.display())));
         }
     }
-    let commands = language.commands().join("\n  ").replace(NAME, &name);
-    Ok(format!("{name} is created. To run it:\n  cd {}\n  {commands}", folder.display()))
+    let commands = language.commands().replace(NAME, &name);
+    let mut text =
+        format!("{name} is created. To run it:\n  cd {} && {commands} --simulate", shell_word(folder));
+    if language.files().contains(&PAGE) {
+        text.push_str("\nThen open the page that it prints, normally http://localhost:7071/api/page");
+    }
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -155,6 +163,18 @@ mod tests {
                 assert!(!path.ends_with(".json") || crate::json_input::json(&text).is_ok(), "{path}");
             }
         }
+    }
+
+    #[test]
+    fn one_command_runs_a_new_app() {
+        let parent = tempfile::tempdir().unwrap();
+        let folder = parent.path().join("Bob's apps/thermo");
+        let shown = create(&NewArgs { folder, language: Language::Python }).unwrap();
+        let command = shown.lines().nth(1).unwrap();
+        assert!(
+            command.ends_with(r"/Bob'\''s apps/thermo' && fleetline functions start --simulate"),
+            "{shown}"
+        );
     }
 
     /// The data directory may hold only a worker, if the first start was interrupted.

@@ -1,10 +1,13 @@
 //! Formats the status, keys and logs of function apps for the terminal.
 
+use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use fleetline_iothub::time::format_time;
 use fleetline_saved::escape;
 use serde_json::Value;
+
+use crate::hub::HTTPS_PORT;
 
 /// The table of all apps.
 pub(super) fn list(answer: &Value) -> Option<String> {
@@ -96,7 +99,35 @@ fn remarks(function: &Value) -> Vec<String> {
             function["poison"]
         ));
     }
+    if let Some(count) = function["refusedEffects"].as_u64().filter(|count| *count > 0) {
+        lines.push(format!("  the hub rejected {count} outputs (see the app's log and its dead letters)"));
+    }
     lines
+}
+
+/// The URLs of an app's HTTP functions, on a hub with this host name and HTTPS port. They have the app's own host name, because
+/// the scripts of a page below `/apps/APP` can't call functions.
+pub(super) fn urls(app: &Value, host: &str, port: u16) -> Option<String> {
+    let name = cell(&app["name"]);
+    let port = if port == HTTPS_PORT { String::new() } else { format!(":{port}") };
+    let has_own_host = host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
+    let (below_hub, mut text) = (format!("/apps/{name}"), String::new());
+    let base = if has_own_host { format!("{name}.{host}{port}") } else { format!("{host}{port}{below_hub}") };
+    for function in app["functions"].as_array()?.iter().filter(|function| function["state"] == "enabled") {
+        if let Some(path) = function["url"].as_str().and_then(|url| url.strip_prefix(&below_hub)) {
+            text.push_str(&format!("\n{}: https://{base}{}", cell(&function["name"]), escape::line(path)));
+        }
+    }
+    if text.is_empty() {
+        return None;
+    }
+    // Browsers and curl resolve all names below `localhost` themselves.
+    if has_own_host && host != "localhost" {
+        text.push_str(&format!(
+            "\n{name}.{host} needs a DNS record that leads to the hub. Programs can also use https://{host}{port}{below_hub}."
+        ));
+    }
+    Some(text)
 }
 
 /// Reasons of functions that can't run.

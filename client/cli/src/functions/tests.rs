@@ -54,6 +54,23 @@ async fn deploys() {
     assert_eq!(names, ["f.py", "host.json"]);
 }
 
+#[test]
+fn urls_have_the_host_name_of_the_app() {
+    let app = json!({ "name": "a", "functions": [
+        { "name": "page", "state": "enabled", "url": "/apps/a/api/page" },
+        { "name": "off", "state": "disabled", "url": "/apps/a/api/off" },
+        { "name": "hourly", "state": "enabled", "url": null },
+    ] });
+    let urls = |host, port| show::urls(&app, host, port).unwrap();
+    assert_eq!(urls("localhost", 8443), "\npage: https://a.localhost:8443/api/page");
+    assert_eq!(urls("10.0.0.7", 443), "\npage: https://10.0.0.7/apps/a/api/page");
+    assert!(
+        urls("hub.example", 443)
+            .starts_with("\npage: https://a.hub.example/api/page\na.hub.example needs a DNS")
+    );
+    assert_eq!(show::urls(&json!({ "name": "a", "functions": [] }), "localhost", 443), None);
+}
+
 #[tokio::test]
 async fn a_deployment_waits_while_the_node_runs_the_previous_version() {
     let hosting = |version: u64| {

@@ -9,6 +9,7 @@ namespace App;
 public class Functions(ILogger<Functions> log)
 {
     [Function("telemetry")]
+    [FixedDelayRetry(2, "00:00:01")]
     public void Telemetry(
         [EventHubTrigger("messages/events", Connection = "Hub")] string[] events,
         Dictionary<string, JsonElement>[] systemPropertiesArray)

@@ -7,6 +7,8 @@ import azure.functions as func
 app = func.FunctionApp()
 
 
+# A message that still fails after these retries becomes a dead letter.
+@app.retry(strategy="fixed_delay", max_retry_count="2", delay_interval="00:00:01")
 @app.event_hub_message_trigger(arg_name="event", event_hub_name="messages/events", connection="Hub")
 @app.generic_output_binding(arg_name="browsers", type="signalR", hubName="readings")
 def telemetry(event: func.EventHubEvent, browsers: func.Out[str]) -> None:

@@ -9,6 +9,8 @@ app.eventHub('telemetry', {
   connection: 'Hub',
   eventHubName: 'messages/events',
   cardinality: 'one',
+  // A message that still fails after these retries becomes a dead letter.
+  retry: { strategy: 'fixedDelay', maxRetryCount: 2, delayInterval: { seconds: 1 } },
   return: browsers,
   handler: (body, context) => {
     const deviceId = context.triggerMetadata.systemProperties['iothub-connection-device-id'];

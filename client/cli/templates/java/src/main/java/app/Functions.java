@@ -9,6 +9,7 @@ import com.microsoft.azure.functions.annotation.AuthorizationLevel;
 import com.microsoft.azure.functions.annotation.BindingName;
 import com.microsoft.azure.functions.annotation.Cardinality;
 import com.microsoft.azure.functions.annotation.EventHubTrigger;
+import com.microsoft.azure.functions.annotation.FixedDelayRetry;
 import com.microsoft.azure.functions.annotation.FunctionName;
 import com.microsoft.azure.functions.annotation.HttpTrigger;
 import com.microsoft.azure.functions.annotation.TimerTrigger;
@@ -17,6 +18,7 @@ import java.util.Optional;
 
 public class Functions {
   @FunctionName("telemetry")
+  @FixedDelayRetry(maxRetryCount = 2, delayInterval = "00:00:01")
   public void telemetry(
       @EventHubTrigger(name = "body", eventHubName = "messages/events", connection = "Hub", cardinality = Cardinality.ONE)
           String body,
