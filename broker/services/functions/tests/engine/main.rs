@@ -16,6 +16,7 @@ mod lag;
 mod named_streams;
 mod node_log;
 mod races;
+mod rejected_outputs;
 mod reservations;
 mod scaling;
 mod services;

@@ -1,0 +1,329 @@
+//! Outputs that the hub can't take at once: waiting for a device, dead letters of outputs, and errors for direct callers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fleetline_delivery::{Delivery, DeliveryOptions};
+use fleetline_devices::{DeviceKey, Op, OpenSession, SettleCommand};
+use fleetline_runtime::Service;
+use serde_json::{Value as Json, json};
+
+use super::dead_letters::request;
+use super::external::status_with;
+use super::fakes::{Rig, bodies, handler, outputs, throws};
+
+const GROUP: &str = "$fn-app-f";
+const LETTERS: &str = "/routing/endpoints/function:app.f/dead-letters";
+const DOCUMENTS: &str = "route/parked/function:app.f/";
+const QUEUE_MAX: usize = 50;
+
+/// A hub with two partitions. The records are in partition 0.
+struct Hub {
+    rig: Rig,
+    delivery: Arc<Delivery>,
+    valve: String,
+}
+
+impl Hub {
+    /// The function sends each record's body as a command to the valve, which is in `partition`. It also appends one record.
+    fn new(level: u32, partition: u32) -> Hub {
+        let rig = Rig::new(1, 2, handler(|_, _| throws("no handler")));
+        rig.world.hub.raise_level(level);
+        let valve = rig.world.device_in(partition, 1);
+        let target = valve.clone();
+        *rig.workers.handler.lock() = handler(move |_, invocation| {
+            let bodies = bodies(&invocation.inputs[0].1);
+            if bodies == ["\"bad\""] {
+                return throws("bad");
+            }
+            let commands: Json =
+                bodies.iter().map(|body| json!({ "deviceId": target, "body": body })).collect();
+            outputs(&[("commands", commands), ("stream", json!({ "made": 1 }))])
+        });
+        let delivery = Delivery::new(rig.world.node(1), DeliveryOptions::default());
+        delivery.add_owners(rig.services[0].dead_letter_owners());
+        Hub { rig, delivery, valve }
+    }
+
+    fn answer_with(&self, name: &'static str, value: Json) {
+        *self.rig.workers.handler.lock() = handler(move |_, _| outputs(&[(name, value.clone())]));
+    }
+
+    async fn deploy_with(&self, trigger: Json, retry: Json) {
+        let mut function = json!({ "name": "f", "bindings": [
+            trigger,
+            { "type": "command", "direction": "out", "name": "commands" },
+            { "type": "twin", "direction": "out", "name": "twins" },
+            { "type": "eventHub", "direction": "out", "name": "stream" },
+        ] });
+        if !retry.is_null() {
+            function["retry"] = retry;
+        }
+        self.rig.deploy("app", json!([function])).await;
+    }
+
+    async fn deploy(&self, cardinality: &str) {
+        self.deploy_with(stream_trigger(cardinality), Json::Null).await;
+    }
+
+    /// Returns the offset after the records.
+    fn send(&self, numbers: std::ops::Range<usize>) -> u64 {
+        let sensor = self.rig.world.device_in(0, 0);
+        numbers.for_each(|number| self.rig.world.send(&sensor, &number.to_string()));
+        self.rig.world.end(0)
+    }
+
+    /// Creates the valve and connects it. Returns the epoch of its session.
+    fn connect(&self) -> u64 {
+        let (hub, key) = (&self.rig.world.hub, DeviceKey::device(&self.valve));
+        self.rig.world.create_device(&self.valve);
+        let auth_version = hub.view(&key).device.auth_version;
+        hub.apply_to(
+            &key,
+            Op::OpenSession(OpenSession { key: key.clone(), auth_version, ..OpenSession::default() }),
+        );
+        hub.view(&key).session.unwrap().epoch
+    }
+
+    fn queued(&self) -> Vec<String> {
+        let rows = self.rig.world.commands(&self.valve);
+        rows.iter().map(|row| String::from_utf8_lossy(&row.body).into_owned()).collect()
+    }
+
+    /// The valve completes its oldest command.
+    fn take(&self, epoch: u64) -> Option<String> {
+        let row = self.rig.world.commands(&self.valve).into_iter().next()?;
+        let key = DeviceKey::device(&self.valve);
+        let settle =
+            SettleCommand { key: key.clone(), epoch, sequence: row.sequence, ..SettleCommand::default() };
+        assert_eq!(self.rig.world.hub.apply_to(&key, Op::SettleCommand(settle)).error, None);
+        Some(String::from_utf8_lossy(&row.body).into_owned())
+    }
+
+    /// Takes commands only from a full queue, until the function has finished. Then takes the rest.
+    async fn receive(&self, epoch: u64, is_finished: impl Fn() -> bool) -> Vec<String> {
+        let mut received = Vec::new();
+        loop {
+            self.rig.world.until(|| is_finished() || self.queued().len() == QUEUE_MAX).await;
+            let Some(body) = self.take(epoch) else { return received };
+            received.push(body);
+        }
+    }
+
+    fn has_passed(&self, offset: u64) -> bool {
+        self.rig.world.checkpoint(0, GROUP).is_some_and(|next| next >= offset)
+    }
+
+    async fn letters(&self) -> Vec<Json> {
+        let (status, page) = request(self.delivery.clone(), "GET", LETTERS, &Json::Null).await;
+        assert_eq!(status, 200, "{page}");
+        page["items"].as_array().unwrap().clone()
+    }
+
+    async fn resend(&self) {
+        let target = format!("{LETTERS}/resend");
+        assert_eq!(request(self.delivery.clone(), "POST", &target, &json!({ "all": true })).await.0, 200);
+    }
+
+    async fn until_no_letters(&self) {
+        self.rig.world.until(|| self.rig.world.documents(DOCUMENTS).is_empty()).await;
+    }
+}
+
+fn stream_trigger(cardinality: &str) -> Json {
+    json!({ "type": "eventHubTrigger", "direction": "in", "name": "e", "cardinality": cardinality })
+}
+
+fn texts(numbers: std::ops::Range<usize>) -> Vec<String> {
+    numbers.map(|number| number.to_string()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_of_commands_arrives_whole_and_in_order() {
+    for (cardinality, partition) in [("one", 0), ("one", 1), ("many", 0), ("many", 1)] {
+        let hub = Hub::new(5, partition);
+        let epoch = hub.connect();
+        let end = hub.send(0..90);
+        hub.deploy(cardinality).await;
+        assert_eq!(
+            hub.receive(epoch, || hub.has_passed(end)).await,
+            texts(0..90),
+            "{cardinality} {partition}"
+        );
+        assert_eq!(hub.letters().await, Vec::<Json>::new());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_that_stops_while_it_waits_sends_each_command_once() {
+    let hub = Hub::new(5, 0);
+    let epoch = hub.connect();
+    let end = hub.send(0..60);
+    hub.deploy("one").await;
+    let world = &hub.rig.world;
+    world.until(|| hub.queued().len() == QUEUE_MAX).await;
+    hub.rig.services[0].set_enabled("app", "f", false).await.unwrap();
+    world.until(|| world.members(GROUP).is_empty()).await;
+    assert!(!hub.has_passed(end));
+    hub.rig.services[0].set_enabled("app", "f", true).await.unwrap();
+    assert_eq!(hub.receive(epoch, || hub.has_passed(end)).await, texts(0..60));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_for_an_absent_device_are_resent_without_the_function() {
+    for (cardinality, partition) in [("one", 0), ("one", 1), ("many", 0), ("many", 1)] {
+        let hub = Hub::new(5, partition);
+        hub.rig.world.create_device(&hub.valve);
+        hub.send(0..55);
+        hub.deploy(cardinality).await;
+        hub.rig.until_processed(GROUP, 2).await;
+        let letters = hub.letters().await;
+        let bodies: Vec<&str> =
+            letters.iter().map(|letter| letter["message"]["body"]["body"].as_str().unwrap()).collect();
+        assert_eq!(bodies, texts(50..55), "{cardinality} {partition}");
+        assert_eq!((&letters[0]["key"], &letters[0]["route"]), (&json!(hub.valve), &json!("command")));
+        assert!(letters[0]["reason"].as_str().unwrap().contains("already has 50 queued"), "{letters:?}");
+
+        let effects = || (hub.rig.workers.calls(), hub.rig.world.records_from("functionOutput").len());
+        let before = effects();
+        let key = DeviceKey::device(&hub.valve);
+        hub.rig
+            .world
+            .hub
+            .apply_to(&key, Op::PurgeCommands(fleetline_devices::PurgeCommands { key: key.clone() }));
+        hub.resend().await;
+        hub.until_no_letters().await;
+        assert_eq!((hub.queued(), effects()), (texts(50..55), before));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stuck_device_is_waited_for_once() {
+    for partition in [0, 1] {
+        let hub = Hub::new(5, partition);
+        let (epoch, world) = (hub.connect(), &hub.rig.world);
+        hub.send(0..51);
+        hub.deploy("one").await;
+        world.until(|| hub.queued().len() == QUEUE_MAX).await;
+        world.advance(Duration::from_secs(10));
+        hub.rig.until_processed(GROUP, 2).await;
+        // A wait for each of these would take longer than a test may run.
+        for number in 51..200 {
+            hub.send(number..number + 1);
+            hub.rig.until_processed(GROUP, 2).await;
+        }
+        assert_eq!(world.documents(DOCUMENTS).len(), 150);
+
+        let mut received = Vec::from_iter(hub.take(epoch));
+        hub.resend().await;
+        received.extend(hub.receive(epoch, || world.documents(DOCUMENTS).is_empty()).await);
+        assert_eq!(received, texts(0..200));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_device_that_has_fallen_far_behind_is_not_waited_for() {
+    let hub = Hub::new(5, 0);
+    let (epoch, world) = (hub.connect(), &hub.rig.world);
+    hub.send(0..50);
+    hub.deploy("one").await;
+    hub.rig.until_processed(GROUP, 2).await;
+    world.advance(Duration::from_secs(120));
+    // Each round would wait for the device again, because it has just taken a command.
+    for round in 0..150 {
+        world.advance(Duration::from_secs(5));
+        hub.take(epoch);
+        hub.send(50 + round * 2..52 + round * 2);
+        hub.rig.until_processed(GROUP, 2).await;
+    }
+    assert_eq!(world.documents(DOCUMENTS).len(), 150);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_twin_patch_for_an_unknown_device_is_kept_until_the_device_exists() {
+    for partition in [0, 1] {
+        let hub = Hub::new(5, partition);
+        hub.answer_with("twins", json!({ "deviceId": hub.valve, "tags": { "open": true } }));
+        let end = hub.send(0..1);
+        hub.deploy("one").await;
+        let world = &hub.rig.world;
+        world.until(|| hub.has_passed(end) && world.documents(DOCUMENTS).len() == 1).await;
+        assert_eq!(hub.letters().await[0]["message"]["body"]["tags"], json!({ "open": true }));
+        hub.resend().await;
+        while !hub.letters().await[0]["nextAttemptTime"].is_null() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        world.create_device(&hub.valve);
+        hub.resend().await;
+        hub.until_no_letters().await;
+        assert_eq!((world.twin(&hub.valve).1, hub.rig.workers.calls()), (json!({ "open": true }), 1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_record_is_kept_if_its_output_cannot_be() {
+    // Release 0.4.0 can't resend an output, and a large output doesn't fit into a dead letter.
+    for (level, body) in [(4, "small".to_owned()), (5, "x".repeat(60_000))] {
+        let hub = Hub::new(level, 0);
+        hub.answer_with("commands", json!({ "deviceId": hub.valve, "body": body }));
+        hub.send(7..8);
+        hub.deploy("one").await;
+        hub.rig.until_processed(GROUP, 2).await;
+        hub.resend().await;
+        while !hub.letters().await[0]["nextAttemptTime"].is_null() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let letters = hub.letters().await;
+        assert_eq!((letters.len(), &letters[0]["message"]["body"]), (1, &json!(7)));
+        assert!(letters[0]["reason"].as_str().unwrap().contains("is not registered"), "{letters:?}");
+        hub.rig.world.create_device(&hub.valve);
+        hub.resend().await;
+        hub.until_no_letters().await;
+        assert_eq!((hub.queued(), hub.rig.workers.calls()), (vec![body], 3));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_finished_command_does_not_wait_for_the_retries_of_a_later_record() {
+    let hub = Hub::new(5, 0);
+    hub.rig.world.create_device(&hub.valve);
+    let end = hub.send(0..2);
+    hub.rig.world.send(&hub.rig.world.device_in(0, 2), "\"bad\"");
+    hub.deploy_with(stream_trigger("one"), json!({ "max": 1_000_000_000 })).await;
+    hub.rig.world.until(|| hub.has_passed(end)).await;
+    assert_eq!((hub.queued(), hub.rig.world.documents(DOCUMENTS).len()), (texts(0..2), 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_http_caller_waits_for_a_device_or_gets_an_error() {
+    let hub = Hub::new(5, 0);
+    let commands =
+        texts(0..90).into_iter().map(|body| json!({ "deviceId": hub.valve, "body": body })).collect();
+    hub.answer_with("commands", commands);
+    hub.deploy_with(json!({ "type": "httpTrigger", "name": "r", "authLevel": "anonymous" }), Json::Null)
+        .await;
+    let call = || {
+        let mount = hub.rig.services[0].clone();
+        tokio::spawn(async move { request(mount, "GET", "/apps/app/api/f", &Json::Null).await.0 })
+    };
+    status_with(&hub.rig, "name", "f").await;
+    assert_eq!(call().await.unwrap(), 500);
+    status_with(&hub.rig, "lastError", "is not registered").await;
+
+    let (epoch, response) = (hub.connect(), call());
+    assert_eq!(hub.receive(epoch, || response.is_finished()).await, texts(0..90));
+    assert!(response.await.unwrap() < 300);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_reports_the_rejected_output_of_a_timer() {
+    let hub = Hub::new(5, 0);
+    hub.answer_with("commands", json!({ "deviceId": hub.valve, "body": "tick" }));
+    let timer =
+        json!({ "type": "timerTrigger", "name": "t", "schedule": "0 0 0 1 1 *", "runOnStartup": true });
+    hub.deploy_with(timer, Json::Null).await;
+    status_with(&hub.rig, "lastError", "is not registered").await;
+    let is_reported =
+        || hub.rig.services[0].health_issues().iter().any(|issue| issue.id == "function-lost-outputs");
+    hub.rig.world.until(is_reported).await;
+}
