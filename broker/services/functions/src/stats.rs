@@ -177,6 +177,13 @@ impl FunctionStats {
     }
 }
 
+/// A gauge outlives its function, and must not keep that function's last lag.
+impl Drop for FunctionStats {
+    fn drop(&mut self) {
+        self.show_lag(Lag::default(), 0);
+    }
+}
+
 /// Counters of a function, of one node or of several together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -271,6 +278,21 @@ mod tests {
         }
         stats.poisoned(3);
         assert!(shows("poison", 3));
+    }
+
+    #[test]
+    fn the_lag_ends_with_its_function() {
+        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        let stats = metrics::with_local_recorder(&recorder, || FunctionStats::new("a", "f"));
+        let shows = |name: &str, value: u64| {
+            let line = format!("fleetline_function_{name}{{app=\"a\",function=\"f\"}} {value}\n");
+            recorder.handle().render().contains(&line)
+        };
+        let oldest = Some(fleetline_types::TimestampMs(1000));
+        stats.show_lag(Lag { waiting: 5, deleted: 2, oldest }, 4000);
+        assert!(shows("lag", 7) && shows("lag_age_seconds", 3));
+        drop(stats);
+        assert!(shows("lag", 0) && shows("lag_age_seconds", 0));
     }
 
     #[test]
