@@ -121,7 +121,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a function doesn't keep up"
-          description: "Add nodes with workers, or look at `fleetline functions logs APP`."
+          description: "`fleetline functions status APP` shows whether it is disabled, failing or slow. Enable or repair it, or add nodes with workers."
+      - alert: FleetlineReaderWillLoseRecords
+        expr: max by (job, id) (fleetline_finding{id=~"function-behind|workflow-behind|monitor-behind"}) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the backlog of a function, a workflow or the alarm rules takes up more than half of the retention"
+          description: "`fleetline cluster health` names the reader and the partition. Repair the reader, or raise the retention."
+      - alert: FleetlineReaderLostRecords
+        expr: max by (job, id) (fleetline_finding{id=~"function-lost-records|workflow-lost-records|monitor-lost-records"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "records were deleted before a function, a workflow or the alarm rules read them"
+          description: "`fleetline cluster health` names the reader and the partition. Repair the reader, or raise the retention."
       - alert: FleetlineFunctionGivesUp
         expr: increase(fleetline_function_poison_total[10m]) > 0
         labels: {severity: warning}
