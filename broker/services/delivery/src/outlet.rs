@@ -21,13 +21,26 @@ use crate::progress::Progress;
 const OVERDUE_FACTOR: u32 = 4;
 /// The shortest time limit of a call while a failed batch is being split.
 const SPLIT_WAIT_MIN: Duration = Duration::from_secs(1);
-/// The initial estimate of the slowest success.
-const FIRST_SLOWEST: Duration = Duration::from_secs(1);
+/// The initial estimate of the time of a success.
+const FIRST_TIME: Duration = Duration::from_secs(1);
 /// How often the time limit of a call in progress is adjusted to the speed of other calls.
 const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The right to have a call in progress.
 pub(crate) type Permit = [Option<OwnedSemaphorePermit>; 3];
+
+/// The times of the slowest and the fastest recent success.
+struct CallTimes {
+    slowest: Duration,
+    fastest: Duration,
+}
+
+impl CallTimes {
+    fn record(&mut self, time: Duration) {
+        self.slowest = time.max(self.slowest / 16 * 15);
+        self.fastest = time.min(self.fastest * 2).max(Duration::from_millis(1));
+    }
+}
 
 /// A destination with its limits on one node.
 pub struct Outlet {
@@ -44,8 +57,7 @@ pub struct Outlet {
     counts_all_calls: bool,
     /// Whether the destination takes one batch of a partition at a time, whatever the rate is.
     has_one_lane: bool,
-    /// The time of the slowest recent success.
-    slowest: Arc<Mutex<Duration>>,
+    times: Arc<Mutex<CallTimes>>,
     /// Whether [`Destination::inspect`] has rejected an output. Until then, its cost is saved.
     screens: AtomicBool,
     /// Messages per second; 0 for no limit.
@@ -75,7 +87,7 @@ impl Outlet {
             retries: calls(half * 3 / 4),
             counts_all_calls: false,
             has_one_lane,
-            slowest: Arc::new(Mutex::new(FIRST_SLOWEST)),
+            times: Arc::new(Mutex::new(CallTimes { slowest: FIRST_TIME, fastest: FIRST_TIME })),
             screens: AtomicBool::new(false),
             rate,
             next_slot: Mutex::new(Instant::now()),
@@ -109,7 +121,12 @@ impl Outlet {
     pub(crate) fn wait_limit(&self, is_splitting: bool) -> Option<Duration> {
         let usual = self.limits.call_timeout?;
         let shortest = if is_splitting && self.limits.stores_positions { SPLIT_WAIT_MIN } else { usual };
-        Some(shortest.max(*self.slowest.lock() * OVERDUE_FACTOR))
+        Some(shortest.max(self.times.lock().slowest * OVERDUE_FACTOR))
+    }
+
+    /// Whether other calls have just been much faster than this time.
+    pub(crate) fn is_much_slower(&self, time: Duration) -> bool {
+        time >= self.times.lock().fastest * OVERDUE_FACTOR
     }
 
     /// Whether an overdue call with this many outputs is cancelled, because no other sender could continue beside it.
@@ -173,8 +190,8 @@ impl Outlet {
 
     /// Delivers and counts a range of outputs. `batch` has the other fields.
     pub(crate) fn call(&self, outputs: Arc<Vec<Output>>, range: Range<usize>, batch: Batch<'static>) -> Call {
-        let (destination, progress, slowest) =
-            (self.destination.clone(), self.progress.clone(), self.slowest.clone());
+        let (destination, progress, times) =
+            (self.destination.clone(), self.progress.clone(), self.times.clone());
         async move {
             let (outputs, started) = (&outputs[range], Instant::now());
             let outcome = destination.deliver(Batch { outputs, ..batch }).await;
@@ -184,8 +201,7 @@ impl Outlet {
             if !batch.is_resend {
                 progress.record_latency(outputs[0].message.enqueued);
             }
-            let mut slowest = slowest.lock();
-            *slowest = started.elapsed().max(*slowest / 16 * 15);
+            times.lock().record(started.elapsed());
             Ok(())
         }
         .boxed()

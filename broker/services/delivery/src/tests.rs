@@ -42,7 +42,7 @@ type Verdict = Arc<dyn Fn(&str) -> Result<(), Failure> + Send + Sync>;
 struct Mock {
     limits: Limits,
     verdict: Mutex<Verdict>,
-    /// How long a call takes.
+    /// How long a call takes. The body `lazy` takes three seconds more.
     delay: Mutex<Duration>,
     calls: AtomicUsize,
     received: Mutex<Vec<String>>,
@@ -97,8 +97,9 @@ impl Destination for Mock {
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
         self.calls.fetch_add(1, Ordering::SeqCst);
         let delay = *self.delay.lock();
-        sleep(delay).await;
         let bodies: Vec<String> = batch.outputs.iter().map(body_of).collect();
+        let is_lazy = bodies.iter().any(|body| body == "lazy");
+        sleep(delay + Duration::from_secs(if is_lazy { 3 } else { 0 })).await;
         let verdict = self.verdict.lock().clone();
         bodies.iter().try_for_each(|body| verdict(body))?;
         self.received.lock().extend(bodies);

@@ -100,11 +100,11 @@ impl Scheduler {
     }
 
     /// Sends or copies the outputs of a cursor before the record `next`, and moves the cursor past those that are finished.
-    async fn serve_cursor(&self, cursor: Cursor, mut outputs: Vec<Output>, next: u64, is_alone: bool) {
+    /// A document with the ID of an output doesn't stand for it, because a replay with other routes renumbers the outputs.
+    async fn serve_cursor(&self, cursor: Cursor, outputs: Vec<Output>, next: u64, is_alone: bool) {
         let id = |output: &Output| self.parking.id(Position::before(output));
         let mut records: Vec<u64> = outputs.iter().map(|output| output.message.offset.0).collect();
         records.dedup();
-        outputs.retain(|output| !self.parking.index.lock().has_stored(id(output)));
         let (mut lane, end) = (Lane::new(outputs), next.min(cursor.end));
         let outcome = if cursor.needs_copies {
             let copied = self.parking.copy(lane.rest(), None).await;

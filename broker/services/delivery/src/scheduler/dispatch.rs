@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use fleetline_routes::Output;
+use fleetline_routes::{Output, Position};
 use fleetline_types::Term;
 use tokio::time::Instant;
 
@@ -18,9 +18,10 @@ use crate::parked::{Parking, sender_of};
 
 /// After this time, no further record is started. The caller can then save its position, and free its memory.
 const DISPATCH_TIME: Duration = Duration::from_secs(1);
-/// A waiting sender is slow if it uses up that time at fewer outputs per second. A faster sender delivers as many messages as its
-/// queue could hold within a minute, so copying them would only delay it.
-const FAST_RATE: f64 = 256.0;
+/// A waiting sender is slow if it uses up that time with fewer outputs than this, or at a lower rate per second. A faster sender
+/// delivers as many messages as its queue could hold within minutes, so copying them would only delay it.
+const FAST_OUTPUTS: usize = 256;
+const FAST_RATE: usize = 16;
 
 /// Where the outputs come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,13 +75,16 @@ impl<'a> Dispatch<'a> {
         self.is_ending.store(true, Ordering::Relaxed);
     }
 
+    /// Whether the follower's other lanes wait for the slowest lane.
+    fn holds_up_lanes(&self) -> bool {
+        self.is_urgent && self.outlet.limits.lanes > 1 && matches!(self.source, Source::Follower(_))
+    }
+
     /// The time limit doesn't interrupt the splitting of a batch, which would then start again. It interrupts a record, which
     /// would be evaluated again, only if other lanes of the follower wait for that.
     fn is_over(&self, lane: &Lane) -> bool {
-        let cuts_records =
-            self.is_urgent && self.outlet.limits.lanes > 1 && matches!(self.source, Source::Follower(_));
         let may_stop =
-            lane.finished > 0 && !lane.is_splitting() && (cuts_records || !lane.is_inside_record());
+            lane.finished > 0 && !lane.is_splitting() && (self.holds_up_lanes() || !lane.is_inside_record());
         self.is_ending.load(Ordering::Relaxed) || (may_stop && Instant::now() >= self.deadline)
     }
 
@@ -132,7 +136,8 @@ impl<'a> Dispatch<'a> {
         }
         if let (Source::Waiting, Some(first)) = (self.source, lane.outputs.first()) {
             let time = (self.deadline - DISPATCH_TIME).elapsed();
-            let is_slow = time >= DISPATCH_TIME && (lane.finished as f64) < FAST_RATE * time.as_secs_f64();
+            let is_slow = time >= DISPATCH_TIME
+                && lane.finished < FAST_OUTPUTS.max(FAST_RATE * time.as_secs() as usize);
             self.parking.index.lock().set_slow(&sender_of(first), is_slow);
         }
         Ok(())
@@ -189,7 +194,16 @@ impl<'a> Dispatch<'a> {
             outcome => outcome.and_then(|outcome| outcome),
         };
         drop(call);
-        if outcome.is_ok() || !self.is_retry || wait_limit.is_none_or(|limit| started.elapsed() < limit) {
+        // A sender that is always slow makes its own calls seem usual, so they are never overdue.
+        let time = started.elapsed();
+        if let (Ok(()), [output]) = (&outcome, outputs)
+            && time >= DISPATCH_TIME
+            && self.holds_up_lanes()
+            && outlet.is_much_slower(time)
+        {
+            self.parking.hold(&sender_of(output), Position::before(output), None);
+        }
+        if outcome.is_ok() || !self.is_retry || wait_limit.is_none_or(|limit| time < limit) {
             return Ok(outcome?);
         }
         // A call locks the partition's position even after it was cancelled, and no sender can be held until it ends. So a retry

@@ -85,6 +85,23 @@ async fn the_items_beside_a_refused_item_go_in_batches() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn full_batches_of_a_slow_destination_are_not_copied() {
+    let limits = Limits { batch_outputs: 500, ..Limits::default() };
+    let (world, mock) =
+        start_isolating(limits, 1, json!({ "each": "$body.all", "select": "$item AS n" })).await;
+    mock.fail_on("bad", Failure::refused_at(0, "400"));
+    send(&world.hub, "gateway", r#"{"all":["bad"]}"#);
+    until(async || parked(&world).await.len() == 1).await;
+    *mock.delay.lock() = Duration::from_secs(3);
+    (0..4).for_each(|_| send(&world.hub, "gateway", &json!({ "all": vec![1; 500] }).to_string()));
+    until(async || {
+        assert_eq!(parked(&world).await.len(), 1);
+        mock.received().len() == 2000
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lone_sender_with_a_full_quota_continues_at_its_next_good_message() {
     let (world, mock) = start_isolating(Limits::default(), 1, json!({})).await;
     mock.fail_on("bad", Failure::refused_at(0, "400"));
@@ -200,4 +217,38 @@ async fn a_limit_per_minute_refuses_few_requests() {
     (0..300).for_each(|number| send(&world.hub, &format!("d{number}"), "alarm"));
     sleep(Duration::from_secs(620)).await;
     assert!(mock.received().len() == 300 && mock.calls() <= 2 * 300, "{} calls", mock.calls());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_with_wider_routes_skips_no_output_that_has_the_id_of_a_document() {
+    for failure in [Failure::refused("400"), Failure::endpoint("404")] {
+        let route = |least: u32| json!({ "each": "$body.all", "condition": format!("$item >= {least}"), "select": "$item AS n" });
+        let (world, mock) = start_isolating(Limits::default(), 1, route(20)).await;
+        mock.fail_on("99", failure);
+        send_all(&world.hub, "gateway", &[r#"{"all":[10,99,20]}"#, r#"{"all":[11,99,21]}"#]);
+        send(&world.hub, "witness", r#"{"all":[30]}"#);
+        until(async || parked(&world).await.len() >= 2).await;
+        world.configure(routing(route(10)));
+        let replay = json!({ "sinceMs": 3_600_000 });
+        assert_eq!(post(&world, "replay", replay).await.0, 200);
+        sleep(Duration::from_secs(10)).await;
+        mock.accept_all();
+        let has_arrived = |n: &u32| mock.received().contains(&json!({ "n": n }).to_string());
+        until(async || [10, 11, 20, 21].iter().all(has_arrived)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_is_always_slow_is_served_apart() {
+    let (world, mock) = start_isolating(Limits { lanes: 2, ..one_by_one() }, 1, json!({})).await;
+    let arrived = || mock.received().iter().filter(|body| *body == "fine").count();
+    send(&world.hub, "slow", "lazy");
+    mock.expect(&["lazy"]).await;
+    for second in 0..100 {
+        send(&world.hub, "slow", "lazy");
+        (0..4).for_each(|number| send(&world.hub, &format!("d{number}"), "fine"));
+        sleep(Duration::from_secs(1)).await;
+        assert!(arrived() + 4 * 8 >= 4 * second, "{} messages after {second} s", arrived());
+    }
+    until(async || mock.received().len() == 501).await;
 }
