@@ -227,11 +227,9 @@ impl Session {
     fn end_overdue(&self) {
         let (now, mut calls) = (Instant::now(), self.calls.lock());
         while let Some((_, id)) = calls.deadlines.first().filter(|(deadline, _)| *deadline <= now).cloned() {
-            drop(
-                calls
-                    .remove(&id)
-                    .map(|call| call.reply.send(Err(WorkerError::TimedOut { limit: call.limit }))),
-            );
+            if let Some(call) = calls.remove(&id) {
+                let _ = call.reply.send(Err(WorkerError::TimedOut { limit: call.limit }));
+            }
         }
     }
 

@@ -95,7 +95,7 @@ async fn supervise(
         }
         next.has_taken_over.send_replace(true);
         if app.is_warm() {
-            drop(ending.run_until_cancelled(timeout(WARM_UP_TIMEOUT, next.warm_up())).await);
+            let _ = ending.run_until_cancelled(timeout(WARM_UP_TIMEOUT, next.warm_up())).await;
         }
         app.core.outages.forget_app(&app.name);
         let (old, old_id) = (std::mem::replace(&mut app, next), std::mem::replace(&mut id, next_id));
