@@ -7,7 +7,6 @@ mod tools;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use clap::ArgMatches;
@@ -16,7 +15,7 @@ use fleetline_config::{FrontListen, NodeConfig};
 use fleetline_functions::{KeptLine, LocalOptions};
 use fleetline_node::Node;
 use fleetline_telemetry::{LogFormat, Metrics, init_logs};
-use fleetline_workers::{AppFolder, Language};
+use fleetline_workers::Language;
 
 use self::tools::VirtualEnv;
 use crate::serve::ServeArgs;
@@ -42,7 +41,7 @@ pub async fn run(args: &StartArgs, matches: &ArgMatches) -> Result<(), CliError>
         Some(app) => app.clone(),
         None => app_name_of(&args.folder)?,
     };
-    let language = language_of(&args.folder);
+    let language = workers_install::language_of(&args.folder);
     let python = VirtualEnv::find(&args.folder).filter(|_| language == Some(Language::Python));
     let (settings, debug_port) = tools::runtime_settings(args, language, python.as_ref())?;
     let mut config = node_config(args, listen_address(args.listen, matches))?;
@@ -119,12 +118,6 @@ async fn simulate(context: &ContextArgs) -> Infallible {
         output::progress(format!("warning: the simulated device has stopped: {error}"));
     }
     std::future::pending().await
-}
-
-/// The language as the app's files show it. The node decides again when it loads the app, and explains a failure.
-pub fn language_of(folder: &Path) -> Option<Language> {
-    let (settings, host_json) = Default::default();
-    Language::of(&AppFolder { root: folder.to_owned(), settings, host_json }).ok()
 }
 
 /// Only the default of `--listen` moves to another port if it is taken.

@@ -14,6 +14,7 @@ mod command_line;
 mod conventions;
 mod dev;
 mod dev_summary;
+mod dev_workers;
 mod empty_values;
 mod environment;
 mod free_ports;
@@ -136,7 +137,7 @@ async fn hub(context: &ContextArgs, command: HubCommand, matches: &ArgMatches) -
             (_, Some(args)) => workers_install::install(args).await,
             _ => {
                 if let Some(app) = args.deployed_folder() {
-                    dev::install_worker(context, app).await;
+                    dev_workers::install(context, app).await;
                 }
                 fleetline_cli::hub(context, command).await
             }

@@ -220,7 +220,7 @@ pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), Cli
     };
     let mut node = started?;
     drop(reserved_ports);
-    crate::dev::create_workers_folder(&config);
+    crate::dev_workers::create_folder(&config);
     let (partitions, replicas) = args.given_shape();
     tokio::spawn(node.warn_of_ignored_options(partitions, replicas));
     let applying = apply::run(hub_file, &node);

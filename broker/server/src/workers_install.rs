@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use fleetline_cli::{CliError, InstallArgs, output};
-use fleetline_workers::Language;
+use fleetline_workers::{AppFolder, Language};
 use tokio::process::Command;
 
 const SETUP: &str = include_str!("../../services/workers/setup.sh");
@@ -22,6 +22,12 @@ pub async fn install(args: &InstallArgs) -> Result<(), CliError> {
         folder.display()
     ));
     Ok(())
+}
+
+/// The language as the app's files show it. The node decides again when it loads the app, and explains a failure.
+pub fn language_of(folder: &Path) -> Option<Language> {
+    let (settings, host_json) = Default::default();
+    Language::of(&AppFolder { root: folder.to_owned(), settings, host_json }).ok()
 }
 
 /// Whether apps in a language need an installed worker.
