@@ -93,7 +93,7 @@ pub(crate) enum CallError {
     /// It didn't run, or the service of a binding is unavailable. A later call may succeed.
     #[error("{0}")]
     NotRun(String),
-    /// It can never run.
+    /// It can never run, or must not be repeated.
     #[error("{0}")]
     Refused(String),
     /// It took too long; it may have run.

@@ -16,7 +16,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::retry::Retry;
 use fleetline_types::PartitionId;
 
-pub(crate) use self::queue_room::{QUEUE_MAX, Room};
+pub(crate) use self::queue_room::{Delay, QUEUE_MAX, Room};
 use crate::context::Core;
 
 /// The delays between requests to a partition without a leader.
@@ -37,6 +37,8 @@ pub(crate) struct HubOutputs<'a, S> {
     pub(crate) app: &'a str,
     pub(crate) function: &'a str,
     pub(crate) must_stop: S,
+    /// The delay of the partition whose records wait behind these outputs.
+    pub(crate) delay: Option<&'a Delay>,
 }
 
 impl<S: Fn() -> bool + Send + Sync> HubOutputs<'_, S> {

@@ -122,7 +122,7 @@ async fn invoke(
     let deadline = Instant::now() + app.host.function_timeout;
     let appender = app.appenders.lock().pop().unwrap_or_default();
     let must_stop = || Instant::now() >= deadline;
-    let outputs = HubOutputs { core, app: &app.name, function: &spec.name, must_stop };
+    let outputs = HubOutputs { core, app: &app.name, function: &spec.name, must_stop, delay: None };
     let done = outputs.deliver(&appender, placed.outside).await;
     app.appenders.lock().push(appender);
     let rejected = done.map_err(|error| match spec.trigger {
@@ -137,7 +137,12 @@ async fn invoke(
         // A tick has neither a caller nor a poison queue.
         core.outages.outputs_lost(&app.name, &spec.name);
     }
-    Err(CallError::failed(format!("the hub has rejected an output: {}", first.reason)))
+    let reason = format!("the hub has rejected an output: {}", first.reason);
+    Err(match spec.trigger {
+        // A retry would repeat the outputs that have taken effect.
+        Ok(Trigger::Timer(_) | Trigger::Queue(_) | Trigger::Blob(_)) => CallError::Refused(reason),
+        _ => CallError::failed(reason),
+    })
 }
 
 /// A return value as JSON text; empty if there is no value.

@@ -52,6 +52,8 @@ struct Listener {
 enum Processed {
     Done,
     Failed(String),
+    /// It has failed, and must not be tried again.
+    Refused(String),
     /// This node can't process it now.
     Returned,
 }
@@ -212,6 +214,7 @@ impl Listener {
                     match outcome {
                         Ok(_) => return Processed::Done,
                         Err(CallError::NotRun(_) | CallError::Crashed { was_alone: false, .. }) => {}
+                        Err(CallError::Refused(reason)) => return Processed::Refused(reason),
                         Err(error) => return Processed::Failed(error.to_string()),
                     }
                 }
@@ -246,7 +249,7 @@ impl Listener {
             Processed::Failed(_) if message.dequeue_count < options.dequeue_count_max => {
                 return self.queue().hide(id, receipt, options.retry_delay).await.map(drop);
             }
-            Processed::Failed(reason) => {
+            Processed::Failed(reason) | Processed::Refused(reason) => {
                 let poison = Queue { name: &self.poison_queue, ..self.queue() };
                 self.caller()
                     .until_answered(binding, &must_stop, || poison.send_permanent(&message.message_text))

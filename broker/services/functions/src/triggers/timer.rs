@@ -341,6 +341,7 @@ impl Timer {
                     return self.give_up(&reason);
                 }
                 Err(CallError::Crashed { .. }) => delays.next_delay(),
+                Err(CallError::Refused(reason)) => return self.give_up(&reason),
                 Err(error) => {
                     let error = error.into_failure();
                     count += 1;

@@ -84,6 +84,28 @@ async fn each_partition_is_handed_over_when_its_own_invocation_has_finished() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_takes_the_partitions_from_a_version_that_hangs() {
+    let hangs: Handler = Arc::new(|_, _, invocation| {
+        Box::pin(async move {
+            if invocation.retry.is_some() && bodies(&invocation.inputs[0].1) == ["0"] {
+                std::future::pending::<()>().await;
+            }
+            outputs(&[])
+        })
+    });
+    let (rig, host) = (Rig::new(1, 1, hangs), json!({ "functionTimeout": "00:30:00" }));
+    rig.deploy_with("app", json!([reader(false)]), host.clone()).await;
+    rig.deploy_with("app", json!([reader(true)]), host).await;
+    while !reaches_second_version(&rig, "d").await {}
+    rig.world.send("d", "0");
+    rig.world.until(|| rig.workers.bodies().iter().any(|body| body == "0")).await;
+    rig.services[0].rollback("app", 1).await.unwrap();
+    rig.until_processed(GROUP, 1).await;
+    assert_eq!(rig.workers.bodies().iter().filter(|body| *body == "0").count(), 2);
+    assert_eq!(rig.world.records_from("functionPoison").len(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_old_version_processes_records_while_the_new_worker_starts() {
     let rig = races::rig();
     rig.deploy("app", json!([reader(false)])).await;

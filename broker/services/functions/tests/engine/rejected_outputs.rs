@@ -6,6 +6,7 @@ use std::time::Duration;
 use fleetline_delivery::{Delivery, DeliveryOptions};
 use fleetline_devices::{DeviceKey, Op, OpenSession, SettleCommand};
 use fleetline_runtime::Service;
+use fleetline_types::PartitionId;
 use serde_json::{Value as Json, json};
 
 use super::dead_letters::request;
@@ -240,6 +241,27 @@ async fn a_device_that_has_fallen_far_behind_is_not_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_device_that_is_always_too_slow_delays_its_partition_only_so_far() {
+    let hub = Hub::new(5, 0);
+    let (epoch, world) = (hub.connect(), &hub.rig.world);
+    hub.send(0..54);
+    hub.deploy("one").await;
+    // The valve takes one of every four commands, and none of them stays in its queue for two minutes.
+    let mut rounds = 0;
+    while world.documents(DOCUMENTS).is_empty() {
+        assert!(rounds < 500, "the partition still waits");
+        world.until(|| hub.queued().len() == QUEUE_MAX).await;
+        // Only the time after the function has begun its next wait counts. A slow machine gets more time with each round.
+        tokio::time::sleep(Duration::from_millis(5 + rounds / 4)).await;
+        world.advance(Duration::from_secs(2));
+        hub.take(epoch);
+        hub.send(0..4);
+        rounds += 1;
+    }
+    assert!(rounds >= 60, "{rounds}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_twin_patch_for_an_unknown_device_is_kept_until_the_device_exists() {
     for partition in [0, 1] {
         let hub = Hub::new(5, partition);
@@ -316,13 +338,19 @@ async fn an_http_caller_waits_for_a_device_or_gets_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_reports_the_rejected_output_of_a_timer() {
+async fn the_rejected_output_of_a_timer_is_reported_and_not_retried() {
     let hub = Hub::new(5, 0);
     hub.answer_with("commands", json!({ "deviceId": hub.valve, "body": "tick" }));
     let timer =
         json!({ "type": "timerTrigger", "name": "t", "schedule": "0 0 0 1 1 *", "runOnStartup": true });
-    hub.deploy_with(timer, Json::Null).await;
+    hub.deploy_with(timer, json!({ "max": 3 })).await;
     status_with(&hub.rig, "lastError", "is not registered").await;
+    let is_done = |partition| {
+        let row = hub.rig.world.hub.devices(PartitionId(partition)).document("fn/t/app/f").unwrap();
+        row.is_some_and(|row| serde_json::from_slice::<Json>(&row.value).unwrap()["done"] == true)
+    };
+    hub.rig.world.until(|| (0..2).any(is_done)).await;
+    assert_eq!(hub.rig.workers.calls(), 1);
     let is_reported =
         || hub.rig.services[0].health_issues().iter().any(|issue| issue.id == "function-lost-outputs");
     hub.rig.world.until(is_reported).await;

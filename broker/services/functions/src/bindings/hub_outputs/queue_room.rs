@@ -2,6 +2,7 @@
 //!
 //! The queue itself shows whether its device is receiving: nothing has left a full queue since its newest command arrived. So all
 //! functions and nodes come to the same result without remembering anything, and they wait for a stuck device only once.
+//! Only a device that is steadily too slow needs some memory, which is the [`Delay`] of the partition that waits for it.
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use fleetline_devices::{Ask, DeviceAnswer, DeviceError, DeviceKey, Request, leve
 use fleetline_hub::devices::hub::{AskError, answered};
 use fleetline_runtime::retry::Retry;
 use fleetline_types::PartitionId;
+use parking_lot::Mutex;
 
 use super::HubOutputs;
 
@@ -17,7 +19,7 @@ use super::HubOutputs;
 pub(crate) const QUEUE_MAX: usize = level_limits::QUEUE_MAX as usize;
 /// A device that settles no command for this long is stuck.
 const STUCK_MS: u64 = 10_000;
-/// A connected device that leaves a command in its queue for this long is too slow to wait for.
+/// A connected device is too slow to wait for if it leaves a command in its queue for this long, or delays a partition by this much.
 const BEHIND_MS: u64 = 120_000;
 /// The delays between two reads of a queue.
 const POLLS: Retry = Retry::backoff(Duration::from_millis(10), Duration::from_millis(250));
@@ -37,6 +39,36 @@ pub(crate) struct Room {
 impl Room {
     fn none(reason: impl ToString) -> Room {
         Room { free: 0, is_receiving: false, reason: reason.to_string(), newest_ms: 0 }
+    }
+}
+
+/// How far the waits for devices have put a partition behind. Waiting adds to it, and the time between its records subtracts from
+/// it. So it stays small during a backlog, as long as the devices take commands faster than their records have arrived.
+#[derive(Default)]
+pub(crate) struct Delay(Mutex<DelayState>);
+
+#[derive(Default)]
+struct DelayState {
+    delay_ms: u64,
+    /// Concurrent waits count once.
+    waited_until_ms: u64,
+    reached_ms: u64,
+}
+
+impl Delay {
+    /// Records that the partition has reached a record of this time.
+    pub(crate) fn reach(&self, enqueued_ms: u64) {
+        let mut state = self.0.lock();
+        state.delay_ms = state.delay_ms.saturating_sub(enqueued_ms.saturating_sub(state.reached_ms));
+        state.reached_ms = state.reached_ms.max(enqueued_ms);
+    }
+
+    /// Records a wait until now, and returns the delay.
+    fn add_wait(&self, started_ms: u64, now_ms: u64) -> u64 {
+        let mut state = self.0.lock();
+        state.delay_ms += now_ms.saturating_sub(started_ms.max(state.waited_until_ms));
+        state.waited_until_ms = now_ms;
+        state.delay_ms
     }
 }
 
@@ -90,14 +122,15 @@ impl<S: Fn() -> bool + Send + Sync> HubOutputs<'_, S> {
         let (mut progress_ms, mut free, mut polls) = (started_ms, 0, POLLS);
         loop {
             let room = self.room(partition, key, wanted).await?;
+            let now_ms = self.core.now_ms();
+            let delay_ms = self.delay.map_or(0, |delay| delay.add_wait(started_ms, now_ms));
             if room.free >= wanted || !room.is_receiving {
                 return Ok(room);
             }
             // A queue that isn't full doesn't show when it last shrank. Other senders may take the room before it is seen.
-            let now_ms = self.core.now_ms();
             progress_ms = if room.free > free { now_ms } else { progress_ms.max(room.newest_ms) };
             free = room.free;
-            if now_ms >= (progress_ms + STUCK_MS).min(started_ms + BEHIND_MS) {
+            if now_ms >= (progress_ms + STUCK_MS).min(started_ms + BEHIND_MS) || delay_ms >= BEHIND_MS {
                 return Ok(Room { is_receiving: false, ..room });
             }
             if (self.must_stop)() {

@@ -95,6 +95,8 @@ async fn attempt_with(
         crashes.note(&outcome);
         let wait = match outcome {
             Ok(done) => return done,
+            // The next owner may run a corrected version.
+            Err(CallError::TimedOut(_)) if stop.is_set() => return Attempted::Stopped,
             Err(error @ (CallError::Failed(_) | CallError::TimedOut(_))) => {
                 let error = error.into_failure();
                 stats.failed(core.now_ms(), &error.message);

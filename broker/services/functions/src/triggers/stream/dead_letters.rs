@@ -219,7 +219,8 @@ impl ToRun {
         let device = &target(&op).ok_or_else(damaged)?.device;
         let partition = partition_of_key(device.as_bytes(), core.devices.partitions());
         let must_stop = || self.run.is_closed();
-        let outputs = HubOutputs { core, app: &self.app.name, function: &self.function, must_stop };
+        let outputs =
+            HubOutputs { core, app: &self.app.name, function: &self.function, must_stop, delay: None };
         outputs.change(partition, &op).await.map_err(Failure::endpoint)?.map_err(Failure::refused)
     }
 }

@@ -32,7 +32,7 @@ use super::batch_size::BatchSize;
 use super::commit::{Committed, Owner};
 use super::dead_letters::{DeadLetters, Resent};
 use super::{Stop, StreamFunction, poison};
-use crate::bindings::hub_outputs::{HubOutputs, Rejected};
+use crate::bindings::hub_outputs::{Delay, HubOutputs, Rejected};
 use crate::bindings::records::{Origin, StreamRecord};
 use crate::bindings::state::KeyedState;
 use crate::bindings::writes::{self, Write};
@@ -74,6 +74,7 @@ pub(crate) struct Run {
     epoch: u64,
     stop: Stop,
     appender: Appender,
+    delay: Delay,
     state: KeyedState,
     /// The checkpoint.
     position: u64,
@@ -134,6 +135,7 @@ impl Run {
             partition,
             epoch,
             appender: Appender::default(),
+            delay: Delay::default(),
             state: KeyedState::default(),
             position: 0,
             origin,
@@ -155,7 +157,8 @@ impl Run {
 
     fn outputs(&self) -> HubOutputs<'_, impl Fn() -> bool + Send + Sync> {
         let StreamFunction { core, app, spec, .. } = self.function.as_ref();
-        HubOutputs { core, app: &app.name, function: &spec.name, must_stop: || self.stop.is_set() }
+        let delay = Some(&self.delay);
+        HubOutputs { core, app: &app.name, function: &spec.name, must_stop: || self.stop.is_set(), delay }
     }
 
     /// Claims the partition, and finds out where to go on.
@@ -277,6 +280,7 @@ impl Run {
     fn job(&self, records: &[StreamRecord], state: &KeyedState) -> Job {
         let StreamFunction { app, spec, trigger, .. } = self.function.as_ref();
         let first = &records[0];
+        self.delay.reach(first.enqueued_ms);
         let is_of_one_sender = records.iter().all(|record| record.view.device == first.view.device);
         Job {
             id: self.id_of(first),
