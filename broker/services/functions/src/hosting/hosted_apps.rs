@@ -9,7 +9,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::supervisor::Hosted;
 use crate::app::App;
-use crate::triggers::stream::ScalingOrders;
+use crate::triggers::stream::{ScalingOrders, hand_over};
 
 /// The running apps of this node.
 #[derive(Default)]
@@ -112,7 +112,12 @@ impl HostedApps {
     pub(crate) async fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
         let all = std::mem::take(&mut *self.by_name.write());
-        futures::future::join_all(all.into_values().map(Hosted::retire)).await;
+        let handing_over = hand_over(all.values().map(|hosted| hosted.app.clone()).collect());
+        tokio::select! {
+            biased;
+            () = handing_over => {}
+            _ = futures::future::join_all(all.into_values().map(Hosted::retire)) => {}
+        }
     }
 
     /// Cancels the tasks of all apps.

@@ -50,7 +50,7 @@ use crate::stats::FunctionStats;
 pub(crate) use consumer_group::{GroupNames, group_of, is_group_of_app, private_prefix};
 pub(crate) use idle_letters::count_idle_letters;
 pub(crate) use lag::watch_lag;
-pub(crate) use scaler::{ScalingOrders, rank, scale};
+pub(crate) use scaler::{ScalingOrders, hand_over, rank, scale};
 
 /// A function that the stream starts, on this node.
 #[derive(Clone)]

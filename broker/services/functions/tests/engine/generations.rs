@@ -132,6 +132,30 @@ async fn a_shutdown_cuts_off_the_invocations_of_a_replaced_version() {
     assert_eq!(rig.workers.stops.load(std::sync::atomic::Ordering::SeqCst), rig.workers.starts());
 }
 
+/// The node stays alive, and so keeps its rank, until the timer has finished.
+#[tokio::test(flavor = "multi_thread")]
+async fn other_nodes_process_records_while_a_node_that_shuts_down_waits_for_an_invocation() {
+    let (_release, handler) = slow();
+    let rig = Rig::new(2, 1, handler);
+    rig.deploy("app", json!([reader(false)])).await;
+    rig.world.until(|| rig.world.members(GROUP).len() == 1).await;
+    let first = rig.world.members(GROUP).pop_first().unwrap();
+    let node: u64 = first.strip_prefix("functions@").unwrap().parse().unwrap();
+    // A timer runs on the leader of its partition.
+    rig.world.hub.lead(fleetline_types::PartitionId(0), Some(node));
+    rig.deploy("app", json!([reader(false), timer()])).await;
+    rig.world.until(|| calls_of(&rig, "tick") == 1).await;
+    let processed_elsewhere = async {
+        rig.world.until(|| !rig.world.members(GROUP).contains(&first)).await;
+        rig.world.send("d", "1");
+        rig.world.until(|| calls_of(&rig, "f") == 1).await;
+    };
+    tokio::select! {
+        () = rig.services[node as usize - 1].stop() => panic!("the shutdown has not waited for the timer"),
+        () = processed_elsewhere => {}
+    }
+}
+
 /// The hub keeps five versions, but a worker may read its files until it ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_version_keeps_its_files_until_it_has_finished() {

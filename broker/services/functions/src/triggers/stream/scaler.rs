@@ -10,7 +10,8 @@
 //! ```
 //!
 //! A node that can't run the function leaves the work to other nodes, if there are any. If it is the first node, it
-//! orders all of them to join.
+//! orders all of them to join. A first node that shuts down does the same, because it keeps its rank until its other invocations
+//! have ended. When that node returns, it has its rank before it hosts the app, so its substitute stays for a few rounds.
 //!
 //! The number of nodes grows at once. It shrinks only after fewer were needed for a while, because each change moves
 //! partitions.
@@ -21,12 +22,14 @@ use std::time::{Duration, Instant};
 
 use fleetline_hub::named_streams::{BUILT_IN_STREAM, Source, built_in};
 use fleetline_types::NodeId;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::member::member;
 use super::{Stop, StreamFunction, report};
+use crate::app::App;
 use crate::ids::number_of;
 use crate::rpc::{CONTROL, PeerCall, ScalingOrder};
 
@@ -111,7 +114,11 @@ pub(crate) async fn scale(
         let place = rank(&key, core.cluster.node(), &alive);
         let is_unable = alive.len() > 1 && function.app.is_unable(&function.spec.name);
         let wanted = match place {
-            0 => lead(&function, &alive, &mut recent, is_unable).await,
+            0 => {
+                // This order takes effect when another node becomes the first.
+                orders.take(&key, usize::MAX, core.options.scale_interval * ROUNDS_OF_ORDER);
+                lead(&function, &alive, &mut recent, is_unable).await
+            }
             _ => {
                 recent.clear();
                 orders.wanted(&key)
@@ -188,6 +195,31 @@ async fn lead(
     let wanted =
         if is_unable { alive.len() } else { recent.iter().copied().max().unwrap_or(now).min(alive.len()) };
     function.stats.set_desired(wanted);
+    send_orders(function, alive, wanted).await;
+    wanted
+}
+
+/// Orders the other nodes to process the functions for which this node is the first. Runs until it is dropped.
+pub(crate) async fn hand_over(apps: Vec<Arc<App>>) {
+    let functions: Vec<Arc<StreamFunction>> = apps
+        .iter()
+        .flat_map(|app| app.functions.iter().filter_map(|spec| StreamFunction::of(app, spec)))
+        .collect();
+    let Some(core) = functions.first().map(|function| &function.core) else {
+        return std::future::pending().await;
+    };
+    loop {
+        let alive = core.cluster.alive();
+        let led =
+            functions.iter().filter(|function| rank(&function.origin(), core.cluster.node(), &alive) == 0);
+        let orders: Vec<_> = led.map(|function| send_orders(function, &alive, alive.len())).collect();
+        join_all(orders).await;
+        tokio::time::sleep(core.options.scale_interval).await;
+    }
+}
+
+async fn send_orders(function: &StreamFunction, alive: &[NodeId], wanted: usize) {
+    let core = &function.core;
     let key = function.origin();
     let others = alive.iter().filter(|node| **node != core.cluster.node());
     let others = others.filter(|node| rank(&key, **node, alive) < wanted);
@@ -202,7 +234,6 @@ async fn lead(
             tracing::debug!(%error, function = key, "a scaling order didn't reach a node");
         }
     }
-    wanted
 }
 
 #[cfg(test)]
