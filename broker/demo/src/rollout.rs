@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use fleetline_cli::{Call, CliError, Rest};
+use fleetline_types::cause::Cause;
 use fleetline_updates::token;
 use http::header::AUTHORIZATION;
 use http::{Method, StatusCode};
@@ -88,7 +89,7 @@ async fn roll_out(
                 format!("{UPDATE} {version}: stage {shown_stage} of 2 is open; see Rollouts in the console");
             line.step_done("rollout", &text);
         }
-        if rollout["detail"].as_str().is_some_and(|detail| detail.starts_with("waiting for an operator")) {
+        if rollout["detail"].as_str().is_some_and(|detail| Cause::AwaitsOperator.is_in(detail)) {
             // A conflict means that the stage is open already, or is on hold again.
             let advance = Call::new(Method::POST, &["hub", "rollouts", &name, "advance"]);
             if retry::call_tolerating(rest, advance, StatusCode::CONFLICT).await?.is_some() {

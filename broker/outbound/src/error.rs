@@ -2,6 +2,8 @@
 
 use std::error::Error;
 
+use fleetline_types::cause::Cause;
+
 use crate::Refusal;
 
 const PAUSED: &str = "outbound activity is paused since a restore; run `fleetline cluster resume`";
@@ -27,12 +29,12 @@ pub enum OutboundError {
 impl OutboundError {
     /// The error of a client that is [`failing_while_paused`](crate::HttpClient::failing_while_paused).
     pub fn paused() -> OutboundError {
-        OutboundError::Failed(PAUSED.to_owned())
+        OutboundError::Failed(Cause::OutboundPaused.attach(PAUSED))
     }
 
     /// Whether this is [`OutboundError::paused`]: nothing was sent, and the destination hasn't failed.
     pub fn is_paused(&self) -> bool {
-        matches!(self, OutboundError::Failed(text) if text == PAUSED)
+        matches!(self, OutboundError::Failed(text) if Cause::OutboundPaused.is_in(text))
     }
 }
 
@@ -53,6 +55,35 @@ impl From<reqwest::Error> for OutboundError {
             }
             text = format!("{text}: {cause}");
         }
-        OutboundError::Failed(text)
+        let is_refused = is_certificate_refusal(&error);
+        OutboundError::Failed(if is_refused { Cause::CertificateRefused.attach(text) } else { text })
+    }
+}
+
+/// Whether TLS has failed because the server's certificate is not accepted.
+pub fn is_certificate_refusal(error: &(dyn Error + 'static)) -> bool {
+    // The source of an I/O error skips the error that it wraps.
+    fn next<'a>(error: &&'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+        match error.downcast_ref::<std::io::Error>() {
+            Some(error) => error.get_ref().map(|inner| inner as _),
+            None => (*error).source(),
+        }
+    }
+    std::iter::successors(Some(error), next)
+        .any(|error| matches!(error.downcast_ref(), Some(rustls::Error::InvalidCertificate(_))))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn a_refused_certificate_is_found_inside_io_errors() {
+        let wrapped =
+            |error: rustls::Error| io::Error::other(io::Error::new(io::ErrorKind::InvalidData, error));
+        assert!(is_certificate_refusal(&wrapped(rustls::CertificateError::Expired.into())));
+        assert!(!is_certificate_refusal(&wrapped(rustls::Error::General("invalid peer certificate".into()))));
     }
 }

@@ -24,7 +24,7 @@ pub mod reload;
 mod tls;
 
 pub use address_rule::{AddressRule, Refusal, Scope};
-pub use error::OutboundError;
+pub use error::{OutboundError, is_certificate_refusal};
 pub use http_client::{HttpClient, HttpOptions};
 pub use pause::Pause;
 pub use progress::{DRAIN_TIME_MAX, execute_while_progressing};

@@ -144,7 +144,7 @@ impl Iterator for Properties {
 }
 
 /// The records of a batch, in order. After an error there are no more.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct BatchReader {
     header: BatchHeader,
     pub(crate) devices: Vec<Bytes>,

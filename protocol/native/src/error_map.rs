@@ -2,8 +2,9 @@
 //!
 //! Both directions are generated from the same rows, so they cannot disagree. A code is never
 //! reused; a variant's meaning never changes. The texts and numbers of an error travel in named
-//! slots of [`proto::Error`] (`text`, `node`, `first`, `second`).
+//! slots of [`proto::Error`] (`text`, `node`, `first`, `second`). The field `cause` tells a limit from an overload.
 
+use fleetline_types::cause::Cause;
 use fleetline_types::{NodeId, Offset};
 
 use crate::error::HubError;
@@ -17,6 +18,7 @@ macro_rules! table {
             match error {
                 $(HubError::$variant { $($field: $slot),* } => proto::Error {
                     code: $code,
+                    cause: cause(error).map_or("", Cause::name).to_owned(),
                     $($slot: Slot::put($slot),)*
                     ..proto::Error::default()
                 },)*
@@ -25,7 +27,10 @@ macro_rules! table {
 
         /// Decodes an error. An unknown code becomes [`HubError::Unknown`], because the request may or may not have
         /// taken effect.
-        pub fn from_wire(wire: proto::Error) -> HubError {
+        pub fn from_wire(mut wire: proto::Error) -> HubError {
+            if let Some(cause) = Cause::from_name(&wire.cause) {
+                wire.text = cause.attach(wire.text);
+            }
             match wire.code {
                 $($code => HubError::$variant { $($field: Slot::take(wire.$slot)),* },)*
                 code => HubError::Unknown(format!("the node answered with unknown code {code}: {}", wire.text)),
@@ -67,6 +72,14 @@ table! {
     12 Forbidden { 0: text }
     13 Internal { 0: text }
     14 Damaged { 0: text }
+}
+
+/// The cause of an error, if it says more than the error's variant.
+pub fn cause(error: &HubError) -> Option<Cause> {
+    match error {
+        HubError::Busy { reason, .. } if Cause::GroupLimit.is_in(reason) => Some(Cause::GroupLimit),
+        _ => None,
+    }
 }
 
 /// Maps a field's type to a slot of the wire format.
@@ -157,6 +170,15 @@ mod tests {
             assert_eq!(from_wire(back), error);
         }
         assert_eq!(seen, CODES);
+    }
+
+    #[test]
+    fn a_cause_arrives_whatever_the_text_says() {
+        let busy = |reason: &str| HubError::Busy { reason: reason.to_owned(), retry_after_ms: 1 };
+        let limit = to_wire(&busy(&Cause::GroupLimit.attach("full")));
+        assert_eq!((limit.cause.as_str(), to_wire(&busy("full")).cause.as_str()), ("group-limit", ""));
+        let reworded = from_wire(proto::Error { text: "no room".into(), ..limit });
+        assert_eq!(cause(&reworded), Some(Cause::GroupLimit));
     }
 
     /// A code from the future never looks like a definite failure.

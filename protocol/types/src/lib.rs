@@ -8,6 +8,7 @@
 
 mod backoff;
 pub mod batch_delay;
+pub mod cause;
 mod compat;
 mod feature_level;
 mod gaps;

@@ -4,6 +4,7 @@ use fleetline_hub::devices::rate_limits::Throttle;
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::cause::Cause;
 
 /// A body that cannot be parsed.
 pub(super) fn malformed(what: &str, error: &serde_json::Error) -> RestError {
@@ -43,7 +44,7 @@ pub(super) fn for_sdk(error: RestError) -> RestError {
             error.with_retry_after(retry_after_ms.div_ceil(1000).max(1))
         }
         Some(HubError::DiskFull(_) | HubError::Damaged(_)) => error.with_retry_after(10),
-        // `Unknown` says "outcome unknown" itself.
+        Some(HubError::Unknown(_)) => RestError::internal(error.text).with_cause(Cause::OutcomeUnknown),
         Some(_) => RestError::internal(error.text),
     }
 }

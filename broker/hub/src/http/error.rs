@@ -6,6 +6,7 @@
 use fleetline_access::route::{InvalidParameter, NoRoute};
 use fleetline_devices::ErrorReply;
 use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode, http_body};
+use fleetline_types::cause::{CAUSE_HEADER, Cause};
 use http::{Response, StatusCode};
 use serde_json::Value;
 
@@ -28,6 +29,7 @@ pub struct RestError {
     pub retry_after: Option<u64>,
     code: Option<ErrorCode>,
     protocol_code: Option<&'static str>,
+    cause: Option<Cause>,
     hub_failure: Option<Box<HubError>>,
 }
 
@@ -41,6 +43,7 @@ impl RestError {
             retry_after,
             code: None,
             protocol_code: None,
+            cause: None,
             hub_failure: None,
         }
     }
@@ -110,6 +113,11 @@ impl RestError {
         RestError { protocol_code: Some(code), ..self }
     }
 
+    /// Adds a cause that the status and the error code don't imply.
+    pub fn with_cause(self, cause: Cause) -> RestError {
+        RestError { cause: Some(cause), ..self }
+    }
+
     /// The error's Azure IoT Hub code, or the general code for its status.
     pub fn code(&self) -> ErrorCode {
         self.code.unwrap_or_else(|| match self.status.as_u16() {
@@ -149,6 +157,9 @@ impl RestError {
         if let Some(seconds) = self.retry_after {
             reply::put(&mut response, "retry-after", &seconds.to_string());
         }
+        if let Some(cause) = self.cause {
+            reply::put(&mut response, CAUSE_HEADER, cause.name());
+        }
         response
     }
 }
@@ -163,13 +174,19 @@ impl From<HubError> for RestError {
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         let general = RestError::new(status, error.to_string());
-        RestError { hub_failure: status.is_server_error().then(|| Box::new(error)), ..general }
+        let cause = matches!(error, HubError::Unknown(_)).then_some(Cause::OutcomeUnknown);
+        RestError { cause, hub_failure: status.is_server_error().then(|| Box::new(error)), ..general }
     }
 }
 
 impl From<ErrorReply> for RestError {
     fn from(error: ErrorReply) -> RestError {
-        RestError::coded(ErrorCode::from_number(error.code).unwrap_or(ErrorCode::ServerError), error.text)
+        let code = ErrorCode::from_number(error.code).unwrap_or(ErrorCode::ServerError);
+        let is_arriving = code == ErrorCode::DeviceLocked && Cause::DeviceArriving.is_in(&error.text);
+        RestError {
+            cause: is_arriving.then_some(Cause::DeviceArriving),
+            ..RestError::coded(code, error.text)
+        }
     }
 }
 
@@ -234,6 +251,21 @@ impl From<BodyError> for RestError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_response_names_its_cause_in_a_header() {
+        let arriving = fleetline_devices::DeviceError::Expected("d".into()).reply().error.unwrap();
+        let departed = fleetline_devices::DeviceError::Departed("d".into()).reply().error.unwrap();
+        for (error, expected) in [
+            (RestError::from(HubError::Unknown("no answer".into())), Some("outcome-unknown")),
+            (RestError::from(HubError::Internal("a bug".into())), None),
+            (RestError::from(arriving), Some("device-arriving")),
+            (RestError::from(departed), None),
+        ] {
+            let response = error.iot_hub_response("r");
+            assert_eq!(response.headers().get(CAUSE_HEADER).map(|name| name.to_str().unwrap()), expected);
+        }
+    }
 
     #[test]
     fn a_low_feature_level_keeps_its_released_status_and_text() {

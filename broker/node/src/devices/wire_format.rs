@@ -144,7 +144,7 @@ fn error_row(error: &HubError) -> ErrorRow {
 fn check(error: Option<ErrorRow>) -> Result<(), HubError> {
     let Some(ErrorRow { kind: code, text, first, second }) = error else { return Ok(()) };
     let node = (first != 0).then_some(first);
-    Err(error_map::from_wire(proto::Error { code, text, node, first, second, sequence: None }))
+    Err(error_map::from_wire(proto::Error { code, text, node, first, second, ..Default::default() }))
 }
 
 #[cfg(test)]

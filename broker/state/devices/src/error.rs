@@ -1,11 +1,12 @@
 //! The errors of device commands. A command that fails has changed nothing.
 
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::cause::Cause;
 use thiserror::Error;
 
 use crate::command::{DeviceReply, ErrorReply};
 
-/// The words by which a provisioning hub tells [`DeviceError::Expected`] from [`DeviceError::Departed`]. They must never change.
+/// The words by which a provisioning hub of release 0.4.0 tells [`DeviceError::Expected`] from [`DeviceError::Departed`].
 pub const EXPECTED_TEXT: &str = "is moving here from another hub";
 
 /// A refusal. Nothing was changed.
@@ -132,7 +133,11 @@ impl DeviceError {
 
     /// The error as a reply.
     pub fn reply(&self) -> DeviceReply {
-        let error = ErrorReply { code: self.code().number(), text: self.to_string() };
+        let text = match self {
+            DeviceError::Expected(_) => Cause::DeviceArriving.attach(self.to_string()),
+            _ => self.to_string(),
+        };
+        let error = ErrorReply { code: self.code().number(), text };
         DeviceReply { error: Some(error), ..DeviceReply::default() }
     }
 }

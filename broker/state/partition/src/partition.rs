@@ -12,6 +12,7 @@ use fleetline_native::model::{Appended, PartitionInfo};
 use fleetline_raft_group::{Blocking, Command, Group, ProposeError};
 use fleetline_state::{StateError, StateStore};
 use fleetline_streams::{ConsumerGroup, Head, StreamCommand, StreamError, StreamQuery, StreamReply};
+use fleetline_types::cause::Cause;
 use fleetline_types::{Feature, Gaps, GroupId, Offset, PartitionId, mutant};
 use parking_lot::Mutex;
 
@@ -254,7 +255,9 @@ pub fn stream_error(error: StreamError) -> HubError {
         StreamError::OutOfSequence { expected, given } => HubError::OutOfSequence { expected, given },
         StreamError::NotFound(what) => HubError::NotFound(what),
         StreamError::Invalid(what) => HubError::Invalid(what),
-        StreamError::Limit(reason) => HubError::Busy { reason, retry_after_ms: 1000 },
+        StreamError::Limit(reason) => {
+            HubError::Busy { reason: Cause::GroupLimit.attach(reason), retry_after_ms: 1000 }
+        }
     }
 }
 

@@ -18,6 +18,7 @@ use fleetline_peer::MessageKind;
 use fleetline_peer::pb;
 use fleetline_raft_group::Group;
 use fleetline_raft_transport::{Lane, PeerMessage, Replier};
+use fleetline_types::cause::Cause;
 use fleetline_types::{GroupId, NodeId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -85,7 +86,7 @@ pub enum CallError {
 impl CallError {
     /// Whether the node was reached, and refused the call because too many calls are open.
     pub fn is_busy(&self) -> bool {
-        matches!(self, CallError::NotSent { reason, .. } if reason == BUSY)
+        matches!(self, CallError::NotSent { reason, .. } if Cause::TooManyCalls.is_in(reason))
     }
 }
 
@@ -162,7 +163,7 @@ pub(crate) fn on_call(
     };
     let is_long = || service.is_long(head.operation, &body);
     let Some(permit) = driver.calls.admit(from, lane, body.len(), is_long) else {
-        answer(Err(BUSY.to_owned()));
+        answer(Err(Cause::TooManyCalls.attach(BUSY)));
         return Ok(());
     };
     let mut call = Box::pin(async move {

@@ -12,6 +12,7 @@ use fleetline_hub::http::rest::RestError;
 use fleetline_hub::provisioning::{HANDOVER_ANNOUNCEMENT, HANDOVER_PROBE, supports_handovers};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{Device, DeviceStatus, Module, format_etag, from_object, parse_etag};
+use fleetline_types::cause::Cause;
 use http::StatusCode;
 use serde::Deserialize;
 
@@ -74,7 +75,8 @@ pub(super) async fn modules_of(call: &Call, device: &str) -> Result<Vec<Module>,
 pub(super) async fn get(call: &Call) -> Answer {
     let key = call.identity();
     if key.device == HANDOVER_PROBE && supports_handovers(&**call.hub()).await? {
-        return Err(RestError::coded(ErrorCode::DeviceNotFound, HANDOVER_ANNOUNCEMENT));
+        return Err(RestError::coded(ErrorCode::DeviceNotFound, HANDOVER_ANNOUNCEMENT)
+            .with_cause(Cause::HandoversSupported));
     }
     let DeviceAnswer { views, moving, .. } = super::look_up(call, &key).await?;
     // Tools read an identity before they disable it, and would take a 404 for a deleted device.

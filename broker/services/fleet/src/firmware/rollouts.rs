@@ -21,6 +21,7 @@ use fleetline_iothub::names::check_device_id;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, issue};
 use fleetline_types::Feature;
+use fleetline_types::cause::Cause;
 use fleetline_updates::check_name;
 use fleetline_updates::plan::{Plan, Wait};
 use http::StatusCode;
@@ -524,7 +525,9 @@ fn final_detail(rollout: &Rollout, progress: &Progress) -> String {
 fn next_stage_detail(rollout: &Rollout, progress: &Progress) -> String {
     match (progress.reason_to_hold(&rollout.plan.stop), rollout.plan.wait_after(rollout.stage)) {
         (Some(reason), _) => format!("the next stage is on hold: {reason}"),
-        (None, Wait::Manual) => "waiting for an operator to open the next stage".to_owned(),
+        (None, Wait::Manual) => {
+            Cause::AwaitsOperator.attach("waiting for an operator to open the next stage")
+        }
         (None, Wait::For(wait)) => {
             let minutes = wait.millis().saturating_sub(rollout.waited_ms).div_ceil(60_000).max(1);
             format!("the next stage opens in at most {minutes} min")

@@ -3,6 +3,7 @@
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
+use fleetline_types::cause::Cause;
 use http::{Response, StatusCode};
 use serde_json::json;
 
@@ -17,12 +18,15 @@ impl From<FunctionsError> for RestError {
     fn from(error: FunctionsError) -> RestError {
         let text = error.to_string();
         match error {
-            FunctionsError::NotFound(_) => RestError::not_found(text),
+            FunctionsError::NotFound(_) => RestError::not_found(text).with_cause(Cause::NoSuchApp),
             FunctionsError::Invalid(_) | FunctionsError::Worker(_) => RestError::invalid(text),
             FunctionsError::TooLarge(_) => RestError::too_large(text),
             FunctionsError::Conflict(_) => RestError::new(StatusCode::CONFLICT, text),
             FunctionsError::Hub(HubError::Invalid(_)) => RestError::invalid(text),
-            FunctionsError::Hub(HubError::Unknown(_) | HubError::Internal(_)) => RestError::internal(text),
+            FunctionsError::Hub(HubError::Unknown(_)) => {
+                RestError::internal(text).with_cause(Cause::OutcomeUnknown)
+            }
+            FunctionsError::Hub(HubError::Internal(_)) => RestError::internal(text),
             FunctionsError::Hub(_) => RestError::unavailable(text),
             FunctionsError::Damaged { .. } | FunctionsError::Disk(_) => RestError::internal(text),
         }

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_devices::EXPECTED_TEXT;
 use fleetline_dps::enrollment::InitialTwin;
 use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::log_limit::LogLimit;
-use fleetline_hub::provisioning::{HANDOVER_ANNOUNCEMENT, HANDOVER_PROBE};
+use fleetline_hub::provisioning::HANDOVER_PROBE;
 use fleetline_iothub::connection_string::ConnectionString;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{Device, ExportImportDevice, Module, twin_etag};
 use fleetline_iothub::sas::{SasKey, generate_token};
 use fleetline_runtime::outbound::HttpClient;
 use fleetline_settings::definitions::linked_hubs::LinkedHub;
+use fleetline_types::cause::{CAUSE_HEADER, Cause};
 use fleetline_types::percent::encode_into;
 use http::{Method, Request, Response, StatusCode, header};
 use serde::de::DeserializeOwned;
@@ -88,17 +88,17 @@ impl LinkedRegistry {
     /// Returns the body of the response, or `None` if the device doesn't exist.
     async fn call(&self, method: Method, path: &str, body: Option<Value>) -> Result<Option<Bytes>, DpsError> {
         let response = self.send(method, path, body).await?;
-        let (status, body) = (response.status(), response.into_body());
-        let text = String::from_utf8_lossy(&body);
+        let (status, body) = (response.status(), response.body());
+        let text = String::from_utf8_lossy(body);
         let result = match status.as_u16() {
             200..300 => Ok(Some(body.clone())),
             404 if is_missing(&text) => Ok(None),
-            409 if text.contains(EXPECTED_TEXT) => Ok(None),
+            409 if has_cause(&response, Cause::DeviceArriving) => Ok(None),
             409 if text.contains(ErrorCode::DeviceLocked.name()) => Err(try_again(&format!(
                 "{} has packed the device for a move: read the device there to learn more",
                 self.destination()
             ))),
-            400 if has_conflict(&body) => Err(conflict()),
+            400 if has_conflict(body) => Err(conflict()),
             412 => Err(conflict()),
             _ => return Err(self.refused(status, &text)),
         };
@@ -119,7 +119,7 @@ impl LinkedRegistry {
         if status != StatusCode::NOT_FOUND || !is_missing(&text) {
             return Err(self.refused(status, &text));
         }
-        if text.contains(HANDOVER_ANNOUNCEMENT) {
+        if has_cause(&response, Cause::HandoversSupported) {
             // The error is transient, because the hub's feature level may have risen between the two requests.
             let problem = format!(
                 "supports moves that lose no write, but POST /{STEPS_PATH} gets {refusal}: let that route pass its proxy"
@@ -150,6 +150,11 @@ fn path(collection: &str, device_id: &str) -> String {
 /// Any other 404 comes from a wrong address, and says nothing about the device.
 fn is_missing(response: &str) -> bool {
     response.contains("DeviceNotFound") || response.contains("404001")
+}
+
+fn has_cause(response: &Response<Bytes>, cause: Cause) -> bool {
+    let header = response.headers().get(CAUSE_HEADER).and_then(|name| name.to_str().ok());
+    cause.is_of_response(header, &String::from_utf8_lossy(response.body()))
 }
 
 fn has_conflict(bulk_result: &[u8]) -> bool {
@@ -315,7 +320,10 @@ mod tests {
         let missing = |text: &str| http_body(ErrorCode::DeviceNotFound, text, "t");
         for refusal in [400, 401, 403, 404, 405] {
             for (body, error) in [
-                (missing(HANDOVER_ANNOUNCEMENT), Some("let that route pass its proxy")),
+                (
+                    missing(fleetline_hub::provisioning::HANDOVER_ANNOUNCEMENT),
+                    Some("let that route pass its proxy"),
+                ),
                 // The proxy replaces the bodies of errors too.
                 ("<html>Not found</html>".to_owned(), Some("has answered 404")),
                 // Azure IoT Hub, or an earlier release.

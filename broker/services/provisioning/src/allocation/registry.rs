@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fleetline_devices::{Condition, DeviceAnswer, DeviceKey, DeviceView, EXPECTED_TEXT, Op, PatchTwin};
+use fleetline_devices::{Condition, DeviceAnswer, DeviceKey, DeviceView, Op, PatchTwin};
 use fleetline_dps::DpsError;
 use fleetline_dps::enrollment::{InitialProperties, InitialTwin};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
@@ -12,6 +12,7 @@ use fleetline_iothub::model::{
     Capabilities, DeviceStatus, ExportImportDevice, format_etag, parse_twin_etag, twin_etag,
 };
 use fleetline_twins::Section;
+use fleetline_types::cause::Cause;
 use fleetline_types::partition_of_key;
 use serde::Deserialize;
 
@@ -63,7 +64,7 @@ pub(crate) struct OwnRegistry(pub(crate) Arc<dyn DeviceHub>);
 impl OwnRegistry {
     async fn view(&self, device_id: &str) -> Result<Option<DeviceView>, DpsError> {
         let DeviceAnswer { views, moving, .. } = look_up(&*self.0, device_id).await.map_err(dps_error)?;
-        match moving.filter(|refusal| !refusal.text.contains(EXPECTED_TEXT)) {
+        match moving.filter(|refusal| !Cause::DeviceArriving.is_in(&refusal.text)) {
             Some(departed) => Err(dps_error(AskError::Refused(departed))),
             None => Ok(views.into_iter().next()),
         }

@@ -12,12 +12,12 @@ use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::Method;
 use fleetline_topics::{Message as Stored, message};
 use fleetline_types::PartitionId;
+use fleetline_types::cause::Cause;
 use parking_lot::Mutex;
 
 use super::active_share::{
     ANSWER_GRACE, ActiveShare, FETCH_WAIT, RETRY_DELAY, ShareContext, not_coordinator,
 };
-use super::members::full;
 use super::rows::{ShareAnswer, ShareCall};
 use crate::delivery::slow_subscribers::SlowClient;
 use crate::error::TopicsError;
@@ -55,8 +55,7 @@ impl SharedSubscriptions {
         let call = ShareCall { joins: true, ..call.clone() };
         loop {
             let Err(error) = self.call(&call).await else { return Ok(()) };
-            // Between nodes a refusal is only a text.
-            if error.to_string().contains(&full()) || retry.is_expired() {
+            if Cause::ShareFull.is_in(&error.to_string()) || retry.is_expired() {
                 return Err(error);
             }
             retry.wait().await;

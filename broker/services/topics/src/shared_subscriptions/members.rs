@@ -6,6 +6,7 @@ use std::time::Duration;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_types::Feature;
+use fleetline_types::cause::Cause;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -61,7 +62,7 @@ pub(super) struct ShareState {
 }
 
 pub(super) fn full() -> String {
-    format!("a shared subscription has {MEMBERS_MAX} members at the most")
+    Cause::ShareFull.attach(format!("a shared subscription has {MEMBERS_MAX} members at the most"))
 }
 
 impl ShareState {

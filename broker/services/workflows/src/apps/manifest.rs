@@ -9,6 +9,7 @@ use fleetline_bindings::blob_store::BlobRef;
 use fleetline_expression::Object;
 use fleetline_hub::cluster::RawSetting;
 use fleetline_hub::http::rest::RestError;
+use fleetline_types::cause::Cause;
 use fleetline_workflow::connectors::{Connection, ConnectionKind};
 use fleetline_workflow::{Trigger, TriggerKind};
 use serde::{Deserialize, Serialize};
@@ -218,7 +219,9 @@ pub(super) fn find<'a, T>(map: &'a BTreeMap<String, T>, name: &str) -> Option<(&
 
 /// A 404 error. `kind` is a noun such as "workflow".
 pub(crate) fn not_found(kind: &str, name: impl Display) -> RestError {
-    RestError::not_found(format!("the {kind} {name} does not exist"))
+    let error = RestError::not_found(format!("the {kind} {name} does not exist"));
+    let is_of_workflow = matches!(kind, "workflow" | "workflow app" | "workflow trigger");
+    if is_of_workflow { error.with_cause(Cause::NoSuchWorkflow) } else { error }
 }
 
 /// A 500 error.

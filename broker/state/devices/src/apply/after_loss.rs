@@ -11,10 +11,10 @@
 
 use bytes::Bytes;
 use fleetline_state::{StateBatch, StateError};
+use fleetline_types::cause::STATUS_DISABLED_BY_RECOVERY;
 
 use super::Applied;
 use super::edge_gateways::GatewayRules;
-use super::registry::DISABLED_BY_RECOVERY;
 use crate::command::{BulkItem, Condition, DeleteDevice, DeviceReply, Op, PutDevice};
 use crate::credential_documents::disabled;
 use crate::document::PutDocument;
@@ -53,7 +53,7 @@ impl DeviceState {
         };
         if let Some(row) = identity(op).map(|key| self.device(key)).transpose()?.flatten()
             && row.spec.disabled
-            && row.spec.status_reason == DISABLED_BY_RECOVERY
+            && row.spec.status_reason == STATUS_DISABLED_BY_RECOVERY
         {
             self.lost.note_doubt(Doubt::Disabled, subject(op));
         }
@@ -106,7 +106,7 @@ impl DeviceState {
             return Err(error.into());
         }
         let put = put.cloned().unwrap_or_default();
-        let status_reason = DISABLED_BY_RECOVERY.to_owned();
+        let status_reason = STATUS_DISABLED_BY_RECOVERY.to_owned();
         let spec = DeviceSpec {
             disabled: true,
             status_reason,

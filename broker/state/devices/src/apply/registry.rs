@@ -5,6 +5,7 @@ use bytes::Bytes;
 use fleetline_iothub::names::{check_device_id, check_module_id};
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_twins::Section;
+use fleetline_types::cause::STATUS_DISABLED_BY_RECOVERY;
 use fleetline_types::{Feature, mutant};
 use serde_json::{Value, json};
 
@@ -20,9 +21,6 @@ use crate::state::{DeviceState, Fail, missing};
 
 /// Modules that every edge device has from the start.
 pub const EDGE_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
-
-pub(super) const DISABLED_BY_RECOVERY: &str =
-    "disabled by fleetline recover: check this device, because a change was lost";
 
 impl DeviceState {
     pub(super) fn put_device(&mut self, put: &PutDevice, out: &mut StateBatch) -> Applied {
@@ -77,10 +75,10 @@ impl DeviceState {
                         || spec.auth != old.spec.auth
                         || GatewayRules::at(self.level).has_scope_only_with(&old, &spec, &old.spec));
                 // Only the operator enables such a device again, because the log's later changes assumed another history.
-                let is_held = self.lost.any() && old.spec.status_reason == DISABLED_BY_RECOVERY;
+                let is_held = self.lost.any() && old.spec.status_reason == STATUS_DISABLED_BY_RECOVERY;
                 if grants || is_held {
                     spec.disabled = true;
-                    DISABLED_BY_RECOVERY.clone_into(&mut spec.status_reason);
+                    STATUS_DISABLED_BY_RECOVERY.clone_into(&mut spec.status_reason);
                 }
                 self.change_device(DeviceRow { etag, ..old }, spec, out)?
             }
@@ -256,7 +254,7 @@ impl DeviceState {
             // After lost entries, nobody knows whether this deletion was accepted. Disabling is safe in both cases.
             let spec = DeviceSpec {
                 disabled: true,
-                status_reason: DISABLED_BY_RECOVERY.to_owned(),
+                status_reason: STATUS_DISABLED_BY_RECOVERY.to_owned(),
                 ..row.spec.clone()
             };
             self.change_device(row, spec, out)?;

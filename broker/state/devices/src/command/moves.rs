@@ -20,7 +20,7 @@ use crate::rows::{AuthKind, CommandRow, DeviceKey, DeviceSpec, DocumentRow, Twin
 pub const PARCEL_BYTES_MAX: usize = 4_000_000;
 /// The status reason of a disabled identity that a move without a parcel has created. The next registration enables such an
 /// identity, so any other change that sets the status removes this reason.
-pub const ARRIVING_REASON: &str = "Provisioning is moving this device here";
+pub const ARRIVING_REASON: &str = fleetline_types::cause::STATUS_ARRIVING;
 /// The status reason of a device that was between two hubs in a restored backup, or whose move nobody has finished.
 const INTERRUPTED_REASON: &str =
     "its move was interrupted: check whether another hub has it, and its keys, modules and messages";

@@ -80,7 +80,7 @@ impl Connector {
 
 fn login_failure(error: tokio_postgres::Error) -> Failure {
     let mut reason = describe(&error);
-    if reason.contains("invalid peer certificate") {
+    if fleetline_outbound::is_certificate_refusal(&error) {
         reason.push_str("; set authority to the server's CA certificate, or add sslmode=disable to the URL");
     }
     Failure::endpoint(reason)

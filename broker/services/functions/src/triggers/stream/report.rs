@@ -6,6 +6,7 @@ use std::fmt::Display;
 
 use fleetline_hub::stream::HubError;
 use fleetline_types::PartitionId;
+use fleetline_types::cause::Cause;
 use fleetline_worker::LogLevel;
 
 use super::StreamFunction;
@@ -25,9 +26,8 @@ impl StreamFunction {
 
     /// Reports an error that retries won't cure. Missing leaders, overload and disk faults have their own health issues.
     pub(super) fn report_if_permanent(&self, part: impl Display, error: &HubError) {
-        // A limit on consumer groups is `Busy` like an overload, so only the text tells the two apart.
         let is_group_limit =
-            matches!(error, HubError::Busy { reason, .. } if reason.contains("consumer group"));
+            matches!(error, HubError::Busy { reason, .. } if Cause::GroupLimit.is_in(reason));
         if is_group_limit || matches!(error, HubError::Invalid(_) | HubError::Internal(_)) {
             self.report_stall(part, &format!("the trigger can't read: {error}"));
         }
