@@ -1,9 +1,10 @@
 //! A member of a consumer group: shares the partitions with other runs of this example and goes on
-//! where the group left off.
+//! where the group left off. After SIGTERM, it leaves the group, so the other members continue at once.
 //!
 //! `cargo run -p fleetline-client --example group -- <context folder> <group> [count]`
 
 use fleetline_client::{Client, ClientOptions, GroupEvent, GroupMember, MemberOptions};
+use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -15,8 +16,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let client = Client::connect(ClientOptions::from_context(context)?).await?;
     let mut member = GroupMember::join(&client, &group, MemberOptions::default()).await?;
+    let mut terminate = signal(SignalKind::terminate())?;
     while left > 0 {
-        match member.next().await? {
+        let event = tokio::select! {
+            _ = terminate.recv() => break,
+            event = member.next() => event?,
+        };
+        match event {
             GroupEvent::Assigned { partition, next } => println!("{partition} is mine, from {next:?}"),
             GroupEvent::Batch(batch) => {
                 for record in batch.records() {
@@ -28,13 +34,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                         String::from_utf8_lossy(&record.body)
                     );
                 }
-                // Behind the work, so that a crash repeats records rather than losing them.
-                member.mark_processed(batch.partition(), batch.next_offset());
+                // After the work, so that a crash repeats records instead of losing them.
+                if let Err(error) = member.mark(batch.partition(), batch.next_offset()) {
+                    eprintln!("these records will be repeated: {error}");
+                }
                 left = left.saturating_sub(batch.len());
             }
             GroupEvent::Gap { partition, asked, start } => {
                 println!("{partition}: records {asked} to {start} are gone");
-                member.mark_processed(partition, start);
+                drop(member.mark(partition, start));
             }
             // Nothing is left to finish here; the next call gives the partition back.
             GroupEvent::Revoking(partition) => println!("{partition} goes to another member"),

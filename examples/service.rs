@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fleetline_client::rest::{MethodCall, RestClient, RestError, RestOptions, Twin, Value, json};
 use fleetline_client::{ClientContext, ErrorKind, GroupEvent, GroupMember, MemberOptions, TryStreamExt};
+use tokio::signal::unix::{SignalKind, signal};
 
 const TEMPERATURE_MAX: f64 = 80.0;
 const ATTEMPTS_PER_FAN: usize = 3;
@@ -22,12 +23,18 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let client = ClientContext::read(&context)?.connect().await?;
     let mut member = GroupMember::join(&client, "cooling", MemberOptions::default()).await?;
+    let mut terminate = signal(SignalKind::terminate())?;
     loop {
-        let batch = match member.next().await? {
+        let event = tokio::select! {
+            // This stores the marks, and the other members continue at once.
+            _ = terminate.recv() => return Ok(member.leave().await?),
+            event = member.next() => event?,
+        };
+        let batch = match event {
             GroupEvent::Batch(batch) => batch,
             GroupEvent::Gap { partition, start, .. } => {
                 eprintln!("{partition}: records before {start} are gone");
-                member.mark_processed(partition, start);
+                drop(member.mark(partition, start));
                 continue;
             }
             _ => continue,
@@ -46,7 +53,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
         }
         // After the work, so that a crash repeats records instead of losing them.
-        member.mark_processed(batch.partition(), batch.next_offset());
+        if let Err(error) = member.mark(batch.partition(), batch.next_offset()) {
+            eprintln!("these records will be repeated: {error}");
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use fleetline_client::{Admin, Client, ClientContext};
+use fleetline_types::cause::Cause;
 
 use crate::{CliError, package_paths, wait_for_node};
 
@@ -43,7 +44,7 @@ impl ContextArgs {
         })?;
         let endpoints = context.options.endpoints.join(", ");
         context.connect().await.map_err(|error| {
-            let hint = if ["UnknownIssuer", "BadSignature"].iter().any(|cause| error.to_string().contains(cause)) {
+            let hint = if Cause::UnknownCa.is_in(&error.to_string()) {
                 format!(
                     "the hub at {endpoints} has another CA than this context; get the context from a node again, or create \
                      it with the key that `fleetline cluster key` prints there"

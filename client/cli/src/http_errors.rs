@@ -4,6 +4,7 @@ use std::fmt;
 
 use fleetline_client::rest::{ErrorResponse, RestError};
 use fleetline_iothub::errors::ErrorCode;
+use fleetline_types::cause::Cause;
 
 use crate::CliError;
 
@@ -73,10 +74,10 @@ impl Refusal {
                  that the policy has the permission; see --policy and --connection-string"
                     .to_owned(),
             ),
-            404 if self.0.has_known_format && self.0.message.starts_with("the workflow ") => {
+            404 if self.0.has_known_format && self.0.has_cause(Cause::NoSuchWorkflow) => {
                 Some("`fleetline workflows list` shows all workflows and their triggers".to_owned())
             }
-            404 if self.0.has_known_format && self.0.message.contains("app ") => Some(
+            404 if self.0.has_known_format && self.0.has_cause(Cause::NoSuchApp) => Some(
                 "`fleetline functions list` shows all apps, `fleetline functions status APP` shows an app's functions"
                     .to_owned(),
             ),

@@ -435,7 +435,8 @@ async fn print_events(
             }
             GroupEvent::Batch(batch) => {
                 let Some(next) = printer.print(&batch)? else { continue };
-                member.mark_processed(batch.partition(), next);
+                // The event `Lost` follows an ignored mark, and reports it.
+                let _ = member.mark(batch.partition(), next);
             }
             GroupEvent::Gap { partition, asked, start } => report_gap(partition, asked, start),
             GroupEvent::Revoking(partition) => {

@@ -12,10 +12,11 @@ use fleetline_types::streams::{NamedStream, StreamCatalog, group_of_start_marker
 use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
 use futures::future::join_all;
 
-use crate::cluster::{Cluster, Repeat, Target, expect_reply, wrong_reply};
+use crate::cluster::{Cluster, Target, expect_reply, wrong_reply};
 use crate::error::ClientError;
 use crate::node_connection::{CallError, Unreachable};
 use crate::options::ClientOptions;
+use crate::route::Repeat;
 use crate::scope::Scope;
 
 /// How long a node may take to write down the rows of a partition.
@@ -171,7 +172,7 @@ impl Admin {
     pub async fn partition(&self, partition: PartitionId) -> Result<PartitionInfo, ClientError> {
         let partition = self.scope.resolve(partition);
         let target = Target::Leader(partition);
-        let asked = self.cluster.leader(partition);
+        let asked = self.cluster.leader_of(Target::Leader(partition));
         let info = self.partition_at(target, partition).await?;
         if info.leader.is_none() || info.leader == asked {
             return Ok(info);

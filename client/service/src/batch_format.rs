@@ -1,6 +1,7 @@
 //! Builds, stamps, validates and parses batches. No other module of the client knows the batch format
 //! (`fleetline-batch`).
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -96,19 +97,31 @@ pub(crate) fn count_of(batch: &Bytes) -> Result<u32, String> {
 pub(crate) struct Opened {
     batch: Bytes,
     count: u32,
+    /// The reader after skipped records. With it, the pieces of a batch uncompress it only once.
+    rest: Option<Arc<RawRecords>>,
 }
 
 impl Opened {
     pub(crate) fn verify(batch: Bytes) -> Result<Opened, String> {
         let count = count_of(&batch)?;
-        Ok(Opened { batch, count })
+        Ok(Opened { batch, count, rest: None })
     }
 
     pub(crate) fn count(&self) -> u32 {
         self.count
     }
 
+    /// Makes [`Opened::records`] start `count` records later.
+    pub(crate) fn skip(&mut self, count: u32) {
+        let mut records = self.records();
+        let error = records.by_ref().take(count as usize).find_map(Result::err);
+        self.rest = Some(Arc::new(if error.is_some() { RawRecords::Broken(error) } else { records }));
+    }
+
     pub(crate) fn records(&self) -> RawRecords {
+        if let Some(rest) = &self.rest {
+            return RawRecords::clone(rest);
+        }
         match BatchReader::new(self.batch.clone()) {
             Ok(reader) => RawRecords::Reading(reader),
             Err(error) => RawRecords::Broken(Some(error.to_string())),
@@ -117,6 +130,7 @@ impl Opened {
 }
 
 /// The records of a batch; after an error there are no more.
+#[derive(Clone, Debug)]
 pub(crate) enum RawRecords {
     Reading(BatchReader),
     Broken(Option<String>),

@@ -1,22 +1,20 @@
-//! The client's cached cluster metadata, and the retry loop that routes a request to the right node.
+//! The client's cached cluster metadata, and its links to the nodes.
 //!
 //! Cached leaders are only hints. Any response may correct them (`NotLeader`), and metadata is fetched again when a
 //! hint fails, at most once per [`REFRESH_PAUSE`]. It is also fetched every [`REFRESH_INTERVAL`], so that an idle client
-//! learns of new nodes while the old nodes still answer. Requests are retried on other nodes until `request_timeout`. A
-//! request that may have been applied is retried only if it is idempotent ([`Repeat`]).
+//! learns of new nodes while the old nodes still answer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use fleetline_native::model::{Metadata, NodeInfo, Release};
-use fleetline_native::{HubError, ProtocolError, Reply, Request};
+use fleetline_native::{ProtocolError, Reply, Request};
 use fleetline_types::streams::group_coordinator;
 use fleetline_types::{NodeId, PartitionId};
 use futures::future::join_all;
-use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -27,10 +25,11 @@ use crate::credentials::Credentials;
 use crate::error::ClientError;
 use crate::first_success::first_success;
 use crate::frames::StreamEnd;
-use crate::node_connection::{CallError, Entry, Link, NewStream, NodeConnection, answer_within};
+use crate::leader_watcher::LeaderWatcher;
+use crate::node_connection::{CallError, Entry, Link};
 use crate::options::{ClientOptions, bounded};
 use crate::read_window::LargeWindows;
-use crate::retry_cause::{Obstacle, is_certificate_refusal};
+use crate::retry_cause::is_certificate_refusal;
 use crate::stream_identity::KnownStreams;
 
 /// The least time between two fetches of metadata.
@@ -40,17 +39,11 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long one node may take for metadata before another one is asked as well.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Whether a request may be sent again when it is not known whether it was done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
-    /// Doing it twice is the same as doing it once.
-    Safe,
-    /// The request is not retried, and the caller learns that its outcome is unknown.
-    Never,
-}
+/// Explains why a client may reach no node although the nodes run.
+const NEEDS_UDP: &str = "the connection needs UDP, which SSH tunnels and `kubectl port-forward` don't carry, and firewalls often block";
 
 /// The destination of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     /// Any node.
     Any,
@@ -67,6 +60,7 @@ pub(crate) struct Cluster {
     pub streams: KnownStreams,
     pub credentials: Arc<Credentials>,
     pub events: ConnectionEvents,
+    pub watcher: LeaderWatcher,
     /// The id of the cluster, once known.
     id: Arc<OnceLock<String>>,
     /// One link per address. Bounded by the nodes of the cluster and the endpoints: links to
@@ -78,8 +72,8 @@ pub(crate) struct Cluster {
     /// The largest batch that the node accepts which has last sent metadata.
     batch_bytes_max: AtomicUsize,
     refresh: Mutex<Refresh>,
-    /// For the task that fetches metadata.
-    this: Weak<Cluster>,
+    /// For the background tasks.
+    pub this: Weak<Cluster>,
 }
 
 /// The last fetch that [`Cluster::refresh`] has started.
@@ -123,7 +117,10 @@ impl Cluster {
                 Err(error) => {
                     let pause = backoff.next();
                     if Instant::now() + pause >= deadline {
-                        let reason = error.to_string();
+                        let is_silent =
+                            !matches!(error, CallError::Hub(_)) && !is_certificate_refusal(&error);
+                        let reason =
+                            if is_silent { format!("{error}; {NEEDS_UDP}") } else { error.to_string() };
                         return Err(ClientError::Unreachable { what: "connecting", reason });
                     }
                     tokio::time::sleep(pause).await;
@@ -161,6 +158,7 @@ impl Cluster {
             streams: KnownStreams::default(),
             credentials,
             events: ConnectionEvents::new(),
+            watcher: LeaderWatcher::default(),
             id: Arc::new(id),
             links: Mutex::new(BTreeMap::new()),
             entry: OnceLock::new(),
@@ -238,9 +236,24 @@ impl Cluster {
         }
     }
 
-    /// The cached leader of a partition.
-    pub(crate) fn leader(&self, partition: PartitionId) -> Option<NodeId> {
-        self.view.read().leaders.get(&partition).copied()
+    /// The cached leader.
+    pub(crate) fn leader_of(&self, target: Target) -> Option<NodeId> {
+        let view = self.view.read();
+        match target {
+            Target::Leader(partition) => view.leaders.get(&partition).copied(),
+            Target::Control => view.control,
+            Target::Any => None,
+        }
+    }
+
+    /// The nodes to which a connection is open, in order.
+    pub(crate) async fn connected_nodes(&self) -> Vec<NodeId> {
+        let live = || self.links.lock().values().filter_map(|link| link.live_node()).collect::<BTreeSet<_>>();
+        // The connection to an endpoint is closed once the nodes are known.
+        if live().is_empty() {
+            self.refresh().await;
+        }
+        live().into_iter().collect()
     }
 
     /// Fetches metadata again, unless it was just fetched. On failure, the cached metadata is kept.
@@ -281,11 +294,6 @@ impl Cluster {
         Some(task)
     }
 
-    #[cfg(test)]
-    pub(crate) fn is_refreshing(&self) -> bool {
-        self.refresh.lock().running().is_some()
-    }
-
     /// Fetches metadata from the first address that answers; live connections come first, and none holds up
     /// the others: a node that is frozen or cut off looks alive for a while.
     async fn fetch(&self) -> Result<(), CallError> {
@@ -308,35 +316,13 @@ impl Cluster {
         Ok(())
     }
 
-    async fn metadata_from(&self, link: Arc<Link>) -> Result<Metadata, CallError> {
+    pub(crate) async fn metadata_from(&self, link: Arc<Link>) -> Result<Metadata, CallError> {
         let connection = link.connection().await?;
         self.batch_bytes_max.store(connection.batch_bytes_max(), Ordering::Relaxed);
         match connection.call(Request::Metadata, self.options.connect_timeout).await? {
             Reply::Metadata(metadata) => Ok(metadata),
             _ => Err(CallError::Lost(StreamEnd::Protocol(wrong_reply()))),
         }
-    }
-
-    /// Asks the other replicas of `partition` whether it has a new leader, because `silent` does not respond. Caches
-    /// the new leader.
-    pub(crate) async fn is_led_elsewhere(self: Arc<Self>, partition: PartitionId, silent: NodeId) -> bool {
-        let known = self.metadata();
-        let replicas = known.leaders.iter().find(|(of, _, _)| *of == partition).map(|(_, _, nodes)| nodes);
-        let others = known.nodes.iter().filter(|node| {
-            node.node != silent && replicas.is_some_and(|replicas| replicas.contains(&node.node))
-        });
-        let mut asked: FuturesUnordered<_> =
-            others.map(|node| self.metadata_from(self.link_to(node))).collect();
-        while let Some(answer) = asked.next().await {
-            let leaders = answer.map(|metadata| metadata.leaders).unwrap_or_default();
-            let leader =
-                leaders.into_iter().find(|(of, _, _)| *of == partition).and_then(|(_, leader, _)| leader);
-            if let Some(leader) = leader.filter(|leader| *leader != silent) {
-                self.learn(Target::Leader(partition), Some(leader));
-                return true;
-            }
-        }
-        false
     }
 
     /// The links to the live nodes, and then those to the endpoints.
@@ -370,8 +356,8 @@ impl Cluster {
         *view = Arc::new(View { metadata: Arc::new(metadata), leaders, control });
     }
 
-    /// Nodes to ask for `target`, best first: its leader, nodes with a replica, the others.
-    pub(crate) fn candidates(&self, target: Target) -> Vec<Arc<Link>> {
+    /// Nodes to ask for `target`, best first: its leader, nodes with a replica, the others. Endpoints have the ID 0.
+    pub(crate) fn candidates(&self, target: Target) -> Vec<(NodeId, Arc<Link>)> {
         let view = self.view.read().clone();
         let metadata = &view.metadata;
         let (leader, replicas) = match target {
@@ -388,68 +374,14 @@ impl Cluster {
         };
         let mut nodes: Vec<&NodeInfo> = metadata.nodes.iter().collect();
         nodes.sort_by_key(|node| rank(node));
-        let mut links: Vec<_> = nodes.into_iter().map(|node| self.link_to(node)).collect();
+        let mut links: Vec<_> = nodes.into_iter().map(|node| (node.node, self.link_to(node))).collect();
         if links.is_empty() {
-            links.extend(self.options.endpoints.iter().map(|endpoint| self.link(endpoint)));
+            links.extend(self.options.endpoints.iter().map(|endpoint| (NodeId(0), self.link(endpoint))));
         }
         if leader.is_none() && matches!(target, Target::Any) {
-            links.sort_by_key(|link| !link.is_live());
+            links.sort_by_key(|(_, link)| !link.is_live());
         }
         links
-    }
-
-    /// Gets `request` to `target` and its reply back, over leader changes and lost nodes, within
-    /// `request_timeout`.
-    ///
-    /// When dropped before it is done, the outcome is unknown.
-    pub(crate) async fn call(
-        &self,
-        target: Target,
-        repeat: Repeat,
-        request: Request,
-    ) -> Result<Reply, ClientError> {
-        let what = request.name();
-        let mut route = Route::new(self, target);
-        let deadline = Instant::now() + self.options.request_timeout;
-        // Set once the request may have been taken by a node that did not answer.
-        let mut maybe = None;
-        let mut obstacle = Obstacle::default();
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let result = match route.connection(self).await {
-                Ok(connection) => {
-                    let call = async { route.open(self, &connection).await?.call(request.clone()).await };
-                    answer_within(left, call).await
-                }
-                Err(error) => Err(error),
-            };
-            let error = match result {
-                Ok(reply) => return Ok(reply),
-                Err(error) => error,
-            };
-            match &error {
-                CallError::Hub(hub) if !hub.is_retryable() => return Err(hub.clone().into()),
-                CallError::Hub(hub) if !hub.is_definite() => maybe = Some(hub.to_string()),
-                CallError::Lost(end) => maybe = Some(end.to_string()),
-                _ => {}
-            }
-            if let (Some(reason), Repeat::Never) = (&maybe, repeat) {
-                return Err(ClientError::Unknown { what, reason: reason.clone() });
-            }
-            obstacle.note(&error);
-            let pause = route.on_error(self, &error).await;
-            if obstacle.is_permanent() || Instant::now() + pause >= deadline {
-                let cause = obstacle.to_string();
-                return Err(match maybe {
-                    Some(reason) if reason == cause => ClientError::Unknown { what, reason },
-                    Some(lost) => {
-                        ClientError::Unknown { what, reason: format!("{lost}; last error: {cause}") }
-                    }
-                    None => ClientError::Unreachable { what, reason: cause },
-                });
-            }
-            tokio::time::sleep(pause).await;
-        }
     }
 }
 
@@ -460,105 +392,6 @@ async fn refresh_periodically(cluster: Weak<Cluster>) {
         let Some(cluster) = cluster.upgrade() else { return };
         cluster.close_refused().await;
         cluster.refresh().await;
-    }
-}
-
-/// The state of one retry loop: the node to try next, and the delay before it.
-#[derive(Clone)]
-pub(crate) struct Route {
-    target: Target,
-    backoff: Backoff,
-    /// How many of the candidates have been found useless since the last news.
-    skip: usize,
-    /// Hints followed without a pause since something worked: two nodes that name each other must
-    /// not be asked in a tight loop.
-    hops: u32,
-}
-
-impl Route {
-    pub(crate) fn new(cluster: &Cluster, target: Target) -> Route {
-        Route { target, backoff: cluster.backoff(), skip: 0, hops: 0 }
-    }
-
-    /// A connection to the node that is to be asked next.
-    pub(crate) async fn connection(&self, cluster: &Cluster) -> Result<Arc<NodeConnection>, CallError> {
-        let candidates = cluster.candidates(self.target);
-        Ok(candidates[self.skip % candidates.len()].connection().await?)
-    }
-
-    /// Opens a QUIC stream for a request to the target. Fails with `NotFound` if the target's named stream is lost.
-    pub(crate) async fn open(
-        &self,
-        cluster: &Cluster,
-        connection: &NodeConnection,
-    ) -> Result<NewStream, CallError> {
-        if let Target::Leader(partition) = self.target
-            && let Some(number) = partition.stream_number()
-        {
-            return cluster.streams.open(connection, number).await;
-        }
-        Ok(connection.open().await?)
-    }
-
-    /// The node that was asked last is of no use now: ask the next one.
-    pub(crate) fn skip(&mut self) {
-        self.skip += 1;
-    }
-
-    /// Switches to the new leader that the cached metadata names.
-    pub(crate) fn on_moved(&mut self) {
-        self.skip = 0;
-    }
-
-    /// Something worked.
-    pub(crate) fn on_success(&mut self) {
-        self.backoff.reset();
-        self.skip = 0;
-        self.hops = 0;
-    }
-
-    /// Learns from an error, and says how long to wait before the next attempt.
-    pub(crate) async fn on_error(&mut self, cluster: &Cluster, error: &CallError) -> Duration {
-        match error {
-            CallError::Hub(hub) => self.on_hub_error(cluster, hub).await,
-            CallError::Lost(StreamEnd::Silent { led_elsewhere: true, .. }) => {
-                self.skip = 0;
-                self.backoff.next()
-            }
-            CallError::Unreachable(_) | CallError::Lost(_) => {
-                self.skip += 1;
-                cluster.refresh().await;
-                self.backoff.next()
-            }
-        }
-    }
-
-    pub(crate) async fn on_hub_error(&mut self, cluster: &Cluster, error: &HubError) -> Duration {
-        match error {
-            HubError::NotLeader { leader: Some(leader), .. } => {
-                cluster.learn(self.target, Some(*leader));
-                self.skip = 0;
-                self.hops += 1;
-                let known = cluster.metadata().nodes.iter().any(|node| node.node == *leader);
-                if !known {
-                    cluster.refresh().await;
-                }
-                if self.hops <= 2 { Duration::ZERO } else { self.backoff.next() }
-            }
-            HubError::Busy { retry_after_ms, .. } => {
-                self.backoff.next().max(Duration::from_millis(*retry_after_ms))
-            }
-            HubError::NotLeader { leader: None, .. } | HubError::NotFound(_) => {
-                self.skip += 1;
-                cluster.learn(self.target, None);
-                cluster.refresh().await;
-                self.backoff.next()
-            }
-            _ => {
-                cluster.refresh().await;
-                self.backoff.next()
-            }
-        }
     }
 }
 

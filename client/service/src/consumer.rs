@@ -6,6 +6,7 @@
 //! any replica may serve it.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use bytes::Bytes;
 use fleetline_native::frame::{Frame, FrameKind, frame_bytes};
 use fleetline_native::model::ReadFrom;
 use fleetline_native::{HubError, ProtocolError, error_map, proto};
-use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
+use fleetline_types::cause::Cause;
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
@@ -23,13 +25,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::batch_format::Opened;
-use crate::cluster::{Cluster, Route, Target};
+use crate::cluster::{Cluster, Target};
 use crate::frames::{FrameReader, StreamEnd};
-use crate::node_connection::{CallError, Lane, NewStream};
+use crate::leader_watcher::{Need, Wait};
+use crate::node_connection::{CallError, Lane, NewStream, NodeConnection};
 use crate::read_window::ReadWindow;
 use crate::record::{ReceivedRecord, Records};
-use crate::retry_cause::{Obstacle, names_certificate_refusal};
-use crate::stall_detection::StallDetector;
+use crate::retry_cause::Obstacle;
+use crate::route::Route;
 
 /// A stream that waited this long at the end of the partition counts as served without a batch.
 const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);
@@ -127,16 +130,24 @@ pub struct Consumer {
     /// When a node last said that the partition doesn't exist, and its answer.
     missing: Option<(Instant, HubError)>,
     obstacle: Obstacle,
-    silence: StallDetector,
     window: ReadWindow,
     /// See [`Consumer::taking_turns`].
     turns: Option<Arc<Semaphore>>,
 }
 
+impl fmt::Debug for Consumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Consumer")
+            .field("partition", &self.partition)
+            .field("from", &self.from)
+            .finish_non_exhaustive()
+    }
+}
+
 /// An open stream.
 struct Open {
-    /// The node that serves the stream.
-    node: NodeId,
+    /// The wait for the node that serves the stream.
+    wait: Wait,
     send: SendStream,
     reader: FrameReader,
     /// Frames that QUIC has not taken.
@@ -159,8 +170,8 @@ pub struct ReceivedBatch {
     next: Offset,
     enqueued: TimestampMs,
     high_watermark: Offset,
-    /// The number of records before `first` that were already read.
-    skip: u32,
+    /// It is a piece of a stored batch, and another piece follows.
+    is_cut: bool,
     batch: Opened,
 }
 
@@ -203,7 +214,17 @@ impl ReceivedBatch {
     /// The records in order, without copying bodies. An item is an error when the batch's content is
     /// malformed in spite of its checksum: its producer built it wrong.
     pub fn records(&self) -> Records {
-        Records::new(&self.batch, self.first, self.skip, self.enqueued)
+        Records::new(&self.batch, self.first, self.is_cut.then_some(self.next), self.enqueued)
+    }
+
+    /// Removes and returns the first `count` records, unless that would leave none.
+    pub(crate) fn split_to(&mut self, count: usize) -> Option<ReceivedBatch> {
+        let count = u32::try_from(count).ok().filter(|_| count < self.len())?;
+        self.batch.skip(0);
+        let piece = ReceivedBatch { next: self.first.plus(count.into()), is_cut: true, ..self.clone() };
+        self.batch.skip(count);
+        self.first = piece.next;
+        Some(piece)
     }
 }
 
@@ -215,7 +236,6 @@ impl Consumer {
         options: ConsumerOptions,
     ) -> Consumer {
         let route = Route::new(&cluster, Target::Leader(partition));
-        let silence = StallDetector::new(options.unreachable_timeout);
         let window = ReadWindow::new(cluster.large_windows.clone());
         Consumer {
             cluster,
@@ -229,7 +249,6 @@ impl Consumer {
             trouble: None,
             missing: None,
             obstacle: Obstacle::default(),
-            silence,
             window,
             turns: None,
         }
@@ -239,6 +258,13 @@ impl Consumer {
     /// of many consumers that read ahead of the application.
     pub(crate) fn taking_turns(self, turns: Arc<Semaphore>) -> Consumer {
         Consumer { turns: Some(turns), ..self }
+    }
+
+    /// Returns the turn for the last batch.
+    pub(crate) fn end_turn(&mut self) {
+        if let Some(stream) = &mut self.stream {
+            stream.turn = None;
+        }
     }
 
     /// The partition.
@@ -268,9 +294,7 @@ impl Consumer {
     /// # Errors
     /// [`ConsumeError`]; the position never moves with an error.
     pub async fn next_batch(&mut self) -> Result<ReceivedBatch, ConsumeError> {
-        if let Some(stream) = &mut self.stream {
-            stream.turn = None;
-        }
+        self.end_turn();
         loop {
             if let Some(until) = self.pause_until {
                 tokio::time::sleep_until(until).await;
@@ -354,14 +378,16 @@ impl Consumer {
         let has_turn = stream.turn.is_some();
         let frame = loop {
             let heard = stream.reader.heard();
-            let more = tokio::select! {
+            let Open { wait, send, reader, outbox, .. } = stream;
+            wait.heard(heard);
+            let end = tokio::select! {
                 biased;
-                frame = stream.next(turns.is_some()) => break frame.map_err(CallError::Lost)?,
+                frame = next_frame(send, outbox, reader, turns.is_some()) => break frame.map_err(CallError::Lost)?,
                 () = self.window.shrunk(), if is_served => {
                     self.stream = None;
                     return Ok(None);
                 }
-                more = self.silence.proven(&self.cluster, self.partition, next, heard) => more,
+                end = wait.useless_for_read(&self.cluster, next, self.options.unreachable_timeout) => end,
                 () = tokio::time::sleep(TURN_SILENCE_MAX), if has_turn => {
                     if stream.reader.heard() != heard {
                         continue;
@@ -372,8 +398,7 @@ impl Consumer {
                 }
             };
             if stream.reader.heard() == heard {
-                let led_elsewhere = more.leader.is_some_and(|leader| leader != stream.node);
-                return Err(CallError::Lost(StreamEnd::Silent { next, end: more.end, led_elsewhere }));
+                return Err(CallError::Lost(end));
             }
         };
         let Some(frame) = frame else {
@@ -403,7 +428,10 @@ impl Consumer {
     async fn open(&mut self) -> Result<Open, CallError> {
         let opening = self.opening.get_or_insert_with(|| {
             let (cluster, route) = (self.cluster.clone(), self.route.clone());
-            Mutex::new(Open::connect(cluster, route, self.window.lane(), self.options.credit_bytes).boxed())
+            Mutex::new(
+                Open::connect(cluster, route, self.partition, self.window.lane(), self.options.credit_bytes)
+                    .boxed(),
+            )
         });
         let opened = opening.get_mut().await;
         self.opening = None;
@@ -443,11 +471,14 @@ impl Consumer {
     fn check(&self, frame: &Frame) -> Result<ReceivedBatch, String> {
         let head: proto::Batch = frame.decode_head().map_err(|e| e.to_string())?;
         let position = self.position().ok_or("a batch arrived before the start position")?;
-        let batch = Opened::verify(frame.body.clone())?;
+        let mut batch = Opened::verify(frame.body.clone())?;
         let base = head.base_offset;
         let end = base.checked_add(u64::from(batch.count())).ok_or("offset overflows")?;
         if position.0 < base || position.0 >= end {
             return Err(format!("a batch of offsets {base} to {end} came instead"));
+        }
+        if position.0 > base {
+            batch.skip((position.0 - base) as u32);
         }
         Ok(ReceivedBatch {
             partition: self.partition,
@@ -455,7 +486,7 @@ impl Consumer {
             next: Offset(end),
             enqueued: TimestampMs(head.enqueued_ms),
             high_watermark: Offset(head.high_watermark),
-            skip: (position.0 - base) as u32,
+            is_cut: false,
             batch,
         })
     }
@@ -508,7 +539,7 @@ impl Consumer {
             (CallError::Hub(hub), _) if !hub.is_retryable() => Some(hub.clone()),
             (_, Some((at, missing))) if at.elapsed() < MISSING_AGE_MAX => Some(missing.clone()),
             _ => Some(self.obstacle.to_string())
-                .filter(|why| names_certificate_refusal(why))
+                .filter(|why| Cause::CertificateRefused.is_in(why))
                 .map(HubError::Forbidden),
         }
     }
@@ -524,50 +555,53 @@ impl Open {
     async fn connect(
         cluster: Arc<Cluster>,
         route: Route,
+        partition: PartitionId,
         lane: Lane,
         credit_bytes: u64,
     ) -> Result<Open, CallError> {
-        let connection = route.connection(&cluster).await?;
-        let reads = connection.for_reads(lane).await?;
-        let NewStream { send, reader, .. } = route.open(&cluster, &reads).await?;
-        let (node, credit) = (connection.node(), reads.read_credit(lane, credit_bytes));
-        Ok(Open {
-            node,
-            send,
-            reader,
-            outbox: VecDeque::new(),
-            credit,
-            consumed: 0,
-            served_since: None,
-            turn: None,
-        })
+        let (cluster, route) = (&*cluster, &route);
+        let open = |connection: Arc<NodeConnection>| async move {
+            let reads = connection.for_reads(lane).await?;
+            let NewStream { send, reader, .. } = route.open(cluster, &reads).await?;
+            Ok(Open {
+                wait: Wait::new(Target::Leader(partition), connection.node(), Need::Replica),
+                send,
+                reader,
+                outbox: VecDeque::new(),
+                credit: reads.read_credit(lane, credit_bytes),
+                consumed: 0,
+                served_since: None,
+                turn: None,
+            })
+        };
+        route.connect(cluster, open).await
     }
+}
 
-    /// The next frame, while what is in the outbox is sent. With `only_wait`, returns `None` when the frame begins.
-    /// Cancel-safe.
-    async fn next(&mut self, only_wait: bool) -> Result<Option<Frame>, StreamEnd> {
-        loop {
-            let frame = async {
-                if only_wait {
-                    self.reader.readable().await.map(|()| None)
-                } else {
-                    self.reader.next().await.map(Some)
-                }
-            };
-            tokio::select! {
-                biased;
-                written = self.send.write_chunks(self.outbox.make_contiguous()), if !self.outbox.is_empty() => {
-                    match written {
-                        Ok(written) => {
-                            self.outbox.drain(..written.chunks);
-                        }
-                        // The node has ended the stream; the frame that says why comes next.
-                        Err(quinn::WriteError::Stopped(_)) => self.outbox.clear(),
-                        Err(error) => return Err(error.into()),
+/// The next frame, while the outbox is sent. With `only_wait`, returns `None` when the frame begins. Cancel-safe.
+async fn next_frame(
+    send: &mut SendStream,
+    outbox: &mut VecDeque<Bytes>,
+    reader: &mut FrameReader,
+    only_wait: bool,
+) -> Result<Option<Frame>, StreamEnd> {
+    loop {
+        let frame = async {
+            if only_wait { reader.readable().await.map(|()| None) } else { reader.next().await.map(Some) }
+        };
+        tokio::select! {
+            biased;
+            written = send.write_chunks(outbox.make_contiguous()), if !outbox.is_empty() => {
+                match written {
+                    Ok(written) => {
+                        outbox.drain(..written.chunks);
                     }
+                    // The node has ended the stream; the frame that says why comes next.
+                    Err(quinn::WriteError::Stopped(_)) => outbox.clear(),
+                    Err(error) => return Err(error.into()),
                 }
-                frame = frame => return frame,
             }
+            frame = frame => return frame,
         }
     }
 }

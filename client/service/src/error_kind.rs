@@ -1,11 +1,11 @@
 //! [`ErrorKind`]: one classification of all errors of this crate, by what the caller can do about them.
 
 use fleetline_native::HubError;
+use fleetline_types::cause::Cause;
 
 use crate::consumer::ConsumeError;
 use crate::error::{ClientError, SendError};
 use crate::group::GroupError;
-use crate::retry_cause::names_certificate_refusal;
 
 /// The class of an error. Each error type of a request has a method `kind`.
 ///
@@ -45,6 +45,8 @@ pub enum ErrorKind {
     Damaged,
     /// Any other failure.
     Other,
+    /// The device has its maximum of waiting messages. It must receive some, or they must expire or be purged.
+    DeviceQueueFull,
 }
 
 impl ErrorKind {
@@ -76,7 +78,7 @@ impl ClientError {
     pub fn kind(&self) -> ErrorKind {
         match self {
             ClientError::Options(_) => ErrorKind::Invalid,
-            ClientError::Unreachable { reason, .. } if names_certificate_refusal(reason) => {
+            ClientError::Unreachable { reason, .. } if Cause::CertificateRefused.is_in(reason) => {
                 ErrorKind::Forbidden
             }
             ClientError::Unreachable { .. } => ErrorKind::Unavailable,
@@ -86,26 +88,36 @@ impl ClientError {
     }
 }
 
-/// Phrases in the reasons of [`SendError::Failed`]. That released type has no room for a kind. The first match applies.
-const SEND_FAILURES: &[(&str, ErrorKind)] = &[
-    ("within the delivery timeout", ErrorKind::Unavailable),
-    ("not permitted: ", ErrorKind::Forbidden),
-    (" does not exist", ErrorKind::NotFound),
-    ("over the limit of", ErrorKind::TooLarge),
-    ("properties, the limit is", ErrorKind::TooLarge),
-    ("does not fit a batch", ErrorKind::TooLarge),
-    ("invalid request: ", ErrorKind::Invalid),
-    ("disk full", ErrorKind::Busy),
+/// The causes of [`SendError::Failed`]. That released type has only a text, which carries them. The first match applies.
+const SEND_FAILURES: &[(Cause, ErrorKind)] = &[
+    (Cause::CertificateRefused, ErrorKind::Forbidden),
+    (Cause::DeliveryTimeout, ErrorKind::Unavailable),
+    (Cause::Forbidden, ErrorKind::Forbidden),
+    (Cause::NotFound, ErrorKind::NotFound),
+    (Cause::TooLarge, ErrorKind::TooLarge),
+    (Cause::Invalid, ErrorKind::Invalid),
+    (Cause::DiskFull, ErrorKind::Busy),
 ];
+
+/// The reason of a [`SendError`] for a node's refusal.
+pub(crate) fn send_failure(error: &HubError) -> String {
+    let cause = match error {
+        HubError::Forbidden(_) => Cause::Forbidden,
+        HubError::NotFound(_) => Cause::NotFound,
+        HubError::Invalid(_) => Cause::Invalid,
+        HubError::DiskFull(_) => Cause::DiskFull,
+        _ => return error.to_string(),
+    };
+    cause.attach(error.to_string())
+}
 
 impl SendError {
     /// The class of this error.
     pub fn kind(&self) -> ErrorKind {
         match self {
             SendError::Unknown(_) => ErrorKind::OutcomeUnknown,
-            SendError::Failed(reason) if names_certificate_refusal(reason) => ErrorKind::Forbidden,
             SendError::Failed(reason) => {
-                let found = SEND_FAILURES.iter().find(|(phrase, _)| reason.contains(phrase));
+                let found = SEND_FAILURES.iter().find(|(cause, _)| cause.is_in(reason));
                 found.map_or(ErrorKind::Other, |(_, kind)| *kind)
             }
         }

@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use fleetline_native::limits::FRAME_BYTES_MAX;
 use fleetline_native::{Frame, FrameDecoder, FrameError, ProtocolError};
-use fleetline_types::Offset;
-use quinn::{ReadError, RecvStream, WriteError};
+use fleetline_types::cause::Cause;
+use fleetline_types::{NodeId, Offset};
+use quinn::{ConnectionError, ReadError, RecvStream, WriteError};
+use rustls::AlertDescription;
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -18,6 +20,9 @@ pub(crate) enum StreamEnd {
     Protocol(#[from] ProtocolError),
     #[error("{0}")]
     Lost(String),
+    /// The other replicas have shown that the node can't serve the request.
+    #[error("node {0} is silent, and another node has taken over")]
+    Replaced(NodeId),
     /// A read stream that is as good as lost.
     #[error("nothing arrived from offset {next} on, although the partition continues to {end}")]
     Silent {
@@ -34,10 +39,34 @@ impl From<FrameError> for StreamEnd {
     }
 }
 
+impl From<ConnectionError> for StreamEnd {
+    fn from(error: ConnectionError) -> StreamEnd {
+        StreamEnd::Lost(format!("connection lost: {}", describe(&error)))
+    }
+}
+
+/// The text of a connection's error, with the cause of a failed TLS handshake.
+pub(crate) fn describe(error: &ConnectionError) -> String {
+    let (code, is_local) = match error {
+        ConnectionError::TransportError(error) => (u64::from(error.code), true),
+        ConnectionError::ConnectionClosed(close) => (u64::from(close.error_code), false),
+        _ => return error.to_string(),
+    };
+    let text = error.to_string();
+    // QUIC reports a TLS alert as the code 0x100 plus the alert (RFC 9001, section 4.8).
+    match code.checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok()).map(AlertDescription::from) {
+        Some(AlertDescription::UnknownCA | AlertDescription::DecryptError) if is_local => {
+            Cause::UnknownCa.attach(Cause::CertificateRefused.attach(text))
+        }
+        Some(_) => Cause::CertificateRefused.attach(text),
+        None => text,
+    }
+}
+
 impl From<ReadError> for StreamEnd {
     fn from(error: ReadError) -> StreamEnd {
         match error {
-            ReadError::ConnectionLost(error) => StreamEnd::Lost(format!("connection lost: {error}")),
+            ReadError::ConnectionLost(error) => error.into(),
             error => StreamEnd::Lost(error.to_string()),
         }
     }
@@ -46,7 +75,7 @@ impl From<ReadError> for StreamEnd {
 impl From<WriteError> for StreamEnd {
     fn from(error: WriteError) -> StreamEnd {
         match error {
-            WriteError::ConnectionLost(error) => StreamEnd::Lost(format!("connection lost: {error}")),
+            WriteError::ConnectionLost(error) => error.into(),
             error => StreamEnd::Lost(error.to_string()),
         }
     }

@@ -2,8 +2,9 @@
 //! resumes from checkpoints.
 //!
 //! [`GroupConsumer`] is the application's handle. One background task (`member`) talks to the group's coordinator,
-//! and one task per owned partition (`reader`) claims and reads it. They share `ownership` and one bounded channel of
-//! batches. [`GroupMember`] adds a task that stores checkpoints (`checkpoints`).
+//! and one task per owned partition (`reader`) claims and reads it. They share `ownership`, which has an `inbox` of batches for
+//! each partition. [`GroupMember`] adds a task that stores checkpoints (`checkpoints`). [`SplitMember`] gives the application a stream
+//! for each inbox (`split`).
 //!
 //! ```text
 //!              claimed             revoked by the          application calls
@@ -20,27 +21,29 @@ mod checkpoints;
 mod context;
 mod events;
 mod handle;
+mod inbox;
 mod member;
 mod options;
 mod ownership;
 mod reader;
+mod split;
 mod start;
 mod task_failures;
 
+use std::fmt;
 use std::sync::Arc;
 
 use fleetline_native::HubError;
 use fleetline_native::model::ReadFrom;
 use fleetline_types::{MemberId, Offset, PartitionId};
 use futures::stream::{self, BoxStream};
-use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 
 use self::context::Context;
 pub use self::events::{GroupError, GroupEvent};
 pub use self::handle::GroupHandle;
 pub use self::options::{GroupOptions, MemberOptions};
-use self::ownership::Item;
+pub use self::split::{PartitionEvent, PartitionStream, SplitMember};
 use crate::Client;
 use crate::cluster::Cluster;
 use crate::error::ClientError;
@@ -50,7 +53,6 @@ use crate::scope::Scope;
 /// application takes between two events. [`GroupMember`] stores checkpoints in the background, and limits that time.
 pub struct GroupConsumer {
     context: Arc<Context>,
-    batches: mpsc::Receiver<Item>,
     member: JoinHandle<()>,
 }
 
@@ -65,6 +67,7 @@ impl GroupConsumer {
             group: options,
             handler_timeout: None,
             require_start: false,
+            batch_records_max: usize::MAX,
             ..MemberOptions::default()
         };
         GroupConsumer::start(Context::new(cluster, scope, group, options)).await
@@ -72,15 +75,13 @@ impl GroupConsumer {
 
     async fn start(context: Context) -> Result<GroupConsumer, GroupError> {
         let context = Arc::new(context);
-        let (sender, batches) = mpsc::channel(context.options.group.batches_waiting.max(1));
-        let mut member = member::Member::new(context.clone(), sender);
+        let mut member = member::Member::new(context.clone());
         let starts_at_end = context.options.group.start == ReadFrom::Latest;
         if starts_at_end {
             start::note_earlier_start(&context).await?;
         }
         member.join().await?;
-        let consumer =
-            GroupConsumer { context: context.clone(), batches, member: tokio::spawn(member.run()) };
+        let consumer = GroupConsumer { context: context.clone(), member: tokio::spawn(member.run()) };
         if starts_at_end && let Err(error) = start::settle(&context).await {
             // If this fails too, the session expires.
             let _ = consumer.leave().await;
@@ -116,24 +117,35 @@ impl GroupConsumer {
     /// The member keeps trying, so a later call continues if the cause is gone. An outage is no error.
     /// [`GroupError::Left`] when the member's task has ended.
     pub async fn next(&mut self) -> Result<GroupEvent, GroupError> {
-        let ownership = &self.context.ownership;
+        self.wait_for(|context| {
+            let ownership = &context.ownership;
+            let announcement = ownership.next_announcement().map(Ok);
+            let failure = || ownership.take_failure().map(|failure| Err(failure.into()));
+            announcement
+                .or_else(failure)
+                .or_else(|| ownership.next_delivery(context.options.batch_records_max).map(Ok))
+        })
+        .await
+    }
+
+    /// Waits until `find` has a result. The application counts as present meanwhile.
+    async fn wait_for<T>(
+        &mut self,
+        find: impl Fn(&Context) -> Option<Result<T, GroupError>>,
+    ) -> Result<T, GroupError> {
         loop {
             // Entering again after each wake-up answers `Ownership::check_presence`.
-            let _inside = ownership.enter();
-            if let Some(event) = ownership.next_announcement() {
-                return Ok(event);
+            let _inside = self.context.ownership.enter();
+            if let Some(found) = find(&self.context) {
+                return found;
             }
-            if let Some(failure) = ownership.take_failure() {
-                return Err(failure.into());
+            if self.member.is_finished() {
+                return Err(GroupError::Left);
             }
             tokio::select! {
                 biased;
-                () = ownership.announce.notified() => {}
-                item = self.batches.recv() => match item {
-                    Some(item) if ownership.deliver(&item) => return Ok(item.event),
-                    Some(_) => {}
-                    None => return Err(GroupError::Left),
-                },
+                () = self.context.ownership.announce.notified() => {}
+                _ = &mut self.member => {}
             }
         }
     }
@@ -173,13 +185,24 @@ impl GroupConsumer {
 impl Drop for GroupConsumer {
     fn drop(&mut self) {
         self.member.abort();
+        self.context.ownership.state.lock().is_closed = true;
         self.context.ownership.lose_all();
+    }
+}
+
+impl fmt::Debug for GroupConsumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupConsumer")
+            .field("group", &self.group())
+            .field("member", &self.member())
+            .finish_non_exhaustive()
     }
 }
 
 /// A member of a consumer group that stores its checkpoints in the background.
 ///
 /// Dropping it stores nothing more, and its session expires. [`GroupMember::leave`] ends it properly.
+#[derive(Debug)]
 pub struct GroupMember {
     consumer: GroupConsumer,
     /// The task that stores marks. It ends with this set.
@@ -200,6 +223,10 @@ impl GroupMember {
         options: MemberOptions,
     ) -> Result<GroupMember, GroupError> {
         let context = Context::new(client.cluster.clone(), client.scope.clone(), group.to_owned(), options);
+        GroupMember::start(context).await
+    }
+
+    async fn start(context: Context) -> Result<GroupMember, GroupError> {
         let consumer = GroupConsumer::start(context).await?;
         let mut marks = JoinSet::new();
         marks.spawn(checkpoints::store_periodically(consumer.context.clone()));
@@ -243,10 +270,19 @@ impl GroupMember {
     }
 
     /// Notes that the records of `partition` before `next` are processed. The mark becomes the checkpoint within
-    /// [`MemberOptions::checkpoint_interval`]. It is ignored if the member doesn't own the partition.
+    /// [`MemberOptions::checkpoint_interval`]. A slow handler can mark each record, which restarts its timeouts.
+    ///
+    /// # Errors
+    /// [`GroupError::NotOwned`] if the member has lost the partition. The next owner then reads these records again. The member
+    /// can go on.
+    pub fn mark(&self, partition: PartitionId, next: Offset) -> Result<(), GroupError> {
+        self.handle().mark(partition, next)
+    }
+
+    /// Like [`GroupMember::mark`], but it only logs an ignored mark.
+    #[deprecated(since = "0.5.0", note = "use `mark`, which reports an ignored mark")]
     pub fn mark_processed(&self, partition: PartitionId, next: Offset) {
-        let context = &self.consumer.context;
-        context.ownership.mark(context.scope.resolve(partition), next);
+        self.handle().mark_or_log(partition, next);
     }
 
     /// Stores a checkpoint now, and waits for it.

@@ -8,8 +8,9 @@ use fleetline_native::{Reply, Request};
 use fleetline_types::{Feature, Gaps, Offset, PartitionId};
 
 use crate::admin::Admin;
-use crate::cluster::{Repeat, Target, expect_reply};
+use crate::cluster::{Target, expect_reply};
 use crate::error::ClientError;
+use crate::route::Repeat;
 
 /// Counts records. A restore or a recovery leaves a large gap in the offsets, so their difference can be far too high.
 /// Cheap to clone.

@@ -17,7 +17,8 @@
 //! - [`ClientContext`]: connects a client that follows the certificates in a context directory.
 //! - [`Producer`]: an idempotent producer with automatic batching and pipelining.
 //! - [`Consumer`]: reads one partition from any position. [`GroupMember`]: shares partitions with other members and
-//!   resumes from checkpoints. [`GroupConsumer`]: the same, but the application stores each checkpoint itself.
+//!   resumes from checkpoints. [`SplitMember`]: the same, with a stream for each partition. [`GroupConsumer`]: the application
+//!   stores each checkpoint itself.
 //! - [`Client::stream`]: the same on a named stream.
 //! - [`Admin`]: metadata, partitions, groups, changes of the cluster; [`join`] for new nodes.
 //! - `rest::RestClient`, with the feature `rest`: devices, twins, queries, methods, messages, jobs, history and alarms.
@@ -43,6 +44,7 @@ mod first_success;
 mod frames;
 mod group;
 mod lag;
+mod leader_watcher;
 mod node_connection;
 mod options;
 mod placement_admin;
@@ -52,10 +54,11 @@ mod record;
 #[cfg(feature = "rest")]
 pub mod rest;
 mod retry_cause;
+mod route;
 mod scope;
-mod stall_detection;
 mod stream_identity;
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -72,6 +75,7 @@ pub use error::{ClientError, SendError};
 pub use error_kind::ErrorKind;
 pub use group::{
     GroupConsumer, GroupError, GroupEvent, GroupHandle, GroupMember, GroupOptions, MemberOptions,
+    PartitionEvent, PartitionStream, SplitMember,
 };
 pub use lag::RecordCounter;
 pub use options::{ClientOptions, OptionsError};
@@ -119,6 +123,15 @@ impl ClientContext {
 pub struct Client {
     cluster: Arc<Cluster>,
     scope: Scope,
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("options", &self.cluster.options)
+            .field("stream", &self.scope)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Client {
@@ -213,6 +226,12 @@ impl Client {
     /// ```
     pub fn connection_events(&self) -> BoxStream<'static, ConnectionEvent> {
         self.cluster.events.subscribe()
+    }
+
+    /// The nodes to which this client has a connection now, for a readiness probe. The client connects only to the nodes that it
+    /// needs. Without any connection, this call first tries to connect. A silent node counts until [`ClientOptions::idle_timeout`].
+    pub async fn connected_nodes(&self) -> Vec<NodeId> {
+        self.cluster.connected_nodes().await
     }
 
     /// The operator's view.

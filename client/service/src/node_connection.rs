@@ -11,13 +11,12 @@
 //!
 //! A node limits the streams of a connection, up to release 0.3.0 to 512. When they are used up, further streams go over
 //! another connection to the same node.
-//!
-//! The UDP socket is connected to the node's address, so the kernel reports a closed port and a dead process is
-//! noticed at the next packet. quinn ignores that report, so [`Refusals`] watches the socket.
+
+mod mute;
+mod socket;
 
 use std::collections::BTreeSet;
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -30,22 +29,20 @@ use fleetline_native::{HubError, ProtocolError, Reply, Request, error_map, proto
 use fleetline_types::NodeId;
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use parking_lot::Mutex;
-use quinn::{Connection, ConnectionError, Endpoint, EndpointConfig, SendStream, VarInt};
-use socket2::{Domain, Protocol, Socket, Type};
+use quinn::{Connection, Endpoint, EndpointConfig, SendStream, VarInt};
 use thiserror::Error;
-use tokio::io::Interest;
 use tokio::task::AbortHandle;
 
+use self::mute::Progress;
+use self::socket::{Refusals, socket_to};
 use crate::backoff::Backoff;
 use crate::batch_format::BATCH_BYTES_MAX;
 use crate::connection_events::{ConnectionEvent, ConnectionEvents};
 use crate::credentials::Credentials;
 use crate::first_success::first_success;
-use crate::frames::{FrameReader, StreamEnd};
+use crate::frames::{FrameReader, StreamEnd, describe};
 use crate::options::{ClientOptions, STREAM_WINDOW_BYTES, host_of};
 
-/// Bytes of the UDP socket's buffers, as far as the kernel allows.
-const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// How long a node's own address is tried alone by a client that has entered at an advertised address.
 const HEAD_START_INSIDE: Duration = Duration::from_secs(1);
 /// The same for a client that has entered at another address, and is probably outside the nodes' network.
@@ -142,6 +139,7 @@ pub(crate) struct NodeConnection {
     reads: Vec<Link>,
     /// The task that reports the loss of a connection for requests.
     watcher: Option<AbortHandle>,
+    progress: Mutex<Progress>,
     checks: Arc<Mutex<IdentityChecks>>,
 }
 
@@ -228,6 +226,11 @@ impl Link {
         self.state.lock().live().is_some()
     }
 
+    /// The node at the other end of the live connection.
+    pub(crate) fn live_node(&self) -> Option<NodeId> {
+        self.state.lock().live().map(|connection| connection.node)
+    }
+
     /// The live connection, made if need be.
     ///
     /// Cancel-safe: an attempt that is dropped is taken on by the next caller.
@@ -312,31 +315,8 @@ impl Connector {
     }
 
     async fn attempt(self, detour: Option<Detour>) -> Result<Arc<NodeConnection>, Unreachable> {
-        let deadline = tokio::time::Instant::now() + self.options.connect_timeout;
-        let mut attempts = vec![self.connect_until(deadline, &self.address, None)];
-        let mut head_start = Duration::MAX;
-        if let Some(Detour { node, entry }) = &detour {
-            head_start = entry.head_start;
-            for endpoint in &entry.endpoints {
-                if *endpoint != self.address {
-                    attempts.push(self.connect_until(deadline, endpoint, Some(*node)));
-                }
-            }
-        }
-        match first_success(attempts, head_start).await {
-            Ok(mut connection) => {
-                if self.lane == Lane::Requests {
-                    let detour = detour.as_ref().filter(|_| connection.is_forwarded);
-                    let link = |lane| Connector { lane, ..self.clone() }.into_link(detour.cloned());
-                    connection.reads = vec![link(Lane::LargeReads), link(Lane::SmallReads)];
-                    connection.watcher =
-                        Some(self.events.watch(connection.node, connection.connection.clone()));
-                }
-                connection.overflow = Some(self.clone().into_link(detour));
-                let forwarded = connection.is_forwarded;
-                tracing::debug!(address = self.address, node = %connection.node, forwarded, "connected");
-                Ok(Arc::new(connection))
-            }
+        match self.open(detour.as_ref()).await {
+            Ok(connection) => Ok(self.equip(connection, detour)),
             Err(reasons) => {
                 let reason = reasons.join("; ");
                 tracing::debug!(address = self.address, reason, "not connected");
@@ -347,6 +327,36 @@ impl Connector {
                 Err(Unreachable { address: self.address.clone(), reason })
             }
         }
+    }
+
+    /// Connects to the node's own address, or else through the endpoints. Fails with the reasons of all attempts.
+    async fn open(&self, detour: Option<&Detour>) -> Result<NodeConnection, Vec<String>> {
+        let deadline = tokio::time::Instant::now() + self.options.connect_timeout;
+        let mut attempts = vec![self.connect_until(deadline, &self.address, None)];
+        let mut head_start = Duration::MAX;
+        if let Some(Detour { node, entry }) = detour {
+            head_start = entry.head_start;
+            for endpoint in &entry.endpoints {
+                if *endpoint != self.address {
+                    attempts.push(self.connect_until(deadline, endpoint, Some(*node)));
+                }
+            }
+        }
+        first_success(attempts, head_start).await
+    }
+
+    /// Gives a new connection its further links, and reports it.
+    fn equip(&self, mut connection: NodeConnection, detour: Option<Detour>) -> Arc<NodeConnection> {
+        if self.lane == Lane::Requests {
+            let detour = detour.as_ref().filter(|_| connection.is_forwarded);
+            let link = |lane| Connector { lane, ..self.clone() }.into_link(detour.cloned());
+            connection.reads = vec![link(Lane::LargeReads), link(Lane::SmallReads)];
+            connection.watcher = Some(self.events.watch(connection.node, connection.connection.clone()));
+        }
+        connection.overflow = Some(self.clone().into_link(detour));
+        let forwarded = connection.is_forwarded;
+        tracing::debug!(address = self.address, node = %connection.node, forwarded, "connected");
+        Arc::new(connection)
     }
 
     async fn connect_until(
@@ -364,7 +374,8 @@ impl Connector {
             }
             Err("the node there runs a release that doesn't forward connections".to_owned())
         };
-        let late = |_| Err(format!("no connection in {} ms", self.options.connect_timeout.as_millis()));
+        let waited = self.options.connect_timeout.as_millis();
+        let late = |_| Err(format!("no connection in {waited} ms (the node is down, or UDP is blocked)"));
         let result = tokio::time::timeout_at(deadline, connected).await.unwrap_or_else(late);
         result
             .map_err(|reason| if wanted.is_some() { format!("through {address}: {reason}") } else { reason })
@@ -413,7 +424,7 @@ impl Connector {
         }
         let connecting = endpoint.connect_with(config, address, host).map_err(|e| e.to_string())?;
         let connection = tokio::select! {
-            connection = connecting => connection.map_err(|e| e.to_string())?,
+            connection = connecting => connection.map_err(|e| describe(&e))?,
             () = refusals.refused() => return Err("the port is closed".into()),
         };
         let answer = tokio::select! {
@@ -444,6 +455,7 @@ impl Connector {
             overflow: None,
             reads: Vec::new(),
             watcher: None,
+            progress: Mutex::default(),
             checks: Arc::default(),
         })
     }
@@ -462,7 +474,7 @@ impl Connector {
             bounds_unread: !(self.lane == Lane::SmallReads && wanted.is_some()),
             reads_new_replies: true,
         };
-        let (mut send, recv) = connection.open_bi().await.map_err(lost)?;
+        let (mut send, recv) = connection.open_bi().await?;
         send.write_all(&hello_frame(&hello, wanted)).await?;
         let _ = send.finish();
         let frame = FrameReader::new(recv).next().await?;
@@ -564,7 +576,7 @@ impl NodeConnection {
             tokio::select! {
                 biased;
                 here = self.connection.open_bi() => {
-                    let (send, recv) = here.map_err(lost)?;
+                    let (send, recv) = here?;
                     Ok(NewStream { send, reader: FrameReader::new(recv), checks: self.checks.clone() })
                 }
                 elsewhere = elsewhere => elsewhere,
@@ -603,74 +615,13 @@ impl NewStream {
 }
 
 /// Gives up a call that has no answer after `limit`.
-pub(crate) async fn answer_within(
+pub(crate) async fn answer_within<T>(
     limit: Duration,
-    call: impl Future<Output = Result<Reply, CallError>>,
-) -> Result<Reply, CallError> {
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
     tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
         Err(CallError::Lost(StreamEnd::Lost(format!("no answer in {} ms", limit.as_millis()))))
     })
-}
-
-/// Watches a connected socket for the kernel's report that the peer's port is closed.
-struct Refusals {
-    socket: tokio::net::UdpSocket,
-}
-
-impl Refusals {
-    fn watch(socket: &std::net::UdpSocket) -> io::Result<Refusals> {
-        Ok(Refusals { socket: tokio::net::UdpSocket::from_std(socket.try_clone()?)? })
-    }
-
-    /// Waits for such a report. A send may consume a report first, but the next packet causes another.
-    async fn refused(&self) {
-        loop {
-            if self.socket.ready(Interest::ERROR).await.is_err() {
-                return std::future::pending().await;
-            }
-            // Other errors (a probe that is too large for the path) are QUIC's daily business.
-            if let Ok(Some(error)) = self.socket.take_error()
-                && error.kind() == io::ErrorKind::ConnectionRefused
-            {
-                return;
-            }
-            let _ = self.socket.try_io(Interest::ERROR, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
-        }
-    }
-
-    /// Ends `connection` at the first report.
-    async fn guard(self, connection: Connection) {
-        tokio::select! {
-            () = self.refused() => {
-                tracing::debug!(remote = %connection.remote_address(), "the node's port is closed");
-                connection.close(VarInt::from_u32(CloseCode::Done.code()), b"port is closed");
-            }
-            _ = connection.closed() => {}
-        }
-    }
-}
-
-fn lost(error: ConnectionError) -> StreamEnd {
-    StreamEnd::Lost(format!("connection lost: {error}"))
-}
-
-/// A UDP socket for one node, with large buffers as far as the kernel allows.
-fn socket_to(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    // Small buffers lose packets in bulk; QUIC repairs that, so it is no reason to fail.
-    let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
-    let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
-    let any: SocketAddr = match address {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    socket.bind(&any.into())?;
-    // Elsewhere a connected socket refuses to send to an address that is given.
-    if cfg!(target_os = "linux") {
-        socket.connect(&address.into())?;
-    }
-    socket.set_nonblocking(true)?;
-    Ok(socket.into())
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use fleetline_native::{HubError, Reply, Request};
 use fleetline_types::{Feature, NodeId};
 
 use crate::admin::Admin;
-use crate::cluster::{Repeat, Target, wrong_reply};
+use crate::cluster::{Target, wrong_reply};
 use crate::error::ClientError;
+use crate::route::Repeat;
 
 /// Changes how many replicas a partition has, and which nodes may lead. Cheap to clone.
 ///

@@ -11,10 +11,12 @@ mod batch_sender;
 mod outcome;
 mod queue;
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_types::cause::Cause;
 use fleetline_types::{PartitionId, ProducerId};
 
 use crate::batch_format;
@@ -100,6 +102,15 @@ pub struct Producer {
     inner: Arc<Inner>,
 }
 
+impl fmt::Debug for Producer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Producer")
+            .field("id", &self.id())
+            .field("options", &self.inner.options)
+            .finish_non_exhaustive()
+    }
+}
+
 struct Inner {
     cluster: Arc<Cluster>,
     scope: Scope,
@@ -161,7 +172,7 @@ impl Producer {
 
     /// Finds every reason why a record can never be sent.
     fn check(&self, record: &Record<'_>) -> Result<(), String> {
-        batch_format::check(record)?;
+        batch_format::check(record).map_err(|reason| Cause::TooLarge.attach(reason))?;
         if !batch_format::fits(batch_format::room_of(record), self.inner.batch_bytes_max) {
             // It may still fit, for example after compression.
             self.build_alone(record)?;
@@ -171,6 +182,7 @@ impl Producer {
 
     fn build_alone(&self, record: &Record<'_>) -> Result<Bytes, String> {
         batch_format::build_alone(record, self.inner.options.compression, self.inner.batch_bytes_max)
+            .map_err(|reason| Cause::TooLarge.attach(reason))
     }
 
     /// Queues a record that has passed [`Producer::check`].
@@ -247,7 +259,8 @@ impl Producer {
         let count = batch_format::count_of(&batch).map_err(SendError::Failed)?;
         let (bytes, max) = (batch.len(), self.inner.batch_bytes_max);
         if bytes > max {
-            return Err(SendError::Failed(format!("batch of {bytes} bytes is over the limit of {max}")));
+            let reason = format!("batch of {bytes} bytes is over the limit of {max}");
+            return Err(SendError::Failed(Cause::TooLarge.attach(reason)));
         }
         let room = self.take_room(queue, bytes).await;
         Ok(queue.push_built(batch, count, room))
@@ -269,7 +282,9 @@ impl Producer {
             .queues
             .get(partition.index() as usize)
             .filter(|queue| queue.partition == partition)
-            .ok_or_else(|| SendError::Failed(format!("{partition} does not exist")))?;
+            .ok_or_else(|| {
+                SendError::Failed(Cause::NotFound.attach(format!("{partition} does not exist")))
+            })?;
         if queue.start() {
             let cluster = inner.cluster.clone();
             let options = inner.options.clone();

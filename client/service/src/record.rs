@@ -98,13 +98,14 @@ impl ReceivedRecord {
 pub struct Records {
     raw: RawRecords,
     next: Offset,
-    skip: u32,
+    /// The offset at which the next piece of the batch begins.
+    cut: Option<Offset>,
     enqueued: TimestampMs,
 }
 
 impl Records {
-    pub(crate) fn new(batch: &Opened, first: Offset, skip: u32, enqueued: TimestampMs) -> Records {
-        Records { raw: batch.records(), next: first, skip, enqueued }
+    pub(crate) fn new(batch: &Opened, first: Offset, cut: Option<Offset>, enqueued: TimestampMs) -> Records {
+        Records { raw: batch.records(), next: first, cut, enqueued }
     }
 
     /// The offset of the first record that has not been returned.
@@ -117,11 +118,8 @@ impl Iterator for Records {
     type Item = Result<ReceivedRecord, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while self.skip > 0 {
-            self.skip -= 1;
-            if let Err(error) = self.raw.next()? {
-                return Some(Err(error));
-            }
+        if Some(self.next) == self.cut {
+            return None;
         }
         let raw = match self.raw.next()? {
             Ok(raw) => raw,

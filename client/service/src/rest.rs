@@ -18,11 +18,9 @@
 //!
 //! A change is never sent twice after it may have taken effect: it fails with [`ErrorKind::OutcomeUnknown`] instead. The
 //! outcome is also unknown when its future is dropped. Reads, and changes that had no effect, are retried on the next
-//! address for [`RestOptions::retry_time`].
+//! address for [`RestOptions::retry_time`]. After a call was dropped without a response, the next call uses the next address.
 //!
 //! The command-line tool makes its requests through this module.
-//!
-//! [`ErrorKind::OutcomeUnknown`]: crate::ErrorKind::OutcomeUnknown
 
 /// Declares a type that keeps the hub's JSON whole. An update then preserves the fields that this release doesn't know.
 macro_rules! document {
@@ -63,6 +61,7 @@ macro_rules! document {
 mod alarms;
 mod connections;
 mod error;
+mod feedback;
 mod fields;
 mod health;
 mod history;
@@ -91,6 +90,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 pub use alarms::{Alarm, AlarmFilter, AlarmPage, AlarmRule, NewAlarm, RuleTrial};
 pub use error::{ErrorResponse, RestError};
+pub use feedback::{FeedbackBatch, FeedbackRecord};
 pub use health::{DeviceHealth, Trouble, TroubleReport};
 pub use history::{Aggregate, CsvPage, HistoryPage, HistoryQuery, HistoryRow, Retained};
 pub use http::{HeaderName, Method, StatusCode};
@@ -105,6 +105,7 @@ pub use request::{Request, Response};
 pub use serde_json::{Value, json};
 pub use twins::{Twin, TwinPatch};
 
+use crate::ErrorKind;
 use crate::backoff::Backoff;
 use connections::{Connection, Connections};
 
@@ -117,6 +118,12 @@ pub struct RestClient {
     options: Arc<RestOptions>,
     credential: Arc<Mutex<Credential>>,
     connections: Arc<Connections>,
+}
+
+impl std::fmt::Debug for RestClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RestClient").field("options", &self.options).finish_non_exhaustive()
+    }
 }
 
 impl RestClient {
@@ -136,6 +143,14 @@ impl RestClient {
     /// # Errors
     /// The hub's error, or why no response arrived. The typed calls have the same errors.
     pub async fn call(&self, request: &Request) -> Result<Response, RestError> {
+        self.call_retrying(request, ErrorKind::is_transient).await
+    }
+
+    async fn call_retrying(
+        &self,
+        request: &Request,
+        is_retried: fn(ErrorKind) -> bool,
+    ) -> Result<Response, RestError> {
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
         let mut first_failure = None;
         loop {
@@ -146,7 +161,7 @@ impl RestClient {
             };
             let pause = backoff.next().max(error.retry_after().unwrap_or_default());
             let spent = first_failure.get_or_insert_with(Instant::now).elapsed();
-            if !error.kind().is_transient() || spent.saturating_add(pause) > self.options.retry_time {
+            if !is_retried(error.kind()) || spent.saturating_add(pause) > self.options.retry_time {
                 return Err(error);
             }
             sleep(pause).await;
@@ -158,20 +173,17 @@ impl RestClient {
     /// # Errors
     /// Why no response arrived.
     pub async fn call_once(&self, request: &Request) -> Result<Response, RestError> {
+        request.check()?;
         let mut connection = self.connections.take(&self.options).await?;
-        let deadline = request.deadline();
-        let response = match self.send(&mut connection, request, deadline).await {
-            Ok(head) => read_whole(request, head, deadline).await,
-            Err(error) => Err(error),
-        };
-        // This node may be the only one that is frozen, or cut off from the others.
-        match &response {
-            Ok(response) if response.status != StatusCode::SERVICE_UNAVAILABLE => {
-                self.connections.keep(connection)
-            }
-            _ => self.connections.avoid(connection),
+        let unanswered = self.connections.expect_answer(&connection);
+        let deadline = request.deadline(&self.options);
+        let head = self.send(&mut connection, request, deadline).await?;
+        let response = self.read_whole(request, head, deadline).await?;
+        if response.status != StatusCode::SERVICE_UNAVAILABLE {
+            unanswered.answered();
+            self.connections.keep(connection);
         }
-        response
+        Ok(response)
     }
 
     /// Sends a request once, and returns the chunks of a response that has no limit of size or time.
@@ -183,10 +195,14 @@ impl RestClient {
         request: Request,
     ) -> Result<BoxStream<'static, Result<Bytes, RestError>>, RestError> {
         let mut connection = self.connections.take(&self.options).await?;
-        let deadline = request.deadline();
+        let unanswered = self.connections.expect_answer(&connection);
+        let deadline = request.deadline(&self.options);
         let head = self.send(&mut connection, &request, deadline).await?;
+        if head.status() != StatusCode::SERVICE_UNAVAILABLE {
+            unanswered.answered();
+        }
         if !head.status().is_success() {
-            let response = read_whole(&request, head, deadline).await?;
+            let response = self.read_whole(&request, head, deadline).await?;
             return Err(request.error(response.status, &response.headers, &response.body));
         }
         let chunks =
@@ -203,7 +219,7 @@ impl RestClient {
     ) -> Result<http::Response<Incoming>, RestError> {
         let token = self.credential.lock().token();
         let sending = connection.sender.try_send_request(request.to_http(&self.options, token)?);
-        timeout_at(deadline, sending).await.map_err(|_| request.late())?.map_err(|mut error| {
+        timeout_at(deadline, sending).await.map_err(|_| request.late(&self.options))?.map_err(|mut error| {
             // hyper returns a request of which it has written nothing.
             match error.take_message() {
                 Some(_) => {
@@ -213,17 +229,18 @@ impl RestClient {
             }
         })
     }
-}
 
-async fn read_whole(
-    request: &Request,
-    response: http::Response<Incoming>,
-    deadline: Instant,
-) -> Result<Response, RestError> {
-    let (head, body) = response.into_parts();
-    let body = timeout_at(deadline, Limited::new(body, RESPONSE_BYTES_MAX).collect()).await;
-    let body = body.map_err(|_| request.late())?.map_err(|error| request.lost(error))?;
-    Ok(Response { status: head.status, headers: head.headers, body: body.to_bytes() })
+    async fn read_whole(
+        &self,
+        request: &Request,
+        response: http::Response<Incoming>,
+        deadline: Instant,
+    ) -> Result<Response, RestError> {
+        let (head, body) = response.into_parts();
+        let body = timeout_at(deadline, Limited::new(body, RESPONSE_BYTES_MAX).collect()).await;
+        let body = body.map_err(|_| request.late(&self.options))?.map_err(|error| request.lost(error))?;
+        Ok(Response { status: head.status, headers: head.headers, body: body.to_bytes() })
+    }
 }
 
 /// A field that is text, or else the empty string.

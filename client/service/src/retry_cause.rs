@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use fleetline_types::cause::Cause;
 use tokio::time::Instant;
 
 use crate::node_connection::CallError;
@@ -52,12 +53,7 @@ impl fmt::Display for Obstacle {
 
 /// Whether the TLS handshake failed, because one side doesn't accept the other side's certificate.
 pub(crate) fn is_certificate_refusal(error: &CallError) -> bool {
-    matches!(error, CallError::Unreachable(error) if names_certificate_refusal(&error.reason))
-}
-
-/// The same for the text of an error.
-pub(crate) fn names_certificate_refusal(reason: &str) -> bool {
-    reason.contains("cryptographic handshake failed")
+    matches!(error, CallError::Unreachable(error) if Cause::CertificateRefused.is_in(&error.reason))
 }
 
 #[cfg(test)]

@@ -49,11 +49,11 @@ async fn read_as_member(client: Client, group: String, count: Arc<AtomicU64>) ->
         match member.next().await? {
             GroupEvent::Batch(batch) => {
                 process(&batch, &count)?;
-                member.mark_processed(batch.partition(), batch.next_offset());
+                let _ = member.mark(batch.partition(), batch.next_offset());
             }
             GroupEvent::Gap { partition, asked, start } => {
                 eprintln!("{partition}: records {asked} to {start} are gone");
-                member.mark_processed(partition, start);
+                let _ = member.mark(partition, start);
             }
             _ => {}
         }

@@ -26,7 +26,10 @@ pub(super) async fn run(
     first: Frame,
     mut send: SendStream,
 ) -> Result<(), StreamEnd> {
-    let request = Request::from_wire(first.decode_head::<proto::Call>()?)?;
+    let mut request = Request::from_wire(first.decode_head::<proto::Call>()?)?;
+    if let Request::GroupJoin { client_name, .. } = &mut request {
+        identify_member(context, client_name);
+    }
     if let Err(error) = context.confirm_call(&request).await {
         return finish_with(&mut send, error_frame(&error)).await;
     }
@@ -56,6 +59,14 @@ pub(super) async fn run(
         }
     };
     finish_with(&mut send, bytes).await
+}
+
+/// Adds the certificate's name and the address to the client crate's default name, which all members of a group would share.
+fn identify_member(context: &StreamContext, client_name: &mut String) {
+    if client_name.starts_with("fleetline-client/") && !client_name.contains(' ') {
+        *client_name =
+            format!("{client_name} ({} at {})", context.caller.name, context.peer.0.to_canonical());
+    }
 }
 
 /// Clients up to release 0.3.0 can't read a catalog that has origins, and would list start markers as groups.

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use fleetline_native::{HubError, Reply, Request};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
@@ -9,8 +10,9 @@ use tokio::sync::Semaphore;
 
 use super::options::MemberOptions;
 use super::ownership::Ownership;
-use crate::cluster::{Cluster, Repeat, Target, wrong_reply};
+use crate::cluster::{Cluster, Target, wrong_reply};
 use crate::error::ClientError;
+use crate::route::Repeat;
 use crate::scope::Scope;
 
 /// The batches that the partitions with a small read window may hold together.
@@ -26,6 +28,10 @@ pub(super) struct Context {
     pub coordinated: String,
     pub options: MemberOptions,
     pub ownership: Ownership,
+    /// The application has a stream for each partition, and releases a partition by dropping its stream.
+    pub is_split: bool,
+    /// The batches that may wait, beyond one of each partition.
+    pub read_ahead: Arc<Semaphore>,
     /// See `Consumer::taking_turns`.
     pub turns: Arc<Semaphore>,
     /// Limits the claims that are under way.
@@ -40,7 +46,10 @@ impl Context {
     pub(super) fn new(cluster: Arc<Cluster>, scope: Scope, group: String, options: MemberOptions) -> Context {
         let coordinated = scope.coordinated_group(&group);
         let turns = Arc::new(Semaphore::new(TURNS));
+        let read_ahead = Arc::new(Semaphore::new(options.group.batches_waiting.min(Semaphore::MAX_PERMITS)));
         Context {
+            is_split: false,
+            read_ahead,
             cluster,
             scope,
             group,
@@ -51,6 +60,15 @@ impl Context {
             claims: Semaphore::new(CLAIMS),
             may_have_marker: AtomicBool::new(false),
             joined_at: OnceLock::new(),
+        }
+    }
+
+    /// How long the application may keep a revoked partition without progress.
+    pub(super) fn revoke_timeout(&self) -> Duration {
+        if self.is_split {
+            self.options.handler_timeout.unwrap_or(Duration::MAX)
+        } else {
+            self.options.group.revoke_timeout
         }
     }
 

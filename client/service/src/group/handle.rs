@@ -1,12 +1,13 @@
 //! [`GroupHandle`]: controls a member's partitions while another part of the application waits for its events.
 
+use std::fmt;
 use std::sync::Arc;
 
 use fleetline_types::{Offset, PartitionId};
 
 use super::context::Context;
 use super::events::GroupError;
-use super::ownership::Cursor;
+use super::inbox::Inbox;
 
 /// Marks, pauses and seeks the partitions of a [`GroupMember`](crate::GroupMember). It is cheap to clone.
 ///
@@ -21,7 +22,9 @@ use super::ownership::Cursor;
 ///     while let Some(event) = events.try_next().await? {
 ///         if let GroupEvent::Batch(batch) = event {
 ///             println!("{} records", batch.len());
-///             handle.mark_processed(batch.partition(), batch.next_offset());
+///             if let Err(error) = handle.mark(batch.partition(), batch.next_offset()) {
+///                 eprintln!("the batch will be repeated: {error}");
+///             }
 ///         }
 ///     }
 ///     Ok(())
@@ -33,18 +36,33 @@ pub struct GroupHandle {
 }
 
 impl GroupHandle {
-    /// See [`GroupMember::mark_processed`](crate::GroupMember::mark_processed).
-    pub fn mark_processed(&self, partition: PartitionId, next: Offset) {
-        self.context.ownership.mark(self.context.scope.resolve(partition), next);
+    /// See [`GroupMember::mark`](crate::GroupMember::mark).
+    ///
+    /// # Errors
+    /// [`GroupError::NotOwned`].
+    pub fn mark(&self, partition: PartitionId, next: Offset) -> Result<(), GroupError> {
+        self.context.ownership.mark(self.context.scope.resolve(partition), None, next)
     }
 
-    /// Stops the batches of a partition at once, and keeps the partition. Go on waiting for events, or the member exceeds
+    /// Like [`GroupHandle::mark`], but it only logs an ignored mark.
+    #[deprecated(since = "0.5.0", note = "use `mark`, which reports an ignored mark")]
+    pub fn mark_processed(&self, partition: PartitionId, next: Offset) {
+        self.mark_or_log(partition, next);
+    }
+
+    pub(super) fn mark_or_log(&self, partition: PartitionId, next: Offset) {
+        if let Err(error) = self.mark(partition, next) {
+            tracing::warn!(group = self.context.group, %error, "a mark was ignored, so its records will be read again");
+        }
+    }
+
+    /// Stops the batches of a partition at once, and keeps the partition and the batches that were read ahead. Go on waiting for events, or the member exceeds
     /// its [`handler_timeout`](crate::MemberOptions::handler_timeout).
     ///
     /// # Errors
     /// [`GroupError::NotOwned`].
     pub fn pause(&self, partition: PartitionId) -> Result<(), GroupError> {
-        self.change(partition, |cursor| cursor.is_paused = true)
+        self.change(partition, |inbox| inbox.set_paused(true))
     }
 
     /// Continues a paused partition after the last batch that the application has received.
@@ -52,7 +70,7 @@ impl GroupHandle {
     /// # Errors
     /// [`GroupError::NotOwned`].
     pub fn resume(&self, partition: PartitionId) -> Result<(), GroupError> {
-        self.change(partition, |cursor| cursor.is_paused = false)
+        self.change(partition, |inbox| inbox.set_paused(false))
     }
 
     /// Makes the partition's next batch start at `next`. A paused partition stays paused.
@@ -63,12 +81,19 @@ impl GroupHandle {
     /// # Errors
     /// [`GroupError::NotOwned`].
     pub fn seek(&self, partition: PartitionId, next: Offset) -> Result<(), GroupError> {
-        self.change(partition, |cursor| cursor.next = next)
+        self.change(partition, |inbox| inbox.seek(next))
     }
 
-    fn change(&self, partition: PartitionId, change: impl FnOnce(&mut Cursor)) -> Result<(), GroupError> {
-        let partition = self.context.scope.resolve(partition);
-        let is_owned = self.context.ownership.change_cursor(partition, change);
-        if is_owned { Ok(()) } else { Err(GroupError::NotOwned(partition)) }
+    fn change(&self, partition: PartitionId, change: impl FnOnce(&mut Inbox)) -> Result<(), GroupError> {
+        let ownership = &self.context.ownership;
+        change(&mut ownership.state.lock().owned(self.context.scope.resolve(partition), None)?.inbox);
+        ownership.announce.notify_one();
+        Ok(())
+    }
+}
+
+impl fmt::Debug for GroupHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupHandle").field("group", &self.context.group).finish_non_exhaustive()
     }
 }

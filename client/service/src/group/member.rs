@@ -7,11 +7,10 @@ use std::time::Duration;
 use fleetline_native::model::GroupAssignment;
 use fleetline_native::{HubError, Reply, Request};
 use fleetline_types::MemberId;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::context::Context;
-use super::ownership::{Item, Phase, Slot};
+use super::ownership::{Phase, Slot};
 use super::reader::Reader;
 use super::task_failures::Trouble;
 use crate::cluster::wrong_reply;
@@ -28,7 +27,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// See the module's header.
 pub(super) struct Member {
     context: Arc<Context>,
-    batches: mpsc::Sender<Item>,
     /// The id to join again with.
     member: Option<MemberId>,
     /// The timeout that the coordinator granted, which may differ from the requested timeout.
@@ -41,11 +39,10 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub(super) fn new(context: Arc<Context>, batches: mpsc::Sender<Item>) -> Member {
+    pub(super) fn new(context: Arc<Context>) -> Member {
         Member {
             session_timeout: context.options.group.session_timeout,
             context,
-            batches,
             member: None,
             alive: Instant::now(),
             pause: PAUSE_MIN,
@@ -139,7 +136,7 @@ impl Member {
     }
 
     async fn heartbeat(&mut self) -> Result<(), ClientError> {
-        let released = self.context.ownership.released(self.context.options.group.revoke_timeout);
+        let released = self.context.ownership.released(self.context.revoke_timeout());
         let (member, generation) = {
             let state = self.context.ownership.state.lock();
             (state.member, state.generation)
@@ -202,28 +199,17 @@ impl Member {
         for partition in revoking {
             // Without a slot, it was granted and revoked before it was ever seen here.
             let unseen = || Slot::new(0, 0, Phase::Claiming, tokio::spawn(async {}).abort_handle());
-            let slot = state.slots.entry(partition).or_insert_with(unseen);
-            slot.task.abort();
-            match slot.phase {
-                Phase::Claiming | Phase::Owned { announced: false, .. } => {
-                    slot.phase = Phase::Released;
-                    ownership.on_released(slot);
-                }
-                Phase::Owned { .. } => {
-                    slot.phase = Phase::Revoking { announced: false, since: Instant::now() };
-                }
-                Phase::Revoking { .. } | Phase::Released => {}
-            }
+            ownership.revoke(state.slots.entry(partition).or_insert_with(unseen));
         }
         for (partition, epoch) in owned {
-            if state.slots.contains_key(&partition) {
+            if state.is_closed || state.slots.contains_key(&partition) {
                 continue;
             }
             state.last_ownership += 1;
             let number = state.last_ownership;
-            let (context, batches) = (self.context.clone(), self.batches.clone());
             // It looks for its slot under the lock that is held here.
-            let reader = Reader { context, batches, partition, epoch, ownership: number, member };
+            let reader =
+                Reader { context: self.context.clone(), partition, epoch, ownership: number, member };
             let task = tokio::spawn(reader.run()).abort_handle();
             state.slots.insert(partition, Slot::new(epoch, number, Phase::Claiming, task));
         }

@@ -17,10 +17,10 @@ pub struct GroupOptions {
     /// as the checkpoint, so it applies only once. Default: earliest.
     pub start: ReadFrom,
     /// Batches that may wait for [`GroupConsumer::next`](crate::GroupConsumer::next), over all partitions. Default 8. Beyond
-    /// it, and the credit of each partition's consumer, nothing is read.
+    /// it, one batch of each partition and the credit of its consumer, nothing is read.
     pub batches_waiting: usize,
     /// How long the application may keep a partition after it was revoked; then it is
-    /// released without it, and reported as lost. Default 30 s.
+    /// released without it, and reported as lost. The time starts again with each mark that advances. Default 30 s.
     pub revoke_timeout: Duration,
     /// How each partition is read.
     pub consumer: ConsumerOptions,
@@ -38,7 +38,7 @@ impl Default for GroupOptions {
     }
 }
 
-/// How a [`GroupMember`](crate::GroupMember) behaves. Change the fields of `MemberOptions::default()`.
+/// How a [`GroupMember`](crate::GroupMember) or a [`SplitMember`](crate::SplitMember) behaves. Change the fields of `MemberOptions::default()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberOptions {
@@ -46,9 +46,12 @@ pub struct MemberOptions {
     pub group: GroupOptions,
     /// How often the marks of processed records are stored as checkpoints. Default 1 s.
     pub checkpoint_interval: Duration,
-    /// The longest time between two calls of `next`. After it, the member leaves the group, so that a hung handler keeps no
-    /// partitions. The next call reports them as lost and joins again. Default 5 minutes.
+    /// The longest time without a call of `next` or a mark that advances. After it, the member leaves the group, so that a hung
+    /// handler keeps no partitions. The next call reports them as lost and joins again. Default 5 minutes.
     pub handler_timeout: Option<Duration>,
+    /// The most records in one batch, at least 1. Larger batches arrive in pieces. A batch should take less time than
+    /// [`GroupOptions::revoke_timeout`]. Default 200, which allows 150 ms for each record.
+    pub batch_records_max: usize,
     /// After the cluster or a partition has been unavailable for this long, `next` returns an error. The member keeps
     /// trying either way. Default: none.
     pub outage_timeout: Option<Duration>,
@@ -67,6 +70,7 @@ impl Default for MemberOptions {
             group: GroupOptions::default(),
             checkpoint_interval: Duration::from_secs(1),
             handler_timeout: Some(Duration::from_secs(300)),
+            batch_records_max: 200,
             outage_timeout: None,
             require_start: true,
             start_wait: None,

@@ -2,42 +2,24 @@
 //! the application hasn't been told yet. Its size is limited by the number of partitions. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::time::Duration;
 
 use fleetline_types::{MemberId, Offset, PartitionId};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::events::GroupEvent;
+use super::events::{GroupError, GroupEvent};
+use super::inbox::Inbox;
 use crate::error::ClientError;
-
-/// A batch or a gap that a partition's task delivers.
-pub(super) struct Item {
-    pub partition: PartitionId,
-    /// Of the slot whose task read it.
-    pub ownership: u64,
-    /// Of the cursor that it was read with.
-    pub version: u64,
-    pub event: GroupEvent,
-}
-
-/// The application's position in a partition. The partition's task reads ahead of it.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Cursor {
-    /// The first record that the application has not received.
-    pub next: Offset,
-    pub is_paused: bool,
-    /// Counts pauses, resumptions and seeks. Each discards the batches that were read ahead.
-    pub version: u64,
-}
 
 /// The partitions that this member owns.
 #[derive(Default)]
 pub(super) struct Ownership {
     pub state: Mutex<State>,
-    /// Wakes the application's side: something is to be announced.
+    /// Wakes the application's side: there is an event, or a partition was released.
     pub announce: Notify,
     /// Wakes the member's task: something is released.
     pub poke: Notify,
@@ -62,6 +44,10 @@ pub(super) struct State {
     away_since: Option<Instant>,
     /// The application has got its handle, so it can call `next`.
     is_timed: bool,
+    /// The member is leaving, and accepts no further partitions.
+    pub is_closed: bool,
+    /// The partition of the last batch. The partitions take turns.
+    last_served: PartitionId,
 }
 
 pub(super) struct Slot {
@@ -72,8 +58,9 @@ pub(super) struct Slot {
     pub phase: Phase,
     /// Its task; stopped when the slot leaves `Claiming` and `Owned`.
     pub task: AbortHandle,
-    /// Notifies the task only of a new version.
-    pub cursor: watch::Sender<Cursor>,
+    pub inbox: Inbox,
+    /// The highest mark so far.
+    marked: Offset,
     /// The first unprocessed record, until it is stored as the checkpoint.
     mark: Option<Offset>,
     is_storing: bool,
@@ -94,8 +81,15 @@ pub(super) struct Inside<'a>(&'a Ownership);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Claiming,
-    Owned { next: Option<Offset>, announced: bool },
-    Revoking { announced: bool, since: Instant },
+    Owned {
+        next: Option<Offset>,
+        announced: bool,
+    },
+    /// `since` is the time of the revocation, or of the last progress after it.
+    Revoking {
+        announced: bool,
+        since: Instant,
+    },
     Released,
 }
 
@@ -106,7 +100,8 @@ impl Slot {
             ownership,
             phase,
             task,
-            cursor: watch::Sender::new(Cursor::default()),
+            inbox: Inbox::default(),
+            marked: Offset(0),
             mark: None,
             is_storing: false,
         }
@@ -172,10 +167,25 @@ impl Ownership {
         self.state.lock().failure.is_some()
     }
 
-    pub(super) fn mark(&self, partition: PartitionId, next: Offset) {
-        if let Some(slot) = self.state.lock().slots.get_mut(&partition).filter(|slot| slot.is_owned()) {
-            slot.mark = slot.mark.max(Some(next));
+    /// Notes a mark. With `ownership`, it applies only to that slot. A mark that advances shows that the application is working.
+    pub(super) fn mark(
+        &self,
+        partition: PartitionId,
+        ownership: Option<u64>,
+        next: Offset,
+    ) -> Result<(), GroupError> {
+        let mut state = self.state.lock();
+        let slot = state.owned(partition, ownership)?;
+        slot.mark = slot.mark.max(Some(next));
+        if next > slot.marked {
+            slot.marked = next;
+            let now = Instant::now();
+            if let Phase::Revoking { since, .. } = &mut slot.phase {
+                *since = now;
+            }
+            state.away_since = state.away_since.map(|_| now);
         }
+        Ok(())
     }
 
     pub(super) fn unstored_marks(&self) -> Vec<Mark> {
@@ -230,6 +240,20 @@ impl Ownership {
         released
     }
 
+    /// Stops reading a partition. It is released at once if the application has never heard of it.
+    pub(super) fn revoke(&self, slot: &mut Slot) {
+        slot.task.abort();
+        slot.inbox.close();
+        match slot.phase {
+            Phase::Claiming | Phase::Owned { announced: false, .. } => {
+                slot.phase = Phase::Released;
+                self.on_released(slot);
+            }
+            Phase::Owned { .. } => slot.phase = Phase::Revoking { announced: false, since: Instant::now() },
+            Phase::Revoking { .. } | Phase::Released => {}
+        }
+    }
+
     /// Wakes the task that has the next step of a release.
     pub(super) fn on_released(&self, slot: &Slot) {
         if slot.mark.is_some() { self.flush.notify_one() } else { self.poke.notify_one() }
@@ -268,38 +292,36 @@ impl Ownership {
         None
     }
 
-    /// Moves the cursor past an item. Returns `false` if the item is from an earlier ownership or cursor.
-    pub(super) fn deliver(&self, item: &Item) -> bool {
-        let state = self.state.lock();
-        let Some(slot) = state.slots.get(&item.partition) else { return false };
-        let is_current = slot.ownership == item.ownership
+    /// Queues a batch or a gap, unless it is from an earlier ownership.
+    pub(super) fn offer(
+        &self,
+        partition: PartitionId,
+        ownership: u64,
+        seeks: u64,
+        event: GroupEvent,
+        room: OwnedSemaphorePermit,
+    ) {
+        if let Ok(slot) = self.state.lock().owned(partition, Some(ownership))
             && matches!(slot.phase, Phase::Owned { .. })
-            && slot.cursor.borrow().version == item.version;
-        if is_current {
-            slot.cursor.send_if_modified(|cursor| {
-                match &item.event {
-                    GroupEvent::Batch(batch) => cursor.next = batch.next_offset(),
-                    GroupEvent::Gap { start, .. } => cursor.next = *start,
-                    _ => {}
-                }
-                false
-            });
+        {
+            slot.inbox.push(seeks, event, room);
         }
-        is_current
+        self.announce.notify_one();
     }
 
-    /// Restarts the partition's task if `change` alters the cursor. Returns `false` if the partition is not owned.
-    pub(super) fn change_cursor(&self, partition: PartitionId, change: impl FnOnce(&mut Cursor)) -> bool {
-        let state = self.state.lock();
-        let Some(slot) = state.slots.get(&partition).filter(|slot| slot.is_owned()) else { return false };
-        slot.cursor.send_if_modified(|cursor| {
-            let before = *cursor;
-            change(cursor);
-            let has_changed = *cursor != before;
-            cursor.version += u64::from(has_changed);
-            has_changed
-        });
-        true
+    /// The next batch or gap of any announced partition.
+    pub(super) fn next_delivery(&self, records_max: usize) -> Option<GroupEvent> {
+        let mut state = self.state.lock();
+        let last = state.last_served;
+        let (partition, event) =
+            [(Excluded(last), Unbounded), (Unbounded, Included(last))].into_iter().find_map(|range| {
+                let slots = state.slots.range_mut(range);
+                let mut announced =
+                    slots.filter(|(_, slot)| matches!(slot.phase, Phase::Owned { announced: true, .. }));
+                announced.find_map(|(partition, slot)| Some((*partition, slot.inbox.pop(records_max)?)))
+            })?;
+        state.last_served = partition;
+        Some(event)
     }
 
     /// The epoch of an owned partition.
@@ -329,6 +351,30 @@ impl Ownership {
 }
 
 impl State {
+    /// The slot of an owned partition. With `ownership`, it must be that slot.
+    pub(super) fn owned(
+        &mut self,
+        partition: PartitionId,
+        ownership: Option<u64>,
+    ) -> Result<&mut Slot, GroupError> {
+        let slot = self.slots.get_mut(&partition).filter(|slot| slot.is_owned());
+        slot.filter(|slot| ownership.is_none_or(|number| number == slot.ownership))
+            .ok_or(GroupError::NotOwned(partition))
+    }
+
+    /// The next partition that the application hasn't got yet: its ID, the number of its slot, and its checkpoint.
+    pub(super) fn next_assignment(&mut self) -> Option<(PartitionId, u64, Option<Offset>)> {
+        // The end of a partition's stream reports the loss.
+        self.lost.clear();
+        self.slots.iter_mut().find_map(|(partition, slot)| match &mut slot.phase {
+            Phase::Owned { next, announced } if !*announced => {
+                *announced = true;
+                Some((*partition, slot.ownership, *next))
+            }
+            _ => None,
+        })
+    }
+
     /// Stops a partition's task and notes the loss, if the application knew the partition as its own.
     pub(super) fn lose(&mut self, partition: PartitionId) {
         let Some(slot) = self.slots.remove(&partition) else { return };
@@ -345,109 +391,4 @@ impl State {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn ownership(phases: &[(u32, Phase)]) -> Ownership {
-        let mut state = State::default();
-        for (partition, phase) in phases {
-            let task = tokio::spawn(std::future::pending::<()>()).abort_handle();
-            state.slots.insert(PartitionId(*partition), Slot::new(1, 1, *phase, task));
-        }
-        Ownership { state: Mutex::new(state), ..Ownership::default() }
-    }
-
-    fn announcements(ownership: &Ownership) -> Vec<String> {
-        std::iter::from_fn(|| ownership.next_announcement()).map(|e| format!("{e:?}")).collect()
-    }
-
-    const OWNED: Phase = Phase::Owned { next: None, announced: false };
-
-    /// Each change is announced once; a partition is released only after its revocation was.
-    #[tokio::test]
-    async fn changes_are_announced_once() {
-        let revoking = Phase::Revoking { announced: false, since: Instant::now() };
-        let ownership = ownership(&[(0, OWNED), (1, revoking), (2, Phase::Claiming)]);
-        ownership.release_announced();
-        assert_eq!(ownership.epoch(PartitionId(1)), Some(1), "not announced, so not released");
-        let first = announcements(&ownership);
-        assert_eq!(first.len(), 2, "{first:?}");
-        assert!(first[0].starts_with("Assigned") && first[1].starts_with("Revoking"), "{first:?}");
-        assert_eq!(announcements(&ownership).len(), 0);
-        ownership.release_announced();
-        assert_eq!(ownership.epoch(PartitionId(1)), None, "released");
-    }
-
-    #[tokio::test]
-    async fn a_partition_that_is_held_too_long_is_reported_as_lost() {
-        for announced in [false, true] {
-            let ownership = ownership(&[(0, Phase::Revoking { announced, since: Instant::now() })]);
-            assert_eq!(ownership.released(Duration::ZERO), [PartitionId(0)]);
-            assert_eq!(announcements(&ownership), ["Lost(PartitionId(0))"]);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_partition_is_released_after_its_last_mark_is_stored() {
-        let ownership = ownership(&[(0, Phase::Revoking { announced: true, since: Instant::now() })]);
-        ownership.mark(PartitionId(0), Offset(5));
-        let first = ownership.begin_storing();
-        ownership.mark(PartitionId(0), Offset(9));
-        ownership.release_announced();
-        assert_eq!(ownership.begin_storing(), [], "one checkpoint at a time");
-        ownership.end_storing(first[0], false);
-        assert_eq!(ownership.released(Duration::MAX), []);
-        let last = ownership.begin_storing();
-        assert_eq!(last[0].next, Offset(9));
-        ownership.end_storing(last[0], false);
-        assert_eq!(ownership.released(Duration::MAX), [PartitionId(0)]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_unanswered_wake_up_counts_as_absence_after_the_join() {
-        let (ownership, second) = (ownership(&[]), Duration::from_secs(1));
-        ownership.check_presence();
-        tokio::time::advance(second).await;
-        assert_eq!(ownership.away_for(), Duration::ZERO, "still joining");
-        ownership.start_timing();
-        let _unpolled = ownership.enter();
-        for _ in 0..2 {
-            ownership.check_presence();
-            tokio::time::advance(second).await;
-        }
-        assert_eq!(ownership.away_for(), 2 * second);
-        let _polled = ownership.enter();
-        assert_eq!(ownership.away_for(), Duration::ZERO);
-    }
-
-    /// A loss is told only for partitions that the application knew, and never for a newer epoch.
-    #[tokio::test]
-    async fn only_announced_ownerships_are_reported_as_lost() {
-        let ownership = ownership(&[(0, OWNED), (1, OWNED), (2, Phase::Claiming)]);
-        let _ = ownership.next_announcement();
-        ownership.lose(PartitionId(0), 7);
-        assert_eq!(ownership.epoch(PartitionId(0)), Some(1), "the loss was of another epoch");
-        ownership.lose_all();
-        assert_eq!(announcements(&ownership), ["Lost(PartitionId(0))"]);
-    }
-
-    /// Records read under a former ownership are not delivered after the new one's announcement, although the epoch is
-    /// the same: a member that was away for a moment gets the same grant again.
-    #[tokio::test]
-    async fn former_ownerships_are_over() {
-        let owned = Phase::Owned { next: Some(Offset(5)), announced: true };
-        let ownership = ownership(&[(0, owned)]);
-        let gap = |number| Item {
-            partition: PartitionId(0),
-            ownership: number,
-            version: 0,
-            event: GroupEvent::Gap { partition: PartitionId(0), asked: Offset(0), start: Offset(1) },
-        };
-        assert!(ownership.deliver(&gap(1)));
-        if let Some(slot) = ownership.state.lock().slots.get_mut(&PartitionId(0)) {
-            slot.ownership = 2;
-        }
-        assert!(!ownership.deliver(&gap(1)));
-        assert!(ownership.deliver(&gap(2)));
-    }
-}
+mod tests;

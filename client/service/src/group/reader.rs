@@ -10,12 +10,13 @@ use std::time::Duration;
 use fleetline_native::model::ReadFrom;
 use fleetline_native::{HubError, Reply, Request};
 use fleetline_types::{MemberId, Offset, PartitionId};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::Context;
 use super::events::GroupEvent;
-use super::ownership::{Cursor, Item, Phase};
+use super::inbox::Cursor;
+use super::ownership::Phase;
 use super::task_failures::Trouble;
 use crate::cluster::expect_reply;
 use crate::consumer::{ConsumeError, Consumer};
@@ -26,7 +27,6 @@ const CLAIM_TURN: Duration = Duration::from_secs(2);
 
 pub(super) struct Reader {
     pub context: Arc<Context>,
-    pub batches: mpsc::Sender<Item>,
     pub partition: PartitionId,
     pub epoch: u64,
     /// The number of its slot.
@@ -36,23 +36,19 @@ pub(super) struct Reader {
 
 impl Reader {
     pub(super) async fn run(self) {
-        let reading = async {
-            let Some(mut cursor) = self.claim().await else { return };
-            loop {
-                let Cursor { next, is_paused, version } = *cursor.borrow_and_update();
-                let goes_on = tokio::select! {
-                    biased;
-                    changed = cursor.changed() => changed.is_ok(),
-                    () = self.read(next, version), if !is_paused => false,
-                };
-                if !goes_on {
-                    return;
-                }
+        let Some(mut cursor) = self.claim().await else { return };
+        loop {
+            let Cursor { next, seeks, .. } = *cursor.borrow_and_update();
+            let pauses = cursor.clone();
+            let has_sought = async { cursor.wait_for(|cursor| cursor.seeks != seeks).await.is_ok() };
+            let goes_on = tokio::select! {
+                biased;
+                has_sought = has_sought => has_sought,
+                () = self.read(next, seeks, pauses) => false,
+            };
+            if !goes_on {
+                return;
             }
-        };
-        tokio::select! {
-            () = reading => {}
-            () = self.batches.closed() => {}
         }
     }
 
@@ -84,9 +80,8 @@ impl Reader {
             return None;
         }
         slot.phase = Phase::Owned { next, announced: false };
-        slot.cursor.send_modify(|cursor| cursor.next = from);
         ownership.announce.notify_one();
-        Some(slot.cursor.subscribe())
+        Some(slot.inbox.start_at(from))
     }
 
     async fn try_claim_in_turn(
@@ -128,11 +123,16 @@ impl Reader {
         Ok((None, from))
     }
 
-    async fn read(&self, from: Offset, version: u64) {
+    async fn read(&self, from: Offset, seeks: u64, mut cursor: watch::Receiver<Cursor>) {
         let (context, partition) = (&self.context, self.partition);
         let options = context.options.group.consumer.clone();
-        let mut consumer = Consumer::new(context.cluster.clone(), partition, ReadFrom::Offset(from), options)
-            .taking_turns(context.turns.clone());
+        let mut consumer = Consumer::new(context.cluster.clone(), partition, ReadFrom::Offset(from), options);
+        // A stream that isn't polled would keep its turn from the other partitions.
+        if !context.is_split {
+            consumer = consumer.taking_turns(context.turns.clone());
+        }
+        // With this, a partition can deliver although other partitions have used up `read_ahead`.
+        let own_room = Arc::new(Semaphore::new(1));
         let mut backoff = context.cluster.backoff();
         let mut trouble = Trouble::default();
         loop {
@@ -150,9 +150,27 @@ impl Reader {
             };
             backoff.reset();
             trouble = Trouble::default();
-            if self.batches.send(Item { partition, ownership: self.ownership, version, event }).await.is_err()
-            {
-                return;
+            let room = context
+                .read_ahead
+                .clone()
+                .try_acquire_owned()
+                .or_else(|_| own_room.clone().try_acquire_owned());
+            context.ownership.offer(
+                partition,
+                self.ownership,
+                seeks,
+                event,
+                room.expect("the own room was free"),
+            );
+            let mut taken = pin!(own_room.acquire());
+            tokio::select! {
+                biased;
+                _ = taken.as_mut() => {}
+                // A paused partition keeps its batches, and lets the other partitions have its turn.
+                () = async { drop(cursor.wait_for(|cursor| cursor.is_paused).await) } => {
+                    consumer.end_turn();
+                    drop(taken.await);
+                }
             }
         }
     }

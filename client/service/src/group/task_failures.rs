@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use fleetline_native::HubError;
+use fleetline_types::cause::Cause;
 use tokio::time::Instant;
 
 use super::context::Context;
 use crate::error::ClientError;
-use crate::retry_cause::names_certificate_refusal;
 
 /// How long a failure must last to count as permanent.
 const PERMANENT_AFTER: Duration = Duration::from_secs(20);
@@ -50,23 +50,19 @@ impl Trouble {
         self.span = Some((since, now));
         match &error {
             ClientError::Hub(HubError::Forbidden(_) | HubError::Invalid(_)) => Some(error),
-            ClientError::Unreachable { reason, .. } if is_group_limit(reason) => Some(error),
-            ClientError::Unreachable { reason, .. } | ClientError::Unknown { reason, .. } => {
+            ClientError::Unreachable { reason, .. } if Cause::GroupLimit.is_in(reason) => Some(error),
+            ClientError::Unreachable { what, reason } | ClientError::Unknown { what, reason } => {
                 self.refused_since = None;
-                if now - since >= PERMANENT_AFTER && names_certificate_refusal(reason) {
+                if now - since >= PERMANENT_AFTER && Cause::CertificateRefused.is_in(reason) {
                     return Some(HubError::Forbidden(reason.clone()).into());
                 }
-                outage_timeout.is_some_and(|timeout| now - since >= timeout).then_some(error)
+                // The task repeats its request, so an unknown outcome doesn't concern the application.
+                let outage = || ClientError::Unreachable { what, reason: reason.clone() };
+                outage_timeout.is_some_and(|timeout| now - since >= timeout).then(outage)
             }
             _ => (now - *self.refused_since.get_or_insert(now) >= PERMANENT_AFTER).then_some(error),
         }
     }
-}
-
-/// Whether a request ran out of time at a limit on groups, members or checkpoints. Nodes answer `Busy` there as they do
-/// under load, so only the text tells the two apart.
-fn is_group_limit(reason: &str) -> bool {
-    reason.starts_with("busy") && (reason.contains("checkpoints") || reason.contains("consumer group"))
 }
 
 #[cfg(test)]
@@ -84,6 +80,14 @@ mod tests {
             let now = start + Duration::from_secs(*second);
             trouble.classify((now, now), error(*second), outage_timeout).is_some()
         })
+    }
+
+    #[test]
+    fn an_outage_is_a_transient_error() {
+        let lost = ClientError::Unknown { what: "heartbeat", reason: "no answer in time".into() };
+        let now = Instant::now();
+        let reported = Trouble::default().classify((now, now), lost, Some(Duration::ZERO));
+        assert!(reported.unwrap().kind().is_transient());
     }
 
     #[test]

@@ -20,8 +20,7 @@
 //! So is the batch itself, if the partition has only forgotten the producer. A batch that may be stored never changes its
 //! epoch, because it could then be stored twice.
 //!
-//! A frozen or partitioned node sends nothing, and its connection looks alive for a long time. After [`LEADER_CHECK_INTERVAL`], the
-//! other replicas are therefore asked whether the leader has changed. A leader that is merely slow is awaited.
+//! `leader_watcher` ends a stream whose node is silent and no longer leads. A leader that is merely slow is awaited.
 //!
 //! A batch is reported as *failed* only if every attempt got a response. Otherwise its outcome is *unknown*.
 
@@ -33,22 +32,23 @@ use bytes::Bytes;
 use fleetline_native::frame::{Frame, FrameKind, frame_bytes};
 use fleetline_native::model::Appended;
 use fleetline_native::{HubError, ProtocolError, error_map, proto};
+use fleetline_types::cause::Cause;
 use fleetline_types::{NodeId, ProducerId};
-use futures::future::{BoxFuture, FutureExt};
 use quinn::{SendStream, WriteError, Written};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::outcome::Outcome;
 use super::queue::{Batch, Content, Queue};
 use super::{ProducerOptions, batch_format};
-use crate::cluster::{Cluster, Route, Target};
+use crate::cluster::{Cluster, Target};
 use crate::error::SendError;
+use crate::error_kind::send_failure;
 use crate::frames::{FrameReader, StreamEnd};
-use crate::node_connection::{CallError, NewStream};
+use crate::leader_watcher::{Need, Wait};
+use crate::node_connection::{CallError, NewStream, NodeConnection};
 use crate::retry_cause::Obstacle;
+use crate::route::Route;
 
-/// After so long without an answer it is asked, again and again, whether another node leads.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Frames and bodies per batch in the outbox.
 const PIECES: usize = 2;
 
@@ -94,24 +94,19 @@ enum End {
     Retry(CallError),
     /// A batch was refused permanently. The batches that are still in flight are certainly not stored.
     NewEpoch { at_least: u32 },
-    /// The node says nothing, and another one leads.
-    Moved,
     /// The oldest batch has timed out.
     Expired,
 }
 
 /// The state of one append stream.
 struct Attempt {
-    node: NodeId,
     /// Frames and bodies that QUIC hasn't taken.
     outbox: VecDeque<Bytes>,
     /// The minimum next epoch, set when a batch that may be stored was refused permanently. Nothing new is sent, and
     /// the batches in flight are awaited.
     refused: Option<u32>,
-    /// When the node has last answered, or got something to answer.
-    heard: Instant,
-    /// The question whether another node leads, while it is open.
-    asking: Option<BoxFuture<'static, bool>>,
+    /// The wait for the answer to the oldest batch.
+    wait: Wait,
 }
 
 impl Pipeline {
@@ -147,10 +142,10 @@ impl Pipeline {
                 self.queue.wake.notified().await;
                 continue;
             };
-            let end = match tokio::time::timeout_at(deadline, self.connect()).await {
+            let end = match timeout_at(deadline, self.connect()).await {
                 Ok(Ok((node, stream))) => self.pump(node, stream).await,
                 Ok(Err(CallError::Hub(lost @ HubError::NotFound(_)))) => {
-                    self.give_up(&lost.to_string());
+                    self.give_up(&send_failure(&lost));
                     continue;
                 }
                 Ok(Err(error)) => End::Retry(error),
@@ -162,7 +157,6 @@ impl Pipeline {
             match end {
                 End::Done => return,
                 End::Expired => {}
-                End::Moved => self.route.on_moved(),
                 End::NewEpoch { at_least } => self.new_epoch(at_least),
                 End::Retry(error) => {
                     tracing::debug!(partition = %self.queue.partition, %error, "append stream ended");
@@ -171,7 +165,7 @@ impl Pipeline {
                         self.give_up(&self.obstacle.to_string());
                     }
                     let pause = self.route.on_error(&self.cluster, &error);
-                    let pause = tokio::time::timeout_at(deadline, pause).await.unwrap_or(Duration::ZERO);
+                    let pause = timeout_at(deadline, pause).await.unwrap_or(Duration::ZERO);
                     tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
                 }
             }
@@ -189,13 +183,14 @@ impl Pipeline {
         let now = Instant::now();
         if self.sent.front().is_some_and(|sent| sent.deadline <= now) {
             let reason = format!("no answer within the delivery timeout; last error: {}", self.obstacle);
-            self.fail_all(&reason);
+            self.fail_all(&Cause::DeliveryTimeout.attach(reason));
             self.new_epoch(0);
         }
         while self.sent.is_empty()
             && let Some(batch) = self.queue.take_expired(now)
         {
             let reason = format!("not sent within the delivery timeout; last error: {}", self.obstacle);
+            let reason = Cause::DeliveryTimeout.attach(reason);
             self.queue.complete(&batch.outcome, batch.room, Err(SendError::Failed(reason)));
         }
     }
@@ -229,10 +224,12 @@ impl Pipeline {
         }
     }
 
-    async fn connect(&mut self) -> Result<(NodeId, (SendStream, FrameReader)), CallError> {
-        let connection = self.route.connection(&self.cluster).await?;
-        let NewStream { send, reader, .. } = self.route.open(&self.cluster, &connection).await?;
-        Ok((connection.node(), (send, reader)))
+    async fn connect(&self) -> Result<(NodeId, (SendStream, FrameReader)), CallError> {
+        let open = |connection: Arc<NodeConnection>| async move {
+            let NewStream { send, reader, .. } = self.route.open(&self.cluster, &connection).await?;
+            Ok((connection.node(), (send, reader)))
+        };
+        self.route.connect(&self.cluster, open).await
     }
 
     /// Sends and receives on one stream to `node` until it ends.
@@ -252,19 +249,16 @@ impl Pipeline {
             }
             let has_slot = attempt.refused.is_none() && self.sent.len() < self.options.batches_in_flight;
             let oldest = self.sent.front().map(|sent| sent.deadline);
-            let doubt = attempt.doubt(self.options.delivery_timeout);
-            let alarm = oldest.map_or(doubt, |deadline| deadline.min(doubt));
-            let Attempt { outbox, asking, .. } = &mut attempt;
+            let Attempt { outbox, wait, .. } = &mut attempt;
             let step = tokio::select! {
                 frame = reader.next() => self.on_next(&mut attempt, frame),
                 written = send.write_chunks(outbox.make_contiguous()), if !outbox.is_empty() => {
                     self.on_written(&mut attempt, written)
                 }
                 () = self.queue.wake.notified(), if has_slot => Ok(()),
-                () = tokio::time::sleep_until(alarm), if oldest.is_some() => {
-                    self.on_alarm(&mut attempt, oldest == Some(alarm))
+                useless = timeout_at(oldest.unwrap_or_else(Instant::now), wait.useless(&self.cluster)), if oldest.is_some() => {
+                    Err(useless.map_or(End::Expired, |end| self.on_stream_end(end, attempt.refused)))
                 }
-                moved = answer(asking), if asking.is_some() => self.on_asked(&mut attempt, moved),
             };
             if let Err(end) = step {
                 return end;
@@ -276,7 +270,8 @@ impl Pipeline {
     fn begin(&mut self, node: NodeId) -> Attempt {
         let open = proto::AppendOpen { partition: self.queue.partition.0 };
         let outbox = VecDeque::from([frame_bytes(FrameKind::AppendOpen, &open, 0)]);
-        let mut attempt = Attempt { node, outbox, refused: None, heard: Instant::now(), asking: None };
+        let wait = Wait::new(Target::Leader(self.queue.partition), node, Need::Leader);
+        let mut attempt = Attempt { outbox, refused: None, wait };
         for at in 0..self.sent.len() {
             self.enqueue(at, &mut attempt.outbox);
         }
@@ -286,7 +281,7 @@ impl Pipeline {
     /// Takes what there is to send. An end, when nothing is left to do on this stream.
     fn go_on(&mut self, attempt: &mut Attempt) -> Option<End> {
         if self.sent.is_empty() {
-            attempt.heard = Instant::now();
+            attempt.wait.heard(Instant::now());
         }
         if attempt.refused.is_none() {
             self.fill(&mut attempt.outbox);
@@ -306,7 +301,7 @@ impl Pipeline {
             Ok(frame) => self.on_frame(frame, &mut attempt.refused)?,
             Err(end) => return Err(self.on_stream_end(end, attempt.refused)),
         }
-        attempt.heard = Instant::now();
+        attempt.wait.heard(Instant::now());
         Ok(())
     }
 
@@ -321,31 +316,6 @@ impl Pipeline {
             Err(error) => return Err(self.on_stream_end(error.into(), attempt.refused)),
         }
         Ok(())
-    }
-
-    /// Handles the timer: either the oldest batch has timed out, or the node has been silent so long that other nodes
-    /// are asked.
-    fn on_alarm(&mut self, attempt: &mut Attempt, is_over: bool) -> Result<(), End> {
-        if is_over {
-            return Err(End::Expired);
-        }
-        let ask = self.cluster.clone().is_led_elsewhere(self.queue.partition, attempt.node);
-        attempt.asking = Some(ask.boxed());
-        Ok(())
-    }
-
-    /// Whether another node leads is known.
-    fn on_asked(&mut self, attempt: &mut Attempt, moved: bool) -> Result<(), End> {
-        attempt.asking = None;
-        attempt.heard = Instant::now();
-        if !moved {
-            return Ok(());
-        }
-        let silent = StreamEnd::Lost(format!("{} is silent", attempt.node));
-        Err(match self.on_stream_end(silent, attempt.refused) {
-            End::Retry(_) => End::Moved,
-            end => end,
-        })
     }
 
     /// Takes batches while there is a slot.
@@ -455,7 +425,7 @@ impl Pipeline {
         let is_forgotten = matches!(error, HubError::OutOfSequence { .. }) && front.sequence > 0;
         if may_be_stored || !(is_forgotten || error.is_retryable()) {
             let sent = self.sent.pop_front().expect("checked by check_frame");
-            self.queue.complete(&sent.outcome, sent.room, Err(sent.error(&error.to_string())));
+            self.queue.complete(&sent.outcome, sent.room, Err(sent.error(&send_failure(&error))));
         }
         if !may_be_stored {
             return Err(End::NewEpoch { at_least });
@@ -476,21 +446,6 @@ impl Pipeline {
                 End::NewEpoch { at_least }
             }
         }
-    }
-}
-
-impl Attempt {
-    /// When it is asked whether another node leads, unless the node answers. While that is being asked, not again.
-    fn doubt(&self, delivery_timeout: Duration) -> Instant {
-        self.heard + if self.asking.is_none() { LEADER_CHECK_INTERVAL } else { delivery_timeout }
-    }
-}
-
-/// The answer to a question that was asked.
-async fn answer(asking: &mut Option<BoxFuture<'static, bool>>) -> bool {
-    match asking {
-        Some(asking) => asking.await,
-        None => false,
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fleetline_types::cause::Cause;
 use fleetline_types::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -141,7 +142,9 @@ impl Queue {
         }
         self.recycle_open(state);
         let max = self.options.batch_bytes;
-        Err(SendError::Failed(format!("the record does not fit a batch of {max} bytes")))
+        Err(SendError::Failed(
+            Cause::TooLarge.attach(format!("the record does not fit a batch of {max} bytes")),
+        ))
     }
 
     fn recycle_open(&self, state: &mut State) {

@@ -18,9 +18,12 @@ use tokio_rustls::TlsConnector;
 use super::error::RestError;
 use super::options::RestOptions;
 use super::request::RequestBody;
+use crate::first_success::first_success;
 
-/// How long a connection to the only address may take. With several addresses, each gets a quarter.
+/// How long a connection to one address may take.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// How long an address is tried before the next address is tried as well.
+const HEAD_START: Duration = Duration::from_secs(1);
 /// The most connections that are kept for reuse.
 const IDLE_MAX: usize = 32;
 /// How long an unused connection is trusted. A change has an unknown outcome if a firewall has silently dropped it.
@@ -47,6 +50,28 @@ struct State {
     /// The index of the address to try first, modulo the number of addresses.
     preferred: usize,
     idle: Vec<(Instant, Connection)>,
+}
+
+/// An address that owes an answer. If this is dropped, the address is avoided, also when the caller's own timeout has ended the wait.
+/// Its node may be the only one that is frozen, or cut off from the others.
+pub(super) struct Unanswered<'a> {
+    connections: &'a Connections,
+    address: usize,
+}
+
+impl Unanswered<'_> {
+    pub(super) fn answered(self) {
+        std::mem::forget(self);
+    }
+}
+
+/// Closes the idle connections to the address. The next address becomes the first.
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        let mut state = self.connections.state.lock();
+        state.idle.retain(|(_, idle)| idle.address != self.address);
+        state.preferred = self.address + 1;
+    }
 }
 
 impl Connections {
@@ -80,32 +105,31 @@ impl Connections {
         }
     }
 
-    /// Closes a connection that has failed, and the idle connections to its address. The next address becomes the first.
-    pub(super) fn avoid(&self, failed: Connection) {
-        let mut state = self.state.lock();
-        state.idle.retain(|(_, idle)| idle.address != failed.address);
-        state.preferred = failed.address + 1;
+    /// Call this before a request is sent.
+    pub(super) fn expect_answer(&self, connection: &Connection) -> Unanswered<'_> {
+        Unanswered { connections: self, address: connection.address }
     }
 
     /// The error is that of the first address that was tried.
     async fn connect_to_any(&self, options: &RestOptions) -> Result<Connection, RestError> {
         let count = options.addresses.len();
-        let limit = if count > 1 { CONNECT_MAX / 4 } else { CONNECT_MAX };
-        let preferred = self.state.lock().preferred;
-        let mut first = None;
-        for step in 0..count {
-            let index = (preferred + step) % count;
+        let no_address = || RestError::Invalid("the hub has no address".to_owned());
+        let first = self.state.lock().preferred.checked_rem(count).ok_or_else(no_address)?;
+        let attempt = |step: usize| async move {
+            let index = (first + step) % count;
             let address = &options.addresses[index];
-            let late = |_| no_connection(address, format!("no answer within {} s", limit.as_secs_f32()));
-            match timeout(limit, connect(options, address)).await.map_err(late).flatten() {
-                Ok(sender) => {
-                    self.state.lock().preferred = index;
-                    return Ok(Connection { sender, address: index });
-                }
-                Err(error) => first = first.or(Some(error)),
-            }
-        }
-        Err(first.unwrap_or_else(|| RestError::Invalid("the hub has no address".to_owned())))
+            let late = |_| no_connection(address, format!("no answer within {} s", CONNECT_MAX.as_secs()));
+            let sender = timeout(CONNECT_MAX, connect(options, address)).await.map_err(late).flatten();
+            sender.map(|sender| Connection { sender, address: index }).map_err(|error| (step, error))
+        };
+        let unanswered = Unanswered { connections: self, address: first };
+        let result = first_success((0..count).map(attempt).collect(), HEAD_START).await;
+        unanswered.answered();
+        let connection = result.map_err(|errors| {
+            errors.into_iter().min_by_key(|(step, _)| *step).map_or_else(no_address, |(_, error)| error)
+        })?;
+        self.state.lock().preferred = connection.address;
+        Ok(connection)
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode, read_message};
+use fleetline_types::cause::{CAUSE_HEADER, Cause};
 use fleetline_values::parse_retry_after;
 use http::header::{DATE, RETRY_AFTER};
 use http::{HeaderMap, StatusCode};
@@ -14,7 +15,7 @@ use crate::ErrorKind;
 
 /// The most characters that are kept of a body in an unknown format.
 const SHOWN_MAX: usize = 300;
-/// The prefix of the hub's message for an unknown outcome.
+/// The prefix of the message for an unknown outcome. It is shown once, whether or not the hub's message has it.
 const UNKNOWN: &str = "outcome unknown";
 
 /// Why a REST call has failed, or may have failed. Decide what to do by [`RestError::kind`].
@@ -101,6 +102,7 @@ pub struct ErrorResponse {
     /// The header `Retry-After`.
     pub retry_after: Option<Duration>,
     kind: ErrorKind,
+    cause: Option<String>,
 }
 
 impl ErrorResponse {
@@ -135,12 +137,13 @@ impl ErrorResponse {
             // A device got a method call, and then disconnected or gave an invalid answer.
             || known_code == Some(ErrorCode::GenericBadGateway)
             || (is_from_proxy && matches!(status.as_u16(), 502 | 503))
-            || text.starts_with(UNKNOWN);
+            || Cause::OutcomeUnknown.is_of_response(header(CAUSE_HEADER), text);
         let kind = match (status.as_u16(), known_code) {
             _ if is_lost && is_change => ErrorKind::OutcomeUnknown,
             _ if is_lost => ErrorKind::Unavailable,
             (_, Some(ErrorCode::DeviceNotOnline)) => ErrorKind::DeviceOffline,
-            (_, Some(ErrorCode::DeviceMaximumQueueDepthExceeded)) | (429, _) => ErrorKind::Busy,
+            (_, Some(ErrorCode::DeviceMaximumQueueDepthExceeded)) => ErrorKind::DeviceQueueFull,
+            (429, _) => ErrorKind::Busy,
             (403, _) if retry_after.is_some() => ErrorKind::Busy,
             (400, _) => ErrorKind::Invalid,
             (401 | 403, _) => ErrorKind::Forbidden,
@@ -158,7 +161,14 @@ impl ErrorResponse {
             is_outcome_unknown: is_lost && is_change,
             retry_after,
             kind,
+            cause: header(CAUSE_HEADER).map(str::to_owned),
         }
+    }
+
+    /// Whether the hub has given this cause.
+    #[doc(hidden)]
+    pub fn has_cause(&self, cause: Cause) -> bool {
+        cause.is_of_response(self.cause.as_deref(), &self.message)
     }
 }
 
@@ -178,6 +188,17 @@ mod tests {
     use fleetline_iothub::errors::http_body;
 
     use super::*;
+
+    #[test]
+    fn the_cause_of_an_unknown_outcome_does_not_depend_on_its_text() {
+        let headers =
+            HeaderMap::from_iter([(CAUSE_HEADER.parse().unwrap(), "outcome-unknown".parse().unwrap())]);
+        let body = http_body(ErrorCode::ServerError, "nobody knows", "t");
+        let kind = |headers| {
+            ErrorResponse::read(true, StatusCode::INTERNAL_SERVER_ERROR, headers, body.as_bytes()).kind
+        };
+        assert_eq!((kind(&headers), kind(&HeaderMap::new())), (ErrorKind::OutcomeUnknown, ErrorKind::Other));
+    }
 
     #[test]
     fn only_a_change_has_an_unknown_outcome() {

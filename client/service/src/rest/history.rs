@@ -45,7 +45,7 @@ pub struct HistoryQuery(Request);
 impl HistoryQuery {
     /// The messages of a device and its modules.
     pub fn device(device: &str) -> HistoryQuery {
-        HistoryQuery(Request::new(Method::GET, &["hub", "devices", device, "history"]))
+        HistoryQuery(Request::with_ids(Method::GET, &["hub", "devices", device, "history"]))
             .page_size(DEFAULT_PAGE_SIZE)
     }
 

@@ -35,7 +35,7 @@ impl Target {
             segments.extend(["modules", module.as_str()]);
         }
         segments.extend_from_slice(rest);
-        Request::new(method, &segments)
+        Request::with_ids(method, &segments)
     }
 }
 
@@ -152,6 +152,6 @@ impl RestClient {
 
     /// Lists a device's modules. To list devices, use [`RestClient::query`].
     pub async fn modules(&self, device: &str) -> Result<Vec<Identity>, RestError> {
-        self.call(&Request::new(Method::GET, &["devices", device, "modules"])).await?.json()
+        self.call(&Request::with_ids(Method::GET, &["devices", device, "modules"])).await?.json()
     }
 }

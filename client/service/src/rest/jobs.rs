@@ -106,17 +106,17 @@ impl Job {
 impl RestClient {
     /// Creates a job. After an unknown outcome, [`RestClient::job`] shows whether it exists.
     pub async fn create_job(&self, id: &str, job: &NewJob) -> Result<Job, RestError> {
-        self.call(&Request::new(Method::PUT, &["jobs", "v2", id]).json(&job.0)).await?.json()
+        self.call(&Request::with_ids(Method::PUT, &["jobs", "v2", id]).json(&job.0)).await?.json()
     }
 
     /// Reads a job.
     pub async fn job(&self, id: &str) -> Result<Job, RestError> {
-        self.call(&Request::new(Method::GET, &["jobs", "v2", id])).await?.json()
+        self.call(&Request::with_ids(Method::GET, &["jobs", "v2", id])).await?.json()
     }
 
     /// Cancels a job. Its status is still `running` if a partition has not stopped yet.
     pub async fn cancel_job(&self, id: &str) -> Result<Job, RestError> {
-        let request = Request::new(Method::POST, &["jobs", "v2", id, "cancel"]);
+        let request = Request::with_ids(Method::POST, &["jobs", "v2", id, "cancel"]);
         self.call(&request.hub_waits(CANCEL_TIME_MAX)).await?.json()
     }
 

@@ -11,8 +11,10 @@ use serde_json::Value;
 
 use super::RestClient;
 use super::error::RestError;
+use super::feedback::{self, FeedbackBatch};
 use super::identities::Target;
 use super::request::Request;
+use crate::ErrorKind;
 
 /// The prefix of the HTTP headers that carry application properties.
 const APPLICATION_PREFIX: &str = "iothub-app-";
@@ -119,12 +121,26 @@ impl Message {
 
 impl RestClient {
     /// Queues a message for a device or module, and returns its ID.
+    ///
+    /// If the queue is full, it fails with the kind `DeviceQueueFull`. For a device that is connected, and may therefore be
+    /// emptying its queue, it first retries for [`RestOptions::retry_time`](super::RestOptions::retry_time).
     pub async fn send_message(
         &self,
         target: impl Into<Target>,
         message: &Message,
     ) -> Result<String, RestError> {
-        let response = self.call(&message.request(&target.into())?).await?;
+        let target = target.into();
+        let request = message.request(&target)?;
+        let response = match self.call(&request).await {
+            Err(error) if error.kind() == ErrorKind::DeviceQueueFull => {
+                if !self.twin(target).await.is_ok_and(|twin| twin.json()["connectionState"] == "Connected") {
+                    return Err(error);
+                }
+                self.call_retrying(&request, |kind| kind.is_transient() || kind == ErrorKind::DeviceQueueFull)
+                    .await?
+            }
+            response => response?,
+        };
         Ok(response
             .header("iothub-messageid")
             .or(message.message_id.as_deref())
@@ -137,5 +153,21 @@ impl RestClient {
         let request = target.into().request(Method::DELETE, "devices", &["commands"]);
         let result: Value = self.call(&request).await?.json()?;
         Ok(result["totalMessagesPurged"].as_u64().unwrap_or_default())
+    }
+
+    /// Receives and locks the next batch of feedback. Returns `None` at once if there is none.
+    pub async fn receive_feedback(&self) -> Result<Option<FeedbackBatch>, RestError> {
+        let response = self.call(&feedback::request(Method::GET, &[])).await?;
+        FeedbackBatch::read(&response)
+    }
+
+    /// Removes a batch from the queue. Fails with the kind `Conflict` if its lock has expired.
+    pub async fn complete_feedback(&self, batch: &FeedbackBatch) -> Result<(), RestError> {
+        self.call(&feedback::request(Method::DELETE, &[&batch.lock])).await.map(drop)
+    }
+
+    /// Makes a batch available again at once.
+    pub async fn abandon_feedback(&self, batch: &FeedbackBatch) -> Result<(), RestError> {
+        self.call(&feedback::request(Method::POST, &[&batch.lock, "abandon"])).await.map(drop)
     }
 }

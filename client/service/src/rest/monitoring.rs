@@ -26,7 +26,7 @@ type ReadPage<T> = fn(&Response) -> Result<(T, Option<String>), RestError>;
 impl RestClient {
     /// Reads the health of a device.
     pub async fn device_health(&self, device: &str) -> Result<DeviceHealth, RestError> {
-        self.call(&Request::new(Method::GET, &["hub", "devices", device, "health"])).await?.json()
+        self.call(&Request::with_ids(Method::GET, &["hub", "devices", device, "health"])).await?.json()
     }
 
     /// Lists the active alarms, and the refused logins and abnormal disconnects since a time. Each list has at most `limit`
@@ -93,7 +93,7 @@ impl RestClient {
 
     /// Reads an alarm.
     pub async fn alarm(&self, id: &str) -> Result<Alarm, RestError> {
-        self.call(&Request::new(Method::GET, &["hub", "alarms", id])).await?.json()
+        self.call(&Request::with_ids(Method::GET, &["hub", "alarms", id])).await?.json()
     }
 
     /// Raises a manual alarm, or returns the device's active alarm of that name. You can repeat it after an unknown outcome.
@@ -124,7 +124,7 @@ impl RestClient {
     }
 
     async fn change_alarm(&self, id: &str, verb: &str, note: Option<&str>) -> Result<Alarm, RestError> {
-        let request = Request::new(Method::POST, &["hub", "alarms", id, verb]);
+        let request = Request::with_ids(Method::POST, &["hub", "alarms", id, verb]);
         self.call(&request.json(&json!({"note": note}))).await?.json()
     }
 

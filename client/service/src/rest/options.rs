@@ -44,6 +44,9 @@ pub struct RestOptions {
     pub credential: Credential,
     /// How long a request is retried after its first transient error. Default 15 s.
     pub retry_time: Duration,
+    /// How long one attempt waits for its response. Direct methods and queries add the time that the hub itself may wait. A read
+    /// is then retried on the next address, and a change has an unknown outcome. Default 30 s.
+    pub request_timeout: Duration,
     /// The header `User-Agent`.
     pub user_agent: String,
     /// Opens a connection to a node in this process, instead of a TLS connection.
@@ -54,7 +57,13 @@ pub struct RestOptions {
     pub wait_for_start: Option<Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>>,
 }
 
-fleetline_types::debug_without_secrets!(RestOptions { host_name, addresses, retry_time, user_agent });
+fleetline_types::debug_without_secrets!(RestOptions {
+    host_name,
+    addresses,
+    retry_time,
+    request_timeout,
+    user_agent
+});
 
 impl RestOptions {
     /// Options for the connection string of a shared access policy. Without `authority_pem`, the system's CAs are trusted.
@@ -104,6 +113,7 @@ impl RestOptions {
             tls,
             credential,
             retry_time: Duration::from_secs(15),
+            request_timeout: Duration::from_secs(30),
             user_agent: concat!("fleetline-client/", env!("CARGO_PKG_VERSION")).to_owned(),
             in_process: None,
             wait_for_start: None,

@@ -22,8 +22,6 @@ use super::options::RestOptions;
 
 /// The version of the API that requests are written for.
 const API_VERSION: &str = "2021-04-12";
-/// How long a response may take, if the hub itself waits for nothing.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Keeps the sum of the time and a timeout from overflowing.
 const WAIT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
@@ -49,8 +47,10 @@ pub struct Request {
     body: Bytes,
     /// Opens the stream that is sent instead of `body`.
     open_body: Option<Arc<OpenBody>>,
-    timeout: Duration,
+    /// How long the hub itself may wait before it responds.
+    hub_wait: Duration,
     is_change: bool,
+    has_empty_id: bool,
 }
 
 fleetline_types::debug_without_secrets!(Request { method, path });
@@ -71,7 +71,21 @@ impl Request {
             headers: HeaderMap::new(),
             body: Bytes::new(),
             open_body: None,
-            timeout: RESPONSE_TIME_MAX,
+            hub_wait: Duration::ZERO,
+            has_empty_id: false,
+        }
+    }
+
+    /// A request whose segments include IDs. An empty ID would address another route, so that request is never sent.
+    pub(super) fn with_ids(method: Method, segments: &[&str]) -> Request {
+        Request { has_empty_id: segments.contains(&""), ..Request::new(method, segments) }
+    }
+
+    pub(super) fn check(&self) -> Result<(), RestError> {
+        if self.has_empty_id {
+            Err(RestError::Invalid(format!("{}: an ID is empty", self.path)))
+        } else {
+            Ok(())
         }
     }
 
@@ -143,9 +157,9 @@ impl Request {
         Ok(self)
     }
 
-    /// Extends the timeout of 30 s by the time that the hub itself may wait.
+    /// Extends [`RestOptions::request_timeout`] by the time that the hub itself may wait.
     pub fn hub_waits(mut self, time: Duration) -> Request {
-        self.timeout = RESPONSE_TIME_MAX + time.min(WAIT_MAX);
+        self.hub_wait = time;
         self
     }
 
@@ -179,12 +193,16 @@ impl Request {
     }
 
     /// When the response is due, if the request is sent now.
-    pub(super) fn deadline(&self) -> Instant {
-        Instant::now() + self.timeout
+    pub(super) fn deadline(&self, options: &RestOptions) -> Instant {
+        Instant::now() + self.timeout(options)
     }
 
-    pub(super) fn late(&self) -> RestError {
-        self.lost(format!("waited {} s", self.timeout.as_secs()))
+    fn timeout(&self, options: &RestOptions) -> Duration {
+        options.request_timeout.saturating_add(self.hub_wait).min(WAIT_MAX)
+    }
+
+    pub(super) fn late(&self, options: &RestOptions) -> RestError {
+        self.lost(format!("waited {} s", self.timeout(options).as_secs_f32()))
     }
 
     /// The error for a response that did not arrive.

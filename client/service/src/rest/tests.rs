@@ -9,7 +9,7 @@ use rustls::RootCertStore;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    AlarmFilter, Credential, HistoryQuery, HistoryRow, Message, RestClient, RestOptions, tls_config,
+    AlarmFilter, Credential, HistoryQuery, HistoryRow, Message, RestClient, RestOptions, Target, tls_config,
 };
 use crate::{ErrorKind, TimestampMs};
 
@@ -17,6 +17,10 @@ const NO_CONTENT: &str = "204 No Content\r\n\r\n";
 const UNAVAILABLE: &str = "503 Unavailable\r\ncontent-length: 21\r\n\r\n{\"error\":\"no leader\"}";
 /// Closes the connection instead of responding.
 const LOST: &str = "";
+/// Never responds.
+const SILENT: &str = "silent";
+const QUEUE_FULL: &str =
+    "403 Forbidden\r\niothub-errorcode: DeviceMaximumQueueDepthExceeded\r\ncontent-length: 0\r\n\r\n";
 
 /// A client that gets these responses in order, and the requests that have arrived.
 fn scripted(responses: &[&'static str]) -> (RestClient, Arc<Mutex<Vec<String>>>) {
@@ -41,6 +45,9 @@ fn scripted(responses: &[&'static str]) -> (RestClient, Arc<Mutex<Vec<String>>>)
                 if responses[index] == LOST {
                     return;
                 }
+                if responses[index] == SILENT {
+                    continue;
+                }
                 far.write_all(format!("HTTP/1.1 {}", responses[index]).as_bytes()).await.unwrap();
             }
         });
@@ -63,6 +70,45 @@ async fn a_message_that_would_lose_a_property_is_refused() {
     let mut message = Message::new("ring");
     message.properties = vec![("unit".to_owned(), "C".to_owned()), ("Unit".to_owned(), "7".to_owned())];
     assert_eq!(hub.send_message("d", &message).await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert!(requests.lock().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_request_timeout_repeats_a_read_and_not_a_change() {
+    let (scripted, _) = scripted(&[SILENT, ok("", "{}"), SILENT]);
+    let mut options = RestOptions::clone(&scripted.options);
+    options.request_timeout = Duration::from_secs(2);
+    let (hub, began) = (RestClient::new(options), tokio::time::Instant::now());
+    hub.twin("d").await.unwrap();
+    assert_eq!(hub.delete_identity("d").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(began.elapsed().as_secs(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_queue_is_awaited_only_for_a_connected_device() {
+    let (hub, requests) =
+        scripted(&[QUEUE_FULL, ok("", r#"{"connectionState":"Disconnected"}"#), NO_CONTENT]);
+    let error = hub.send_message("d", &Message::new("ring")).await.unwrap_err();
+    assert_eq!((error.kind(), error.kind().is_transient()), (ErrorKind::DeviceQueueFull, false));
+    assert_eq!(requests.lock().len(), 2);
+
+    let (hub, _) =
+        scripted(&[QUEUE_FULL, ok("", r#"{"connectionState":"Connected"}"#), QUEUE_FULL, NO_CONTENT]);
+    hub.send_message("d", &Message::new("ring")).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_id_is_refused() {
+    let (hub, requests) = scripted(&[ok("", "{}")]);
+    let results = [
+        hub.identity("").await.map(drop),
+        hub.twin(Target::new("d", Some(""))).await.map(drop),
+        hub.delete_identity("").await,
+        hub.modules("").await.map(drop),
+        hub.job("").await.map(drop),
+        hub.alarm("").await.map(drop),
+    ];
+    assert_eq!(results.map(|result| result.map_err(|error| error.kind())), [Err(ErrorKind::Invalid); 6]);
     assert!(requests.lock().is_empty());
 }
 

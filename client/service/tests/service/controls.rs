@@ -23,7 +23,7 @@ const P0: PartitionId = PartitionId(0);
 const P1: PartitionId = PartitionId(1);
 
 /// The partition and the first offset of the next batch.
-async fn next_batch(member: &mut GroupMember) -> (PartitionId, u64) {
+pub async fn next_batch(member: &mut GroupMember) -> (PartitionId, u64) {
     let mut events = member.events();
     loop {
         let event = timeout(NEVER, events.next()).await.expect("no batch").unwrap().unwrap();
@@ -181,7 +181,7 @@ async fn a_reconnect_is_reported_and_uses_the_new_certificate() {
 /// The connections of all lanes to all nodes.
 async fn connections(client: &Client) -> Option<Vec<Arc<NodeConnection>>> {
     let mut all = Vec::new();
-    for link in client.cluster.candidates(Target::Any) {
+    for (_, link) in client.cluster.candidates(Target::Any) {
         let requests = link.connection().await.ok()?;
         for lane in [Lane::LargeReads, Lane::SmallReads] {
             all.push(requests.for_reads(lane).await.ok()?);

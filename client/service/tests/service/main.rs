@@ -9,6 +9,7 @@ mod nodes;
 
 mod admin;
 mod backlog;
+mod batches;
 mod consume;
 mod controls;
 mod faults;
@@ -19,4 +20,6 @@ mod named_streams;
 mod old_clients;
 mod one_address;
 mod produce;
+mod silent_nodes;
+mod split;
 mod wire;

@@ -18,12 +18,12 @@ use crate::integration::nodes::Nodes;
 
 const P0: PartitionId = PartitionId(0);
 
-async fn join(client: &Client, options: MemberOptions) -> GroupMember {
+pub async fn join(client: &Client, options: MemberOptions) -> GroupMember {
     GroupMember::join(client, "readers", options).await.unwrap()
 }
 
 /// Skips events until `pick` accepts one.
-async fn until<T>(member: &mut GroupMember, pick: impl Fn(GroupEvent) -> Option<T>) -> T {
+pub async fn until<T>(member: &mut GroupMember, pick: impl Fn(GroupEvent) -> Option<T>) -> T {
     loop {
         if let Some(found) = pick(timeout(NEVER, member.next()).await.expect("nothing happens").unwrap()) {
             return found;
@@ -247,7 +247,7 @@ async fn marks_are_stored_in_the_background() {
     let process = async {
         loop {
             let offset = until(&mut member, first_offset).await;
-            member.mark_processed(P0, offset.plus(1));
+            member.mark(P0, offset.plus(1)).unwrap();
         }
     };
     tokio::select! {

@@ -233,6 +233,15 @@ impl Nodes {
         self.store.set_alive(NodeId(id), false);
     }
 
+    /// Stops a node's only thread until the result is dropped, as SIGSTOP does. Its socket stays open.
+    pub fn freeze(&self, id: u64) -> impl Sized + use<> {
+        let node = self.nodes.iter().find(|node| node.id == NodeId(id)).unwrap();
+        let (thaw, signals) = std::sync::mpsc::sync_channel::<()>(0);
+        node.running.as_ref().unwrap().0.spawn(async move { signals.iter().count() });
+        thaw.send(()).unwrap();
+        thaw
+    }
+
     /// Shuts a node down in the proper way; blocks until it is done.
     pub fn shut_down(&mut self, id: u64) {
         let (runtime, front) = self.take(id);

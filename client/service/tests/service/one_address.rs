@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fleetline_client::model::ClusterChange;
-use fleetline_client::{Client, ClientError, HubError, NodeId};
+use fleetline_client::{Client, ClientError, HubError, NodeId, PartitionId};
 use tokio::net::UdpSocket;
+use tokio::time::timeout;
 
+use crate::integration::backlog::NEVER;
 use crate::integration::fake::Fault;
 use crate::integration::faults::{LONG, small_batches};
 use crate::integration::nodes::Nodes;
@@ -37,13 +39,18 @@ pub async fn balance(front: Arc<UdpSocket>, backends: Vec<SocketAddr>) {
     }
 }
 
-/// Hides all nodes, and connects through a load balancer for the nodes `backends`.
-async fn outside(nodes: &Nodes, backends: &[usize], identity: &(String, String)) -> Client {
+/// Makes all nodes advertise addresses that drop every packet.
+async fn hide(nodes: &Nodes) {
     for node in &nodes.nodes {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         nodes.store.set_node(node.id, silent.local_addr().unwrap());
         tokio::spawn(async move { while silent.recv(&mut [0]).await.is_ok() {} });
     }
+}
+
+/// Hides all nodes, and connects through a load balancer for the nodes `backends`.
+async fn outside(nodes: &Nodes, backends: &[usize], identity: &(String, String)) -> Client {
+    hide(nodes).await;
     let front = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
     let mut options = nodes.options(Some(identity));
     options.endpoints = vec![front.local_addr().unwrap().to_string()];
@@ -74,6 +81,23 @@ async fn records_are_stored_once_and_in_order_when_the_leader_is_killed() {
     let _nodes = killed.await.unwrap();
     sending.await.unwrap();
     assert_eq!(numbers(&read_all(&client, 0, 1000).await), (0..1000).collect::<Vec<_>>());
+}
+
+/// The other node can't answer for the connection, and no timeout of the client ends the wait.
+#[tokio::test]
+async fn calls_continue_when_the_load_balancer_moves_their_flows() {
+    let nodes = Nodes::start(2, 1);
+    hide(&nodes).await;
+    let front = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    let mut options = nodes.options(Some(&nodes.authority.client));
+    options.endpoints = vec![front.local_addr().unwrap().to_string()];
+    (options.request_timeout, options.idle_timeout) = (2 * NEVER, 2 * NEVER);
+    let first = tokio::spawn(balance(front.clone(), vec![nodes.nodes[0].address]));
+    let admin = Client::connect(options).await.unwrap().admin();
+    admin.checkpoint(PartitionId(0), "g").await.unwrap();
+    first.abort();
+    tokio::spawn(balance(front, vec![nodes.nodes[1].address]));
+    timeout(NEVER, admin.checkpoint(PartitionId(0), "g")).await.expect("the call stalls").unwrap();
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use fleetline_local_cluster::{ClusterOptions, Device, LocalCluster, NodeAddresses};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::examples::path_of;
 
@@ -84,4 +85,6 @@ fn the_service_skips_a_fan_that_disconnects_without_an_answer() {
         assert_eq!(lines.next().unwrap().unwrap(), format!("fan at {temperature}: 200 {body}"));
     }
     assert!(calls.try_recv().is_ok(), "the broken fan was never called");
+    kill_process(Pid::from_child(&service.0), Signal::TERM).unwrap();
+    assert!(service.0.wait().unwrap().success(), "the service has not left its group");
 }

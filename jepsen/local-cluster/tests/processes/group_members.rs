@@ -40,7 +40,7 @@ async fn a_member_stores_its_marks_and_reports_permanent_failures() {
     let client = Client::connect(ClientOptions::from_context(&folder).unwrap()).await.unwrap();
 
     let member = reading(&client).await;
-    member.mark_processed(PartitionId(0), Offset(1));
+    member.mark(PartitionId(0), Offset(1)).unwrap();
     member.leave().await.unwrap();
     assert_eq!(client.admin().checkpoint(PartitionId(0), "billing").await.unwrap().next, Some(Offset(1)));
 

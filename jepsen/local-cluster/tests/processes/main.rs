@@ -34,6 +34,7 @@ mod rebuild;
 mod recovery;
 mod remedies;
 mod replication_factor;
+mod rest_client;
 mod restart;
 mod revocation;
 mod rumqttc;

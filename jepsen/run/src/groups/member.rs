@@ -127,11 +127,11 @@ impl Instance {
                 GroupEvent::Gap { partition, asked, start } => {
                     let offsets = asked.0..start.0;
                     self.log.record(GroupStep::Gap { member, partition: partition.index(), offsets });
-                    consumer.mark_processed(partition, start);
+                    let _ = consumer.mark(partition, start);
                 }
                 GroupEvent::Batch(batch) => {
                     self.handle(member, &batch).await;
-                    consumer.mark_processed(batch.partition(), batch.next_offset());
+                    let _ = consumer.mark(batch.partition(), batch.next_offset());
                 }
             }
         }
