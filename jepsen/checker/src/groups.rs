@@ -6,16 +6,18 @@
 //! A group's start in a partition is offset 0 if it starts at the earliest record. Otherwise it is no later than the first
 //! record that was sent after a member was assigned the partition.
 //!
+//! [`GroupChecker`] applies the same rules step by step, for runs whose history is too long to keep.
+//!
 //! Not here: checkpoints and the ownership of partitions, which the history checkers cover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// The history of one group on one stream.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct GroupHistory {
     /// Whether the group starts at the end of each partition instead of offset 0.
     pub starts_at_latest: bool,
@@ -26,7 +28,7 @@ pub struct GroupHistory {
 }
 
 /// An event of a [`GroupHistory`]. Partitions are given by their index, and each record has its own `id`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum GroupStep {
     /// A send begins. Without a later `Stored` or `Refused`, its outcome is unknown.
@@ -104,19 +106,55 @@ pub struct GroupAccount {
 pub fn check_group(history: &GroupHistory) -> Result<GroupAccount, GroupFailure> {
     let mut replay = Replay { kept_bytes: history.kept_bytes, ..Replay::default() };
     history.events.iter().try_for_each(|event| replay.apply(event))?;
-    let mut account = GroupAccount::default();
-    for (index, partition) in &replay.partitions {
-        account.delivered += partition.delivered.len() as u64;
-        account.in_gaps += partition.account(*index, history.starts_at_latest)?;
-    }
-    for (index, partition) in &replay.partitions {
-        if partition.position() < partition.awaited {
-            return Err(GroupFailure::Behind { partition: *index, offset: partition.awaited });
+    replay.finish(history.starts_at_latest)
+}
+
+/// Checks a group while it runs, in memory that doesn't grow with the history. The group must start at offset 0, and retention
+/// must delete no record before the group has read it.
+pub struct GroupChecker {
+    replay: Replay,
+    /// How many delivered records of each partition are remembered.
+    window: u64,
+    steps: u64,
+}
+
+impl GroupChecker {
+    /// A checker that remembers the last `window` delivered records of each partition. If an older record is delivered again,
+    /// only its order is checked.
+    pub fn new(window: u64) -> GroupChecker {
+        GroupChecker {
+            replay: Replay { kept_bytes: u64::MAX, ..Replay::default() },
+            window: window.max(1),
+            steps: 0,
         }
     }
-    match replay.running.first().filter(|_| replay.is_deleting) {
-        Some(member) => Err(GroupFailure::NotNotified { member: *member }),
-        None => Ok(account),
+
+    /// Takes the next step.
+    ///
+    /// # Errors
+    /// A violation. Skipped offsets are reported up to `window` steps later, or by [`GroupChecker::finish`].
+    pub fn apply(&mut self, step: &GroupStep) -> Result<(), GroupFailure> {
+        self.replay.apply(step)?;
+        self.steps += 1;
+        if self.steps.is_multiple_of(self.window) { self.replay.forget(self.window) } else { Ok(()) }
+    }
+
+    /// The offset after the last record of a partition that a member has got.
+    pub fn position(&self, partition: u32) -> u64 {
+        self.replay.partitions.get(&partition).map_or(0, Partition::position)
+    }
+
+    /// How many sends are remembered.
+    pub fn remembered(&self) -> usize {
+        self.replay.sends.len()
+    }
+
+    /// The result if the history ends here.
+    ///
+    /// # Errors
+    /// As [`check_group`].
+    pub fn finish(&self) -> Result<GroupAccount, GroupFailure> {
+        self.replay.finish(false)
     }
 }
 
@@ -154,9 +192,44 @@ struct Partition {
     gaps: Vec<Range<u64>>,
     /// The position that the group is to reach.
     awaited: u64,
+    /// All records before this offset were delivered, and are no longer in `records` and `delivered`.
+    forgotten: u64,
 }
 
 impl Replay {
+    fn finish(&self, starts_at_latest: bool) -> Result<GroupAccount, GroupFailure> {
+        let mut account = GroupAccount::default();
+        for (index, partition) in &self.partitions {
+            account.delivered += partition.forgotten + partition.delivered.len() as u64;
+            account.in_gaps += partition.account(*index, starts_at_latest)?;
+        }
+        for (index, partition) in &self.partitions {
+            if partition.position() < partition.awaited {
+                return Err(GroupFailure::Behind { partition: *index, offset: partition.awaited });
+            }
+        }
+        match self.running.first().filter(|_| self.is_deleting) {
+            Some(member) => Err(GroupFailure::NotNotified { member: *member }),
+            None => Ok(account),
+        }
+    }
+
+    /// Accounts for the delivered records, and forgets all but the last `window` of each partition.
+    fn forget(&mut self, window: u64) -> Result<(), GroupFailure> {
+        for (index, partition) in &mut self.partitions {
+            partition.account(*index, false)?;
+            partition.forgotten = partition.position().saturating_sub(window);
+            partition.records = partition.records.split_off(&partition.forgotten);
+            partition.delivered = partition.delivered.split_off(&partition.forgotten);
+        }
+        // The delivery of a refused record is a violation whether or not its send is remembered.
+        self.sends.retain(|_, sent| {
+            let forgotten = self.partitions.get(&sent.partition).map_or(0, |partition| partition.forgotten);
+            !sent.is_refused && sent.offset.is_none_or(|offset| offset >= forgotten)
+        });
+        Ok(())
+    }
+
     fn apply(&mut self, event: &GroupStep) -> Result<(), GroupFailure> {
         match *event {
             GroupStep::Sending { id, partition } => {
@@ -193,8 +266,10 @@ impl Replay {
             }
             GroupStep::Delivered { member, partition, offset, id } => {
                 self.advance(member, partition, offset..offset + 1)?;
-                self.place(partition, offset, id)?;
-                self.partition(partition).delivered.insert(offset);
+                if offset >= self.partition(partition).forgotten {
+                    self.place(partition, offset, id)?;
+                    self.partition(partition).delivered.insert(offset);
+                }
             }
             GroupStep::Gap { member, partition, ref offsets } => {
                 self.check_start(partition, offsets.end)?;
@@ -275,7 +350,7 @@ impl Partition {
         let mut covered: Vec<Range<u64>> = self.delivered.iter().map(|offset| *offset..offset + 1).collect();
         covered.extend(self.gaps.iter().cloned());
         covered.sort_by_key(|range| range.start);
-        let first = self.first_owed.filter(|_| starts_at_latest).unwrap_or_default();
+        let first = self.first_owed.filter(|_| starts_at_latest).unwrap_or(self.forgotten);
         let mut next = first;
         for range in covered {
             if range.start > next {

@@ -92,14 +92,21 @@ impl History {
     }
 }
 
-fn write_line(output: &mut impl Write, value: &impl Serialize) -> Result<(), HistoryError> {
+/// Writes a value as one line of JSON.
+///
+/// # Errors
+/// `Io` when the output can't be written.
+pub fn write_line(output: &mut impl Write, value: &impl Serialize) -> Result<(), HistoryError> {
     serde_json::to_writer(&mut *output, value).map_err(io::Error::from)?;
     output.write_all(b"\n")?;
     Ok(())
 }
 
-/// The next line without its end, `None` at the end of the input.
-fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<String>, HistoryError> {
+/// The next line without its end, `None` at the end of the input. `number` is the line's number in errors.
+///
+/// # Errors
+/// When the input can't be read, or the line is too long or not UTF-8.
+pub fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<String>, HistoryError> {
     let mut bytes = Vec::new();
     if input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes)? == 0 {
         return Ok(None);

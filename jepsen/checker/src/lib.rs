@@ -62,7 +62,7 @@ pub use checkpoint::{CheckpointRules, check_checkpoints, checkpoint_violations};
 pub use command::{CommandRules, check_commands, command_violations};
 pub use function::{FunctionRules, check_functions, function_violations};
 pub use history::{Ended, History, Kind, Outcome, Record, hash_bytes};
-pub use json_lines::HistoryError;
+pub use json_lines::{HistoryError, read_line, write_line};
 pub use method::{MethodRules, check_methods, method_violations};
 pub use ownership::{OwnershipRules, check_ownership, ownership_violations};
 pub use recorder::Recorder;

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use fleetline_checker::groups::{GroupAccount, GroupFailure, GroupHistory, GroupStep, check_group};
+use fleetline_checker::groups::{
+    GroupAccount, GroupChecker, GroupFailure, GroupHistory, GroupStep, check_group,
+};
 
 const PARTITION: u32 = 3;
 
@@ -191,4 +193,40 @@ fn members_learn_of_a_deletion_and_not_before() {
     script().then(GroupStep::Deleting).then(not_found.clone()).passes(0, 0);
     script().then(GroupStep::Deleting).leaves_open(GroupFailure::NotNotified { member: 2 });
     script().then(not_found).violates(GroupFailure::FalseDeletion { member: 2 });
+}
+
+/// Feeds a checker with a window of 10 while one member reads 1,000 records. Every second send is refused.
+fn long_run() -> GroupChecker {
+    let mut checker = GroupChecker::new(10);
+    checker.apply(&GroupStep::Assigned { member: 1, partition: PARTITION, next: None }).unwrap();
+    for offset in 0..1000 {
+        for step in [
+            GroupStep::Sending { id: 5000 + offset, partition: PARTITION },
+            GroupStep::Refused { id: 5000 + offset },
+            GroupStep::Sending { id: offset, partition: PARTITION },
+            GroupStep::Stored { id: offset, offset },
+            GroupStep::Delivered { member: 1, partition: PARTITION, offset, id: offset },
+        ] {
+            checker.apply(&step).unwrap();
+        }
+        assert!(checker.remembered() < 20);
+    }
+    checker
+}
+
+#[test]
+fn a_long_run_is_checked_in_limited_memory() {
+    let resume = |offset, id| {
+        let mut checker = long_run();
+        checker.apply(&GroupStep::Sending { id: 1001, partition: PARTITION })?;
+        checker.apply(&GroupStep::Assigned { member: 2, partition: PARTITION, next: Some(offset) })?;
+        checker.apply(&GroupStep::Delivered { member: 2, partition: PARTITION, offset, id })?;
+        checker.finish()
+    };
+    let wrong = |offset, id| Err(GroupFailure::WrongRecord { partition: PARTITION, offset, id });
+    assert_eq!(resume(5, 5), Ok(GroupAccount { delivered: 1000, in_gaps: 0 }));
+    assert_eq!(resume(1001, 1001), Err(GroupFailure::Skipped { partition: PARTITION, offsets: 1000..1001 }));
+    assert_eq!(resume(995, 996), wrong(995, 996));
+    assert_eq!(resume(1000, 5001), wrong(1000, 5001));
+    assert_eq!(resume(1000, 5), wrong(1000, 5));
 }
