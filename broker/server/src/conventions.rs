@@ -20,7 +20,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Messages", &["stream", "mqtt", "route", "endpoint", "dead-letter"]),
     ("Apps", &["functions", "workflows", "signalr"]),
     ("Configuration and access", &["apply", "export", "hub", "client", "audit"]),
-    ("Operations", &["cluster", "ready", "backup", "restore", "recover", "store"]),
+    ("Operations", &["cluster", "ready", "verify", "backup", "restore", "recover", "store"]),
     ("This tool", &["context", "completions"]),
 ];
 /// The section of the commands that [`GROUPS`] lacks.

@@ -1,7 +1,7 @@
 //! The `fleetline` binary: a cluster node, and the CLI.
 //!
 //! This crate only turns flags into a configuration and a call into `broker/node` or `client/cli`. Exit codes: 0 success, 1
-//! failure, 2 wrong usage, 3 unknown outcome, 4 drift (`apply --exit-code`).
+//! failure, 2 wrong usage, 3 unknown outcome, 4 drift (`apply --exit-code`) or a broken guarantee (`verify`).
 
 // `println!` and `eprintln!` panic on a closed pipe, which would stop a command halfway.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -100,6 +100,11 @@ enum Command {
     /// Shows and manages nodes, partitions and replicas.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommands),
+    /// Checks that a running cluster keeps its guarantees while you cause faults or upgrade it.
+    ///
+    /// It creates its own stream, consumer group and devices, runs a light workload on them, and removes them again. It
+    /// injects no faults. The exit code is 0 for the verdict valid, 4 for invalid, and 3 for unknown.
+    Verify(Box<fleetline_cli::VerifyArgs>),
     /// Produces and consumes records, and manages named streams.
     Stream(Box<fleetline_cli::StreamArgs>),
     #[command(flatten)]
@@ -210,6 +215,7 @@ fn main() -> ExitCode {
             Command::Restore(args) => restore::run(args).await,
             Command::Store(command) => store::run(command).await,
             Command::Cluster(command) => cluster::run(&arguments.context, command).await,
+            Command::Verify(args) => args.run(&arguments.context).await.map(|code| exit_code = code),
             Command::Stream(args) => args.run(&arguments.context).await,
             Command::Hub(command) => hub(&arguments.context, *command, &matches).await,
             Command::Fleet(command) => command.run(&arguments.context).await,

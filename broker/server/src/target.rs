@@ -17,7 +17,7 @@ const CONNECTION_STRING: &str = "FLEETLINE_HUB_CONNECTION_STRING";
 const IMAGE_CONTEXT: &str = "/var/lib/fleetline/client";
 
 /// The commands that act on no hub, or on a node of this machine. They ignore connection strings and `fleetline context use`.
-const LOCAL: [&str; 22] = [
+const LOCAL: [&str; 23] = [
     "backup list",
     "backup prune",
     "backup verify",
@@ -37,12 +37,13 @@ const LOCAL: [&str; 22] = [
     "restore",
     "serve",
     "store",
+    "verify check",
     "workflows check",
     "workflows eval",
     "workflows run",
 ];
 /// The commands that inherit `--connection-string`, but read the stream with the context's certificates.
-const STREAM_READERS: [&str; 1] = ["device monitor"];
+const STREAM_READERS: [&str; 2] = ["device monitor", "verify"];
 
 /// The context that the chosen command uses.
 pub fn resolve(root: &Command, matches: &ArgMatches, given: ContextArgs) -> Result<ContextArgs, CliError> {

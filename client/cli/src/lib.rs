@@ -71,6 +71,7 @@ mod stream;
 mod table;
 mod time;
 mod user_files;
+mod verify;
 mod wait_for_node;
 mod workflows;
 mod workflows_offline;
@@ -114,6 +115,7 @@ pub use rest::{Call, Reply, Rest};
 pub use routing::RoutingCommand;
 pub use signalr::{RealtimeArgs, RealtimeCommand};
 pub use stream::StreamCommand;
+pub use verify::VerifyArgs;
 pub use wait_for_node::Starting;
 pub use workflows::WorkflowsArgs;
 

@@ -237,7 +237,7 @@ impl Rest {
     }
 }
 
-fn client_options(hub: &Hub) -> RestOptions {
+pub(crate) fn client_options(hub: &Hub) -> RestOptions {
     let mut options = RestOptions::from_parts(hub.name.clone(), hub.tls.clone(), hub.credential.clone());
     let hosts = std::iter::once(&hub.host).chain(&hub.others);
     options.addresses = hosts.map(|host| format!("{host}:{}", hub.port)).collect();

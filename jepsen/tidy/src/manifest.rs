@@ -28,11 +28,17 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("benches", &["protocol", "storage", "raft", "broker", "client", "jepsen", "benches"]),
 ];
 
-/// Arrows that are allowed although the layers forbid them: from, to a layer, in tests only, reason.
+/// Arrows that are allowed although the layers forbid them: from, to a layer or a crate, in tests only, reason.
 const ARROWS: &[(&str, &str, bool, &str)] = &[
     ("broker/server", "client", false, "the binary holds the command line too"),
     ("broker/demo", "client", false, "the demo uses its own node as a client does"),
     ("client/service", "broker", true, "its tests speak to the real front"),
+    (
+        "client/verify",
+        "jepsen/checker",
+        false,
+        "`fleetline verify` runs the checkers, which use no other crate of ours",
+    ),
 ];
 
 /// Crates of others that only some of ours may name: the crate, and who may.
@@ -175,7 +181,7 @@ fn arrow(path: &str, ends: (&str, &str), test: bool, problems: &mut Vec<Problem>
     let from = layer(ends.0);
     let to = layer(ends.1);
     let downward = LAYERS.iter().any(|(name, below)| *name == from && below.contains(&to.as_str()));
-    let excepted = ARROWS.iter().any(|a| a.0 == ends.0 && a.1 == to && (test || !a.2));
+    let excepted = ARROWS.iter().any(|a| a.0 == ends.0 && (a.1 == to || a.1 == ends.1) && (test || !a.2));
     if !downward && !excepted {
         let message =
             format!("{} may not depend on {}: arrows between layers point downward", ends.0, ends.1);
@@ -219,6 +225,7 @@ mod tests {
         x-mqtt = { path = "broker/frontends/mqtt" }
         x-client = { path = "client/service" }
         x-sim = { path = "jepsen/sim" }
+        x-checker = { path = "jepsen/checker" }
         tokio = "1"
         [workspace.lints.rust]
         unsafe_code = "forbid"
@@ -280,6 +287,8 @@ mod tests {
         assert_eq!(count("broker/node", "dependencies.x-client.workspace = true\n"), 1);
         assert_eq!(count("client/service", "dev-dependencies.x-node.workspace = true\n"), 0);
         assert_eq!(count("client/service", "dependencies.x-node.workspace = true\n"), 1);
+        assert_eq!(count("client/verify", "dependencies.x-checker.workspace = true\n"), 0);
+        assert_eq!(count("client/verify", "dependencies.x-sim.workspace = true\n"), 1);
     }
 
     #[test]

@@ -49,3 +49,4 @@ mod topic_partitions;
 mod trust;
 mod two_hubs;
 mod upgrade;
+mod verify;
