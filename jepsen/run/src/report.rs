@@ -6,10 +6,11 @@ use std::fmt::Write;
 use std::io;
 use std::path::Path;
 
+use fleetline_verify::chart::{self, LATENCY_LEGEND, STYLE, escape};
 use serde_json::json;
 
 use crate::campaign::Shown;
-use crate::chart::{colour, escape, timeline};
+use crate::chart::{colour, timeline};
 use crate::pause::Pause;
 use crate::verdict::Result as Outcome;
 
@@ -41,9 +42,8 @@ fn page(about: &About, outcome: &Outcome, shown: &Shown) -> String {
     let verdict = format!("{:?}", outcome.verdict).to_lowercase();
     let mut page = format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
-         <title>Fleetline campaign: {verdict}</title><style>{}</style>\
+         <title>Fleetline campaign: {verdict}</title><style>{STYLE}</style>\
          <h1>Verdict: <span class={verdict}>{verdict}</span></h1><p>{}</p><p class=soft><code>{}</code></p>",
-        include_str!("report.css"),
         escape(&about.conditions),
         escape(&about.command)
     );
@@ -91,19 +91,13 @@ fn tiles(outcome: &Outcome, shown: &Shown) -> String {
         (grouped(outcome.quic.address_changes), "address changes over QUIC"),
         (shown.replicas_read.to_string(), "nodes read back in full"),
     ];
-    let tile =
-        |(value, name): &(String, &str)| format!("<div><b>{}</b><span>{name}</span></div>", escape(value));
-    format!("<div class=tiles>{}</div>", tiles.iter().map(tile).collect::<String>())
+    chart::tiles(&tiles)
 }
 
 fn legend(shown: &Shown) -> String {
     let leaders: BTreeSet<u64> = shown.summary.reigns.values().flatten().map(|reign| reign.leader).collect();
     let key = |node: &u64| format!("<i class=key style=\"background:{}\"></i>node {node}", colour(*node));
-    format!(
-        "<p class=soft>Leaders:{}. Latency: <i class=key style=\"background:#009e73\"></i>median \
-         <i class=key style=\"background:#cc79a7\"></i>99th percentile.</p>",
-        leaders.iter().map(key).collect::<String>()
-    )
+    format!("<p class=soft>Leaders:{}. {LATENCY_LEGEND}</p>", leaders.iter().map(key).collect::<String>())
 }
 
 fn faults(shown: &Shown) -> String {

@@ -7,22 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use fleetline_verify::chart::Sample;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::pause::{Pause, Pauses};
-
-/// Counts and latencies of one second.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct Second {
-    /// Records acknowledged in it.
-    pub acked: u64,
-    /// Median time from handing over to acknowledgement, in ms.
-    pub p50_ms: f64,
-    /// The 99th percentile.
-    pub p99_ms: f64,
-}
 
 /// A fault, from its beginning to when everything was as before.
 #[derive(Clone, Debug, Serialize)]
@@ -77,7 +67,7 @@ pub struct Reign {
 
 #[derive(Debug)]
 struct State {
-    seconds: Vec<Second>,
+    seconds: Vec<Sample>,
     /// Of the second that runs; in µs.
     current: Histogram<u64>,
     all: Histogram<u64>,
@@ -227,7 +217,7 @@ impl State {
                 last.p99_ms = self.current.value_at_quantile(0.99) as f64 / 1000.0;
                 self.current.reset();
             }
-            self.seconds.push(Second::default());
+            self.seconds.push(Sample::default());
         }
     }
 }
@@ -253,7 +243,7 @@ fn faults_between(faults: &[Fault], from_s: f64, to_s: f64) -> String {
 #[derive(Clone, Debug, Serialize)]
 pub struct Summary {
     /// Second by second.
-    pub seconds: Vec<Second>,
+    pub seconds: Vec<Sample>,
     /// Over the whole campaign.
     pub latency_p50_ms: f64,
     /// The same.
