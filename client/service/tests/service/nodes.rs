@@ -146,6 +146,8 @@ pub struct Nodes {
     pub forwards: bool,
     /// The limit of nodes that start from now on.
     pub streams_per_connection: u32,
+    /// The idle timeout of nodes that start from now on.
+    pub idle_timeout: Duration,
     /// When all certificates expire, for nodes that start from now on.
     pub expiry: Option<SystemTime>,
     revocations: watch::Sender<u64>,
@@ -161,6 +163,7 @@ impl Nodes {
             directory: Arc::default(),
             forwards: true,
             streams_per_connection: QuicLimits::default().streams_per_connection,
+            idle_timeout: QuicLimits::default().idle_timeout,
             expiry: None,
             revocations: watch::Sender::new(0),
         };
@@ -192,6 +195,7 @@ impl Nodes {
                 read_wait: Duration::from_millis(200),
                 read_credit_bytes_max: READ_CREDIT_MAX,
                 streams_per_connection: self.streams_per_connection,
+                idle_timeout: self.idle_timeout,
                 ..QuicLimits::default()
             },
         };

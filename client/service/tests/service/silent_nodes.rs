@@ -16,6 +16,14 @@ use crate::integration::nodes::Nodes;
 
 const P0: PartitionId = PartitionId(0);
 
+/// Three nodes with one partition. A connection has the shorter idle timeout of its two sides.
+fn patient_nodes() -> Nodes {
+    let mut nodes = Nodes::start(0, 1);
+    nodes.idle_timeout = 2 * NEVER;
+    (1..=3).for_each(|id| nodes.launch(NodeId(id), "127.0.0.1:0".parse().unwrap()));
+    nodes
+}
+
 async fn patient_client(nodes: &Nodes) -> Client {
     let mut options = nodes.options(Some(&nodes.authority.client));
     (options.request_timeout, options.idle_timeout) = (2 * NEVER, 2 * NEVER);
@@ -37,7 +45,7 @@ fn replace_leader(nodes: &Nodes) -> impl Sized + use<> {
 
 #[tokio::test]
 async fn sends_reads_and_calls_follow_the_successor_of_a_frozen_leader() {
-    let nodes = Nodes::start(3, 1);
+    let nodes = patient_nodes();
     let client = patient_client(&nodes).await;
     let (producer, admin) = (small_batches(&client, 2 * NEVER), client.admin());
     let mut consumer = client.consumer(P0, ReadFrom::Earliest, patient_reader());
@@ -58,7 +66,7 @@ async fn sends_reads_and_calls_follow_the_successor_of_a_frozen_leader() {
 
 #[tokio::test]
 async fn a_member_keeps_its_partitions_when_its_coordinator_freezes() {
-    let nodes = Nodes::start(3, 1);
+    let nodes = patient_nodes();
     nodes.store.fill(P0, 1, 1);
     let client = patient_client(&nodes).await;
     let mut options = MemberOptions::default();
@@ -76,7 +84,7 @@ async fn a_member_keeps_its_partitions_when_its_coordinator_freezes() {
 
 #[tokio::test]
 async fn a_slow_leader_is_awaited() {
-    let nodes = Nodes::start(3, 1);
+    let nodes = patient_nodes();
     let producer = small_batches(&patient_client(&nodes).await, 2 * NEVER);
     producer.send_wait(Record::new("d", "before")).await.unwrap();
     let frozen = nodes.freeze(1);

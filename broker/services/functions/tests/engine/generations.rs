@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use fleetline_functions::FunctionsOptions;
 use fleetline_workers::WorkerError;
 use serde_json::{Value as Json, json};
 use tokio::sync::watch;
@@ -136,17 +137,20 @@ async fn a_shutdown_cuts_off_the_invocations_of_a_replaced_version() {
 #[tokio::test(flavor = "multi_thread")]
 async fn other_nodes_process_records_while_a_node_that_shuts_down_waits_for_an_invocation() {
     let (_release, handler) = slow();
-    let rig = Rig::new(2, 1, handler);
-    rig.deploy("app", json!([reader(false)])).await;
-    rig.world.until(|| rig.world.members(GROUP).len() == 1).await;
-    let first = rig.world.members(GROUP).pop_first().unwrap();
-    let node: u64 = first.strip_prefix("functions@").unwrap().parse().unwrap();
-    // A timer runs on the leader of its partition.
-    rig.world.hub.lead(fleetline_types::PartitionId(0), Some(node));
-    rig.deploy("app", json!([reader(false), timer()])).await;
-    rig.world.until(|| calls_of(&rig, "tick") == 1).await;
+    let revoke_grace = std::time::Duration::from_secs(3600);
+    // Either node may take the first tick. The test needs a node that has both functions.
+    let (rig, node) = loop {
+        let rig =
+            Rig::with(2, 1, "fake", handler.clone(), |options| FunctionsOptions { revoke_grace, ..options });
+        rig.deploy("app", json!([reader(false), timer()])).await;
+        rig.world.until(|| calls_of(&rig, "tick") == 1 && rig.world.members(GROUP).len() == 1).await;
+        let node = rig.workers.seen.lock()[0].0;
+        if rig.world.members(GROUP).contains(&format!("functions@{node}")) {
+            break (rig, node);
+        }
+    };
     let processed_elsewhere = async {
-        rig.world.until(|| !rig.world.members(GROUP).contains(&first)).await;
+        rig.world.until(|| !rig.world.members(GROUP).contains(&format!("functions@{node}"))).await;
         rig.world.send("d", "1");
         rig.world.until(|| calls_of(&rig, "f") == 1).await;
     };
