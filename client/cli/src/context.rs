@@ -50,7 +50,7 @@ impl ContextArgs {
                      it with the key that `fleetline cluster key` prints there"
                 )
             } else {
-                format!("is a node running at {endpoints}? see `fleetline serve --help`")
+                format!("is a node running at {endpoints}, and is its UDP port open? see `fleetline serve --help`")
             };
             CliError::Failed(format!("{error}\nhint: {hint}"))
         })

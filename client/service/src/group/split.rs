@@ -82,8 +82,8 @@ impl SplitMember {
         Ok(PartitionStream { context: consumer.context.clone(), partition, ownership, checkpoint })
     }
 
-    /// Ends all streams, and waits until their tasks have dropped them. Then it stores the marks and leaves the group. Drop the
-    /// streams that the calling task holds first.
+    /// Ends all streams, and waits until their tasks have dropped them. Then it stores the marks and leaves the group. No partition
+    /// moves before that. Drop the streams that the calling task holds first.
     ///
     /// # Errors
     /// See [`GroupMember::leave`].
