@@ -22,7 +22,7 @@ const MQTT_PORT: u16 = 8883;
 #[command(after_help = "Examples:
   fleetline verify --duration 30m
   fleetline verify --no-devices --json
-  fleetline verify check fleetline-verify-*/history.jsonl")]
+  fleetline verify check results/history.jsonl")]
 pub struct VerifyArgs {
     #[command(subcommand)]
     command: Option<Command>,

@@ -69,6 +69,7 @@ pub enum Event {
 }
 
 /// Records are given by their sequence numbers. `None` is a body that the partition's producer can't have sent.
+/// Offsets count from the partition's first offset.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum StreamEvent {
@@ -217,6 +218,29 @@ impl Workload {
             Workload::Group => "records delivered",
             Workload::Devices => "MQTT messages acknowledged",
             Workload::Twins => "twin requests answered",
+        }
+    }
+}
+
+impl StreamEvent {
+    /// Makes the hub's offsets count from `first`.
+    pub fn count_from(&mut self, first: u64) {
+        let shift = |offset: &mut u64| *offset = offset.saturating_sub(first);
+        match self {
+            StreamEvent::Sent { result: SendResult::Stored(offset), .. }
+            | StreamEvent::Read { offset, .. }
+            | StreamEvent::Reread { offset, .. }
+            | StreamEvent::Gone { start: offset }
+            | StreamEvent::End { offset }
+            | StreamEvent::Assigned { next: Some(offset), .. }
+            | StreamEvent::Delivered { offset, .. } => shift(offset),
+            StreamEvent::Gap { offsets, .. } => {
+                [&mut offsets.start, &mut offsets.end].into_iter().for_each(shift)
+            }
+            StreamEvent::Sending { .. }
+            | StreamEvent::Sent { .. }
+            | StreamEvent::Assigned { .. }
+            | StreamEvent::Unassigned { .. } => {}
         }
     }
 }

@@ -63,6 +63,7 @@ pub async fn run(
     let access = Arc::new(run.unless_stopped(1, run.prepare(target)).await.ok_or_else(interrupted)??);
     let _alive = leftovers::lock(name);
     let outcome = run.verify(&access).await;
+    progress("removing the run's objects");
     let removal = run.unless_stopped(3, objects::remove(&access, name, options.devices)).await;
     match removal
         .map_or_else(|| Err("interrupted".to_owned()), |result| result.map_err(|error| error.to_string()))

@@ -240,3 +240,14 @@ fn the_report_escapes_texts_from_outside() {
         "{html}"
     );
 }
+
+#[test]
+fn an_update_of_somebody_else_that_changes_no_value_is_no_violation() {
+    for (written_at, read_at) in [(2, 3), (3, 3)] {
+        let mut script = Script::new();
+        script.twin(TwinRequest::Write { value: 7 }, Some((written_at, 7, 0)));
+        assert_eq!(script.twin_stays((read_at, 7, 0)), Status::Valid);
+        assert!(script.0.has_shared_twins());
+        assert_invalid(script.twin_stays((1, 0, 0)), "not linearizable");
+    }
+}

@@ -99,7 +99,7 @@ impl TwinCheck {
         }
         // A stale response has an old version, and must not relax the check.
         if state.version > self.newest.version {
-            self.is_shared |= state.rest != self.newest.rest;
+            self.is_shared |= state.rest != self.newest.rest || state.value == self.newest.value;
             self.newest = state;
         }
         self.has_changed |= request.kind != Kind::Get;
@@ -108,6 +108,7 @@ impl TwinCheck {
     }
 
     fn end_epoch(&mut self) {
+        self.is_shared = self.is_shared();
         self.failure = self.failure.take().or_else(|| self.check_epoch());
         self.start = self.newest;
         let seen: Vec<u64> =
@@ -128,13 +129,14 @@ impl TwinCheck {
             offset: Some(self.start.version),
             ..Record::new(Kind::Init, 0, 0)
         };
+        let is_shared = self.is_shared();
         // Only a later response can show whether somebody else's change has caused a mismatch.
         let is_checked = |record: &Record| {
-            record.kind != Kind::Mismatch || (!self.is_shared && record.complete < self.last_success)
+            record.kind != Kind::Mismatch || (!is_shared && record.complete < self.last_success)
         };
         let without_version = |record: Record| {
             let kind = if record.kind == Kind::Swap { Kind::Write } else { record.kind };
-            if self.is_shared { Record { kind, offset: None, epoch: 0, ..record } } else { record }
+            if is_shared { Record { kind, offset: None, epoch: 0, ..record } } else { record }
         };
         let records = self.records.iter().copied().chain([initial]).filter(is_checked).map(without_version);
         match check_registers(&History::from_records(records.collect()), &RegisterRules::default()) {
@@ -158,8 +160,13 @@ impl TwinCheck {
         format!("twin {index} is not linearizable at {second:.1} s: {cause}")
     }
 
+    /// Whether somebody else has changed the twin. An update that changes no value shows only as an additional version.
     pub fn is_shared(&self) -> bool {
-        self.is_shared
+        let is_change = |record: &&Record| {
+            matches!(record.kind, Kind::Write | Kind::Swap) && record.outcome != Outcome::Failed
+        };
+        let own = self.records.iter().filter(is_change).count() as u64 + u64::from(self.open_requests);
+        self.is_shared || self.newest.version - self.start.version > own
     }
 
     /// The twin must have been read after `stopped_at`, so that a lost last change shows.

@@ -23,7 +23,7 @@ pub async fn run_member(context: Arc<Context>, number: u32) {
 /// Returns only if the member has ended. After other errors, it keeps trying by itself.
 async fn consume(context: &Context, member: u32, mut consumer: GroupMember) -> GroupError {
     let record = |partition: PartitionId, event| {
-        context.journal.record(Event::Stream(partition.index() as u8, event));
+        context.record_stream(partition.index() as u8, event);
     };
     loop {
         match consumer.next().await {

@@ -21,7 +21,7 @@ pub async fn run(context: Arc<Context>, producer: Producer, partition: u8) {
         context.rate.div_ceil(u32::from(PARTITIONS) * SENDS_PER_SECOND_MAX).clamp(1, RECORDS_MAX as u32);
     let mut ticks =
         context.ticks(Duration::from_secs(u64::from(count) * u64::from(PARTITIONS)) / context.rate);
-    let record = |event| context.journal.record(Event::Stream(partition, event));
+    let record = |event| context.record_stream(partition, event);
     let mut in_flight: VecDeque<(u64, BatchReceipt)> = VecDeque::new();
     let mut next = 0;
     while !(context.is_stopping() && in_flight.is_empty()) {

@@ -9,7 +9,7 @@ use fleetline_client::{ConsumeError, Consumer, ConsumerOptions, Offset, Partitio
 use tokio::time::sleep;
 
 use super::{Context, sequences};
-use crate::event::{Event, StreamEvent, Workload};
+use crate::event::{StreamEvent, Workload};
 
 /// How often the second reader looks for records that are due.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -26,7 +26,8 @@ pub async fn reread(context: Arc<Context>, partition: u8) {
         sleep(POLL_INTERVAL).await;
         let due = context.journal.view(|checks| checks.partitions[usize::from(partition)].due_for_reread());
         let mut consumer = consumer(&context, partition, due.start);
-        while consumer.position().is_some_and(|next| next.0 < due.end) {
+        let first = context.start.first_offsets[usize::from(partition)];
+        while consumer.position().is_some_and(|next| next.0.saturating_sub(first) < due.end) {
             read_batch(&context, &mut consumer, |offset, records| StreamEvent::Reread { offset, records })
                 .await;
         }
@@ -35,6 +36,8 @@ pub async fn reread(context: Arc<Context>, partition: u8) {
 
 fn consumer(context: &Context, partition: u8, from: u64) -> Consumer {
     let options = ConsumerOptions { credit_bytes: 256 * 1024, ..ConsumerOptions::default() };
+    // The end of an empty partition is 0, whatever its first offset will be.
+    let from = if from == 0 { 0 } else { from + context.start.first_offsets[usize::from(partition)] };
     context.start.stream.consumer(PartitionId(partition.into()), ReadFrom::Offset(Offset(from)), options)
 }
 
@@ -44,7 +47,7 @@ async fn read_batch(
     event: fn(u64, Vec<Option<u64>>) -> StreamEvent,
 ) {
     let partition = consumer.partition().index() as u8;
-    let record = |event| context.journal.record(Event::Stream(partition, event));
+    let record = |event| context.record_stream(partition, event);
     match consumer.next_batch().await {
         Ok(batch) => {
             for (offset, records) in sequences(&batch) {

@@ -75,7 +75,7 @@ fn a_busy_cluster_is_valid_through_a_kill_and_a_freeze() {
 }
 
 #[test]
-fn an_older_backup_is_invalid() {
+fn an_older_backup_is_invalid_and_a_later_run_is_valid() {
     let mut cluster = start(1);
     let mut run = Verify::start(&cluster, "a", "");
     let backups = cluster.root().join("backups").display().to_string();
@@ -87,6 +87,10 @@ fn an_older_backup_is_invalid() {
     cluster.fleetline(&["restore", &backups, "--data", data.to_str().unwrap()]).unwrap();
     restart(&mut cluster, 0);
     run.expect_invalid("restored from a backup");
+    // The offsets of a new stream don't start at 0 now.
+    let mut later = Verify::start(&cluster, "a", "");
+    later.signal(Signal::INT);
+    later.expect("valid", 0);
     assert_eq!(objects(&cluster), [""; 0]);
 }
 
