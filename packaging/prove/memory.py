@@ -166,8 +166,8 @@ class Cluster:
             reader, writer = await self.connect(number, "mqtt-")
             head = text("MQTT") + bytes([4, 0xC2 if credentials else 2, 0, 0])
             writer.write(packet(0x10, head + b"".join(map(text, [client, *credentials]))))
-            answer = await reader.readexactly(4)
-        if answer == b"\x20\2\0\3":  # Server unavailable, which is MQTT's "try again".
+            answer = await reader.read(4)
+        if answer in (b"", b"\x20\2\0\3"):  # A temporary failure closes the connection, or is "server unavailable".
             writer.transport.abort()
             await asyncio.sleep(1)
             return await self.log_in(number, client, *credentials)

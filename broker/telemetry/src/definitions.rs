@@ -310,7 +310,7 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_topics_dropped_total", Unit::Count, "Unstored QoS 0 messages dropped because the queue to a subscriber or another node was full"),
     counter("fleetline_topics_forbidden_total", Unit::Count, "Waiting MQTT messages that sessions skipped because their logins have no permission for the topics"),
     gauge("fleetline_topics_listeners", Unit::Count, "Open HTTPS subscriptions to MQTT topics"),
-    gauge("fleetline_topics_logins", Unit::Count, "MQTT clients waiting for their session to open; above 2,000, new clients get the error Server busy"),
+    gauge("fleetline_topics_logins", Unit::Count, "MQTT clients waiting for their session to open; above 2,000, new connections are closed"),
     counter("fleetline_topics_missed_total", Unit::Count, "Times that retention or disk damage removed MQTT messages before a session received them"),
     counter("fleetline_topics_names_refused_total", Unit::Count, "MQTT messages whose partition had no room for their deduplication entry; QoS 2 messages are refused, function outputs and wills are stored without one"),
     counter("fleetline_topics_not_retained_total", Unit::Count, "Retained messages that were refused, or delivered without being retained, because of a limit"),

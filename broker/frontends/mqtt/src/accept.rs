@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fleetline_access::peer::MoveRule;
+use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory_pool::input::{BufferedInput, InputShare};
 use fleetline_hub::socket_io::{Stream, Wire};
+use fleetline_topics_service::Topics;
 use futures::future::BoxFuture;
 
 use crate::broker_client::{authentication, connect, event_loop};
@@ -140,12 +142,24 @@ async fn open<IO: Stream>(
         return Some(Accepted::Client(Box::pin(registration.serve(io, read.rest))));
     }
     let Subject { client, login, .. } = read.subject(peer.address);
+    let serves_clients = |topics: &Arc<Topics>| {
+        topics.opened().is_some() || authentication::accepts_strangers(context, topics)
+    };
+    if context.topics.get().is_some_and(|topics| !serves_clients(topics))
+        && read.client_packet.is_some()
+        && !login.contains('/')
+    {
+        // A node that has just started may not know of the hub's first client yet.
+        if let Err(error) = settings_lease::confirm(&*context.gateway.hub).await {
+            refused("unavailable");
+            context.report(read.subject(peer.address), Event::ConnectRefused, "", &error);
+            return None;
+        }
+    }
     if read.client_packet.is_some() && !authentication::is_client_name(context, client, login).await {
         read.client_packet = None;
     }
-    let topics = context.topics.get();
-    let topics = topics
-        .filter(|topics| topics.opened().is_some() || authentication::accepts_strangers(context, topics));
+    let topics = context.topics.get().filter(|topics| serves_clients(topics));
     if topics.is_none() && read.client_packet.is_some() {
         let reason = "this is not a device's login, and the hub has no MQTT clients yet (`fleetline mqtt client create`)";
         context.report(read.subject(peer.address), Event::ConnectRefused, "", &reason);

@@ -54,6 +54,11 @@ impl Close {
         }
     }
 
+    /// Whether the hub ends the connection for a cause that passes, or that another node doesn't have.
+    pub(crate) fn is_temporary(self) -> bool {
+        [reason::SERVER_SHUTTING_DOWN, reason::SERVER_BUSY, reason::UNSPECIFIED_ERROR].contains(&self.reason)
+    }
+
     /// Whether the client may have crashed. It hasn't if it has disconnected normally, or if the hub ends the connection
     /// because the node stops or was silent, or the credential has lapsed.
     pub(crate) fn may_be_crash(self) -> bool {

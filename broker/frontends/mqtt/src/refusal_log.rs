@@ -42,6 +42,7 @@ pub(crate) enum Event {
     PublishRefused,
     SubscriptionRefused,
     SubscriptionSuspended,
+    SessionNotKept,
     MessageDropped,
     Disconnected,
 }
@@ -54,6 +55,7 @@ impl Event {
             Event::PublishRefused => "publish refused",
             Event::SubscriptionRefused => "subscription refused",
             Event::SubscriptionSuspended => "subscription suspended",
+            Event::SessionNotKept => "session not kept",
             Event::MessageDropped => "message not delivered",
             Event::Disconnected => "client disconnected",
         }
@@ -80,6 +82,10 @@ pub(crate) fn explain(why: &str) -> &str {
         "logins_max" => "too many clients are logging in at this node",
         "message_too_large" => "the message is too large",
         "no_local" => "a shared subscription can't have the option No Local",
+        "no_session_expiry" => {
+            "the client asks to resume its session, but sets no Session Expiry Interval, so it misses all messages while it is \
+             offline (a Mosquitto bridge needs `bridge_protocol_version mqttv311`)"
+        }
         "not_read" => "the client has stopped reading",
         "other_login" => "the session of this client id belongs to another login",
         "partition_full" => "the topic's partition has accepted no messages for too long",

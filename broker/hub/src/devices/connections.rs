@@ -259,6 +259,12 @@ impl Link {
         let _first = self.end_reason.compare_exchange(0, reason as u8, Ordering::AcqRel, Ordering::Acquire);
     }
 
+    /// Whether the reason of [`Link::ends_because`] is that the client has disconnected or closed its socket.
+    pub fn was_ended_by_client(&self) -> bool {
+        [DisconnectReason::ClientDisconnect as i32, DisconnectReason::ConnectionLost as i32]
+            .contains(&self.end_reason())
+    }
+
     /// The number of the reason of [`Link::ends_because`].
     pub(crate) fn end_reason(&self) -> i32 {
         self.end_reason.load(Ordering::Acquire).into()

@@ -214,6 +214,11 @@ impl Broker {
         self.tails.tail(partition).rejoin(mailbox, next)
     }
 
+    /// The offset of the next message that this node's live subscribers get from a partition.
+    pub fn live_offset(&self, partition: PartitionId) -> Option<Offset> {
+        self.tails.tail(partition).next()
+    }
+
     /// The offset of the first message of a partition that the subscriber hasn't taken.
     pub fn position(&self, partition: PartitionId, mailbox: &Mailbox) -> Option<Offset> {
         self.tails.tail(partition).position(mailbox)

@@ -113,7 +113,7 @@ pub(crate) async fn run_cleanup(broker: &Broker) {
 
 /// Sweeps one partition, and returns its number of sessions.
 async fn sweep(broker: &Broker, partition: PartitionId, nodes: &mut NodeWatch) -> u64 {
-    let swept = broker.sessions.sweep(partition, nodes, &broker.tasks).await;
+    let swept = broker.sessions.sweep(partition, nodes, &broker.tasks, &broker.retained).await;
     let session_count = swept.as_ref().copied().unwrap_or_default();
     log_failure(partition, swept.map(drop).map_err(TopicsError::from));
     log_failure(partition, delete_abandoned_shares(&broker.documents, &broker.sessions, partition).await);

@@ -10,7 +10,7 @@ use fleetline_batch::limits::BATCH_BYTES_DEFAULT;
 use fleetline_delivery::owners::OwnerKind;
 use fleetline_devices::Once;
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::devices::connections::{Connections, Link};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::refusals::Refusals;
 use fleetline_hub::devices::settings_lease;
@@ -46,11 +46,10 @@ use crate::partition_creation::Creation;
 use crate::qos0::fast_path::PendingWakeups;
 use crate::qos0::forwarding::FORWARD;
 use crate::qos0::stored_filters::StoredFilters;
+use crate::sessions::fencing;
 use crate::sessions::fencing::{REQUEST_SWEEP, SESSION_OWNERS};
-use crate::sessions::handover::{DISCONNECT, HAND_OVER};
 use crate::sessions::lost_nodes::{CLOSED_CONNECTIONS, INCARNATION};
-use crate::sessions::withdrawn_wills::{self, WILL_STATE};
-use crate::sessions::{fencing, handover};
+use crate::sessions::takeover::{self, DISCONNECT, HAND_OVER, WILL_STATE};
 use crate::shared_subscriptions::coordinator::SHARE_CALL;
 use crate::sys_counters::{COUNTERS, Counts, SysCounters, Traffic};
 use crate::topic_rule_change::{RULE_CHANGE, confirm_rules_version};
@@ -520,15 +519,13 @@ fn router(topics: &Arc<Topics>) -> Router<Topics> {
                 .await
         })
         .on(HAND_OVER, |topics, _, request| async move {
-            handover::on_call(&topics.connections, &request, false).await;
-            Ok(())
+            Ok(takeover::on_call(&topics.connections, &request, Link::HAND_OVER).await)
         })
         .on(DISCONNECT, |topics, _, request| async move {
-            handover::on_call(&topics.connections, &request, true).await;
-            Ok(())
+            Ok(takeover::on_call(&topics.connections, &request, Link::DISCONNECT).await)
         })
         .on(WILL_STATE, |topics, _, request| async move {
-            Ok(withdrawn_wills::on_call(&topics.connections, &request).await)
+            Ok(takeover::will_state(&topics.connections, &request))
         })
         .on(SESSION_OWNERS, |topics, _, numbers| async move {
             let sessions = &topics.broker_for_call()?.sessions;

@@ -1,7 +1,7 @@
 //! MQTT sessions. Each session is a document in the home partition of its client ID.
 //!
 //! ```text
-//! CONNECT ─► Sessions::open     the new connection becomes the owner, and the previous owner is closed
+//! CONNECT ─► Sessions::open     closes the previous owner, and makes the new connection the owner
 //!         ─► Sessions::save     subscriptions, cursors and in-flight messages, if the connection is still the owner
 //!         ─► Sessions::close    publishes the will, and starts the expiry interval
 //! ```
@@ -16,7 +16,6 @@ mod deduplication;
 mod eviction;
 pub(crate) mod expiry;
 pub(crate) mod fencing;
-pub(crate) mod handover;
 pub(crate) mod lost_nodes;
 pub(crate) mod open;
 pub(crate) mod ownership;
@@ -26,11 +25,11 @@ pub(crate) mod scopes;
 pub(crate) mod store;
 pub(crate) mod subscription_journal;
 pub(crate) mod suspension;
+pub(crate) mod takeover;
 pub(crate) mod takeover_backoff;
 #[cfg(test)]
 mod tests;
 mod wills;
-pub(crate) mod withdrawn_wills;
 
 pub use self::expiry::NEVER_EXPIRES;
 pub use self::open::{OpenRequest, Opened};

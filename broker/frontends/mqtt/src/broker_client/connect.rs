@@ -89,7 +89,10 @@ pub(crate) async fn open<IO: AsyncRead + AsyncWrite + Unpin>(
             let cause = cause.as_deref().unwrap_or_else(|| explain(why));
             context.report(Subject { client, login, address: peer.address }, event, topic, &cause);
             let code = if connect.version == Version::V5 { v5 } else { v311 };
-            encode::connack(&mut output, &ConnAck::new(connect.version, code)).ok()?;
+            // MQTT.js and libmosquitto reconnect after a broken connection, but give up after any refusal.
+            if ![reason::SERVER_UNAVAILABLE, reason::SERVER_BUSY].contains(&v5) {
+                encode::connack(&mut output, &ConnAck::new(connect.version, code)).ok()?;
+            }
             None
         }
     };
@@ -164,6 +167,10 @@ async fn begin(
         error => unavailable("the session can't be opened", &error),
     })?;
     registered.link.opened(session.number);
+    if !connect.clean_start && !present && expiry_secs == 0 && assigned.is_none() {
+        let subject = Subject { client: &session.client, login: &opening.login, address: peer.address };
+        context.report(subject, Event::SessionNotKept, "", &explain("no_session_expiry"));
+    }
     tracing::debug!(client = ?session.client, number = session.number, ?place, present, "a session is open");
     let login = Login { registered, rights, session, journal };
     let mut connection = new_connection(context, topics, broker, peer, connect, terms, login);

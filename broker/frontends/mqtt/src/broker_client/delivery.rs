@@ -127,7 +127,7 @@ impl Delivery {
         if !self.may_send() || self.is_full(output) {
             return false;
         }
-        if self.has_earlier() {
+        if self.release_retained(client) || self.has_earlier() {
             return true;
         }
         while let Some((number, partition, message)) = self.subscriber.shared.take() {
@@ -144,10 +144,15 @@ impl Delivery {
                 && self.deliver(client, session, next.partition, &next.message, numbers, output)
                     != Sending::Full
         });
-        is_empty
-            && self.outbound.has_room()
-            && !self.is_full(output)
-            && self.subscriber.mailbox.behind().is_some()
+        let has_more =
+            self.release_retained(client) || is_empty && self.subscriber.mailbox.behind().is_some();
+        has_more && self.outbound.has_room() && !self.is_full(output)
+    }
+
+    #[inline]
+    fn release_retained(&mut self, client: &Client) -> bool {
+        let Subscriber { retained, mailbox, .. } = &mut self.subscriber;
+        retained.release(|partition| client.broker.position(partition, mailbox))
     }
 
     /// Reads and sends messages, after [`Delivery::send`] has returned `true`.
@@ -170,6 +175,7 @@ impl Delivery {
                 self.catch_up(client, session, partition, at, output).await?;
                 if output.len() == before {
                     // Handle the client's packets between reads that find nothing.
+                    self.release_retained(client);
                     return Ok(());
                 }
             }
@@ -469,9 +475,10 @@ impl Delivery {
                 return Ok(());
             }
         };
+        let deferred = self.subscriber.mailbox.first_deferred(partition).unwrap_or(Message::NOWHERE);
         for message in page.messages {
-            // A page is sent whole if memory allows it, because the rest has to be read again.
-            if output.len() >= self.batch_bytes {
+            // A page is sent whole if memory and order allow it, because the rest has to be read again.
+            if output.len() >= self.batch_bytes || message.offset >= deferred {
                 self.subscriber.mailbox.read_from(partition, message.offset);
                 return Ok(());
             }

@@ -11,10 +11,10 @@ use super::{persistent_session, will};
 use crate::close::{Close, REVOKED, refused};
 
 pub(super) async fn finish<IO: Stream>(connection: Box<Connection>, mut io: IO, close: Close) {
-    let sends_disconnect = connection.client.version == Version::V5 && close.reason != reason::SUCCESS;
+    let is_ended_by_hub = connection.client.version == Version::V5 && close.reason != reason::SUCCESS;
     connection.end(&mut io, close).await;
-    if sends_disconnect {
-        // Closing a socket with unread data resets the connection, and the client could lose the DISCONNECT.
+    if is_ended_by_hub {
+        // Closing a socket with unread data resets the connection, and the client could lose the last packets.
         let mut rest = [0; 1024];
         let read = async { while let Ok(1..) = io.read(&mut rest).await {} };
         drop(timeout(CLOSE_TIMEOUT, read).await);
@@ -44,9 +44,10 @@ impl Connection {
         }
     }
 
-    /// Tells the client why the connection ends, if its protocol version can, and releases the session.
+    /// Tells an MQTT 5 client why the connection ends, unless the cause is temporary, and releases the session.
     pub(super) async fn end<IO: AsyncWrite + Unpin>(mut self: Box<Self>, io: &mut IO, close: Close) {
         self.mark_will(close);
+        self.client.registered.link.ends_because(close.disconnect_reason());
         refused(close.why);
         self.client.context.report_close(self.client.subject(), close);
         tracing::debug!(client = ?self.client.id, why = close.why, "connection ends");
@@ -55,11 +56,10 @@ impl Connection {
         self.client.topics.traffic.count(self.publisher.inbound.count, self.delivery.outbound.count);
         // Acknowledge the messages that are stored by now.
         self.publisher.inbound.flush(self.client.version, &mut output);
-        if self.client.version == Version::V5 && close.reason != reason::SUCCESS {
-            // Some clients never reconnect after a takeover.
-            let code =
-                if self.client.registered.link.is_interrupted() { reason::SERVER_BUSY } else { close.reason };
-            encode::disconnect(&mut output, Version::V5, code);
+        // Some clients never reconnect after any DISCONNECT.
+        let is_temporary = close.is_temporary() || self.client.registered.link.is_interrupted();
+        if self.client.version == Version::V5 && close.reason != reason::SUCCESS && !is_temporary {
+            encode::disconnect(&mut output, Version::V5, close.reason);
         }
         let last = async {
             io.write_all(&output).await?;

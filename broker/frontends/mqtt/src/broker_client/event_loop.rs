@@ -69,19 +69,13 @@ impl Connection {
             let hands_over = self.lifetime.check_link(&self.client)?;
             self.publisher.inbound.failed()?;
             if let Some(wait) = self.handle_input(input, &mut output)? {
-                share
-                    .pause_during(Box::pin(self.wait_and_handle_input(wait, hands_over, input, &mut output)))
-                    .await?;
+                share.pause_during(Box::pin(self.wait_and_handle_input(wait, input, &mut output))).await?;
             }
             socket_io::trim_within(share.pool(), input);
             share.hold(input.len());
-            // The packets that the client sent before it reconnected have been handled.
-            if hands_over {
-                return Err(taken_over());
-            }
             self.publisher.inbound.flush(self.client.version, &mut output);
             self.delivery.batch_bytes = batch_bytes(share.pool());
-            if self.delivery.send(&self.client, &mut self.session, &mut output) {
+            if !hands_over && self.delivery.send(&self.client, &mut self.session, &mut output) {
                 share.pause_during(Box::pin(self.read_and_send(&mut output))).await?;
             }
             let traffic = &self.client.topics.traffic;
@@ -121,7 +115,9 @@ impl Connection {
                 }
             }
             socket_io::give_back(output);
-            self.delivery.call_shares();
+            if !hands_over {
+                self.delivery.call_shares();
+            }
             if !input.is_empty()
                 && self.publisher.inbound.has_room()
                 && self.client.first_packet(input)?.is_some()
@@ -162,10 +158,13 @@ impl Connection {
                 _ if timer.is_elapsed() => self.on_timer(),
                 _ => Ok(()),
             });
+        } else if self.lifetime.hands_over() {
+            // The packets that the client sent before it reconnected have been handled.
+            return Poll::Ready(Err(taken_over()));
         }
         let sessions = &self.client.broker.sessions;
         let has_changed = self.publisher.inbound.poll_changed(sessions, &self.session.stored, cx).is_ready()
-            || self.delivery.poll_changed(cx).is_ready()
+            || !self.lifetime.hands_over() && self.delivery.poll_changed(cx).is_ready()
             || self.client.registered.link.poll_changed(cx, u64::MAX).is_ready();
         if has_changed { Poll::Ready(Ok(())) } else { timer.poll(cx).map(|()| self.on_timer()) }
     }
@@ -200,13 +199,11 @@ impl Connection {
                 return Poll::Ready(Close::error(reason::SUCCESS, "not_read"));
             }
             while client.registered.link.poll_changed(cx, u64::MAX).is_ready() {
-                match lifetime.check_link(client) {
-                    Ok(false) => {}
-                    Ok(true) => return Poll::Ready(taken_over()),
-                    Err(close) => return Poll::Ready(close),
+                if let Err(close) = lifetime.check_link(client) {
+                    return Poll::Ready(close);
                 }
             }
-            Poll::Pending
+            if lifetime.hands_over() { Poll::Ready(taken_over()) } else { Poll::Pending }
         });
         tokio::select! {
             biased;

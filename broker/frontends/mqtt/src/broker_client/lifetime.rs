@@ -10,8 +10,11 @@ use super::client::Client;
 use crate::close::{Close, REVOKED, taken_over};
 use crate::token_expiry::TokenExpiry;
 
+/// How long a connection may handle its remaining input while a new connection waits for its session.
+const HANDOVER_TIME: Duration = Duration::from_secs(1);
+
 /// Why a connection ends whose link has [`Link::LAPSED`]. An outage of the authentication service says nothing about the client,
-/// which might not reconnect after "not authorized". DISCONNECT has no code "server unavailable".
+/// which might not reconnect after "not authorized".
 pub(super) fn lapsed(client: &Client) -> Close {
     if client.rights.is_overdue() {
         Close::error(reason::SERVER_BUSY, "auth_service")
@@ -25,11 +28,13 @@ pub(super) struct Lifetime {
     idle_timeout: Duration,
     last_activity: Instant,
     token_expiry: Option<TokenExpiry>,
+    /// Set once a new connection waits for the session.
+    handover_ends: Option<Instant>,
 }
 
 impl Lifetime {
     pub(super) fn new(idle_timeout: Duration, token_expiry: Option<TokenExpiry>) -> Lifetime {
-        Lifetime { idle_timeout, last_activity: Instant::now(), token_expiry }
+        Lifetime { idle_timeout, last_activity: Instant::now(), token_expiry, handover_ends: None }
     }
 
     /// How long the client may be silent.
@@ -57,7 +62,14 @@ impl Lifetime {
     #[inline]
     pub(super) fn deadline(&self) -> Instant {
         let idle = self.last_activity + self.idle_timeout;
-        self.token_expiry.map_or(idle, |expiry| idle.min(expiry.deadline))
+        let next = self.token_expiry.map_or(idle, |expiry| idle.min(expiry.deadline));
+        self.handover_ends.map_or(next, |ends| next.min(ends))
+    }
+
+    /// Whether a new connection waits for the session. This connection then ends as soon as it has no more input.
+    #[inline]
+    pub(super) fn hands_over(&self) -> bool {
+        self.handover_ends.is_some()
     }
 
     /// Fails if the token has expired, or the client has been silent for too long.
@@ -93,8 +105,14 @@ impl Lifetime {
         if bits & Link::DISCONNECT != 0 {
             return Err(Close::error(reason::ADMINISTRATIVE_ACTION, "operator"));
         }
+        if self.handover_ends.is_some_and(|ends| ends <= Instant::now()) {
+            return Err(taken_over());
+        }
+        if bits & Link::HAND_OVER != 0 {
+            self.handover_ends.get_or_insert_with(|| Instant::now() + HANDOVER_TIME);
+        }
         match bits & Link::SHUTDOWN {
-            0 => Ok(bits & Link::HAND_OVER != 0),
+            0 => Ok(self.hands_over()),
             _ => Err(Close::error(reason::SERVER_SHUTTING_DOWN, "shutdown")),
         }
     }

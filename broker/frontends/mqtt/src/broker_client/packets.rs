@@ -18,8 +18,6 @@ use crate::close::Close;
 
 /// How long packets may wait for earlier messages before the connection sends its acknowledgements and deliveries.
 const WAIT_TURN: Duration = Duration::from_millis(100);
-/// The same when another connection waits for the session: packets that aren't handled by then are dropped.
-const HANDOVER_WAIT_TURN: Duration = Duration::from_secs(1);
 
 /// The condition that the first packet of the input waits for.
 #[derive(Clone, Copy)]
@@ -62,11 +60,10 @@ impl Connection {
     pub(super) async fn wait_and_handle_input(
         &mut self,
         first: Wait,
-        hands_over: bool,
         input: &mut Vec<u8>,
         output: &mut Vec<u8>,
     ) -> Result<(), Close> {
-        let turn_ends = Instant::now() + if hands_over { HANDOVER_WAIT_TURN } else { WAIT_TURN };
+        let turn_ends = Instant::now() + WAIT_TURN;
         let mut next = Some(first);
         while let Some(wait) = next {
             if !self.wait(wait, turn_ends, input, output).await? {
@@ -80,13 +77,11 @@ impl Connection {
     /// Handles the packets that were read before the client closed its socket, and discards the answers. One of these packets
     /// may be a DISCONNECT, which cancels the will.
     pub(super) async fn handle_remaining_input(&mut self, input: &mut Vec<u8>) -> Result<(), Close> {
-        while self.publisher.inbound.has_room()
-            && self.client.first_packet(input)?.is_some()
-            && !self.lifetime.check_link(&self.client)?
-        {
+        while self.publisher.inbound.has_room() && self.client.first_packet(input)?.is_some() {
+            self.lifetime.check_link(&self.client)?;
             let mut discarded = Vec::new();
             if let Some(wait) = self.handle_input(input, &mut discarded)? {
-                self.wait_and_handle_input(wait, false, input, &mut discarded).await?;
+                self.wait_and_handle_input(wait, input, &mut discarded).await?;
             }
             self.publisher.inbound.flush(self.client.version, &mut discarded);
         }

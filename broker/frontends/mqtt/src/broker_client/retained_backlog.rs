@@ -55,13 +55,22 @@ async fn first_page(
 /// The pending retained messages of a connection. The newest subscription is served first.
 pub(super) struct RetainedBacklog {
     pending: BTreeMap<u32, Box<PendingRetained>>,
+    /// The messages of repeated subscriptions wait until the client has got its backlog.
+    waiting: Option<Box<Waiting>>,
     /// For how many subscriptions retained messages are looked up at the same time.
     prefetch_width: u8,
 }
 
+#[derive(Default)]
+struct Waiting {
+    pending: BTreeMap<u32, Box<PendingRetained>>,
+    /// The end of the backlog in each partition.
+    ends: BTreeMap<PartitionId, Offset>,
+}
+
 impl Default for RetainedBacklog {
     fn default() -> RetainedBacklog {
-        RetainedBacklog { pending: BTreeMap::new(), prefetch_width: 1 }
+        RetainedBacklog { pending: BTreeMap::new(), waiting: None, prefetch_width: 1 }
     }
 }
 
@@ -72,21 +81,45 @@ impl RetainedBacklog {
     }
 
     pub(super) fn get(&self, number: u32) -> Option<&PendingRetained> {
-        self.pending.get(&number).map(Box::as_ref)
+        self.pending.get(&number).or_else(|| self.waiting.as_ref()?.pending.get(&number)).map(Box::as_ref)
     }
 
-    /// Makes a subscription get the retained messages of this cursor, up to the offsets `until`.
+    /// Makes a subscription get the retained messages of this cursor, up to the offsets `until`. It first gets the log up to them.
     pub(super) fn add(
         &mut self,
         number: u32,
         messages: RetainedCursor,
         until: BTreeMap<PartitionId, Offset>,
     ) {
-        self.pending.insert(number, Box::new(PendingRetained { messages, stage: Stage::New, until }));
+        self.remove(number);
+        let pending = Box::new(PendingRetained { messages, stage: Stage::New, until });
+        if pending.until.is_empty() {
+            self.pending.insert(number, pending);
+            return;
+        }
+        let waiting = self.waiting.get_or_insert_default();
+        for (partition, until) in &pending.until {
+            let end = waiting.ends.entry(*partition).or_default();
+            *end = (*end).max(*until);
+        }
+        waiting.pending.insert(number, pending);
     }
 
     pub(super) fn remove(&mut self, number: u32) {
         self.pending.remove(&number);
+        self.waiting.as_mut().and_then(|waiting| waiting.pending.remove(&number));
+    }
+
+    /// Releases the messages that wait for the backlog, if the client's `position` in each partition is beyond it. Returns
+    /// whether it did.
+    #[inline]
+    pub(super) fn release(&mut self, position: impl Fn(PartitionId) -> Option<Offset>) -> bool {
+        let has_passed = |waiting: &mut Box<Waiting>| {
+            waiting.ends.retain(|partition, end| position(*partition).is_some_and(|at| at < *end));
+            waiting.ends.is_empty()
+        };
+        let released = self.waiting.take_if(has_passed);
+        released.map(|mut waiting| self.pending.append(&mut waiting.pending)).is_some()
     }
 
     /// Whether [`RetainedBacklog::prefetch`] has to be called before the next subscription can be served.

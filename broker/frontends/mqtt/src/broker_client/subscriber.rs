@@ -30,8 +30,6 @@ const ROW_BYTES: usize = 14;
 
 /// A filter of a SUBSCRIBE that isn't refused.
 struct Accepted {
-    /// Its position in the packet.
-    position: usize,
     number: u32,
     sends_retained: bool,
 }
@@ -153,11 +151,7 @@ impl Subscriber {
                 RetainHandling::DoNotSend => false,
             };
             // A share gets no retained messages.
-            accepted.push(Accepted {
-                position: codes.len(),
-                number,
-                sends_retained: wants_retained && !is_shared,
-            });
+            accepted.push(Accepted { number, sends_retained: wants_retained && !is_shared });
             codes.push(options.qos.bits());
         }
         if session.is_persistent() {
@@ -165,10 +159,10 @@ impl Subscriber {
             client.broker.keep_telemetry_for(&filters).await;
         }
         self.start(client, session, &new).await;
-        for Accepted { position, number, sends_retained } in accepted {
+        for Accepted { number, sends_retained } in accepted {
             if self.subscriptions.get(&number).is_none() {
-                codes[position] = reason::UNSPECIFIED_ERROR;
-                continue;
+                // Clients don't repeat a refused subscription, but they subscribe again after they reconnect.
+                return Err(Close::error(reason::SERVER_BUSY, "unavailable"));
             }
 
             if sends_retained {
@@ -195,12 +189,9 @@ impl Subscriber {
     /// Makes a subscription get the retained messages that match it.
     fn queue_retained(&mut self, broker: &Broker, number: u32, is_new: bool) {
         let Some(subscription) = self.subscriptions.get(&number) else { return };
-        // An existing subscription gets the messages that still wait for it from the log. The client's position can lie before
-        // its start, because another subscription has a backlog.
-        let reached = subscription.since.iter().filter(|_| !is_new);
-        let until = reached.filter_map(|(partition, since)| {
-            Some((*partition, broker.position(*partition, &self.mailbox)?.max(*since)))
-        });
+        // An existing subscription gets them after its backlog. That may lack the newest values, because its size is limited.
+        let reached = subscription.since.keys().filter(|_| !is_new);
+        let until = reached.filter_map(|partition| Some((*partition, broker.live_offset(*partition)?)));
         let messages = RetainedCursor::new(broker, &subscription.row.filter);
         self.retained.add(number, messages, until.collect());
     }

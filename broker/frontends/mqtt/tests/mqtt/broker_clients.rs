@@ -13,7 +13,7 @@ use crate::integration::client::{Client, id, settle};
 use crate::integration::world::World;
 
 /// A hub with one login, which may publish anything and subscribe to `site/1/#`.
-async fn world() -> World {
+pub async fn world() -> World {
     world_with_topics().await.0
 }
 
@@ -31,7 +31,7 @@ pub async fn world_with_topics() -> (World, std::sync::Arc<Topics>) {
 }
 
 /// Sends a CONNECT for a persistent session.
-async fn send_connect(world: &World, client_id: &str, will: Option<Will<'_>>) -> Client {
+pub async fn send_connect(world: &World, client_id: &str, will: Option<Will<'_>>) -> Client {
     let mut client = world.open();
     let username = Some("plant");
     let password = Some(&b"secret"[..]);
@@ -41,7 +41,7 @@ async fn send_connect(world: &World, client_id: &str, will: Option<Will<'_>>) ->
     client
 }
 
-async fn connect_accepted(world: &World, client_id: &str, filter: Option<&str>) -> Client {
+pub async fn connect_accepted(world: &World, client_id: &str, filter: Option<&str>) -> Client {
     let mut client = send_connect(world, client_id, None).await;
     assert!(client.next().await.starts_with("connack 0x00"));
     if let Some(filter) = filter {
@@ -50,7 +50,7 @@ async fn connect_accepted(world: &World, client_id: &str, filter: Option<&str>) 
     client
 }
 
-async fn publish(world: &World, topics: &[&str]) {
+pub async fn publish(world: &World, topics: &[&str]) {
     let mut client = connect_accepted(world, "publisher", None).await;
     for topic in topics {
         client.publish(topic, b"x", 1).await;
@@ -120,7 +120,7 @@ async fn a_will_follows_the_messages_of_its_connection() {
 }
 
 /// One PUBLISH for each of these QoS levels. The payloads count from 0.
-fn burst(topic: &str, levels: &[QoS], retain: bool) -> Vec<u8> {
+pub fn burst(topic: &str, levels: &[QoS], retain: bool) -> Vec<u8> {
     let mut packets = Vec::new();
     for (number, qos) in (0..).zip(levels.iter().copied()) {
         let payload = format!("{number}");
@@ -132,7 +132,7 @@ fn burst(topic: &str, levels: &[QoS], retain: bool) -> Vec<u8> {
     packets
 }
 
-async fn payloads(reader: &mut Client, count: usize) -> Vec<String> {
+pub async fn payloads(reader: &mut Client, count: usize) -> Vec<String> {
     reader.take(count).await.iter().map(|line| line.rsplit(' ').next().unwrap().to_owned()).collect()
 }
 
@@ -259,7 +259,7 @@ async fn joining_a_share_outlasts_an_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn logins_beyond_the_limit_get_server_unavailable() {
+async fn logins_beyond_the_limit_are_closed_without_a_refusal() {
     let world = world().await;
     let _known = connect_accepted(&world, "first", None).await;
     world.hub.asks.held.send_replace(true);
@@ -268,7 +268,7 @@ async fn logins_beyond_the_limit_get_server_unavailable() {
         waiting.push(send_connect(&world, &number.to_string(), None).await);
     }
     settle().await;
-    assert_eq!(send_connect(&world, "late", None).await.next().await, "connack 0x03 present=false");
+    assert_eq!(send_connect(&world, "late", None).await.next().await, "end");
     world.hub.asks.held.send_replace(false);
     for client in &mut waiting {
         assert_eq!(client.next().await, "connack 0x00 present=false");

@@ -350,7 +350,7 @@ async fn refused_logins_and_publishes_are_remembered() {
 async fn a_refusal_names_the_error_of_the_cluster() {
     let (world, topics) = world().await;
     *world.hub.asks.failing.lock() = Some(HubError::Unavailable("partition 77".into()));
-    assert_eq!(answer(&world, &connect_packet(Version::V5, "pump")).await.1, "connack 0x88 present=false");
+    assert_eq!(answer(&world, &connect_packet(Version::V5, "pump")).await.1, "end");
     *world.hub.asks.failing.lock() = None;
     assert_refusal(&topics, &["connection refused", "partition 77"]).await;
 }

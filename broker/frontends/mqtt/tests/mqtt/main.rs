@@ -23,6 +23,7 @@ mod order;
 mod permissions;
 mod persistent;
 mod quic;
+mod returning;
 mod revocation;
 mod sessions;
 mod shares;

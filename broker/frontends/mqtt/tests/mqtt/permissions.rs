@@ -87,7 +87,9 @@ async fn a_node_that_may_have_missed_the_first_group_serves_only_devices() {
     world.node.fall_behind();
     world.node.set_lease(LeaseState::Lost);
     deny_guests(&world, "#");
-    assert_eq!(try_connect(&world, &login("guest", "guest")).await.1, "0x03");
+    let mut guest = world.open();
+    guest.connect(&login("guest", "guest")).await;
+    assert_eq!(guest.next().await, "end");
     world.connect("a").await;
     world.node.set_lease(LeaseState::Expired);
     assert_eq!(try_connect(&world, &login("guest", "guest")).await.1, "0x00");
@@ -486,9 +488,8 @@ async fn a_silent_node_serves_no_client_after_its_deletion() {
     assert_eq!([topic(&mut reader).await, topic(&mut reader).await], ["a/news", "a/last"]);
 }
 
-/// MQTT 5 allows "server unavailable" only in CONNACK.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_cannot_confirm_permissions_says_that_it_is_busy() {
+async fn a_node_that_cannot_confirm_permissions_closes_the_connection() {
     let (world, _) = world().await;
     let connect = Connect { version: Version::V5, ..login("owner", "writer") };
     let mut writer = connect_accepted(&world, &connect, None).await;
@@ -496,5 +497,5 @@ async fn a_node_that_cannot_confirm_permissions_says_that_it_is_busy() {
     world.hub.reach(1, false);
     tokio::time::sleep(std::time::Duration::from_secs(20)).await;
     writer.publish("a/late", b"x", 1).await;
-    assert_eq!(writer.next().await, "disconnect 0x89");
+    assert_eq!(writer.next().await, "end");
 }

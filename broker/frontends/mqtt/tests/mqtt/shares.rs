@@ -186,3 +186,19 @@ async fn the_queue_prefix_makes_a_shared_subscription() {
     let jobs = BTreeSet::from([receive(&mut short).await.1, receive(&mut long).await.1]);
     assert_eq!(Vec::from_iter(jobs), ["0", "1"], "each member gets one of the two messages");
 }
+
+/// The share's coordinator may still be running when the member returns, or may start again.
+#[tokio::test(start_paused = true)]
+async fn qos_0_does_not_wait_for_an_offline_member() {
+    for offline_secs in [1, 600] {
+        let world = world("workQueue").await;
+        leave(join(&world, "worker", 3600, 10).await).await;
+        let mut sensor = connect(&world, "sensor", 0, 1).await;
+        sensor.publish("jobs/a", b"stale", 0).await;
+        publish(&world, "jobs/a", ["kept"]).await;
+        sleep(Duration::from_secs(offline_secs)).await;
+        let mut worker = connect(&world, "worker", 3600, 10).await;
+        sensor.publish("jobs/a", b"fresh", 0).await;
+        assert_eq!([receive(&mut worker).await.1, receive(&mut worker).await.1], ["kept", "fresh"]);
+    }
+}

@@ -4,6 +4,8 @@
 //! the log itself, as fast as its socket allows, until it has caught up with the tail. So a slow subscriber doesn't slow down
 //! others, and loses no message that the log still has.
 //!
+//! Unstored messages that other nodes have already sent get extra room. They are *deferred* while the subscriber is behind.
+//!
 //! A message arrives as a slice of the buffer that it was read in, and keeps all of that buffer alive. A subscriber that keeps up
 //! takes it soon, without a copy. Waiting messages are replaced by compact copies once their buffers add up to [`HELD_MAX`], or
 //! once they have waited from one [`Mailbox::sweep`] to the next.
@@ -26,6 +28,8 @@ use parking_lot::Mutex;
 const BYTES_MAX: usize = 256 << 10;
 /// The same while the process is close to its memory limit.
 const PRESSURE_BYTES_MAX: usize = 16 << 10;
+/// The size limit of the queue and the deferred messages together, for unstored messages that can't go to the log any more.
+const FORWARDED_BYTES_MAX: usize = 4 << 20;
 /// The size limit of the buffers that queued messages keep alive. A single buffer may exceed it.
 const HELD_MAX: usize = 2 << 20;
 /// The capacity that an empty queue keeps.
@@ -103,6 +107,7 @@ struct Waiting {
     queue: VecDeque<Delivery>,
     bytes: usize,
     modes: BTreeMap<PartitionId, ReadMode>,
+    deferred: Option<Box<Deferred>>,
     /// The partition whose log the subscriber has read last.
     last_read: Option<PartitionId>,
     /// The number of unstored QoS 0 messages that didn't fit.
@@ -118,6 +123,13 @@ struct Waiting {
     swept: usize,
     /// At the last sweep, a message had waited since the previous sweep.
     is_stalled: bool,
+}
+
+/// Unstored messages of partitions in which the subscriber is behind. Each follows the log's messages before its offset.
+#[derive(Debug, Default)]
+struct Deferred {
+    messages: Vec<(Offset, Delivery)>,
+    bytes: usize,
 }
 
 /// The effect of pushing a message.
@@ -200,6 +212,21 @@ impl Waiting {
             }
         }
         (self.bytes, self.compact, self.swept, self.memory) = (0, 0, 0, None);
+    }
+
+    /// Sets how the subscriber continues in a partition, and queues the deferred messages that it has reached.
+    fn continue_at(&mut self, partition: PartitionId, mode: ReadMode) {
+        self.modes.insert(partition, mode);
+        let Some(mut deferred) = self.deferred.take() else { return };
+        let is_reached = |(after, delivery): &mut (Offset, Delivery)| {
+            delivery.partition == partition && !matches!(mode, ReadMode::Behind(at) if at < *after)
+        };
+        for (_, delivery) in deferred.messages.extract_if(.., is_reached) {
+            deferred.bytes -= delivery.message.size();
+            self.bytes += delivery.message.size();
+            self.queue.push_back(delivery);
+        }
+        self.deferred = Some(deferred).filter(|deferred| !deferred.messages.is_empty());
     }
 
     /// The first message has left the queue.
@@ -304,9 +331,28 @@ impl Mailbox {
         if waiting.is_stalled && !was_stalled { Swept::Stalls } else { Swept::Waiting }
     }
 
-    /// Counts an unstored message that the mailbox couldn't take.
-    pub(crate) fn miss(&self) -> Pushed {
-        self.waiting.lock().count_dropped()
+    /// Keeps an unstored message that the mailbox doesn't accept now. It follows the stored messages before the offset `after`.
+    pub(crate) fn defer(&self, delivery: Delivery, after: Offset, pool: &MemoryPool) -> Pushed {
+        let mut waiting = self.waiting.lock();
+        let bytes = waiting.bytes + waiting.deferred.as_ref().map_or(0, |deferred| deferred.bytes);
+        if self.needs_offsets || bytes > FORWARDED_BYTES_MAX || pool.is_under_pressure() {
+            return waiting.count_dropped();
+        }
+        if !matches!(waiting.modes.get(&delivery.partition), Some(ReadMode::Behind(_))) {
+            let wakes = waiting.queue.is_empty();
+            return Pushed { wakes, overflows: !waiting.add(delivery, Source::OWN, pool) };
+        }
+        let deferred = waiting.deferred.get_or_insert_default();
+        deferred.bytes += delivery.message.size();
+        deferred.messages.push((after, delivery));
+        Pushed::NO_EFFECT
+    }
+
+    /// The offset at which a subscriber that is behind must call [`Mailbox::read_from`], to get a deferred message in order.
+    pub fn first_deferred(&self, partition: PartitionId) -> Option<Offset> {
+        let waiting = self.waiting.lock();
+        let mut messages = waiting.deferred.as_ref()?.messages.iter();
+        messages.find(|(_, delivery)| delivery.partition == partition).map(|(after, _)| *after)
     }
 
     /// A mailbox that takes only stored messages.
@@ -392,7 +438,7 @@ impl Mailbox {
     /// Otherwise it would get the newest messages first, and then again.
     pub fn read_from(&self, partition: PartitionId, at: Offset) {
         let mut waiting = self.waiting.lock();
-        waiting.modes.insert(partition, ReadMode::Behind(at));
+        waiting.continue_at(partition, ReadMode::Behind(at));
         waiting.last_read = Some(partition);
         drop(waiting);
         self.wake();
@@ -409,7 +455,7 @@ impl Mailbox {
 
     /// Makes the subscriber get a partition's messages from the tail, from this offset on.
     pub(crate) fn live_from(&self, partition: PartitionId, at: Offset) {
-        self.waiting.lock().modes.insert(partition, ReadMode::Live(at));
+        self.waiting.lock().continue_at(partition, ReadMode::Live(at));
     }
 
     /// A partition in which the subscriber is behind and has no queued messages, and the offset to read next.

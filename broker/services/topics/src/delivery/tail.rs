@@ -88,6 +88,16 @@ impl State {
     }
 }
 
+/// The result of delivering an unstored message from another node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Forwarded {
+    Delivered,
+    /// The partition has no subscriber here.
+    Unwanted,
+    /// A subscriber can't keep up, so the next messages should be stored.
+    NeedsLog,
+}
+
 /// A partition's tail.
 pub(crate) struct Tail {
     partition: PartitionId,
@@ -192,6 +202,11 @@ impl Tail {
         state.stored_only_subscriptions > 0
     }
 
+    /// The offset of the next record to distribute; `None` while there is no subscriber.
+    pub(crate) fn next(&self) -> Option<Offset> {
+        self.state.lock().next
+    }
+
     /// Whether the tail has passed this offset.
     pub(crate) fn is_beyond(&self, offset: Offset) -> bool {
         self.state.lock().next.is_some_and(|next| next > offset)
@@ -217,8 +232,16 @@ impl Tail {
     ) {
         let message = message.clone();
         let subscriptions = subscriptions.clone();
-        let Pushed { wakes, overflows } =
-            mailbox.push(Delivery { partition: self.partition, message, subscriptions }, source, &self.pool);
+        let delivery = Delivery { partition: self.partition, message, subscriptions };
+        self.notify(mailbox, mailbox.push(delivery, source, &self.pool), woken);
+    }
+
+    fn notify(
+        &self,
+        mailbox: &Arc<Mailbox>,
+        Pushed { wakes, overflows }: Pushed,
+        woken: &mut Vec<Arc<Mailbox>>,
+    ) {
         if wakes {
             self.slow.watch(mailbox);
             woken.push(mailbox.clone());
@@ -266,31 +289,32 @@ impl Tail {
         true
     }
 
-    /// Delivers an unstored message from another node, and adds the mailboxes to wake to `woken`. Returns `false` if the
-    /// partition has no subscriber here.
+    /// Delivers an unstored message from another node, and adds the mailboxes to wake to `woken`.
     pub(crate) fn deliver_forwarded(
         &self,
         message: Message,
         source: Source,
         woken: &mut Vec<Arc<Mailbox>>,
-    ) -> bool {
+    ) -> Forwarded {
         let mut state = self.state.lock();
-        if state.next.is_none() {
-            return false;
-        }
+        let Some(next) = state.next else { return Forwarded::Unwanted };
         let recipients = state.recipients_of(message.topic());
         if recipients.is_empty() {
-            return true;
+            return Forwarded::Delivered;
         }
         let message = Arc::new(message);
-        for recipient @ (mailbox, _) in recipients.iter() {
+        let mut copy = None;
+        for recipient @ (mailbox, subscriptions) in recipients.iter() {
             if mailbox.accepts_unstored(self.partition, &self.pool) {
                 self.put(recipient, (&message, source), woken);
-            } else if mailbox.miss().overflows {
-                self.slow.add(mailbox);
+                continue;
             }
+            let message = copy.get_or_insert_with(|| Arc::new(message.compact())).clone();
+            let delivery =
+                Delivery { partition: self.partition, message, subscriptions: subscriptions.clone() };
+            self.notify(mailbox, mailbox.defer(delivery, next, &self.pool), woken);
         }
-        true
+        if copy.is_some() { Forwarded::NeedsLog } else { Forwarded::Delivered }
     }
 
     /// The offset of the first message that the subscriber hasn't taken.

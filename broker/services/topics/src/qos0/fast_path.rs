@@ -2,7 +2,7 @@
 //!
 //! Subscribers of this node get them at once, and subscribers of other nodes through `forwarding`. A message is stored as
 //! usual if some reader needs it in the log: `topic-streams`, a bridge, a route, a workflow, a shared subscription, a subscriber
-//! of this node that is behind, or a node of an earlier release.
+//! that is behind, or a node of an earlier release.
 //!
 //! Called by the MQTT front end. Invariant: a publisher's messages in one partition reach subscribers in order, whether they
 //! are stored or not.

@@ -10,6 +10,8 @@
 //! 3. Before a connection stores a message, it waits until its earlier unstored messages have arrived.
 //! 4. A node delivers an unstored message only after the messages that its publisher has stored before.
 //!
+//! While a subscriber can't keep up, its node reports that it needs the log. Its mailbox has room for the messages in flight.
+//!
 //! A node that doesn't answer loses the messages in flight, as QoS 0 allows. An unreachable node isn't called.
 //!
 //! Not here: which messages may bypass the log (`fast_path`), and which subscribers get them (`delivery::tail`).
@@ -33,6 +35,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::delivery::mailbox::{Mailbox, Source};
+use crate::delivery::tail::Forwarded;
 use crate::delivery::tails::Tails;
 use crate::rpc::CallNumber;
 
@@ -48,6 +51,8 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const ROUTES_MAX_AGE: Duration = Duration::from_millis(100);
 /// How long a node's interest is trusted. A node that was unreachable when it got a subscriber couldn't announce that.
 const INTEREST_MAX_AGE: Duration = Duration::from_secs(5);
+/// How long a node asks for the log after a subscriber has had no room for a message.
+const CONGESTION_TIME: Duration = Duration::from_secs(1);
 /// The most batches that wait for one node. A batch has at most [`BATCH_BYTES`], unless it ends with a large message.
 const WAITING_MAX: usize = 8;
 const BATCH_BYTES: usize = 256 << 10;
@@ -111,6 +116,19 @@ struct OwnInterest {
     interest: Interest,
     /// The part of `interest` that the other nodes know.
     announced: Interest,
+    /// The partitions in which a subscriber couldn't keep up, and until when they need the log.
+    congested: Option<(u64, Instant)>,
+}
+
+impl OwnInterest {
+    fn congested(&self) -> u64 {
+        self.congested.filter(|(_, until)| Instant::now() < *until).map_or(0, |(partitions, _)| partitions)
+    }
+
+    /// The interest that is sent to other nodes.
+    fn current(&self) -> Interest {
+        Interest { placed: self.interest.placed | self.congested(), ..self.interest }
+    }
 }
 
 #[derive(Default)]
@@ -160,7 +178,7 @@ impl Forwarder {
         let interest = Interest { incarnation, ..Interest::default() };
         Arc::new(Forwarder {
             cluster,
-            own: Mutex::new(OwnInterest { interest, announced: interest }),
+            own: Mutex::new(OwnInterest { interest, announced: interest, congested: None }),
             announcing: tokio::sync::Mutex::default(),
             peers: Mutex::default(),
             routes: Mutex::default(),
@@ -254,7 +272,7 @@ impl Forwarder {
     /// Sends a node this node's interest and these messages. Returns whether it has answered.
     async fn call_peer(&self, peer: &Peer, batch: Bytes, behind: BTreeMap<u32, u64>) -> bool {
         let limit = if batch.is_empty() { ANNOUNCE_TIMEOUT } else { DELIVERY_TIMEOUT };
-        let interest = self.own.lock().interest;
+        let interest = self.own.lock().current();
         let call = Call { interest, batch, behind };
         let answer = tokio::select! {
             biased;
@@ -402,6 +420,7 @@ impl Forwarder {
         self.record_interest(&self.peer(from), interest);
         let lagging = catch_up(tails, &behind).await;
         let mut unwanted = BTreeSet::new();
+        let mut congested = 0;
         if !batch.is_empty() {
             let source = Source::new(batch.len());
             let records = BatchReader::new(batch).map_err(|error| error.to_string())?;
@@ -411,8 +430,12 @@ impl Forwarder {
                 let partition = tails.placement.partition_of(message.topic());
                 if lagging.contains(&partition) {
                     metrics::counter!("fleetline_topics_dropped_total").increment(1);
-                } else if !tails.tail(partition).deliver_forwarded(message, source, &mut woken) {
-                    unwanted.insert(partition);
+                    continue;
+                }
+                match tails.tail(partition).deliver_forwarded(message, source, &mut woken) {
+                    Forwarded::Delivered => {}
+                    Forwarded::Unwanted => drop(unwanted.insert(partition)),
+                    Forwarded::NeedsLog => congested |= bit(partition),
                 }
             }
             woken.iter().for_each(|mailbox| mailbox.wake());
@@ -426,7 +449,10 @@ impl Forwarder {
                 own.interest.version += 1;
             }
         }
-        Ok(own.interest)
+        if congested != 0 {
+            own.congested = Some((own.congested() | congested, Instant::now() + CONGESTION_TIME));
+        }
+        Ok(own.current())
     }
 
     /// Waits, for a limited time, until all queued messages have arrived or are lost.
@@ -555,6 +581,39 @@ mod tests {
         qos0(&one).arrived().await;
         let received = std::iter::from_fn(|| subscriber.mailbox.take()).map(|next| next.message.is_stored());
         assert_eq!(received.collect::<Vec<_>>(), [true, false]);
+    }
+
+    /// The message in flight waits for its place in the log, and later messages are stored until the subscriber has caught up.
+    #[tokio::test(start_paused = true)]
+    async fn a_subscriber_that_is_behind_loses_nothing() {
+        let (_hub, [one, other]) = hub();
+        let partition = PartitionId::of_topics(0);
+        let subscriber = subscribe(&other, Mailbox::default()).await;
+        subscriber.mailbox.read_from(partition, Offset(0));
+        one.publish("", &Outgoing { topic: TOPIC, ..Outgoing::default() }).await.unwrap();
+        assert!(pass_behind(&one, Some(EarlierMessages::Place(Offset(1)))));
+        assert_eq!(count_arrived(&one, &subscriber).await, 0);
+        assert!(!pass(&one));
+        assert_eq!(subscriber.mailbox.first_deferred(partition), Some(Offset(1)));
+        assert!(other.opened().unwrap().rejoin(partition, &subscriber.mailbox, Offset(1)));
+        assert_eq!(count_arrived(&one, &subscriber).await, 1);
+        sleep(INTEREST_MAX_AGE).await;
+        assert!(!pass(&one), "the peer's interest is still being refreshed");
+        sleep(ROUTES_MAX_AGE).await;
+        assert!(pass(&one));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_may_exceed_the_usual_size_of_a_mailbox() {
+        let (_hub, [one, other]) = hub();
+        let subscriber = subscribe(&other, Mailbox::default()).await;
+        let forwarder = &qos0(&one).forwarder;
+        let message = Outgoing { topic: TOPIC, payload: &[0; 1000], ..Outgoing::default() };
+        for _ in 0..1000 {
+            let record = message.record(TimestampMs(1));
+            forwarder.forward(&forwarder.routes(), PartitionId::of_topics(0), Offset(0), &record);
+        }
+        assert_eq!(count_arrived(&one, &subscriber).await, 1000);
     }
 
     /// A message that exceeds the usual batch size arrives too, and in order.

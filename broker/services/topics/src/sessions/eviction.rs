@@ -8,11 +8,9 @@ use fleetline_hub::stream::HubError;
 use fleetline_types::PartitionId;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::handover;
-use super::handover::DISCONNECT;
 use super::rows::StoredSession;
 use super::store::{ATTEMPTS, Sessions, keeps_changing};
-use super::withdrawn_wills;
+use super::takeover::{self, DISCONNECT};
 use crate::error::TopicsError;
 
 /// Sessions that are ended, and logins that are read, at the same time.
@@ -29,7 +27,7 @@ impl Sessions {
             return Ok(false);
         };
         // The connection knows best what its client has acknowledged, so it gets the chance to save the session.
-        handover::ask(self.cluster.as_ref(), &owner, DISCONNECT).await;
+        takeover::close(self.cluster.as_ref(), &owner, DISCONNECT).await;
         for _ in 0..ATTEMPTS {
             let stored = self.find(client).await?.filter(|stored| stored.row.owner.as_ref() == Some(&owner));
             let Some(stored) = stored else { return Ok(true) };
@@ -129,8 +127,13 @@ impl Sessions {
 
     /// Takes a session from its connection. `false`: it has changed since it was read.
     async fn evict(&self, mut stored: StoredSession) -> Result<bool, TopicsError> {
-        withdrawn_wills::discard(&*self.cluster, &mut stored.row).await?;
         if let Some(owner) = stored.row.owner.clone() {
+            if stored.row.will.is_some() {
+                takeover::close(&*self.cluster, &owner, DISCONNECT)
+                    .await
+                    .unwrap_or_default()
+                    .apply(&mut stored.row)?;
+            }
             self.end_connection(&stored.client, owner, stored.version).await;
         }
         self.settle(stored).await

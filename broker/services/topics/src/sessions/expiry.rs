@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use fleetline_devices::ConnectionPlace;
 use fleetline_hub::stream::HubError;
@@ -18,6 +19,7 @@ use super::lost_nodes::{CLOSED_CONNECTIONS, CLOSED_CONNECTIONS_TIMEOUT, NodeWatc
 use super::rows::{SESSIONS, SessionRow, StoredSession};
 use super::store::{Session, Sessions};
 use crate::error::TopicsError;
+use crate::retained::reader::RetainedReader;
 use crate::tasks::Tasks;
 
 /// The expiry interval of a session that never expires.
@@ -47,6 +49,7 @@ impl Sessions {
         partition: PartitionId,
         nodes: &mut NodeWatch,
         tasks: &Tasks,
+        retained: &Arc<RetainedReader>,
     ) -> Result<u64, HubError> {
         let cluster = &*self.cluster;
         let mut count = 0;
@@ -86,7 +89,11 @@ impl Sessions {
                     due.push(stored);
                 }
             }
-            stream::iter(due).for_each_concurrent(SETTLED_AT_ONCE, |stored| self.try_to_settle(stored)).await;
+            let settle = |mut stored| async move {
+                self.discard_outdated_will(&mut stored, retained).await;
+                self.try_to_settle(stored).await;
+            };
+            stream::iter(due).for_each_concurrent(SETTLED_AT_ONCE, settle).await;
         }
         for node in nodes.now.keys() {
             let connections = owners.remove(node).unwrap_or_default();

@@ -8,15 +8,13 @@ use fleetline_runtime::documents::Versioned;
 use fleetline_types::{Feature, NodeId, mutant, situation};
 use tokio::time::sleep;
 
-use super::handover;
-use super::handover::HAND_OVER;
 use super::ownership::{Claim, Identity};
 use super::rows::{ENCODED_SESSIONS, Extension, SESSIONS, SessionRow, WillRow, encode};
 use super::store::{ATTEMPTS, Session, Sessions};
 use super::subscription_journal::Journal;
 use super::suspension;
+use super::takeover::{self, Ending, HAND_OVER};
 use super::takeover_backoff::TakeoverRow;
-use super::withdrawn_wills;
 use crate::clients::permissions::Rights;
 use crate::error::{TopicsError, hub_error};
 
@@ -59,13 +57,12 @@ struct Previous {
     present: bool,
 }
 
-/// A new connection's progress in taking the session from its current owner.
-#[derive(Default)]
-struct Takeover {
-    /// A connection at a live node has owned the session.
-    has_live_owner: bool,
-    has_backed_off: bool,
-    has_asked_for_handover: bool,
+/// The connection that a new connection has closed.
+struct Closed {
+    place: ConnectionPlace,
+    ending: Ending,
+    /// The takeovers before this takeover. A session without an expiry interval is deleted when its connection ends.
+    contest: Option<TakeoverRow>,
 }
 
 impl Sessions {
@@ -141,18 +138,29 @@ impl Sessions {
         place: &ConnectionPlace,
         is_there: impl Fn() -> bool,
     ) -> Result<Opened, TopicsError> {
-        let mut takeover = Takeover::default();
+        let mut closed: Option<Closed> = None;
         let came_ms = self.devices.now_ms();
         for attempt in 0..ATTEMPTS {
             // An unconfirmed read is nearly always current. If it isn't, the write fails and the next read is confirmed.
             let Some(previous) = self.read_previous(opening, identity, attempt > 0).await? else { continue };
-            if self.wait_for_owner(opening, &previous, &mut takeover, is_there()).await {
-                continue;
+            let is_closed =
+                |owner: &ConnectionPlace| closed.as_ref().is_some_and(|closed| closed.place == *owner);
+            if let Some(owner) = previous.row.owner.as_ref().filter(|owner| !is_closed(owner)) {
+                let contest = previous.row.contest.as_deref().cloned();
+                if closed.is_none() {
+                    self.back_off(opening, owner, contest.as_ref()).await;
+                }
+                check_connected(is_there())?;
+                if let Some(ending) = Box::pin(takeover::close(&*self.cluster, owner, HAND_OVER)).await {
+                    closed = Some(Closed { place: owner.clone(), ending, contest });
+                    continue;
+                }
             }
             let Previous { version: mut expected, row: mut before, extension, present } = previous;
-            Box::pin(withdrawn_wills::discard(&*self.cluster, &mut before)).await?;
             let mut owner = before.owner.take();
-            let contest = before.contest.take().map(|contest| *contest);
+            if let Some(closed) = closed.as_ref().filter(|closed| owner.as_ref() == Some(&closed.place)) {
+                closed.ending.apply(&mut before)?;
+            }
             // A delayed will is cancelled when its client resumes the session.
             let is_too_late = |will: &WillRow| will.delay_secs == 0 || !present;
             before.falls_due(expected, |will| {
@@ -204,8 +212,13 @@ impl Sessions {
                 will: will.clone().filter(|_| due.is_empty()),
                 since: if present { kept.since } else { self.random_number() },
                 due,
-                contest: takeover.has_live_owner.then(|| {
-                    Box::new(TakeoverRow::after(contest, &opening.address, came_ms, self.devices.now_ms()))
+                contest: closed.as_ref().filter(|closed| closed.ending.was_in_use).map(|closed| {
+                    Box::new(TakeoverRow::after(
+                        closed.contest.clone(),
+                        &opening.address,
+                        came_ms,
+                        self.devices.now_ms(),
+                    ))
                 }),
                 ..kept
             };
@@ -299,36 +312,12 @@ impl Sessions {
         Ok(Some(Previous { version, row, extension, present }))
     }
 
-    /// Backs off, or asks the owner to hand the session over, each at most once. Returns whether it did.
-    async fn wait_for_owner(
-        &self,
-        opening: &OpenRequest,
-        previous: &Previous,
-        takeover: &mut Takeover,
-        is_connected: bool,
-    ) -> bool {
-        let Previous { row, extension, present, .. } = previous;
-        takeover.has_live_owner |=
-            row.owner.as_ref().is_some_and(|owner| self.cluster.alive().contains(&NodeId(owner.node)));
-        if let Some(contest) =
-            row.contest.as_ref().filter(|_| takeover.has_live_owner && !takeover.has_backed_off)
-        {
-            takeover.has_backed_off = true;
-            if self.back_off(opening, contest).await {
-                return true;
-            }
-        }
-        let has_subscriptions = !row.subscriptions.is_empty() || !extension.segments().is_empty();
-        let needs_handover =
-            *present && has_subscriptions && is_connected && !takeover.has_asked_for_handover;
-        let Some(owner) = row.owner.as_ref().filter(|_| needs_handover) else { return false };
-        takeover.has_asked_for_handover = true;
-        handover::ask(&*self.cluster, owner, HAND_OVER).await
-    }
-
-    /// Delays a takeover if two clients seem to share a client ID. Returns whether it did.
-    async fn back_off(&self, opening: &OpenRequest, contest: &TakeoverRow) -> bool {
-        let Some(wait) = contest.wait(self.devices.now_ms()) else { return false };
+    /// Delays a takeover if two clients seem to share a client ID.
+    async fn back_off(&self, opening: &OpenRequest, owner: &ConnectionPlace, contest: Option<&TakeoverRow>) {
+        let Some(contest) = contest.filter(|_| self.cluster.alive().contains(&NodeId(owner.node))) else {
+            return;
+        };
+        let Some(wait) = contest.wait(self.devices.now_ms()) else { return };
         metrics::counter!("fleetline_topics_contested_total").increment(1);
         let client = &opening.client;
         let one = contest.addresses.last();
@@ -341,7 +330,6 @@ impl Sessions {
             "two clients keep taking over the same client ID; give each its own"
         );
         sleep(wait).await;
-        true
     }
 
     pub(super) fn random_number(&self) -> u64 {

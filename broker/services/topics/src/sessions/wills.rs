@@ -6,19 +6,22 @@
 //! Invariants: a due will stays in the session's document until it is published. It is published once, by whichever node.
 //! Until then, the document keeps the identity that set the will.
 
+use std::sync::Arc;
+
 use fleetline_devices::Once;
 use fleetline_hub::devices::settings_lease;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
-use fleetline_topics::message;
 use fleetline_topics::message::{ONCE, of_document};
+use fleetline_topics::{Message, message};
 use fleetline_types::{PartitionId, mutant, situation};
 
-use super::rows::{Extension, SessionRow, WillRow};
+use super::rows::{Extension, SessionRow, StoredSession, WillRow};
 use super::store::Sessions;
 use crate::clients::permissions::Rights;
 use crate::clients::rows::ClientRow;
 use crate::error::TopicsError;
+use crate::retained::reader::RetainedReader;
 
 impl SessionRow {
     /// Logs that a will of this session is discarded because of a revocation. The rate is limited.
@@ -56,6 +59,30 @@ impl Sessions {
             row.due.remove(0);
         }
         Ok(())
+    }
+
+    /// Discards the retained will of a lost connection if its device has returned under another client ID. That is so if the
+    /// topic's retained message is from a connected client with the same login and the same will.
+    pub(super) async fn discard_outdated_will(
+        &self,
+        lost: &mut StoredSession,
+        retained: &Arc<RetainedReader>,
+    ) {
+        let will_of =
+            |row: &SessionRow| of_document(&row.will.as_ref().filter(|_| row.owner.is_some())?.batch);
+        let has_returned = async {
+            let will = will_of(&lost.row).filter(Message::retain)?;
+            let (_, status) = retained.next_retained(&mut retained.cursor(will.topic())).await.ok()??;
+            let (_, client) = status.system().find(|(id, _)| *id == message::property::CLIENT)?;
+            let client = std::str::from_utf8(&client).ok().filter(|client| *client != lost.client)?;
+            let successor = self.find(client).await.ok()??.row;
+            let its_will = will_of(&successor).filter(|_| successor.login == lost.row.login)?;
+            Some(its_will.topic() == will.topic() && its_will.payload() == will.payload())
+        };
+        if has_returned.await == Some(true) {
+            tracing::debug!(client = lost.client, "a will is discarded, because its device has returned");
+            lost.row.will = None;
+        }
     }
 
     /// Discards the due wills that the session's login may no longer publish, or all of them if it is disabled, is removed or has

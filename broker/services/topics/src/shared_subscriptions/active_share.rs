@@ -89,7 +89,7 @@ pub(super) struct StoredShare {
 
 impl StoredShare {
     fn filter(&self) -> &str {
-        self.share.split_once('/').map_or("", |(_, filter)| filter)
+        filter_of(&self.share)
     }
 
     /// Reads a page of a partition. After an error it pauses and returns `None`.
@@ -121,6 +121,10 @@ impl StoredShare {
         let own = messages.into_iter().filter(|message| matches(self.filter(), message.topic()));
         own.map(move |message| SharedMessage::new(partition, Arc::new(message)))
     }
+}
+
+fn filter_of(share: &str) -> &str {
+    share.split_once('/').map_or("", |(_, filter)| filter)
 }
 
 pub(super) fn not_coordinator() -> String {
@@ -201,6 +205,9 @@ impl ActiveShare {
             }
             state.members =
                 row.members.iter().map(|row| (row.client.clone(), Member::restored(row))).collect();
+            if call.joins {
+                state.dispatcher.skip_qos0_until(since.iter().copied());
+            }
             if state.make_room_for(&call.client) {
                 state.record_call(call, now_ms);
             }
@@ -234,6 +241,12 @@ impl ActiveShare {
                     tracing::warn!(share = ?call.share, client = ?call.client, suppressed, "{}", full());
                 }
                 return Err(full());
+            }
+            if call.joins && state.members.values().all(|member| member.last_call.is_none()) {
+                let reached = context.tails.reached(filter_of(&call.share)).into_iter();
+                let ends =
+                    reached.filter_map(|partition| Some((partition, context.tails.tail(partition).next()?)));
+                state.dispatcher.skip_qos0_until(ends);
             }
             state.is_changed |= !call.done.is_empty() || call.leaves;
             state.dispatcher.done(positions(&call.done));

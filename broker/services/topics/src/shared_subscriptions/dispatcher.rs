@@ -115,6 +115,8 @@ pub(crate) struct Dispatcher {
     parked: Parked,
     /// Before these offsets, an earlier coordinator has dispatched messages whose topics this coordinator doesn't know.
     inherited: BTreeMap<PartitionId, Offset>,
+    /// Before these offsets, no member was connected to take QoS 0 messages.
+    offline_until: BTreeMap<PartitionId, Offset>,
     held: HashMap<String, Held>,
     queue: VecDeque<SharedMessage>,
     bytes: usize,
@@ -232,6 +234,19 @@ impl Dispatcher {
         self.queue.push_back(next.compact());
     }
 
+    /// Skips the QoS 0 messages before these offsets, because no member was connected.
+    pub(crate) fn skip_qos0_until(&mut self, offsets: impl Iterator<Item = Position>) {
+        self.offline_until = offsets.collect();
+        let missed = self.queue.iter().filter(|queued| self.is_missed(queued));
+        let missed: Vec<Position> = missed.map(SharedMessage::position).collect();
+        self.done(missed.into_iter());
+    }
+
+    fn is_missed(&self, next: &SharedMessage) -> bool {
+        next.message.qos() == 0
+            && self.offline_until.get(&next.partition).is_some_and(|end| next.message.offset < *end)
+    }
+
     /// Adds the next message from the log.
     pub(crate) fn push(&mut self, next: SharedMessage) {
         let position = next.position();
@@ -242,6 +257,7 @@ impl Dispatcher {
         }
         match claimed {
             Some(client) => self.assign(&client, &next.compact()),
+            None if self.is_missed(&next) => {}
             None => {
                 let may_park = self.inherited.get(&position.0).is_none_or(|end| *end <= position.1);
                 self.enqueue(SharedMessage { may_park, ..next });
