@@ -83,7 +83,7 @@ pub(super) struct RemoteLimits {
     pub(super) window: u16,
     /// Its size limit of a packet.
     pub(super) bytes_max: usize,
-    /// The QoS of exports.
+    /// The highest QoS of exports.
     pub(super) qos: QoS,
     pub(super) retains: bool,
     pub(super) has_wildcards: bool,

@@ -227,7 +227,9 @@ impl<'a> Bridge<'a> {
         let topic = remote_topic(route, message.topic());
         let devices = &*self.context.documents.devices;
         check_portable(devices, &topic)?;
-        let (qos, bytes_max) = (self.remote.broker_limits.qos, self.remote.broker_limits.bytes_max);
+        let bytes_max = self.remote.broker_limits.bytes_max;
+        // With a higher QoS, readings would fill the queues of the remote broker's offline clients.
+        let qos = if message.qos() == 0 { QoS::AtMostOnce } else { self.remote.broker_limits.qos };
         let id = if qos == QoS::AtMostOnce { None } else { self.in_flight.free_id() };
         let head = PublishHeader {
             qos,

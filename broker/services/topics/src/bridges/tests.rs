@@ -59,7 +59,7 @@ struct Remote {
     filters: BTreeSet<String>,
     /// The messages that wait in the bridge's session.
     queued: Vec<(String, String)>,
-    /// The payloads that the bridge has exported.
+    /// The payloads that the bridge has exported. Those that begin with "qos 0" must come with that QoS.
     received: Vec<String>,
     /// A filter, and how many more times it is refused.
     refusal: (&'static str, u32),
@@ -136,7 +136,8 @@ impl Remote {
             Packet::Publish(publish) => {
                 let payload = std::str::from_utf8(publish.payload).unwrap();
                 let broker_limits = self.broker_limits.unwrap_or(RemoteLimits::DEFAULT);
-                assert!(publish.qos == broker_limits.qos && (broker_limits.retains || !publish.retain));
+                let qos = if payload.starts_with("qos 0") { QoS::AtMostOnce } else { broker_limits.qos };
+                assert!(publish.qos == qos && (broker_limits.retains || !publish.retain));
                 let code =
                     match self.fault.filter(|(part, _)| payload.contains(*part) || publish.topic == *part) {
                         Some((_, Fault::Code(code))) => code,
@@ -471,4 +472,16 @@ async fn a_refused_two_way_filter_does_not_reimport_exports() {
         assert_eq!(world.connect().await, ["open"]);
         assert_eq!((world.remote.filters.len(), world.stored()), (1, 1), "{is_v311}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_export_keeps_qos_0() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &[]).await;
+    for (qos, payload) in [(0, "qos 0, first"), (1, "alarm"), (0, "qos 0, second"), (2, "order")] {
+        let message = Outgoing { topic: "machine", qos, payload: payload.as_bytes(), ..Outgoing::default() };
+        world.topics.publish("", &message).await.unwrap();
+    }
+    assert_eq!(world.connect().await, ["qos 0, first", "alarm", "qos 0, second", "order"]);
+    assert!(world.connect().await.is_empty());
 }

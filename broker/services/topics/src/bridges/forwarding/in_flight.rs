@@ -77,9 +77,9 @@ impl InFlight {
         !self.waiting.is_empty()
     }
 
-    /// The next message to send, if the remote broker's window has room.
+    /// The next message to send, if the remote broker's window has room. That window doesn't count messages with QoS 0.
     pub(super) fn next_to_send(&mut self, window: u16) -> Option<Ticket> {
-        while self.sent.len() + self.unconfirmed.len() < usize::from(window) {
+        while self.sent.len() < usize::from(window) && self.unconfirmed.len() < usize::from(WINDOW) {
             let ticket = self.waiting.pop_front()?;
             let call = ticket.request_slot.and_then(|(number, _)| self.calls.get(&number));
             let is_abandoned = call.is_some_and(|call| call.has_failed || call.reply.is_closed());
