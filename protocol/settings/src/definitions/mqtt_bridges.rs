@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use fleetline_types::Feature;
 
-use crate::{LevelRequirement, Schema, Setting, checks, setting_struct};
+use crate::{LevelRequirement, Schema, Setting, checks, setting_enum, setting_struct};
 
 /// Bridges by name.
 pub const MQTT_BRIDGES: Setting<BTreeMap<String, MqttBridge>> = Setting::new(
@@ -29,6 +29,14 @@ pub const MQTT_BRIDGES: Setting<BTreeMap<String, MqttBridge>> = Setting::new(
     level: Feature::BridgeState.level(),
     feature: "the option restoreImports of MQTT bridges",
     applies_to: |bridges| bridges.as_object().is_some_and(|all| all.values().any(|bridge| bridge["restoreImports"] == true)),
+})
+.needs_level(LevelRequirement {
+    level: Feature::CompatibilityOptions.level(),
+    feature: "fixed protocols of MQTT bridges",
+    applies_to: |bridges| {
+        let is_fixed = |protocol: &str| protocol != "auto";
+        bridges.as_object().is_some_and(|all| all.values().any(|bridge| bridge["protocol"].as_str().is_some_and(is_fixed)))
+    },
 });
 
 setting_struct! {
@@ -55,6 +63,27 @@ setting_struct! {
         /// Whether a remote broker that has lost its state gets back the retained messages that were imported from it.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         pub restore_imports: bool => Schema::BOOLEAN,
+        /// The version of MQTT.
+        #[serde(skip_serializing_if = "BridgeProtocol::is_auto")]
+        pub protocol: BridgeProtocol => BridgeProtocol::SCHEMA,
+    }
+}
+
+setting_enum! {
+    /// The version of MQTT that a bridge speaks.
+    pub enum BridgeProtocol {
+        /// MQTT 5 if the remote broker supports it. This is the default.
+        Auto,
+        /// Only MQTT 5.
+        Mqtt5,
+        /// Only MQTT 3.1.1.
+        Mqtt311,
+    }
+}
+
+impl BridgeProtocol {
+    fn is_auto(&self) -> bool {
+        *self == BridgeProtocol::Auto
     }
 }
 

@@ -11,7 +11,7 @@ use fleetline_mqtt::{
     frame_len, reason,
 };
 use fleetline_runtime::outbound::{AddressRule, check_authority, mutual_tls_config, tls_config};
-use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
+use fleetline_settings::definitions::mqtt_bridges::{BridgeProtocol, MqttBridge};
 use fleetline_topics::matching::overlap;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +22,7 @@ use super::salvage::{PublishDefect, is_publish, publish_head, salvage};
 
 /// How long connecting, or one write, may take.
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the broker may take to answer CONNECT. After that, the next protocol is tried.
+/// How long the broker may take to answer the CONNECT of a protocol that it may not know.
 const CONNACK_TIMEOUT: Duration = Duration::from_secs(6);
 /// The keep-alive of the connection.
 const KEEP_ALIVE_SECS: u16 = 30;
@@ -51,6 +51,13 @@ pub(super) enum RemoteError {
     /// The broker doesn't answer in time.
     #[error("the broker doesn't answer")]
     Timeout,
+    /// The connection has ended or stayed silent after CONNECT. A bad network does that, and so do some brokers that don't know
+    /// the protocol.
+    #[error(
+        "the broker doesn't answer CONNECT: the network may be failing, or the broker no longer accepts the hub's address, \
+             certificate or version of MQTT (see the option protocol)"
+    )]
+    ConnectUnanswered,
     /// The broker has rejected or ignored a CONNECT of this protocol version.
     #[error(
         "the broker rejects the connection: it may not accept the hub's address or certificate, or it speaks only MQTT 3.1.1 and \
@@ -59,8 +66,44 @@ pub(super) enum RemoteError {
     ConnectRejected,
 }
 
-/// The protocol versions to try in order, each with the value of the bridge bit.
-const PROTOCOLS: [(Version, bool); 3] = [(Version::V5, false), (Version::V311, true), (Version::V311, false)];
+/// A protocol version, and the value of the bridge bit.
+pub(super) type Protocol = (Version, bool);
+
+const MQTT_5: Protocol = (Version::V5, false);
+const MQTT_311_BRIDGE: Protocol = (Version::V311, true);
+const MQTT_311: Protocol = (Version::V311, false);
+
+/// Makes an attempt with each protocol that the setting allows, the best first. Each attempt gets the time to wait for CONNACK.
+///
+/// `known` is the protocol of the last connection. Only an explicit refusal leads to a worse one.
+async fn negotiate<T, F: Future<Output = Result<T, RemoteError>>>(
+    bridge: &MqttBridge,
+    known: &mut Option<Protocol>,
+    mut attempt: impl FnMut(Protocol, Duration) -> F,
+) -> Result<T, RemoteError> {
+    let protocols: &[Protocol] = match bridge.protocol {
+        // One broken handshake doesn't show that the broker lacks MQTT 5.
+        BridgeProtocol::Auto => &[MQTT_5, MQTT_5, MQTT_311_BRIDGE, MQTT_311],
+        BridgeProtocol::Mqtt5 => &[MQTT_5],
+        BridgeProtocol::Mqtt311 => &[MQTT_311_BRIDGE, MQTT_311],
+    };
+    for &protocol in protocols {
+        if protocol == MQTT_311 && echoes(bridge) {
+            break;
+        }
+        let is_expected = *known == Some(protocol) || protocols.len() == 1;
+        match attempt(protocol, if is_expected { IO_TIMEOUT } else { CONNACK_TIMEOUT }).await {
+            Ok(connection) => {
+                *known = Some(protocol);
+                return Ok(connection);
+            }
+            Err(RemoteError::ConnectRejected) => {}
+            Err(RemoteError::ConnectUnanswered) if !is_expected => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Err(RemoteError::ConnectRejected)
+}
 
 /// Whether a forwarded message would come back, unless the remote broker prevents that.
 pub(super) fn echoes(bridge: &MqttBridge) -> bool {
@@ -177,29 +220,24 @@ impl RemoteConnection {
         RemoteConnection { has_session, ..RemoteConnection::new(Box::new(io), Version::V5) }
     }
 
-    /// Connects and logs in.
+    /// Connects and logs in. `known` is the protocol of the bridge's last connection, and is updated.
     pub(super) async fn open(
         rule: &AddressRule,
         client_id: &str,
         bridge: &MqttBridge,
+        known: &mut Option<Protocol>,
     ) -> Result<RemoteConnection, RemoteError> {
-        for protocol in PROTOCOLS {
-            if protocol == (Version::V311, false) && echoes(bridge) {
-                break;
-            }
-            match RemoteConnection::open_by(rule, client_id, bridge, protocol).await {
-                Err(RemoteError::ConnectRejected) => {}
-                outcome => return outcome,
-            }
-        }
-        Err(RemoteError::ConnectRejected)
+        let attempt =
+            |protocol, max_wait| RemoteConnection::open_by(rule, client_id, bridge, protocol, max_wait);
+        negotiate(bridge, known, attempt).await
     }
 
     async fn open_by(
         rule: &AddressRule,
         client_id: &str,
         bridge: &MqttBridge,
-        protocol: (Version, bool),
+        protocol: Protocol,
+        max_wait: Duration,
     ) -> Result<RemoteConnection, RemoteError> {
         let opening = async {
             let (host, port, is_tls) = parse_address(&bridge.address)?;
@@ -212,7 +250,7 @@ impl RemoteConnection {
                 Box::new(stream)
             };
             let mut remote = RemoteConnection::new(io, protocol.0);
-            remote.log_in(client_id, bridge, protocol.1).await?;
+            remote.log_in(client_id, bridge, protocol.1, max_wait).await?;
             Ok(remote)
         };
         timeout(IO_TIMEOUT, opening).await.map_err(|_| RemoteError::Timeout)?
@@ -223,6 +261,7 @@ impl RemoteConnection {
         client_id: &str,
         bridge: &MqttBridge,
         is_bridge: bool,
+        max_wait: Duration,
     ) -> Result<(), RemoteError> {
         let connect = Connect {
             version: self.version,
@@ -251,10 +290,9 @@ impl RemoteConnection {
             }
             Ok::<_, RemoteError>(())
         };
-        timeout(CONNACK_TIMEOUT, answered)
-            .await
-            .map_err(|_| RemoteError::ConnectRejected)?
-            .map_err(|_| RemoteError::ConnectRejected)?;
+        if !matches!(timeout(max_wait, answered).await, Ok(Ok(()))) {
+            return Err(RemoteError::ConnectUnanswered);
+        }
         // The refusal of a version can have the form of MQTT 3.1.1 or of MQTT 5.
         let refusal = [reason::V311_UNACCEPTABLE_PROTOCOL_VERSION, reason::UNSUPPORTED_PROTOCOL_VERSION];
         if matches!(self.input[..], [0x20, _, _, code, ..] if refusal.contains(&code)) {
@@ -420,7 +458,7 @@ mod tests {
         let properties = [0x21, 0, 20, 0x27, 0, 0, 1, 0, 0x24, 0, 0x25, 0, 0x28, 0, 0x13, 0, 4];
         there.write_all(&[&[0x20_u8, 20, 0, 0, 17][..], &properties[..]].concat()).await.unwrap();
         let mut remote = RemoteConnection::accepted(here, false);
-        remote.log_in("hub", &MqttBridge::default(), false).await.unwrap();
+        remote.log_in("hub", &MqttBridge::default(), false, CONNACK_TIMEOUT).await.unwrap();
         let expected = RemoteLimits {
             window: 20,
             bytes_max: 256,
@@ -430,6 +468,37 @@ mod tests {
             keep_alive_secs: 4,
         };
         assert_eq!((remote.broker_limits, remote.due() - Instant::now()), (expected, Duration::from_secs(2)));
+    }
+
+    /// The protocol of a connection whose first attempts fail with these errors.
+    async fn negotiated(
+        protocol: BridgeProtocol,
+        known: &mut Option<Protocol>,
+        errors: impl IntoIterator<Item = RemoteError>,
+    ) -> Option<Protocol> {
+        let mut errors = errors.into_iter();
+        let attempt = |protocol, _| std::future::ready(errors.next().map_or(Ok(protocol), Err));
+        negotiate(&MqttBridge { protocol, ..MqttBridge::default() }, known, attempt).await.ok()
+    }
+
+    #[tokio::test]
+    async fn broken_handshakes_do_not_lower_the_protocol() {
+        let broken = |count| (0..count).map(|_| RemoteError::ConnectUnanswered);
+        let (auto, known) = (BridgeProtocol::Auto, &mut None);
+        assert_eq!(negotiated(auto, known, broken(1)).await, Some(MQTT_5));
+        assert_eq!(negotiated(auto, known, broken(2)).await, None);
+        let refused = [RemoteError::ConnectRejected, RemoteError::ConnectRejected];
+        assert_eq!(negotiated(auto, known, refused).await, Some(MQTT_311_BRIDGE));
+        assert_eq!(negotiated(auto, known, broken(3)).await, None);
+        assert_eq!(negotiated(auto, known, []).await, Some(MQTT_5));
+        // Some brokers ignore all protocols but their own.
+        assert_eq!(negotiated(auto, &mut None, broken(3)).await, Some(MQTT_311));
+    }
+
+    #[tokio::test]
+    async fn the_setting_can_fix_the_protocol() {
+        assert_eq!(negotiated(BridgeProtocol::Mqtt5, &mut None, [RemoteError::ConnectRejected]).await, None);
+        assert_eq!(negotiated(BridgeProtocol::Mqtt311, &mut None, []).await, Some(MQTT_311_BRIDGE));
     }
 
     /// The port and TLS follow from the scheme.

@@ -8,17 +8,17 @@ use fleetline_delivery::owners::{Failure, Outbox};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::outbound;
 use fleetline_hub::stream::HubError;
-use fleetline_mqtt::{QoS, reason};
+use fleetline_mqtt::{QoS, Version, reason};
 use fleetline_runtime::cursor::Start;
 use fleetline_runtime::leader::{leading_term, supervise};
 use fleetline_runtime::retry::Retry;
-use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
+use fleetline_settings::definitions::mqtt_bridges::{BridgeProtocol, MqttBridge};
 use fleetline_types::{Feature, Term};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::client_id_and_filters::RemoteSession;
-use super::connection::{RemoteConnection, RemoteError};
+use super::connection::{Protocol, RemoteConnection, RemoteError};
 use super::context::{BridgeContext, BridgeError};
 use super::cursors::{delete_unused_cursors, open_cursors};
 use super::feeds::Exports;
@@ -159,12 +159,13 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
     let mut retry = RECONNECT_RETRY;
     let mut takeovers = Takeovers::default();
     let mut pause = Duration::ZERO;
+    let mut protocol = None;
     // Whether an export may have ended the last connection, and the remote broker has been reachable since.
     let mut is_export_suspected = false;
     loop {
         sleep(pause).await;
         let (session, remote) = loop {
-            match connect(context, name, plan).await {
+            match connect(context, name, plan, &mut protocol).await {
                 Ok(connected) => break connected,
                 Err(error) => {
                     running.outbox.set_unreachable(Some(&Failure::endpoint(&error)));
@@ -228,13 +229,22 @@ async fn connect<'a>(
     context: &'a BridgeContext,
     name: &'a str,
     plan: &'a Plan,
+    protocol: &mut Option<Protocol>,
 ) -> Result<(RemoteSession<'a>, RemoteConnection), BridgeError> {
     let setting = &plan.setting;
     let mut session = RemoteSession::claim(&context.documents, name, setting, plan.is_old).await?;
     let remote =
-        RemoteConnection::open(&context.cluster.address_rule(), session.client_id(), setting).await?;
+        RemoteConnection::open(&context.cluster.address_rule(), session.client_id(), setting, protocol)
+            .await?;
     session.confirm(remote.has_session).await?;
-    tracing::info!(bridge = %name, address = %setting.address, client_id = ?session.client_id(), "the MQTT bridge is connected");
+    let version = if remote.version == Version::V5 { "5" } else { "3.1.1" };
+    tracing::info!(bridge = %name, address = %setting.address, client_id = ?session.client_id(), version, "the MQTT bridge is connected");
+    if remote.version == Version::V311 && setting.protocol == BridgeProtocol::Auto {
+        tracing::warn!(
+            bridge = %name,
+            "the remote broker hasn't accepted MQTT 5, so messages lose their properties and their expiry; to choose the version, set the bridge's protocol"
+        );
+    }
     let broker_limits = remote.broker_limits;
     if !setting.to.is_empty() && (!broker_limits.retains || broker_limits.qos == QoS::AtMostOnce) {
         tracing::warn!(
