@@ -20,8 +20,13 @@ use tokio_rustls::TlsConnector;
 
 use super::salvage::{PublishDefect, is_publish, publish_head, salvage};
 
-/// How long connecting, or one write, may take.
-const IO_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long connecting may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the broker may be silent, or take no bytes.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(KEEP_ALIVE_SECS as u64 * 3 / 2);
+/// The most bytes that wait in the socket. A larger buffer would hide the progress of a slow upload.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 16 << 10;
 /// How long the broker may take to answer the CONNECT of a protocol that it may not know.
 const CONNACK_TIMEOUT: Duration = Duration::from_secs(6);
 /// The keep-alive of the connection.
@@ -92,7 +97,7 @@ async fn negotiate<T, F: Future<Output = Result<T, RemoteError>>>(
             break;
         }
         let is_expected = *known == Some(protocol) || protocols.len() == 1;
-        match attempt(protocol, if is_expected { IO_TIMEOUT } else { CONNACK_TIMEOUT }).await {
+        match attempt(protocol, if is_expected { CONNECT_TIMEOUT } else { CONNACK_TIMEOUT }).await {
             Ok(connection) => {
                 *known = Some(protocol);
                 return Ok(connection);
@@ -172,6 +177,11 @@ pub(super) struct RemoteConnection {
     unwanted: usize,
     pings_sent: u64,
     pub(super) pings_answered: u64,
+    /// The time that packets have taken to cross the link.
+    transfer_time: Duration,
+    /// When the last read or write has ended.
+    last_transfer: Instant,
+    /// By [`RemoteConnection::clock`].
     last_received: Instant,
     last_sent: Instant,
 }
@@ -209,6 +219,8 @@ impl RemoteConnection {
             unwanted: 0,
             pings_sent: 0,
             pings_answered: 0,
+            transfer_time: Duration::ZERO,
+            last_transfer: now,
             last_received: now,
             last_sent: now,
         }
@@ -243,6 +255,9 @@ impl RemoteConnection {
             let (host, port, is_tls) = parse_address(&bridge.address)?;
             let stream = rule.connect(&host, port).await.map_err(failed)?;
             stream.set_nodelay(true)?;
+            // Some sandboxes lack this option, and the bridge works without it.
+            #[cfg(target_os = "linux")]
+            drop(socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX));
             let io: Box<dyn Stream> = if is_tls {
                 let server = ServerName::try_from(host).map_err(failed)?;
                 Box::new(tls(bridge)?.connect(server, stream).await?)
@@ -253,7 +268,7 @@ impl RemoteConnection {
             remote.log_in(client_id, bridge, protocol.1, max_wait).await?;
             Ok(remote)
         };
-        timeout(IO_TIMEOUT, opening).await.map_err(|_| RemoteError::Timeout)?
+        timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| RemoteError::Timeout)?
     }
 
     async fn log_in(
@@ -322,31 +337,45 @@ impl RemoteConnection {
         Ok(())
     }
 
-    /// Writes the whole buffer, and clears it.
+    /// The clock for the broker's answers. It stands still while a packet crosses the link, because they wait behind that packet.
+    pub(super) fn clock(&self) -> Instant {
+        Instant::now() - self.transfer_time
+    }
+
+    /// Writes the whole buffer, and clears it. This may take any time, as long as the broker takes bytes.
     pub(super) async fn write(&mut self, output: &mut Vec<u8>) -> Result<(), RemoteError> {
         if output.is_empty() {
             return Ok(());
         }
-        let written = async {
-            self.io.write_all(output).await?;
-            self.io.flush().await
-        };
-        timeout(IO_TIMEOUT, written).await.map_err(|_| RemoteError::Timeout)??;
+        let started = Instant::now();
+        let mut rest = &output[..];
+        while !rest.is_empty() {
+            match timeout(SILENCE_TIMEOUT, self.io.write(rest)).await.map_err(|_| RemoteError::Timeout)?? {
+                0 => return Err(RemoteError::Closed),
+                written => rest = &rest[written..],
+            }
+        }
+        timeout(SILENCE_TIMEOUT, self.io.flush()).await.map_err(|_| RemoteError::Timeout)??;
         output.clear();
-        self.last_sent = Instant::now();
+        let now = Instant::now();
+        self.transfer_time += now - started;
+        (self.last_sent, self.last_transfer) = (now, now);
         Ok(())
     }
 
     /// Reads some bytes. This is cancel safe.
     pub(super) async fn read(&mut self) -> Result<(), RemoteError> {
         self.input.reserve(16 << 10);
-        match self.io.read_buf(&mut self.input).await? {
-            0 => Err(RemoteError::Closed),
-            _ => {
-                self.last_received = Instant::now();
-                Ok(())
-            }
+        let is_within_packet = !self.input.is_empty() || self.unwanted > 0;
+        if self.io.read_buf(&mut self.input).await? == 0 {
+            return Err(RemoteError::Closed);
         }
+        let now = Instant::now();
+        if is_within_packet {
+            self.transfer_time += now - self.last_transfer;
+        }
+        (self.last_received, self.last_transfer) = (self.clock(), now);
+        Ok(())
     }
 
     fn frame(&self) -> Result<Option<usize>, RemoteError> {
@@ -419,12 +448,12 @@ impl RemoteConnection {
 
     /// Whether an answer is overdue. The hub sends something twice per keep-alive, and the broker answers each time.
     pub(super) fn is_silent(&self) -> bool {
-        self.last_received.elapsed() > Duration::from_secs(u64::from(KEEP_ALIVE_SECS) / 2 + 1)
+        self.clock() - self.last_received > Duration::from_secs(u64::from(KEEP_ALIVE_SECS) / 2 + 1)
     }
 
     /// Sends a PINGREQ. Fails if the broker has been silent for too long.
     pub(super) async fn ping(&mut self) -> Result<(), RemoteError> {
-        if self.last_received.elapsed() > Duration::from_secs(KEEP_ALIVE_SECS.into()) * 3 / 2 {
+        if self.clock() - self.last_received > SILENCE_TIMEOUT {
             return Err(RemoteError::Timeout);
         }
         let mut output = Vec::new();
@@ -468,6 +497,13 @@ mod tests {
             keep_alive_secs: 4,
         };
         assert_eq!((remote.broker_limits, remote.due() - Instant::now()), (expected, Duration::from_secs(2)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_fails_if_the_broker_takes_no_bytes() {
+        let (here, _there) = tokio::io::duplex(1 << 10);
+        let written = RemoteConnection::accepted(here, false).write(&mut vec![0; 1 << 11]).await;
+        assert!(matches!(written, Err(RemoteError::Timeout)));
     }
 
     /// The protocol of a connection whose first attempts fail with these errors.

@@ -162,7 +162,7 @@ impl<'a> Bridge<'a> {
     }
 
     fn check_health(&self) -> Result<(), RemoteError> {
-        if self.in_flight.is_overdue() {
+        if self.in_flight.is_overdue(self.remote.clock()) {
             return Err(RemoteError::Timeout);
         }
         if self.remote.is_silent() {
@@ -190,7 +190,7 @@ impl<'a> Bridge<'a> {
             match self.put(&ticket, retain, output) {
                 Ok(id) => {
                     self.export_loops.check(self.name, message.topic(), message.payload(), now);
-                    self.in_flight.on_sent(ticket, id, ping, now);
+                    self.in_flight.on_sent(ticket, id, ping, self.remote.clock());
                 }
                 Err(reason) => self.in_flight.answer(&ticket, Answer::Unfit(reason)),
             }

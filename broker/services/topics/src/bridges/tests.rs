@@ -36,6 +36,8 @@ use crate::service::{Topics, TopicsOptions};
 const NAME: &str = "cloud";
 /// Long enough for a connection to finish all its stages and retries.
 const CONNECTION_TIME: Duration = Duration::from_secs(45);
+/// 64 kbit.
+const SLOW_LINK_BYTES: usize = 8000;
 
 /// The golden sample of the documents with this prefix.
 pub(super) fn sample(prefix: &str) -> &'static [u8] {
@@ -73,6 +75,8 @@ struct Remote {
     /// The number of imports that the bridge has acknowledged.
     acknowledged: usize,
     is_closing: bool,
+    /// The link carries [`SLOW_LINK_BYTES`] in a second.
+    is_slow: bool,
 }
 
 fn send(output: &mut Vec<u8>, version: Version, topic: &str, payload: &str) {
@@ -104,6 +108,12 @@ impl Remote {
         self.queued.push((topic.to_owned(), payload.to_owned()));
     }
 
+    async fn wait_for_link(&self) {
+        if self.is_slow {
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
     /// Returns when it closes the connection.
     async fn serve(&mut self, mut stream: DuplexStream) {
         let limits = Limits::of_size(1 << 20, Sender::Client);
@@ -113,12 +123,16 @@ impl Remote {
         self.has_session = true;
         self.queued.drain(..).for_each(|(topic, payload)| send(&mut output, version, &topic, &payload));
         loop {
-            stream.write_all(&output).await.unwrap();
+            for part in output.chunks(SLOW_LINK_BYTES) {
+                stream.write_all(part).await.unwrap();
+                self.wait_for_link().await;
+            }
             output.clear();
             if self.is_closing {
                 return;
             }
             assert!(stream.read_buf(&mut input).await.unwrap() > 0);
+            self.wait_for_link().await;
             while let Some(length) =
                 frame_len(&input, &limits).unwrap().filter(|length| *length <= input.len())
             {
@@ -267,7 +281,7 @@ impl World {
 
     /// Runs one connection until it fails, or the time is over.
     async fn run_connection(&mut self, exports: Exports, time: Duration) -> (Exports, Option<BridgeError>) {
-        let (here, there) = duplex(1 << 20);
+        let (here, there) = duplex(if self.remote.is_slow { SLOW_LINK_BYTES } else { 1 << 20 });
         let mut connection = RemoteConnection::accepted(here, self.remote.has_session);
         connection.version = self.remote.version();
         connection.broker_limits = self.remote.broker_limits.unwrap_or(RemoteLimits::DEFAULT);
@@ -484,4 +498,24 @@ async fn an_export_keeps_qos_0() {
     }
     assert_eq!(world.connect().await, ["qos 0, first", "alarm", "qos 0, second", "order"]);
     assert!(world.connect().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_message_crosses_a_slow_link_in_one_connection() {
+    let picture = "x".repeat(100 * SLOW_LINK_BYTES);
+    for is_import in [false, true] {
+        let mut world = World::new().await;
+        world.remote.is_slow = true;
+        world.configure(&["out"], &["in"]).await;
+        if is_import {
+            // The answer to the export waits behind it.
+            world.remote.publish("in", &picture);
+            world.remote.retained.clear();
+        }
+        world.publish("out", if is_import { "small" } else { &picture }, false).await;
+        let exports = world.open_exports().await;
+        let (_, error) = world.run_connection(exports, Duration::from_secs(300)).await;
+        assert!(error.is_none(), "{is_import}: {error:?}");
+        assert_eq!((world.remote.received.len(), world.stored()), (1, 1 + usize::from(is_import)));
+    }
 }

@@ -147,8 +147,9 @@ impl InFlight {
         self.sent.values().map(|(ticket, sent)| (ticket, *sent)).chain(unconfirmed)
     }
 
-    pub(super) fn is_overdue(&self) -> bool {
-        self.unanswered().any(|(_, sent)| sent.elapsed() >= ANSWER_TIMEOUT)
+    /// `now` and the times of sending come from the connection's clock.
+    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+        self.unanswered().any(|(_, sent)| now - sent >= ANSWER_TIMEOUT)
     }
 
     /// Replies to all requests, because the connection has ended.
