@@ -18,7 +18,7 @@ from typing import Any
 
 from clauses.client import Client
 from clauses.stage import Server, Stage
-from clauses.wire import V5, V311, P, Will, Writer
+from clauses.wire import V5, V311, Kind, P, Will, Writer
 from kit import case, equal, expect, hub, main, runner, skip, until
 from kit_memory import metric
 from kit_topics import PASSWORD, make_client
@@ -28,7 +28,7 @@ CALL_S = 0.05
 # More logins than concurrent requests, so that some wait at the service and the others in the node.
 HELD_LOGINS, REQUESTS_MAX = 200, 64
 SECRET = "pass&word=4711"
-BAD_LOGIN, NOT_AUTHORIZED, UNAVAILABLE, BUSY = 0x86, 0x87, 0x88, 0x89
+BAD_LOGIN, NOT_AUTHORIZED = 0x86, 0x87
 KEPT = [(P.SESSION_EXPIRY, 600)]
 
 
@@ -40,6 +40,8 @@ class Service:
         self.requests: list[dict[str, str]] = []
         self.revoked: set[str] = set()
         self.is_down = False
+        # These replace the fields of an accepting response.
+        self.fields: dict[str, Any] = {}
         self.answering = asyncio.Event()
         self.answering.set()
         self.loop = loop = asyncio.new_event_loop()
@@ -62,7 +64,7 @@ class Service:
             {"permission": "allow", "action": "subscribe", "topic": "jobs/#"},
             {"permission": "deny", "action": "all", "topic": "#"},
         ]
-        return {"result": "allow", "is_superuser": False, "acl": acl}
+        return {"result": "allow", "is_superuser": False, "acl": acl, **self.fields}
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
@@ -147,13 +149,71 @@ def check_logins(stage: Stage, service: Service) -> None:
 
     bob = come(stage, "bob")
     service.is_down = True
-    knock(stage, "eve").ends(UNAVAILABLE)
-    bob.ends(BUSY)
+    equal(knock(stage, "eve").ends(), None, "the answer to a login during an outage")
+    equal(bob.ends(), None, "the last packet of a connection that an outage ends")
     office.ping()
     closed = metric(runner.info()["ports"][0]["ops"], "fleetline_topics_auth_closed_total")
     equal(closed, 2, "the connections that the service has ended")
     service.is_down = False
     come(stage, "bob")
+
+
+def publish_code(client: Client, topic: str, qos: int, retain: bool = False) -> int:
+    client.send(client.wire.publish(topic, "refused", qos, 999, retain=retain))
+    return client.expect(Kind.PUBACK if qos == 1 else Kind.PUBREC, 999).code
+
+
+def check_conditions(stage: Stage, service: Service) -> None:
+    service.fields = {"is_superuser": True}
+    office = come(stage, "office-app").subscribe("t/#")
+    service.fields = {
+        "acl": [
+            {"id": 1, "permission": "deny", "action": "publish", "topic": "t/#", "retain": True},
+            {"id": 2, "permission": "allow", "action": "publish", "topic": "t/#", "qos": [0, 1]},
+            {"id": 3, "permission": "allow", "action": "subscribe", "topic": "s/fast/#", "qos": 0},
+            {"id": 4, "permission": "allow", "action": "subscribe", "topic": "s/safe/#", "ipaddr": "127.0.0.0/8"},
+        ]
+    }
+    knock(stage, "meter", will=Will("t/state", retain=True)).ends(NOT_AUTHORIZED)
+    knock(stage, "meter", will=Will("t/state", qos=2)).ends(NOT_AUTHORIZED)
+    meter = come(stage, "meter", will=Will("t/state", "gone"))
+    equal([publish_code(meter, "t/1", 2), publish_code(meter, "t/1", 1, True)], [NOT_AUTHORIZED] * 2, "the refusals")
+    meter.publish("t/1", "permitted")
+    office.gets("permitted")
+
+    equal(meter.subscribe_all(("s/fast/#", 1), ("s/#", 1)), [NOT_AUTHORIZED, 1], "SUBACK")
+    office.publish("s/fast/1", "only for QoS 0").publish("s/safe/1", "safe").publish("s/fast/1", "again")
+    office.publish("s/safe/1", "end")
+    equal(len(meter.before("end")), 1, "the messages of a wider subscription")
+    meter.subscribe("s/#", 0)
+    office.publish("s/fast/1", "fast")
+    meter.gets("fast")
+    meter.vanish()
+    office.gets("gone")
+
+
+def check_only_at_login(stage: Stage, service: Service) -> None:
+    service.fields = {"is_superuser": True}
+    office = come(stage, "screen").subscribe("pump/state")
+    service.fields["expire_at"] = int(time.time()) + 8
+    pump = come(stage, "pump", will=Will("pump/state", "offline"))
+    service.is_down = True
+    pump.ends(NOT_AUTHORIZED)
+    office.gets("offline")
+    equal([request["username"] for request in service.requests], ["screen", "pump"], "the requests")
+
+
+@case("topics.auth_service.emqx", "lone")
+def emqx() -> None:
+    """Rules with conditions. Then a client outlasts an outage, and gets the will of a login that has expired."""
+    try:
+        for check in (check_conditions, check_only_at_login):
+            service = Service()
+            configure({"url": service.url, "revocationSeconds": 3, "checkOnlyAtLogin": True})
+            with new_stage() as stage:
+                check(stage, service)
+    finally:
+        configure({})
 
 
 async def connect(port: int, number: int) -> asyncio.StreamWriter:
@@ -163,11 +223,9 @@ async def connect(port: int, number: int) -> asyncio.StreamWriter:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             cleanup.callback(writer.close)
             writer.write(Writer(V311).connect(f"meter-{number}", f"meter-{number}", SECRET, keep_alive=3600))
-            code = (await reader.readexactly(4))[3]
-            if code == 0:
-                cleanup.pop_all()
-                return writer
-            equal(code, 3, "the only expected refusal")
+            equal((await reader.readexactly(4))[3], 0, "the code of a CONNACK")
+            cleanup.pop_all()
+            return writer
         await asyncio.sleep(random.uniform(1, 5))
 
 
@@ -212,10 +270,10 @@ def reconnects() -> None:
             check_held_logins(stage)
         configure({"url": service.url, "cacheSeconds": 0})
         with new_stage() as stage, ThreadPoolExecutor(1) as pool:
-            ann = come(stage, "ann").subscribe("users/ann/#", 0)
+            eve = come(stage, "eve").subscribe("users/eve/#", 0)
             fleet = pool.submit(asyncio.run, connect_twice(runner.info()["plain"]))
             while not fleet.done():
-                ann.publish("users/ann/echo", "x", 0).gets("x")
+                eve.publish("users/eve/echo", "x", 0).gets("x")
                 time.sleep(0.01)
             fleet.result()
     finally:

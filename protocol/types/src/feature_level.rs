@@ -211,6 +211,8 @@ pub enum Feature {
     KafkaOffsetRetention,
     /// A hub can have more than 16 topic partitions.
     ManyTopicPartitions,
+    /// The rules of an authentication service can depend on QoS and the retain flag, and it can be asked only at login.
+    MqttAuthOptions,
     /// Endpoints have `timeRules`, and windows can have `groupBy`, `each` and Sparkplug.
     RouteValues,
 }
@@ -317,6 +319,7 @@ impl Feature {
             | Feature::ForwardedInvocations
             | Feature::KafkaOffsetRetention
             | Feature::ManyTopicPartitions
+            | Feature::MqttAuthOptions
             | Feature::RouteValues => 5,
         }
     }

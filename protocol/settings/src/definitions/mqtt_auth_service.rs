@@ -32,6 +32,11 @@ pub const MQTT_AUTH_SERVICE: Setting<AuthServiceSetting> = Setting::new(
     level: Feature::MqttAuthService.level(),
     feature: "logins through an authentication service",
     applies_to: |value| value["url"].as_str().is_some_and(|url| !url.is_empty()),
+})
+.needs_level(LevelRequirement {
+    level: Feature::MqttAuthOptions.level(),
+    feature: "logins with checkOnlyAtLogin",
+    applies_to: |value| value["checkOnlyAtLogin"] == true,
 });
 
 const FILTERS: Schema = Schema::list(&Schema::text(checks::any_topic_filter), 100);
@@ -49,7 +54,7 @@ setting_struct! {
         pub fields: BTreeMap<String, String> => Schema::map("FIELD", checks::name, &Schema::text(field), 16),
         /// A bearer token for the service.
         pub token: String => Schema::secret(header_value),
-        /// Fixed request headers. Their values are not treated as secrets.
+        /// Request headers. Their values can contain the placeholders of `fields`, and are not treated as secrets.
         pub headers: BTreeMap<String, String> => Schema::map("HEADER", header_name, &Schema::text(header_value), 16),
         /// The CA certificates of the service (PEM). The default is the system's CAs.
         pub authority: String => Schema::text(authority).pem(),
@@ -61,6 +66,10 @@ setting_struct! {
         pub cache_seconds: u32 = 60 => Schema::number(0..=86_400).unit(Unit::Seconds),
         /// The longest time that a connection lasts after the service has last accepted it.
         pub revocation_seconds: u32 = 600 => Schema::number(3..=7 * 86_400).unit(Unit::Seconds),
+        /// Whether open connections are never checked again, as in EMQX. Then an outage of the service disconnects nobody, but
+        /// the service can't revoke a connection either.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub check_only_at_login: bool => Schema::BOOLEAN,
         /// Topic filters that its clients may publish to, unless their ACL denies it.
         pub publish: Vec<String> => FILTERS,
         /// Topic filters that its clients may subscribe to, unless their ACL denies it.
@@ -103,7 +112,7 @@ pub enum FieldValue<'a> {
 
 impl FieldValue<'_> {
     /// `None` for an unknown placeholder, and for a placeholder within other text.
-    fn parse(text: &str) -> Option<FieldValue<'_>> {
+    pub fn parse(text: &str) -> Option<FieldValue<'_>> {
         match text {
             "${username}" => Some(FieldValue::UserName),
             "${password}" => Some(FieldValue::Password),

@@ -310,8 +310,10 @@ impl Delivery {
         if let Some(message) = found.filter(|message| message.lives(client.now()) != Some(0)) {
             let subscriptions = &self.subscriber.subscriptions;
             let numbers = subscriptions.matching(message.topic());
-            let matched: Vec<&SubscriptionRow> =
+            let mut matched: Vec<&SubscriptionRow> =
                 numbers.iter().filter_map(|number| Some(&subscriptions.get(number)?.row)).collect();
+            let is_wanted = !matched.is_empty();
+            matched.retain(|row| client.rights.may_have_with(message.topic(), row.qos as u8));
             // A subscription that resumes gets the message from the log. Until then the message stays listed, because
             // that subscription may end.
             let position = client.broker.position(partition, &self.subscriber.mailbox);
@@ -319,8 +321,8 @@ impl Delivery {
                 && numbers.iter().filter_map(|number| subscriptions.get(number)).any(|subscription| {
                     subscription.row.qos > 0 && subscription.takes(&client.id, partition, &message)
                 });
-            if matched.is_empty() || comes_from_log || !client.rights.may_have(message.topic()) {
-                still_waits = !matched.is_empty();
+            if matched.is_empty() || comes_from_log {
+                still_waits = is_wanted;
             } else if send_from_log(
                 &mut self.outbound,
                 client,

@@ -226,7 +226,7 @@ impl Publisher {
                 &text,
                 Close::error(reason::QUOTA_EXCEEDED, "user_properties"),
             )?;
-        } else if !client.rights.may_publish(topic) {
+        } else if !client.rights.may_publish_with(topic, publish.qos.bits(), publish.retain) {
             // MQTT 3.1.1 has no error code for this. The message is acknowledged and dropped, as the standard allows.
             client.report(
                 Event::PublishRefused,

@@ -73,6 +73,7 @@ impl Subscriber {
         client: &Client,
         session: &OpenSession,
         filter: &str,
+        qos: u8,
         is_new: bool,
         subscriptions_max: u32,
     ) -> Option<u8> {
@@ -87,7 +88,7 @@ impl Subscriber {
             {
                 Some(reason::TOPIC_FILTER_INVALID)
             }
-            () if !client.rights.may_use_filter(filter) => Some(reason::NOT_AUTHORIZED),
+            () if !client.rights.may_use_filter_with(filter, qos) => Some(reason::NOT_AUTHORIZED),
             () if is_new && is_full => Some(reason::QUOTA_EXCEEDED),
             () => None,
         }
@@ -122,8 +123,9 @@ impl Subscriber {
             let is_new_share = is_shared && existing.is_none();
             let too_many =
                 (is_new_share && !self.shared.has_room(new_shares)).then_some(reason::QUOTA_EXCEEDED);
-            if let Some(code) =
-                self.refusal(client, session, filter, existing.is_none(), subscriptions_max).or(too_many)
+            if let Some(code) = self
+                .refusal(client, session, filter, options.qos.bits(), existing.is_none(), subscriptions_max)
+                .or(too_many)
             {
                 metrics::counter!("fleetline_topics_refused_total", "what" => "subscribe").increment(1);
                 codes.push(code);

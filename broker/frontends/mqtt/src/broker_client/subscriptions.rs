@@ -42,7 +42,7 @@ pub(super) struct Subscription {
 impl Subscription {
     /// Whether the client may receive a message that matches the filter.
     pub(super) fn is_permitted(&self, rights: &Rights, message: &Message) -> bool {
-        !self.is_narrowed || rights.may_have(message.topic())
+        !self.is_narrowed || rights.may_have_with(message.topic(), self.row.qos as u8)
     }
 
     /// Whether a matching message of the log is meant for this subscription of a client, whatever its permissions are.

@@ -38,7 +38,9 @@ pub(super) fn accept(
         None => None,
         // Bridges of other brokers announce their state with such a will. It is accepted and ignored.
         Some(will) if will.topic.starts_with("$SYS/") => None,
-        Some(will) if !rights.may_publish(will.topic) => return Err(WILL_FORBIDDEN),
+        Some(will) if !rights.may_publish_with(will.topic, will.qos.bits(), will.retain) => {
+            return Err(WILL_FORBIDDEN);
+        }
         Some(will) if topics.check_topic(will.topic).is_err() => return Err(WILL_TOPIC),
         Some(will) if will.properties.user_properties.iter().count() > USER_PROPERTIES_MAX => {
             return Err(WILL_PROPERTIES);
@@ -76,7 +78,8 @@ pub(super) async fn review(client: &Client, will: &WillRow) {
         match client.broker.clients.current(&client.rights, &client.id).await {
             Ok(rights) => {
                 let is_permitted = rights.is_some_and(|rights| {
-                    of_document(&will.batch).is_some_and(|will| rights.may_publish(will.topic()))
+                    of_document(&will.batch)
+                        .is_some_and(|will| rights.may_publish_with(will.topic(), will.qos(), will.retain()))
                 });
                 if !is_permitted || !is_admitted(link, &client.context.gateway.hub.settings()) {
                     link.withdraw_will();

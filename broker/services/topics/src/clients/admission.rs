@@ -3,6 +3,7 @@
 //! Invariant: only the connection owns its admission, so its password leaves the node's data structures when it ends.
 
 use std::net::IpAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -29,18 +30,35 @@ pub struct Credentials {
 
 fleetline_types::debug_without_secrets!(Credentials { name, client_id, address });
 
+/// The duration of a consent that has no end.
+pub(super) const FOR_EVER: Duration = Duration::from_secs(100 * 365 * 86_400);
+
 /// A response that accepts a client.
 #[derive(Clone)]
 pub(super) struct Consent {
     pub(super) grant: Arc<GrantRow>,
     /// When its request began.
     pub(super) asked: Instant,
-    /// When it ends.
-    pub(super) until: Instant,
-    /// The service has chosen that end, with `expire_at` or a refusal. Otherwise only an outage lets it pass.
-    pub(super) is_final: bool,
+    /// When it ends without a renewal. The service may have revoked the client by then, so the connection leaves no will.
+    pub(super) trusted_until: Instant,
+    /// The end that the service has chosen, with `expire_at` or a refusal.
+    pub(super) expires: Instant,
+    /// The grant is valid only at the client's address.
+    pub(super) uses_address: bool,
     /// The version of the setting that its request has used.
     pub(super) version: u64,
+}
+
+impl Consent {
+    /// When it ends.
+    pub(super) fn until(&self) -> Instant {
+        self.trusted_until.min(self.expires)
+    }
+
+    /// Whether it was given with the option `checkOnlyAtLogin`.
+    pub(super) fn needs_no_renewal(&self) -> bool {
+        self.trusted_until == self.asked + FOR_EVER
+    }
 }
 
 /// A connection that the authentication service has accepted.
@@ -48,6 +66,8 @@ pub(super) struct Admission {
     pub(super) credentials: Credentials,
     /// The longest delay of its will.
     pub(super) will_delay_max: Duration,
+    /// The last decision about it had a status 4xx.
+    pub(super) was_refused: AtomicBool,
     consent: Mutex<Consent>,
     link: OnceLock<Weak<Link>>,
 }
@@ -64,7 +84,13 @@ impl Eq for Admission {}
 
 impl Admission {
     pub(super) fn new(credentials: Credentials, consent: Consent, will_delay_max: Duration) -> Admission {
-        Admission { credentials, will_delay_max, consent: Mutex::new(consent), link: OnceLock::new() }
+        Admission {
+            credentials,
+            will_delay_max,
+            was_refused: AtomicBool::new(false),
+            consent: Mutex::new(consent),
+            link: OnceLock::new(),
+        }
     }
 
     /// Names the connection that [`Admission::close`] ends.
@@ -83,12 +109,13 @@ impl Admission {
     /// Whether the consent has ended only because the service has made no decision in time.
     pub(super) fn is_overdue(&self) -> bool {
         let consent = self.consent.lock();
-        !consent.is_final && consent.until <= Instant::now()
+        consent.trusted_until < consent.expires && consent.trusted_until <= Instant::now()
     }
 
     /// Ends the consent now, so that the connection closes without its will.
     pub(super) fn revoke(&self) {
-        self.renew(Consent { until: Instant::now(), is_final: true, ..self.consent() });
+        let now = Instant::now();
+        self.renew(Consent { trusted_until: now, expires: now, ..self.consent() });
         if let Some(link) = self.link.get().and_then(Weak::upgrade) {
             link.withdraw_will();
         }

@@ -8,6 +8,7 @@
 //! Invariants:
 //! 1. No connection works longer than the revocation time after the start of the last request that accepted it. The connection
 //!    checks that itself (`Rights::is_stale`), so this also holds while the service is down or the node is frozen.
+//!    With `checkOnlyAtLogin`, there is no revocation time and no further request.
 //! 2. Logins that wait for the service take at most half of a node's login permits.
 //!
 //! Not here: the precedence of stored clients (`registry`), and whose session a client ID is (`sessions::ownership`).
@@ -31,7 +32,7 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::settings::HubSettings;
 use fleetline_runtime::health::{Description, Finding, Outages};
 use fleetline_settings::definitions::mqtt_auth_service::{AuthServiceSetting, MQTT_AUTH_SERVICE};
-use fleetline_types::NodeId;
+use fleetline_types::{Feature, NodeId};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{Request, StatusCode};
@@ -40,10 +41,11 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::cache::Cache;
+pub(super) use self::request::sends_address;
 use self::request::{Transport, http_client, request};
-use self::response::{Allowed, Decision, decision};
+use self::response::{Decision, Login, decision};
 use self::schedule::Schedule;
-use super::admission::{Admission, Consent, Credentials};
+use super::admission::{Admission, Consent, Credentials, FOR_EVER};
 use super::permissions::Rights;
 use crate::error::TopicsError;
 
@@ -57,6 +59,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// When this many open connections in a row get a status 4xx, the service is taken to refuse the hub's token or URL.
 const REFUSED_RENEWALS_MAX: usize = 3;
+/// No request starts this shortly before `expire_at`. The service's clock may be ahead, and its refusal would discard the will.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 const EXPIRED: &str = "the expire_at of the authentication service has passed";
 /// The subject of the health issue.
 const SUBJECT: &str = MQTT_AUTH_SERVICE.name;
@@ -90,17 +94,25 @@ struct Configured {
     login_requests: Semaphore,
     /// The last request has failed, so the cache accepts no client.
     is_down: AtomicBool,
-    /// The renewals that have got a status 4xx since the last status 2xx.
+    /// The open connections that have got a status 4xx since the last status 2xx.
     refused_renewals: AtomicUsize,
 }
 
 impl Configured {
+    /// How long a connection lasts after the service has accepted it.
+    fn revocation_time(&self) -> Duration {
+        if self.setting.check_only_at_login { FOR_EVER } else { seconds(self.setting.revocation_seconds) }
+    }
+
     /// Fails if a status 4xx is probably about the hub's request, and not about the client. Only renewals are evidence for
     /// that, because anyone can cause refused logins.
-    fn check_status(&self, status: StatusCode, is_renewal: bool) -> Result<(), String> {
+    fn check_status(&self, status: StatusCode, renewed: Option<&Admission>) -> Result<(), String> {
+        let is_first =
+            |admission: &Admission| !admission.was_refused.swap(!status.is_success(), Ordering::Relaxed);
+        let is_evidence = renewed.is_some_and(is_first);
         if status.is_success() {
             self.refused_renewals.store(0, Ordering::Relaxed);
-        } else if is_renewal {
+        } else if is_evidence {
             self.refused_renewals.fetch_add(1, Ordering::Relaxed);
         }
         if self.refused_renewals.load(Ordering::Relaxed) < REFUSED_RENEWALS_MAX {
@@ -136,7 +148,8 @@ fn seconds(seconds: u32) -> Duration {
 fn describe(_: &str, reason: &str) -> Description {
     Description::new(
         format!("the authentication service of MQTT clients fails, so their logins are refused: {reason}"),
-        "repair the service or the setting mqtt-auth-service; open connections end after its revocationSeconds",
+        "repair the service or the setting mqtt-auth-service; open connections end after its revocationSeconds, \
+         unless it has checkOnlyAtLogin",
     )
 }
 
@@ -206,20 +219,20 @@ impl AuthService {
                 let turn =
                     timeout(seconds(service.setting.timeout_seconds), service.login_requests.acquire());
                 let _turn = turn.await.map_err(|_| LoginError::Busy)?;
-                self.ask(&service, request, &credentials.name, false).await?
+                self.ask(&service, request, &credentials, None).await?
             }
         };
-        let will_delay_max = seconds(service.setting.revocation_seconds) / 2;
+        let will_delay_max = service.revocation_time() / 2;
         Ok(Arc::new(Admission::new(credentials, consent, will_delay_max)))
     }
 
-    /// Sends a request, and updates the cache, the metrics and the health issue.
+    /// Sends a request, and updates the cache, the metrics and the health issue. `renewed` is an open connection.
     async fn ask(
         &self,
         service: &Configured,
         request: Request<Bytes>,
-        name: &str,
-        is_renewal: bool,
+        credentials: &Credentials,
+        renewed: Option<&Admission>,
     ) -> Result<Consent, LoginError> {
         let count = |result: &'static str| {
             metrics::counter!("fleetline_topics_auth_requests_total", "result" => result).increment(1);
@@ -230,9 +243,9 @@ impl AuthService {
         let outcome = match timeout(limit, service.transport.call(request)).await {
             Ok(Ok(response)) => {
                 let status = response.status();
-                decision(status, response.body()).and_then(|decision| {
-                    service.check_status(status, is_renewal).map(|()| (decision, status))
-                })
+                let stores_cases = self.devices.supports(Feature::MqttAuthOptions);
+                decision(status, response.body(), Login { credentials, stores_cases })
+                    .and_then(|decision| service.check_status(status, renewed).map(|()| (decision, status)))
             }
             Ok(Err(error)) if error.is_paused() => return Err(LoginError::Failed(error.to_string())),
             Ok(Err(error)) => Err(error.to_string()),
@@ -245,42 +258,65 @@ impl AuthService {
             LoginError::Failed(reason)
         })?;
         self.outages.succeeded(SUBJECT);
-        let left =
-            |until_secs: u64| Duration::from_millis(until_secs.saturating_mul(1000).saturating_sub(asked_ms));
+        let left = |until_secs: u64| {
+            Duration::from_millis(until_secs.saturating_mul(1000).saturating_sub(asked_ms)).min(FOR_EVER)
+        };
         let refusal = match decision {
-            Decision::Allow(allowed) if allowed.expires_secs.map(left) == Some(Duration::ZERO) => {
-                EXPIRED.to_owned()
+            // An open connection expires instead, and keeps its will.
+            Decision::Allow(allowed)
+                if renewed.is_none() && allowed.expires_secs.map(left) == Some(Duration::ZERO) =>
+            {
+                LoginError::Denied(EXPIRED.to_owned())
             }
-            Decision::Allow(Allowed { grant, expires_secs, skipped_rules }) => {
+            Decision::Allow(allowed) => {
                 count("allow");
-                if skipped_rules > 0 && self.log.allow("skipped").is_some() {
-                    tracing::warn!(login = ?name, skipped_rules, "allow rules of the authentication service with conditions, such as qos, are skipped");
+                if allowed.skipped_rules > 0 && self.log.allow("skipped").is_some() {
+                    tracing::warn!(
+                        login = ?credentials.name,
+                        skipped_rules = allowed.skipped_rules,
+                        "allow rules of the authentication service are skipped: the hub can't evaluate a condition, such as \
+                         zone, or qos below feature level 5"
+                    );
                 }
-                let lasts = expires_secs.map_or(Duration::MAX, left);
-                let longest = seconds(service.setting.revocation_seconds);
                 let consent = Consent {
-                    grant: Arc::new(grant),
+                    grant: Arc::new(allowed.grant),
                     asked,
-                    until: asked + lasts.min(longest),
-                    is_final: lasts < longest,
+                    trusted_until: asked + service.revocation_time(),
+                    expires: asked + allowed.expires_secs.map_or(FOR_EVER, left),
+                    uses_address: allowed.uses_address,
                     version: service.version,
                 };
-                service.cache.insert(key, &consent);
+                // The same request may come from another address or client ID.
+                if allowed.uses_address || allowed.uses_client_id {
+                    service.cache.remove(&key);
+                } else {
+                    service.cache.insert(key, &consent);
+                }
                 return Ok(consent);
             }
-            Decision::Deny => format!("the authentication service has refused the login (status {status})"),
+            // Proxies answer like this while the service is deployed. If it lasts, the connection ends at the revocation time.
+            Decision::Deny if renewed.is_some() && status == StatusCode::NOT_FOUND => {
+                LoginError::Failed(format!("the service answered {status}"))
+            }
+            Decision::Deny => LoginError::Denied(format!(
+                "the authentication service has refused the login (status {status})"
+            )),
         };
         count("deny");
         service.cache.remove(&key);
-        Err(LoginError::Denied(refusal))
+        Err(refusal)
     }
 
     /// Schedules the next request about a connection. Clients that have connected together are spread over some time.
     pub(super) fn follow(&self, admission: &Arc<Admission>) {
-        let Consent { asked, until, version, .. } = admission.consent();
-        if version != self.devices.settings().version(&MQTT_AUTH_SERVICE) {
+        let consent = admission.consent();
+        let (asked, until) = (consent.asked, consent.until());
+        if consent.version != self.devices.settings().version(&MQTT_AUTH_SERVICE) {
             // The setting has changed during the request, when the connection wasn't in the schedule.
             return self.check_at(Instant::now(), admission);
+        }
+        if consent.needs_no_renewal() {
+            return self.check_at(until, admission);
         }
         let mut hasher = DefaultHasher::new();
         admission.credentials.client_id.hash(&mut hasher);
@@ -292,7 +328,7 @@ impl AuthService {
     }
 
     fn check_at(&self, due: Instant, admission: &Arc<Admission>) {
-        let due = due.min(admission.consent().until);
+        let due = due.min(admission.consent().until());
         self.schedule.lock().add(due, admission);
         self.scheduled.notify_one();
     }
@@ -335,13 +371,22 @@ impl AuthService {
                 tracing::warn!(client = ?client_id, login = ?name, suppressed, "an MQTT connection ends: {reason}");
             }
         };
-        let before = admission.consent();
         let Some(service) = self.configured() else { return admission.revoke() };
+        let (mut before, now) = (admission.consent(), Instant::now());
+        if now < before.until() && before.needs_no_renewal() != service.setting.check_only_at_login {
+            // A change of that option applies to open connections too.
+            before = Consent { asked: now, trusted_until: now + service.revocation_time(), ..before };
+            admission.renew(before.clone());
+        }
+        let left = before.until().saturating_duration_since(now);
+        let expires = before.expires <= before.trusted_until;
+        if !left.is_zero() && (before.needs_no_renewal() || expires && left <= EXPIRY_MARGIN) {
+            return self.check_at(before.until(), &admission);
+        }
         let asking = async {
             let request = request(&service.setting, &admission.credentials).map_err(LoginError::Denied)?;
-            self.ask(&service, request, name, true).await
+            self.ask(&service, request, &admission.credentials, Some(&admission)).await
         };
-        let left = before.until.saturating_duration_since(Instant::now());
         let outcome = if left.is_zero() { None } else { timeout(left, asking).await.ok() };
         match outcome {
             Some(Ok(consent)) => {
@@ -351,6 +396,7 @@ impl AuthService {
                         .map(|rights| rights.fingerprint)
                 };
                 let is_same = consent.grant == before.grant || fingerprint(&consent) == fingerprint(&before);
+                let is_same = is_same && consent.uses_address == before.uses_address;
                 admission.renew(consent);
                 if is_same {
                     self.follow(&admission);
@@ -366,7 +412,7 @@ impl AuthService {
             Some(Err(_)) => {
                 self.check_at(Instant::now() + (left / 4).clamp(PAUSE_MIN, PAUSE_MAX), &admission)
             }
-            None if before.is_final => {
+            None if expires => {
                 end("denied", EXPIRED);
                 admission.close();
             }

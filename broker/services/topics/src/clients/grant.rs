@@ -1,14 +1,13 @@
-//! What the authentication service has granted a client, and the conversion of its ordered ACL into the hub's rules.
-//!
-//! In the ACL, the first matching rule decides. In the hub, a deny rule always wins.
+//! What the authentication service has granted a client, and the evaluation of its ACL: the first matching rule decides.
 //!
 //! Invariants:
-//! 1. The converted rules never allow a topic that the ACL denies.
-//! 2. They don't depend on the order of neighboring allow rules. A changed result would close the client's connection.
+//! 1. The deny rules of the hub's settings come before the ACL, and their allow rules after it.
+//! 2. An [`Acl`] doesn't depend on the order of rules that can't contradict each other. A service may read them from a hash map,
+//!    and a changed result would close the client's connection.
 
-use fleetline_acl::Rules;
 use fleetline_acl::filter::Subject;
-use fleetline_topics::matching::{covers, overlap};
+use fleetline_acl::{Permissions, Rules};
+use fleetline_topics::matching::{covers, matches, overlap};
 use prost::Message;
 
 /// What the authentication service has granted a client. The client's session stores it, from feature level 4 on.
@@ -36,109 +35,244 @@ pub(crate) struct RuleRow {
     pub(crate) filter: String,
     #[prost(bool, tag = "2")]
     pub(crate) allows: bool,
+    /// The [cases](case) in which it doesn't apply. From feature level 5, because earlier releases would ignore this.
+    #[prost(uint32, tag = "3")]
+    pub(crate) except: u32,
 }
 
-impl GrantRow {
-    /// Puts the ACL before the allow rules of the hub's settings. Their deny rules stay in force.
-    pub(super) fn before(&self, settings: Rules, subject: Subject<'_>) -> Rules {
-        let Rules { publish, subscribe, mut deny_publish, mut deny_subscribe } = settings;
-        let convert = |acl: &[RuleRow], later: Vec<String>, denied: &mut Vec<String>| {
-            let later = later.iter().filter(|_| !self.is_complete).map(|filter| (filter.as_str(), true));
-            let ordered = acl.iter().map(|rule| (rule.filter.as_str(), rule.allows)).chain(later);
-            resolve(ordered, subject, denied)
-        };
-        let publish = convert(&self.publish, publish, &mut deny_publish);
-        let subscribe = convert(&self.subscribe, subscribe, &mut deny_subscribe);
-        Rules { publish, subscribe, deny_publish, deny_subscribe }
+/// The bit for a QoS and a retain flag. A subscription counts as not retained.
+pub(super) fn case(qos: u8, retain: bool) -> u32 {
+    1 << (qos.min(2) + 3 * u8::from(retain))
+}
+
+/// The cases without the retain flag.
+pub(super) const NOT_RETAINED: u32 = 0b000_111;
+/// The cases with the retain flag.
+pub(super) const RETAINED: u32 = 0b111_000;
+pub(super) const ALL_CASES: u32 = NOT_RETAINED | RETAINED;
+
+/// A rule with its variables replaced.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Rule {
+    /// Even for a deny rule, and odd for an allow rule. It is above the ranks of the earlier rules that contradict it.
+    rank: u32,
+    filter: String,
+    except: u32,
+}
+
+impl Rule {
+    fn allows(&self) -> bool {
+        self.rank % 2 == 1
     }
 }
 
-/// A rule that can decide about some topic.
-struct Entry<'a> {
-    filter: &'a str,
-    /// The filter with its variables replaced.
-    filled: String,
-    allows: bool,
+/// The rules for publishing or for subscribing, sorted by rank.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct RuleList(Vec<Rule>);
+
+impl RuleList {
+    /// `fill` returns the filters of a rule of `acl`, with their variables replaced.
+    fn new(
+        denied: &[String],
+        acl: &[RuleRow],
+        allowed: &[String],
+        fill: impl Fn(&RuleRow) -> Vec<String>,
+    ) -> RuleList {
+        let mut list = RuleList::default();
+        denied.iter().for_each(|filter| list.push(vec![filter.clone()], false, 0));
+        acl.iter().for_each(|rule| list.push(fill(rule), rule.allows, rule.except));
+        allowed.iter().for_each(|filter| list.push(vec![filter.clone()], true, 0));
+        list.0.sort_unstable();
+        list.0.dedup();
+        list
+    }
+
+    /// Adds a rule, unless an earlier rule overrides all of it. The first filter is its own, and the others follow from that.
+    fn push(&mut self, filters: Vec<String>, allows: bool, except: u32) {
+        let Some(own) = filters.first() else { return };
+        let mut rank = u32::from(allows);
+        for earlier in self.0.iter().filter(|rule| rule.allows() != allows && overlap(&rule.filter, own)) {
+            if earlier.except & !except == 0 && covers(&earlier.filter, own) {
+                return;
+            }
+            rank = rank.max(earlier.rank + 1);
+        }
+        self.0.extend(filters.into_iter().map(|filter| Rule { rank, filter, except }));
+    }
+
+    fn applying(&self, case: u32) -> impl Iterator<Item = &Rule> {
+        self.0.iter().filter(move |rule| rule.except & case == 0)
+    }
+
+    /// Whether the first rule that `decides` is an allow rule.
+    fn allows(&self, case: u32, decides: impl Fn(&Rule) -> bool) -> bool {
+        self.applying(case).find(|rule| decides(rule)).is_some_and(Rule::allows)
+    }
 }
 
-/// Returns the allow rules for these ordered rules, and adds their deny rules to `denied`.
-fn resolve<'a>(
-    ordered: impl Iterator<Item = (&'a str, bool)>,
-    subject: Subject<'_>,
-    denied: &mut Vec<String>,
-) -> Vec<String> {
-    let mut entries: Vec<Entry<'a>> = Vec::new();
-    for (filter, allows) in ordered {
-        let filled = if allows { subject.allowed(filter) } else { Some(subject.denied(filter)) };
-        let decides = |filled: &String| !entries.iter().any(|earlier| covers(&earlier.filled, filled));
-        if let Some(filled) = filled.filter(decides) {
-            entries.push(Entry { filter, filled, allows });
+/// The permissions of a client of the authentication service. Its methods mean the same as those of [`Permissions`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Acl {
+    publish: RuleList,
+    subscribe: RuleList,
+}
+
+impl Acl {
+    /// `settings` are the rules of the setting `mqtt-auth-service` and of the client's groups.
+    pub(super) fn new(grant: &GrantRow, settings: &Rules, subject: Subject<'_>) -> Acl {
+        let settings = Permissions::new(settings, subject);
+        let Rules { publish, subscribe, deny_publish, deny_subscribe } = settings.filters();
+        let list = |denied: &[String], acl: &[RuleRow], allowed: &[String], is_publish: bool| {
+            RuleList::new(denied, acl, if grant.is_complete { &[] } else { allowed }, |rule| {
+                if rule.allows {
+                    return subject.allowed(&rule.filter).into_iter().collect();
+                }
+                // A deny rule can stand for several filters, such as that of the copies of Sparkplug births.
+                let mut rules = Rules::default();
+                let filters = if is_publish { &mut rules.deny_publish } else { &mut rules.deny_subscribe };
+                filters.push(rule.filter.clone());
+                Permissions::new(&rules, subject).filters().filters().cloned().collect()
+            })
+        };
+        Acl {
+            publish: list(deny_publish, &grant.publish, publish, true),
+            subscribe: list(deny_subscribe, &grant.subscribe, subscribe, false),
         }
     }
-    let mut needed: Vec<&Entry<'a>> = Vec::new();
-    for (at, entry) in entries.iter().enumerate() {
-        let (earlier, later) = (&entries[..at], &entries[at + 1..]);
-        let is_needed = if entry.allows {
-            !later.iter().any(|other| other.allows && covers(&other.filled, &entry.filled))
-        } else {
-            let contradicts = |other: &Entry<'_>| other.allows && overlap(&other.filled, &entry.filled);
-            // A rule such as the usual final "deny #" would override the earlier allow rules. The rest is denied anyway.
-            !earlier.iter().any(contradicts) || later.iter().any(contradicts)
-        };
-        needed.extend(is_needed.then_some(entry));
+
+    pub(super) fn may_publish(&self, topic: &str, qos: u8, retain: bool) -> bool {
+        !topic.starts_with('$') && self.publish.allows(case(qos, retain), |rule| matches(&rule.filter, topic))
     }
-    needed.sort_unstable_by(|one, other| one.filled.cmp(&other.filled));
-    denied.extend(needed.iter().filter(|entry| !entry.allows).map(|entry| entry.filter.to_owned()));
-    needed.iter().filter(|entry| entry.allows).map(|entry| entry.filter.to_owned()).collect()
+
+    pub(super) fn may_receive(&self, topic: &str, qos: u8) -> bool {
+        self.subscribe.allows(case(qos, false), |rule| matches(&rule.filter, topic))
+    }
+
+    pub(super) fn may_receive_all(&self, filter: &str, qos: u8) -> bool {
+        let decides = |rule: &Rule| {
+            if rule.allows() { covers(&rule.filter, filter) } else { overlap(&rule.filter, filter) }
+        };
+        self.subscribe.allows(case(qos, false), decides)
+    }
+
+    pub(super) fn may_receive_some(&self, filter: &str, qos: u8) -> bool {
+        let decides = |rule: &Rule| {
+            if rule.allows() { overlap(&rule.filter, filter) } else { covers(&rule.filter, filter) }
+        };
+        self.subscribe.allows(case(qos, false), decides)
+    }
+
+    /// The topics that a subscription may receive, in parts. In each part, a deny rule wins.
+    pub(super) fn receivable(&self, qos: u8) -> Vec<Rules> {
+        let rules: Vec<&Rule> = self.subscribe.applying(case(qos, false)).collect();
+        let mut parts = Vec::new();
+        let mut denied = Vec::new();
+        for run in rules.chunk_by(|one, next| one.allows() == next.allows()) {
+            let filters = run.iter().map(|rule| rule.filter.clone());
+            if run[0].allows() {
+                parts.push(Rules {
+                    subscribe: filters.collect(),
+                    deny_subscribe: denied.clone(),
+                    ..Rules::default()
+                });
+            } else {
+                denied.extend(filters);
+            }
+        }
+        parts
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use fleetline_acl::Permissions;
-    use fleetline_topics::matching::matches;
     use proptest::prelude::*;
 
     use super::*;
 
-    fn permissions(acl: &[(String, bool)], later: &[&str]) -> Permissions {
-        let rule = |(filter, allows): &(String, bool)| RuleRow { filter: filter.clone(), allows: *allows };
-        let grant = GrantRow { publish: acl.iter().map(rule).collect(), ..GrantRow::default() };
-        let publish = later.iter().map(|filter| (*filter).to_owned()).collect();
-        let subject = Subject { name: Some("ann"), ..Subject::default() };
-        Permissions::new(&grant.before(Rules { publish, ..Rules::default() }, subject), subject)
+    fn rule(filter: &str, allows: bool) -> RuleRow {
+        RuleRow { filter: filter.to_owned(), allows, except: 0 }
+    }
+
+    fn acl(rules: &[RuleRow], settings: &Rules) -> Acl {
+        let grant = GrantRow { publish: rules.to_vec(), subscribe: rules.to_vec(), ..GrantRow::default() };
+        Acl::new(
+            &grant,
+            settings,
+            Subject { name: Some("ann"), client_id: Some("p/admin"), attributes: None },
+        )
     }
 
     #[test]
-    fn a_final_deny_rule_overrides_only_later_rules() {
-        let acl = [("own/%u/lock".to_owned(), false), ("own/%u/#".to_owned(), true), ("#".to_owned(), false)];
-        let found = permissions(&acl, &["public/#"]);
-        let topics = ["own/ann/lamp", "own/ann/lock", "own/bob/lamp", "public/a"];
-        assert_eq!(topics.map(|topic| found.may_publish(topic)), [true, false, false, false]);
-        assert!(permissions(&acl[..2], &["public/#"]).may_publish("public/a"));
+    fn the_acl_comes_between_the_deny_rules_and_the_allow_rules_of_the_settings() {
+        let (publish, deny_publish) = (vec!["public/#".to_owned()], vec!["+/+/key".to_owned()]);
+        let settings = Rules { publish, deny_publish, ..Rules::default() };
+        let rules = [rule("own/%u/lock", false), rule("own/%u/#", true), rule("#", false)];
+        let topics = ["own/ann/lamp", "own/ann/lock", "own/ann/key", "own/bob/lamp", "public/a"];
+        let found = acl(&rules, &settings);
+        assert_eq!(
+            topics.map(|topic| found.may_publish(topic, 0, false)),
+            [true, false, false, false, false]
+        );
+        assert!(acl(&rules[..2], &settings).may_publish("public/a", 0, false));
+        let complete = GrantRow { is_complete: true, ..GrantRow::default() };
+        assert!(!Acl::new(&complete, &settings, Subject::default()).may_publish("public/a", 0, false));
     }
 
-    /// A service may read its rules from a hash map, or with a query that doesn't sort them.
     #[test]
-    fn the_order_of_neighboring_rules_changes_nothing() {
+    fn the_order_of_rules_that_do_not_contradict_each_other_changes_nothing() {
         let rules = [("a/x", false), ("b/x", false), ("a/1", true), ("a/#", true), ("b/#", true)];
-        let mut acl = rules.map(|(filter, allows)| (filter.to_owned(), allows));
-        let before = permissions(&acl, &[]);
-        acl[..2].reverse();
-        acl[2..].reverse();
-        assert_eq!(permissions(&acl, &[]), before);
-        assert_eq!(["a/1", "a/x", "b/1"].map(|topic| before.may_publish(topic)), [true, false, true]);
+        let rules = rules.map(|(filter, allows)| rule(filter, allows));
+        let before = acl(&rules, &Rules::default());
+        for order in [[1, 0, 4, 3, 2], [2, 1, 4, 0, 3]] {
+            assert_eq!(acl(&order.map(|at| rules[at].clone()), &Rules::default()), before);
+        }
+        assert_eq!(
+            ["a/1", "a/x", "b/1"].map(|topic| before.may_publish(topic, 0, false)),
+            [true, false, true]
+        );
+    }
+
+    #[test]
+    fn a_deny_rule_covers_copies_of_births_and_longer_client_ids() {
+        let rules = [
+            rule("$sparkplug/#", true),
+            rule("spBv1.0/secret/#", false),
+            rule("ids/%c/admin", false),
+            rule("ids/%c/#", true),
+        ];
+        let found = acl(&rules, &Rules::default());
+        assert!(!found.may_receive("$sparkplug/certificates/spBv1.0/secret/NBIRTH/edge", 0));
+        assert!(found.may_receive("$sparkplug/certificates/spBv1.0/open/NBIRTH/edge", 0));
+        assert!(!found.may_receive_all("$sparkplug/#", 0) && !found.may_publish("$sparkplug/a", 0, false));
+        assert!(!found.may_publish("ids/p/admin", 0, false) && found.may_publish("ids/p/admin/a", 0, false));
     }
 
     proptest! {
         #[test]
-        fn no_denied_topic_is_allowed(
-            acl in prop::collection::vec(("([ab+]/){0,2}[ab+#]", any::<bool>()), 0..6),
-            topics in prop::collection::vec("([ab]/){0,3}[ab]", 20),
+        fn the_first_matching_rule_decides(
+            rules in prop::collection::vec(
+                ("([ab+]/){0,2}[ab+#]", any::<bool>(), prop_oneof![Just(0), 0..ALL_CASES]),
+                0..8,
+            ),
+            filter in "([ab+]/){0,2}[ab+#]",
+            messages in prop::collection::vec(("([ab]/){0,3}[ab]", 0..3_u8, any::<bool>()), 30),
         ) {
-            let found = permissions(&acl, &[]);
-            for topic in topics.iter().filter(|topic| found.may_publish(topic)) {
-                let first = acl.iter().find(|(filter, _)| matches(filter, topic));
-                prop_assert_eq!(first.map(|(_, allows)| *allows), Some(true));
+            let rules: Vec<_> =
+                rules.into_iter().map(|(filter, allows, except)| RuleRow { filter, allows, except }).collect();
+            let found = acl(&rules, &Rules::default());
+            for (topic, qos, retain) in messages {
+                let expected = |retain: bool| {
+                    let mut applying = rules.iter().filter(|rule| rule.except & case(qos, retain) == 0);
+                    applying.find(|rule| matches(&rule.filter, &topic)).is_some_and(|rule| rule.allows)
+                };
+                prop_assert_eq!(found.may_publish(&topic, qos, retain), expected(retain));
+                prop_assert_eq!(found.may_receive(&topic, qos), expected(false));
+                let includes = |part: &Rules| Permissions::new(part, Subject::default()).may_receive(&topic);
+                prop_assert_eq!(found.receivable(qos).iter().any(includes), expected(false));
+                if matches(&filter, &topic) {
+                    prop_assert!(expected(false) || !found.may_receive_all(&filter, qos));
+                    prop_assert!(!expected(false) || found.may_receive_some(&filter, qos));
+                }
             }
         }
     }

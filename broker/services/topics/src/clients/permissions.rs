@@ -3,6 +3,7 @@
 //!
 //! Invariant: a stored value that this release can't read grants nothing, and lifts no deny rule.
 
+use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,13 +15,14 @@ use fleetline_hub::settings::HubSettings;
 use fleetline_mqtt::split_shared;
 use fleetline_query::parse_condition;
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
-use fleetline_settings::definitions::mqtt_auth_service::{FieldValue, MQTT_AUTH_SERVICE};
+use fleetline_settings::definitions::mqtt_auth_service::MQTT_AUTH_SERVICE;
 use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::admission::Admission;
-use super::grant::GrantRow;
+use super::auth_service::sends_address;
+use super::grant::{Acl, GrantRow};
 use super::rows::Client;
 
 /// Why a connection was accepted.
@@ -45,6 +47,8 @@ pub(super) enum Origin {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rights {
     permissions: Permissions,
+    /// Takes the place of `permissions` for a client of the authentication service.
+    acl: Option<Box<Acl>>,
     pub(super) origin: Origin,
     /// Set if the authentication service has accepted the client.
     pub(super) admission: Option<Arc<Admission>>,
@@ -57,6 +61,8 @@ pub struct Rights {
     /// The login relies on a token that expires then, in seconds since 1970.
     pub until_secs: Option<u64>,
 }
+
+const QOS_LEVELS: [u8; 3] = [0, 1, 2];
 
 fn hash_of(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -126,8 +132,9 @@ impl Rights {
             deny_publish: service.deny_publish.clone(),
             deny_subscribe: service.deny_subscribe.clone(),
         };
-        let rules = with_groups(common, subject, settings).map(|rules| grant.before(rules, subject));
-        Some(Rights::new(&rules.unwrap_or_default(), subject, 0))
+        let acl =
+            with_groups(common, subject, settings).map(|rules| Box::new(Acl::new(grant, &rules, subject)));
+        Some(Rights { fingerprint: hash_of(&acl), acl, ..Rights::default() })
     }
 
     /// The current permissions of a name that has logged in earlier, with `grant` if that was through the authentication service.
@@ -156,20 +163,18 @@ impl Rights {
         self.admission.as_deref().is_some_and(Admission::is_overdue)
     }
 
-    /// The address of a client, if the authentication service has been told that address and may have relied on it.
+    /// The address of a client, if the authentication service or its ACL may have relied on that address.
     pub fn bound_address(&self, settings: &HubSettings) -> Option<IpAddr> {
-        let address = self.admission.as_ref()?.credentials.address;
-        let fields = settings.get(&MQTT_AUTH_SERVICE).request_fields();
-        fields
-            .is_none_or(|fields| fields.iter().any(|(_, value)| *value == FieldValue::Address))
-            .then_some(address)
+        let admission = self.admission.as_ref()?;
+        let is_bound = admission.consent().uses_address || sends_address(settings.get(&MQTT_AUTH_SERVICE));
+        is_bound.then_some(admission.credentials.address)
     }
 
     /// The longest delay of a will, if the connection ends now. `None` if the client's revocation time has passed, so that it
     /// leaves no will. Nobody can ask the authentication service about a client that is gone.
     pub fn will_delay_max_secs(&self) -> Option<u32> {
         let Some(admission) = &self.admission else { return Some(u32::MAX) };
-        let left = admission.consent().until.saturating_duration_since(Instant::now());
+        let left = admission.consent().trusted_until.saturating_duration_since(Instant::now());
         let delay = u32::try_from(left.min(admission.will_delay_max).as_secs()).unwrap_or(u32::MAX);
         (!left.is_zero()).then_some(delay)
     }
@@ -232,38 +237,77 @@ impl Rights {
         self.fingerprint
     }
 
-    /// The rules, with their variables replaced.
-    pub(crate) fn rules(&self) -> &Rules {
-        self.permissions.filters()
-    }
-
-    /// Whether it may publish to this topic.
-    pub fn may_publish(&self, topic: &str) -> bool {
-        self.permissions.may_publish(topic)
-    }
-
-    /// Whether it may receive every topic that this filter matches.
-    pub fn may_subscribe(&self, filter: &str) -> bool {
-        self.permissions.may_receive_all(filter)
-    }
-
-    /// Whether it may receive some topics that this filter matches.
-    pub fn may_have_part(&self, filter: &str) -> bool {
-        self.permissions.may_receive_some(filter)
-    }
-
-    /// Whether it may have a subscription with this filter. A filter that is wider than its permissions gets only the permitted
-    /// topics. That doesn't work for a shared subscription, because no other member would get the skipped messages.
-    pub fn may_use_filter(&self, filter: &str) -> bool {
-        match split_shared(filter) {
-            Ok(Some((_, filter))) => self.may_subscribe(filter),
-            _ => self.may_have_part(filter),
+    /// The topics that a subscription with this QoS may receive, in parts. In each part, a deny rule wins.
+    pub(crate) fn receivable(&self, qos: u8) -> Cow<'_, [Rules]> {
+        match &self.acl {
+            None => std::slice::from_ref(self.permissions.filters()).into(),
+            Some(acl) => acl.receivable(qos).into(),
         }
     }
 
-    /// Whether it may receive the messages of this topic.
+    /// Whether it may publish to this topic with every QoS, retained or not.
+    pub fn may_publish(&self, topic: &str) -> bool {
+        QOS_LEVELS
+            .iter()
+            .all(|qos| [false, true].iter().all(|retain| self.may_publish_with(topic, *qos, *retain)))
+    }
+
+    /// Whether it may publish a message with this topic, QoS and retain flag.
+    #[inline]
+    pub fn may_publish_with(&self, topic: &str, qos: u8, retain: bool) -> bool {
+        match &self.acl {
+            None => self.permissions.may_publish(topic),
+            Some(acl) => acl.may_publish(topic, qos, retain),
+        }
+    }
+
+    /// Whether it may receive every topic that this filter matches, with every QoS.
+    pub fn may_subscribe(&self, filter: &str) -> bool {
+        match &self.acl {
+            None => self.permissions.may_receive_all(filter),
+            Some(acl) => QOS_LEVELS.iter().all(|qos| acl.may_receive_all(filter, *qos)),
+        }
+    }
+
+    /// Whether it may receive some topics that this filter matches, with some QoS.
+    pub fn may_have_part(&self, filter: &str) -> bool {
+        match &self.acl {
+            None => self.permissions.may_receive_some(filter),
+            Some(acl) => QOS_LEVELS.iter().any(|qos| acl.may_receive_some(filter, *qos)),
+        }
+    }
+
+    /// Whether it may have a subscription with this filter, with some QoS.
+    pub fn may_use_filter(&self, filter: &str) -> bool {
+        QOS_LEVELS.iter().any(|qos| self.may_use_filter_with(filter, *qos))
+    }
+
+    /// Whether it may subscribe with this filter and QoS. A filter that is wider than its permissions gets only the permitted
+    /// topics. That doesn't work for a shared subscription, because no other member would get the skipped messages.
+    pub fn may_use_filter_with(&self, filter: &str, qos: u8) -> bool {
+        match (split_shared(filter), &self.acl) {
+            (Ok(Some((_, filter))), None) => self.permissions.may_receive_all(filter),
+            (Ok(Some((_, filter))), Some(acl)) => acl.may_receive_all(filter, qos),
+            (_, None) => self.permissions.may_receive_some(filter),
+            (_, Some(acl)) => acl.may_receive_some(filter, qos),
+        }
+    }
+
+    /// Whether it may receive the messages of this topic, with some QoS.
     pub fn may_have(&self, topic: &str) -> bool {
-        self.permissions.may_receive(topic)
+        match &self.acl {
+            None => self.permissions.may_receive(topic),
+            Some(acl) => QOS_LEVELS.iter().any(|qos| acl.may_receive(topic, *qos)),
+        }
+    }
+
+    /// Whether a subscription with this QoS may receive the messages of this topic.
+    #[inline]
+    pub fn may_have_with(&self, topic: &str, qos: u8) -> bool {
+        match &self.acl {
+            None => self.permissions.may_receive(topic),
+            Some(acl) => acl.may_receive(topic, qos),
+        }
     }
 }
 

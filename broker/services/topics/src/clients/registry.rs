@@ -90,7 +90,7 @@ impl Clients {
         if let Origin::Client { lease, .. } = &mut rights.origin {
             *lease = self.revocations.lease().await;
             if let Some(admission) = &rights.admission {
-                let until = admission.consent().until;
+                let until = admission.consent().until();
                 *lease = until.min(*lease);
                 if until <= Instant::now() {
                     admission.close();
@@ -221,7 +221,7 @@ impl Clients {
         let admission = self.auth_service.admit(credentials).await?;
         let consent = admission.consent();
         if let Origin::Client { lease, .. } = &mut origin {
-            *lease = consent.until.min(*lease);
+            *lease = consent.until().min(*lease);
         }
         let Credentials { name, client_id, .. } = &admission.credentials;
         let rights = Rights::granted(&consent.grant, name, client_id, &self.documents.devices.settings());

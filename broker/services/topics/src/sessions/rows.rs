@@ -248,6 +248,7 @@ pub(crate) struct StoredSession {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clients::grant::RuleRow;
 
     #[test]
     fn the_stored_form_is_pinned() {
@@ -269,7 +270,8 @@ mod tests {
             &b"\x12\x01a\x68\x01\x70\x02\x78\x03\x82\x01\x01b\x8a\x01\x05\x08\x07\x12\x01c\x92\x01\x01d"[..]
         );
         assert_eq!(decode(&value), Some((row, extension)));
-        let rules = vec![crate::clients::grant::RuleRow { filter: "a".to_owned(), allows: true }];
+        let rules = vec![RuleRow { filter: "a".to_owned(), allows: true, except: 0 }];
+        assert_eq!(RuleRow { except: 0b100_100, ..RuleRow::default() }.encode_to_vec(), b"\x18\x24");
         let grant = GrantRow {
             publish: rules.clone(),
             subscribe: rules,

@@ -6,6 +6,7 @@
 //!
 //! Invariant: a scope decides only whether a message waits. It never permits a delivery.
 
+use fleetline_acl::Rules;
 use fleetline_topics::matching::{covers, matches, overlap};
 use prost::Message;
 
@@ -16,17 +17,15 @@ use crate::clients::permissions::Rights;
 const SCOPES_BYTES_MAX: usize = 8 << 10;
 
 impl ScopeRow {
-    /// The permissions must allow a part of the filter.
-    fn of(rights: &Rights, filter: &str) -> ScopeRow {
-        let rules = rights.rules();
+    /// `None` if the rules allow no part of the filter.
+    fn of(rules: &Rules, filter: &str) -> Option<ScopeRow> {
         let overlapping = |rules: &[String]| -> Vec<String> {
             rules.iter().filter(|rule| overlap(rule, filter)).cloned().collect()
         };
-        let is_covered = rules.subscribe.iter().any(|rule| covers(rule, filter));
-        ScopeRow {
-            allow: if is_covered { Vec::new() } else { overlapping(&rules.subscribe) },
-            deny: overlapping(&rules.deny_subscribe),
-        }
+        let is_covered = |rules: &[String]| rules.iter().any(|rule| covers(rule, filter));
+        let (allow, deny) = (overlapping(&rules.subscribe), overlapping(&rules.deny_subscribe));
+        (!allow.is_empty() && !is_covered(&deny))
+            .then(|| ScopeRow { allow: if is_covered(&allow) { Vec::new() } else { allow }, deny })
     }
 
     fn is_whole(&self) -> bool {
@@ -60,23 +59,22 @@ impl SubscriptionRow {
         is_unknown
     }
 
-    /// Adds the scope of these permissions, and returns whether it is new.
+    /// Adds the scopes of these permissions, and returns whether any is new.
     pub fn note_scope(&mut self, rights: &Rights) -> bool {
-        if !self.needs_scopes()
-            || self.scopes.iter().any(ScopeRow::is_whole)
-            || !rights.may_have_part(&self.filter)
-        {
+        if !self.needs_scopes() || self.scopes.iter().any(ScopeRow::is_whole) {
             return false;
         }
-        let scope = ScopeRow::of(rights, &self.filter);
-        if self.scopes.contains(&scope) || scope.encoded_len() > SCOPES_BYTES_MAX {
+        let bytes = |scopes: &[ScopeRow]| scopes.iter().map(Message::encoded_len).sum::<usize>();
+        let parts = rights.receivable(self.qos as u8);
+        let current: Vec<ScopeRow> =
+            parts.iter().filter_map(|rules| ScopeRow::of(rules, &self.filter)).collect();
+        if current.iter().all(|scope| self.scopes.contains(scope)) || bytes(&current) > SCOPES_BYTES_MAX {
             return false;
         }
-        if scope.is_whole() {
-            self.scopes.clear();
-        }
-        self.scopes.push(scope);
-        while self.scopes.iter().map(Message::encoded_len).sum::<usize>() > SCOPES_BYTES_MAX {
+        let is_whole = current.iter().any(ScopeRow::is_whole);
+        self.scopes.retain(|scope| !is_whole && !current.contains(scope));
+        self.scopes.extend(current);
+        while bytes(&self.scopes) > SCOPES_BYTES_MAX {
             self.scopes.remove(0);
         }
         true

@@ -111,7 +111,8 @@ impl Sessions {
             return Ok(());
         }
         let is_allowed = |rights: &Rights, will: &WillRow| {
-            of_document(&will.batch).is_some_and(|will| rights.may_publish(will.topic()))
+            of_document(&will.batch)
+                .is_some_and(|will| rights.may_publish_with(will.topic(), will.qos(), will.retain()))
         };
         if !extension.anonymous_from.is_empty() {
             settings_lease::confirm(&*self.devices).await?;

@@ -43,7 +43,11 @@ impl Cache {
 
     pub(super) fn key(&self, request: &Request<Bytes>) -> Key {
         let mut context = hmac::Context::with_key(&self.secret);
-        // A query has no line break.
+        // Neither a header nor a query has a line break.
+        for value in request.headers().values() {
+            context.update(value.as_bytes());
+            context.update(b"\n");
+        }
         for part in [request.uri().query().unwrap_or_default().as_bytes(), &b"\n"[..], &request.body()[..]] {
             context.update(part);
         }
@@ -55,7 +59,7 @@ impl Cache {
     pub(super) fn get(&self, key: &Key) -> Option<Consent> {
         let generations = self.generations.lock();
         let found = generations.iter().find_map(|generation| generation.entries.get(key))?;
-        (Instant::now() < found.until.min(found.asked + self.lifetime)).then(|| found.clone())
+        (Instant::now() < found.until().min(found.asked + self.lifetime)).then(|| found.clone())
     }
 
     pub(super) fn insert(&self, key: Key, consent: &Consent) {
@@ -95,8 +99,9 @@ mod tests {
         let consent = Consent {
             grant: Arc::default(),
             asked: Instant::now(),
-            until: Instant::now() + minute,
-            is_final: false,
+            trusted_until: Instant::now() + minute,
+            expires: Instant::now() + minute,
+            uses_address: false,
             version: 1,
         };
         let key = |number: usize| cache.key(&Request::new(Bytes::from(number.to_string())));

@@ -2,21 +2,32 @@
 //!
 //! Invariants:
 //! 1. Only status 204, and status 200 with the result `allow`, accept a client.
-//! 2. An ACL rule that the hub can't express never widens permissions: an allow rule is skipped, and a deny rule applies always.
+//! 2. A condition that the hub can't evaluate never widens permissions: an allow rule is skipped, and a deny rule applies without it.
 //! 3. Errors don't quote the response, which may repeat the password.
 
+use fleetline_access::ip_filter::mask_contains;
 use fleetline_acl::filter;
 use http::StatusCode;
 use prost::Message;
+use regex_lite::Regex;
 use serde_json::{Map, Value};
 
-use crate::clients::grant::{GrantRow, RuleRow};
+use crate::clients::admission::Credentials;
+use crate::clients::grant::{ALL_CASES, GrantRow, NOT_RETAINED, RETAINED, RuleRow, case};
 
 /// The size limit of a client's ACL and attributes, which its session stores.
-const GRANT_BYTES_MAX: usize = 16 << 10;
+const GRANT_BYTES_MAX: usize = 128 << 10;
 
 /// A later `expire_at` is in milliseconds, and would never pass.
 const EXPIRES_SECS_MAX: u64 = 1_000_000_000_000;
+
+/// What the conditions of rules are evaluated for.
+#[derive(Clone, Copy)]
+pub(super) struct Login<'a> {
+    pub(super) credentials: &'a Credentials,
+    /// The feature level lets a session store conditions on QoS and the retain flag.
+    pub(super) stores_cases: bool,
+}
 
 /// The decision of the service.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,12 +41,16 @@ pub(super) struct Allowed {
     pub(super) grant: GrantRow,
     /// When the login expires, in seconds since 1970.
     pub(super) expires_secs: Option<u64>,
-    /// The allow rules that were skipped because of their conditions.
+    /// The allow rules that were skipped because the hub can't evaluate their conditions.
     pub(super) skipped_rules: usize,
+    /// A condition is about the client's address.
+    pub(super) uses_address: bool,
+    /// A condition is about the client ID.
+    pub(super) uses_client_id: bool,
 }
 
 /// The decision in a response. An error means that the service has made none.
-pub(super) fn decision(status: StatusCode, body: &[u8]) -> Result<Decision, String> {
+pub(super) fn decision(status: StatusCode, body: &[u8], login: Login<'_>) -> Result<Decision, String> {
     match status.as_u16() {
         200 => {}
         204 => return Ok(Decision::Allow(Allowed::default())),
@@ -45,13 +60,13 @@ pub(super) fn decision(status: StatusCode, body: &[u8]) -> Result<Decision, Stri
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     match response["result"].as_str() {
-        Some("allow") => allowed(&response).map(Decision::Allow),
+        Some("allow") => allowed(&response, login).map(Decision::Allow),
         Some("deny" | "ignore") => Ok(Decision::Deny),
         _ => Err("the response is not a JSON object whose result is allow, deny or ignore".to_owned()),
     }
 }
 
-fn allowed(response: &Value) -> Result<Allowed, String> {
+fn allowed(response: &Value, login: Login<'_>) -> Result<Allowed, String> {
     let mut allowed = Allowed::default();
     if !response["expire_at"].is_null() {
         let expires_secs = response["expire_at"].as_u64().filter(|secs| *secs <= EXPIRES_SECS_MAX);
@@ -68,11 +83,11 @@ fn allowed(response: &Value) -> Result<Allowed, String> {
     let is_superuser = *flag == true || *flag == 1 || matches!(flag.as_str(), Some("true" | "1"));
     match &response["acl"] {
         _ if is_superuser => {
-            allowed.add("all", "#", true, attributes)?;
-            allowed.add("subscribe", "$SYS/#", true, attributes)?;
+            allowed.add("all", "#", true, ALL_CASES, attributes)?;
+            allowed.add("subscribe", "$SYS/#", true, ALL_CASES, attributes)?;
         }
         Value::Null => {}
-        Value::Array(rules) => rules.iter().try_for_each(|rule| allowed.add_rule(rule, attributes))?,
+        Value::Array(rules) => rules.iter().try_for_each(|rule| allowed.add_rule(rule, attributes, login))?,
         Value::Object(lists) => allowed.add_lists(lists, attributes)?,
         _ => return Err("acl is neither a list nor an object".to_owned()),
     }
@@ -88,20 +103,33 @@ impl Allowed {
         self.grant.is_complete = true;
         for (action, topics) in lists.iter().filter(|(_, topics)| !topics.is_null()) {
             for topic in topics.as_array().ok_or("pub, sub and all in acl must be lists")? {
-                self.add(action, topic.as_str().ok_or("a topic in acl is not a string")?, true, attributes)?;
+                let topic = topic.as_str().ok_or("a topic in acl is not a string")?;
+                self.add(action, topic, true, ALL_CASES, attributes)?;
             }
         }
         Ok(())
     }
 
-    fn add_rule(&mut self, rule: &Value, attributes: &Value) -> Result<(), String> {
+    fn add_rule(&mut self, rule: &Value, attributes: &Value, login: Login<'_>) -> Result<(), String> {
         let allows = match rule["permission"].as_str() {
             Some("allow") => true,
             Some("deny") => false,
             _ => return Err("the permission of a rule in acl is neither allow nor deny".to_owned()),
         };
-        if allows && rule.as_object().into_iter().flatten().any(|(name, value)| is_condition(name, value)) {
-            self.skipped_rules += 1;
+        let mut cases = ALL_CASES;
+        for (name, value) in rule.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
+            self.uses_address |= name == "ipaddr";
+            self.uses_client_id |= name.starts_with("clientid");
+            match cases_of(name, value, login) {
+                Some(met) => cases &= met,
+                None if allows => {
+                    self.skipped_rules += 1;
+                    return Ok(());
+                }
+                None => {}
+            }
+        }
+        if cases == 0 {
             return Ok(());
         }
         // A service that writes all fields of its rules sends an empty `topics` beside `topic`.
@@ -110,12 +138,19 @@ impl Allowed {
         let topics = topics.map_or(std::slice::from_ref(&rule["topic"]), Vec::as_slice);
         for topic in topics {
             let topic = topic.as_str().ok_or("a rule in acl has no topic")?;
-            self.add(rule["action"].as_str().unwrap_or_default(), topic, allows, attributes)?;
+            self.add(rule["action"].as_str().unwrap_or_default(), topic, allows, cases, attributes)?;
         }
         Ok(())
     }
 
-    fn add(&mut self, action: &str, topic: &str, allows: bool, attributes: &Value) -> Result<(), String> {
+    fn add(
+        &mut self,
+        action: &str,
+        topic: &str,
+        allows: bool,
+        cases: u32,
+        attributes: &Value,
+    ) -> Result<(), String> {
         let (mut publish, mut subscribe) = match action {
             "publish" | "pub" => (true, false),
             "subscribe" | "sub" => (false, true),
@@ -130,22 +165,62 @@ impl Allowed {
         }
         let filter = exact.map_or_else(|| with_variables(topic, attributes), filter::literal);
         filter::check(&filter).map_err(|_| "a topic in acl is not a topic filter")?;
-        let rule = RuleRow { filter, allows };
-        self.grant.publish.extend(publish.then(|| rule.clone()));
-        self.grant.subscribe.extend(subscribe.then_some(rule));
+        let rule = |except: u32| RuleRow { filter: filter.clone(), allows, except };
+        self.grant.publish.extend(publish.then(|| rule(ALL_CASES & !cases)));
+        // The retain flag doesn't matter for a subscription.
+        self.grant.subscribe.extend(subscribe.then(|| rule(NOT_RETAINED & !(cases | cases >> 3))));
         Ok(())
     }
 }
 
-/// Whether a field limits its rule to some messages or clients.
-fn is_condition(name: &str, value: &Value) -> bool {
-    let has_qos = |qos: u64| value.as_array().is_some_and(|levels| levels.contains(&Value::from(qos)));
-    match name {
-        "permission" | "action" | "topic" | "topics" => false,
-        _ if value.is_null() => false,
-        "qos" => !(0..=2).all(has_qos),
-        "retain" => value != "all",
+/// The cases in which a field lets its rule apply. `None` if it is a condition that the hub can't evaluate.
+fn cases_of(name: &str, value: &Value, login: Login<'_>) -> Option<u32> {
+    let client = login.credentials;
+    let storable = |cases: &u32| login.stores_cases || *cases == ALL_CASES;
+    // EMQX's regular expressions work on bytes, and their `$` also matches before a final line break.
+    let is_match = |text: &str| {
+        let is_plain = text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
+        is_plain.then_some(Regex::new(value.as_str()?).ok()?.is_match(text))
+    };
+    // EMQX ignores these two columns of a database row. But a rule that names another client is probably not for this one.
+    let names = |own: &str| (value == own || value == "").then_some(true);
+    let is_met = match name {
+        "qos" => return qos_cases(value).filter(storable),
+        "retain" => return retain_cases(value).filter(storable),
+        "ipaddr" => mask_contains(value.as_str()?, client.address)?,
+        "username_re" => is_match(&client.name)?,
+        "clientid_re" => is_match(&client.client_id)?,
+        "username" => names(&client.name)?,
+        "clientid" => names(&client.client_id)?,
+        "zone" | "listener" | "ipaddrs" | "who" => return None,
+        _ if name.ends_with("_re") => return None,
         _ => true,
+    };
+    Some(if is_met { ALL_CASES } else { 0 })
+}
+
+/// Reads a level, a list of levels, or a text such as `0,1`.
+fn qos_cases(value: &Value) -> Option<u32> {
+    let level = |text: &str| {
+        let qos = text.trim().parse().ok().filter(|qos| *qos <= 2)?;
+        Some(case(qos, false) | case(qos, true))
+    };
+    let cases = match value {
+        Value::Number(number) => level(&number.to_string()),
+        Value::String(text) => text.split(',').try_fold(0, |all, text| Some(all | level(text)?)),
+        Value::Array(levels) => levels.iter().try_fold(0, |all, value| Some(all | qos_cases(value)?)),
+        _ => None,
+    };
+    // An empty list may stand for an omitted field.
+    cases.filter(|cases| *cases != 0)
+}
+
+fn retain_cases(value: &Value) -> Option<u32> {
+    match value.as_str().map_or_else(|| value.to_string(), str::to_owned).as_str() {
+        "true" | "1" => Some(RETAINED),
+        "false" | "0" => Some(NOT_RETAINED),
+        "all" => Some(ALL_CASES),
+        _ => None,
     }
 }
 
@@ -179,6 +254,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::clients::auth_service::tests::credentials;
+
+    fn decision(status: StatusCode, body: &[u8]) -> Result<Decision, String> {
+        super::decision(status, body, Login { credentials: &credentials(""), stores_cases: true })
+    }
 
     fn of(response: &Value) -> Result<Decision, String> {
         decision(StatusCode::OK, response.to_string().as_bytes())
@@ -199,9 +279,8 @@ mod tests {
             assert!(!decision(status, b"<p>s3cret</p>").unwrap_err().contains("s3cret"));
         }
         let rule = |topic: &str| json!([{ "permission": "deny", "action": "all", "topic": topic }]);
-        for acl in
-            [json!("all"), json!([{ "action": "all", "topic": "a" }]), rule("a/#/b"), rule(&"a".repeat(9000))]
-        {
+        let large = json!({ "all": vec!["a".repeat(400); GRANT_BYTES_MAX / 800] });
+        for acl in [json!("all"), json!([{ "action": "all", "topic": "a" }]), rule("a/#/b"), large] {
             assert!(of(&json!({ "result": "allow", "acl": acl })).is_err());
         }
     }
@@ -233,12 +312,69 @@ mod tests {
         }
     }
 
+    /// The cases in which an allow rule and a deny rule with this field apply to publishing.
+    fn applying(name: &str, value: &Value, stores_cases: bool) -> [u32; 2] {
+        ["allow", "deny"].map(|permission| {
+            let rule = json!({ "permission": permission, "action": "all", "topic": "t", name: value });
+            let login = Login { credentials: &credentials(""), stores_cases };
+            let found = allowed(&json!({ "acl": [rule] }), login).unwrap().grant;
+            found.publish.first().map_or(0, |rule| ALL_CASES & !rule.except)
+        })
+    }
+
+    #[test]
+    fn conditions_are_evaluated_and_other_fields_are_ignored() {
+        let rows = [
+            ("qos", json!([0, 1]), 0b011_011),
+            ("qos", json!("1,2"), 0b110_110),
+            ("qos", json!(0), 0b001_001),
+            ("qos", json!(["0", 1, 2]), ALL_CASES),
+            ("retain", json!(true), RETAINED),
+            ("retain", json!(0), NOT_RETAINED),
+            ("retain", json!("all"), ALL_CASES),
+            ("ipaddr", json!("192.0.2.0/24"), ALL_CASES),
+            ("ipaddr", json!("10.0.0.1"), 0),
+            ("username_re", json!("^a.n$"), ALL_CASES),
+            ("clientid_re", json!("^ann"), 0),
+            ("username", json!("ann"), ALL_CASES),
+            ("id", json!(7), ALL_CASES),
+            ("zone", Value::Null, ALL_CASES),
+        ];
+        for (name, value, cases) in rows {
+            assert_eq!(applying(name, &value, true), [cases; 2], "{name} {value}");
+            // A node of release 0.4.0 would apply a stored rule in all cases.
+            let before = if cases == 0 || cases == ALL_CASES { [cases; 2] } else { [0, ALL_CASES] };
+            assert_eq!(applying(name, &value, false), before, "{name} {value}");
+        }
+        let unknown = json!({
+            "qos": [], "retain": "yes", "ipaddr": "office", "username_re": "(?=a)", "clientid": "other",
+            "zone": "a", "listener": "tcp:default", "listener_re": ".*",
+        });
+        for (name, value) in unknown.as_object().unwrap() {
+            assert_eq!(applying(name, value, true), [0, ALL_CASES], "{name}");
+        }
+    }
+
+    #[test]
+    fn the_retain_flag_does_not_limit_subscriptions() {
+        let acl = json!([{ "permission": "deny", "action": "all", "topic": "t", "retain": true, "qos": 1 }]);
+        let Ok(Decision::Allow(found)) = of(&json!({ "result": "allow", "acl": acl })) else { panic!() };
+        assert_eq!((found.grant.publish[0].except, found.grant.subscribe[0].except), (0b101_111, 0b101));
+    }
+
+    #[test]
+    fn an_acl_can_list_a_thousand_devices() {
+        let topics: Vec<String> =
+            (0..1000).map(|number| format!("tenants/acme/devices/{number:032}/#")).collect();
+        assert!(of(&json!({ "result": "allow", "acl": { "all": topics } })).is_ok());
+    }
+
     #[test]
     fn conditions_never_widen_permissions() {
         let acl = json!([
             { "permission": "allow", "action": "publish", "topic": "t/${clientid}/%u/${client_attrs.site}" },
             { "permission": "allow", "action": "all", "topic": "eq t/1/#", "qos": [0, 1, 2] },
-            { "permission": "allow", "action": "all", "topic": "near", "ipaddr": "10.0.0.0/8" },
+            { "permission": "allow", "action": "all", "topic": "near", "zone": "inside" },
             { "permission": "deny", "action": "publish", "topic": "t/${zone}", "retain": true },
             { "permission": "deny", "action": "subscribe", "topic": "eq #" },
         ]);

@@ -47,7 +47,7 @@ struct World {
     connections: Arc<Connections>,
 }
 
-fn credentials(password: &str) -> Credentials {
+pub(super) fn credentials(password: &str) -> Credentials {
     Credentials {
         name: "ann".to_owned(),
         password: password.to_owned(),
@@ -73,6 +73,26 @@ impl World {
 
     fn respond(&self, response: Option<Value>) {
         *self.script.response.lock() = response;
+    }
+
+    /// Changes fields of the initial setting.
+    fn configure(&self, mut setting: Value) {
+        setting["url"] = "http://auth.test/".into();
+        setting["revocationSeconds"] = REVOCATION.as_secs().into();
+        self.hub.put(MQTT_AUTH_SERVICE.name, setting.to_string());
+    }
+
+    fn clients(&self) -> Clients {
+        let mut clients = Clients::new(self.hub.node(1), DocumentStore::new(self.hub.node(1), 1));
+        clients.auth_service = self.service.clone();
+        clients
+    }
+
+    /// The longest delay of a connection's will; `None` if it leaves none.
+    fn will_delay((admission, registered): &(Arc<Admission>, Registered)) -> Option<u32> {
+        let mut rights = Rights::default();
+        rights.admission = Some(admission.clone());
+        rights.will_delay_max_secs().filter(|_| !registered.link.is_will_withdrawn())
     }
 
     async fn connect(&self) -> (Arc<Admission>, Registered) {
@@ -121,7 +141,7 @@ async fn a_connection_ends_within_the_revocation_time() {
             assert!(revoked.elapsed() <= REVOCATION + TICK);
             sleep(TICK).await;
         }
-        assert_eq!(admission.consent().until > Instant::now(), stays_valid);
+        assert_eq!(admission.consent().until() > Instant::now(), stays_valid);
         assert_eq!(admission.is_overdue(), is_outage);
     }
 }
@@ -135,6 +155,116 @@ async fn a_login_that_expires_is_not_an_outage() {
     world.respond(None);
     sleep(Duration::from_secs(21)).await;
     assert!(registered.link.has(Link::LAPSED) && !admission.is_overdue());
+}
+
+/// The service's clock is a second ahead, so it refuses the token shortly before the hub expects that.
+#[tokio::test(start_paused = true)]
+async fn a_login_that_expires_keeps_its_will() {
+    let world = World::new();
+    let expire_at = world.service.devices.credential_time_ms() / 1000 + 20;
+    world.respond(Some(json!({ "result": "allow", "expire_at": expire_at })));
+    let connection = world.connect().await;
+    tokio::time::sleep_until(connection.0.consent().until() - Duration::from_secs(1)).await;
+    world.respond(Some(json!({ "result": "deny" })));
+    sleep(Duration::from_secs(2)).await;
+    assert!(connection.1.link.has(Link::LAPSED));
+    assert_eq!(World::will_delay(&connection), Some(30));
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_the_option_only_an_expiry_ends_a_connection() {
+    let world = World::new();
+    let earlier = world.connect().await;
+    world.configure(json!({ "checkOnlyAtLogin": true }));
+    let later = world.connect().await;
+    let expire_at = world.service.devices.credential_time_ms() / 1000 + 5 * REVOCATION.as_secs();
+    world.respond(Some(json!({ "result": "allow", "expire_at": expire_at })));
+    world.configure(json!({ "checkOnlyAtLogin": true, "cacheSeconds": 0 }));
+    let expiring = world.connect().await;
+    world.respond(None);
+    let closed = || [&earlier, &later, &expiring].map(|(_, registered)| registered.link.has(Link::LAPSED));
+    sleep(4 * REVOCATION).await;
+    assert_eq!(closed(), [false; 3]);
+    sleep(2 * REVOCATION).await;
+    assert_eq!(closed(), [false, false, true]);
+    assert_eq!(world.script.calls.load(Ordering::Relaxed), 3);
+    assert!(World::will_delay(&expiring).is_some());
+
+    world.configure(json!({}));
+    sleep(REVOCATION + 2 * TICK).await;
+    assert_eq!((closed(), World::will_delay(&later)), ([true; 3], None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_404_ends_a_connection_only_if_it_lasts() {
+    let world = World::new();
+    let connection = world.connect().await;
+    *world.script.status.lock() = StatusCode::NOT_FOUND;
+    sleep(REVOCATION / 2 + TICK).await;
+    *world.script.status.lock() = StatusCode::OK;
+    sleep(2 * REVOCATION).await;
+    assert!(!connection.1.link.has(Link::LAPSED));
+
+    // A service may answer like this for a deleted user, which is no outage.
+    *world.script.status.lock() = StatusCode::NOT_FOUND;
+    sleep(REVOCATION + TICK).await;
+    assert!(connection.1.link.has(Link::LAPSED) && World::will_delay(&connection).is_none());
+    assert!(matches!(world.service.admit(credentials("right")).await, Err(LoginError::Denied(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_cache_does_not_carry_a_condition_to_another_client() {
+    let elsewhere = Credentials {
+        address: IpAddr::from([10, 0, 0, 1]),
+        client_id: "other".to_owned(),
+        ..credentials("right")
+    };
+    for (name, value) in [("ipaddr", "192.0.2.0/24"), ("clientid_re", "^c")] {
+        let world = World::new();
+        world.configure(json!({ "fields": { "user": "${username}" } }));
+        let rule = json!({ "permission": "allow", "action": "all", "topic": "t", name: value });
+        world.respond(Some(json!({ "result": "allow", "acl": [rule] })));
+        let rights = world.clients().login_by_service(credentials("right")).await.unwrap().unwrap();
+        assert!(rights.may_publish("t"));
+        assert_eq!(rights.bound_address(&world.service.devices.settings()).is_some(), name == "ipaddr");
+        assert!(
+            !world.clients().login_by_service(elsewhere.clone()).await.unwrap().unwrap().may_publish("t")
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn conditions_on_qos_need_their_feature_level() {
+    let world = World::new();
+    world.configure(json!({ "cacheSeconds": 0 }));
+    let rule = json!({ "permission": "allow", "action": "publish", "topic": "t", "qos": [0, 1] });
+    world.respond(Some(json!({ "result": "allow", "acl": [rule] })));
+    for (level, expected) in [(4, [false; 3]), (5, [true, true, false])] {
+        world.hub.raise_level(level);
+        let rights = world.clients().login_by_service(credentials("right")).await.unwrap().unwrap();
+        assert_eq!([0, 1, 2].map(|qos| rights.may_publish_with("t", qos, false)), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_cache_tells_passwords_in_a_header_apart() {
+    let world = World::new();
+    world.configure(json!({ "fields": { "user": "${username}" }, "headers": { "X-Key": "${password}" } }));
+    world.service.admit(credentials("right")).await.unwrap();
+    world.respond(Some(json!({ "result": "deny" })));
+    assert!(matches!(world.service.admit(credentials("wrong")).await, Err(LoginError::Denied(_))));
+}
+
+#[test]
+fn credentials_stay_within_their_headers() {
+    let headers = json!({ "X-Login": "${username}@${peerhost} ${zone} ${password}" });
+    let setting = serde_json::from_value(json!({ "url": "http://auth.test/", "headers": headers })).unwrap();
+    let sent = request(&setting, &credentials("${clientid}é")).unwrap();
+    assert_eq!(sent.headers()["x-login"].as_bytes(), "ann@192.0.2.1 ${zone} ${clientid}é".as_bytes());
+    assert!(sends_address(&setting));
+    for password in ["s3cret\r\nX-Admin: 1", "s3cret "] {
+        assert!(!request(&setting, &credentials(password)).unwrap_err().contains("s3cret"));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,14 +323,13 @@ async fn a_login_that_overlaps_a_change_of_the_setting_is_repeated() {
     world.respond(Some(json!({ "result": "deny" })));
     world.service.follow(&admission);
     sleep(2 * TICK).await;
-    assert!(admission.consent().until <= Instant::now());
+    assert!(admission.consent().until() <= Instant::now());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_login_depends_on_its_certificate_and_on_an_address_that_is_sent() {
     let world = World::new();
-    let mut clients = Clients::new(world.hub.node(1), DocumentStore::new(world.hub.node(1), 1));
-    clients.auth_service = world.service.clone();
+    let clients = world.clients();
     let bound_address = |rights: &Rights| rights.bound_address(&world.service.devices.settings());
     let plain = clients.login_by_service(credentials("right")).await.unwrap().unwrap();
     assert_eq!((plain.by_authority, bound_address(&plain)), (false, None));
