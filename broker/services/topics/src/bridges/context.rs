@@ -97,6 +97,18 @@ pub(super) fn remote_topic(route: &Route, topic: &str) -> String {
     format!("{}{}", route.prefix, topic.strip_prefix("$hub/").unwrap_or(topic))
 }
 
+/// A filter that matches at least the hub's topics for the imports of a route.
+pub(super) fn imported_filter(route: &Route) -> String {
+    let Route { filter, prefix } = route;
+    let levels = &prefix[..prefix.rfind('/').map_or(0, |at| at + 1)];
+    // A wildcard can't continue a level.
+    if levels != prefix && filter.starts_with(['+', '#']) {
+        format!("{levels}#")
+    } else {
+        format!("{prefix}{filter}")
+    }
+}
+
 /// Whether a topic is forwarded in both directions under the same name.
 pub(super) fn is_two_way(setting: &MqttBridge, topic: &str) -> bool {
     let keeps_name = |routes: &[Route]| route(routes, topic).is_some_and(|route| route.prefix.is_empty());

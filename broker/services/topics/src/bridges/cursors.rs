@@ -41,7 +41,8 @@ pub(super) struct BridgeCursorRow {
     partition: u32,
     #[prost(uint64, tag = "2")]
     next: u64,
-    /// Not empty until the retained messages have been exported once. Release 0.3.0 exports them only then.
+    /// Not empty until the retained messages have been exported once, and again after a gap in the log or an added filter.
+    /// Release 0.3.0 exports them only then.
     #[prost(uint64, repeated, tag = "3")]
     pub(super) is_new: Vec<u64>,
     /// Empty below feature level 4.
@@ -169,6 +170,9 @@ async fn open_cursor(
     if sets_filters && row.setting_version <= version && row.current_filters() != filters {
         let from = start.resolve(cluster, partition).await?;
         let end = Start::Latest.resolve(cluster, partition).await?;
+        if !filters.is_subset(&row.current_filters()) {
+            row.is_new = vec![0];
+        }
         row.set_filters(&filters, from, end);
         row.setting_version = version;
         cursor.save().await?;

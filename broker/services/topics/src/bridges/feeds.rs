@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::context::{BridgeContext, importing_client};
+use super::copies::ExpectedCopies;
 use super::crossings::Crossings;
 use super::cursors::{BridgeCursor, BridgeCursorRow, open_cursors};
 use super::deletions::Listed;
@@ -68,7 +69,7 @@ impl Feed {
         }
     }
 
-    /// Whether the retained messages have never been sent.
+    /// Whether the cursor may have passed retained messages that have never been sent.
     pub(super) fn is_new(&self) -> bool {
         !self.cursor.store.document.is_new.is_empty()
     }
@@ -135,6 +136,8 @@ pub(super) struct Exports {
     /// The remote broker had all retained messages when the last connection ended, and a parked message was in flight. A message
     /// that ends the connection at each retry then doesn't cause an export of all retained messages each time.
     pub(super) is_in_sync: bool,
+    /// The copies that an earlier connection has requested, and that may still be in the remote broker's queue.
+    pub(super) leftover_copies: ExpectedCopies,
     link: Arc<Link>,
 }
 
@@ -181,7 +184,16 @@ impl Exports {
                 Exporter { courier, outlet: outlet.clone(), jobs, events: event_sender.clone(), feed };
             tasks.spawn(exporter.run());
         }
-        Ok(Exports { outbox, feeds, requests, events, tasks, is_in_sync: false, link })
+        Ok(Exports {
+            outbox,
+            feeds,
+            requests,
+            events,
+            tasks,
+            is_in_sync: false,
+            leftover_copies: ExpectedCopies::default(),
+            link,
+        })
     }
 
     /// Queues a retained message that is exported apart from the log.

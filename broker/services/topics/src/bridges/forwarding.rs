@@ -29,6 +29,7 @@ use super::context::{
     BridgeContext, BridgeError, IDLE_READ_TIMEOUT, READ_BYTES, importing_client, is_two_way, remote_topic,
     route,
 };
+use super::copies::ExpectedCopies;
 use super::deletions::{deletion, is_deletion};
 use super::exporter::{Job, bytes_of, is_covered};
 use super::feeds::{Exports, Feed, State};
@@ -83,6 +84,9 @@ impl<'a> Bridge<'a> {
         let subscriptions = Subscriptions::new(setting, &remote, &session);
         let resync = Resync::new(exports.is_in_sync && remote.has_session);
         exports.on_connected();
+        if !remote.has_session {
+            exports.leftover_copies = ExpectedCopies::default();
+        }
         let writer = ImportWriter::new(name, session.connection());
         let count = |way| metrics::counter!("fleetline_mqtt_bridge_messages_total", "bridge" => name.to_owned(), "way" => way);
         Bridge {
@@ -115,6 +119,9 @@ impl<'a> Bridge<'a> {
         let Bridge { mut exports, in_flight, resync, .. } = self;
         exports.is_in_sync =
             resync.is_complete() && in_flight.unanswered().any(|(ticket, _)| ticket.export.is_late);
+        if resync.stage == Stage::Copies {
+            exports.leftover_copies = resync.copies.with_known_values();
+        }
         in_flight.end(&error.to_string());
         exports
     }
@@ -250,7 +257,7 @@ impl<'a> Bridge<'a> {
             ));
         }
         if retain {
-            self.resync.copies.expect(&topic, message.payload(), self.subscriptions.awaited_copies(&topic));
+            self.expect_copies(&topic, Some(message.payload()));
             let feed = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == ticket.partition);
             if let Some(feed) = feed {
                 self.note_retained_export(feed, message);
@@ -361,7 +368,10 @@ impl<'a> Bridge<'a> {
         (feed.cursor.next, feed.page_end, feed.has_read) = (first, next, true);
         if skipped > 0 {
             feed.first = feed.first.max(first);
-            self.resync.is_needed |= feed.retains();
+            if feed.retains() {
+                feed.cursor.store.document.is_new = vec![0];
+                (self.resync.is_needed, self.resync.has_exported_retained) = (true, false);
+            }
             metrics::counter!("fleetline_topics_missed_total").increment(1);
         }
         let is_routed = |message: &Message| {
@@ -437,9 +447,12 @@ impl<'a> Bridge<'a> {
                     ids.extend(publish.packet_id);
                     let has_parked =
                         || self.exports.feeds.iter().any(|feed| feed.parked.has_sender(publish.topic));
-                    if !(publish.retain
-                        && self.resync.copies.take(publish.topic, publish.payload, has_parked))
-                    {
+                    let is_copy = publish.retain
+                        && (self.exports.leftover_copies.take(&publish, || false)
+                            || self.resync.copies.take(&publish, has_parked));
+                    if is_copy {
+                        self.resync.idle_wait.on_copy();
+                    } else {
                         match importer.store(&publish, defect.as_ref(), &mut rounds) {
                             Ok(is_stored) => count += u64::from(is_stored),
                             Err(reason) => protocol_error = Some(RemoteError::Failed(reason)),

@@ -1,8 +1,8 @@
 //! A connection's subscriptions at the remote broker, one for each entry of `from`.
 //!
-//! The remote broker answers a subscription with copies of its retained messages, and No Local doesn't hold those back. So a
-//! filter that matches the hub's own exports asks for the copies later, when the remote broker has the hub's newest values. MQTT
-//! 3.1.1 can't subscribe without the copies, so there the whole subscription waits.
+//! The remote broker answers a subscription with copies of its retained messages, and No Local doesn't hold those back. Each
+//! connection asks for them, but only when it can compare them (`copies`). MQTT 3.1.1 can't subscribe without the copies, so there
+//! the whole subscription waits. A filter that is new to the session and matches no export gets its copies at once.
 //!
 //! A filter that the remote broker refuses is tried again, and doesn't affect the other filters.
 
@@ -21,7 +21,9 @@ struct Subscription<'a> {
     route: &'a Route,
     /// The filter matches topics that the hub exports.
     matches_exports: bool,
-    /// The remote broker has accepted a request for the copies in this session.
+    /// An earlier connection has fetched the copies, and the remote broker has kept its session.
+    was_copied: bool,
+    /// The remote broker has accepted a request for the copies on this connection.
     is_copied: bool,
     /// The remote broker would end the connection for a filter that it doesn't support.
     is_supported: bool,
@@ -30,17 +32,24 @@ struct Subscription<'a> {
 }
 
 impl Subscription<'_> {
-    /// With MQTT 3.1.1, only the request for the copies can find out that a refusal has ended.
-    fn awaits_copies(&self, version: Version) -> bool {
-        self.matches_exports && !self.is_copied && (self.refusal.is_none() || version == Version::V311)
+    /// Whether the session has this subscription from an earlier connection.
+    fn is_resumed(&self) -> bool {
+        self.was_copied && self.refusal.is_none()
     }
 
-    /// How to subscribe without getting outdated copies of exports; `None` if that isn't possible.
+    /// With MQTT 3.1.1, only the request for the copies can find out that a refusal has ended.
+    fn awaits_copies(&self, version: Version) -> bool {
+        self.defers_copies() && !self.is_copied && (self.refusal.is_none() || version == Version::V311)
+    }
+
+    fn defers_copies(&self) -> bool {
+        self.matches_exports || self.is_resumed()
+    }
+
+    /// How to subscribe without getting copies too early; `None` if that isn't possible.
     fn safe_handling(&self, version: Version) -> Option<RetainHandling> {
-        if self.matches_exports {
+        if self.defers_copies() {
             (version == Version::V5).then_some(RetainHandling::DoNotSend)
-        } else if self.is_copied {
-            Some(RetainHandling::SendIfNew)
         } else {
             Some(RetainHandling::Send)
         }
@@ -64,21 +73,19 @@ impl<'a> Subscriptions<'a> {
         remote: &RemoteConnection,
         session: &RemoteSession<'_>,
     ) -> Subscriptions<'a> {
-        let version = remote.version;
         let subscription = |route: &'a Route| {
-            let matches_exports = matches_exports(setting, &route.filter);
-            let has_to_wait = matches_exports && version == Version::V311;
             let is_supported = remote.broker_limits.has_wildcards || !route.filter.contains(['+', '#']);
             Subscription {
                 route,
-                matches_exports,
-                is_copied: session.is_copied(route) && !has_to_wait,
+                matches_exports: matches_exports(setting, &route.filter),
+                was_copied: session.is_copied(route),
+                is_copied: false,
                 is_supported,
                 refusal: (!is_supported).then_some(reason::WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED),
             }
         };
         Subscriptions {
-            version,
+            version: remote.version,
             all: setting.from.iter().map(subscription).collect(),
             outdated: session.outdated(),
             unanswered: Vec::new(),
@@ -91,7 +98,7 @@ impl<'a> Subscriptions<'a> {
         let version = self.version;
         self.subscribe(output, |one| one.safe_handling(version))?;
         // An old filter stays until its replacement is there. The broker handles other clients' messages between two packets.
-        if self.all.iter().all(|one| one.safe_handling(version).is_some()) {
+        if self.all.iter().all(|one| one.was_copied || one.safe_handling(version).is_some()) {
             self.unsubscribe(output)?;
         }
         Ok(())
@@ -141,6 +148,16 @@ impl<'a> Subscriptions<'a> {
         self.all.iter().any(|one| one.awaits_copies(self.version))
     }
 
+    /// Whether it will ask for those of a filter whose messages the remote broker may have queued.
+    pub(super) fn awaits_resumed_copies(&self) -> bool {
+        self.all.iter().any(|one| one.is_resumed() && !one.is_copied)
+    }
+
+    /// Whether an earlier connection of this session has fetched the copy of this topic.
+    pub(super) fn was_copied(&self, topic: &str) -> bool {
+        self.all.iter().any(|one| one.was_copied && matches(&one.route.filter, topic))
+    }
+
     /// How many copies of a remote topic [`Subscriptions::request_copies`] will ask for.
     pub(super) fn awaited_copies(&self, topic: &str) -> usize {
         self.all
@@ -154,7 +171,7 @@ impl<'a> Subscriptions<'a> {
         self.all.iter().any(|one| one.is_copied && matches(&one.route.filter, topic))
     }
 
-    /// The entries whose copies the remote broker has sent in this session.
+    /// The entries whose copies the remote broker has sent.
     pub(super) fn copied(&self) -> Vec<&'a Route> {
         self.all.iter().filter(|one| one.is_copied).map(|one| one.route).collect()
     }

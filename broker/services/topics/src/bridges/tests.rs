@@ -1,6 +1,7 @@
 //! Tests of a bridge between an in-memory hub and a mock remote MQTT broker, in virtual time.
 
 mod failures;
+mod missed_values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -77,6 +78,8 @@ struct Remote {
     is_closing: bool,
     /// The link carries [`SLOW_LINK_BYTES`] in a second.
     is_slow: bool,
+    /// The connection ends at the next SUBSCRIBE that brings copies, and they stay in the session.
+    closes_before_copies: bool,
 }
 
 fn send(output: &mut Vec<u8>, version: Version, topic: &str, payload: &str) {
@@ -188,7 +191,11 @@ impl Remote {
                     }
                 }
                 encode::suback(output, version, subscribe.packet_id, &codes).unwrap();
-                output.extend(copies);
+                if !copies.is_empty() && std::mem::take(&mut self.closes_before_copies) {
+                    (self.packets, self.is_closing) = (copies, true);
+                } else {
+                    output.extend(copies);
+                }
             }
             Packet::Unsubscribe(unsubscribe) => {
                 for filter in unsubscribe.filters {
@@ -210,6 +217,8 @@ pub(super) struct World {
     setting: MqttBridge,
     /// The option `restoreImports` of the next change.
     restores_imports: bool,
+    /// The prefix of the entries of `from` in the next change.
+    import_prefix: &'static str,
     remote: Remote,
     /// The exports of a bridge that has run, and can go on.
     exports: Option<Exports>,
@@ -232,6 +241,7 @@ impl World {
             topics,
             setting: MqttBridge::default(),
             restores_imports: false,
+            import_prefix: "",
             remote: Remote::default(),
             exports: None,
         }
@@ -239,10 +249,10 @@ impl World {
 
     /// Changes the bridge while it is down.
     async fn configure(&mut self, to: &[&str], from: &[&str]) {
-        let routes =
-            |filters: &[&str]| Vec::from_iter(filters.iter().map(|filter| json!({ "filter": filter })));
-        let mut bridge =
-            json!({ "address": "mqtt://broker.example", "to": routes(to), "from": routes(from) });
+        let routes = |filters: &[&str], prefix: &str| {
+            Vec::from_iter(filters.iter().map(|filter| json!({ "filter": filter, "prefix": prefix })))
+        };
+        let mut bridge = json!({ "address": "mqtt://broker.example", "to": routes(to, ""), "from": routes(from, self.import_prefix) });
         bridge["restoreImports"] = self.restores_imports.into();
         self.hub.put(MQTT_BRIDGES.name, json!({ NAME: bridge }).to_string());
         self.setting = self.hub.settings().mqtt_bridges[NAME].clone();

@@ -2,24 +2,30 @@
 //!
 //! Every connection exports the hub's retained messages again, as Mosquitto's bridge does. The hub can't know what the remote
 //! broker has kept, and this covers all causes: a restart there, a changed filter, prefix or address, and an outage beyond
-//! retention. Imports continue in all stages.
+//! retention. It also fetches the remote broker's retained messages, whose changes the bridge misses if they have QoS 0 or
+//! overflow its queue. Imports continue in all stages.
+//!
+//! The hub's changes are exported before that comparison (`copies`). Its unchanged values of two-way topics are exported after it,
+//! unless the remote broker has replaced them.
 
 use std::time::Duration;
 
 use fleetline_runtime::cursor::Start;
 use fleetline_settings::definitions::mqtt_bridges::Route;
-use fleetline_types::Offset;
+use fleetline_topics::Message;
+use fleetline_types::{Offset, PartitionId};
 use tokio::time::Instant;
 
 use super::super::connection::{RemoteConnection, echoes};
-use super::super::context::{BridgeError, is_two_way, remote_topic, route};
+use super::super::context::{BridgeError, imported_filter, is_two_way, remote_topic, route};
 use super::super::copies::ExpectedCopies;
 use super::super::deletions;
 use super::super::feeds::{Feed, State};
 use super::Bridge;
 use crate::retained::cursor::RetainedCursor;
 
-/// The longest waits for the remote broker's backlog, and for its copies. A busy broker may never pause.
+/// How long exports wait for the remote broker's backlog, and how long the comparison waits for that backlog or for the next copy.
+/// A busy broker may never pause.
 const BACKLOG_WAIT: Duration = Duration::from_secs(10);
 const COPIES_WAIT: Duration = Duration::from_secs(30);
 /// The default queue limit of common brokers. They discard the copies beyond it without notice.
@@ -34,14 +40,13 @@ pub(super) enum Stage {
     RemoteBacklog,
     /// The log is exported up to its end.
     Backlog,
-    /// The retained messages that the log hasn't brought are exported.
+    /// The hub's retained messages are noted for the comparison. Those that the remote broker may never have had are exported.
     Retained,
     /// The log is exported up to its end again, so that the remote broker has no value that the hub has replaced.
     CatchingUp,
     /// The remote broker sends the copies of its retained messages.
     Copies,
-    /// A remote broker that has lost the session gets back those of its own values for which it has sent no copy. MQTT doesn't
-    /// say whether it has lost such a value or hides it from the bridge, so this stage needs the option `restoreImports`.
+    /// The hub's remaining retained messages are exported.
     Restoring,
     /// Messages are forwarded as they come.
     Live,
@@ -54,6 +59,13 @@ impl Stage {
     }
 }
 
+/// An entry of `from` or `to`.
+#[derive(Clone, Copy)]
+enum Way<'a> {
+    From(&'a Route),
+    To(&'a Route),
+}
+
 /// The progress of a connection.
 pub(super) struct Resync<'a> {
     pub(super) stage: Stage,
@@ -64,8 +76,13 @@ pub(super) struct Resync<'a> {
     is_in_sync: bool,
     pub(super) copies: ExpectedCopies,
     pub(super) idle_wait: IdleWait,
-    /// The retained messages that are still to be read, for each entry of `to`.
-    unread: Vec<(&'a Route, RetainedCursor)>,
+    /// Some of the hub's own values are left for [`Stage::Restoring`].
+    has_agreed_values: bool,
+    /// That stage gives a remote broker that has lost the session those of its own values for which it has sent no copy. MQTT
+    /// doesn't say whether it has lost such a value or hides it from the bridge, so this needs the option `restoreImports`.
+    restores_imports: bool,
+    /// The retained messages that are still to be read, the last entry first.
+    unread: Vec<(Way<'a>, RetainedCursor)>,
     next_retry: Instant,
 }
 
@@ -78,6 +95,8 @@ impl Resync<'_> {
             is_in_sync,
             copies: ExpectedCopies::default(),
             idle_wait: IdleWait::within(BACKLOG_WAIT),
+            has_agreed_values: false,
+            restores_imports: false,
             unread: Vec::new(),
             next_retry: Instant::now() + SUBSCRIBE_RETRY_INTERVAL,
         }
@@ -91,6 +110,7 @@ impl Resync<'_> {
 
 /// Waits until the remote broker has nothing more to send, which shows as a PINGRESP with no message since the PINGREQ.
 pub(super) struct IdleWait {
+    time: Duration,
     deadline: Instant,
     /// The number of the last PINGREQ of this wait, or 0.
     ping: u64,
@@ -101,12 +121,17 @@ pub(super) struct IdleWait {
 
 impl IdleWait {
     fn within(time: Duration) -> IdleWait {
-        IdleWait { deadline: Instant::now() + time, ping: 0, has_received: true, messages: 0 }
+        IdleWait { time, deadline: Instant::now() + time, ping: 0, has_received: true, messages: 0 }
     }
 
     pub(super) fn on_message(&mut self) {
         self.has_received = true;
         self.messages += 1;
+    }
+
+    /// An expected copy shows that a slow link is still bringing them.
+    pub(super) fn on_copy(&mut self) {
+        self.deadline = self.deadline.max(Instant::now() + self.time);
     }
 
     /// Whether a wait that has just ended has seen all that the remote broker had to send.
@@ -162,13 +187,21 @@ impl Bridge<'_> {
                 self.queue_deletions().await?;
             }
             Stage::Retained | Stage::Restoring if is_settled && !self.resync.unread.is_empty() => {
-                self.queue_retained().await?;
+                self.read_retained().await?;
             }
             Stage::Retained if is_settled => {
                 self.resync.has_exported_retained = true;
+                self.resync.idle_wait = IdleWait::within(COPIES_WAIT);
                 self.begin_log(Stage::CatchingUp).await?;
             }
             Stage::CatchingUp if is_at_end => {
+                // The remote broker discards copies while its queue is full, and queued messages look like copies.
+                if self.subscriptions.awaits_resumed_copies()
+                    && !self.resync.idle_wait.poll_idle(&mut self.remote, output)
+                {
+                    return Ok(false);
+                }
+                self.exports.leftover_copies = ExpectedCopies::default();
                 if self.subscriptions.awaits_copies() {
                     self.expect_deleted_values().await?;
                 }
@@ -187,7 +220,8 @@ impl Bridge<'_> {
                 let copied = self.subscriptions.copied();
                 self.session.note_subscribed(&copied).await;
                 let restores = self.setting.restore_imports && echoes(self.setting);
-                if restores && has_all_copies && !self.remote.has_session {
+                self.resync.restores_imports = restores && has_all_copies && !self.remote.has_session;
+                if self.resync.restores_imports || self.resync.has_agreed_values {
                     self.begin_retained(Stage::Restoring);
                 } else {
                     self.begin_live();
@@ -224,52 +258,86 @@ impl Bridge<'_> {
         self.reads.clear();
         self.exports.feeds.iter_mut().for_each(Feed::stop_reading);
         let (setting, reader) = (self.setting, &self.context.retained);
-        self.resync.unread = setting.to.iter().map(|route| (route, reader.cursor(&route.filter))).collect();
+        self.resync.unread = setting.to.iter().map(|to| (Way::To(to), reader.cursor(&to.filter))).collect();
+        if stage == Stage::Retained && self.subscriptions.awaits_copies() {
+            // These are read first, because an export replaces the imported value of its remote topic.
+            let imported =
+                setting.from.iter().map(|from| (Way::From(from), reader.cursor(&imported_filter(from))));
+            self.resync.unread.extend(imported);
+        }
         self.resync.stage = stage;
     }
 
     fn begin_live(&mut self) {
         self.resync.copies = ExpectedCopies::default();
+        (self.resync.has_agreed_values, self.resync.restores_imports) = (false, false);
         self.resync.next_retry = Instant::now() + SUBSCRIBE_RETRY_INTERVAL;
         self.resync.stage = Stage::Live;
     }
 
-    /// Reads one page of retained messages, and queues those that the stage exports.
-    async fn queue_retained(&mut self) -> Result<(), BridgeError> {
-        let Some((to, mut cursor)) = self.resync.unread.pop() else { return Ok(()) };
+    /// Notes the agreed value of a remote topic, if its copies are still to be requested. `None`: the hub's value is parked.
+    pub(super) fn expect_copies(&mut self, topic: &str, payload: Option<&[u8]>) {
+        self.resync.copies.expect(topic, payload, self.subscriptions.awaited_copies(topic));
+    }
+
+    /// Reads and handles one page of retained messages.
+    async fn read_retained(&mut self) -> Result<(), BridgeError> {
+        let Some((way, mut cursor)) = self.resync.unread.pop() else { return Ok(()) };
         if !self.context.retained.read_retained(&mut cursor, |_| None).await? {
             return Ok(());
         }
+        // A topic belongs to the first entry that matches it.
+        let is_first = |routes: &[Route], entry: &Route, topic: &str| {
+            route(routes, topic).is_some_and(|first| std::ptr::eq(first, entry))
+        };
+        let now = self.context.now();
         while let Some((partition, message)) = cursor.take() {
-            let topic = message.topic();
-            // A topic belongs to the first entry that matches it.
-            let is_first = route(&self.setting.to, topic).is_some_and(|first| std::ptr::eq(first, to));
-            let at = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == partition);
-            let Some(at) = at.filter(|_| is_first) else { continue };
-            let feed = &self.exports.feeds[at];
-            let is_import = message.is_by(&self.client);
-            if is_import && !is_two_way(self.setting, topic) {
-                continue;
-            }
-            let is_exported = if self.resync.stage == Stage::Restoring {
-                is_import && self.resync.copies.is_missing(topic) && self.subscriptions.is_copied(topic)
-            } else {
-                if is_import || message.offset < feed.cursor.next {
-                    let there = remote_topic(to, topic);
-                    self.resync.copies.expect(
-                        &there,
-                        message.payload(),
-                        self.subscriptions.awaited_copies(&there),
-                    );
+            match way {
+                Way::From(from) => {
+                    if let Some(topic) = message.topic().strip_prefix(&from.prefix)
+                        && is_first(&self.setting.from, from, topic)
+                        && message.lives(now) != Some(0)
+                    {
+                        self.expect_copies(topic, Some(message.payload()));
+                    }
                 }
-                !is_import && !feed.exports(message)
-            };
-            if is_exported && self.remote.broker_limits.retains && !self.resync.is_in_sync {
-                self.exports.queue(at, message.clone());
+                Way::To(to) if is_first(&self.setting.to, to, message.topic()) => {
+                    self.offer(to, partition, message)
+                }
+                Way::To(_) => {}
             }
         }
-        self.resync.unread.push((to, cursor));
+        self.resync.unread.push((way, cursor));
         Ok(())
+    }
+
+    /// Queues a retained message if the current stage exports it.
+    fn offer(&mut self, to: &Route, partition: PartitionId, message: &Message) {
+        let Some(at) = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == partition) else {
+            return;
+        };
+        let (feed, topic) = (&self.exports.feeds[at], message.topic());
+        let is_restoring = self.resync.stage == Stage::Restoring;
+        let is_exported = if message.is_by(&self.client) {
+            self.resync.restores_imports
+                && is_two_way(self.setting, topic)
+                && self.resync.copies.is_missing(topic)
+                && self.subscriptions.is_copied(topic)
+        } else {
+            let is_due = !feed.exports(message);
+            // The remote broker has had this value, so it may have replaced it.
+            let is_agreed = message.offset < feed.cursor.next
+                && !feed.is_new()
+                && is_two_way(self.setting, topic)
+                && self.subscriptions.was_copied(topic);
+            self.resync.has_agreed_values |= is_due && is_agreed;
+            let payload = (!feed.parked.has_sender(topic)).then_some(&message.payload()[..]);
+            self.expect_copies(&remote_topic(to, topic), payload);
+            is_due && is_agreed == is_restoring
+        };
+        if is_exported && self.remote.broker_limits.retains && !self.resync.is_in_sync {
+            self.exports.queue(at, message.clone());
+        }
     }
 
     /// Keeps the remote broker's copies from bringing back the values whose deletions it has refused so far.
@@ -282,7 +350,7 @@ impl Bridge<'_> {
             let topics = feed.parked.senders_with_deletions().await?;
             for topic in topics {
                 if is_two_way(self.setting, &topic) && context.retained_message(&topic).await?.is_none() {
-                    self.resync.copies.expect_deleted(&topic, self.subscriptions.awaited_copies(&topic));
+                    self.resync.copies.expect(&topic, None, self.subscriptions.awaited_copies(&topic));
                 }
             }
         }

@@ -1,0 +1,104 @@
+//! Each connection fetches the retained values that the remote broker hasn't queued, and keeps those that the hub has changed.
+
+use super::*;
+
+impl World {
+    async fn retained_here(&self, topic: &str) -> String {
+        let message = self.context.retained_message(topic).await.unwrap().unwrap();
+        String::from_utf8(message.payload().to_vec()).unwrap()
+    }
+
+    /// Both brokers have the hub's value "open" of the two-way topic "valve".
+    async fn with_open_valve() -> World {
+        let mut world = World::new().await;
+        world.configure(&["#"], &["#"]).await;
+        world.publish("valve", "open", true).await;
+        world.connect().await;
+        world
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_missed_values_are_imported_again() {
+    for (is_v311, prefix) in [(false, ""), (true, ""), (false, "edge/"), (false, "site/edge-")] {
+        let mut world = World::new().await;
+        (world.remote.is_v311, world.import_prefix) = (is_v311, prefix);
+        world.configure(&[], &["#"]).await;
+        for topic in ["valve", "lamp", "door"] {
+            world.remote.retain(topic, "old");
+        }
+        world.connect().await;
+
+        world.remote.retain("valve", "missed");
+        world.remote.retain("pump", "missed");
+        world.remote.publish("door", "old");
+        world.remote.publish("door", "queued");
+        world.connect().await;
+        for (topic, value) in [("valve", "missed"), ("pump", "missed"), ("lamp", "old"), ("door", "queued")] {
+            assert_eq!(world.retained_here(&format!("{prefix}{topic}")).await, value, "{is_v311} {prefix}");
+        }
+        assert_eq!(world.stored(), 3 + 4, "{is_v311} {prefix}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_two_way_topic_gets_the_value_of_the_side_that_has_changed_it() {
+    for is_v311 in [false, true] {
+        let mut world = World::new().await;
+        world.remote.is_v311 = is_v311;
+        world.configure(&["#"], &["#"]).await;
+        for topic in ["both", "deleted", "here", "lost", "there"] {
+            world.publish(topic, "agreed", true).await;
+        }
+        world.connect().await;
+
+        for (topic, payload) in [("both", "hub"), ("deleted", ""), ("here", "hub")] {
+            world.publish(topic, payload, true).await;
+        }
+        for (topic, payload) in [("both", "remote"), ("lost", ""), ("there", "remote")] {
+            world.remote.retain(topic, payload);
+        }
+        assert_eq!(world.connect().await, ["hub", "", "hub", "agreed"]);
+        world
+            .assert_both_retain(&[("both", "hub"), ("here", "hub"), ("lost", "agreed"), ("there", "remote")])
+            .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_retention_has_removed_from_the_log_is_not_undone() {
+    let mut world = World::with_open_valve().await;
+    world.publish("valve", "closed", true).await;
+    world.publish("meter", "1", false).await;
+    world.trim(2).await;
+    world.connect().await;
+    world.assert_both_retain(&[("valve", "closed")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_copy_for_an_earlier_connection_does_not_undo_a_change() {
+    let mut world = World::with_open_valve().await;
+    world.remote.closes_before_copies = true;
+    let (exports, error) = world.run_connection(world.open_exports().await, CONNECTION_TIME).await;
+    assert!(error.is_some());
+
+    world.publish("valve", "closed", true).await;
+    world.run_connection(exports, CONNECTION_TIME).await;
+    world.assert_both_retain(&[("valve", "closed")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_added_export_filter_brings_the_value_of_the_hub() {
+    let mut world = World::new().await;
+    world.configure(&["meter"], &["#"]).await;
+    world.remote.retain("valve", "open");
+    world.connect().await;
+    world.publish("valve", "closed", true).await;
+    world.remote.retained.clear();
+    world.connect().await;
+
+    world.remote.retain("valve", "open");
+    world.configure(&["#"], &["#"]).await;
+    world.connect().await;
+    world.assert_both_retain(&[("valve", "closed")]).await;
+}
