@@ -158,9 +158,6 @@ impl Connection {
                 _ if timer.is_elapsed() => self.on_timer(),
                 _ => Ok(()),
             });
-        } else if self.lifetime.hands_over() {
-            // The packets that the client sent before it reconnected have been handled.
-            return Poll::Ready(Err(taken_over()));
         }
         let sessions = &self.client.broker.sessions;
         let has_changed = self.publisher.inbound.poll_changed(sessions, &self.session.stored, cx).is_ready()
@@ -245,6 +242,7 @@ impl Connection {
 
     fn on_timer(&mut self) -> Result<(), Close> {
         self.delivery.on_timer();
-        self.lifetime.check_deadlines(self.publisher.inbound.has_room())
+        self.lifetime.check_deadlines(self.publisher.inbound.has_room())?;
+        self.lifetime.check_handover()
     }
 }

@@ -12,6 +12,8 @@ use crate::token_expiry::TokenExpiry;
 
 /// How long a connection may handle its remaining input while a new connection waits for its session.
 const HANDOVER_TIME: Duration = Duration::from_secs(1);
+/// Its input has ended after this much silence. The runtime may not have noticed yet what the socket has received.
+const HANDOVER_SILENCE: Duration = Duration::from_millis(5);
 
 /// Why a connection ends whose link has [`Link::LAPSED`]. An outage of the authentication service says nothing about the client,
 /// which might not reconnect after "not authorized".
@@ -63,13 +65,18 @@ impl Lifetime {
     pub(super) fn deadline(&self) -> Instant {
         let idle = self.last_activity + self.idle_timeout;
         let next = self.token_expiry.map_or(idle, |expiry| idle.min(expiry.deadline));
-        self.handover_ends.map_or(next, |ends| next.min(ends))
+        self.handover_ends.map_or(next, |ends| next.min(ends).min(self.last_activity + HANDOVER_SILENCE))
     }
 
     /// Whether a new connection waits for the session. This connection then ends as soon as it has no more input.
     #[inline]
     pub(super) fn hands_over(&self) -> bool {
         self.handover_ends.is_some()
+    }
+
+    /// Fails if a new connection waits for the session, and the packets that the client sent before it have been read.
+    pub(super) fn check_handover(&self) -> Result<(), Close> {
+        if self.hands_over() && self.idle_time() >= HANDOVER_SILENCE { Err(taken_over()) } else { Ok(()) }
     }
 
     /// Fails if the token has expired, or the client has been silent for too long.
@@ -110,6 +117,7 @@ impl Lifetime {
         }
         if bits & Link::HAND_OVER != 0 {
             self.handover_ends.get_or_insert_with(|| Instant::now() + HANDOVER_TIME);
+            self.note_activity();
         }
         match bits & Link::SHUTDOWN {
             0 => Ok(self.hands_over()),

@@ -62,6 +62,8 @@ struct Member {
     joined: u64,
     /// The subscription has QoS 2, or had QoS 2 earlier.
     is_once: bool,
+    /// The subscription has QoS 1 or 2. With QoS 0, the membership ends with the connection, so that no message waits for it.
+    waits: bool,
     turn: u64,
     is_fetching: bool,
     is_reporting: bool,
@@ -84,6 +86,7 @@ impl Member {
             share: format!("{group}/{filter}"),
             joined: row.joined,
             is_once: row.qos == 2 || !taken.is_empty(),
+            waits: row.qos > 0 || !taken.is_empty(),
             turn: 0,
             is_fetching: false,
             is_reporting: false,
@@ -147,8 +150,8 @@ impl Memberships {
             is_once: member.is_once,
             client: self.client.to_string(),
             number: self.number,
-            session: self.session,
-            kept_secs: self.kept_secs,
+            session: if member.waits { self.session } else { 0 },
+            kept_secs: if member.waits { self.kept_secs } else { 0 },
             ..ShareCall::default()
         }
     }
@@ -196,6 +199,7 @@ impl Memberships {
     pub(super) fn takes(&mut self, number: u32, qos: u32) {
         if let Some(member) = self.members.get_mut(&number) {
             member.is_once |= qos == 2;
+            member.waits = qos > 0 || member.is_once;
         }
     }
 

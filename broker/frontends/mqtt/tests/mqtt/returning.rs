@@ -119,3 +119,17 @@ async fn a_node_that_may_have_missed_the_first_client_does_not_call_its_password
     world.node.set_lease(LeaseState::Lost);
     assert_eq!(connect_v5(&world).await.next().await, "end");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_disconnect_that_is_read_just_after_the_new_connect_cancels_the_will() {
+    let world = world().await;
+    let mut reader = connect_accepted(&world, "reader", Some("site/1/a")).await;
+    let mut old = send_connect(&world, "script", will("site/1/a", false)).await;
+    old.next().await;
+    let mut new = send_connect(&world, "script", None).await;
+    settle().await;
+    old.send_some(&DISCONNECT).await;
+    new.next().await;
+    publish(&world, &["site/1/a"]).await;
+    assert_eq!(payloads(&mut reader, 1).await, ["x"]);
+}

@@ -202,3 +202,18 @@ async fn qos_0_does_not_wait_for_an_offline_member() {
         assert_eq!([receive(&mut worker).await.1, receive(&mut worker).await.1], ["kept", "fresh"]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn nothing_waits_for_an_offline_member_with_qos_0() {
+    for offline_secs in [0, 600] {
+        let world = world("workQueue").await;
+        let mut worker = connect(&world, "worker", 3600, 10).await;
+        assert_eq!(worker.subscribe(1, &[(SHARE, QoS::AtMostOnce)]).await, "suback 1 [00]");
+        leave(worker).await;
+        publish(&world, "jobs/a", ["stale"]).await;
+        sleep(Duration::from_secs(offline_secs)).await;
+        let mut worker = connect(&world, "worker", 3600, 10).await;
+        publish(&world, "jobs/a", ["fresh"]).await;
+        assert_eq!(receive(&mut worker).await.1, "fresh");
+    }
+}

@@ -206,7 +206,7 @@ impl ActiveShare {
             state.members =
                 row.members.iter().map(|row| (row.client.clone(), Member::restored(row))).collect();
             if call.joins {
-                state.dispatcher.skip_qos0_until(since.iter().copied());
+                state.dispatcher.skip_missed(since.iter().copied(), false);
             }
             if state.make_room_for(&call.client) {
                 state.record_call(call, now_ms);
@@ -246,7 +246,8 @@ impl ActiveShare {
                 let reached = context.tails.reached(filter_of(&call.share)).into_iter();
                 let ends =
                     reached.filter_map(|partition| Some((partition, context.tails.tail(partition).next()?)));
-                state.dispatcher.skip_qos0_until(ends);
+                let is_empty = state.members.is_empty();
+                state.dispatcher.skip_missed(ends, is_empty);
             }
             state.is_changed |= !call.done.is_empty() || call.leaves;
             state.dispatcher.done(positions(&call.done));

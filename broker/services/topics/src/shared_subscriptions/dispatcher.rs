@@ -117,6 +117,8 @@ pub(crate) struct Dispatcher {
     inherited: BTreeMap<PartitionId, Offset>,
     /// Before these offsets, no member was connected to take QoS 0 messages.
     offline_until: BTreeMap<PartitionId, Offset>,
+    /// The share had no member at all then, so messages of any QoS are skipped.
+    was_empty: bool,
     held: HashMap<String, Held>,
     queue: VecDeque<SharedMessage>,
     bytes: usize,
@@ -234,16 +236,16 @@ impl Dispatcher {
         self.queue.push_back(next.compact());
     }
 
-    /// Skips the QoS 0 messages before these offsets, because no member was connected.
-    pub(crate) fn skip_qos0_until(&mut self, offsets: impl Iterator<Item = Position>) {
-        self.offline_until = offsets.collect();
+    /// Skips the QoS 0 messages before these offsets, because no member was connected. If the share `is_empty`, skips all of them.
+    pub(crate) fn skip_missed(&mut self, offsets: impl Iterator<Item = Position>, is_empty: bool) {
+        (self.offline_until, self.was_empty) = (offsets.collect(), is_empty);
         let missed = self.queue.iter().filter(|queued| self.is_missed(queued));
         let missed: Vec<Position> = missed.map(SharedMessage::position).collect();
         self.done(missed.into_iter());
     }
 
     fn is_missed(&self, next: &SharedMessage) -> bool {
-        next.message.qos() == 0
+        (next.message.qos() == 0 || self.was_empty)
             && self.offline_until.get(&next.partition).is_some_and(|end| next.message.offset < *end)
     }
 
