@@ -116,7 +116,12 @@ def logins() -> None:
     assert SECRET not in log, "the node's log has a password"
 
 
+def closed_count() -> float:
+    return metric(runner.info()["ports"][0]["ops"], "fleetline_topics_auth_closed_total")
+
+
 def check_logins(stage: Stage, service: Service) -> None:
+    closed_before = closed_count()
     ann = come(stage, "ann", clean=False, more=KEPT, will=Will("users/ann/state", "gone"))
     equal(service.requests[0], {"username": "ann", "password": SECRET, "clientid": "ann"}, "the request")
     equal(ann.subscribe_all(("$share/all/jobs/#", 1), ("users/bob/#", 1)), [1, NOT_AUTHORIZED], "SUBACK")
@@ -152,8 +157,7 @@ def check_logins(stage: Stage, service: Service) -> None:
     equal(knock(stage, "eve").ends(), None, "the answer to a login during an outage")
     equal(bob.ends(), None, "the last packet of a connection that an outage ends")
     office.ping()
-    closed = metric(runner.info()["ports"][0]["ops"], "fleetline_topics_auth_closed_total")
-    equal(closed, 2, "the connections that the service has ended")
+    equal(closed_count() - closed_before, 2, "the connections that the service has ended")
     service.is_down = False
     come(stage, "bob")
 
