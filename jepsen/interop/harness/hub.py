@@ -243,7 +243,7 @@ class Hub:
         """Runs `fleetline` as an administrator, and with the keys of the store. Gives what it prints."""
         command = [self.binary, *arguments, "--context", self.context]
         environment = self.store and self.store.environment() | (variables or {})
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, env=environment, input="", capture_output=True, text=True, check=False)
         if done.returncode != 0:
             raise RuntimeError(f"fleetline {arguments}: {done.stdout}{done.stderr}")
         return done.stdout

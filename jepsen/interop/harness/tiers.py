@@ -89,7 +89,10 @@ RELEASE = {
     "the MQTT broker on a cluster": Feature(
         ("cluster.topics.*", "dotnet.cluster.mqtt.*"),
         kept="cluster.topics.paho.failover",
-        unless=_each("cluster.topics.paho.{}", "failover", "shared", "narrowed"),
+        unless=(
+            *_each("cluster.topics.paho.{}", "failover", "shared", "narrowed"),
+            "cluster.topics.differential.clients",
+        ),
     ),
     "Event Hubs": Feature(
         ("events.rust.*", "cluster.events.python.failover", "cluster.events.*.leader_dies", "dotnet.cluster.events.*"),

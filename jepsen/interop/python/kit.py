@@ -75,14 +75,14 @@ def equal(found, wanted, what):
         raise AssertionError(f"{what}: found {found!r}, wanted {wanted!r}")
 
 
-def until(what, check, within_s=WAIT_S):
+def until(what, check, within_s=WAIT_S, pause_max_s=0.3):
     """Calls `check` until it gives something true, and gives that. It looks less and less often."""
     end, pause = time.monotonic() + within_s, 0.02
     while time.monotonic() < end:
         if found := check():
             return found
         time.sleep(pause)
-        pause = min(pause * 1.5, 0.3)
+        pause = min(pause * 1.5, pause_max_s)
     raise AssertionError(f"{what}: not within {within_s} s")
 
 

@@ -2,16 +2,12 @@
 
 import contextlib
 import secrets
-import socket
 import ssl
-import subprocess
-import tempfile
-from pathlib import Path
 
 import paho.mqtt.client as mqtt
 
 from clauses.stage import Server
-from kit import expect, hub, runner, until
+from kit import expect, hub, runner
 
 PASSWORD = "a secret"
 
@@ -60,34 +56,3 @@ class Steady(mqtt.Client):
             except OSError:
                 with contextlib.suppress(OSError):
                     self.reconnect()
-
-
-class Mosquitto:
-    """Another broker, on loopback; what it knows is gone when it ends."""
-
-    command = "/usr/sbin/mosquitto"
-    settings = "listener {port} 127.0.0.1\nallow_anonymous true\nuser root\n"
-
-    def __init__(self, more: str = "") -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
-        self.folder = tempfile.TemporaryDirectory()
-        self.config = Path(self.folder.name) / "settings.yaml"
-        self.config.write_text(self.settings.format(port=self.port) + more, encoding="ascii")
-        self.start()
-
-    def start(self) -> None:
-        """Starts it, and waits until it listens."""
-        self.process = subprocess.Popen([self.command, "-c", str(self.config)])
-
-        def listens() -> bool:
-            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
-                return True
-            return False
-
-        until("the other broker listens", listens)
-
-    def end(self) -> None:
-        """Ends it."""
-        self.process.kill()
-        self.process.wait()

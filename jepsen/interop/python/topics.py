@@ -18,7 +18,8 @@ from kit import WAIT_S, Inbox, case, equal, expect, hub, main, runner, until
 from kit_device import new_device
 from kit_events import Reading, send
 from kit_events import client as events_client
-from kit_topics import PASSWORD, Mosquitto, Steady, make_client, named
+from kit_mosquitto import Mosquitto
+from kit_topics import PASSWORD, Steady, make_client, named
 
 V311, V5 = mqtt.MQTTv311, mqtt.MQTTv5
 

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from kit import WAIT_S, case, equal, expect, hub, main, runner, until
-from kit_topics import PASSWORD, Mosquitto, Steady, make_client, named
+from kit_mosquitto import Mosquitto
+from kit_topics import PASSWORD, Steady, make_client, named
 
 NODES = 3
 # The messages that one side publishes at once.
@@ -136,11 +137,6 @@ class Campaign:
         self.write_acl(lines)
         self.broker.process.send_signal(signal.SIGHUP)
 
-    def stop_mosquitto(self) -> None:
-        """Mosquitto saves its state at SIGTERM. It would lose acknowledged messages if it were killed."""
-        self.broker.process.terminate()
-        self.broker.process.wait()
-
     def set_bridges(self, bridges: dict[str, Any]) -> None:
         request = {"method": "PUT", "path": "/hub/settings/mqtt-bridges", "headers": {"If-Match": "*"}}
         until("the setting is stored", lambda: runner.rest(body=bridges, **request)["status"] in (200, 201, 204))
@@ -238,7 +234,7 @@ class Campaign:
 
     def restart_mosquitto(self) -> None:
         self.publish_on_both_sides()
-        self.stop_mosquitto()
+        self.broker.stop()
         self.publish_here()
         self.edit_filters()
         self.publish_here()
@@ -252,7 +248,7 @@ class Campaign:
         self.allow(ALLOW_ALL)
 
     def forbid_some_exports_during_an_outage(self) -> None:
-        self.stop_mosquitto()
+        self.broker.stop()
         self.write_acl(ALLOW_SOME_EXPORTS)
         self.publish_here()
         self.edit_filters()
