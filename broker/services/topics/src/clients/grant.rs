@@ -123,9 +123,15 @@ impl Acl {
         let settings = Permissions::new(settings, subject);
         let Rules { publish, subscribe, deny_publish, deny_subscribe } = settings.filters();
         let list = |denied: &[String], acl: &[RuleRow], allowed: &[String], is_publish: bool| {
+            let mut earlier = acl.iter().take_while(|rule| rule.allows || rule.filter != "#");
+            let denies_the_rest = earlier.any(|rule| rule.allows && overlap(&rule.filter, "#"));
             RuleList::new(denied, acl, if grant.is_complete { &[] } else { allowed }, |rule| {
                 if rule.allows {
                     return subject.allowed(&rule.filter).into_iter().collect();
+                }
+                // The usual final "deny #" says nothing about topics that start with `$`.
+                if denies_the_rest && rule.filter == "#" {
+                    return vec![rule.filter.clone()];
                 }
                 // A deny rule can stand for several filters, such as that of the copies of Sparkplug births.
                 let mut rules = Rules::default();
@@ -230,6 +236,18 @@ mod tests {
             ["a/1", "a/x", "b/1"].map(|topic| before.may_publish(topic, 0, false)),
             [true, false, true]
         );
+    }
+
+    #[test]
+    fn a_final_deny_rule_leaves_the_copies_of_births_to_a_later_allow_rule() {
+        let birth = "$sparkplug/certificates/spBv1.0/open/NBIRTH/edge";
+        let settings = Rules { subscribe: vec!["$sparkplug/#".to_owned()], ..Rules::default() };
+        let rules = [rule("own/#", true), rule("#", false), rule("$sparkplug/#", true)];
+        assert!(acl(&rules, &Rules::default()).may_receive(birth, 0));
+        assert!(acl(&rules[..2], &settings).may_receive(birth, 0));
+        assert!(!acl(&rules[..2], &Rules::default()).may_receive(birth, 0));
+        // A client that may receive nothing at all gets no births either.
+        assert!(!acl(&rules[1..2], &settings).may_receive(birth, 0));
     }
 
     #[test]
