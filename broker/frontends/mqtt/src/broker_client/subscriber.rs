@@ -305,8 +305,7 @@ fn refuse_filters(client: &Client, filters: FilterIter<'_>, codes: &mut [u8]) ->
         let text = match *code {
             reason::NOT_AUTHORIZED => "the login has no permission to subscribe to this filter",
             reason::TOPIC_FILTER_INVALID => "the filter is too long, or is `$queue/` without a filter",
-            reason::QUOTA_EXCEEDED => "the client or the shared subscription has reached its limit",
-            _ => "the cluster can't start the subscription now",
+            _ => "the client or the shared subscription has reached its limit",
         };
         client.report(Event::SubscriptionRefused, filter, &text);
         *code = match (client.terms.dialect, *code) {
