@@ -93,7 +93,7 @@ actions! {
     ExportHub: "export the hub's description", [RegistryWrite, ServiceConnect]
         ["settings/read", "devices/read", "twins/read", "events/read", "statistics/read", "enrollments/read",
          "configurations/read", "mqtt/read", "mqtt/write", "functions/write", "workflows/write", "workflows/content/read"];
-    ReadAuditLog: "read the audit log", [RegistryWrite, ServiceConnect] ["settings/read"];
+    ReadAuditLog: "read the audit log", [RegistryWrite, ServiceConnect] ["settings/read"] or [] ["audit/read"];
 
     ReadFunctions: "see function apps", [RegistryRead, ServiceConnect] ["functions/read"];
     WriteFunctions: "manage function apps", [RegistryWrite, ServiceConnect] ["functions/write"];
@@ -167,6 +167,25 @@ impl Action {
             self,
             Action::ConnectDevice | Action::ReadModules | Action::WriteModules | Action::DeleteModules
         )
+    }
+
+    /// Whether any request performs this for single devices. A policy that is limited to devices has no use for the other actions.
+    pub const fn applies_to_devices(self) -> bool {
+        use Action::*;
+        self.is_allowed_for_device()
+            || self.is_allowed_for_signed_url()
+            || matches!(self, SignIn | ReadStatus | ReadDevices | ViewDevices | WriteDevices | DeleteDevices)
+            || matches!(
+                self,
+                ReadTwins | QueryTwins | WriteTwins | ApplyConfiguration | InvokeMethods | ReadJobs
+            )
+            || matches!(self, SendToDevices | PurgeQueues | DeleteFiles | ReadEvents | OperateAlarms)
+    }
+
+    /// Whether any request performs this for single named streams.
+    pub const fn applies_to_streams(self) -> bool {
+        use Action::*;
+        matches!(self, ReadEvents | SendEvents | DescribeEventHubs | ReadStreams | WriteStreams)
     }
 
     /// Whether a response can contain the keys that the hub settings hold.

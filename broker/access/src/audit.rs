@@ -10,7 +10,7 @@
 //! The lines of authorized requests are also replicated, through a [`Feed`].
 //!
 //! Invariants:
-//! 1. No line contains a key or a request body.
+//! 1. No line contains a key or a request body. The field `details` has the difference of a change, without its secrets.
 //! 2. There are three sets of files, each with its own size limit: `hub`, `devices` ([`Kind`]) and `refused`. A caller
 //!    without permission can write only to `refused`, so it cannot push a change out of the log.
 //! 3. If the log is required, an operation runs only after a line with the outcome `begun` is on disk.
@@ -21,6 +21,7 @@
 
 mod feed;
 mod files;
+mod search;
 
 use std::io;
 use std::net::IpAddr;
@@ -36,10 +37,12 @@ pub use self::feed::Feed;
 use self::feed::{Progress, Receipt};
 use self::files::{CHUNK_BYTES_MAX, Files};
 pub use self::files::{Chunk, time_of};
+use self::search::TimeRanges;
+pub use self::search::{Found, Matches, Position, Search};
 #[doc(hidden)]
 pub use self::{AuditEvent as Deed, CallerName as Caller};
 
-/// Lines that wait for the disk. Lines of refused requests may use half of them.
+/// Lines that wait for the disk. Lines of refused requests may use half of them, and lines about devices leave an eighth.
 const QUEUE_LINES_MAX: usize = 1024;
 /// Bytes of an object's name that are stored.
 const OBJECT_BYTES_MAX: usize = 16 << 10;
@@ -47,6 +50,13 @@ const OBJECT_BYTES_MAX: usize = 16 << 10;
 const CALLER_BYTES_MAX: usize = 1 << 10;
 /// Bytes of each text that are stored for a refused request.
 const REFUSED_TEXT_BYTES_MAX: usize = 300;
+
+/// Bytes of one detail that are stored.
+const DETAIL_BYTES_MAX: usize = 4 << 10;
+/// Bytes of the escaped details in one line. Further details continue in another line of the same request.
+const LINE_DETAILS_BYTES_MAX: usize = 28 << 10;
+/// The lines of one request.
+const REQUEST_LINES_MAX: usize = 32;
 
 /// The subject of a request, which selects the files for its line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +138,45 @@ struct Line<'a> {
     object: &'a str,
     outcome: Outcome,
     request: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    details: &'a [&'a str],
+}
+
+impl Line<'_> {
+    fn text(mut self) -> String {
+        loop {
+            let text = serde_json::to_string(&self).unwrap_or_default();
+            // Escaping can make an object six times as long, and a line must fit into a chunk.
+            if text.len() < CHUNK_BYTES_MAX || self.object.is_empty() {
+                return text;
+            }
+            self.object = cut(self.object, self.object.len() / 2);
+        }
+    }
+}
+
+fn cut(text: &str, bytes_max: usize) -> &str {
+    &text[..text.floor_char_boundary(bytes_max)]
+}
+
+/// The details of each line of a request. There is at least one line.
+fn details_by_line(details: &[String]) -> Vec<Vec<&str>> {
+    let (mut lines, mut line, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for detail in details.iter().map(|detail| cut(detail, DETAIL_BYTES_MAX)) {
+        let size = serde_json::to_string(detail).map_or(0, |text| text.len() + 1);
+        if bytes + size > LINE_DETAILS_BYTES_MAX {
+            if lines.len() + 1 == REQUEST_LINES_MAX {
+                line.push("further details are left out");
+                break;
+            }
+            lines.push(std::mem::take(&mut line));
+            bytes = 0;
+        }
+        line.push(detail);
+        bytes += size;
+    }
+    lines.push(line);
+    lines
 }
 
 type Work = Box<dyn FnOnce(&[Files]) + Send>;
@@ -145,7 +194,7 @@ enum Job {
 }
 
 impl Job {
-    fn write(trust: Trust, now_ms: u64, event: &AuditEvent, outcome: Outcome) -> Job {
+    fn write(trust: Trust, now_ms: u64, event: &AuditEvent, details: &[String], outcome: Outcome) -> Job {
         let (files, caller_max, object_max) = match event.kind {
             _ if trust == Trust::Unverified || outcome == Outcome::Refused => {
                 (REFUSED_FILES, REFUSED_TEXT_BYTES_MAX, REFUSED_TEXT_BYTES_MAX)
@@ -153,23 +202,22 @@ impl Job {
             Kind::Hub => (HUB_FILES, CALLER_BYTES_MAX, OBJECT_BYTES_MAX),
             Kind::Devices => (DEVICE_FILES, CALLER_BYTES_MAX, OBJECT_BYTES_MAX),
         };
-        let mut line = Line {
-            time: format_time(now_ms),
-            caller: &event.caller[..event.caller.floor_char_boundary(caller_max)],
-            address: event.address,
-            action: event.action,
-            object: &event.object[..event.object.floor_char_boundary(object_max)],
-            outcome,
-            request: &event.request[..event.request.floor_char_boundary(caller_max)],
+        let line = |details: &Vec<&str>| {
+            let line = Line {
+                time: format_time(now_ms),
+                caller: cut(&event.caller, caller_max),
+                address: event.address,
+                action: event.action,
+                object: cut(&event.object, object_max),
+                outcome,
+                request: cut(&event.request, caller_max),
+                details,
+            };
+            line.text()
         };
-        loop {
-            let text = serde_json::to_string(&line).unwrap_or_default();
-            // Escaping can make an object six times as long, and a line must fit into a chunk.
-            if text.len() < CHUNK_BYTES_MAX || line.object.is_empty() {
-                return Job::Write { files, line: text, sync: false, end: None };
-            }
-            line.object = &line.object[..line.object.floor_char_boundary(line.object.len() / 2)];
-        }
+        let details = details_by_line(if files == REFUSED_FILES { &[] } else { details });
+        let line = details.iter().map(line).collect::<Vec<_>>().join("\n");
+        Job::Write { files, line, sync: false, end: None }
     }
 
     /// Makes a write report the position after its line. With `is_synced`, it does so when the line is on disk.
@@ -210,6 +258,8 @@ pub struct Audit {
     /// For each set of files.
     progress: [Arc<Progress>; 3],
     awaits_replication: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Its lock also lets only one search read files at a time.
+    time_ranges: Arc<tokio::sync::Mutex<TimeRanges>>,
 }
 
 impl Audit {
@@ -219,6 +269,7 @@ impl Audit {
             is_required,
             progress: Default::default(),
             awaits_replication: OnceLock::new(),
+            time_ranges: Arc::default(),
         })
     }
 
@@ -279,7 +330,7 @@ impl Audit {
     ) -> Result<(), HubError> {
         let Some(jobs) = self.jobs.as_ref().filter(|_| self.is_required) else { return Ok(()) };
         let unavailable = || HubError::Unavailable("the required audit log".to_owned());
-        let mut job = Job::write(trust, now_ms, event, Outcome::Begun);
+        let mut job = Job::write(trust, now_ms, event, &[], Outcome::Begun);
         let written = job.report_end(true);
         jobs.send(job).await.map_err(|_| unavailable())?;
         written.await.ok().flatten().map(drop).ok_or_else(unavailable)
@@ -287,7 +338,7 @@ impl Audit {
 
     /// Records the outcome of an operation.
     pub async fn end(&self, now_ms: u64, event: &AuditEvent, outcome: Outcome) {
-        if let Some(receipt) = self.end_as(Trust::Authorized, now_ms, event, outcome).await {
+        if let Some(receipt) = self.end_as(Trust::Authorized, now_ms, event, &[], outcome).await {
             receipt.replicated().await;
         }
     }
@@ -298,10 +349,11 @@ impl Audit {
         trust: Trust,
         now_ms: u64,
         event: &AuditEvent,
+        details: &[String],
         outcome: Outcome,
     ) -> Option<Receipt> {
         let jobs = self.jobs.as_ref()?;
-        let mut job = Job::write(trust, now_ms, event, outcome);
+        let mut job = Job::write(trust, now_ms, event, details, outcome);
         let is_awaited = matches!(job, Job::Write { files: HUB_FILES, .. })
             && outcome != Outcome::Failed
             && !event.action.starts_with("read ")
@@ -317,9 +369,16 @@ impl Audit {
     }
 
     /// Records an outcome without waiting. If the disk is too slow, the line is lost and counted.
-    pub(crate) fn end_now(&self, trust: Trust, now_ms: u64, event: &AuditEvent, outcome: Outcome) {
+    pub(crate) fn end_now(
+        &self,
+        trust: Trust,
+        now_ms: u64,
+        event: &AuditEvent,
+        details: &[String],
+        outcome: Outcome,
+    ) {
         if let Some(jobs) = &self.jobs {
-            queue_or_drop(jobs, Job::write(trust, now_ms, event, outcome));
+            queue_or_drop(jobs, Job::write(trust, now_ms, event, details, outcome));
         }
     }
 
@@ -328,24 +387,31 @@ impl Audit {
     /// # Errors
     /// If the files cannot be read.
     pub async fn read(&self, since_ms: u64, lines_max: usize) -> io::Result<Vec<String>> {
-        let Some(jobs) = &self.jobs else { return Ok(Vec::new()) };
-        let since = format_time(since_ms);
-        let read = move |sets: &[Files]| -> io::Result<Vec<String>> {
-            let mut all = Vec::new();
-            for files in sets {
-                all.extend(files.read(&since, lines_max)?);
-            }
-            // Each line starts with its time.
-            all.sort();
-            Ok(all.split_off(all.len().saturating_sub(lines_max)))
-        };
-        with_sets(jobs, read).await
+        let search = Search { since_ms, limit: lines_max, ..Search::default() };
+        Ok(self.search(search, usize::MAX).await?.lines)
+    }
+
+    /// The newest lines that match, with at most about `bytes_max` bytes. The writer doesn't wait for a search.
+    ///
+    /// # Errors
+    /// If the files cannot be read.
+    pub async fn search(&self, search: Search, bytes_max: usize) -> io::Result<Found> {
+        let Some(jobs) = &self.jobs else { return Ok(Found::default()) };
+        let paths =
+            with_sets(jobs, |sets| sets.iter().map(Files::paths).collect::<io::Result<Vec<_>>>()).await?;
+        let mut ranges = self.time_ranges.clone().lock_owned().await;
+        let scan = move || ranges.scan(&paths.concat(), Matches::new(search, bytes_max));
+        tokio::task::spawn_blocking(scan).await.map_err(io::Error::other)?
     }
 }
 
 fn queue_or_drop(jobs: &mpsc::Sender<Job>, job: Job) {
-    let is_refused = matches!(job, Job::Write { files: REFUSED_FILES, .. });
-    if (is_refused && jobs.capacity() < QUEUE_LINES_MAX / 2) || jobs.try_send(job).is_err() {
+    let reserved = match job {
+        Job::Write { files: REFUSED_FILES, .. } => QUEUE_LINES_MAX / 2,
+        Job::Write { files: DEVICE_FILES, .. } => QUEUE_LINES_MAX / 8,
+        _ => 0,
+    };
+    if jobs.capacity() < reserved || jobs.try_send(job).is_err() {
         count_lost_line();
     }
 }
@@ -446,6 +512,20 @@ mod tests {
         audit.end(0, &event(Kind::Hub, &"\u{1}".repeat(OBJECT_BYTES_MAX)), Outcome::Done).await;
         let chunk = audit.feeds()[0].next_chunk(0).await.unwrap();
         serde_json::from_slice::<serde_json::Value>(&chunk.bytes).unwrap();
+    }
+
+    #[tokio::test]
+    async fn long_details_continue_in_further_lines() {
+        let folder = tempfile::tempdir().unwrap();
+        let audit = Audit::open(folder.path(), false).unwrap();
+        let details: Vec<String> = (0..300).map(|number| format!("{number:\"<400}")).collect();
+        audit.end_now(Trust::Authorized, 0, &event(Kind::Hub, "a"), &details, Outcome::Done);
+        let lines = audit.read(0, 100).await.unwrap();
+        assert!(lines.len() > 1 && lines.iter().all(|line| line.len() < CHUNK_BYTES_MAX));
+        let parse =
+            |line: &String| serde_json::from_str::<serde_json::Value>(line).unwrap()["details"].take();
+        let found = lines.iter().flat_map(|line| serde_json::from_value::<Vec<String>>(parse(line)).unwrap());
+        assert_eq!(std::collections::BTreeSet::from_iter(found), details.into_iter().collect());
     }
 
     /// An operation that cannot be logged is refused only if the log is required.

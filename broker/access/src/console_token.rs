@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::oidc::{self, session};
 use crate::policy::Policy;
-use crate::principal::Principal;
+use crate::principal::{NamedPolicy, Principal};
 use crate::settings::AccessSettings;
 
 /// The audience of a console token.
@@ -78,7 +78,8 @@ pub fn verify(token: &str, settings: &dyn AccessSettings, now_secs: u64) -> Opti
         return None;
     }
     if let Some(person) = session::verify(settings, token, now_secs) {
-        let principal = Principal::Oidc { name: person.name, roles: vec![person.role] };
+        let policies = NamedPolicy::all(settings, person.policies.iter().map(String::as_str));
+        let principal = Principal::Oidc { name: person.name, roles: vec![person.role], policies };
         return Some(ConsoleSession { principal, expires: person.expires });
     }
     let token = Jwt::parse(token).ok()?;

@@ -5,12 +5,13 @@
 //!                            └► allowed: the operation runs ─► finish writes the line
 //! ```
 //!
-//! Invariant: a trail writes exactly one final line. If it is dropped before [`AuditTrail::finish`], for example because the
+//! Invariant: a trail writes exactly one final line, unless its details need more lines. If it is dropped before [`AuditTrail::finish`], for example because the
 //! client has disconnected, the outcome of an allowed operation is recorded as unknown.
 
 use std::sync::Arc;
 
 use fleetline_native::HubError;
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use crate::action::Action;
@@ -37,9 +38,35 @@ pub struct AuditTrail(Option<Pending>);
 struct Pending {
     log: Arc<Audit>,
     event: AuditEvent,
+    details: Details,
     created_ms: u64,
     trust: Trust,
     has_begun: bool,
+}
+
+/// The details of an audited operation, such as the difference of a change. Clones share them with the trail, so they are
+/// recorded even if the operation is cancelled. The default belongs to an operation that isn't audited.
+#[derive(Clone, Debug, Default)]
+pub struct Details(Option<Arc<Mutex<Vec<String>>>>);
+
+impl Details {
+    /// Replaces the details. They must contain no secret. `details` is called only if the operation is audited.
+    pub fn set(&self, details: impl FnOnce() -> Vec<String>) {
+        if let Some(shared) = &self.0 {
+            *shared.lock() = details();
+        }
+    }
+
+    /// Like [`Details::set`], but keeps the earlier details.
+    pub fn add(&self, detail: impl FnOnce() -> String) {
+        if let Some(shared) = &self.0 {
+            shared.lock().push(detail());
+        }
+    }
+
+    fn get(&self) -> Vec<String> {
+        self.0.as_ref().map(|shared| shared.lock().clone()).unwrap_or_default()
+    }
 }
 
 impl AuditTrail {
@@ -48,6 +75,7 @@ impl AuditTrail {
         AuditTrail(log.is_on().then(|| Pending {
             log,
             event: event(),
+            details: Details(Some(Arc::default())),
             created_ms: now_ms,
             trust: Trust::Unverified,
             has_begun: false,
@@ -119,12 +147,18 @@ impl AuditTrail {
         }
     }
 
+    /// The handle with which the operation says what it changes.
+    pub fn details(&self) -> Details {
+        self.0.as_ref().map(|pending| pending.details.clone()).unwrap_or_default()
+    }
+
     /// Records the outcome, unless the trail is already finished. A change of the hub also waits for the line's replication.
     pub async fn finish(&mut self, now_ms: u64, outcome: Outcome) {
         let Some(pending) = &self.0 else { return };
         // An operation such as a sign-in verifies a credential itself, and its success proves that the credential was valid.
         let trust = if outcome == Outcome::Done { Trust::Authorized } else { pending.trust };
-        let receipt = pending.log.end_as(trust, now_ms, &pending.event, outcome).await;
+        let receipt =
+            pending.log.end_as(trust, now_ms, &pending.event, &pending.details.get(), outcome).await;
         // The line is queued, so a request that is cancelled from here on must not write another line.
         self.0 = None;
         if let Some(receipt) = receipt {
@@ -133,8 +167,8 @@ impl AuditTrail {
     }
 
     fn finish_now(&mut self, outcome: Outcome) {
-        if let Some(Pending { log, event, created_ms, trust, .. }) = self.0.take() {
-            log.end_now(trust, created_ms, &event, outcome);
+        if let Some(Pending { log, event, details, created_ms, trust, .. }) = self.0.take() {
+            log.end_now(trust, created_ms, &event, &details.get(), outcome);
         }
     }
 }

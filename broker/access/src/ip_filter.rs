@@ -32,6 +32,9 @@ pub struct Access {
     /// Function apps whose pages can share an origin with the console. The pages of other apps are sandboxed under the
     /// hub's own host names.
     pub trusted_apps: Vec<String>,
+    /// Refuses a change that empties the `devices` or `actions` of a policy or a CA.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refuse_empty_lists: bool,
 }
 
 impl Access {

@@ -28,7 +28,9 @@ pub mod login;
 pub mod networks;
 pub mod oidc;
 pub mod peer;
+pub mod permissions;
 pub mod policy;
+pub mod policy_change;
 mod principal;
 pub mod revocation;
 pub mod route;
@@ -37,4 +39,4 @@ mod typed_parameters;
 
 pub use action::{Action, Rule};
 pub use error::LoginError;
-pub use principal::{Principal, Resource, authorize};
+pub use principal::{NamedPolicy, Principal, Resource, authorize};

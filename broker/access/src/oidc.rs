@@ -9,7 +9,7 @@
 //! Invariants:
 //! 1. Only [`fetch_keys`], [`check_provider`] and the [`flow`] call the provider. [`validate`] never waits.
 //! 2. The provider's key decides which algorithms are accepted. `iss`, `aud`, `exp` and `nbf` are always checked.
-//! 3. A role is a policy without keys. Nothing here says which permission a request needs.
+//! 3. Claims map to roles, which are fixed policies without keys, and to the hub's own policies. Nothing here says which permission a request needs.
 //! 4. Nodes store nothing about a sign-in. Its state is in the browser, so any node can continue it.
 //!
 //! Not here: logins of devices.
@@ -92,7 +92,9 @@ pub fn validate(settings: &dyn AccessSettings, now_secs: u64, text: &str) -> Res
     let identity = claims.who(settings, now_secs);
     let services = &settings.sign_in().services;
     let problem = match &identity {
-        Ok(identity) if identity.roles.is_empty() => claims.explain(&services.claim),
+        Ok(identity) if identity.roles.is_empty() && identity.policies.is_empty() => {
+            claims.explain(&services.claim)
+        }
         Err(LoginError::OtherResource) => claims.explain("aud"),
         _ => return identity,
     };

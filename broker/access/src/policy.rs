@@ -21,6 +21,21 @@ pub enum Right {
     DeviceConnect,
 }
 
+impl Right {
+    /// The name in the setting `policies`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Right::RegistryRead => "registryRead",
+            Right::RegistryWrite => "registryWrite",
+            Right::ServiceConnect => "serviceConnect",
+            Right::DeviceConnect => "deviceConnect",
+        }
+    }
+}
+
+/// The auditor's action. It needs no permission, so a policy has it only if it lists it.
+pub(crate) const READ_AUDIT_LOG: &str = "audit/read";
+
 /// A shared access policy. Its restriction to named streams is in
 /// [`AccessSettings::policy_streams`](crate::settings::AccessSettings::policy_streams).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,9 +73,18 @@ impl Policy {
 
     /// Whether the policy's `actions` cover this action name.
     pub fn covers_action(&self, action: &str) -> bool {
-        let is_excluded = self.actions.iter().any(|name| name.strip_prefix('!') == Some(action));
-        let mut included = self.actions.iter().filter(|name| !name.starts_with('!')).peekable();
-        !is_excluded && (included.peek().is_none() || included.any(|name| name == action))
+        let is_implied = action != READ_AUDIT_LOG && !self.lists_actions();
+        !self.excludes(action) && (is_implied || self.actions.iter().any(|name| name == action))
+    }
+
+    /// Whether the policy's `actions` exclude this action name with `!`.
+    pub(crate) fn excludes(&self, action: &str) -> bool {
+        self.actions.iter().any(|name| name.strip_prefix('!') == Some(action))
+    }
+
+    /// Whether the policy has only the actions that it lists.
+    pub(crate) fn lists_actions(&self) -> bool {
+        self.actions.iter().any(|name| !name.starts_with('!'))
     }
 
     /// Whether the token is signed with one of its keys.

@@ -6,10 +6,12 @@
 //! Not here: the topic ACLs of standard MQTT clients (`broker/services/topics`), and the tokens of SignalR clients and
 //! function keys, which grant no permission on the hub.
 
+use std::collections::BTreeSet;
+
 use crate::action::{Action, Rule};
 use crate::error::LoginError;
 use crate::oidc::{Identity, Role};
-use crate::policy::{Policy, lists_stream};
+use crate::policy::{Policy, READ_AUDIT_LOG, lists_stream};
 use crate::settings::AccessSettings;
 
 /// A caller whose credential has been verified.
@@ -31,8 +33,10 @@ pub enum Principal {
     Oidc {
         /// The name in the token.
         name: String,
-        /// The roles. An action needs one role that allows it.
+        /// The roles. An action needs one role or one policy that allows it.
         roles: Vec<Role>,
+        /// The policies that the claims map to.
+        policies: Vec<NamedPolicy>,
     },
     /// The device with this ID, or one of its modules.
     Device(String),
@@ -51,9 +55,16 @@ pub enum Principal {
     ClusterAdmin,
 }
 
-impl Principal {
-    /// The holder of a key of this policy.
-    pub fn of_policy(settings: &dyn AccessSettings, name: &str, policy: &Policy) -> Principal {
+/// A policy of the hub with its name and its streams. The keys are empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedPolicy {
+    pub(crate) name: String,
+    pub(crate) policy: Policy,
+    pub(crate) streams: Vec<String>,
+}
+
+impl NamedPolicy {
+    pub(crate) fn new(name: &str, policy: &Policy, streams: &[String]) -> NamedPolicy {
         let policy = Policy {
             rights: policy.rights.clone(),
             primary_key: String::new(),
@@ -61,18 +72,85 @@ impl Principal {
             devices: policy.devices.clone(),
             actions: policy.actions.clone(),
         };
-        Principal::Policy { name: name.to_owned(), policy, streams: settings.policy_streams(name).to_vec() }
+        NamedPolicy { name: name.to_owned(), policy, streams: streams.to_vec() }
+    }
+
+    /// The existing policies with these names, each once and in alphabetical order.
+    pub(crate) fn all<'a>(
+        settings: &dyn AccessSettings,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Vec<NamedPolicy> {
+        let find = |name| {
+            Some(NamedPolicy::new(name, settings.policies().get(name)?, settings.policy_streams(name)))
+        };
+        BTreeSet::from_iter(names).into_iter().filter_map(find).collect()
+    }
+
+    pub(crate) fn source(&self) -> Source<'_> {
+        Source { kind: "policy", name: &self.name, policy: &self.policy, streams: &self.streams }
+    }
+}
+
+impl Principal {
+    /// The holder of a key of this policy.
+    pub fn of_policy(settings: &dyn AccessSettings, name: &str, policy: &Policy) -> Principal {
+        let NamedPolicy { name, policy, streams } =
+            NamedPolicy::new(name, policy, settings.policy_streams(name));
+        Principal::Policy { name, policy, streams }
     }
 
     /// Whether [`authorize`] succeeds.
     pub fn may(&self, action: Action, resource: Resource<'_>) -> bool {
         authorize(self, action, resource).is_ok()
     }
+
+    /// Whether the action is allowed for every device that the caller can access in any way. With several policies, that is
+    /// more than [`Resource::AnyDevice`] checks.
+    pub fn may_for_own_devices(&self, action: Action) -> bool {
+        let mut sources = self.sources().filter(|source| !source.policy.rights.is_empty()).peekable();
+        self.may(action, Resource::Hub)
+            || (sources.peek().is_some() && sources.all(|source| source.allows(action, Resource::AnyDevice)))
+    }
+
+    /// The IDs and prefixes of the devices for which an allowed action is allowed. It is empty if the action covers all devices.
+    pub fn devices(&self, action: Action) -> Vec<String> {
+        if self.may(action, Resource::Hub) {
+            return Vec::new();
+        }
+        let sources = self.sources().filter(|source| source.allows(action, Resource::AnyDevice));
+        sources.flat_map(|source| source.policy.devices.iter().cloned()).collect()
+    }
+
+    /// Whether the caller lacks an action name because a policy excludes it with `!`, and not merely because no policy lists it.
+    pub fn is_excluded_from(&self, name: &str) -> bool {
+        let mut sources = self.sources().filter(|source| !source.policy.rights.is_empty());
+        self.sources().any(|source| source.policy.excludes(name))
+            && !sources.any(|source| source.policy.covers_action(name))
+    }
+
+    /// Whether one of the caller's policies is restricted to streams.
+    pub fn has_streams(&self) -> bool {
+        self.sources().any(|source| !source.streams.is_empty())
+    }
+
+    /// The policies and roles that give the caller its permissions.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = Source<'_>> {
+        let (own, roles, policies): (_, &[Role], &[NamedPolicy]) = match self {
+            Principal::Policy { name, policy, streams } => {
+                (Some(Source { kind: "policy", name, policy, streams }), &[], &[])
+            }
+            Principal::Oidc { roles, policies, .. } => (None, roles, policies),
+            _ => (None, &[], &[]),
+        };
+        own.into_iter()
+            .chain(roles.iter().map(|role| Source::of_role(*role)))
+            .chain(policies.iter().map(NamedPolicy::source))
+    }
 }
 
 impl From<Identity> for Principal {
     fn from(who: Identity) -> Principal {
-        Principal::Oidc { name: who.name, roles: who.roles }
+        Principal::Oidc { name: who.name, roles: who.roles, policies: who.policies }
     }
 }
 
@@ -101,14 +179,8 @@ pub enum Resource<'a> {
 pub fn authorize(principal: &Principal, action: Action, resource: Resource<'_>) -> Result<(), LoginError> {
     let is_allowed = match principal {
         Principal::Anonymous => action == Action::JoinCluster,
-        Principal::Policy { policy, streams, .. } => {
-            let manages_own_streams =
-                action == Action::WriteStreams && !streams.is_empty() && lists_writing(policy);
-            (manages_own_streams || policy_allows(policy, action, resource))
-                && streams_cover(streams, resource)
-        }
-        Principal::Oidc { roles, .. } => {
-            roles.iter().any(|role| policy_allows(role.policy(), action, resource))
+        Principal::Policy { .. } | Principal::Oidc { .. } => {
+            principal.sources().any(|source| source.allows(action, resource))
         }
         Principal::Device(id) => action.is_allowed_for_device() && resource == Resource::Device(id),
         Principal::SignedUrl(id) => action.is_allowed_for_signed_url() && resource == Resource::Device(id),
@@ -134,34 +206,57 @@ pub fn authorize(principal: &Principal, action: Action, resource: Resource<'_>) 
     if is_allowed { Ok(()) } else { Err(LoginError::Forbidden) }
 }
 
-/// A policy that is restricted to streams can't have `registryWrite`. It may manage its streams if it names that action.
-fn lists_writing(policy: &Policy) -> bool {
-    const NAME: &str = "streams/write";
-    policy.actions.iter().any(|name| name == NAME) && policy.covers_action(NAME)
+/// A policy or a role that gives a principal permissions.
+#[derive(Clone, Copy, derive_more::Display)]
+#[display("{kind} {name}")]
+pub(crate) struct Source<'a> {
+    kind: &'static str,
+    name: &'a str,
+    pub(crate) policy: &'a Policy,
+    pub(crate) streams: &'a [String],
 }
 
-/// A policy that is restricted to streams covers nothing else.
-fn streams_cover(streams: &[String], resource: Resource<'_>) -> bool {
-    match resource {
-        _ if streams.is_empty() => true,
-        Resource::Stream(name) => lists_stream(streams, name),
-        other => other == Resource::AnyStream,
+impl Source<'_> {
+    pub(crate) fn of_role(role: Role) -> Source<'static> {
+        Source { kind: "role", name: role.name(), policy: role.policy(), streams: &[] }
     }
-}
 
-fn policy_allows(policy: &Policy, action: Action, resource: Resource<'_>) -> bool {
-    let covers_resource = match resource {
-        Resource::Hub | Resource::ConsumerGroup(_) | Resource::Stream(_) | Resource::AnyStream => {
-            policy.devices.is_empty()
+    pub(crate) fn allows(self, action: Action, resource: Resource<'_>) -> bool {
+        self.has(action) && self.covers(resource)
+    }
+
+    /// Whether it has the permissions and action names for an action.
+    pub(crate) fn has(self, action: Action) -> bool {
+        match action {
+            // A policy that is restricted to streams can't have `registryWrite`. It may manage its streams if it names that action.
+            Action::WriteStreams if !self.streams.is_empty() && self.lists("streams/write") => true,
+            Action::ReadAuditLog if self.policy.excludes(READ_AUDIT_LOG) => false,
+            _ => action.rules().iter().any(|rule| self.satisfies(rule)),
         }
-        Resource::Device(id) => policy.covers_device(id),
-        Resource::AnyDevice => true,
-    };
-    let satisfies = |rule: &Rule| {
-        rule.rights.iter().all(|right| policy.allows(*right))
-            && rule.names.iter().all(|name| policy.covers_action(name))
-    };
-    covers_resource && action.rules().iter().any(satisfies)
+    }
+
+    pub(crate) fn satisfies(self, rule: &Rule) -> bool {
+        rule.rights.iter().all(|right| self.policy.allows(*right))
+            && rule.names.iter().all(|name| self.policy.covers_action(name))
+    }
+
+    fn lists(self, name: &str) -> bool {
+        self.policy.lists_actions() && self.policy.covers_action(name)
+    }
+
+    /// A policy that is restricted to streams covers nothing else.
+    pub(crate) fn covers(self, resource: Resource<'_>) -> bool {
+        let Source { policy, streams, .. } = self;
+        match resource {
+            Resource::Hub | Resource::ConsumerGroup(_) => policy.devices.is_empty() && streams.is_empty(),
+            Resource::Device(id) => streams.is_empty() && policy.covers_device(id),
+            Resource::AnyDevice => streams.is_empty(),
+            Resource::Stream(name) => {
+                policy.devices.is_empty() && (streams.is_empty() || lists_stream(streams, name))
+            }
+            Resource::AnyStream => policy.devices.is_empty(),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -184,7 +279,7 @@ mod tests {
     /// The complete list for each kind of principal, so that a new action can't widen any of them unnoticed.
     #[test]
     fn each_principal_has_exactly_these_actions() {
-        let reader = Principal::Oidc { name: "anna".into(), roles: vec![Role::Reader] };
+        let reader = Principal::Oidc { name: "anna".into(), roles: vec![Role::Reader], policies: Vec::new() };
         let rows = [
             (Principal::Anonymous, "JoinCluster"),
             (Principal::Device("d".into()), "ConnectDevice ReadModules WriteModules DeleteModules"),
@@ -253,6 +348,50 @@ mod tests {
             assert_eq!(allowed(&limited, resource), "", "{resource:?}");
         }
         assert!(policy("service", |_| ()).may(Action::ReadEvents, Resource::Stream("any")));
+    }
+
+    #[test]
+    fn an_auditor_reads_the_audit_log_and_nothing_else() {
+        let auditor = policy("iothubowner", |policy| policy.actions = vec!["audit/read".into()]);
+        assert_eq!(allowed(&auditor, Resource::Hub), "SignIn ConnectDevice ReadAuditLog");
+        let excluded = policy("iothubowner", |policy| policy.actions = vec!["!audit/read".into()]);
+        assert!(
+            excluded.may(Action::ReadSettings, Resource::Hub)
+                && !excluded.may(Action::ReadAuditLog, Resource::Hub)
+        );
+        assert!(
+            !Principal::Oidc { name: String::new(), roles: vec![Role::Operator], policies: Vec::new() }
+                .may(Action::ReadAuditLog, Resource::Hub)
+        );
+    }
+
+    /// Each action needs one policy that covers both the action and the device.
+    #[test]
+    fn the_policies_of_a_user_keep_their_own_limits() {
+        let mut settings =
+            TestSettings { policies: default_policies(String::new), ..TestSettings::default() };
+        let service = settings.policies["service"].clone();
+        let limited = |devices: &str, action: &str| Policy {
+            devices: vec![devices.to_owned()],
+            actions: vec!["twins/read".to_owned(), action.to_owned()],
+            ..service.clone()
+        };
+        settings.policies.insert("north".into(), limited("north-*", "twins/write"));
+        settings.policies.insert("south".into(), limited("south-*", "events/read"));
+        let user = |names: &[&str]| Principal::Oidc {
+            name: "anna".into(),
+            roles: vec![Role::Member],
+            policies: NamedPolicy::all(&settings, names.iter().copied()),
+        };
+        let both = user(&["south", "north", "deleted"]);
+        let resources = [Resource::Device("north-1"), Resource::Device("south-1"), Resource::Hub];
+        assert_eq!(resources.map(|resource| both.may(Action::WriteTwins, resource)), [true, false, false]);
+        assert_eq!(both.devices(Action::QueryTwins), ["north-*", "south-*"]);
+        assert_eq!(both.devices(Action::ReadEvents), ["south-*"]);
+        assert!(both.may_for_own_devices(Action::ReadTwins) && !both.may_for_own_devices(Action::WriteTwins));
+        assert!(user(&["north"]).may_for_own_devices(Action::WriteTwins));
+        assert!(user(&["north", "service"]).devices(Action::QueryTwins).is_empty());
+        assert_eq!(allowed(&user(&["deleted"]), Resource::Hub), "SignIn");
     }
 
     #[test]

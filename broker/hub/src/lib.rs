@@ -22,7 +22,7 @@
 //! | [`search`] | queries across partitions |
 //! | [`settings`] | a node's snapshot of the hub settings |
 //! | [`session`], [`socket_io`] | a device's session and socket, for MQTT and AMQP |
-//! | [`twin_secrets`] | hides registry passwords and signed URLs from callers who may only look |
+//! | [`viewer`], [`twin_secrets`] | a record or a twin as a caller may see it |
 //! | [`memory_pool`] | how much memory front ends and services may use |
 //! | [`periodic`] | timers for background loops, which share their wake-ups |
 //! | [`retry`] | the policy of retry loops |
@@ -61,6 +61,7 @@ pub mod socket_io;
 pub mod stream;
 pub mod traces;
 pub mod twin_secrets;
+pub mod viewer;
 pub mod visible;
 
 #[doc(hidden)]

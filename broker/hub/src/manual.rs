@@ -27,6 +27,7 @@ pub fn check(name: &str, rows: &[Row]) {
 /// If the manual differs, or has no such table.
 pub fn check_routes<'a>(name: &str, routes: impl IntoIterator<Item = &'a Route>) {
     let row = |route: &Route| {
+        check_scope(route);
         let permission = match (route.auth, route.scope) {
             (Auth::Public, _) => "anyone".to_owned(),
             (Auth::Handler(credential), _) => credential.to_owned(),
@@ -43,11 +44,25 @@ pub fn check_routes<'a>(name: &str, routes: impl IntoIterator<Item = &'a Route>)
     check_table(name, ["Request", "Description", "Permission", "Audited as"], routes.into_iter().map(row));
 }
 
+/// The lists of effective permissions and of gains would otherwise omit the route's action for a limited policy.
+fn check_scope(route: &Route) {
+    let Auth::Action(action) = route.auth else { return };
+    let is_known = match route.scope {
+        Scope::Path if !route.path.contains("{device}") => true,
+        Scope::Stream | Scope::AnyStream => action.applies_to_streams(),
+        _ => action.applies_to_devices(),
+    };
+    assert!(
+        is_known,
+        "add {action:?} to `applies_to_devices` or `applies_to_streams`, because of {}",
+        route.path
+    );
+}
+
 /// Describes who may perform an action. `scope` names the devices that a policy must cover, and is empty for all devices.
 pub fn permission(action: Action, scope: &str) -> String {
     let rule = |rule: &Rule| {
-        // The JSON form of a permission is its name in the settings, in quotes.
-        let rights = rule.rights.iter().map(|right| serde_json::json!(right).to_string().replace('"', "`"));
+        let rights = rule.rights.iter().map(|right| format!("`{}`", right.name()));
         let parts: Vec<String> = rights.chain(rule.names.iter().map(|name| format!("`{name}`"))).collect();
         if parts.is_empty() { "any policy".to_owned() } else { parts.join(" + ") }
     };

@@ -239,6 +239,8 @@ pub fn leading(request: &Request, partitions: u32) -> Option<PartitionId> {
         | Request::ChangeLeaders(_)
         | Request::ReplicationFactor { .. }
         | Request::DrainNode { .. }
+        | Request::SearchAuditLog(_)
+        | Request::AccessSetting { .. }
         | Request::CreateJoinToken { .. }
         | Request::Join(_)
         | Request::Report(_)

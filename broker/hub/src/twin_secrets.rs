@@ -3,17 +3,17 @@
 //! Both are free-form JSON, so no declaration marks them. A registry password is a member `password` anywhere below
 //! `registryCredentials`. In a layered deployment, one member name can hold several parts of that path.
 //!
-//! Routes that return twins, configurations, jobs or events hide the secrets from callers who may only look, such as the role
-//! `reader`. The Event Hubs and Kafka front ends follow [`may_consume`]. The native protocol delivers events as they are stored.
+//! Not here: who gets them. That is the decision of [`Viewer`].
 
 use bytes::Bytes;
-use fleetline_access::oidc::Role;
-use fleetline_access::{Action, Principal, Resource};
+use fleetline_access::Principal;
 use fleetline_batch::RecordView;
 use fleetline_devices::endpoints;
 use fleetline_iothub::model::json_text;
 use fleetline_settings::url_credentials::REDACTED;
 use serde_json::Value;
+
+use crate::viewer::Viewer;
 
 /// In lower case. The IoT Edge agent ignores the case of these names.
 const REGISTRIES: &str = "registrycredentials";
@@ -22,37 +22,30 @@ const PASSWORD: &str = "password";
 const OFFER: &str = "update";
 const SIGNATURE: &str = "?sig=";
 
-/// Whether a caller gets the secrets. It must be able to read the keys of devices, or to change twins: a writer often sends back
-/// what it has read.
+/// The name of [`Viewer::sees_secrets`] in release 0.4.0.
+#[doc(hidden)]
 pub fn may_see(principal: &Principal) -> bool {
-    [Action::ReadDevices, Action::WriteTwins]
-        .into_iter()
-        .any(|action| principal.may(action, Resource::AnyDevice))
+    Viewer::of(principal).sees_secrets()
 }
 
-/// Whether an Event Hubs or Kafka consumer gets the secrets in a stream that it may read.
-///
-/// Release 0.3.0 allows more than [`may_see`]. A policy gets the full content of the streams that it lists, and of the twins that
-/// it may read. An Event Hubs role gets whole events, as in Azure.
+/// The same for [`Viewer::of_consumer`].
+#[doc(hidden)]
 pub fn may_consume(principal: &Principal) -> bool {
-    may_see(principal)
-        || match principal {
-            Principal::Policy { streams, .. } => {
-                !streams.is_empty() || principal.may(Action::ReadTwins, Resource::Hub)
-            }
-            Principal::Oidc { roles, .. } => {
-                roles.iter().any(|role| matches!(role, Role::EventsReceiver | Role::EventsOwner))
-            }
-            _ => false,
-        }
+    Viewer::of_consumer(principal).sees_secrets()
 }
 
-/// A response as this caller may see it.
-pub fn shown_to(principal: &Principal, mut value: Value) -> Value {
-    if !may_see(principal) {
-        hide(&mut value);
+/// The name of [`Viewer::json`] in release 0.4.0.
+#[doc(hidden)]
+pub fn shown_to(principal: &Principal, value: Value) -> Value {
+    Viewer::of(principal).json(value)
+}
+
+/// The part of [`Viewer::redact`] that release 0.4.0 has.
+#[doc(hidden)]
+pub fn hide_in_event(record: &mut RecordView, sees_secrets: impl FnOnce() -> bool) {
+    if record.endpoints & endpoints::EVENTS != 0 {
+        Viewer::new(true, sees_secrets()).redact(record);
     }
-    value
 }
 
 /// Removes the passwords and the signatures, also from strings that hold JSON.
@@ -89,15 +82,6 @@ pub fn hide_in_body(body: &mut Bytes) {
             Value::String(text) if !is_json => text.into(),
             value => value.to_string().into(),
         };
-    }
-}
-
-/// [`hide_in_body`] for one of the hub's own events, or a route's copy of it. Other records keep their bytes.
-///
-/// Calls `sees_secrets` only for such an event, so that telemetry needs no permission lookup.
-pub fn hide_in_event(record: &mut RecordView, sees_secrets: impl FnOnce() -> bool) {
-    if record.endpoints & endpoints::EVENTS != 0 && !sees_secrets() {
-        hide_in_body(&mut record.body);
     }
 }
 
@@ -182,6 +166,7 @@ fn ends_with(name: &str, field: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_access::oidc::Role;
     use fleetline_batch::RecordRef;
     use serde_json::json;
 
@@ -192,7 +177,7 @@ mod tests {
         for (role, expected) in
             [(Role::EventsReceiver, true), (Role::EventsOwner, true), (Role::Reader, false)]
         {
-            let principal = Principal::Oidc { name: "anna".into(), roles: vec![role] };
+            let principal = Principal::Oidc { name: "anna".into(), roles: vec![role], policies: Vec::new() };
             assert_eq!(may_consume(&principal), expected, "{role:?}");
             assert!(!may_see(&principal), "{role:?}");
         }
@@ -215,7 +200,8 @@ mod tests {
             { "url": "https://hub/updates/7/pump?sig=1.hunter2" },
             r#"["https://hub/updates/7/a?sig=1.hunter2","https://hub/updates/7/b?sig=1.hun"#,
         ]);
-        let with_role = |role| Principal::Oidc { name: "anna".into(), roles: vec![role] };
+        let with_role =
+            |role| Principal::Oidc { name: "anna".into(), roles: vec![role], policies: Vec::new() };
         for role in [Role::Operator, Role::TwinContributor, Role::DataReader] {
             assert_eq!(shown_to(&with_role(role), value.clone()), value);
         }

@@ -1,5 +1,6 @@
 //! The broker on this node, as the front ends see it.
 
+mod access_setting;
 pub(crate) mod admin;
 mod audit_report;
 pub(crate) mod forwarding;
@@ -273,6 +274,13 @@ impl Hub for NodeHub {
             Request::ReplicationFactor { set, fewer_replicas } => {
                 let factor = self.admin.decommissioner.replication_factor(set, fewer_replicas).await?;
                 Reply::Report(factor.to_string())
+            }
+            Request::SearchAuditLog(query) => {
+                Reply::Report(audit_report::search(&*self.admin.services()?, &query).await?)
+            }
+            Request::AccessSetting { set, version } => {
+                let devices = self.admin.services()?.devices();
+                Reply::Report(access_setting::call(&*devices, set, version).await?.to_string())
             }
             Request::ChangeLeaders(change) => {
                 crate::placement::leader_commands::change(&self.control, change).await?;

@@ -46,6 +46,18 @@ pub struct Limits {
     pub group: Option<String>,
 }
 
+impl std::fmt::Display for Limits {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match (self.read, self.produce) {
+            (true, true) => "read produce",
+            (true, false) => "read",
+            (false, true) => "produce",
+            (false, false) => "nothing",
+        })?;
+        self.group.iter().try_for_each(|group| write!(f, " group={group}"))
+    }
+}
+
 impl Limits {
     /// No limits.
     pub fn none() -> Limits {
@@ -54,17 +66,7 @@ impl Limits {
 
     /// The text for the certificate. `None` if there are no limits.
     pub(crate) fn text(&self) -> Option<String> {
-        let rights = match (self.read, self.produce) {
-            (true, true) => "read produce",
-            (true, false) => "read",
-            (false, true) => "produce",
-            (false, false) => "nothing",
-        };
-        match &self.group {
-            Some(group) => Some(format!("{rights} group={group}")),
-            None if *self == Limits::none() => None,
-            None => Some(rights.to_owned()),
-        }
+        (*self != Limits::none()).then(|| self.to_string())
     }
 
     /// Text that can't be parsed comes from a later release, and allows nothing.

@@ -1,7 +1,7 @@
 //! Replicates the audit log, so that it survives the loss of a node.
 //!
 //! A node writes its lines to local files (`fleetline_access::audit`). [`AuditReplication`] copies the files of authorized
-//! requests into documents (`store`, `shipper`). A query asks each node for its own lines, and [`absent_lines`] adds the lines
+//! requests into documents (`store`, `shipper`). A query asks each node for its own lines, and [`search_copies`] adds the lines
 //! of the logs that no node has answered for.
 //!
 //! Invariants:
@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use fleetline_access::audit::{Found, Matches, Search};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
 use fleetline_types::{Feature, NodeId};
@@ -89,19 +90,18 @@ fn is_awaited(cluster: &dyn Cluster) -> bool {
     is_replicated(cluster) && cluster.alive().len() > 1
 }
 
-/// The replicated lines of the logs that none of the nodes `present` has: at most `lines_max` of each log, from `since_ms` on.
-/// Each line comes with the node that has written it.
+/// Searches the replicated logs that none of the nodes `present` has. Each page comes with the node that has written its log.
 ///
-/// A present node may have some of these lines too, for example if its disk was reset to an earlier state.
+/// A present node may have some of these lines too, for example if its disk was reset to an earlier state. Files that got a new ID
+/// were copied twice. [`Matches::add_copy`] removes both kinds of duplicates.
 ///
 /// # Errors
 /// If the partition with the copies doesn't answer in time.
-pub async fn absent_lines(
+pub async fn search_copies(
     cluster: &dyn Cluster,
     present: Vec<NodeId>,
-    since_ms: u64,
-    lines_max: usize,
-) -> Result<Vec<(NodeId, String)>, HubError> {
+    search: &Search,
+) -> Result<Vec<(NodeId, Found)>, HubError> {
     if !is_replicated(cluster) {
         return Ok(Vec::new());
     }
@@ -113,19 +113,27 @@ pub async fn absent_lines(
             answers.into_iter().filter_map(|(_, ids)| ids.ok()).flatten().collect();
         let mut logs = logs?;
         logs.retain(|log| !present.contains(&log.key));
-        let copies = logs.iter().map(|log| store::lines(&*devices, &log.key, since_ms, lines_max));
-        let copies = try_join_all(copies).await?;
-        Ok(logs.iter().map(|log| NodeId(log.value.node)).zip(copies).collect::<Vec<_>>())
+        let pages = try_join_all(logs.iter().map(|log| store::search(&*devices, &log.key, search))).await?;
+        Ok(logs.iter().map(|log| NodeId(log.value.node)).zip(pages).collect())
     };
     let late = |_| HubError::Unavailable(format!("partition {}", store::PARTITION));
-    let copies = timeout(READ_TIMEOUT, read).await.map_err(late)?.map_err(hub_error)?;
-    // Files that got a new ID were copied twice. Equal lines within one copy are different requests.
-    let mut seen = HashSet::new();
-    let mut all = Vec::new();
-    for (node, mut lines) in copies {
-        lines.retain(|line| !seen.contains(line));
-        seen.extend(lines.iter().cloned());
-        all.extend(lines.into_iter().map(|line| (node, line)));
+    timeout(READ_TIMEOUT, read).await.map_err(late)?.map_err(hub_error)
+}
+
+/// [`search_copies`] for clients of release 0.4.0: at most `lines_max` lines of each log, from `since_ms` on.
+///
+/// # Errors
+/// As [`search_copies`].
+pub async fn absent_lines(
+    cluster: &dyn Cluster,
+    present: Vec<NodeId>,
+    since_ms: u64,
+    lines_max: usize,
+) -> Result<Vec<(NodeId, String)>, HubError> {
+    let search = Search { since_ms, limit: lines_max, ..Search::default() };
+    let mut all = Matches::new(Search { limit: usize::MAX, ..search.clone() }, usize::MAX);
+    for (node, page) in search_copies(cluster, present, &search).await? {
+        all.add_copy(node, Found { next: None, ..page });
     }
-    Ok(all)
+    Ok(all.finish_with_origins().lines)
 }

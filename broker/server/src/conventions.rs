@@ -77,6 +77,7 @@ const TEXT_COMMANDS: &[&str] = &[
     "functions move-checkpoint",
     "functions rollback",
     "functions settings",
+    "hub permissions",
     "hub rotate-key",
     "hub settings list",
     "hub top",

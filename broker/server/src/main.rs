@@ -171,6 +171,12 @@ fn main() -> ExitCode {
         Err(error) => return report(&error),
     };
     let names_context = target::names_context(&conventions::Chosen::of(&root, &matches));
+    if let Command::Hub(command) = &mut arguments.command
+        && let HubCommand::Audit(args) = &mut **command
+        && target::audits_with_certificate(&conventions::Chosen::of(&root, &matches), &arguments.context)
+    {
+        args.hub.connection_string = None;
+    }
     // A node would keep the definitions for as long as it runs.
     drop(root);
     let is_node = matches!(arguments.command, Command::Serve(_) | Command::Dev(_));

@@ -83,6 +83,13 @@ pub fn is_missing(context: &ContextArgs) -> bool {
     matches!(context.context.try_exists(), Ok(false))
 }
 
+/// Whether the command is `audit`, and uses the context's certificate. It ignores a connection string in a variable, unless there
+/// is no context.
+pub fn audits_with_certificate(chosen: &Chosen<'_>, context: &ContextArgs) -> bool {
+    let names_policy = is_given(chosen, "policy") || is_given(chosen, "connection_string");
+    chosen.is_below("audit") && !names_policy && !is_missing(context)
+}
+
 fn is_given(chosen: &Chosen<'_>, id: &str) -> bool {
     chosen.matches.try_contains_id(id).unwrap_or(false)
         && chosen.matches.value_source(id) == Some(ValueSource::CommandLine)
@@ -105,7 +112,9 @@ fn named_hub(chosen: &Chosen<'_>) -> Result<HubArgs, CliError> {
 /// Compares the context with the connection string and the HTTPS address, if the command ignores either side.
 fn check_same_hub(chosen: &Chosen<'_>, context: &ContextArgs) -> Result<(), CliError> {
     let has_flag = |id: &str| is_given(chosen, id);
-    let is_rest = chosen.has("connection_string") && !STREAM_READERS.iter().any(|path| chosen.is_below(path));
+    let is_rest = chosen.has("connection_string")
+        && !STREAM_READERS.iter().any(|path| chosen.is_below(path))
+        && !audits_with_certificate(chosen, context);
     let uses_context = !is_rest || has_flag("policy");
     // REST commands take their CA from the context, so many scripts name both. There, only an ignored flag is worth the requests.
     let may_conflict = match (is_rest, uses_context) {

@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use data_encoding::HEXLOWER;
 use fleetline_client::Admin;
 use fleetline_client::model::{CertifyRequest, ClusterChange, Report};
+use fleetline_types::cause::Cause;
 use serde_json::{Value, json};
 
 use crate::output::text_or_json;
@@ -30,11 +31,15 @@ pub enum ClientCommand {
         /// Print JSON instead of a table.
         #[arg(long)]
         json: bool,
+        /// Add a column with the permissions.
+        #[arg(long)]
+        wide: bool,
     },
     /// Revokes certificates and closes their connections.
     ///
     /// Example: `fleetline client revoke 4f3a…`. Get the serial number from `fleetline client list` or `openssl
-    /// x509 -serial`, or pass a file such as `billing/client.pem`.
+    /// x509 -serial`, or pass a file such as `billing/client.pem`. A copy of a node's `client` directory also has the keys
+    /// of all policies, which stay valid until you rotate them.
     Revoke {
         /// Serial numbers, or files with certificates.
         #[arg(required = true, value_name = "SERIAL|FILE")]
@@ -68,16 +73,66 @@ pub(crate) async fn run(context: &ContextArgs, command: ClientCommand) -> Result
     let admin = context.connect().await?.admin();
     match command {
         ClientCommand::Create(args) => create(context, &admin, args).await,
-        ClientCommand::List { json } => list(&admin, json).await,
-        ClientCommand::Revoke { certificates } => {
-            for certificate in certificates {
-                let serial = serial(&certificate)?;
-                admin.change(ClusterChange::RevokeCertificate(serial.clone())).await?;
-                say!("certificate {serial} is revoked");
-            }
-            Ok(())
+        ClientCommand::List { json, wide } => list(&admin, json, wide).await,
+        ClientCommand::Revoke { certificates } => revoke(context, &admin, &certificates).await,
+    }
+}
+
+async fn revoke(context: &ContextArgs, admin: &Admin, certificates: &[String]) -> Result<(), CliError> {
+    let own = fleetline_saved::read(context.context.join("client.pem")).ok().and_then(|pem| serial_of(&pem));
+    let is_own = |serial: &str| own.as_deref().is_some_and(|own| is_same_serial(own, serial));
+    let mut serials =
+        certificates.iter().map(|certificate| serial(certificate)).collect::<Result<Vec<_>, _>>()?;
+    // Revoking this command's own certificate closes its connection.
+    serials.sort_by_key(|serial| is_own(serial));
+    let listed = certificate_rows(admin).await.unwrap_or_default();
+    for serial in serials {
+        match admin.change(ClusterChange::RevokeCertificate(serial.clone())).await {
+            Err(_) if is_own(&serial) && is_own_revoked(context, &serial).await => {}
+            result => result?,
+        }
+        say!("certificate {serial} is revoked");
+        let row =
+            listed.iter().find(|row| is_same_serial(row["serial"].as_str().unwrap_or_default(), &serial));
+        if let Some(node) =
+            row.filter(|row| row["name"] == "administrator").and_then(|row| row["node"].as_u64())
+        {
+            progress!(
+                "warning: a copy of the client directory of node {node} still has the keys of all policies and of SignalR in \
+                 hub.json\nhint: run `fleetline hub rotate-key POLICY` twice for each policy, and write new keys to the setting signalr"
+            );
         }
     }
+    Ok(())
+}
+
+fn is_same_serial(one: &str, other: &str) -> bool {
+    let digits = |serial: &str| serial.replace(':', "").trim_start_matches('0').to_ascii_lowercase();
+    digits(one) == digits(other)
+}
+
+/// Whether the hub shows that the certificate in the context has been revoked: it refuses that certificate, or it has given its own
+/// context a new certificate and lists the old one as revoked.
+async fn is_own_revoked(context: &ContextArgs, serial: &str) -> bool {
+    const ATTEMPTS: u32 = 10;
+    let mut is_refused = false;
+    for _ in 0..ATTEMPTS {
+        match async { certificate_rows(&context.admin().await?).await }.await {
+            Ok(rows) => {
+                let is_it = |row: &&Value| is_same_serial(row["serial"].as_str().unwrap_or_default(), serial);
+                return rows.iter().find(is_it).is_some_and(|row| row["revoked"] == true);
+            }
+            Err(error) if Cause::Forbidden.is_in(&error.to_string()) => is_refused = true,
+            Err(_) => break,
+        }
+        // A node replaces its own certificate at once, and the next command should find the new certificate.
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+    }
+    is_refused
+}
+
+async fn certificate_rows(admin: &Admin) -> Result<Vec<Value>, CliError> {
+    serde_json::from_str(&admin.report(Report::Certificates).await?).map_err(|error| failed("answer", &error))
 }
 
 fn failed(what: &str, error: &dyn std::fmt::Display) -> CliError {
@@ -145,19 +200,35 @@ fn write(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     options.write(true).create(true).truncate(true).mode(mode).open(path)?.write_all(text.as_bytes())
 }
 
-async fn list(admin: &Admin, json: bool) -> Result<(), CliError> {
-    let text = admin.report(Report::Certificates).await?;
+async fn list(admin: &Admin, json: bool, wide: bool) -> Result<(), CliError> {
+    let rows = certificate_rows(admin).await?;
     if json {
-        say!("{text}");
+        say!("{}", Value::from(rows));
         return Ok(());
     }
-    let rows: Vec<Value> = serde_json::from_str(&text).map_err(|error| failed("answer", &error))?;
-    say!("{:<32}  {:<28} {:>5}  {:<20}  state", "serial", "name", "node", "until");
+    let last = |state: &str, permissions: &str| {
+        if wide { format!("{state:<8} {permissions}") } else { state.to_owned() }
+    };
+    say!("{:<32}  {:<28} {:>5}  {:<20}  {}", "serial", "name", "node", "until", last("state", "permissions"));
     for row in rows {
-        let text = |name: &str| row[name].as_str().unwrap_or_default().to_owned();
+        let text = |name: &str| row[name].as_str().unwrap_or_default();
         let node = row["node"].as_u64().map_or("-".to_owned(), |node| node.to_string());
-        let state = if row["revoked"] == true { "revoked" } else { "good" };
-        say!("{:<32}  {:<28} {node:>5}  {:<20}  {state}", text("serial"), text("name"), text("until"));
+        let state = ["revoked", "retired"].into_iter().find(|state| row[state] == true).unwrap_or("good");
+        let permissions = match text("permissions") {
+            "" if !row["node"].is_null() || text("name").starts_with("administrator ") => "everything",
+            "" => "not recorded",
+            permissions => permissions,
+        };
+        say!(
+            "{:<32}  {:<28} {node:>5}  {:<20}  {}",
+            text("serial"),
+            text("name"),
+            text("until"),
+            last(state, permissions)
+        );
     }
+    progress!(
+        "certificates from `fleetline cluster context` or your own PKI are not listed, because the hub hasn't issued them"
+    );
     Ok(())
 }

@@ -24,7 +24,8 @@ impl From<RestError> for CliError {
             )),
             error @ RestError::Tls { .. } => CliError::Failed(format!(
                 "{error}\nhint: is it the hub's HTTPS port (--https HOST:PORT), and was its certificate signed by the CA \
-                 of --ca-file?"
+                 of --ca-file? If the hub's IP rules block this address, an administrator can change them with `fleetline hub \
+                 settings set access`"
             )),
             error => CliError::Failed(error.to_string()),
         }

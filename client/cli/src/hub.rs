@@ -73,6 +73,8 @@ pub struct Hub {
     pub(crate) others: Vec<String>,
     /// The context directory that named this hub. Its node may be restarting on this machine.
     pub(crate) context: Option<PathBuf>,
+    /// Whether the user has left the choice of the credential and of the address to the context.
+    pub(crate) is_default_policy: bool,
 }
 
 /// The fields of `hub.json` that the CLI uses.
@@ -123,7 +125,9 @@ impl HubArgs {
             None => Vec::new(),
         };
         let context = self.file_of_node(&context.context).map(|_| context.context.clone());
-        Ok(Hub { name, host, port, tls, credential, others, context })
+        let is_default_policy =
+            self.policy.is_none() && self.connection_string.is_none() && self.https.is_none();
+        Ok(Hub { name, host, port, tls, credential, others, context, is_default_policy })
     }
 
     /// The hub of a node's context directory, if that node serves HTTPS.
@@ -304,7 +308,16 @@ impl Hub {
         let name = parsed.host_name.clone();
         let credential = credential(connection_string, &parsed)?;
         let tls = tls_config(RootCertStore::empty());
-        Ok(Hub { name, host: String::new(), port: 0, tls, credential, others: Vec::new(), context: None })
+        Ok(Hub {
+            name,
+            host: String::new(),
+            port: 0,
+            tls,
+            credential,
+            others: Vec::new(),
+            context: None,
+            is_default_policy: false,
+        })
     }
 
     /// The same hub, with the credential of one of its devices.

@@ -6,6 +6,8 @@
 //! Invariants: keys are shown only on request, and omitted keys stay unchanged. A change succeeds only if the setting
 //! still has the version that the change was based on.
 
+mod channel;
+
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,15 +18,19 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use fleetline_hubfile::describe_change;
 use fleetline_saved::escape;
+use fleetline_settings::definitions::app_sign_in::{APP_SIGN_IN, unknown_app_warning};
+use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
-use fleetline_settings::hub_file::difference;
+use fleetline_settings::hub_file::{ChangeAction, difference};
 use fleetline_settings::unknown_fields::{self, Input};
 use fleetline_settings::{Form, SETTINGS, Setting, find};
 use http::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
+use self::channel::Channel;
 use crate::hub::HubArgs;
+use crate::permissions::{self, PermissionsArgs};
 use crate::rest::{Call, Rest};
 use crate::user_files::read_file;
 use crate::{CliError, ContextArgs, json_input, output};
@@ -53,6 +59,15 @@ pub enum HubNounCommand {
     /// Shows and changes hub settings, such as policies, IP rules, device CAs and SignalR hubs.
     #[command(subcommand)]
     Settings(HubSettingsCommand),
+    /// Shows what a credential may do: its actions, and its limits on devices and streams.
+    #[command(after_help = "Examples:
+  fleetline hub permissions --connection-string \"$CONNECTION_STRING\"
+  fleetline hub permissions dashboard
+  fleetline hub permissions --all --policy auditor
+      Other credentials than your own need the action audit/read or settings/read. No key is shown.")]
+    Permissions(PermissionsArgs),
+    /// Ends the sessions of all users who have signed in with OIDC, and fetches the provider's signing keys again.
+    EndSessions,
     /// Lists the devices that currently send the most, with their rates per second.
     #[command(after_help = "Example: fleetline hub top
       `fleetline hub settings set limits device.messages=100` sets a rate limit for each device.")]
@@ -141,6 +156,9 @@ pub struct SetArgs {
     /// Remove this part. Can be repeated.
     #[arg(long, value_name = "PART")]
     remove: Vec<String>,
+    /// Confirm that an emptied list of streams, devices or actions is meant to cover all.
+    #[arg(long)]
+    allow_all: bool,
 }
 
 fn setting() -> impl TypedValueParser<Value = &'static Setting> {
@@ -173,9 +191,16 @@ async fn execute(
     command: HubNounCommand,
     out: &mut impl FnMut(String),
 ) -> Result<(), CliError> {
-    use HubNounCommand::{Loudest, Prove, RollKey, Settings};
+    use HubNounCommand::{EndSessions, Loudest, Permissions, Prove, RollKey, Settings};
     match command {
         Prove { name, certificate } => out(prove(rest, &name, certificate.as_deref()).await?),
+        Permissions(args) => out(permissions::describe(rest, &args).await?),
+        EndSessions => {
+            // Sessions and cached keys are bound to the setting's version.
+            let stored = read(rest, &OIDC).await?;
+            Channel::Https.store(rest, &OIDC, &stored, false).await?;
+            out("all OIDC sessions have ended".to_owned());
+        }
         Loudest => out(loudest(rest).await?),
         RollKey { policy } => out(output::single("connectionString", &roll_key(rest, &policy).await?)),
         Settings(HubSettingsCommand::List) if output::is_json() => {
@@ -199,7 +224,9 @@ async fn execute(
             }
         }
         Settings(HubSettingsCommand::Show(args)) if args.form => out(form(args.name)),
-        Settings(HubSettingsCommand::Show(args)) => out(show(read(rest, args.name).await?, &args)?),
+        Settings(HubSettingsCommand::Show(args)) => {
+            out(show(Channel::open(rest, args.name).await?.1, &args)?)
+        }
         Settings(HubSettingsCommand::Set(args)) => out(set(rest, &args).await?),
     }
     Ok(())
@@ -265,12 +292,13 @@ fn show(stored: Stored, args: &ShowArgs) -> Result<String, CliError> {
 /// Changes a setting; says what came of it.
 async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
     let setting = args.name;
-    let Stored { value: stored, version } = read(rest, setting).await?;
+    let (channel, Stored { value: stored, version }) = Channel::open(rest, setting).await?;
     let mut value = wanted(args, &stored, version)?;
     setting.parse_texts(&mut value);
     let drawn = complete(setting, &mut value, &stored)?;
     let mut problems = setting.new_problems(&value, &stored);
-    if let Some(warning) = unknown_fields::ignore(setting, Input::File, &mut problems) {
+    let ignored = unknown_fields::ignore(setting, Input::File, &mut problems);
+    if let Some(warning) = &ignored {
         progress!("warning: {warning}");
     }
     if !problems.is_empty() {
@@ -281,17 +309,24 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
         )));
     }
     if value == stored {
+        if setting.name == OIDC.name {
+            progress!("hint: no session has ended; `fleetline hub end-sessions` ends them");
+        }
         return Ok(format!("{} already has this value, at version {version}", setting.documented_name()));
     }
-    let warning = deleted_endpoints_warning(setting, &stored, &value);
+    let mut warnings = Vec::from_iter(deleted_endpoints_warning(setting, &stored, &value));
     let changes = difference(setting, &stored, &setting.to_stored(value.clone(), &stored));
-    write(rest, setting, &Stored { value: stored, version }, &value).await?;
+    let effects = channel.store(rest, setting, &Stored { value, version }, args.allow_all).await?;
     for change in &changes {
         progress!("{}", escape::text(&describe_change(change)));
+        if setting.name == APP_SIGN_IN.name && change.action == ChangeAction::Create {
+            let app = rest.find(Call::new(Method::GET, &["functions", "apps", &change.name])).await;
+            warnings.extend(matches!(app, Ok(None)).then(|| unknown_app_warning(&change.name)));
+        }
     }
-    if let Some(warning) = warning {
-        progress!("warning: {warning}");
-    }
+    effects.access.iter().for_each(|line| progress!("{}", escape::line(line)));
+    warnings.extend(effects.warnings.into_iter().filter(|warning| ignored.as_ref() != Some(warning)));
+    warnings.iter().for_each(|warning| progress!("warning: {}", escape::line(warning)));
     if !drawn.is_empty() {
         let part = drawn[0].rsplit_once('.').map_or(drawn[0].as_str(), |(part, _)| part);
         progress!(

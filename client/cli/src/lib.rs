@@ -59,6 +59,7 @@ pub mod output;
 mod package_paths;
 #[cfg(test)]
 mod parsed_args;
+mod permissions;
 mod preview;
 mod query;
 mod rest;

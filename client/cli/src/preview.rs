@@ -52,9 +52,12 @@ pub(crate) fn ask() -> Result<(), CliError> {
 
 /// Asks only if all standard streams are terminals, so that a command that scripts use needs no new option.
 pub(crate) fn ask_at_terminal() -> Result<(), CliError> {
-    let is_interactive =
-        std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
-    if is_interactive { ask() } else { Ok(()) }
+    if is_at_terminal() { ask() } else { Ok(()) }
+}
+
+/// Whether all standard streams are terminals.
+pub(crate) fn is_at_terminal() -> bool {
+    std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && std::io::stderr().is_terminal()
 }
 
 /// The number of matching identities, and a sentence about them.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_client::rest::{Pages, Request, Response, RestClient, RestOptions};
+use fleetline_client::rest::{Pages, Request, Response, RestClient, RestError, RestOptions};
 use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 use serde_json::Value;
@@ -69,6 +69,14 @@ impl Call {
     /// When it has a control character.
     pub fn header(self, name: HeaderName, value: &str) -> Result<Call, CliError> {
         Ok(Call(self.0.header(name, value)?))
+    }
+
+    /// The hub's own text in an error response.
+    pub(crate) fn error_text(&self, status: StatusCode, reply: &Reply) -> String {
+        match self.0.error(status, &reply.headers, &reply.body) {
+            RestError::Response(response) => response.message,
+            other => other.to_string(),
+        }
     }
 
     /// The hub itself waits for so long before it answers.

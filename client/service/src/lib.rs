@@ -31,6 +31,7 @@
 // their users.
 #![deny(clippy::exhaustive_enums, clippy::exhaustive_structs)]
 
+mod access_admin;
 mod admin;
 mod backoff;
 mod batch_format;
@@ -68,6 +69,7 @@ pub use fleetline_types::streams::{NamedStream, StreamRetention};
 pub use fleetline_types::{MemberId, NodeId, Offset, PartitionId, TimestampMs, partition_of_key};
 pub use futures::stream::{Stream, StreamExt, TryStreamExt};
 
+pub use access_admin::AccessAdmin;
 pub use admin::{Admin, NodePartitions, NodeRelease, join};
 pub use connection_events::ConnectionEvent;
 pub use consumer::{ConsumeError, Consumer, ConsumerOptions, ReceivedBatch};

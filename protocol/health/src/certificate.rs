@@ -75,8 +75,8 @@ pub fn device_authority(name: &str, subject: &str, until_s: i64, now_s: i64) -> 
         return None;
     }
     let what = format!("the certificate {subject} of the device CA {name} {}", expiry_text(left));
-    let todo = "replace or remove the certificate in the hub setting `authorities`; until then it admits devices, even \
-        after it has expired";
+    let todo = "replace or remove the certificate in the hub setting `authorities`, and add a CA with a new key as a second \
+        entry; until then it admits devices, even after it has expired";
     Some(Finding {
         subject: name.to_owned(),
         ..Finding::new("device-authority-ends", State::Degraded, what, todo)

@@ -8,11 +8,12 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 17] = [
+const NOTICES: [&str; 18] = [
     // Advice about the configuration.
     "called-by-other-cluster",
     "cluster-key-differs",
     "device-authority-ends",
+    "device-authority-unverified",
     "memory-tight",
     "no-room-for-rebuild",
     "no-spare-copy",

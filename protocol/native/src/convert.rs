@@ -126,6 +126,17 @@ pub enum Request {
         /// The operator accepts that copies are deleted.
         fewer_replicas: bool,
     },
+    /// Searches the audit logs of all nodes. It has the query string of `GET /hub/audit`, and the answer is a [`Reply::Report`] with that
+    /// route's response. Nodes answer it if they know feature level 5.
+    SearchAuditLog(String),
+    /// Reads or replaces the hub setting `access`, whose IP rules can block every request over HTTPS. The answer is a
+    /// [`Reply::Report`] with its `version` and `value`. Nodes answer it if they know feature level 5.
+    AccessSetting {
+        /// The new value as JSON; `None` changes nothing.
+        set: Option<String>,
+        /// The version that the new value replaces.
+        version: u64,
+    },
     /// Makes a join token.
     CreateJoinToken {
         /// Until it expires.
@@ -219,6 +230,8 @@ impl Request {
             Request::ChangeLeaders(_) => "change leaders",
             Request::ReplicationFactor { .. } => "replication_factor",
             Request::DrainNode { .. } => "drain_node",
+            Request::SearchAuditLog(_) => "search_audit_log",
+            Request::AccessSetting { .. } => "access_setting",
             Request::CreateJoinToken { .. } => "create_join_token",
             Request::Join(_) => "join",
             Request::Report(_) => "report",
@@ -283,6 +296,10 @@ impl Request {
             }
             Request::CreateJoinToken { valid_for, uses } => {
                 WireRequest::CreateJoinToken(proto::CreateJoinToken { valid_for_ms: millis(valid_for), uses })
+            }
+            Request::SearchAuditLog(search) => WireRequest::SearchAuditLog(search),
+            Request::AccessSetting { set, version } => {
+                WireRequest::AccessSetting(proto::AccessSetting { set, version })
             }
             Request::Join(join) => WireRequest::Join(join.into()),
             Request::Report(report) => WireRequest::Report(report.into()),
@@ -349,6 +366,8 @@ impl Request {
             WireRequest::CreateJoinToken(w) => {
                 Request::CreateJoinToken { valid_for: Duration::from_millis(w.valid_for_ms), uses: w.uses }
             }
+            WireRequest::SearchAuditLog(search) => Request::SearchAuditLog(search),
+            WireRequest::AccessSetting(w) => Request::AccessSetting { set: w.set, version: w.version },
             WireRequest::Join(w) => Request::Join(join(w)?),
             WireRequest::Report(w) => Request::Report(report(w)?),
             WireRequest::Certify(w) => Request::Certify(CertifyRequest {
@@ -511,6 +530,8 @@ mod tests {
             Request::ReplicationFactor { set: None, fewer_replicas: false },
             Request::DrainNode { node: NodeId(2), fewer_replicas: true },
             Request::CreateJoinToken { valid_for: Duration::from_secs(60), uses: 3 },
+            Request::SearchAuditLog("{}".into()),
+            Request::AccessSetting { set: Some("{}".into()), version: 3 },
             Request::Report(Report::Certificates),
             Request::Report(Report::JoinTokens),
             Request::Report(Report::Authority),

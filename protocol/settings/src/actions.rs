@@ -20,6 +20,10 @@ pub const ACTIONS: &[(&str, &str)] = &[
     ("statistics/read", "Read statistics and the cluster's status."),
     ("settings/read", "Read hub settings, with their keys, and the audit log."),
     ("settings/write", "Change hub settings."),
+    (
+        "audit/read",
+        "Read the audit log and everyone's permissions, but no key. A policy has this action only if it lists it.",
+    ),
     ("functions/read", "List function apps and read their logs."),
     ("functions/write", "Deploy and manage function apps, and read their settings and keys."),
     ("mqtt/read", "List MQTT clients, sessions, retained messages and topic rules."),

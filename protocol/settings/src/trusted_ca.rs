@@ -112,11 +112,11 @@ impl TrustedCa {
     pub fn check(pem: &str, crl: &str) -> Result<(), String> {
         TrustedCa::new(pem, crl)?;
         let ders = certificates_in(pem);
-        let cas: Vec<_> = ders.iter().filter_map(|der| X509Certificate::from_der(der).ok()).collect();
+        let cas = parse_all(&ders);
         for der in &lists_in(crl)? {
             let list = parse_list(der)?;
-            let named = cas.iter().filter(|(_, ca)| ca.subject().as_raw() == list.issuer().as_raw());
-            let results: Vec<_> = named.map(|(_, ca)| list.verify_signature(ca.public_key())).collect();
+            let named = cas.iter().filter(|ca| ca.subject().as_raw() == list.issuer().as_raw());
+            let results: Vec<_> = named.map(|ca| list.verify_signature(ca.public_key())).collect();
             if !results.is_empty()
                 && results.iter().all(|one| *one == Err(X509Error::SignatureVerificationError))
             {
@@ -134,9 +134,38 @@ impl TrustedCa {
 /// have no dates, so it still admits devices afterwards.
 pub fn first_to_expire(pem: &str) -> Option<(String, i64)> {
     let ders = certificates_in(pem);
-    let parsed = ders.iter().filter_map(|der| X509Certificate::from_der(der).ok());
-    let expiries = parsed.map(|(_, ca)| (ca.subject().to_string(), ca.validity().not_after.timestamp()));
+    let expiries = parse_all(&ders)
+        .into_iter()
+        .map(|ca| (ca.subject().to_string(), ca.validity().not_after.timestamp()));
     expiries.min_by_key(|(_, until)| *until)
+}
+
+/// Whether the proof of possession for the certificates in `old` also holds for those in `new`. Each new certificate must have one
+/// of the old keys, or be signed with one of them.
+pub(crate) fn has_same_owner(old: &str, new: &str) -> bool {
+    let (old, new) = (certificates_in(old), certificates_in(new));
+    let (old, parsed) = (parse_all(&old), parse_all(&new));
+    let is_known = |ca: &X509Certificate<'_>| {
+        let mut keys = old.iter().map(|known| known.public_key());
+        keys.any(|key| key.raw == ca.public_key().raw || ca.verify_signature(Some(key)).is_ok())
+    };
+    !new.is_empty() && parsed.len() == new.len() && parsed.iter().all(is_known)
+}
+
+/// The subjects of the certificates in `old` that `new` lacks. A renewal with the same subject and key counts as the same certificate.
+pub fn dropped_subjects(old: &str, new: &str) -> Vec<String> {
+    let (old, new) = (certificates_in(old), certificates_in(new));
+    let (old, new) = (parse_all(&old), parse_all(&new));
+    let is_kept = |ca: &X509Certificate<'_>| {
+        new.iter().any(|other| {
+            other.subject().as_raw() == ca.subject().as_raw() && other.public_key().raw == ca.public_key().raw
+        })
+    };
+    old.iter().filter(|ca| !is_kept(ca)).map(|ca| ca.subject().to_string()).collect()
+}
+
+fn parse_all<'a>(ders: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
+    ders.iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1)).collect()
 }
 
 fn certificates_in(pem: &str) -> Vec<CertificateDer<'static>> {

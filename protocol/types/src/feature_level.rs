@@ -213,6 +213,9 @@ pub enum Feature {
     ManyTopicPartitions,
     /// The rules of an authentication service can depend on QoS and the retain flag, and it can be asked only at login.
     MqttAuthOptions,
+    /// More than 16 policies, the action `audit/read`, OIDC claims that map to policies, and `refuseEmptyLists`. Certificates are
+    /// listed with their permissions, and administrators can search the audit log and change the IP rules over QUIC.
+    PolicyOptions,
     /// Endpoints have `timeRules`, and windows can have `groupBy`, `each` and Sparkplug.
     RouteValues,
 }
@@ -320,6 +323,7 @@ impl Feature {
             | Feature::KafkaOffsetRetention
             | Feature::ManyTopicPartitions
             | Feature::MqttAuthOptions
+            | Feature::PolicyOptions
             | Feature::RouteValues => 5,
         }
     }

@@ -1,6 +1,6 @@
 //! The files of an audit log: `NAME-00000001.jsonl` and so on, the newest has the highest number.
 //!
-//! When a file is full, the next one is started and the oldest one is deleted. Only the log's own thread uses the files.
+//! When a file is full, the next one is started and the oldest one is deleted. Only the log's own thread changes the files.
 //!
 //! A *position* has the number of a file in its upper 32 bits, and an offset in that file in its lower 32 bits.
 
@@ -193,22 +193,9 @@ impl Files {
         Ok((file, size))
     }
 
-    /// The newest lines that begin with this time or a later one, at the most so many, in order.
-    pub(super) fn read(&self, since: &str, lines_max: usize) -> io::Result<Vec<String>> {
-        let mut lines: Vec<String> = Vec::new();
-        for number in self.numbers()?.into_iter().rev() {
-            let text = fs::read(self.path(number))?;
-            let text = String::from_utf8_lossy(&text);
-            let mut found: Vec<String> =
-                text.lines().filter(|line| time_of(line) >= Some(since)).map(str::to_owned).collect();
-            let is_all = found.is_empty();
-            found.append(&mut lines);
-            lines = found;
-            if is_all || lines.len() >= lines_max {
-                break;
-            }
-        }
-        Ok(lines.split_off(lines.len().saturating_sub(lines_max)))
+    /// The paths of the existing files, the newest first.
+    pub(super) fn paths(&self) -> io::Result<Vec<PathBuf>> {
+        Ok(self.numbers()?.into_iter().rev().map(|number| self.path(number)).collect())
     }
 }
 
@@ -219,6 +206,7 @@ pub fn time_of(line: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::search::{Matches, Search, TimeRanges};
     use super::*;
 
     fn line(second: u64) -> String {
@@ -270,8 +258,11 @@ mod tests {
         OpenOptions::new().append(true).open(path).unwrap().write_all(b"{\"time\":\"half").unwrap();
         let mut files = Files::open(folder.path(), "hub").unwrap();
         files.write(&line(2000), true).unwrap();
-        let read =
-            |since: u64, most| files.read(&fleetline_types::utc::format_time(since * 1000), most).unwrap();
+        let read = |since: u64, limit| {
+            let matches =
+                Matches::new(Search { since_ms: since * 1000, limit, ..Search::default() }, usize::MAX);
+            TimeRanges::default().scan(&files.paths().unwrap(), matches).unwrap().lines
+        };
         assert_eq!(read(2000, 9), [line(2000)]);
         assert_eq!(read(1499, 9).len(), 2);
         assert_eq!(read(0, 300).len(), 300);

@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use super::roles::Role;
 use crate::error::LoginError;
 use crate::policy::{Policy, Right, permits};
+use crate::principal::NamedPolicy;
 use crate::settings::AccessSettings;
 
 /// The allowed clock skew between the provider and the hub, in seconds.
@@ -32,6 +33,8 @@ pub struct Identity {
     pub name: String,
     /// A request is allowed if one of these roles allows it.
     pub roles: Vec<Role>,
+    /// It is also allowed if one of these policies allows it.
+    pub policies: Vec<NamedPolicy>,
 }
 
 impl Identity {
@@ -263,15 +266,19 @@ impl Claims {
     pub fn who(&self, settings: &dyn AccessSettings, now_secs: u64) -> Result<Identity, LoginError> {
         if self.is_session() {
             let roles = vec![self.session_role(settings, now_secs)?];
-            return Ok(Identity { name: self.text("name").unwrap_or_default().to_owned(), roles });
+            let policies = NamedPolicy::all(settings, self.values("policies"));
+            return Ok(Identity { name: self.text("name").unwrap_or_default().to_owned(), roles, policies });
         }
         let services = &settings.sign_in().services;
         self.check(settings, &services.audiences, now_secs)?;
-        let names = self.values(&services.claim).into_iter().filter_map(|value| services.roles.get(value));
+        let values = self.values(&services.claim);
+        let names = values.iter().filter_map(|value| services.roles.get(*value));
         let mut roles: Vec<Role> = names.flatten().filter_map(|name| Role::of_service(name)).collect();
         roles.sort_unstable();
         roles.dedup();
-        Ok(Identity { name: self.name(), roles })
+        let mapped = values.iter().filter_map(|value| services.policies.get(*value));
+        let policies = NamedPolicy::all(settings, mapped.map(String::as_str));
+        Ok(Identity { name: self.name(), roles, policies })
     }
 
     /// The MQTT client that the claims stand for, under the current settings.

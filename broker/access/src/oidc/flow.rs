@@ -31,6 +31,7 @@ pub use self::compat::finish;
 use super::claims::{self, Claims};
 use super::keys_and_discovery::{Metadata, Provider};
 use super::requests::{RequestError, is_temporary, secure_url};
+use super::roles::Role;
 use super::session::{self, CONSOLE_RENEWAL, LIFETIME_MAX_SECS, Person, Renewal, SessionKey};
 use super::user_info::UserClaims;
 use crate::error::LoginError;
@@ -40,6 +41,8 @@ use crate::settings::AccessSettings;
 const TICKET_CHARS: std::ops::RangeInclusive<usize> = 43..=128;
 /// The longest code and the longest page URL.
 const TEXT_BYTES_MAX: usize = 4 << 10;
+/// The policies of one user. Their names must fit into a session token.
+const POLICIES_MAX: usize = 24;
 /// The lifetime of a renewed session token if the provider's response states none.
 const DEFAULT_LIFETIME_SECS: u64 = 300;
 
@@ -379,7 +382,15 @@ impl<'a> Client<'a> {
         let claim = &self.settings.sign_in().people.claim;
         let user = self.user_claims(claim, &renewal.subject, id_token, &tokens).await?;
         let name = user.name();
-        let Some(role) = user.role() else {
+        let mut policies = user.policies();
+        if policies.len() > POLICIES_MAX {
+            warn!(
+                user = name,
+                "a user's claims map to more than {POLICIES_MAX} policies, so only the first ones apply"
+            );
+            policies.truncate(POLICIES_MAX);
+        }
+        let Some(role) = user.role().or((!policies.is_empty()).then_some(Role::Member)) else {
             let claims = user.explain();
             warn!(
                 user = name,
@@ -389,7 +400,7 @@ impl<'a> Client<'a> {
             return Err(FlowError::NoRole(name));
         };
         let is_renewable = !renewal.refresh_token.is_empty() && expires < renewal.ends_secs;
-        let person = Person { name, role, expires };
+        let person = Person { name, role, policies, expires };
         let renewal = if is_renewable { key.encrypt(CONSOLE_RENEWAL, &renewal) } else { None };
         Ok(Session { token: key.sign(&person), person, renewal })
     }

@@ -27,6 +27,8 @@ pub enum Role {
     EventsSender,
     /// `Azure Event Hubs Data Owner`.
     EventsOwner,
+    /// A user whose claims map only to policies. The role itself allows nothing but signing in.
+    Member,
 }
 
 struct Row {
@@ -40,7 +42,7 @@ struct Row {
 use Right::{DeviceConnect, RegistryRead, RegistryWrite, ServiceConnect};
 
 /// In the order of [`Role`].
-const ROWS: [Row; 10] = [
+const ROWS: [Row; 11] = [
     Row {
         role: Role::Reader,
         name: "reader",
@@ -143,6 +145,7 @@ const ROWS: [Row; 10] = [
         rights: &[ServiceConnect],
         actions: &["events/read", "events/send/action"],
     },
+    Row { role: Role::Member, name: "member", rights: &[], actions: &[] },
 ];
 
 /// In the same order.
@@ -158,18 +161,22 @@ static POLICIES: LazyLock<Vec<Policy>> = LazyLock::new(|| {
 });
 
 impl Role {
-    fn named(name: &str) -> Option<Role> {
+    pub(crate) fn named(name: &str) -> Option<Role> {
         ROWS.iter().find(|row| row.name == name).map(|row| row.role)
     }
 
     /// The user role with this name.
     pub fn of_person(name: &str) -> Option<Role> {
-        Role::named(name).filter(|role| *role <= Role::Owner)
+        Role::named(name).filter(|role| role.is_for_people())
     }
 
     /// The service role with this name.
     pub fn of_service(name: &str) -> Option<Role> {
-        Role::named(name).filter(|role| *role > Role::Owner)
+        Role::named(name).filter(|role| !role.is_for_people())
+    }
+
+    fn is_for_people(self) -> bool {
+        self <= Role::Owner || self == Role::Member
     }
 
     /// The name in the setting `oidc`.
@@ -195,12 +202,15 @@ mod tests {
             assert_eq!(row.role as usize, at);
             assert_eq!(row.role.name(), row.name);
             let found = [Role::of_person(row.name), Role::of_service(row.name)];
-            assert_eq!(found, if at < 3 { [Some(row.role), None] } else { [None, Some(row.role)] });
+            assert_eq!(
+                found,
+                if at < 3 || at == 10 { [Some(row.role), None] } else { [None, Some(row.role)] }
+            );
         }
         assert_eq!((Role::of_person("Owner"), Role::of_service("")), (None, None));
     }
 
-    /// The permissions of each role. The columns are the roles in their order.
+    /// The permissions of each role. The columns are the roles in their order, without `member`, which has no permission.
     #[test]
     fn rights() {
         let rows: [(Right, &str, &str); 26] = [
@@ -234,7 +244,7 @@ mod tests {
         for (right, action, expected) in rows {
             let may = |row: &Row| permits(row.role.policy(), &[right], action, Some("d"));
             let found: String = ROWS.iter().map(|row| if may(row) { '+' } else { '-' }).collect();
-            assert_eq!(found, expected, "{right:?} {action}");
+            assert_eq!(found, format!("{expected}-"), "{right:?} {action}");
         }
     }
 }

@@ -40,6 +40,8 @@ pub struct Person {
     pub name: String,
     /// The user's role.
     pub role: Role,
+    /// The names of the policies that the user's claims map to.
+    pub policies: Vec<String>,
     /// When the session token expires, in seconds since 1970.
     pub expires: u64,
 }
@@ -108,7 +110,7 @@ impl SessionKey {
 
     /// Creates a session token.
     pub(super) fn sign(&self, person: &Person) -> String {
-        let claims = json!({
+        let mut claims = json!({
             "iss": ISSUER,
             "aud": SESSION_AUDIENCE,
             "name": person.name,
@@ -116,6 +118,9 @@ impl SessionKey {
             "exp": person.expires,
             "setting": self.setting_version,
         });
+        if !person.policies.is_empty() {
+            claims["policies"] = json!(person.policies);
+        }
         jwt::sign(&self.signing_key(), &claims)
     }
 
@@ -152,5 +157,7 @@ pub(super) fn is_signed(settings: &dyn AccessSettings, token: &Jwt<'_>) -> bool 
 pub fn verify(settings: &dyn AccessSettings, text: &str, now_secs: u64) -> Option<Person> {
     let (_, claims) = claims::parse(text).ok().filter(|(token, _)| is_signed(settings, token))?;
     let role = claims.session_role(settings, now_secs).ok()?;
-    Some(Person { name: claims.text("name").unwrap_or_default().to_owned(), role, expires: claims.expires() })
+    let name = claims.text("name").unwrap_or_default().to_owned();
+    let policies = claims.values("policies").into_iter().map(str::to_owned).collect();
+    Some(Person { name, role, policies, expires: claims.expires() })
 }

@@ -29,6 +29,23 @@ pub struct SignIn {
 
 fleetline_types::debug_without_secrets!(SignIn { issuer, client_id, scopes, people, services, clients });
 
+impl SignIn {
+    /// Each claim value, such as `people.staff`, with a role or policy that it gives, such as `role reader`.
+    pub fn mappings(&self) -> Vec<(String, String)> {
+        let SignIn { people, services, .. } = self;
+        let mapping = |part: &str, kind: &str, (value, name): (&String, &String)| {
+            (format!("{part}.{value}"), format!("{kind} {name}"))
+        };
+        let service_roles =
+            services.roles.iter().flat_map(|(value, names)| names.iter().map(move |name| (value, name)));
+        (people.roles.iter().map(|pair| mapping("people", "role", pair)))
+            .chain(people.policies.iter().map(|pair| mapping("people", "policy", pair)))
+            .chain(service_roles.map(|pair| mapping("services", "role", pair)))
+            .chain(services.policies.iter().map(|pair| mapping("services", "policy", pair)))
+            .collect()
+    }
+}
+
 /// The roles of console users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -36,8 +53,11 @@ pub struct People {
     /// The claim to map: `roles`, `groups`, or a path such as `realm_access.roles`.
     pub claim: String,
     /// The role for each claim value: `reader`, `operator` or `owner`. The highest role applies. A user without a role
-    /// cannot sign in.
+    /// or a policy cannot sign in.
     pub roles: BTreeMap<String, String>,
+    /// The name of the policy for each claim value.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub policies: BTreeMap<String, String>,
 }
 
 /// The roles of services, and of users' own tools.
@@ -50,6 +70,9 @@ pub struct Services {
     pub claim: String,
     /// The Azure roles for each claim value. Their permissions add up.
     pub roles: BTreeMap<String, Vec<String>>,
+    /// The name of the policy for each claim value.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub policies: BTreeMap<String, String>,
 }
 
 /// The tokens of standard MQTT clients.
@@ -67,7 +90,7 @@ const DEFAULT_CLAIM: &str = "roles";
 
 impl Default for People {
     fn default() -> People {
-        People { claim: DEFAULT_CLAIM.to_owned(), roles: BTreeMap::new() }
+        People { claim: DEFAULT_CLAIM.to_owned(), roles: BTreeMap::new(), policies: BTreeMap::new() }
     }
 }
 
@@ -79,6 +102,11 @@ impl Default for Clients {
 
 impl Default for Services {
     fn default() -> Services {
-        Services { audiences: Vec::new(), claim: DEFAULT_CLAIM.to_owned(), roles: BTreeMap::new() }
+        Services {
+            audiences: Vec::new(),
+            claim: DEFAULT_CLAIM.to_owned(),
+            roles: BTreeMap::new(),
+            policies: BTreeMap::new(),
+        }
     }
 }

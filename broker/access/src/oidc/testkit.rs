@@ -135,6 +135,7 @@ impl TestIssuer {
             people: People {
                 claim: "groups".to_owned(),
                 roles: roles.map(|(value, role)| (value.to_owned(), role.to_owned())).into(),
+                ..People::default()
             },
             services: Services {
                 audiences: vec![AUDIENCE.to_owned()],

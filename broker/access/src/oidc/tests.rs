@@ -36,7 +36,7 @@ async fn claims() {
         issuer.token(claims)
     };
     let who = login(&settings, NOW, &issuer.token(good.clone())).await.unwrap();
-    assert_eq!(who, Identity { name: "job-7".into(), roles: vec![Role::DataReader] });
+    assert_eq!(who, Identity { name: "job-7".into(), roles: vec![Role::DataReader], policies: Vec::new() });
     let late = LoginError::Malformed("it is not valid yet".into());
     let rows = [
         (with("aud", json!(["other", AUDIENCE])), Ok(1)),
@@ -351,8 +351,11 @@ async fn roles_from_the_access_token() {
 async fn an_unverified_email_address_gives_no_role() {
     let issuer = TestIssuer::start().await;
     let mut settings = settings(&issuer);
-    settings.sign_in.people =
-        People { claim: "email".into(), roles: [("a@example.com".to_owned(), "owner".to_owned())].into() };
+    settings.sign_in.people = People {
+        claim: "email".into(),
+        roles: [("a@example.com".to_owned(), "owner".to_owned())].into(),
+        ..People::default()
+    };
     for (flag, is_owner) in
         [(json!(true), true), (json!("true"), true), (json!(false), false), (json!("false"), false)]
     {

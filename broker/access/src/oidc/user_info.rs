@@ -19,6 +19,7 @@ use super::claims::{self, Claims, NAME_CLAIMS};
 use super::keys_and_discovery::{Metadata, Provider};
 use super::requests::{RequestError, is_temporary};
 use super::roles::Role;
+use crate::principal::NamedPolicy;
 use crate::settings::AccessSettings;
 
 /// The claims that describe a token, and not its user.
@@ -177,6 +178,16 @@ impl<'a> UserClaims<'a> {
     pub(super) fn role(&self) -> Option<Role> {
         let roles = &self.settings.sign_in().people.roles;
         self.values().into_iter().filter_map(|value| Role::of_person(roles.get(value)?)).max()
+    }
+
+    /// The names of the existing policies that the claim's values map to, in alphabetical order.
+    pub(super) fn policies(&self) -> Vec<String> {
+        let mapped = &self.settings.sign_in().people.policies;
+        let names = self.values().into_iter().filter_map(|value| mapped.get(value));
+        NamedPolicy::all(self.settings, names.map(String::as_str))
+            .into_iter()
+            .map(|found| found.name)
+            .collect()
     }
 
     /// For the log: what each source has in the role claim.

@@ -2,6 +2,7 @@
 
 use data_encoding::HEXLOWER;
 use fleetline_access::login::LoginError;
+use fleetline_access::{Action, permissions};
 use fleetline_amqp::{Error, Info, condition};
 use fleetline_devices::ErrorReply;
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
@@ -129,6 +130,19 @@ pub(crate) fn of_login(error: &LoginError) -> Error {
         LoginError::NoIssuer => "the hub has no OIDC provider configured for tokens",
         _ => "the caller is not authorised",
     };
+    Error::new(condition::UNAUTHORIZED_ACCESS, text)
+}
+
+/// Like [`of_login`]. A service with a valid token also learns what its action needs.
+pub(crate) fn of_service_login(error: &LoginError, action: Action) -> Error {
+    let refusal = of_login(error);
+    if *error != LoginError::Forbidden {
+        return refusal;
+    }
+    let text = format!(
+        "the caller is not authorised: it needs {} for this address",
+        permissions::requirement(action)
+    );
     Error::new(condition::UNAUTHORIZED_ACCESS, text)
 }
 

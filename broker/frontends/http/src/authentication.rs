@@ -30,7 +30,7 @@ pub(crate) fn refused(call: &Call, error: &LoginError) -> RestError {
     refusal_log::log(call.peer().address, call.path(), error);
     match error {
         LoginError::Forbidden => {
-            RestError::coded(ErrorCode::IotHubUnauthorizedAccess, "caller may not do this")
+            call.explain(RestError::coded(ErrorCode::IotHubUnauthorizedAccess, "caller may not do this"))
         }
         // Azure IoT Hub would accept this token, so the caller gets an explanation.
         LoginError::NoIssuer => RestError::coded(ErrorCode::IotHubUnauthorized, error.to_string()),

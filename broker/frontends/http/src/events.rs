@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fleetline_access::http_request::token;
 use fleetline_access::login::{authenticate_service, verify_for_path, verify_key, verify_service};
+use fleetline_access::permissions;
 use fleetline_access::route::{Route, Scope};
 use fleetline_access::{Action, LoginError, Principal, Resource, authorize};
 use fleetline_batch::limits::BATCH_BYTES_MAX;
@@ -62,7 +63,13 @@ pub(crate) async fn authorize_sender(call: &mut Call, action: Action) -> Result<
     let principal = authenticate(call).await.map_err(|error| refused(call, &error))?;
     let name = call.params.get("stream");
     let resource = if is_hub_name(&call.settings, name) { Resource::Hub } else { Resource::Stream(name) };
-    authorize(&principal, action, resource).map_err(|error| refused(call, &error))?;
+    authorize(&principal, action, resource).map_err(|error| {
+        let mut refusal = refused(call, &error);
+        refusal
+            .text
+            .extend(permissions::missing(&principal, action, resource).map(|text| format!(": {text}")));
+        refusal
+    })?;
     call.principal = principal;
     call.check_after_change(|request, settings, start_secs| {
         let by_token = || verify_service(settings, start_secs, token(&request.headers), Resource::Hub);

@@ -58,13 +58,17 @@ struct WithWarnings<'a, T> {
     warnings: &'a [String],
 }
 
-/// A report with the numbers of adopted entries and of leftovers.
+/// A report with the numbers of adopted entries and of leftovers, and with the effects on access.
 #[derive(Serialize)]
 struct Outcome {
     #[serde(flatten)]
     report: Report,
     adopted: usize,
     leftovers: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    access: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    surprises: Vec<String>,
 }
 
 /// The service that answers these requests.
@@ -111,6 +115,7 @@ impl HubFileApi {
         let permit = self.files.clone().acquire_owned().await.map_err(internal)?;
         let file = File::read(&mut request).await?;
         let mut context = self.context(&request, file.allows_short_keys).await?;
+        context.allows_all = file.allows_all;
         context.principal = context.current_caller().await?;
         if !context.devices.supports(Feature::HubFile) {
             return respond(&Report { needs_upgrade: true, ..Report::default() }, &[]);
@@ -118,12 +123,17 @@ impl HubFileApi {
         let mut planned = planning::plan(&context, file).await?;
         let mut warnings = std::mem::take(&mut planned.warnings);
         let (adopted, leftovers) = (planned.tracking.adoptions.len(), planned.tracking.leftovers);
+        let (access, surprises) =
+            (std::mem::take(&mut planned.access), std::mem::take(&mut planned.surprises));
         if !writes
             || !planned.has_work()
             || !planned.report.problems.is_empty()
             || !planned.report.uploads.is_empty()
         {
-            return respond(&Outcome { report: planned.report, adopted, leftovers }, &warnings);
+            return respond(
+                &Outcome { report: planned.report, adopted, leftovers, access, surprises },
+                &warnings,
+            );
         }
         planned.report.changes.clear();
         // A task finishes even if the caller disconnects, so each new resource gets its claim.
@@ -138,12 +148,15 @@ impl HubFileApi {
         });
         let (report, warning) = task.await.map_err(internal)??;
         warnings.extend(warning);
-        respond(&Outcome { report, adopted, leftovers }, &warnings)
+        respond(&Outcome { report, adopted, leftovers, access, surprises }, &warnings)
     }
 
     async fn export(self: Arc<Self>, request: RestRequest) -> RestResult {
         let context = self.context(&request, false).await?;
         let with_secrets = request.query.flag("secrets")?.unwrap_or(false);
+        request
+            .audited_details()
+            .add(|| if with_secrets { "with secrets" } else { "without secrets" }.to_owned());
         let page =
             export::page(&context, request.query.get("from").unwrap_or_default(), with_secrets).await?;
         let warnings = if page.next.is_none() { export::missing(&context).await? } else { Vec::new() };

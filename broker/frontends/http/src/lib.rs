@@ -20,6 +20,8 @@
 //! Not here: TLS, listening, verification of certificate chains, and HTTP/2.
 #![deny(missing_docs)]
 
+mod access_change;
+mod audit_log;
 mod authentication;
 mod body;
 mod call;
@@ -67,6 +69,7 @@ use tracing::{Instrument, Span};
 
 use call::Call;
 
+pub use audit_log::search_audit_log;
 pub use consumer_groups_api::ConsumerGroupsApi;
 pub use fleetline_hub::http::mount::{Body, Chained, HttpMount, PeerInfo};
 pub use hub_file::{HubFileApi, HubFileOptions};

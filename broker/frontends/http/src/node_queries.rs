@@ -1,40 +1,26 @@
-//! REST requests about the whole cluster: the hub's ID, and answers that are collected from every node.
+//! REST requests about the whole cluster: the hub's ID, the audit log of all nodes, and who may do what.
 
-use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use fleetline_access::Action;
-use fleetline_access::audit::Kind;
+use fleetline_access::audit::{Kind, Search};
+use fleetline_access::http_request::token;
+use fleetline_access::login::authenticate_service;
 use fleetline_access::route::Route;
+use fleetline_access::{Action, Resource, permissions};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestRequest, RestResult, json_response};
 use fleetline_hub::stream::{Reply, Report, Request};
-use fleetline_runtime::audit::absent_lines;
-use fleetline_runtime::codec::Codec;
-use fleetline_runtime::rpc::{Method, Router, ServiceId};
+use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::service::Service;
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-/// How long a node may take to answer.
-const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Audit entries in a response.
-const ENTRIES_MAX: usize = 1000;
-/// Bytes of the audit lines that one node returns. Older lines are left out.
-const NODE_BYTES_MAX: usize = 1 << 20;
+use crate::audit_log::{Newest, READ_NEWEST, SEARCH, search_audit_log, search_own};
 
-const READ_AUDIT_LOG: Method<AuditQuery, Vec<String>> =
-    Method::new(ServiceId::NODE_QUERIES, 1, Codec::json(), Codec::json());
-
-#[derive(Serialize, Deserialize)]
-struct AuditQuery {
-    since_ms: u64,
-    limit: usize,
-}
+/// Bytes of the audit lines in a response.
+const PAGE_BYTES_MAX: usize = 8 << 20;
 
 /// The service that answers these requests, for HTTP clients and for other nodes.
 pub struct NodeQueries {
@@ -46,7 +32,11 @@ impl NodeQueries {
     pub fn new(cluster: Arc<dyn Cluster>) -> Arc<NodeQueries> {
         let service = Arc::new(NodeQueries { cluster });
         Router::new(ServiceId::NODE_QUERIES, Arc::downgrade(&service))
-            .on(READ_AUDIT_LOG, |service, _, query| service.local_audit_lines(query))
+            .on(SEARCH, |service, _, search| search_own(service.cluster.clone(), search))
+            .on(READ_NEWEST, |service, _, Newest { since_ms, limit }| async move {
+                let search = Search { since_ms, limit, ..Search::default() };
+                Ok(search_own(service.cluster.clone(), search).await?.lines)
+            })
             .serve(&*service.cluster);
         service
     }
@@ -64,59 +54,26 @@ impl NodeQueries {
         Ok(json_response(StatusCode::OK, &id))
     }
 
-    async fn local_audit_lines(self: Arc<Self>, query: AuditQuery) -> Result<Vec<String>, String> {
-        let log = self.cluster.devices().audit();
-        let mut lines = log
-            .read(query.since_ms, query.limit.min(ENTRIES_MAX))
-            .await
-            .map_err(|error| error.to_string())?;
-        let mut bytes = 0;
-        let first_too_many = lines.iter().rposition(|line| {
-            bytes += line.len();
-            bytes > NODE_BYTES_MAX
-        });
-        Ok(lines.split_off(first_too_many.map_or(0, |at| at + 1)))
-    }
-
-    /// Answers with the newest `limit` `entries` since `since` (milliseconds since 1970), oldest first. `missing` has the nodes
-    /// that didn't answer. Their replicated entries and those of former nodes are included, unless `replicaError` says why not.
     async fn audit_log(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let limit = request.query.number::<usize>("limit")?.unwrap_or(ENTRIES_MAX).min(ENTRIES_MAX);
-        let query = AuditQuery { since_ms: request.query.number("since")?.unwrap_or(0), limit };
-        let nodes = self.cluster.hub().metadata().nodes.iter().map(|node| node.node).collect();
-        let mut lines = Vec::new();
-        let mut present = Vec::new();
-        let mut missing = Vec::new();
-        for (node, answer) in READ_AUDIT_LOG.call_each(&*self.cluster, nodes, &query, NODE_TIMEOUT).await {
-            match answer {
-                Ok(own) => {
-                    present.push(node);
-                    lines.extend(own.into_iter().map(|line| (node, line)));
-                }
-                Err(_) => missing.push(node.0),
-            }
-        }
-        let mut response = json!({ "missing": missing });
-        match absent_lines(&*self.cluster, present, query.since_ms, limit).await {
-            Ok(mut copies) => {
-                let known: HashSet<&String> = lines.iter().map(|(_, line)| line).collect();
-                copies.retain(|(_, line)| !known.contains(line));
-                lines.extend(copies);
-            }
-            Err(error) => response["replicaError"] = error.to_string().into(),
-        }
-        let mut entries = Vec::new();
-        for (node, line) in lines {
-            // A crash can leave a partial line.
-            if let Ok(mut entry) = serde_json::from_str::<Map<String, Value>>(&line) {
-                entry.insert("node".to_owned(), node.0.into());
-                entries.push(Value::Object(entry));
-            }
-        }
-        entries.sort_by(|one, other| one["time"].as_str().cmp(&other["time"].as_str()));
-        response["entries"] = entries.split_off(entries.len().saturating_sub(limit)).into();
-        Ok(json_response(StatusCode::OK, &response))
+        Ok(json_response(
+            StatusCode::OK,
+            &search_audit_log(&*self.cluster, &request.query, PAGE_BYTES_MAX).await?,
+        ))
     }
+}
+
+/// No action fits, because every valid credential may ask, whatever devices or streams it is limited to.
+async fn own_permissions(request: RestRequest) -> RestResult {
+    let (hub, token) = (request.hub(), token(&request.headers));
+    request.confirm_settings().await?;
+    let caller = authenticate_service(&hub.settings(), hub.credential_time_ms(), token, Resource::Hub).await;
+    let caller = caller.map_err(|error| request.refuse(&error))?;
+    Ok(json_response(StatusCode::OK, &json!({ "permissions": permissions::of_principal(&caller) })))
+}
+
+async fn all_permissions(request: RestRequest) -> RestResult {
+    let all = permissions::of_everyone(&request.hub().settings());
+    Ok(json_response(StatusCode::OK, &json!({ "permissions": all })))
 }
 
 impl RestApi for NodeQueries {
@@ -127,6 +84,22 @@ impl RestApi for NodeQueries {
             Route::new("GET /hub/audit", Action::ReadAuditLog, "Read the audit log of all nodes")
                 .audited(Kind::Hub, "read audit log"),
             |service, request| Box::pin(NodeQueries::audit_log(service, request)),
+        ),
+        Endpoint(
+            Route::checked_by_handler(
+                "GET /hub/permissions",
+                "any policy or OIDC token",
+                "Get the caller's own permissions",
+            ),
+            |_, request| Box::pin(own_permissions(request)),
+        ),
+        Endpoint(
+            Route::new(
+                "GET /hub/permissions/all",
+                Action::ReadAuditLog,
+                "Get the permissions of all policies and OIDC claims",
+            ),
+            |_, request| Box::pin(all_permissions(request)),
         ),
         Endpoint(Route::public("GET /hub/id", "Get the hub's ID, for the CLI"), |service, _| {
             Box::pin(service.hub_id())

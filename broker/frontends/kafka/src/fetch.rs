@@ -25,7 +25,7 @@ use fleetline_batch::{BatchError, BatchReader};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::named_streams::first_offset;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_kafka::{
     ApiKey, BatchWriter, ErrorCode, FetchPartition, FetchPartitionResponse, FetchRequest, FetchResponse,
     FetchTopicResponse,
@@ -112,8 +112,7 @@ struct Cursor<'a> {
     /// The converted size of the last batch.
     batch_bytes: usize,
     amqp_headers: bool,
-    /// Whether the consumer gets the secrets in twins.
-    sees_secrets: bool,
+    viewer: Viewer,
     writer: BatchWriter,
     /// Why reading has stopped. A busy partition has no error code.
     failure: Option<Refusal>,
@@ -134,7 +133,7 @@ impl Fetcher {
         }
         let topics: Vec<_> = request.topics.iter().map(|asked| open(client, version, &asked.topic)).collect();
         let amqp_headers = client.front.devices.settings().get(&EVENT_HUBS).amqp_headers;
-        let sees_secrets = twin_secrets::may_consume(&client.login.principal);
+        let viewer = Viewer::of_consumer(&client.login.principal);
         let mut views = HashSet::new();
         let mut cursors = Vec::new();
         // For each requested partition, in order: whether it has a cursor.
@@ -142,7 +141,7 @@ impl Fetcher {
         for (asked, topic) in request.topics.iter().zip(&topics) {
             for partition in &asked.partitions {
                 let cursor = match topic {
-                    Ok(topic) => self.cursor(topic, partition, amqp_headers, sees_secrets, &mut views),
+                    Ok(topic) => self.cursor(topic, partition, amqp_headers, viewer, &mut views),
                     Err(refusal) => Err(refusal.clone()),
                 };
                 opened.push(cursor.map(|cursor| cursors.push(cursor)));
@@ -178,7 +177,7 @@ impl Fetcher {
         topic: &'a Topic,
         asked: &FetchPartition,
         amqp_headers: bool,
-        sees_secrets: bool,
+        viewer: Viewer,
         views: &mut HashSet<(String, PartitionId)>,
     ) -> Result<Cursor<'a>, Refusal> {
         let partition = topic.require_partition(asked.partition)?;
@@ -209,7 +208,7 @@ impl Fetcher {
             is_full: false,
             batch_bytes: 0,
             amqp_headers,
-            sees_secrets,
+            viewer,
             writer,
             failure: None,
         })
@@ -612,7 +611,7 @@ impl Cursor<'_> {
                 continue;
             }
             if self.topic.shows(&record) {
-                twin_secrets::hide_in_event(&mut record, || self.sees_secrets);
+                self.viewer.redact(&mut record);
                 let is_first = self.is_alone && self.writer.is_empty();
                 self.writer.set_bytes_max(if is_first { usize::MAX } else { self.limit });
                 let delivery = Delivery { offset, enqueued, keeps_time, amqp_headers: self.amqp_headers };

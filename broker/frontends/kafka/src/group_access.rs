@@ -1,22 +1,29 @@
-//! Passes a connection's group requests to `groups` with the client's permissions, and audits deletions.
+//! Passes a connection's group requests to `groups` with the client's permissions, and audits deletions and resets.
 
 use fleetline_access::audit::{Kind, Outcome};
 use fleetline_access::decision::{AuditTrail, Denied};
 use fleetline_access::{Action, Resource};
 use fleetline_kafka::{
-    DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, ErrorCode, OffsetDeleteRequest,
-    OffsetDeleteResponse, Request, RequestHeader, Response,
+    DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, ErrorCode, OffsetCommitRequest,
+    OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, Request, RequestHeader, Response,
 };
 
 use crate::client::Client;
 use crate::errors::Refusal;
-use crate::groups::{Caller, distinct};
+use crate::groups::{Caller, distinct, refused_commit};
 
 /// Returns `None` for a request that is not about consumer groups.
 pub(crate) async fn answer(client: Client<'_>, header: &RequestHeader, request: Request) -> Option<Response> {
     match request {
         Request::DeleteGroups(request) => delete_groups(client, header, request).await.map(Response::from),
         Request::OffsetDelete(request) => delete_offsets(client, header, request).await.map(Response::from),
+        // A commit without a generation comes from a tool, or from a consumer that assigns its partitions itself.
+        Request::OffsetCommit(request)
+            if request.generation_id < 0
+                && client.front.groups.is_foreign(&request.group_id, client.login.policy()).await =>
+        {
+            reset_offsets(client, header, request).await.map(Response::from)
+        }
         request => handle(client, header, request).await,
     }
 }
@@ -31,6 +38,7 @@ async fn handle(client: Client<'_>, header: &RequestHeader, request: Request) ->
         policy: login.policy(),
         may_use_groups: login.principal.may(Action::ReadEvents, Resource::AnyStream),
         is_restricted: !login.principal.may(Action::ReadEvents, Resource::Hub),
+        is_observer: login.principal.is_excluded_from("consumerGroups/write"),
         may_read: &may_read,
     };
     client.front.groups.handle(&caller, header, request).await
@@ -76,7 +84,30 @@ async fn delete_offsets(
     Some(response)
 }
 
-/// Starts the audit record of a deletion. After an error, the deletion must not run.
+/// Moves the offsets of another policy's group.
+async fn reset_offsets(
+    client: Client<'_>,
+    header: &RequestHeader,
+    request: OffsetCommitRequest,
+) -> Option<OffsetCommitResponse> {
+    let mut trail = match begin(client, header, "reset Kafka offsets", &request.group_id).await {
+        Ok(trail) => trail,
+        Err(code) => return Some(refused_commit(&request, code)),
+    };
+    for topic in &request.topics {
+        let offsets =
+            topic.partitions.iter().map(|at| format!("{}={}", at.partition_index, at.committed_offset));
+        trail.details().add(|| format!("{}: {}", topic.name, offsets.collect::<Vec<_>>().join(" ")));
+    }
+    let response = OffsetCommitResponse::try_from(handle(client, header, request.into()).await?).ok()?;
+    let codes =
+        response.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code);
+    let code = codes.min_by_key(|code| *code != ErrorCode::NONE).unwrap_or(ErrorCode::NONE);
+    trail.finish(client.front.devices.now_ms(), outcome(code)).await;
+    Some(response)
+}
+
+/// Starts the audit record of a change. After an error, the change must not run.
 async fn begin(
     client: Client<'_>,
     header: &RequestHeader,

@@ -47,7 +47,7 @@ use fleetline_types::{Feature, NodeId, PartitionId, Term, partition_of_key};
 use self::coordinator::{Coordinators, Job, Sender};
 pub use self::documents::DOCUMENTS;
 pub(crate) use self::overview::{EMPTY_STATE, Position, Reading, StoredGroup, UNKNOWN_STATE};
-pub(crate) use self::requests::{Caller, distinct};
+pub(crate) use self::requests::{Caller, distinct, refused_commit};
 pub(crate) use self::store::GROUPS_PER_PARTITION_MAX;
 use crate::topics::Topics;
 
@@ -122,7 +122,7 @@ impl Groups {
 /// Refuses a restricted policy a group that belongs to another policy.
 fn refuse_foreign(group: &str, policy: &str, owner: &str) -> ErrorCode {
     let reason = format!(
-        "the policy {policy:?} is restricted to streams, and the group belongs to the policy {owner:?}"
+        "the policy {policy:?} is restricted to streams or excludes consumerGroups/write, and the group belongs to the policy {owner:?}"
     );
     refuse(group, ErrorCode::GROUP_AUTHORIZATION_FAILED, &reason)
 }

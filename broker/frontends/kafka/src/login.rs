@@ -156,7 +156,11 @@ impl Login {
     /// The error for a client that lacks a permission.
     pub(crate) fn refusal(&self, action: Action) -> Refusal {
         let policy = &self.credential.policy;
-        let mut message = format!("the policy {policy:?} may not {} on this topic", action.description());
+        let mut message = format!(
+            "the policy {policy:?} may not {} on this topic, which needs {}",
+            action.description(),
+            fleetline_access::permissions::requirement(action)
+        );
         if let Some(path) = &self.credential.entity_path {
             message = format!("{message}, or the topic is not the connection string's EntityPath {path:?}");
         }

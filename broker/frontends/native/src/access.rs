@@ -178,6 +178,8 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
         | Request::ChangeLeaders(_)
         | Request::ReplicationFactor { .. }
         | Request::DrainNode { .. }
+        | Request::SearchAuditLog(_)
+        | Request::AccessSetting { .. }
         | Request::CreateJoinToken { .. }
         | Request::Report(_)
         | Request::Certify(_)

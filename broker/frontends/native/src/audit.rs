@@ -40,7 +40,10 @@ pub(crate) fn entry(request: &Request) -> Option<(&'static str, String)> {
         Request::Join(join) => ("join", join.client_address.clone()),
         Request::Certify(certify) if certify.admin => ("certify administrator", certify.name.clone()),
         Request::Certify(certify) => ("certify client", certify.name.clone()),
-        Request::Report(Report::Audit { .. }) => ("read audit log", String::new()),
+        Request::Report(Report::Audit { .. }) | Request::SearchAuditLog(_) => {
+            ("read audit log", String::new())
+        }
+        Request::AccessSetting { set, .. } => ("change setting", set.as_ref().map(|_| "access".to_owned())?),
         Request::Report(Report::ClusterKey) => ("read cluster key", String::new()),
         // All keys are in it.
         Request::Archive(part) if part.offset == 0 => {
@@ -63,6 +66,25 @@ pub(crate) fn entry(request: &Request) -> Option<(&'static str, String)> {
         | Request::Checkpoint { .. }
         | Request::CheckpointRead { .. } => return None,
     })
+}
+
+/// What an audited call grants or changes.
+pub(crate) fn details(request: &Request) -> Vec<String> {
+    match request {
+        // This setting has no secrets.
+        Request::AccessSetting { set: Some(value), version } => {
+            vec![format!("version {}", version.saturating_add(1)), format!("access: {value}")]
+        }
+        Request::Certify(certify) if !certify.admin => {
+            let has_both = certify.read == certify.produce;
+            let permissions = [("read", has_both || certify.read), ("produce", has_both || certify.produce)];
+            let permissions =
+                permissions.iter().filter(|(_, has)| *has).map(|(name, _)| format!("may {name}"));
+            let group = (!certify.group.is_empty()).then(|| format!("only in the group {}", certify.group));
+            permissions.chain(group).collect()
+        }
+        _ => Vec::new(),
+    }
 }
 
 #[cfg(test)]

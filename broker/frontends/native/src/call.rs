@@ -49,6 +49,10 @@ pub(super) async fn run(
         }
         Err(Denied::Unaudited(error)) => Err(error),
     };
+    if let Ok(Reply::Certified(certified)) = &result {
+        // A revocation names only the serial number.
+        trail.details().add(|| format!("serial {}", certified.serial));
+    }
     trail.finish(now_ms(), result.as_ref().err().map_or(Outcome::Done, Outcome::of)).await;
     let result = if wants_old_reply { result.map(for_old_client) } else { result };
     let bytes = match result {
@@ -104,14 +108,16 @@ pub async fn dispatch(hub: &dyn Hub, request: Request) -> Result<Reply, HubError
 fn audit_trail(context: &StreamContext, request: &Request, stream: StreamId) -> AuditTrail {
     let Some((action, object)) = audit::entry(request) else { return AuditTrail::default() };
     let (address, connection) = context.peer;
-    AuditTrail::new(context.shared.hub.audit(), now_ms(), || AuditEvent {
+    let trail = AuditTrail::new(context.shared.hub.audit(), now_ms(), || AuditEvent {
         kind: Kind::Hub,
         caller: context.caller.name.clone(),
         address,
         action,
         object,
         request: format!("{connection:x}-{}", stream.index()),
-    })
+    });
+    trail.details().set(|| audit::details(request));
+    trail
 }
 
 fn now_ms() -> u64 {

@@ -102,6 +102,7 @@ fn enter<H>(request: &mut RestRequest, found: Found<H>) -> H {
     };
     let hub = request.hub();
     request.audit = http_request::audit_trail(hub.audit(), hub.now_ms(), &found, &request.query, origin);
+    request.audited_details = request.audit.details();
     request.route = found.route;
     request.params = found.params;
     found.handler

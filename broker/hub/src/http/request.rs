@@ -6,12 +6,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_access::decision::{AuditTrail, Denied};
+use fleetline_access::decision::{AuditTrail, Denied, Details};
 use fleetline_access::http_request::{RequestId, token};
 use fleetline_access::login::{authenticate_service, verify_service};
 use fleetline_access::peer::ShownCertificate;
 use fleetline_access::route::{Auth, Params, Query, Route};
-use fleetline_access::{Action, LoginError, Principal};
+use fleetline_access::{Action, LoginError, Principal, permissions};
 use http::request::Parts;
 use http::{Extensions, HeaderMap, Method, Request, Uri, header};
 use hyper::body::Incoming;
@@ -53,6 +53,9 @@ pub struct RestRequest {
     pub(super) audit: AuditTrail,
     /// Shared with the handler that has taken the request over.
     audited_object: Arc<OnceLock<String>>,
+    pub(super) audited_details: Details,
+    /// What an authenticated caller lacks for the route's action.
+    missing: Option<String>,
     buffered_body: Bytes,
     pub(super) route: &'static Route,
     hub: Arc<dyn DeviceHub>,
@@ -94,6 +97,8 @@ impl RestRequest {
             id,
             audit: AuditTrail::default(),
             audited_object: Arc::default(),
+            audited_details: Details::default(),
+            missing: None,
             buffered_body: Bytes::new(),
             route: &UNROUTED,
             hub,
@@ -116,6 +121,8 @@ impl RestRequest {
             id: self.id.clone(),
             audit: AuditTrail::default(),
             audited_object: self.audited_object.clone(),
+            audited_details: self.audited_details.clone(),
+            missing: None,
             buffered_body: take(&mut self.buffered_body),
             route: self.route,
             hub: self.hub.clone(),
@@ -157,6 +164,11 @@ impl RestRequest {
     /// Names the object in the audit log, for a handler that owns its request. Only the first call counts.
     pub fn set_audited_object(&self, object: String) {
         self.audited_object.get_or_init(|| object);
+    }
+
+    /// The details of the request's line in the audit log, also after [`RestRequest::hand_over`].
+    pub fn audited_details(&self) -> &Details {
+        &self.audited_details
     }
 
     /// The object that the handler has named, also after [`RestRequest::hand_over`].
@@ -263,6 +275,8 @@ impl RestRequest {
         action: Action,
     ) -> Result<(), Denied> {
         let resource = self.route.resource(&self.params);
+        let refused = authenticated.as_ref().ok().filter(|principal| !principal.may(action, resource));
+        self.missing = refused.and_then(|principal| permissions::missing(principal, action, resource));
         self.principal = self.audit.decide(authenticated, action, resource).await?;
         if matches!(self.principal, Principal::Policy { .. } | Principal::Oidc { .. }) {
             let start_secs = self.hub.credential_time_ms() / 1000;
@@ -348,7 +362,16 @@ impl RestRequest {
 
     /// Counts and logs that the handler has refused the caller's credential, and returns the error for the caller.
     pub fn refuse(&self, error: &LoginError) -> RestError {
-        refused(&self.peer, self.route, error)
+        self.explain(refused(&self.peer, self.route, error))
+    }
+
+    /// Adds the missing permission to the error for a refusal of [`RestRequest::decide`]. Only a caller with a valid credential
+    /// learns it.
+    pub fn explain(&self, mut refusal: RestError) -> RestError {
+        if let Some(missing) = &self.missing {
+            refusal.text = format!("{}: {missing}", refusal.text);
+        }
+        refusal
     }
 
     /// A function for [`lasting`](super::reply::lasting). It says whether the current settings still allow the caller's address and token.

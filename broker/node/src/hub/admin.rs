@@ -109,6 +109,12 @@ impl Admin {
         self.control.propose_and_refresh(&command).await.map(drop)
     }
 
+    /// The cluster as services see it.
+    pub(super) fn services(&self) -> Result<Arc<dyn Cluster>, HubError> {
+        let cluster = self.services.get().and_then(Weak::upgrade);
+        cluster.ok_or_else(|| HubError::Unavailable("a node that is starting or stopping".to_owned()))
+    }
+
     /// Issues a certificate to a client or an administrator.
     pub(super) async fn certify(&self, request: CertifyRequest) -> Result<CertifyReply, HubError> {
         client_certificates::issue(&self.control, self.clock.wall(), request).await
@@ -144,9 +150,7 @@ impl Admin {
                 serde_json::to_value(self.health.failures(&hub.metadata())).map_err(internal)?
             }
             Report::Audit { since, lines_max } => {
-                let cluster = self.services.get().and_then(Weak::upgrade);
-                let cluster = cluster.ok_or_else(|| HubError::Unavailable("the audit log".to_owned()))?;
-                super::audit_report::report(&*cluster, since.0, lines_max).await?
+                super::audit_report::report(&*self.services()?, since.0, lines_max).await?
             }
         };
         Ok(value.to_string())

@@ -1,12 +1,15 @@
 //! The audit log in the native protocol.
 //!
-//! A client asks every node, and joins the reports. So each node reports its own lines, and only the live node with the lowest
+//! A current client asks one node for each page. A client of release 0.4.0 asks every node, and joins the reports. There, each node reports its own lines, and only the live node with the lowest
 //! ID adds the replicated lines of lost and former nodes. Those lines have the field `node`.
 
 use std::collections::HashSet;
 
+use fleetline_access::route::Query;
+use fleetline_http_frontend::search_audit_log;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
+use fleetline_native::limits::HEAD_BYTES_MAX;
 use fleetline_runtime::audit::absent_lines;
 use fleetline_types::utc::format_time;
 use serde_json::{Map, Value, json};
@@ -15,6 +18,13 @@ use serde_json::{Map, Value, json};
 const LINES_MAX: usize = 5000;
 /// Replicated lines are added until the lines of a report have this size, so that it fits into a frame.
 const BYTES_MAX: usize = 3 << 20;
+
+/// A page of the search that a query string of `GET /hub/audit` describes.
+pub(super) async fn search(cluster: &dyn Cluster, query: &str) -> Result<String, HubError> {
+    // The page must fit into the head of a frame.
+    let page = search_audit_log(cluster, &Query::parse(query), HEAD_BYTES_MAX * 3 / 4).await?;
+    Ok(page.to_string())
+}
 
 /// This node's report: a list of entries.
 pub(super) async fn report(cluster: &dyn Cluster, since_ms: u64, lines_max: u32) -> Result<Value, HubError> {

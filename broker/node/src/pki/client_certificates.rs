@@ -5,9 +5,9 @@
 use fleetline_cluster::ControlState;
 use fleetline_hub::stream::HubError;
 use fleetline_native::model::{CertifyReply, CertifyRequest};
-use fleetline_pki::{Limits, Role};
-use fleetline_types::TimestampMs;
+use fleetline_pki::{Lifetime, Limits, Role};
 use fleetline_types::utc::format_time;
+use fleetline_types::{Feature, TimestampMs};
 use serde_json::{Value, json};
 
 use crate::control_group::Control;
@@ -47,8 +47,14 @@ pub(crate) async fn issue(
         .sign_client(&request.csr_pem, &role, &limits)
         .map_err(|error| HubError::Invalid(error.to_string()))?;
     let name = if request.admin { format!("administrator {}", request.name) } else { request.name };
-    let noted =
-        control.change_credentials(now, |_, list| list.note(&certificate_pem, &name, None).map_err(internal));
+    let noted = control.change_credentials(now, |state, list| {
+        let serial = list.note(&certificate_pem, &name, None).map_err(internal)?;
+        let is_stored = !request.admin && Feature::PolicyOptions.is_enabled_at(state.settings.feature_level);
+        if let Some(issued) = list.certificates.get_mut(&serial).filter(|_| is_stored) {
+            issued.permissions = limits.to_string();
+        }
+        Ok(serial)
+    });
     let serial = noted.await?;
     Ok(CertifyReply { certificate_pem, authority_pem: authorities.trusted, serial })
 }
@@ -80,16 +86,28 @@ fn latest_expiry(authorities: &Authorities, now: TimestampMs) -> i64 {
 
 /// The issued and the revoked certificates, for `fleetline client list`.
 pub(crate) fn report(state: &ControlState) -> Result<Value, HubError> {
-    Ok(rows(&Credentials::of(state)?))
+    let Authorities { signing, is_moving, .. } = Authorities::of(state)?;
+    let is_only_ca = !is_moving && !signing.key.is_empty();
+    let trusted_from =
+        Lifetime::of(&signing.certificate).ok().filter(|_| is_only_ca).map(|lifetime| lifetime.from);
+    Ok(rows(&Credentials::of(state)?, trusted_from))
 }
 
-fn rows(list: &Credentials) -> Value {
+/// A certificate that is older than `trusted_from` comes from a CA that a rotation has retired.
+fn rows(list: &Credentials, trusted_from: Option<i64>) -> Value {
     let time = |seconds: i64| format_time(u64::try_from(seconds).unwrap_or_default().saturating_mul(1000));
     let listed = list.certificates.iter().map(|(serial, issued)| {
-        json!({
+        let mut row = json!({
             "serial": serial, "name": issued.name, "node": issued.node, "from": time(issued.from),
             "until": time(issued.until), "revoked": list.is_revoked(serial),
-        })
+        });
+        if trusted_from.is_some_and(|from| issued.from < from) {
+            row["retired"] = true.into();
+        }
+        if !issued.permissions.is_empty() {
+            row["permissions"] = issued.permissions.as_str().into();
+        }
+        row
     });
     let unlisted = list.revoked.iter().filter(|(serial, _)| !list.certificates.contains_key(*serial));
     let unlisted = unlisted.map(
@@ -107,7 +125,7 @@ mod tests {
         let mut list = Credentials::default();
         while list.revoke(&format!("{:040x}", list.revoked.len()), NO_EXPIRY).is_ok() {}
         // The row of an issued certificate is less than three times as long as its stored entry.
-        let bytes = rows(&list).to_string().len() + 3 * fleetline_cluster::HUB_SETTING_BYTES_MAX;
+        let bytes = rows(&list, None).to_string().len() + 3 * fleetline_cluster::HUB_SETTING_BYTES_MAX;
         assert!(bytes < fleetline_native::limits::HEAD_BYTES_MAX, "{bytes}");
     }
 

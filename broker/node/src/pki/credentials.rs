@@ -45,6 +45,9 @@ pub(crate) struct Issued {
     /// The validity period, in seconds since 1970.
     pub(crate) from: i64,
     pub(crate) until: i64,
+    /// The permissions of a client, such as `read group=billing`. From feature level 5.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) permissions: String,
 }
 
 /// The uses of a join token. A token from release 0.1.0 has no entry and no limit.
@@ -153,7 +156,8 @@ impl Credentials {
         let lifetime = Lifetime::of(pem)?;
         let from = lifetime.from;
         let until = lifetime.until;
-        let issued = Issued { name: name.to_owned(), node: node.map(|node| node.0), from, until };
+        let issued =
+            Issued { name: name.to_owned(), node: node.map(|node| node.0), from, until, ..Issued::default() };
         self.certificates.insert(serial.clone(), issued);
         Ok(serial)
     }

@@ -24,7 +24,7 @@ use crate::error::NodeError;
 use crate::hub_name;
 use crate::pki::ca_rotation::{self, Authorities, is_signed_by};
 use crate::pki::certificates::Certificates;
-use crate::pki::credentials::Credentials;
+use crate::pki::credentials::{self, Credentials};
 use crate::replicas::LocalReplicas;
 use crate::services::realtime_connection_string;
 use crate::storage::ca_export;
@@ -223,9 +223,15 @@ fn client_addresses(state: &ControlState) -> BTreeMap<u64, String> {
     state.nodes.iter().map(|(node, member)| (node.0, member.client_address.clone())).collect()
 }
 
-/// Changes with everything that is written: policies, the SignalR hubs' keys, the hub's name and the CA.
+/// Changes with everything that is written: policies, the SignalR hubs' keys, the hub's name, the CA and revoked certificates.
 fn written_version(state: &ControlState) -> u64 {
-    let names = [POLICIES.name, fleetline_realtime::SETTING, hub_name::SETTING, ca_rotation::SETTING];
+    let names = [
+        POLICIES.name,
+        fleetline_realtime::SETTING,
+        hub_name::SETTING,
+        ca_rotation::SETTING,
+        credentials::SETTING,
+    ];
     names.into_iter().map(|name| state.hub_version(name)).sum()
 }
 

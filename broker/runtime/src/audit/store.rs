@@ -11,11 +11,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use fleetline_access::audit::{Chunk, time_of};
+use fleetline_access::audit::{Chunk, Found, Matches, Search, time_of};
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 use fleetline_devices::{Condition, Op};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
-use fleetline_types::utc::format_time;
 use fleetline_types::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
@@ -81,36 +80,25 @@ pub(super) async fn last_chunk(devices: &dyn DeviceHub, id: &str) -> Result<Opti
     }))
 }
 
-/// The newest lines of a copy since a time, oldest first.
-pub(super) async fn lines(
-    devices: &dyn DeviceHub,
-    id: &str,
-    since_ms: u64,
-    lines_max: usize,
-) -> Result<Vec<String>, AskError> {
-    let since = format_time(since_ms);
+/// The newest lines of a copy that match.
+pub(super) async fn search(devices: &dyn DeviceHub, id: &str, search: &Search) -> Result<Found, AskError> {
     let mut scan = chunks(devices, id).retries(READ_RETRIES);
-    let mut lines = Vec::new();
-    let mut bytes = 0;
-    'pages: while let Some(page) = scan.next_page().await? {
+    let mut matches = Matches::new(search.clone(), READ_BYTES_MAX);
+    while let Some(page) = scan.next_page().await? {
         // Times are only roughly in order, so a single old line doesn't end the search.
-        let before = lines.len();
+        let mut is_too_old = true;
         for chunk in page {
-            let text = String::from_utf8_lossy(&chunk.value);
-            for line in text.lines().rev().filter(|line| time_of(line) >= Some(since.as_str())) {
-                bytes += line.len();
-                if lines.len() == lines_max || bytes > READ_BYTES_MAX {
-                    break 'pages;
-                }
-                lines.push(line.to_owned());
+            for line in String::from_utf8_lossy(&chunk.value).lines().rev() {
+                is_too_old &= time_of(line).is_none_or(|time| matches.is_too_old(time));
+                matches.add((), line);
             }
+            tokio::task::yield_now().await;
         }
-        if lines.len() == before {
+        if is_too_old {
             break;
         }
     }
-    lines.reverse();
-    Ok(lines)
+    Ok(matches.finish())
 }
 
 /// Deletes the chunks of a copy that start before a position.
@@ -153,8 +141,19 @@ pub(super) async fn delete_former_logs(devices: &dyn DeviceHub, members: &[NodeI
 mod tests {
     use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 
+    use fleetline_types::utc::format_time;
+
     use super::*;
     use crate::audit::samples;
+
+    async fn lines(
+        devices: &dyn DeviceHub,
+        id: &str,
+        since_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<String>, AskError> {
+        Ok(search(devices, id, &Search { since_ms, limit, ..Search::default() }).await?.lines)
+    }
 
     fn chunk(position: u64) -> Chunk {
         Chunk { position, bytes: format!("{{\"time\":\"{}\"}}\n", format_time(position)).into() }

@@ -4,7 +4,7 @@
 
 use fleetline_access::console_token::{ConsoleSession, signing_key};
 use fleetline_access::oidc::Role;
-use fleetline_access::{Action, Principal, Resource};
+use fleetline_access::{Action, Principal, Resource, permissions};
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::jwt::Jwt;
@@ -35,6 +35,7 @@ const FEATURES: &[(&str, Action, Resource<'static>)] = &[
     ("changeMqtt", Action::WriteMqtt, Resource::Hub),
     ("publish", Action::PublishMqtt, Resource::Hub),
     ("listen", Action::ListenMqtt, Resource::Hub),
+    ("functions", Action::ReadFunctions, Resource::Hub),
     ("rollouts", Action::ReadRollouts, Resource::Hub),
     ("changeRollouts", Action::WriteRollouts, Resource::Hub),
     ("routes", Action::ReadRoutes, Resource::Hub),
@@ -103,6 +104,7 @@ pub(crate) fn describe(session: &ConsoleSession) -> Value {
         "expires": session.expires,
         "rights": policy.map(|policy| &policy.rights),
         "devices": policy.map(|policy| &policy.devices),
+        "permissions": permissions::of_principal(&session.principal),
         "may": may,
     })
 }
@@ -155,7 +157,8 @@ mod tests {
         assert_eq!((read.resource.as_str(), read.policy.as_deref()), ("hub.example", Some("service")));
         assert!(settings().policies["service"].signed(&read));
         assert_eq!(token_of(&ConsoleSession { expires: NOW + 9, ..service }).1, NOW + 9);
-        let principal = Principal::Oidc { name: "anna".into(), roles: vec![Role::Operator] };
+        let principal =
+            Principal::Oidc { name: "anna".into(), roles: vec![Role::Operator], policies: Vec::new() };
         assert_eq!(token_of(&ConsoleSession { principal, expires: NOW + 9 }).0, format!("Bearer {own}"));
     }
 
@@ -172,7 +175,7 @@ mod tests {
     #[test]
     fn readers_see_alarms_and_operators_change_them() {
         let may = |role: Role| {
-            let principal = Principal::Oidc { name: "anna".into(), roles: vec![role] };
+            let principal = Principal::Oidc { name: "anna".into(), roles: vec![role], policies: Vec::new() };
             let described = describe(&ConsoleSession { principal, expires: NOW });
             ["telemetry", "operateAlarms"].map(|name| described["may"][name] == true)
         };

@@ -11,6 +11,7 @@ use fleetline_hub::http::body::{self, BodyError};
 use fleetline_hub::http::dispatch::{Protocol, dispatch};
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
 use fleetline_hub::http::rest::{RestError, RestRequest};
+use fleetline_hub::viewer::Viewer;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
@@ -161,7 +162,7 @@ fn shown<'a>(
     session: &'a ConsoleSession,
     value: impl Future<Output = Result<Value, RestError>> + Send + 'a,
 ) -> BoxFuture<'a, Answer> {
-    json(async move { Ok(fleetline_hub::twin_secrets::shown_to(&session.principal, value.await?)) })
+    json(async move { Ok(Viewer::of(&session.principal).json(value.await?)) })
 }
 
 impl HttpMount for Console {
@@ -236,7 +237,7 @@ impl Protocol for ApiCall<'_> {
                 });
                 Ok(())
             }
-            Err(Denied::Login(_)) => Err(access::forbidden(&self.session, action)),
+            Err(Denied::Login(_)) => Err(self.request.explain(access::forbidden(&self.session, action))),
             Err(Denied::Unaudited(error)) => Err(error.into()),
         }
     }

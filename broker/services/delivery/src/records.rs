@@ -1,7 +1,7 @@
 //! Turns the records of a page into messages, and limits the memory in which routes parse their bodies.
 
 use fleetline_hub::memory_pool::{Account, Reservation};
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_routes::{Message, Origin};
 use fleetline_runtime::page::Page;
 
@@ -18,12 +18,10 @@ pub(crate) async fn turn_for(bodies: &Account, message: &Message) -> Option<Rese
 pub(crate) fn messages_of<'a>(
     page: &'a Page,
     origin: &'a Origin,
-    hides_secrets: bool,
+    viewer: Viewer,
 ) -> Box<dyn Iterator<Item = Message> + Send + 'a> {
     Box::new(page.records().map(move |mut record| {
-        if hides_secrets {
-            twin_secrets::hide_in_body(&mut record.view.body);
-        }
+        viewer.redact(&mut record.view);
         Message {
             origin: origin.clone(),
             partition: page.partition,

@@ -12,7 +12,7 @@ use fleetline_devices::{DeviceKey, FleetAnswer, FleetAsk, Request, TwinAt, twin_
 use fleetline_hub::devices::hub::{DeviceHub, answered};
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::HubError;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_routes::setting::Source;
 use fleetline_routes::{Counts, Inputs, Message, Origin, Output, Rules, Scope};
 use fleetline_runtime::documents::hub_error;
@@ -114,8 +114,8 @@ pub(crate) struct Selector<'a> {
     pub(crate) windows: Option<&'a Windows>,
     /// Whether single records are selected in any order.
     pub(crate) is_resend: bool,
-    /// Whether the rules get messages and twins without their secrets. The caller of a test could otherwise guess them.
-    pub(crate) hides_secrets: bool,
+    /// The rules get messages and twins as this viewer sees them. The caller of a test could otherwise guess their secrets.
+    pub(crate) viewer: Viewer,
     /// The selection ends at the first record after it has this many outputs.
     pub(crate) outputs_max: usize,
     /// Earlier records are left out of the counts of the [`Selection`], because they were evaluated before.
@@ -134,7 +134,7 @@ impl<'a> Selector<'a> {
             births: BirthSource::Unavailable,
             windows: None,
             is_resend: false,
-            hides_secrets: false,
+            viewer: Viewer::HUB,
             outputs_max,
             count_from,
         }
@@ -166,7 +166,7 @@ impl<'a> Selector<'a> {
         if let Some(length_ms) = rules.window_ms().filter(|_| span.is_exact) {
             return Box::pin(self.select_windows(&page, rules, length_ms)).await;
         }
-        let mut messages = messages_of(&page, self.origin, self.hides_secrets);
+        let mut messages = messages_of(&page, self.origin, self.viewer);
         let mut selection = Selection { next: page.next, ..Selection::default() };
         let mut uncounted = Counts::default();
         let mut chunk = Vec::new();
@@ -185,7 +185,7 @@ impl<'a> Selector<'a> {
             let mut twins = Twins {
                 devices: self.devices,
                 partition: page.partition,
-                hides_secrets: self.hides_secrets,
+                viewer: self.viewer,
                 known: BTreeMap::new(),
             };
             for (at, message) in chunk.iter().enumerate() {
@@ -262,7 +262,7 @@ impl<'a> Selector<'a> {
             length_ms,
             count_from: self.count_from,
             is_resend: self.is_resend,
-            hides_secrets: self.hides_secrets,
+            viewer: self.viewer,
         };
         let bodies = self.devices.memory_pool().account(Purpose::RouteBodies);
         let inputs =
@@ -270,7 +270,7 @@ impl<'a> Selector<'a> {
         let bytes_max = if rules.decodes() { DECODING_BYTES_MAX } else { SELECTION_BYTES_MAX };
         let mut selection = Selection::default();
         let (mut current, mut passes): (Option<Arc<Pass>>, usize) = (None, 0);
-        for (at, message) in messages_of(page, self.origin, self.hides_secrets).enumerate() {
+        for (at, message) in messages_of(page, self.origin, self.viewer).enumerate() {
             selection.next = message.offset;
             if selection.outputs.len() >= self.outputs_max || selection.bytes >= bytes_max {
                 return Ok(selection);
@@ -359,7 +359,7 @@ struct KnownTwin {
 struct Twins<'a> {
     devices: &'a dyn DeviceHub,
     partition: PartitionId,
-    hides_secrets: bool,
+    viewer: Viewer,
     known: BTreeMap<DeviceKey, KnownTwin>,
 }
 
@@ -390,10 +390,8 @@ impl Twins<'_> {
             for ((key, _), answer) in wanted.drain(..found.len()).zip(found) {
                 let exact_from = twin_history::exact_from(&answer, rules.twin_paths());
                 let twin = answer.twin.as_ref().map(twin_history::to_json).transpose();
-                let mut twin = twin.map_err(|error| HubError::Internal(error.to_string()))?;
-                if self.hides_secrets {
-                    twin.iter_mut().for_each(twin_secrets::hide);
-                }
+                let twin = twin.map_err(|error| HubError::Internal(error.to_string()))?;
+                let twin = twin.map(|twin| self.viewer.json(twin));
                 self.known.insert(key, KnownTwin { twin, until: answer.until, exact_from });
             }
         }

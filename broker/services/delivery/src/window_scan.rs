@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::{HubError, ReadFrom};
+use fleetline_hub::viewer::Viewer;
 use fleetline_routes::{Aggregation, Inputs, Message, Origin, Rules, Window, WindowCounts};
 use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
@@ -68,7 +69,7 @@ pub(crate) struct Scan<'a> {
     pub(crate) count_from: Offset,
     /// Records are asked for in any order, so a pass should begin at the start of its window.
     pub(crate) is_resend: bool,
-    pub(crate) hides_secrets: bool,
+    pub(crate) viewer: Viewer,
 }
 
 impl Scan<'_> {
@@ -223,7 +224,7 @@ impl Scan<'_> {
             }
             page.batches.truncate(page.batches.partition_point(|batch| batch.base_offset < page.next));
             let mut decoding_since = rules.decodes().then(Instant::now);
-            for (at, message) in messages_of(&page, self.origin, self.hides_secrets).enumerate() {
+            for (at, message) in messages_of(&page, self.origin, self.viewer).enumerate() {
                 if at.is_multiple_of(CHUNK_RECORDS)
                     || decoding_since.is_some_and(|since| since.elapsed() >= DECODE_SLICE)
                 {

@@ -5,7 +5,6 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use fleetline_hub::twin_secrets;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::model::json_text;
 use fleetline_topics::Message;
@@ -76,10 +75,8 @@ pub(crate) fn whole(query: &Query, record: &Record) -> String {
         row["system"] = Value::Object(view.system_slices().filter_map(named).collect());
     }
     row["properties"] = Value::Object(properties);
-    if matches!(&query.subject, Subject::Device(device) if device.is_redacted) {
-        // `Subject::select` has hidden the secrets in the body.
-        twin_secrets::hide(&mut row);
-    }
+    // `Subject::select` has redacted the body.
+    row = query.subject.viewer().json(row);
     match body_text(&view.body) {
         Some(body) => row["body"] = body.into(),
         None => row["base64"] = STANDARD.encode(&view.body).into(),

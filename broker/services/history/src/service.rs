@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use fleetline_access::Action;
 use fleetline_access::route::Route;
-use fleetline_access::{Action, Resource};
 use fleetline_devices::{Ask, DeviceKey, Request};
 use fleetline_env::Disk;
 use fleetline_hub::cluster::Cluster;
@@ -21,7 +21,7 @@ use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult};
 use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_hub::stream::HubError;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_runtime::health::Finding;
 use fleetline_runtime::rpc::{Method, Router, ServiceId};
 use fleetline_runtime::{Codec, Service};
@@ -118,14 +118,15 @@ impl History {
     async fn of_device(self: Arc<Self>, request: RestRequest) -> RestResult {
         let devices = self.cluster.devices();
         let id = request.params.get("device");
-        let may_read_twins = request.principal.may(Action::ReadTwins, Resource::Device(id));
+        let viewer = Viewer::of_device(&request.principal, id);
+        let may_read_twins = viewer.reads_twins();
         let device = Device {
             id: id.to_owned(),
             module: request.query.get("module").map(str::to_owned),
             kinds: parse_kinds(&request.query, may_read_twins)?,
             identity: None,
             may_read_twins,
-            is_redacted: !twin_secrets::may_see(&request.principal),
+            is_redacted: !viewer.sees_secrets(),
         };
         let own = ["kind", "module", "includeDeleted"];
         let mut query = Query::parse(&request.query, &own, Subject::Device(device), devices.now_ms())?;

@@ -3,10 +3,9 @@
 //! A key proves nothing, because other producers choose their keys freely. A device's history has only records that the hub has
 //! stamped. The outputs of functions are left out, because the device hasn't sent them.
 
-use bytes::Bytes;
 use fleetline_batch::RecordView;
 use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, sender};
-use fleetline_hub::twin_secrets::hide_in_body;
+use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_routes::stamps::ALARM_SOURCE;
 use serde::{Deserialize, Serialize};
@@ -106,6 +105,14 @@ impl Subject {
         }
     }
 
+    /// What the caller may see. The messages of a topic are shown as they are.
+    pub(crate) fn viewer(&self) -> Viewer {
+        match self {
+            Subject::Device(device) => Viewer::new(device.may_read_twins, !device.is_redacted),
+            Subject::Topic(_) => Viewer::HUB,
+        }
+    }
+
     pub(crate) fn is_events(&self) -> bool {
         matches!(self, Subject::Device(device) if device.kinds != [Kind::Telemetry])
     }
@@ -118,19 +125,11 @@ impl Subject {
             && system(&record.view, SystemProperty::MessageSource) != Some(OUTPUT_SOURCE.as_bytes())
             && device.module.as_ref().is_none_or(|wanted| wanted.as_bytes() == module)
             && device.identity.as_ref().is_none_or(|identity| identity.has(&record));
-        if !is_selected {
+        let has_kind = || Kind::of_event(&record.view).is_some_and(|kind| device.kinds.contains(&kind));
+        if !is_selected || (self.is_events() && !has_kind()) {
             return None;
         }
-        if self.is_events() {
-            let kind = Kind::of_event(&record.view).filter(|kind| device.kinds.contains(kind))?;
-            // The body of a lifecycle event is the twin.
-            if kind == Kind::Lifecycle && !device.may_read_twins {
-                record.view.body = Bytes::new();
-            }
-        }
-        if device.is_redacted {
-            hide_in_body(&mut record.view.body);
-        }
+        self.viewer().redact(&mut record.view);
         Some(record)
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use fleetline_devices::{DeviceView, json, search};
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_query::{Expression, Filter, InvalidQuery, Path, member_ignoring_case};
 use fleetline_routes::conditions::{Inspected, is_message_field};
 use fleetline_settings::definitions::alarm_rules::{
@@ -173,14 +173,12 @@ impl Rules {
     }
 
     /// The facts for a trial, which starts in the past. A caller could guess a twin's secrets with conditions, so they can be hidden.
-    pub(crate) fn trial_facts(&self, mut view: DeviceView, hides_secrets: bool) -> Facts {
-        if hides_secrets {
-            twin_secrets::hide_in_json(&mut view.twin.tags);
-        }
+    pub(crate) fn trial_facts(&self, mut view: DeviceView, viewer: Viewer) -> Facts {
+        viewer.redact_json_text(&mut view.twin.tags);
         let mut facts =
             Facts { last_message_ms: 0, session_ms: 0, status_changed_ms: 0, ..self.facts(&view) };
-        if hides_secrets && let Some(twin) = facts.twin.as_deref_mut() {
-            twin_secrets::hide(twin);
+        if let Some(twin) = facts.twin.as_deref_mut() {
+            *twin = viewer.json(twin.take());
         }
         facts
     }

@@ -22,6 +22,7 @@ use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestR
 use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{split_shared, validate_topic_filter};
+use fleetline_settings::hub_file::{self, messaging::MQTT_CLIENTS};
 use fleetline_topics::message::{LONG_TOPIC_BYTES_MAX, Outgoing};
 use fleetline_topics::rules::default_levels;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -232,8 +233,9 @@ impl Topics {
         let waits = request.query.flag("wait")?.unwrap_or(true);
         self.ensure().await.map_err(|error| failure(&error))?;
         let changed = self.change_client(name, Some(change), waits).await;
-        let Changed { existed, now } = changed.map_err(|error| failure(&error))?;
+        let Changed { existed, before, now } = changed.map_err(|error| failure(&error))?;
         let client = now.ok_or_else(|| no_client(name))?;
+        request.audited_details().set(|| difference(name, before.as_ref(), &client));
         let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
         Ok(json_response(status, &shown(name, &client)))
     }
@@ -354,6 +356,17 @@ fn nothing() -> Response<Body> {
 
 fn no_client(name: &str) -> RestError {
     RestError::not_found(format!("no MQTT client is called {name}"))
+}
+
+/// The changes of a client for the audit log, without its password.
+fn difference(name: &str, before: Option<&Client>, now: &Client) -> Vec<String> {
+    let section = |client: &Client| json!({ name: client.to_json() });
+    let changes =
+        hub_file::difference(&MQTT_CLIENTS, &before.map(section).unwrap_or_default(), &section(now));
+    let has_new_login =
+        before.is_some_and(|before| before.row.credentials_digest() != now.row.credentials_digest());
+    let credentials = has_new_login.then(|| "credentials: changed".to_owned());
+    changes.iter().flat_map(|change| change.audit_lines(true)).chain(credentials).collect()
 }
 
 fn shown(name: &str, client: &Client) -> Value {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fleetline_hubfile::entry_path;
 use fleetline_saved::escape;
+use fleetline_settings::definitions::authorities::AUTHORITIES;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::hub_file::{EntryName, Report};
 use http::{Method, StatusCode};
@@ -15,9 +16,9 @@ use tokio::time::{Instant, sleep};
 
 use super::parts::Parts;
 use super::sources::{self, SOURCE, blocking};
-use crate::CliError;
 use crate::functions::pack;
 use crate::rest::{Call, Rest, refused};
+use crate::{CliError, preview};
 
 /// The owner of entries if none is named.
 pub(super) const DEFAULT_OWNER: &str = "default";
@@ -35,6 +36,7 @@ pub struct ApplyOptions {
     pub(super) adopt: bool,
     pub(super) forget: bool,
     pub(super) allows_short_keys: bool,
+    pub(super) allows_all: bool,
     pub(super) owner: String,
     pub(super) scratch: PathBuf,
 }
@@ -48,6 +50,7 @@ impl ApplyOptions {
             adopt: false,
             forget: false,
             allows_short_keys: false,
+            allows_all: false,
             owner: DEFAULT_OWNER.to_owned(),
             scratch,
         }
@@ -103,6 +106,10 @@ struct Outcome {
     report: Report,
     #[serde(flatten)]
     counts: Counts,
+    #[serde(default)]
+    access: Vec<String>,
+    #[serde(default)]
+    surprises: Vec<String>,
 }
 
 /// A hub file with its secrets and its apps.
@@ -114,6 +121,10 @@ pub struct LoadedFile {
     pub(super) counts: Counts,
     /// The warnings of the last response.
     warnings: Vec<String>,
+    /// Who gains and who loses access, from the last response.
+    pub(super) access: Vec<String>,
+    /// The warnings of the last response that a person should confirm.
+    surprises: Vec<String>,
 }
 
 impl LoadedFile {
@@ -134,7 +145,15 @@ impl LoadedFile {
                 escape::line(&path.to_string_lossy())
             );
         }
-        Ok(LoadedFile { sections: parts.sections(), parts, warnings: Vec::new(), counts: Counts::default() })
+        let (warnings, access, surprises) = Default::default();
+        Ok(LoadedFile {
+            sections: parts.sections(),
+            parts,
+            counts: Counts::default(),
+            warnings,
+            access,
+            surprises,
+        })
     }
 
     /// Checks the file without a hub.
@@ -184,6 +203,26 @@ impl LoadedFile {
         })
     }
 
+    /// At a terminal, asks first if the file would widen access by emptying a list, or lock out the devices of a CA.
+    pub(super) async fn confirm_at_terminal(
+        &mut self,
+        rest: &mut Rest,
+        options: &ApplyOptions,
+    ) -> Result<(), CliError> {
+        let changes_access =
+            [POLICIES.name, AUTHORITIES.name].iter().any(|name| self.sections.contains_key(*name));
+        if options.dry_run || !changes_access || !preview::is_at_terminal() {
+            return Ok(());
+        }
+        let plan = self.send(rest, &ApplyOptions { dry_run: true, ..options.clone() }).await;
+        // Applying the file reports its errors.
+        if !plan.is_ok_and(|plan| plan.problems.is_empty()) || self.surprises.is_empty() {
+            return Ok(());
+        }
+        self.surprises.iter().for_each(|surprise| progress!("warning: {}", escape::line(surprise)));
+        preview::ask()
+    }
+
     async fn send(&mut self, rest: &mut Rest, options: &ApplyOptions) -> Result<Report, ApplyError> {
         let call = if options.dry_run {
             Call::new(Method::POST, &["hub", "plan"]).reads()
@@ -196,13 +235,14 @@ impl LoadedFile {
             ("adopt", options.adopt),
             ("forget", options.forget),
             ("allowShortKeys", options.allows_short_keys),
+            ("allowAll", options.allows_all),
         ];
         for (name, _) in flags.into_iter().filter(|(_, is_on)| *is_on) {
             body[name] = Value::Bool(true);
         }
-        let WithWarnings::<Outcome> { body: Outcome { report, counts }, warnings } =
+        let WithWarnings::<Outcome> { body: Outcome { report, counts, access, surprises }, warnings } =
             request(rest, call.json(&body)).await?;
-        self.counts = counts;
+        (self.counts, self.access, self.surprises) = (counts, access, surprises);
         self.warnings = warnings.iter().map(|warning| escape::line(warning).into_owned()).collect();
         if report.needs_upgrade {
             let text = "hub files need feature level 3, so nothing was changed\nhint: run `fleetline cluster upgrade` to see \

@@ -585,6 +585,7 @@ impl Hub for FakeNode {
             Request::CreateJoinToken { .. } => Reply::Token("token".into()),
             Request::Join(request) => Reply::Joined(self.join(request).await?),
             Request::ChangeLeaders(_) | Request::DrainNode { .. } => Reply::Done,
+            Request::SearchAuditLog(_) | Request::AccessSetting { .. } => Reply::Report("{}".to_owned()),
             Request::Report(_) => Reply::Report("[]".into()),
             Request::Archive(_) => return Err(HubError::NotFound("a copy".into())),
             Request::Certify(_) => return Err(HubError::Invalid("this hub has no authority".into())),

@@ -1,8 +1,9 @@
 //! The setting `access`: IP rules, the TLS version and host names. `broker/access` has its Rust type and enforces it.
 
-use serde_json::json;
+use fleetline_types::Feature;
+use serde_json::{Value, json};
 
-use crate::{Property, Schema, Setting, checks, object};
+use crate::{LevelRequirement, Property, Schema, Setting, checks, object};
 
 /// Restrictions on all connections of devices and services.
 pub const ACCESS: Setting = Setting::new(
@@ -24,7 +25,15 @@ pub const ACCESS: Setting = Setting::new(
   "tls13Only": false,
   "hostNames": ["hub.example.com"]
 }"#,
-);
+)
+.on_write(keep_refusal)
+.needs_level(LevelRequirement {
+    level: Feature::PolicyOptions.level(),
+    feature: "refusals of empty lists",
+    applies_to: |access| access.get(REFUSE_EMPTY_LISTS).is_some(),
+});
+
+const REFUSE_EMPTY_LISTS: &str = "refuseEmptyLists";
 
 const SCHEMA: Schema = object![
     Property::new("ipRules", "IP rules, in order.", Schema::list(&IP_RULE, 100)),
@@ -40,6 +49,12 @@ const SCHEMA: Schema = object![
          the hub's own host names.",
         Schema::list(&Schema::text(checks::app), Schema::UNLIMITED),
     ),
+    Property::new(
+        REFUSE_EMPTY_LISTS,
+        "Whether to refuse a change that removes the last entry from the `devices` or `actions` of a policy or a CA, which \
+         then covers all. It is off by default, and keeps its value if it is omitted.",
+        Schema::BOOLEAN,
+    ),
 ]
 .with_defaults(|| json!({ "ipRules": [], "tls13Only": false, "hostNames": [], "trustedApps": [] }));
 
@@ -47,3 +62,10 @@ const IP_RULE: Schema = object![
     Property::new("mask", "A CIDR range or a single IP address.", Schema::text(checks::mask).required()),
     Property::new("allow", "Whether to allow or deny the connection.", Schema::BOOLEAN.required()),
 ];
+
+/// A script that stores its IP rules must not turn the refusal off.
+fn keep_refusal(access: &mut Value, current: &Value) {
+    if let (Some(fields), Some(kept)) = (access.as_object_mut(), current.get(REFUSE_EMPTY_LISTS)) {
+        fields.entry(REFUSE_EMPTY_LISTS).or_insert_with(|| kept.clone());
+    }
+}

@@ -55,6 +55,11 @@ setting_struct! {
     }
 }
 
+/// The warning about an entry whose app doesn't exist. If its name is misspelled, the real app has no sign-in.
+pub fn unknown_app_warning(name: &str) -> String {
+    format!("app-sign-in.{name} protects nothing yet, because there is no function app with this name")
+}
+
 /// Reports apps that share a client. The pages of such an app could get the provider's tokens for the other app.
 fn check_clients(apps: &Value, out: &mut Vec<Problem>) {
     let mut owners = BTreeMap::new();

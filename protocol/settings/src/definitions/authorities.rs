@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::trusted_ca::TrustedCa;
+use crate::trusted_ca::{TrustedCa, has_same_owner};
 use crate::{Problem, Property, Schema, Setting, checks, object};
 
 /// Device CAs by name.
@@ -63,15 +63,15 @@ fn check_usable(authorities: &Value, out: &mut Vec<Problem>) {
     }
 }
 
-/// Only the hub sets `verified` and `code`. They keep their values for as long as a CA keeps its certificate.
+/// Only the hub sets `verified` and `code`. They keep their values for as long as a CA keeps its key.
 fn keep_verification(authorities: &mut Value, current: &Value) {
     for (name, authority) in authorities.as_object_mut().into_iter().flatten() {
         let Some(authority) = authority.as_object_mut() else { continue };
-        // A hub file removes the final line end of a certificate, and converts CRLF.
         let pem = authority.get("pem").and_then(Value::as_str).unwrap_or_default();
-        let known = current.get(name).filter(|known| {
-            known["pem"].as_str().is_some_and(|stored| stored.trim().lines().eq(pem.trim().lines()))
-        });
+        // A hub file removes the final line end of a certificate, and converts CRLF.
+        let is_same =
+            |stored: &str| stored.trim().lines().eq(pem.trim().lines()) || has_same_owner(stored, pem);
+        let known = current.get(name).filter(|known| known["pem"].as_str().is_some_and(is_same));
         let known = known.unwrap_or(&Value::Null);
         authority.insert("verified".to_owned(), known["verified"].as_bool().unwrap_or_default().into());
         authority.insert("code".to_owned(), known["code"].as_str().unwrap_or_default().into());

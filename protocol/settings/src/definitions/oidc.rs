@@ -1,8 +1,9 @@
 //! The setting `oidc`, stored as `sign-in`: an OpenID Connect identity provider. `broker/access` has its Rust type and enforces it.
 
+use fleetline_types::Feature;
 use serde_json::{Value, json};
 
-use crate::{Problem, Property, Schema, Setting, checks, object, one_of};
+use crate::{LevelRequirement, Problem, Property, Schema, Setting, checks, object, one_of};
 
 /// The identity provider, and the roles that its claims map to.
 pub const OIDC: Setting = Setting::new(
@@ -25,7 +26,12 @@ pub const OIDC: Setting = Setting::new(
                 "roles": { "billing": ["IoT Hub Data Reader", "Azure Event Hubs Data Receiver"] } }
 }"#,
 )
-.with_check(check_dependent_fields);
+.with_check(check_dependent_fields)
+.needs_level(LevelRequirement {
+    level: Feature::PolicyOptions.level(),
+    feature: "claims that map to policies",
+    applies_to: |oidc| ["people", "services"].iter().any(|part| oidc[part].get("policies").is_some()),
+});
 
 const SCHEMA: Schema = object![
     Property::new(
@@ -58,6 +64,13 @@ const AUDIENCES: Property = Property::new(
     Schema::list(&Schema::text(checks::non_empty), 32),
 );
 
+const POLICIES: Property = Property::new(
+    "policies",
+    "The shared access policy for each claim value. Its permissions, with its limits on devices and streams, add to those of \
+     the roles. Nobody gets its keys.",
+    Schema::map("VALUE", checks::non_empty, &Schema::text(checks::name), 256),
+);
+
 const USER_ROLE: Schema = one_of!["reader", "operator", "owner"];
 
 const PEOPLE: Schema = object![
@@ -68,9 +81,10 @@ const PEOPLE: Schema = object![
     ),
     Property::new(
         "roles",
-        "The role for each claim value. The highest role applies. A user without a role cannot sign in.",
+        "The role for each claim value. The highest role applies. A user without a role or a policy cannot sign in.",
         Schema::map("VALUE", checks::non_empty, &USER_ROLE, 256),
     ),
+    POLICIES,
 ]
 .with_defaults(|| json!({ "claim": "roles", "roles": {} }));
 
@@ -97,6 +111,7 @@ const SERVICES: Schema = object![
         "The Azure roles for each claim value. Their permissions add up.",
         Schema::map("VALUE", checks::non_empty, &Schema::list(&SERVICE_ROLE, 16), 256),
     ),
+    POLICIES,
 ]
 .with_defaults(|| json!({ "audiences": [], "claim": "roles", "roles": {} }));
 
@@ -118,8 +133,8 @@ fn check_dependent_fields(oidc: &Value, out: &mut Vec<Problem>) {
         Value::Object(fields) => !fields.is_empty(),
         _ => false,
     };
-    let has_users = is_set(&oidc["people"]["roles"]);
-    let has_services = is_set(&oidc["services"]["roles"]);
+    let [has_users, has_services] =
+        ["people", "services"].map(|part| is_set(&oidc[part]["roles"]) || is_set(&oidc[part]["policies"]));
     let is_used =
         has_users || has_services || is_set(&oidc["clientId"]) || is_set(&oidc["clients"]["audiences"]);
     if is_used && !is_set(&oidc["issuer"]) {

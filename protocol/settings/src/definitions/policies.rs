@@ -10,7 +10,7 @@ use crate::{LevelRequirement, Problem, Property, Schema, Setting, checks, object
 pub const POLICIES: Setting = Setting::new(
     "policies",
     "shared access policies with their permissions and keys",
-    Schema::map("POLICY", checks::name, &POLICY, 16),
+    Schema::map("POLICY", checks::name, &POLICY, 256),
 )
 .with_remarks(
     "The CLI generates the keys of a new policy. At least one policy must be able to change settings: it needs \
@@ -31,6 +31,19 @@ pub const POLICIES: Setting = Setting::new(
     level: Feature::NamedStreams.level(),
     feature: "policies that are restricted to streams",
     applies_to: |policies| policies.as_object().is_some_and(|all| all.values().any(has_streams)),
+})
+.needs_level(LevelRequirement {
+    level: Feature::PolicyOptions.level(),
+    feature: "more than 16 policies",
+    applies_to: |policies| policies.as_object().is_some_and(|all| all.len() > 16),
+})
+.needs_level(LevelRequirement {
+    level: Feature::PolicyOptions.level(),
+    feature: "policies with the action audit/read",
+    applies_to: |policies| {
+        let mut all = policies.as_object().into_iter().flat_map(|all| all.values());
+        all.any(|policy| actions(policy).any(|name| name.trim_start_matches('!') == "audit/read"))
+    },
 });
 
 const RIGHT: Schema = one_of![
@@ -68,7 +81,7 @@ const POLICY: Schema = object![
     Property::new(
         "streams",
         "Restricts the policy to these named streams, or prefixes that end in `*`. Such a policy has no access to devices \
-         or to the device stream.",
+         or to the device stream. The hub refuses to remove the last stream, because that would open the whole hub.",
         Schema::list(&Schema::text(stream_pattern), Schema::UNLIMITED),
     ),
 ]
@@ -81,6 +94,10 @@ fn stream_pattern(text: &str) -> Result<(), String> {
     } else {
         Err(format!("{text:?} is not the name of a stream, or a prefix that ends in *"))
     }
+}
+
+fn actions(policy: &Value) -> impl Iterator<Item = &str> {
+    policy["actions"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
 fn has_streams(policy: &Value) -> bool {
@@ -118,10 +135,15 @@ fn check_owner_remains(policies: &Value, out: &mut Vec<Problem>) {
     let contains =
         |list: &Value, word: &str| list.as_array().is_some_and(|list| list.iter().any(|item| item == word));
     let is_unrestricted = |list: &Value| list.as_array().is_none_or(Vec::is_empty);
+    let covers_settings = |policy: &Value| {
+        let has_only_exclusions = actions(policy).all(|name| name.starts_with('!'));
+        let has = |name: &str| contains(&policy["actions"], name);
+        !has("!settings/write") && (has("settings/write") || (has_only_exclusions && !has("!settings/read")))
+    };
     let is_owner = |policy: &Value| {
         ["registryWrite", "serviceConnect"].iter().all(|right| contains(&policy["rights"], right))
             && is_unrestricted(&policy["devices"])
-            && (is_unrestricted(&policy["actions"]) || contains(&policy["actions"], "settings/write"))
+            && covers_settings(policy)
     };
     if !policies.as_object().is_some_and(|policies| policies.values().any(is_owner)) {
         let text = "no policy would be left that can change settings: at least one policy needs registryWrite and \
@@ -139,6 +161,34 @@ mod tests {
         let app =
             json!({ "rights": rights, "primaryKey": "a2V5", "secondaryKey": "a2V5", "streams": streams });
         json!({ "owner": owner, "app": app })
+    }
+
+    #[test]
+    fn the_last_administrator_may_exclude_other_actions() {
+        let rows: [(&[&str], bool); 6] = [
+            (&["!functions/write"], true),
+            (&["settings/write"], true),
+            (&["!settings/write"], false),
+            (&["!settings/read"], false),
+            (&["settings/write", "!settings/write"], false),
+            (&["twins/read", "!functions/write"], false),
+        ];
+        for (actions, is_valid) in rows {
+            let mut policies = with(&["serviceConnect"], &[]);
+            policies["owner"]["actions"] = json!(actions);
+            assert_eq!(POLICIES.problems(&policies).is_empty(), is_valid, "{actions:?}");
+        }
+    }
+
+    #[test]
+    fn auditors_and_many_policies_need_level_5() {
+        let mut auditor = with(&[], &[]);
+        let many: Value = (0..256).map(|number| (format!("p{number}"), auditor["owner"].clone())).collect();
+        auditor["app"]["actions"] = json!(["audit/read"]);
+        for value in [auditor, many] {
+            assert!(POLICIES.problems(&value).is_empty());
+            assert!(POLICIES.unmet_level(&value, 4).is_some() && POLICIES.unmet_level(&value, 5).is_none());
+        }
     }
 
     #[test]

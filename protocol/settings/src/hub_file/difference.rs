@@ -49,6 +49,43 @@ pub fn difference(section: &Setting, old: &Value, new: &Value) -> Vec<Change> {
     names.into_iter().filter(|name| old.get(*name) != new.get(*name)).map(change).collect()
 }
 
+impl Change {
+    /// The change for the audit log. Each line starts with its path, so that it can be found alone. Without `shows_values`, only
+    /// booleans are shown.
+    pub fn audit_lines(&self, shows_values: bool) -> Vec<String> {
+        let within =
+            |path: &str, name: &str| if name.is_empty() { path.to_owned() } else { join(path, name) };
+        let path = within(&self.section, &self.name);
+        let mut lines = match self.action {
+            ChangeAction::Create => vec![format!("{path} is created")],
+            ChangeAction::Update => Vec::new(),
+            ChangeAction::Delete => vec![format!("{path} is deleted")],
+        };
+        for FieldChange { place, old, new, secret } in &self.fields {
+            let is_shown = !secret && (shows_values || old.iter().chain(new).all(Value::is_boolean));
+            let values = match (old, new) {
+                _ if !is_shown => "changed".to_owned(),
+                (Some(old), Some(new)) => format!("{} -> {}", shortened(old), shortened(new)),
+                (Some(old), None) => format!("{} -> removed", shortened(old)),
+                (None, new) => shortened(new.as_ref().unwrap_or(&Value::Null)),
+            };
+            lines.push(format!("{}: {values}", within(&path, place)));
+        }
+        lines
+    }
+}
+
+/// A value's JSON, cut so that a long old value doesn't displace the new value.
+fn shortened(value: &Value) -> String {
+    const BYTES_MAX: usize = 1500;
+    let text = value.to_string();
+    if text.len() <= BYTES_MAX {
+        text
+    } else {
+        format!("{}…", &text[..text.floor_char_boundary(BYTES_MAX)])
+    }
+}
+
 /// A value with and without its secrets.
 #[derive(Clone, Copy)]
 struct Side<'a> {

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use fleetline_access::login::LoginError;
 use fleetline_amqp::{Error, LinkId, condition};
 use fleetline_hub::settings::HubSettings;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 
 use super::shared::Shared;
 use crate::errors;
@@ -26,7 +26,7 @@ struct Grant {
     /// The named stream that the link uses.
     stream: Option<String>,
     /// Whether a receiver gets the secrets in twins.
-    sees_secrets: bool,
+    viewer: Viewer,
 }
 
 /// The authorized links of one connection.
@@ -65,10 +65,9 @@ impl Admission {
         }
         let settings = shared.hub().settings();
         let granted = shared.tokens.service(&settings, shared.now_secs(), &path, needed.on_stream(stream));
-        let (principal, auth) = granted.map_err(|error| errors::of_login(&error))?;
-        let sees_secrets = twin_secrets::may_consume(&principal);
-        self.grants
-            .insert(link, Grant { auth, path, needed, stream: stream.map(str::to_owned), sees_secrets });
+        let (principal, auth) = granted.map_err(|error| errors::of_service_login(&error, needed.action))?;
+        let viewer = Viewer::of_consumer(&principal);
+        self.grants.insert(link, Grant { auth, path, needed, stream: stream.map(str::to_owned), viewer });
         Ok(())
     }
 
@@ -84,7 +83,7 @@ impl Admission {
         let needed = grant.needed.on_stream(grant.stream.as_deref());
         let (principal, auth) = tokens.service(settings, now_secs, &grant.path, needed)?;
         grant.auth = auth;
-        grant.sees_secrets = twin_secrets::may_consume(&principal);
+        grant.viewer = Viewer::of_consumer(&principal);
         Ok(())
     }
 
@@ -93,9 +92,9 @@ impl Admission {
         self.grants.iter().filter(|(_, grant)| affected(grant.auth)).map(|(link, _)| *link).collect()
     }
 
-    /// Whether a receiver gets the secrets in twins.
-    pub(crate) fn sees_secrets(&self, link: LinkId) -> bool {
-        self.grants.get(&link).is_some_and(|grant| grant.sees_secrets)
+    /// What a receiver gets of the hub's events.
+    pub(crate) fn viewer(&self, link: LinkId) -> Viewer {
+        self.grants.get(&link).map_or(Viewer::ANYONE, |grant| grant.viewer)
     }
 
     pub(crate) fn has_grants(&self) -> bool {

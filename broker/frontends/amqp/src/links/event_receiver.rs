@@ -16,7 +16,6 @@ use fleetline_hub::amqp_event::{Metric, Stored, event_head};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
-use fleetline_hub::twin_secrets;
 use fleetline_hub::visible::{Last, LastEnqueuedCache, is_shown};
 use fleetline_types::{Backoff, Offset, PartitionId};
 use futures::future::{AbortHandle, abortable};
@@ -306,7 +305,10 @@ impl EventReceiver {
         link: LinkId,
     ) -> Result<bool, Error> {
         let Some(mut next) = self.next_record()? else { return Ok(false) };
-        twin_secrets::hide_in_event(&mut next.record, || admission.sees_secrets(link));
+        // Telemetry needs no lookup.
+        if next.record.endpoints & fleetline_devices::endpoints::EVENTS != 0 {
+            admission.viewer(link).redact(&mut next.record);
+        }
         let this = Last { offset: next.offset, enqueued_ms: next.enqueued_ms };
         let metric = self.metrics.then(|| self.metric.at_least(this));
         let mut head = Vec::with_capacity(512);

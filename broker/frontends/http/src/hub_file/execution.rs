@@ -9,6 +9,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_runtime::ownership::{self, Claim, listings};
 use fleetline_runtime::resources::{Entry, ResourceError, ResourceResult, Resources};
 use fleetline_settings::Setting;
+use fleetline_settings::hub_file::messaging::MQTT_CLIENTS;
 use fleetline_settings::hub_file::{self, Change, ChangeAction, Failure, Report};
 use futures::future::join_all;
 use serde_json::Value;
@@ -184,8 +185,9 @@ impl Execution<'_> {
         let Context { cluster, devices, .. } = self.context;
         for _ in 0..SETTING_ATTEMPTS {
             let snapshot = devices.settings();
-            let value = settings::new_value(self.context, &self.planned.plan, &snapshot, setting, given)
-                .map_err(ResourceError::Invalid)?;
+            let (value, access) =
+                settings::new_value(self.context, &self.planned.plan, &snapshot, setting, given)
+                    .map_err(ResourceError::Invalid)?;
             let changes = hub_file::difference(setting, &snapshot.json(setting), &value);
             if changes.is_empty() {
                 return Ok(changes);
@@ -199,7 +201,10 @@ impl Execution<'_> {
                     .map_err(ResourceError::from)
             });
             let object = setting.documented_name().to_owned();
-            let Err(error) = self.context.audited(Kind::Hub, ChangeAction::Update, object, put).await else {
+            let details = access.audit_details(&snapshot, setting, &value);
+            let Err(error) =
+                self.context.audited(Kind::Hub, ChangeAction::Update, object, details, put).await
+            else {
                 self.context.note_stored(setting, &snapshot);
                 return Ok(changes);
             };
@@ -232,7 +237,11 @@ impl Execution<'_> {
             registry_passwords::keep(&mut value, &stored.value);
         }
         let write = resources.write(Entry { name, value: &value, current: current.as_ref() });
-        self.context.audited(kind.audit, change.action, [kind.section.name, name].join("/"), write).await?;
+        // An auditor may not be allowed to read twins or apps.
+        let details = change.audit_lines(kind.section.name == MQTT_CLIENTS.name);
+        self.context
+            .audited(kind.audit, change.action, [kind.section.name, name].join("/"), details, write)
+            .await?;
         self.claim(resources, name, current.as_ref().map(|stored| stored.identity.as_str())).await?;
         Ok(Some(change.clone()))
     }
@@ -279,7 +288,7 @@ impl Execution<'_> {
         if let Some(current) = &current {
             let object = [kind.section.name, key].join("/");
             self.context
-                .audited(kind.audit, ChangeAction::Delete, object, resources.delete(key, current))
+                .audited(kind.audit, ChangeAction::Delete, object, Vec::new(), resources.delete(key, current))
                 .await?;
         }
         ownership::delete(&*self.context.devices, kind.section.name, key).await?;

@@ -9,8 +9,11 @@ use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
 use fleetline_runtime::ownership::{self, Claim};
 use fleetline_runtime::resources::{Entry, Plan, ResourceError, ResourceResult, Resources, Stored};
+use fleetline_settings::definitions::app_sign_in::{APP_SIGN_IN, unknown_app_warning};
+use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::definitions::routing::ROUTING;
+use fleetline_settings::hub_file::apps::FUNCTION_APPS;
 use fleetline_settings::hub_file::messaging::STREAMS;
 use fleetline_settings::hub_file::registry::CONFIGURATIONS;
 use fleetline_settings::hub_file::{self, Change, ChangeAction, EntryName, FileProblem, Report, SourceForm};
@@ -24,6 +27,7 @@ use super::kept_values::{REMOVED, is_app};
 use super::leftovers::{Claims, Tracker, Tracking};
 use super::request::{Context, File};
 use super::{registry_passwords, settings};
+use crate::access_change::missing_policies;
 use crate::call::hex;
 
 /// A checked file.
@@ -32,6 +36,10 @@ pub(super) struct Planned {
     pub(super) owner: String,
     pub(super) report: Report,
     pub(super) warnings: Vec<String>,
+    /// Who gains and who loses access.
+    pub(super) access: Vec<String>,
+    /// The warnings that a person should confirm before the file is applied.
+    pub(super) surprises: Vec<String>,
     pub(super) sharing: Vec<Sharing>,
     pub(super) tracking: Tracking,
     /// The work by section. A section without work has no element.
@@ -79,6 +87,8 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
         owner: file.owner,
         report: Report::default(),
         warnings: Vec::new(),
+        access: Vec::new(),
+        surprises: Vec::new(),
         sharing: Vec::new(),
         tracking: Tracking::default(),
         steps: BTreeMap::new(),
@@ -117,6 +127,7 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
         }
     }
     planned.plan_settings(context)?;
+    planned.warn_of_unknown_apps(context).await?;
     for section in hub_file::sections() {
         if let Some(resources) = context.resources(section) {
             planned.plan_resources(&**resources).await?;
@@ -246,7 +257,11 @@ impl Planned {
             }
             context.require(setting, &[Action::ReadSettings])?;
             match settings::new_value(context, &self.plan, &snapshot, setting, given) {
-                Ok(value) => {
+                Ok((value, access)) => {
+                    self.access.extend(access.lines);
+                    self.warnings.extend(access.surprises.iter().cloned());
+                    self.surprises.extend(access.surprises);
+                    self.warnings.extend(access.warnings);
                     let changes = hub_file::difference(setting, &snapshot.json(setting), &value);
                     let is_unchanged = |key: &String| changes.iter().all(|change| change.name != *key);
                     self.report.unchanged +=
@@ -267,6 +282,23 @@ impl Planned {
             let stored = context.cluster.setting(name);
             Some((stored.version, values.get(name).cloned().unwrap_or(stored.value)))
         }));
+        if values.contains_key(OIDC.name) {
+            self.warnings.extend(missing_policies(&self.plan.settings.sign_in, &self.plan.settings));
+        }
+        Ok(())
+    }
+
+    /// A misspelled name would leave the real app without sign-in.
+    async fn warn_of_unknown_apps(&mut self, context: &Context) -> Result<(), RestError> {
+        let names = self.settings.get(APP_SIGN_IN.name).and_then(Value::as_object).into_iter().flatten();
+        let Some(apps) = context.resources(&FUNCTION_APPS) else { return Ok(()) };
+        for (name, _) in names {
+            if !self.plan.names(&FUNCTION_APPS).any(|listed| listed == name)
+                && apps.read(name).await?.is_none()
+            {
+                self.warnings.push(unknown_app_warning(name));
+            }
+        }
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use fleetline_access::audit::{AuditEvent, Kind, Outcome};
 use fleetline_access::decision::AuditTrail;
 use fleetline_access::http_request::token;
 use fleetline_access::login::{authenticate_service, claimed_name};
-use fleetline_access::{Action, LoginError, Principal, Resource};
+use fleetline_access::{Action, LoginError, Principal, Resource, permissions};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::settings_lease;
@@ -40,6 +40,9 @@ pub(super) struct File {
     forget: bool,
     #[serde(default, rename = "allowShortKeys")]
     pub(super) allows_short_keys: bool,
+    /// Emptied lists of streams, devices or actions are meant to cover all.
+    #[serde(default, rename = "allowAll")]
+    pub(super) allows_all: bool,
     /// Only entries that were created under the same name are pruned.
     #[serde(default = "default_owner")]
     pub(super) owner: String,
@@ -109,6 +112,7 @@ pub(super) struct Context {
     pub(super) address: SocketAddr,
     pub(super) options: HubFileOptions,
     pub(super) allows_short_keys: bool,
+    pub(super) allows_all: bool,
     /// The [`access_version`] that has authorized the caller, plus the caller's own changes since.
     confirmed_version: AtomicU64,
     caller: String,
@@ -137,6 +141,7 @@ impl Context {
             token: token(&request.headers).map(str::to_owned),
             options,
             allows_short_keys,
+            allows_all: false,
             resources,
         }
     }
@@ -200,9 +205,10 @@ impl Context {
             return Ok(());
         };
         let text = format!(
-            "the section {} needs the permission to {}",
+            "the section {} needs the permission to {}: {}",
             section.documented_name(),
-            action.description()
+            action.description(),
+            permissions::missing(&self.principal, *action, Resource::Hub).unwrap_or_default()
         );
         Err(RestError::forbidden(text))
     }
@@ -213,6 +219,7 @@ impl Context {
         kind: Kind,
         action: ChangeAction,
         object: String,
+        details: Vec<String>,
         change: BoxFuture<'_, ResourceResult<()>>,
     ) -> ResourceResult<()> {
         self.confirm_caller().await?;
@@ -228,6 +235,7 @@ impl Context {
             object,
             request: String::new(),
         });
+        trail.details().set(|| details);
         let decision = trail.decide(Ok(self.principal.clone()), Action::WriteSettings, Resource::Hub).await;
         decision.map_err(|denied| ResourceError::Transient(denied.to_string()))?;
         let result = change.await;

@@ -14,19 +14,20 @@ use serde_json::Value;
 
 use super::credentials::short_key_problem;
 use super::request::Context;
+use crate::access_change::AccessChange;
 use crate::setting_change;
 
 /// The largest setting that the control group stores.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The value to store in place of the value in `snapshot`.
+/// The value to store in place of the value in `snapshot`, and its effects on access.
 pub(super) fn new_value(
     context: &Context,
     plan: &Plan,
     snapshot: &HubSettings,
     setting: &Setting,
     given: &Value,
-) -> Result<Value, Vec<Problem>> {
+) -> Result<(Value, AccessChange), Vec<Problem>> {
     let mut given = given.clone();
     setting.parse_texts(&mut given);
     let current = snapshot.json(setting);
@@ -62,7 +63,8 @@ pub(super) fn new_value(
             }
         }
     }
-    Ok(value)
+    let change = AccessChange::of(snapshot, setting, &value, context.allows_all);
+    if change.refusals.is_empty() { Ok((value, change)) } else { Err(change.refusals) }
 }
 
 /// The references to streams that the file would break or add in vain.

@@ -19,6 +19,7 @@ use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::FromDer;
 
 use super::settings::store;
+use crate::access_change::AccessChange;
 use crate::call::{Call, hex};
 use crate::errors;
 use crate::reply::{self, Answer};
@@ -45,7 +46,10 @@ fn known(call: &Call, name: &str) -> Result<DeviceAuthority, RestError> {
 async fn change(call: &Call, name: &str, authority: DeviceAuthority) -> Result<(), RestError> {
     let mut authorities: BTreeMap<String, DeviceAuthority> = call.settings.authorities.clone();
     authorities.insert(name.to_owned(), authority);
-    store(call, &AUTHORITIES, &authorities, call.settings.authorities_version).await.map(drop)
+    let (settings, value) = (&call.settings, json!(authorities));
+    let change = AccessChange::of(settings, &AUTHORITIES, &value, false);
+    call.audited_details().set(|| change.audit_details(settings, &AUTHORITIES, &value));
+    store(call, &AUTHORITIES, &value, settings.authorities_version).await
 }
 
 /// POST `/hub/authorities/{name}/code`.

@@ -32,6 +32,19 @@ struct Item {
 }
 
 impl Item {
+    /// What it asks for, for the audit log.
+    fn describe(&self) -> String {
+        let asked = match &self.op {
+            Ok(Op::PutDevice(put)) if put.keeps_status => "write",
+            Ok(Op::PutDevice(put)) if put.spec.disabled => "write as disabled",
+            Ok(Op::PutDevice(_)) => "write as enabled",
+            Ok(Op::DeleteDevice(_)) => "delete",
+            Ok(_) => "change twin",
+            Err(_) => "invalid",
+        };
+        format!("{}: {asked}", self.key.text())
+    }
+
     fn writes_twin(&self) -> bool {
         match &self.op {
             Ok(Op::PatchTwin(_)) => true,
@@ -61,6 +74,7 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     let items: Vec<Item> =
         items.map(|(device, mentions)| item(call, device, mentions, allows_short_keys)).collect();
     call.audit_trail().set_object(items.iter().map(|item| item.key.text()).collect::<Vec<_>>().join(" "));
+    call.audited_details().set(|| items.iter().map(Item::describe).collect());
     if items.iter().any(Item::writes_twin) && !call.principal.may(Action::ImportFiles, Resource::Hub) {
         call.audit_trail().refuse(&LoginError::Forbidden);
         let text = "a bulk request with tags or desired properties needs the action twins/write";

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use fleetline_devices::{Condition, DeviceKey, Op, PatchTwin, TwinRow};
 use fleetline_hub::devices::methods::Invocation;
 use fleetline_hub::http::rest::RestError;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::METHOD_RESPONSE_SECS_DEFAULT;
 use fleetline_iothub::model::{CloudToDeviceMethod, parse_twin_etag, twin_etag};
@@ -49,7 +49,10 @@ pub(super) async fn get(call: &Call) -> Answer {
     let twin = super::view(call, &key).await?.twin;
     let (desired, reported) = sections(&twin)?;
     let document = document::build(&key.device, &twin.model_id, &desired, &reported);
-    reply::json_with_etag(&twin_secrets::shown_to(&call.principal, document), &twin_etag(twin.version))
+    reply::json_with_etag(
+        &Viewer::of_device(&call.principal, call.params.get("device")).json(document),
+        &twin_etag(twin.version),
+    )
 }
 
 /// PATCH `/digitaltwins/{id}`.
@@ -117,6 +120,7 @@ pub(super) async fn invoke(call: &mut Call) -> Answer {
         response_timeout_in_seconds: seconds(call, "responseTimeoutInSeconds", METHOD_RESPONSE_SECS_DEFAULT)?,
         connect_timeout_in_seconds: seconds(call, "connectTimeoutInSeconds", 0)?,
     };
+    call.audited_details().add(|| format!("method {:.256}", method.method_name));
     let result = Invocation::new(&method)?.invoke(&**call.hub(), &call.identity()).await?;
     let mut response = reply::json(&result.payload)?;
     reply::put(&mut response, "x-ms-command-statuscode", &result.status.to_string());

@@ -3,8 +3,8 @@
 use fleetline_access::Principal;
 use fleetline_devices::json::{device_of, module_of};
 use fleetline_devices::{
-    Condition, DeleteDevice, DeviceAnswer, DeviceKey, DeviceRow, DeviceSpec, DeviceView, List, Op, PutDevice,
-    Request, normalize_scopes,
+    AuthKind, Condition, DeleteDevice, DeviceAnswer, DeviceKey, DeviceRow, DeviceSpec, DeviceView, List, Op,
+    PutDevice, Request, normalize_scopes,
 };
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::devices::identities::{auth_row, is_omitted};
@@ -118,9 +118,13 @@ pub(super) async fn put(call: &mut Call) -> Answer {
         ..given
     };
     let partition = call.gateway().partition_of(&key.device);
+    let is_compared = put.condition != Condition::absent() && call.hub().audit().is_on();
+    let before = if is_compared { super::view(call, &key).await.ok() } else { None };
     let reply = call.hub().change(partition, Op::PutDevice(put)).await;
     let reply = reply.map_err(|error| of_identity(errors::for_device(error.into()), &key))?;
     let row: DeviceRow = reply.device.ok_or_else(|| RestError::internal("the leader gave no identity"))?;
+    let before = before.map(|view| view.device.spec).filter(|_| !reply.created);
+    call.audited_details().set(|| difference(before.as_ref(), &row.spec, reply.created));
     // A new identity has no session and no messages, but an existing identity may have both.
     let view = if reply.created {
         DeviceView { device: row, ..DeviceView::default() }
@@ -132,6 +136,39 @@ pub(super) async fn put(call: &mut Call) -> Answer {
         }
     };
     one(&view)
+}
+
+/// The changes of an identity for the audit log, without its keys.
+fn difference(before: Option<&DeviceSpec>, now: &DeviceSpec, is_created: bool) -> Vec<String> {
+    let shown = |spec: &DeviceSpec| {
+        let kind = AuthKind::try_from(spec.auth.kind).map(|kind| format!("{kind:?}")).unwrap_or_default();
+        [
+            ("status", if spec.disabled { "disabled" } else { "enabled" }.to_owned()),
+            ("authentication", kind),
+            ("iotEdge", spec.edge.to_string()),
+            ("parentScopes", format!("{:?}", spec.parent_scopes)),
+        ]
+    };
+    let Some(before) = before else {
+        let fields = shown(now).into_iter().take(2).map(|(name, value)| format!("{name}: {value}"));
+        return is_created.then(|| "created".to_owned()).into_iter().chain(fields).collect();
+    };
+    let fields = shown(before).into_iter().zip(shown(now)).filter(|(old, new)| old != new);
+    let (old, new) = (&before.auth, &now.auth);
+    let credentials = [
+        ("primaryKey", old.primary_key != new.primary_key),
+        ("secondaryKey", old.secondary_key != new.secondary_key),
+        ("primaryThumbprint", old.primary_thumbprint != new.primary_thumbprint),
+        ("secondaryThumbprint", old.secondary_thumbprint != new.secondary_thumbprint),
+    ];
+    (fields.map(|((name, old), (_, new))| format!("{name}: {old} -> {new}")))
+        .chain(
+            credentials
+                .into_iter()
+                .filter(|(_, differs)| *differs)
+                .map(|(name, _)| format!("{name}: changed")),
+        )
+        .collect()
 }
 
 fn check_changeable(key: &DeviceKey) -> Result<(), RestError> {

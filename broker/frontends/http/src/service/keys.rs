@@ -80,6 +80,7 @@ pub(super) async fn regenerate(call: &mut Call) -> Answer {
     }
     call.audit_trail()
         .set_object(body.devices.iter().map(|wanted| wanted.id.as_str()).collect::<Vec<_>>().join(" "));
+    call.audited_details().add(|| format!("keys: {:?}", body.policy_key).to_lowercase());
     let mut outcome = Outcome { policy_key: body.policy_key, rotated_keys: Vec::new(), errors: Vec::new() };
     for wanted in body.devices {
         let module_id = wanted.module_id.filter(|id| !id.is_empty());

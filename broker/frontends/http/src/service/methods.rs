@@ -10,5 +10,6 @@ use crate::reply::{self, Answer};
 pub(super) async fn invoke(call: &mut Call) -> Answer {
     let key = call.identity();
     let asked: CloudToDeviceMethod = call.service_object("method").await?;
+    call.audited_details().add(|| format!("method {:.256}", asked.method_name));
     reply::json(&Invocation::new(&asked)?.invoke(&*call.gateway().hub, &key).await?)
 }

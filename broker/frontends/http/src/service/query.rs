@@ -6,11 +6,12 @@ mod before_upgrade;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use fleetline_access::{Action, Principal, Resource};
+use fleetline_access::Action;
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::search::{self, PAGE_ROWS_DEFAULT, PAGE_ROWS_MAX, PageOptions, Position, QueryPage};
 use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_twins::query::{Statement, Table};
 use fleetline_types::Feature;
@@ -20,7 +21,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::call::{Call, hex};
-use crate::errors;
 use crate::reply::{self, Answer};
 
 const CONTINUATION: &str = "x-ms-continuation";
@@ -54,10 +54,10 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     let hash = hash(&body.query);
     let options = options(call, &hash)?;
     let started = Instant::now();
-    let hides_secrets = !twin_secrets::may_see(&call.principal);
+    let viewer = Viewer::of(&call.principal);
     let reads_secret =
         |statement: Statement| statement.paths().iter().any(|path| twin_secrets::is_secret_path(&path.0));
-    if hides_secrets && Statement::parse(&body.query).is_ok_and(reads_secret) {
+    if !viewer.sees_secrets() && Statement::parse(&body.query).is_ok_and(reads_secret) {
         let text =
             "a query of registry credentials or firmware URLs needs the action devices/read or twins/write";
         return Err(RestError::coded(ErrorCode::IotHubUnauthorized, text));
@@ -67,14 +67,15 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     } else {
         let statement =
             Statement::parse(&body.query).map_err(|error| RestError::invalid(error.to_string()))?;
-        if statement.table() == Table::Jobs && !call.principal.may(Action::ReadJobs, Resource::AnyDevice) {
-            return Err(errors::unauthorized());
+        if statement.table() == Table::Jobs && !call.principal.may_for_own_devices(Action::ReadJobs) {
+            return Err(RestError::coded(
+                ErrorCode::IotHubUnauthorized,
+                "a query of jobs needs the action jobs/read",
+            ));
         }
         (search::page(call.hub().as_ref(), &statement, &options).await?, item_type(&statement))
     };
-    if hides_secrets {
-        page.rows.iter_mut().for_each(twin_secrets::hide_in_json);
-    }
+    page.rows.iter_mut().for_each(|row| viewer.redact_json_text(row));
     let plan = if page.plans.contains("scan") { "scan" } else { "index" };
     metrics::histogram!("fleetline_query_seconds", "plan" => plan).record(started.elapsed());
 
@@ -98,10 +99,7 @@ fn options(call: &Call, hash: &str) -> Result<PageOptions, RestError> {
     Ok(PageOptions {
         size: size.filter(|size| *size > 0).unwrap_or(PAGE_ROWS_DEFAULT).min(PAGE_ROWS_MAX),
         from: token.map(|token| position(token, hash)).transpose()?.unwrap_or_default(),
-        devices: match &call.principal {
-            Principal::Policy { policy, .. } => policy.devices.clone(),
-            _ => Vec::new(),
-        },
+        devices: call.principal.devices(Action::QueryTwins),
         skip_barrier: call.header("x-fleetline-read") == Some("applied"),
     })
 }

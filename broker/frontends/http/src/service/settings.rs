@@ -1,7 +1,7 @@
 //! Reads and changes hub settings. These handlers serve every setting in [`SETTINGS`], from its declaration.
 //!
 //! A setting is read with its version as the ETag, and written with that version in `If-Match`. A change that would lock the caller out
-//! is refused, because nobody could undo it.
+//! is refused, because nobody could undo it. `access_change` has the rules for changes of access.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,14 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
 use fleetline_runtime::ownership;
+use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::unknown_fields::{self, Input};
-use fleetline_settings::{SETTINGS, Setting, hub_file};
+use fleetline_settings::{Problem, SETTINGS, Setting, hub_file};
 use futures::future::join_all;
 use http::{StatusCode, header};
-use serde::Serialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
+use crate::access_change::{AccessChange, missing_policies};
 use crate::call::Call;
 use crate::errors;
 use crate::reply::{self, Answer};
@@ -24,6 +25,8 @@ use crate::setting_change;
 
 /// The maximum number of validation errors in one response.
 const PROBLEMS_MAX: usize = 10;
+/// Bytes of the header `Warning`. Proxies refuse responses with long headers.
+const WARNING_BYTES_MAX: usize = 3000;
 /// The maximum number of compare-and-sets for a request with `If-Match: *`.
 const ATTEMPTS_MAX: usize = 4;
 
@@ -70,13 +73,38 @@ async fn replace(call: &Call, setting: &Setting, value: Value) -> Answer {
     let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer().address, setting, value)
         .map_err(RestError::invalid)?;
     let expected = expected_version(call, call.settings.version(setting))?;
-    let stored = setting_change::at_level(call.hub().feature_level(), setting, &value);
-    let mut response = store(call, setting, &stored, expected).await?;
-    if let Some(warning) = warning {
-        tracing::warn!("{warning}");
-        reply::put(&mut response, header::WARNING.as_str(), &format!("299 - \"{warning}\""));
+    let flag = |name| Ok::<_, RestError>(call.query.flag(name)?.unwrap_or(false));
+    let wants_report = flag("report")?;
+    let change = AccessChange::of(&call.settings, setting, &value, flag("allowAll")?);
+    call.audited_details().set(|| change.audit_details(&call.settings, setting, &value));
+    if expected != call.settings.version(setting) {
+        return Err(outdated());
     }
+    if !change.refusals.is_empty() {
+        return Err(invalid(&change.refusals));
+    }
+    if flag("ask")? && !change.surprises.is_empty() {
+        return Err(RestError::new(StatusCode::CONFLICT, change.surprises.join("\n")));
+    }
+    store(call, setting, &setting_change::at_level(call.hub().feature_level(), setting, &value), expected)
+        .await?;
     release_entries(call, setting, &current, &value).await;
+    let mut warnings: Vec<String> =
+        change.surprises.into_iter().chain(change.warnings).chain(warning).collect();
+    if setting.name == OIDC.name {
+        warnings.extend(missing_policies(&serde_json::from_value(value).unwrap_or_default(), &call.settings));
+    }
+    let mut response = if wants_report {
+        reply::json(&json!({ "version": expected + 1, "access": change.lines, "warnings": warnings }))?
+    } else {
+        reply::empty(StatusCode::NO_CONTENT)
+    };
+    if !warnings.is_empty() {
+        let text = warnings.join(". ").replace(|letter: char| letter == '"' || letter.is_control(), "'");
+        let text = &text[..text.floor_char_boundary(WARNING_BYTES_MAX)];
+        tracing::warn!("{text}");
+        reply::put(&mut response, header::WARNING.as_str(), &format!("299 - \"{text}\""));
+    }
     Ok(response)
 }
 
@@ -93,9 +121,13 @@ async fn catch_up(call: &mut Call, setting: &Setting) -> Result<(), RestError> {
 }
 
 /// Stores a value if the setting still has the `expected` version.
-pub(super) async fn store(call: &Call, setting: &Setting, value: &impl Serialize, expected: u64) -> Answer {
-    let body = serde_json::to_vec(value).map_err(|error| RestError::internal(error.to_string()))?;
-    let stored = call.hub().put_setting(setting.name, body.into(), expected).await;
+pub(super) async fn store(
+    call: &Call,
+    setting: &Setting,
+    value: &Value,
+    expected: u64,
+) -> Result<(), RestError> {
+    let stored = call.hub().put_setting(setting.name, value.to_string().into(), expected).await;
     if matches!(stored, Err(HubError::Invalid(_))) {
         // This node may not have applied the change that caused the refusal.
         call.hub().sync_settings().await?;
@@ -105,8 +137,7 @@ pub(super) async fn store(call: &Call, setting: &Setting, value: &impl Serialize
         // The control group returns the same error for an old version as for an invalid value.
         HubError::Invalid(_) if call.hub().settings().version(setting) != expected => outdated(),
         error => error.into(),
-    })?;
-    Ok(reply::empty(StatusCode::NO_CONTENT))
+    })
 }
 
 fn find(name: &str) -> Result<&'static Setting, RestError> {
@@ -118,8 +149,13 @@ fn find(name: &str) -> Result<&'static Setting, RestError> {
 fn validate(setting: &Setting, value: &Value, current: &Value) -> Result<Option<String>, RestError> {
     let mut problems = setting.new_problems(value, current);
     let warning = unknown_fields::ignore(setting, Input::Request, &mut problems);
-    let lines: Vec<String> = problems.iter().take(PROBLEMS_MAX).map(ToString::to_string).collect();
-    if lines.is_empty() { Ok(warning) } else { Err(RestError::invalid(lines.join("\n"))) }
+    if problems.is_empty() { Ok(warning) } else { Err(invalid(&problems)) }
+}
+
+fn invalid(problems: &[Problem]) -> RestError {
+    RestError::invalid(
+        problems.iter().take(PROBLEMS_MAX).map(ToString::to_string).collect::<Vec<_>>().join("\n"),
+    )
 }
 
 /// A hub file must not prune an entry that this request has deleted or created.

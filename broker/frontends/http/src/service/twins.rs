@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fleetline_devices::{Condition, DeviceView, Op, PatchTwin, json};
 use fleetline_hub::http::rest::RestError;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::model::{parse_twin_etag, twin_etag};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -35,7 +35,10 @@ pub(super) async fn get(call: &Call) -> Answer {
 
 fn answer(call: &Call, found: &DeviceView) -> Answer {
     let twin = json::twin(found).map_err(|error| RestError::internal(error.to_string()))?;
-    reply::json_with_etag(&twin_secrets::shown_to(&call.principal, twin), &twin_etag(found.twin.version))
+    reply::json_with_etag(
+        &Viewer::of_device(&call.principal, call.params.get("device")).json(twin),
+        &twin_etag(found.twin.version),
+    )
 }
 
 /// The JSON text of a part. Null counts as absent.
@@ -52,6 +55,10 @@ pub(super) async fn change(call: &mut Call, replace: bool) -> Answer {
     let desired = change.properties.and_then(|properties| properties.desired);
     let tags = text(change.tags);
     let desired = text(desired);
+    let parts = [("tags", &tags), ("desired properties", &desired)];
+    for (name, _) in parts.iter().filter(|(_, part)| !part.is_empty()) {
+        call.audited_details().add(|| format!("{name}: {}", if replace { "replaced" } else { "changed" }));
+    }
     let patch = PatchTwin { key: key.clone(), tags, desired, replace, condition };
     let partition = call.gateway().partition_of(&key.device);
     let reply = call.hub().change(partition, Op::PatchTwin(patch)).await?;

@@ -130,6 +130,7 @@ pub(crate) async fn authorize(call: &mut Call, action: Action) -> Result<(), Sto
             let refusal = authentication::refused(call, &error);
             Err(match error {
                 LoginError::Away => unavailable(refusal),
+                LoginError::Forbidden => StorageError::forbidden(&refusal.text),
                 _ => StorageError::forbidden("the URL is not signed, or has expired"),
             })
         }

@@ -46,6 +46,8 @@ pub(crate) struct Caller<'a> {
     pub(crate) policy: &'a str,
     /// Whether it may use only the groups of its policy.
     pub(crate) is_restricted: bool,
+    /// Whether it may only look at the groups of other policies.
+    pub(crate) is_observer: bool,
     /// Whether it may read at least one topic.
     pub(crate) may_use_groups: bool,
     /// Whether it may read the topic with this name.
@@ -104,6 +106,12 @@ impl Groups {
         })
     }
 
+    /// Whether a stored group belongs to another policy. It is `false` if the group can't be read now.
+    pub(crate) async fn is_foreign(&self, group: &str, policy: &str) -> bool {
+        let stored = GROUPS.get_unconfirmed(&*self.devices, self.partition_of(group), group).await;
+        stored.is_ok_and(|stored| stored.value.is_some_and(|row| row.owner != policy))
+    }
+
     /// Checks that the caller may use a group with this name.
     fn check(&self, caller: &Caller<'_>, group: &str) -> Result<(), ErrorCode> {
         let (code, reason) = if !caller.may_use_groups {
@@ -132,7 +140,8 @@ impl Groups {
         let sender = Sender {
             host: caller.host.to_owned(),
             policy: caller.policy.to_owned(),
-            is_restricted: caller.is_restricted,
+            is_restricted: caller.is_restricted
+                || (caller.is_observer && !matches!(request, Request::DescribeGroups(_))),
         };
         self.coordinate(group, sender, header, request).await
     }
@@ -143,19 +152,13 @@ impl Groups {
         header: &RequestHeader,
         mut request: OffsetCommitRequest,
     ) -> OffsetCommitResponse {
-        let failed = |topic: &OffsetCommitTopic, code: ErrorCode| {
-            failed_topic(&topic.name, topic.partitions.iter().map(|commit| commit.partition_index), code)
-        };
         let is_denied = |name: &str| caller.may_use_groups && !(caller.may_read)(name);
         let denied: Vec<_> = request.topics.extract_if(.., |topic| is_denied(&topic.name)).collect();
         let outcome = self.send(caller, header, &request.group_id, request.clone().into()).await;
-        let mut response = expected(outcome).unwrap_or_else(|code| OffsetCommitResponse {
-            topics: request.topics.iter().map(|topic| failed(topic, code)).collect(),
-            ..Default::default()
-        });
+        let mut response = expected(outcome).unwrap_or_else(|code| refused_commit(&request, code));
         response
             .topics
-            .extend(denied.iter().map(|topic| failed(topic, ErrorCode::TOPIC_AUTHORIZATION_FAILED)));
+            .extend(denied.iter().map(|topic| failed_commit(topic, ErrorCode::TOPIC_AUTHORIZATION_FAILED)));
         response
     }
 
@@ -397,4 +400,14 @@ fn failed_fetch(topic: &OffsetFetchTopic, error_code: ErrorCode) -> OffsetFetchT
         name: topic.name.clone(),
         partitions: topic.partition_indexes.iter().map(failed).collect(),
     }
+}
+
+/// The response that refuses a whole OffsetCommit.
+pub(crate) fn refused_commit(request: &OffsetCommitRequest, code: ErrorCode) -> OffsetCommitResponse {
+    let topics = request.topics.iter().map(|topic| failed_commit(topic, code)).collect();
+    OffsetCommitResponse { topics, ..Default::default() }
+}
+
+fn failed_commit(topic: &OffsetCommitTopic, code: ErrorCode) -> TopicResult {
+    failed_topic(&topic.name, topic.partitions.iter().map(|commit| commit.partition_index), code)
 }

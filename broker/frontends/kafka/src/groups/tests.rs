@@ -26,6 +26,7 @@ const OWNER: Caller<'static> = Caller {
     host: "192.0.2.7",
     policy: "service",
     is_restricted: false,
+    is_observer: false,
     may_use_groups: true,
     may_read: &read_all,
 };

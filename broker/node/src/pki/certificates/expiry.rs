@@ -5,9 +5,9 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use fleetline_cluster::ControlState;
-use fleetline_health::{Certificate, Finding};
+use fleetline_health::{Certificate, Finding, State};
 use fleetline_pki::Lifetime;
-use fleetline_settings::definitions::authorities::AUTHORITIES;
+use fleetline_settings::definitions::authorities::{AUTHORITIES, VERIFIED};
 use fleetline_settings::trusted_ca;
 
 use super::Certificates;
@@ -32,7 +32,7 @@ impl Certificates {
         let expiries = self.expiries().into_iter();
         let own = expiries.filter_map(|(certificate, until)| certificate.finding(self.node, until, now_s));
         let state = self.apps.control_state().unwrap_or_default();
-        own.chain(device_authority_findings(&state, now_s)).collect()
+        own.chain(device_authority_findings(&state, now_s)).chain(unverified_authorities(&state)).collect()
     }
 
     /// Sets the metric of every certificate.
@@ -85,6 +85,24 @@ pub(super) fn device_authority_findings(state: &ControlState, now_s: i64) -> Vec
         fleetline_health::device_authority(name, &subject, until, now_s)
     });
     findings.collect()
+}
+
+/// One issue for each device CA that admits no device, because nobody has proved possession of its key.
+fn unverified_authorities(state: &ControlState) -> Vec<Finding> {
+    let authorities = AUTHORITIES.to_json(&state.hub_value(AUTHORITIES.name));
+    let unverified =
+        authorities.as_object().into_iter().flatten().filter(|(_, authority)| authority[VERIFIED] != true);
+    let finding = |name: &String| {
+        let what = format!("the device CA {name} is not verified, so it admits no device");
+        let todo = format!(
+            "run `fleetline hub verify-ca {name}`, or remove the CA from the hub setting `authorities`"
+        );
+        Finding {
+            subject: name.clone(),
+            ..Finding::new("device-authority-unverified", State::Degraded, what, &todo)
+        }
+    };
+    unverified.map(|(name, _)| finding(name)).collect()
 }
 
 /// The lifetime of the certificate in a PEM chain that expires first. Clients refuse the chain from then on.

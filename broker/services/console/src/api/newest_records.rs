@@ -11,6 +11,7 @@ use std::time::Duration;
 use fleetline_batch::{BatchReader, RecordView};
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, StoredBatch};
+use fleetline_hub::viewer::Viewer;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::StreamExt;
 use serde_json::{Value, json};
@@ -68,7 +69,7 @@ struct Search<'a> {
     text: &'a [u8],
     /// The whole key of the wanted records, or empty for any key.
     key: &'a [u8],
-    sees_secrets: bool,
+    viewer: Viewer,
     before: Option<Position>,
     limit: usize,
     window_records: u64,
@@ -109,7 +110,7 @@ pub(crate) async fn get(console: &Console, call: &RestRequest) -> Result<Value, 
         hub: console.hub.as_ref(),
         text: text.as_bytes(),
         key: key.as_bytes(),
-        sees_secrets: fleetline_hub::twin_secrets::may_see(&call.principal),
+        viewer: Viewer::of(&call.principal),
         before: before.into_iter().chain(until).min(),
         limit,
         window_records: if text.is_empty() && key.is_empty() { share.min(limit as u64) } else { share },
@@ -230,15 +231,18 @@ impl Search<'_> {
         let damaged = |error| error::stored("batch", error);
         let reader = BatchReader::new(stored.batch.clone()).map_err(damaged)?;
         for (offset, record) in (stored.base_offset.0..).zip(reader) {
-            let record = record.map_err(damaged)?;
+            let mut record = record.map_err(damaged)?;
             if !offsets.contains(&offset) {
                 continue;
             }
             let position = Position { enqueued_ms: stored.enqueued.0, partition: partition.0, offset };
             window.cut.get_or_insert(position);
             window.scanned += 1;
-            let has_key = self.key.is_empty() || record.device == self.key;
-            if has_key && records::contains(&record, self.text, self.sees_secrets) {
+            if !self.key.is_empty() && record.device != self.key {
+                continue;
+            }
+            self.viewer.redact(&mut record);
+            if records::contains(&record, self.text) {
                 if window.matches.len() == self.limit {
                     window.matches.pop_front();
                 }

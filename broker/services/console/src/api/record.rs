@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_batch::RecordView;
 use fleetline_devices::endpoints;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::bag::SystemProperty;
 use serde_json::{Map, Value, json};
 
@@ -29,7 +29,7 @@ pub(crate) fn whole(offset: u64, record: &RecordView) -> Value {
     let system: Map<String, Value> = record.system().take(PROPERTIES_SHOWN_MAX).filter_map(named).collect();
     let (kind, body) = body(&record.body);
     // Secrets are hidden by the structure of `body`. In the text, escapes could keep them from being recognized.
-    let original = (kind == "json" && !has_secrets(&body)).then(|| text(&record.body));
+    let original = (kind == "json" && Viewer::ANYONE.json(body.clone()) == body).then(|| text(&record.body));
     json!({
         "offset": offset,
         "at": record.time.0,
@@ -40,12 +40,6 @@ pub(crate) fn whole(offset: u64, record: &RecordView) -> Value {
         "properties": properties,
         "system": system,
     })
-}
-
-fn has_secrets(body: &Value) -> bool {
-    let mut hidden = body.clone();
-    twin_secrets::hide(&mut hidden);
-    hidden != *body
 }
 
 /// The kind and value of a body: JSON, text or Base64. A long body is truncated, and its kind begins with "cut".

@@ -7,7 +7,7 @@ use std::time::Duration;
 use fleetline_batch::{BatchReader, RecordView};
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::stream::ReadFrom;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ const READ_BYTES: u64 = 1 << 20;
 pub(crate) async fn search(console: &Console, call: &RestRequest) -> Result<Value, RestError> {
     let limit = super::limit(call, TELEMETRY_DEFAULT, TELEMETRY_MAX)?;
     let text = search_text(call)?;
-    let sees_secrets = twin_secrets::may_see(&call.principal);
+    let viewer = Viewer::of(&call.principal);
     let partition = partition(console, call.query.number::<u64>("partition")?.unwrap_or(0))?;
     let _permit = console.start_scan()?;
     let hub = console.hub.as_ref();
@@ -49,13 +49,15 @@ pub(crate) async fn search(console: &Console, call: &RestRequest) -> Result<Valu
             for (offset, one) in
                 (stored.base_offset.0..).zip(BatchReader::new(stored.batch.clone()).map_err(broken)?)
             {
-                let one = one.map_err(broken)?;
+                let mut one = one.map_err(broken)?;
                 if offset < next.0 || found.len() == limit || scanned == SCAN_RECORDS_MAX {
                     continue;
                 }
                 next = Offset(offset + 1);
                 scanned += 1;
-                if contains(&one, text.as_bytes(), sees_secrets) {
+                // A series of searches would reveal hidden parts.
+                viewer.redact(&mut one);
+                if contains(&one, text.as_bytes()) {
                     found.push(shown(partition, offset, &one));
                 }
             }
@@ -85,17 +87,12 @@ pub(super) fn partition(console: &Console, number: u64) -> Result<PartitionId, R
     known.map(PartitionId).ok_or_else(|| error::not_found(&format!("partition {number}")))
 }
 
-/// Whether the record's body, key or a property contains the text. Hidden secrets aren't searched, because a series of
-/// searches would reveal them.
-pub(super) fn contains(record: &RecordView, text: &[u8], sees_secrets: bool) -> bool {
-    let mut body = record.body.clone();
-    if !sees_secrets && !text.is_empty() {
-        twin_secrets::hide_in_body(&mut body);
-    }
+/// Whether the record's body, key or a property contains the text.
+pub(super) fn contains(record: &RecordView, text: &[u8]) -> bool {
     let has = |bytes: &[u8]| bytes.windows(text.len()).any(|part| part == text);
     text.is_empty()
         || has(&record.device)
-        || has(&body)
+        || has(&record.body)
         || record.properties().any(|(name, value)| has(&name) || has(&value))
 }
 

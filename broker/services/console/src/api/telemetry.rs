@@ -11,6 +11,7 @@ use fleetline_batch::{BatchReader, RecordView};
 use fleetline_hub::devices::record_origin::sender;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::stream::{Hub, HubError, StoredBatch};
+use fleetline_hub::viewer::Viewer;
 use fleetline_types::{Offset, PartitionId, partition_of_key};
 use serde_json::{Value, json};
 
@@ -37,7 +38,9 @@ pub(crate) async fn get(console: &Console, call: &RestRequest) -> Result<Value, 
     let partition = partition_of_key(device.as_bytes(), console.devices.partitions());
     let mut scan = Scan { device: device.as_bytes(), limit, records: Vec::new(), scanned: 0, bytes: 0 };
     let next = scan.run(console.hub.as_ref(), partition, before).await?;
-    let Scan { records, scanned, bytes, .. } = scan;
+    let Scan { mut records, scanned, bytes, .. } = scan;
+    let viewer = Viewer::of_device(&call.principal, device);
+    records.iter_mut().for_each(|(_, record)| viewer.redact(record));
     let shown: Vec<Value> = records.iter().map(|(offset, record)| record::whole(*offset, record)).collect();
     Ok(json!({
         "records": shown,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use fleetline_batch::{BatchReader, RecordView};
 use fleetline_hub::devices::record_origin::sender;
 use fleetline_hub::stream::{Hub, PartitionInfo, StoredBatch};
+use fleetline_hub::viewer::Viewer;
 use fleetline_runtime::page::Page;
 use fleetline_types::{Gaps, Offset, PartitionId};
 use serde_json::{Value, json};
@@ -138,7 +139,11 @@ impl News {
 /// The short form of a record for the sample.
 fn sample(partition: PartitionId, offset: u64, record: &RecordView) -> Value {
     // A character has at most four bytes.
-    let head = &record.body[..record.body.len().min(SAMPLE_TEXT_MAX * 4)];
+    let mut start = record.clone();
+    start.body.truncate(SAMPLE_TEXT_MAX * 4);
+    // All users get the same samples.
+    Viewer::ANYONE.redact(&mut start);
+    let head = &start.body[..];
     let text: String = match std::str::from_utf8(head) {
         Ok(text) => text.chars().take(SAMPLE_TEXT_MAX).collect(),
         Err(error) if error.error_len().is_none() => {
@@ -146,9 +151,6 @@ fn sample(partition: PartitionId, offset: u64, record: &RecordView) -> Value {
         }
         Err(_) => format!("{} bytes", record.body.len()),
     };
-    // All users get the same samples.
-    let mut text = Value::from(text);
-    fleetline_hub::twin_secrets::hide(&mut text);
     json!({
         "device": sender(record).map(|device| String::from_utf8_lossy(&device).into_owned()),
         "key": String::from_utf8_lossy(&record.device),

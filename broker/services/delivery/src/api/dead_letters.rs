@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fleetline_devices::{Bulk, BulkItem, Condition, Op};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_routes::Output;
 use fleetline_runtime::documents::Entry;
 use fleetline_types::PartitionId;
@@ -58,16 +58,25 @@ pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestR
         }
     }
     let next = found.get(top).map(|(id, _)| id.to_string());
-    let items: Vec<Value> = found.iter().take(top).map(|(id, entry)| describe(*id, &entry.value)).collect();
-    let page = json!({ "items": items, "next": next });
-    Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, page)))
+    let viewer = Viewer::of(&request.principal);
+    let items: Vec<Value> =
+        found.into_iter().take(top).map(|(id, entry)| describe(id, entry.value, viewer)).collect();
+    Ok(json_response(StatusCode::OK, &viewer.json(json!({ "items": items, "next": next }))))
 }
 
 fn with_ids(partition: PartitionId, page: Vec<Entry<Parked>>) -> Vec<(ParkedId, Entry<Parked>)> {
     page.into_iter().filter_map(|entry| Some((ParkedId::of_key(partition, &entry.key)?, entry))).collect()
 }
 
-fn describe(id: ParkedId, parked: &Parked) -> Value {
+fn describe(id: ParkedId, mut parked: Parked, viewer: Viewer) -> Value {
+    if let Some(output) =
+        parked.output.as_mut().filter(|output| viewer.withholds_body(&output.message.record))
+    {
+        viewer.redact(&mut output.message.record);
+        (output.selected, output.enrichments) = (None, Vec::new());
+        // An endpoint's error can quote the message.
+        "the reason needs the action twins/read".clone_into(&mut parked.reason);
+    }
     json!({
         "id": id.to_string(),
         "partition": id.partition.0,

@@ -8,6 +8,7 @@ use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_respons
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_routes::setting::{self, BuiltIn, ROUTING, Routing};
 use fleetline_routes::{FALLBACK_ROUTE, Origin, Output, Rules, testing};
 use fleetline_runtime::page::Page;
@@ -164,7 +165,7 @@ struct Trial<'a> {
     delivery: &'a Delivery,
     tallies: Vec<Tally>,
     since: TimestampMs,
-    hides_secrets: bool,
+    viewer: Viewer,
     samples: usize,
     /// The memory that is left for the bodies of samples.
     sample_memory: usize,
@@ -212,7 +213,7 @@ impl Trial<'_> {
                 let selector = Selector {
                     births: BirthSource::Trial(&tally.births),
                     windows: Some(&*windows),
-                    hides_secrets: self.hides_secrets,
+                    viewer: self.viewer,
                     count_from: *counted,
                     ..Selector::new(&*self.delivery.devices, &tally.rules, origin)
                 };
@@ -254,9 +255,9 @@ pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: Res
         Some(value) => proposed(value, &settings, now_ms)?,
         None => settings.get(&ROUTING).clone(),
     };
-    let hides_secrets = !twin_secrets::may_see(&request.principal);
+    let viewer = Viewer::of(&request.principal);
     // Such routes would find no passwords, so the result would be misleading.
-    if hides_secrets && twin_secrets::mentions_registries(&json!(routing).to_string()) {
+    if !viewer.sees_secrets() && twin_secrets::mentions_registries(&json!(routing).to_string()) {
         let text =
             "a test of routes that read registry credentials needs the action devices/read or twins/write";
         return Err(RestError::new(StatusCode::UNAUTHORIZED, text));
@@ -266,7 +267,7 @@ pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: Res
             &routing,
             name,
             hub_name(&settings.host_name),
-            !hides_secrets,
+            viewer.sees_secrets(),
             TrialBirths::new(delivery.devices.clone()),
         )
     };
@@ -281,7 +282,7 @@ pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: Res
         delivery: &delivery,
         tallies,
         since: TimestampMs(now_ms.saturating_sub(question.since_ms)),
-        hides_secrets,
+        viewer,
         samples: question.samples.min(SAMPLES_MAX),
         sample_memory: delivery.devices.memory_pool().parse_limit() / SAMPLE_MEMORY_DIVISOR,
         deadline: Instant::now() + TEST_TIME,
@@ -294,7 +295,7 @@ pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: Res
             question.max_records.saturating_sub(trial.records).div_ceil((sources.len() - done) as u64);
         trial.read(*partition, origin, quota).await?;
     }
-    Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, trial.result(&routing))))
+    Ok(json_response(StatusCode::OK, &viewer.json(trial.result(&routing))))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, Timestamp, format_etag, from_object, json_text, parse_if_match};
 use fleetline_query::Table as Source;
@@ -161,7 +161,7 @@ fn respond(
     assigned: Option<Assigned>,
 ) -> Response<Body> {
     let view = view(service, request.params.get("id"), stored, assigned);
-    let mut response = json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, view));
+    let mut response = json_response(StatusCode::OK, &Viewer::of(&request.principal).json(view));
     reply::put(&mut response, "etag", &format!("\"{}\"", format_etag(stored.version)));
     response
 }
@@ -179,7 +179,7 @@ async fn list(service: Arc<Configurations>, request: RestRequest) -> RestResult 
         let assigned = assigned.as_ref().map(|all| all.get(&stored.number).copied().unwrap_or_default());
         view(&service, id, stored, assigned)
     });
-    Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, views.collect())))
+    Ok(json_response(StatusCode::OK, &Viewer::of(&request.principal).json(views.collect())))
 }
 
 async fn get(service: Arc<Configurations>, request: RestRequest) -> RestResult {

@@ -9,7 +9,7 @@ use fleetline_access::{Action, Resource};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::time::format_time;
 use fleetline_types::Feature;
@@ -108,7 +108,7 @@ async fn get(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
     let snapshot = jobs.catalog.read().await?;
     let job = snapshot.items.get(id).ok_or_else(|| not_found(id))?;
     let shown = show_all(&jobs, &[(id, job)]).await.remove(0);
-    Ok(json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, shown)))
+    Ok(json_response(StatusCode::OK, &Viewer::of(&request.principal).json(shown)))
 }
 
 /// Answers `cancelled` only after every partition has stopped. Otherwise the catalog's leader keeps trying.
@@ -155,7 +155,7 @@ async fn list(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
     found.truncate(size);
 
     let shown = show_all(&jobs, &found).await.into();
-    let mut response = json_response(StatusCode::OK, &twin_secrets::shown_to(&request.principal, shown));
+    let mut response = json_response(StatusCode::OK, &Viewer::of(&request.principal).json(shown));
     reply::put(&mut response, "x-ms-item-type", "JobResponse");
     if let Some((created_ms, number)) = next {
         reply::put(&mut response, CONTINUATION, &format!("{created_ms}-{number}"));

@@ -141,6 +141,7 @@ impl Transfer {
             None => Place::default(),
         };
         let exclude_keys = request.query.flag("excludeKeys")?.unwrap_or(false);
+        request.audited_details().add(|| if exclude_keys { "without keys" } else { "with keys" }.to_owned());
         let _permit = self.pages.acquire().await;
         let page = export::page(&self.fleet, place, exclude_keys).await?;
         let mut response = reply::text(StatusCode::OK, "text/plain; charset=utf-8", page.text);

@@ -5,7 +5,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::stream::HubError;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_query::shown;
 use fleetline_settings::definitions::alarm_rules::{Severity, check_text};
 use fleetline_types::PartitionId;
@@ -107,7 +107,7 @@ pub(super) async fn change(
 
 /// The values and the description of an alarm can repeat the secrets of a twin.
 fn respond(request: &RestRequest, status: StatusCode, body: Value) -> Response<Body> {
-    json_response(status, &twin_secrets::shown_to(&request.principal, body))
+    json_response(status, &Viewer::of(&request.principal).json(body))
 }
 
 /// An alarm on whose device the caller may perform the action.

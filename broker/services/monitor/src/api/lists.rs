@@ -1,6 +1,7 @@
 //! What the lists have in common: their parameters, and merging the pages of all monitors.
 
-use fleetline_access::Principal;
+use fleetline_access::Action;
+use fleetline_access::policy::Policy;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_types::PartitionId;
@@ -30,10 +31,15 @@ pub(super) fn selection_for(request: &RestRequest) -> Result<Selection, RestErro
     if !(1..=LIMIT_MAX).contains(&limit) {
         return Err(RestError::invalid(format!("limit: {limit} is out of range: use 1 to {LIMIT_MAX}")));
     }
-    let policy = match &request.principal {
-        Principal::Policy { policy, .. } if !policy.devices.is_empty() => Some(policy.clone()),
-        _ => None,
-    };
+    let devices = request.principal.devices(Action::ReadEvents);
+    // Other nodes expect the devices as a policy.
+    let policy = (!devices.is_empty()).then(|| Policy {
+        rights: Vec::new(),
+        primary_key: String::new(),
+        secondary_key: String::new(),
+        devices,
+        actions: Vec::new(),
+    });
     Ok(Selection { limit, policy, ..Selection::default() })
 }
 

@@ -13,7 +13,7 @@ use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::ReadFrom;
-use fleetline_hub::twin_secrets;
+use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::names::check_device_id;
 use fleetline_runtime::page::Page;
 use fleetline_settings::definitions::alarm_rules::{ALARM_RULES, AlarmRule};
@@ -59,7 +59,7 @@ struct Trial<'a> {
     rules: BTreeMap<String, AlarmRule>,
     since_ms: u64,
     device: Option<String>,
-    hides_secrets: bool,
+    viewer: Viewer,
     /// The number of partitions that share the limits.
     shares: u64,
     selection: Selection,
@@ -91,7 +91,7 @@ pub(super) async fn run(cluster: &dyn Cluster, turns: &Semaphore, mut request: R
         rules,
         since_ms,
         device: question.device_id,
-        hides_secrets: !twin_secrets::may_see(&request.principal),
+        viewer: Viewer::of(&request.principal),
         shares: partitions.len().max(1) as u64,
         selection: Selection { states: States::All, limit: ALARMS_MAX, ..Selection::default() },
         alarms: Vec::new(),
@@ -173,15 +173,12 @@ impl Trial<'_> {
             for ids in new.chunks(LOOKUPS_MAX) {
                 let views = sources::look_up_all(&*devices, partition, ids).await?;
                 for (id, view) in ids.iter().zip(views) {
-                    let facts = view.map(|view| evaluator.rules().trial_facts(view, self.hides_secrets));
+                    let facts = view.map(|view| evaluator.rules().trial_facts(view, self.viewer));
                     evaluator.update(id, facts, now_ms);
                 }
             }
             for sent in &mut sent {
-                if self.hides_secrets {
-                    // A device can repeat a secret of its twin, such as the URL of a failed download.
-                    twin_secrets::hide_in_body(&mut sent.message.record.body);
-                }
+                self.viewer.redact(&mut sent.message.record);
                 advance(&mut evaluator, sent.message.enqueued.0);
                 evaluator.on_message(sent.device(), &sent.message);
                 consume_budget().await;

@@ -52,7 +52,7 @@ async fn call_as(
     let found = find(routes, method, path).unwrap();
     let sent = http::Request::new(Bytes::from(body.to_string()));
     let mut request = RestRequest::buffered(node.devices(), PeerInfo::IN_PROCESS, sent);
-    request.principal = Principal::Oidc { name: "anna".into(), roles: vec![role] };
+    request.principal = Principal::Oidc { name: "anna".into(), roles: vec![role], policies: Vec::new() };
     request.params = found.params;
     let result = match (found.handler)(Api::new(node), request.hand_over()).await {
         Ok(response) => {

@@ -188,7 +188,7 @@ impl Clients {
         let changed = self.update(name, apply).await;
         match &changed {
             // A new client takes its name from the clients of the authentication service.
-            Ok(Changed { existed: false, now: Some(_) }) if !self.auth_service.is_enabled() => {}
+            Ok(Changed { existed: false, now: Some(_), .. }) if !self.auth_service.is_enabled() => {}
             Err(TopicsError::Refused(_)) => {}
             // This includes a deletion that finds nothing: it may repeat one that wasn't announced.
             _ => self.announce(name, waits).await?,

@@ -38,6 +38,7 @@ fleetline_types::debug_without_secrets!(Proof<'_> { certificate, vouched });
 /// A client before and after a request.
 pub(crate) struct Changed {
     pub(crate) existed: bool,
+    pub(crate) before: Option<Client>,
     pub(crate) now: Option<Client>,
 }
 
@@ -171,7 +172,7 @@ impl Clients {
     ) -> Result<Changed, TopicsError> {
         let updated =
             CLIENTS.update(&*self.documents.devices, self.documents.home(name), name, change).await?;
-        Ok(Changed { existed: updated.before.is_some(), now: updated.after })
+        Ok(Changed { existed: updated.before.is_some(), before: updated.before, now: updated.after })
     }
 
     /// The permissions of a login; `None` if there is no such client, it is disabled, or its credentials are wrong.

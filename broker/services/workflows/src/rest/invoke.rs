@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_access::LoginError;
+use fleetline_access::audit::{AuditEvent, Kind, Outcome};
+use fleetline_access::decision::AuditTrail;
 use fleetline_expression::{Object, Value};
 use fleetline_functions::workflow_api::sandbox_response;
 use fleetline_hub::http::mount::Body;
@@ -244,13 +246,41 @@ async fn approval_page(api: &Api, run: RunId, step: StepId, choice: &Choice) -> 
     page.map(full)
 }
 
+/// The route itself isn't audited, because its other requests only show a page or come from services.
+fn approval_trail(request: &RestRequest, choice: &Choice) -> AuditTrail {
+    let trail = AuditTrail::new(request.hub().audit(), request.hub().now_ms(), || AuditEvent {
+        kind: Kind::Devices,
+        caller: choice
+            .approver
+            .as_ref()
+            .map_or("holder of an approval link".to_owned(), |name| format!("approver {name}")),
+        address: request.peer().address.ip(),
+        action: "answer approval",
+        object: request.params.values().collect::<Vec<_>>().join("/"),
+        request: request.id().to_owned(),
+    });
+    trail.details().add(|| format!("option {}", choice.option));
+    trail
+}
+
 async fn complete_step(api: &Api, request: &mut RestRequest, choice: Option<Choice>) -> RestResult {
     let (run, step) = (request.params.get("run"), request.params.get("step"));
     let (run, step) = (run_id(run)?, step.parse().map_err(|_| not_found("step", step))?);
     match choice {
         Some(choice) if request.method != Method::POST => Ok(approval_page(api, run, step, &choice).await),
         Some(choice) => {
-            let was_accepted = match api.runs.callback(run, step, choice.outputs()).await {
+            let mut trail = approval_trail(request, &choice);
+            trail.begin().await?;
+            let answered = api.runs.callback(run, step, choice.outputs()).await;
+            let outcome = match &answered {
+                Ok(()) => Outcome::Done,
+                Err(EngineError::Conflict(_) | EngineError::Ended(_) | EngineError::NotFound(_)) => {
+                    Outcome::Failed
+                }
+                Err(_) => Outcome::Unknown,
+            };
+            trail.finish(request.hub().now_ms(), outcome).await;
+            let was_accepted = match answered {
                 Ok(()) => true,
                 Err(EngineError::Conflict(_) | EngineError::Ended(_) | EngineError::NotFound(_)) => false,
                 Err(error) => return Err(error.into()),

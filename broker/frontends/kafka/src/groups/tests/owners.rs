@@ -81,3 +81,28 @@ async fn a_refused_join_leaves_the_owner_as_it_is() {
     assert_eq!(error_of(&node, &OWNER, join).await, ErrorCode::INVALID_SESSION_TIMEOUT);
     assert_eq!(error_of(&node, &PAGER, commit_request(GROUP, TOPIC, 2)).await, ErrorCode::NONE);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_observer_sees_the_groups_of_other_policies_and_changes_only_its_own() {
+    let hub = hub();
+    let nodes = [Node::start(&hub, 1), Node::start(&hub, 2)];
+    let observer = Caller { policy: "monitor", is_observer: true, ..OWNER };
+    assert_eq!(nodes[0].commit(commit_request(GROUP, TOPIC, 1)).await, ErrorCode::NONE);
+    let groups = || vec![GROUP.to_owned()];
+    for node in &nodes {
+        let rows: [(Request, ErrorCode); 7] = [
+            (Consumer::new(node).request.into(), DENIED),
+            (commit_request(GROUP, TOPIC, 9).into(), DENIED),
+            (OffsetDeleteRequest { group_id: GROUP.to_owned(), topics: Vec::new() }.into(), DENIED),
+            (DeleteGroupsRequest { groups_names: groups() }.into(), DENIED),
+            (DescribeGroupsRequest { groups: groups(), ..Default::default() }.into(), ErrorCode::NONE),
+            (fetch_request(GROUP, None).into(), ErrorCode::NONE),
+            (commit_request("own", TOPIC, 9).into(), ErrorCode::NONE),
+        ];
+        for (request, expected) in rows {
+            let name = request.api_key().name();
+            assert_eq!(error_of(node, &observer, request).await, expected, "{name}");
+        }
+    }
+    assert_eq!(nodes[0].committed(GROUP, TOPIC).await, 1);
+}
