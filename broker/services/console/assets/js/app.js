@@ -30,6 +30,7 @@ import { mqttSession, mqttSessions } from "./views/mqtt-sessions.js";
 import { nodes } from "./views/nodes.js";
 import { overview } from "./views/overview.js";
 import { partitions } from "./views/partitions.js";
+import { permissions, permissionsOf } from "./views/permissions.js";
 import { policies } from "./views/policies.js";
 import { provisioning } from "./views/provisioning.js";
 import { records } from "./views/records.js";
@@ -45,13 +46,13 @@ import { workflow, workflows } from "./views/workflows.js";
 const $ = (id) => document.getElementById(id);
 /** `needs`: the permissions of the session of which the page needs one. `heading`: the section of the menu. `pinned`: in a phone's bar. */
 const ROUTES = [
-  { name: "overview", title: "Overview", pinned: true, picture: icon("overview"), view: overview },
+  { name: "overview", title: "Overview", pinned: true, picture: icon("overview"), view: overview, needs: ["status", "devices", "live"] },
   { name: "devices", title: "Devices", pinned: true, picture: icon("devices"), view: devices, needs: ["devices"] },
   { name: "devices", title: "Device", deep: true, view: device, needs: ["devices"] },
   { name: "alarms", title: "Alarms", pinned: true, picture: icon("bell"), view: alarms, needs: ["telemetry"] },
   { name: "alarm-rules", title: "Alarm rules", picture: icon("sliders"), view: alarmRules, needs: ["settings", "testRoutes"] },
   { name: "provisioning", title: "Provisioning", picture: icon("plus"), view: provisioning, needs: ["enrollments"] },
-  { name: "functions", title: "Functions", picture: icon("functions"), view: functions, needs: ["status"] },
+  { name: "functions", title: "Functions", picture: icon("functions"), view: functions, needs: ["status", "functions"] },
   { name: "workflows", title: "Workflows", picture: icon("workflow"), view: workflows, needs: ["workflows"] },
   { name: "workflows", title: "Workflow", deep: true, view: workflow, needs: ["workflows"] },
   { name: "signalr", title: "SignalR", picture: icon("broadcast"), view: signalr, needs: ["status"] },
@@ -86,13 +87,18 @@ const ROUTES = [
   { name: "settings", title: "Settings", heading: "Administration", picture: icon("sliders"), view: settings, needs: ["settings"] },
   { name: "settings", title: "Setting", deep: true, view: setting, needs: ["settings"] },
   { name: "audit", title: "Audit log", heading: "Administration", picture: icon("list"), view: audit, needs: ["audit"] },
+  { name: "permissions", title: "Permissions", heading: "Administration", picture: icon("user"), view: permissions, needs: ["audit"] },
+  { name: "permissions", title: "Permissions", deep: true, view: permissionsOf, needs: ["audit"] },
   { name: "about", title: "About", heading: "Administration", picture: icon("about"), view: about },
 ];
 
 const isAllowed = (route) => route.needs?.some((name) => store.session.may[name]) ?? true;
 
+/** The first page of the menu. */
+const home = () => `#/${ROUTES.find((route) => route.picture && isAllowed(route)).name}`;
+
 function forbidden(element) {
-  append(element, [empty("key", "No permission", `Your ${store.session.role ? "role" : "policy"} doesn't permit this page.`)]);
+  append(element, [empty("key", "No permission", "Your permissions don't include this page. The page About lists them.")]);
 }
 
 let stopAll = null;
@@ -118,8 +124,8 @@ function nav() {
     setMenuOpen(false);
     toggle.focus();
   };
-  const cluster = h("b", null, "…"), version = h("span");
-  fill($("nav"), h("a", { class: "brand", href: "#/overview" }, h("img", { src: "img/logo.svg", alt: "" }), h("span", null, "Fleetline")), items, toggle,
+  const cluster = h("b", null, store.session.may.status && "…"), version = h("span");
+  fill($("nav"), h("a", { class: "brand", href: home() }, h("img", { src: "img/logo.svg", alt: "" }), h("span", null, "Fleetline")), items, toggle,
     h("div", { class: "nav-foot" }, cluster, version,
       h("span", { class: "keys" }, h("kbd", null, "?"), "keyboard")));
   const showCount = (total) => {
@@ -153,7 +159,8 @@ function top() {
     input.blur();
   } }, icon("search"), input, h("kbd", { "aria-hidden": "true" }, "/"));
   const switcher = h("button", { type: "button", class: "quiet square", onclick: theme.next });
-  fill($("top"), title, h("span", { class: "spring" }), form, pill, switcher);
+  const { may } = store.session;
+  fill($("top"), title, h("span", { class: "spring" }), may.devices && form, (may.status || may.live) && pill, switcher);
   const showTheme = () => {
     const chosen = theme.chosen();
     const picture = { dark: icon("moon"), light: icon("sun"), auto: icon("auto") }[chosen];
@@ -211,6 +218,8 @@ async function open() {
   const off = [...nav(), ...bar.off, banner(), speaker()];
   const stopLive = live.start();
   keyboard.start();
+  // Every sign-in leads to the overview, which an auditor, for example, may not see.
+  if (!isAllowed(ROUTES[0]) && (router.path()?.[0] ?? "overview") === "overview") history.replaceState(null, "", home());
   router.start($("main"), ROUTES.map((route) => (isAllowed(route) ? route : { ...route, view: forbidden })), (route) => {
     closeDialogs();
     setMenuOpen(false);

@@ -35,6 +35,7 @@ export function closeDialogs() {
  * @param {string} options.action The text of the submit button.
  * @param {() => Promise<unknown>} options.run
  * @param {boolean} [options.isDestructive]
+ * @returns {HTMLDialogElement}
  */
 export function formDialog({ title, content, action, run, isDestructive = false }) {
   const error = h("div");
@@ -57,6 +58,8 @@ export function formDialog({ title, content, action, run, isDestructive = false 
       submit.disabled = false;
     }
   }
+
+  return dialog;
 }
 
 /**
@@ -69,6 +72,18 @@ export function formDialog({ title, content, action, run, isDestructive = false 
 export function confirmDialog(title, consequence, action, run) {
   formDialog({ title, content: h("p", null, consequence), action, run: () => withoutPolling(run), isDestructive: true });
 }
+
+/**
+ * Asks a question in the middle of an action.
+ * @param {string} title
+ * @param {Content} content
+ * @param {string} action The text of the button that agrees.
+ * @returns {Promise<boolean>} Whether the user has agreed.
+ */
+export const question = (title, content, action) => new Promise((resolve) => {
+  const dialog = formDialog({ title, content, action, run: async () => resolve(true), isDestructive: true });
+  dialog.addEventListener("close", () => resolve(false));
+});
 
 /**
  * Shows a result, such as a new key.

@@ -75,10 +75,10 @@ async function requestRenewal() {
   // The user has signed out meanwhile.
   if (renewal !== sent) return true;
   if (response?.ok && answer) {
-    const hasNewRole = claims(answer.token)?.role !== claims(token)?.role;
+    const [after, before] = [answer.token, token].map(claims).map((found) => JSON.stringify([found?.role, found?.policies]));
     keep(answer.token, answer.renewal);
-    // The menu and the open page were built for the previous role.
-    if (hasNewRole) location.reload();
+    // The menu and the open page were built for the previous role and policies.
+    if (after !== before) location.reload();
   } else if (response && response.status < 500 && response.status !== 429) {
     // The provider has ended the session, or the user has lost the role. The present token lasts until it expires.
     keep(token);

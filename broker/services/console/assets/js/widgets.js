@@ -51,8 +51,9 @@ export const button = (text, onclick, style = "") => h("button", { type: "button
  * A link to a page of the console.
  * @param {string} page
  * @param {string} name
+ * @param {string} [text]
  */
-export const link = (page, name) => h("a", { class: "name-link", href: `#/${page}/${encodeURIComponent(name)}` }, name);
+export const link = (page, name, text = name) => h("a", { class: "name-link", href: `#/${page}/${encodeURIComponent(name)}` }, text);
 
 /**
  * A list of short values, such as topic filters.

@@ -1,4 +1,6 @@
-// The mock node's answers for the administration pages: records, nodes, consumer groups, MQTT, settings and the audit log.
+// The mock node's answers for the administration pages: records, nodes, consumer groups, MQTT and settings.
+
+import { SERVICE } from "./access-api.mjs";
 
 /** @typedef {(status: number, body: unknown, type?: string, headers?: Record<string, string>) => void} Send */
 /** @typedef {import("./world.mjs").World} World */
@@ -71,6 +73,7 @@ export class AdminApi {
   constructor(world) {
     this.world = world;
     this.may = OWNER;
+    this.session = { policy: "service", permissions: [SERVICE] };
     /** Each request that changes something, as `[method, path, body]`. */
     this.changes = [];
     this.started = Date.now();
@@ -92,6 +95,10 @@ export class AdminApi {
       },
     };
     this.settingsVersion = 1;
+    /** @type {{refusal?: string, surprise?: string, access?: string[], warnings?: string[]}} What the hub says about a changed setting. */
+    this.effects = {};
+    /** @type {string[]} The flags of each request that changes a setting. */
+    this.writeFlags = [];
   }
 
   /**
@@ -121,9 +128,8 @@ export class AdminApi {
   answerHub(request, url, body, send) {
     const [, , route, kind, name] = url.pathname.split("/").map(decodeURIComponent);
     if (route === "settings-schema") send(200, SCHEMAS);
-    else if (route === "settings") this.setting(request, kind, body, send);
+    else if (route === "settings") this.setting(request, url.searchParams, kind, body, send);
     else if (route === "kafka-groups") send(200, KAFKA_GROUPS);
-    else if (route === "audit") send(200, this.audit());
     else if (kind === "clients" && name) this.client(request.method, url, name, body, send);
     else if (kind === "sessions" && name) send(200, this.record(request.method, url, body));
     else return false;
@@ -178,26 +184,25 @@ export class AdminApi {
     return { groups: all.filter((group) => only === null || group.group === only), names: all.map((group) => group.group), more: false };
   }
 
-  audit() {
-    const entry = (minutesAgo, caller, action, object, outcome) =>
-      ({ time: new Date(this.started - minutesAgo * 60_000).toISOString(), caller, address: "192.0.2.7", action, object, outcome, node: 1 });
-    const entries = [entry(9, "policy iothubowner", "delete device", "thermostat-7", "done"), entry(2, "person anna", "change setting", "limits", "refused")];
-    return { entries, missing: this.world.nodeDown ? [3] : [] };
-  }
-
   /**
    * @param {import("node:http").IncomingMessage} request
+   * @param {URLSearchParams} query
    * @param {string} name
    * @param {string} body
    * @param {Send} send
    */
-  setting(request, name, body, send) {
+  setting(request, query, name, body, send) {
     const etag = `"${this.settingsVersion}"`;
     if (request.method === "GET") return send(200, this.settings[name], undefined, { etag });
     if (request.headers["if-match"] !== etag) return send(412, { Message: "the setting has changed since it was read" });
+    const flags = ["ask", "allowAll"].filter((flag) => query.get(flag) === "true");
+    const { refusal, surprise, access = [], warnings = [] } = this.effects;
+    this.writeFlags.push(flags.join(" "));
+    if (refusal && !flags.includes("allowAll")) return send(400, { Message: refusal });
+    if (surprise && flags.includes("ask")) return send(409, { Message: surprise });
     this.settings[name] = JSON.parse(body);
     this.settingsVersion += 1;
-    return send(204, "");
+    return query.get("report") === "true" ? send(200, { version: this.settingsVersion, access, warnings }) : send(204, "");
   }
 
   /**

@@ -14,15 +14,15 @@ export const ADMIN_TESTS = [];
  */
 const test = (name, hash, steps) => ADMIN_TESTS.push([name, hash, steps]);
 
-const press = (scope, name) => scope.getByRole("button", { name, exact: true }).click();
-const field = (scope, name) => scope.getByLabel(name, { exact: true });
-const row = (page, text) => page.locator("tbody tr", { hasText: text });
-const dialog = (page) => page.locator("dialog.dialog").last();
-const fact = (scope, name, value) => scope.locator(".facts > div", { hasText: name }).locator("dd", { hasText: value }).waitFor();
-const go = (page, hash) => page.evaluate((to) => { location.hash = to; }, hash);
+export const press = (scope, name) => scope.getByRole("button", { name, exact: true }).click();
+export const field = (scope, name) => scope.getByLabel(name, { exact: true });
+export const row = (page, text) => page.locator("tbody tr", { hasText: text });
+export const dialog = (page) => page.locator("dialog.dialog").last();
+export const fact = (scope, name, value) => scope.locator(".facts > div", { hasText: name }).locator("dd", { hasText: value }).waitFor();
+export const go = (page, hash) => page.evaluate((to) => { location.hash = to; }, hash);
 
 /** Presses a button of the open dialog, and waits until that dialog has closed. */
-async function finish(page, name) {
+export async function finish(page, name) {
   const open = page.getByRole("dialog", { name: await dialog(page).getAttribute("aria-label"), exact: true });
   await press(open, name);
   await open.waitFor({ state: "detached" });
@@ -306,18 +306,6 @@ test("named streams: create, change the retention, delete", "#/streams", async (
   ]);
 });
 
-test("audit log: newest first, filters, missing nodes", "#/audit", async (page, server) => {
-  await page.getByText("2 of 2 shown").waitFor();
-  assert.match(await page.locator("tbody tr").first().textContent(), /person anna.*refused/);
-  await field(page, "Outcome").selectOption("done");
-  await field(page, "Search").fill("THERMO");
-  await page.getByText("1 of 2 shown").waitFor();
-  await row(page, "thermostat-7").waitFor();
-  server.world.nodeDown = true;
-  await press(page, "Refresh");
-  await page.getByText("The entries of node 3 are missing").waitFor();
-});
-
 test("overview: MQTT totals, and rates that a short tick can't distort", "#/overview", async (page) => {
   await page.locator(".tile", { hasText: "MQTT connections" }).getByText("21 subscriptions").waitFor();
   const rates = await page.evaluate(`import(new URL("js/rates.js", document.baseURI).href).then(({ average }) =>
@@ -345,5 +333,5 @@ test("a reader gets no administration", "#/groups/archive", async (page, server)
   const menu = ["Overview", "Devices", "Alarms", "Alarm rules", "Functions", "SignalR", "Routes", "Endpoints", "Dead letters", "Records", "Consumer groups", "Partitions", "Named streams", "Nodes", "Health", "Backups", "About"];
   assert.deepEqual(await page.locator(".nav-item .name").allTextContents(), menu);
   await go(page, "#/settings/signalr");
-  await page.getByText("No permission").waitFor();
+  await page.getByText("No permission", { exact: true }).waitFor();
 });

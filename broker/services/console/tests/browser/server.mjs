@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { extname, join, normalize } from "node:path";
 import { fileURLToPath } from "node:url";
+import { AccessApi } from "./access-api.mjs";
 import { AdminApi } from "./admin-api.mjs";
 import { HealthApi } from "./health-api.mjs";
 import { JobsApi } from "./jobs.mjs";
@@ -26,10 +27,10 @@ function contentPolicy() {
   return text.replaceAll(/\\\n\s*/g, "").replace("{more}", "");
 }
 
-/** A token as the command line makes it. The token of an OIDC user also has a role. */
-export function token(ttl = 3600, role = undefined) {
+/** A token as the command line makes it. The token of an OIDC user also has a role, and perhaps policies. */
+export function token(ttl = 3600, role = undefined, policies = undefined) {
   const part = (value) => Buffer.from(JSON.stringify(value)).toString("base64url");
-  const signed = `${part({ alg: "HS256" })}.${part({ aud: "console", sub: "service", role, exp: Math.floor(Date.now() / 1000) + ttl })}`;
+  const signed = `${part({ alg: "HS256" })}.${part({ aud: "console", sub: "service", role, policies, exp: Math.floor(Date.now() / 1000) + ttl })}`;
   return `${signed}.${createHmac("sha256", Buffer.from(KEY, "base64")).update(signed).digest("base64url")}`;
 }
 
@@ -45,7 +46,7 @@ function isGood(header) {
 export async function start(options = {}) {
   const world = new World(options.planes);
   const admin = new AdminApi(world);
-  const state = { world, admin, routing: new RoutingApi(admin), health: new HealthApi(world), jobs: new JobsApi(), live: options.live ?? true, issuer: options.issuer ?? null, ticket: null, patches: [], sockets: new Set(), listeners: new Set(), failures: [] };
+  const state = { world, admin, access: new AccessApi(world), routing: new RoutingApi(admin), health: new HealthApi(world), jobs: new JobsApi(), live: options.live ?? true, issuer: options.issuer ?? null, ticket: null, patches: [], sockets: new Set(), listeners: new Set(), failures: [] };
   const policy = contentPolicy();
   const prefix = options.prefix ?? "";
   const server = createServer((request, response) => {
@@ -93,6 +94,7 @@ function answer(state, request, url, body, send) {
   const now = Date.now();
   if (url.pathname === "/live/negotiate") return send(200, { connectionId: "c", connectionToken: "t", negotiateVersion: 1, availableTransports: [{ transport: "WebSockets", transferFormats: ["Text", "Binary"] }] });
   if (url.pathname.startsWith("/hub/") && state.admin.answerHub(request, url, body, send)) return;
+  if (state.access.answer(url, send)) return;
   if (state.routing.answer(request.method, url, body, send)) return;
   if (state.health.answer(url, body, send)) return;
   if (state.jobs.answer(url, body, send)) return;
@@ -104,7 +106,7 @@ function answer(state, request, url, body, send) {
   const [what, id, part] = url.pathname.slice("/console/api/".length).split("/").map(decodeURIComponent);
   const number = (name, otherwise) => Number(url.searchParams.get(name) ?? otherwise);
   switch ([what, id && "id", part].filter(Boolean).join("/")) {
-    case "session": return send(200, { policy: "service", expires: Math.floor(now / 1000) + 3600, rights: ["serviceConnect"], devices: [], may: state.admin.may });
+    case "session": return send(200, { ...state.admin.session, expires: Math.floor(now / 1000) + 3600, may: state.admin.may });
     case "hub-token": return send(200, { authorization: "SharedAccessSignature sr=hub.example&sig=s&se=9&skn=service", expires: Math.floor(now / 1000) + 600, host: "hub.example" });
     case "status": return send(200, world.status(now));
     case "functions": return send(200, world.functions(now));

@@ -5,6 +5,7 @@
 
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
+import { ACCESS_TESTS } from "./access-tests.mjs";
 import { ADMIN_TESTS } from "./admin-tests.mjs";
 import { DATA_TESTS } from "./data-tests.mjs";
 import { HEALTH_TESTS } from "./health-tests.mjs";
@@ -172,6 +173,20 @@ test("the menu follows a role that changes at a renewal", async (server) => {
   await page.evaluate(async (kept) => (await import("./js/session.js")).keep(kept, "first"), token(12, "owner"));
   await policies.waitFor({ state: "detached" });
   await isLive(page);
+  assert.equal(await policies.count(), 0);
+  await page.done();
+});
+
+test("the menu follows policies that change at a renewal", async (server) => {
+  const page = await open(server);
+  const policies = page.locator('#nav a[href="#/policies"]');
+  await policies.waitFor();
+  await page.route("**/sign-in/renew", (route) => {
+    server.state.admin.may = { audit: true };
+    return route.fulfill({ json: { token: token(3600, "member", ["auditor"]), renewal: "second" } });
+  });
+  await page.evaluate(async (kept) => (await import("./js/session.js")).keep(kept, "first"), token(12, "member", ["iothubowner"]));
+  await page.locator(".audit-details").first().waitFor();
   assert.equal(await policies.count(), 0);
   await page.done();
 });
@@ -411,7 +426,8 @@ test("every view in both themes and on a phone: readable, named, within the scre
     ["records", "#/records", ".record-row"], ["groups", "#/groups", "tbody tr"], ["group", "#/groups/archive", ".facts"], ["mqtt-clients", "#/mqtt-clients", "tbody tr"], ["mqtt-client", "#/mqtt-clients/pumps", ".facts"],
     ["mqtt-sessions", "#/mqtt-sessions", ".list-foot"], ["mqtt-session", "#/mqtt-sessions/dashboard", ".facts"], ["health", "#/health", ".empty"], ["signalr", "#/signalr", "td.wraps"], ["backups", "#/backups", ".facts"],
     ["routes", "#/routes", "td.wraps"], ["endpoint", "#/endpoints/pager", ".facts"], ["dead-letters", "#/dead-letters/pager", "td.actions"],
-    ["policies", "#/policies", "td.actions"], ["setting", "#/settings/signalr", "legend"], ["settings", "#/settings", "tbody tr"], ["audit", "#/audit", "td.wraps"]];
+    ["policies", "#/policies", "td.actions"], ["setting", "#/settings/signalr", "legend"], ["settings", "#/settings", "tbody tr"], ["audit", "#/audit", "td.wraps"],
+    ["permissions", "#/permissions", "tbody tr"], ["permissions-of", "#/permissions/policy%20support", ".permissions"]];
   for (const [kind, options] of [["dark", { reducedMotion: "no-preference" }], ["light", { colorScheme: "light" }], ["phone-dark", { viewport: PHONE }], ["phone-light", { viewport: PHONE, colorScheme: "light" }], ["small", { viewport: { width: 360, height: 640 } }], ["tablet", { viewport: { width: 900, height: 1100 } }]]) {
     const page = await open(server, options);
     await onMap(page);
@@ -437,9 +453,9 @@ test("every view in both themes and on a phone: readable, named, within the scre
   }
 });
 
-for (const [name, hash, steps] of [...ADMIN_TESTS, ...DATA_TESTS, ...HEALTH_TESTS, ...WORKFLOW_TESTS]) {
+for (const [name, hash, steps, statuses = ["412"]] of [...ACCESS_TESTS, ...ADMIN_TESTS, ...DATA_TESTS, ...HEALTH_TESTS, ...WORKFLOW_TESTS]) {
   test(name, async (server) => {
-    const page = await open(server, { allow: (text) => text.includes("412") });
+    const page = await open(server, { allow: (text) => statuses.some((status) => text.includes(status)) });
     await isLive(page);
     await page.evaluate((to) => { location.hash = to; }, hash);
     await steps(page, server);

@@ -1,16 +1,11 @@
-// Who is signed in, where, and what the page is made of.
+// Who is signed in, with which permissions, where, and what the page is made of.
 
 import { append, fill, h, icon, panel, setText } from "../dom.js";
 import { date } from "../format.js";
 import { showHelp } from "../keyboard.js";
 import * as store from "../store.js";
-
-const MAY = [["status", "see the hub's status"], ["devices", "see devices"], ["twins", "read twins"], ["change", "change twins"], ["manage", "change devices"], ["telemetry", "read telemetry"], ["live", "watch the live feed"],
-  ["changeGroups", "reset consumer groups"], ["mqtt", "see MQTT clients"], ["changeMqtt", "change MQTT clients"], ["settings", "read settings and keys"], ["changeSettings", "change settings"], ["audit", "read the audit log"],
-  ["rollouts", "see rollouts"], ["changeRollouts", "control rollouts"],
-  ["workflows", "see workflows"], ["operateWorkflows", "start and cancel runs"], ["changeWorkflows", "edit workflows"]];
-
-const facts = (rows) => h("dl", { class: "facts" }, rows.map(([name, item, isWide]) => h("div", { class: isWide && "wide" }, h("dt", null, name), h("dd", null, item))));
+import { facts } from "../widgets.js";
+import { permissionsPanel } from "./permissions.js";
 
 /** The view. */
 export function about(element) {
@@ -20,15 +15,16 @@ export function about(element) {
     ["Hub", status.host || "–"], ["Cluster", h("code", null, status.cluster)], ["This node", status.node], ["Release", status.version],
     ["Nodes", status.nodes.length], ["Stream partitions", status.partitions.filter((row) => !row.forTopics).length], ["Live feed", status.live ? "available" : "off"],
   ]));
+  // The role `member` only lets its user sign in.
+  const sources = session.permissions.filter(({ source }) => source !== "role member");
   const licences = h("pre", { tabindex: "0", "aria-label": "Licences" }, "…");
   append(element, [h("div", { class: "page about" },
-    panel("Hub", null, hub),
+    session.may.status && panel("Hub", null, hub),
     panel("Signed in", h("button", { type: "button", class: "quiet", onclick: () => dispatchEvent(new Event("sign-out")) }, icon("out", "small"), "Sign out"),
       h("div", { class: "pad" }, facts([
-        [session.role ? "User" : "Policy", session.policy], ...(session.role ? [["Role", session.role]] : []), ["Session expires", date(session.expires * 1000)], ["Permissions", session.rights.join(", ")],
-        ["Devices", session.devices.length > 0 ? session.devices.join(", ") : "all"],
-        ["You can", MAY.filter(([name]) => session.may[name]).map(([, text]) => text).join(", ") || "nothing here", true],
+        [session.role ? "User" : "Policy", session.policy], Boolean(session.role) && ["Role", session.role], ["Session expires", date(session.expires * 1000)],
       ]))),
+    sources.map((effective) => permissionsPanel(`Your permissions from the ${effective.source}`, effective)),
     panel("Keyboard", h("button", { type: "button", class: "quiet", onclick: showHelp }, icon("keyboard", "small"), "Show all keys"),
       h("p", { class: "pad note" }, "Press ? to list the shortcuts. Press g and a letter to open a page, / to search, and the arrow keys to move through tables and the map.")),
     panel("Third-party licences", null, licences))]);

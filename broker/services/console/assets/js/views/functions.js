@@ -4,6 +4,7 @@ import * as api from "../api.js";
 import { append, empty, fill, h, icon, problem, setText } from "../dom.js";
 import { spark } from "../chart.js";
 import { count, millis, short, time } from "../format.js";
+import { allFunctions } from "../function-status.js";
 
 const REFRESH_MS = 2000;
 /** Points of the line of calls: five minutes. */
@@ -61,15 +62,14 @@ export function functions(element) {
   append(element, [page]);
   const cards = new Map();
   const stop = api.poll(REFRESH_MS, async (signal) => {
-    let answer;
+    let list;
     try {
-      answer = await api.get("functions", signal);
+      list = await allFunctions(signal);
     } catch (error) {
       if (error.name === "AbortError") throw error;
       fill(page, error.status === 404 ? empty("functions", "Functions are off", "This node doesn't run functions.") : problem(error));
       return;
     }
-    const list = answer.functions ?? [];
     if (!grid.isConnected) fill(page, grid);
     if (list.length === 0) fill(page, empty("functions", "No functions yet", "Deployed functions appear here with their metrics and logs."));
     const names = new Set();

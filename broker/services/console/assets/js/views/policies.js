@@ -6,18 +6,19 @@ import * as hub from "../hub.js";
 import * as hubSettings from "../hub-settings.js";
 import { editor } from "../schema-form.js";
 import * as store from "../store.js";
-import { button, codeList, dataTable, labeled, loadInto, note, randomKey, secret, textInput } from "../widgets.js";
+import { button, codeList, dataTable, labeled, link, loadInto, note, randomKey, secret, textInput } from "../widgets.js";
+import { coverage } from "./permissions.js";
 
 const SETTING = "policies";
 
-/** @typedef {{rights: string[], primaryKey: string, secondaryKey: string, devices?: string[], actions?: string[]}} Policy */
+/** @typedef {{rights: string[], primaryKey: string, secondaryKey: string, devices?: string[], streams?: string[], actions?: string[]}} Policy */
 
 /**
  * @typedef {object} Policies The policies as the page has loaded them.
  * @property {Record<string, Policy>} all
  * @property {import("../schema-form.js").Schema} schema The schema of one policy.
  * @property {string} host
- * @property {(name: string, policy?: Policy) => Promise<void>} save Stores a policy, or deletes it.
+ * @property {(name: string, policy?: Policy, result?: ReturnType<typeof connectionStrings>) => Promise<void>} save Stores a policy, or deletes it.
  */
 
 /**
@@ -25,10 +26,19 @@ const SETTING = "policies";
  * @param {string} name
  * @param {Policy} policy
  */
-function showKeys({ host }, name, policy) {
+function connectionStrings({ host }, name, policy) {
   const connectionString = (/** @type {string} */ key) => `HostName=${host};SharedAccessKeyName=${name};SharedAccessKey=${key}`;
-  resultDialog(`Connection strings of ${name}`,
-    secret("With the primary key", connectionString(policy.primaryKey)), secret("With the secondary key", connectionString(policy.secondaryKey)));
+  const content = [secret("With the primary key", connectionString(policy.primaryKey)), secret("With the secondary key", connectionString(policy.secondaryKey))];
+  return { title: `Connection strings of ${name}`, content };
+}
+
+/**
+ * @param {Policies} policies
+ * @param {string} name
+ */
+function showKeys(policies, name) {
+  const { title, content } = connectionStrings(policies, name, policies.all[name]);
+  resultDialog(title, content);
 }
 
 /**
@@ -49,8 +59,7 @@ function add(policies) {
     const name = nameInput.value.trim();
     if (Object.hasOwn(policies.all, name)) throw new Error(`The policy ${name} already exists.`);
     const policy = permissions.read();
-    await policies.save(name, policy);
-    showKeys(policies, name, policy);
+    await policies.save(name, policy, connectionStrings(policies, name, policy));
   };
   formDialog({ title: "Add a policy", content: [labeled("Name", nameInput), permissions.element], action: "Add", run });
 }
@@ -73,8 +82,7 @@ function rotateKey(policies, name) {
     "Clients that use the current secondary key lose access.";
   confirmDialog(`Rotate the key of ${name}?`, consequence, "Rotate key", async () => {
     const policy = { ...policies.all[name], primaryKey: randomKey(), secondaryKey: policies.all[name].primaryKey };
-    await policies.save(name, policy);
-    showKeys(policies, name, policy);
+    await policies.save(name, policy, connectionStrings(policies, name, policy));
   });
 }
 
@@ -92,7 +100,7 @@ function remove(policies, name) {
 function policyPanel(policies) {
   const mayChange = store.session.may.changeSettings;
   const actions = (/** @type {string} */ name) => [
-    button("Keys", () => showKeys(policies, name, policies.all[name]), "quiet"),
+    button("Keys", () => showKeys(policies, name), "quiet"),
     mayChange && [
       button("Edit", () => edit(policies, name), "quiet"),
       button("Rotate key", () => rotateKey(policies, name), "quiet"),
@@ -100,14 +108,15 @@ function policyPanel(policies) {
     ],
   ];
   const list = dataTable("Policies", Object.keys(policies.all), [
-    ["Policy", (name) => h("b", null, name)],
+    ["Policy", (name) => (store.session.may.audit ? link("permissions", `policy ${name}`, name) : h("b", null, name))],
     ["Permissions", (name) => codeList(policies.all[name].rights, "none")],
-    ["Devices", (name) => codeList(policies.all[name].devices ?? [], "all"), "only-wide"],
+    ["Covers", (name) => coverage(policies.all[name])],
     ["Allowed actions", (name) => codeList(policies.all[name].actions ?? [], "all"), "only-wide"],
     ["Actions", actions, "actions"],
   ]);
   const addButton = mayChange && button([icon("plus", "small"), "Add policy"], () => add(policies));
-  return panel("Shared access policies", addButton, list, note("Back-end services and the CLI authenticate with the connection string of a policy."));
+  const hint = "Back-end services and the CLI authenticate with the connection string of a policy.";
+  return panel("Shared access policies", addButton, list, note(store.session.may.audit ? `${hint} Select a name to see its effective permissions.` : hint));
 }
 
 /**
@@ -120,8 +129,8 @@ export function policies(element) {
   append(element, [page]);
   const loader = loadInto(page, () => Promise.all([hubSettings.schemas(), hubSettings.read(SETTING), hub.host()]), ([schemas, stored, host]) => {
     /** @type {Policies["save"]} */
-    const save = async (name, policy) => {
-      await hubSettings.write(SETTING, { ...stored.value, [name]: policy }, stored.etag);
+    const save = async (name, policy, result) => {
+      await hubSettings.write(SETTING, { ...stored.value, [name]: policy }, stored.etag, result);
       await loader.refresh();
     };
     const schema = /** @type {Policies["schema"]} */ (schemas[SETTING].additionalProperties);

@@ -1,0 +1,173 @@
+// The browser tests of the audit log, effective permissions and changes of access. test.mjs runs them.
+
+import assert from "node:assert/strict";
+import { MEMBER, PARTNER, SUPPORT } from "./access-api.mjs";
+import { dialog, fact, field, finish, go, press, row } from "./admin-tests.mjs";
+
+/** @type {[string, string, (page: any, server: any) => Promise<void>, string[]][]} Like `ADMIN_TESTS`, with the expected error statuses. */
+export const ACCESS_TESTS = [];
+
+/** @type {(name: string, hash: string, steps: (page: any, server: any) => Promise<void>, statuses?: string[]) => unknown} */
+const test = (name, hash, steps, statuses = []) => ACCESS_TESTS.push([name, hash, steps, statuses]);
+
+const REFUSAL = "partner.streams: a list without a granted entry covers the whole hub. To revoke all access, delete the whole entry.";
+const SURPRISE = "service.devices: a list without a granted entry covers all devices";
+const GAIN = "policy service gains on the whole hub: twins/read";
+
+const total = (page, text) => page.locator(".list-foot").getByText(text, { exact: true }).waitFor();
+const menu = (page) => page.locator(".nav-item .name").allTextContents();
+const reported = (page, heading) => dialog(page).getByRole("region", { name: heading }).locator("li").allTextContents();
+
+/** Opens the overview, as a sign-in does, with another session. */
+async function signInAs(page, server, features, session = {}) {
+  await go(page, "#/overview");
+  server.admin.may = Object.fromEntries(features.map((name) => [name, true]));
+  Object.assign(server.admin.session, session);
+  await page.reload();
+}
+
+test("access: the audit log has details, older pages and missing nodes", "#/audit", async (page, server) => {
+  const { searches } = server.state.access;
+  await total(page, "200 entries so far");
+  assert.match(await page.locator("tbody tr").first().textContent(), /person anna.*refused/);
+  await row(page, "version 2").getByText("policy contractor gains on the devices <b>plant-*</b>: twins/read").waitFor();
+  server.world.nodeDown = true;
+  await press(page, "Load older entries");
+  await total(page, "253 entries");
+  assert.deepEqual([searches.length, searches[1].since], [2, searches[0].since]);
+  assert.equal(await page.getByRole("button", { name: "Load older entries" }).count(), 0);
+  await page.getByText("The entries of node 3 are missing").waitFor();
+  const oldest = page.locator("tbody tr").last();
+  await oldest.getByText("12 details").click();
+  await oldest.getByText("policies.p11 is created").waitFor();
+  server.world.nodeDown = false;
+  await press(page, "Refresh");
+  await total(page, "200 entries so far");
+  assert.equal(await page.getByRole("alert").count(), 0);
+});
+
+test("access: the hub filters the audit log", "#/audit", async (page, server) => {
+  const { searches } = server.state.access;
+  await field(page, "Caller").fill(" policy iothubowner ");
+  await field(page, "Outcome").selectOption("done");
+  await total(page, "2 entries");
+  await field(page, "Period").selectOption("Whole log");
+  await total(page, "3 entries");
+  await field(page, "Action").fill("change setting");
+  await field(page, "Object").fill("contractor");
+  await field(page, "Object").press("Enter");
+  await total(page, "1 entry");
+  const filters = { caller: "policy iothubowner", action: "change setting", object: "contractor", outcome: "done", limit: "200", "api-version": "2021-04-12" };
+  assert.deepEqual(searches.at(-1), filters);
+  assert.equal(await field(page, "From").isVisible(), false);
+  await field(page, "Period").selectOption("From and until");
+  await field(page, "From").fill("2020-03-02T10:00");
+  await field(page, "Until").fill("2020-03-01T10:00");
+  await press(page, "Search");
+  await total(page, "The range ends before it starts.");
+  await field(page, "Until").fill("2020-03-02T10:00");
+  await press(page, "Search");
+  await page.getByText("No entries").waitFor();
+  const since = await page.evaluate(() => new Date(2020, 2, 2, 10).getTime());
+  assert.deepEqual(searches.at(-1), { ...filters, since: String(since), until: String(since + 999) });
+});
+
+test("access: an emptied list is saved only after a confirmation, and its gain is shown", "#/about", async (page, server) => {
+  const { admin } = server;
+  admin.settings.policies.service.devices = ["plant-*"];
+  admin.effects = { surprise: SURPRISE, access: [GAIN], warnings: [SURPRISE] };
+  await go(page, "#/policies");
+  await row(page, "only the devices plant-*").waitFor();
+  await press(page, "Edit");
+  await field(page, "devices").fill("");
+  await press(dialog(page), "Save");
+  await dialog(page).getByText(SURPRISE).waitFor();
+  // Enter doesn't agree, and the form keeps its input.
+  await page.keyboard.press("Enter");
+  await dialog(page).getByText("Nothing was saved.").waitFor();
+  assert.deepEqual(admin.settings.policies.service.devices, ["plant-*"]);
+  await press(dialog(page), "Save");
+  await press(page, "Change anyway");
+  await dialog(page).getByText(GAIN).waitFor();
+  assert.deepEqual([await reported(page, "Warnings"), await reported(page, "Changes of access")], [[SURPRISE], [GAIN]]);
+  await finish(page, "Done");
+  await row(page, "the whole hub").waitFor();
+  assert.deepEqual(admin.writeFlags, ["ask", "ask", ""]);
+}, ["409"]);
+
+test("access: after a refusal, allowing all is explicit, and other surprises are still asked", "#/settings/policies", async (page, server) => {
+  const { admin } = server;
+  admin.effects = { refusal: `${REFUSAL} To grant all, add --allow-all, or allowAll=true over REST`, surprise: SURPRISE, access: [GAIN] };
+  await field(page, "devices").fill("pump");
+  await press(page, "Save");
+  await press(dialog(page), "Apply");
+  await dialog(page).getByText(REFUSAL, { exact: true }).waitFor();
+  await page.keyboard.press("Escape");
+  await dialog(page).getByText("Nothing was saved.").waitFor();
+  await press(dialog(page), "Apply");
+  await press(page, "Allow all and save");
+  await page.getByRole("button", { name: "Change anyway" }).waitFor();
+  assert.equal(admin.settingsVersion, 1);
+  await press(page, "Change anyway");
+  await dialog(page).getByText(GAIN).waitFor();
+  await finish(page, "Done");
+  assert.deepEqual(admin.writeFlags, ["ask", "ask", "ask allowAll", "allowAll"]);
+
+  admin.effects = { refusal: "devices: this is no device ID" };
+  await field(page, "devices").fill("#");
+  await press(page, "Save");
+  await press(dialog(page), "Apply");
+  await page.getByRole("dialog", { name: "Change the setting policies?" }).getByRole("alert").getByText("this is no device ID").waitFor();
+}, ["400", "409"]);
+
+test("access: a new policy's keys and gains are in one dialog", "#/policies", async (page, server) => {
+  server.admin.effects = { access: [GAIN] };
+  await press(page, "Add policy");
+  await field(page, "Name").fill("billing");
+  await finish(page, "Add");
+  assert.deepEqual([await dialog(page).locator(".secret").count(), await reported(page, "Changes of access")], [2, [GAIN]]);
+  await finish(page, "Done");
+  assert.equal(await page.locator("dialog.dialog").count(), 0);
+});
+
+test("access: a stream policy shows its streams, and leads to its effective permissions", "#/about", async (page, server) => {
+  server.admin.settings.policies.partner = { rights: ["serviceConnect"], primaryKey: "MQ==", secondaryKey: "Mg==", devices: [], streams: ["orders"] };
+  await go(page, "#/policies");
+  await row(page, "only the streams orders").getByRole("link", { name: "partner" }).click();
+  await fact(page, "Covers", "only the streams orders");
+  await fact(page, "Operations", "Read telemetry");
+  await go(page, "#/permissions/policy%20gone");
+  await page.getByText("Policy or role not found").waitFor();
+});
+
+test("access: an auditor lands on the audit log, and sees everyone's permissions", "#/about", async (page, server) => {
+  await signInAs(page, server, ["audit"]);
+  await total(page, "200 entries so far");
+  assert.deepEqual(await menu(page), ["Audit log", "Permissions", "About"]);
+  assert.equal(await page.locator("#search, .pill").count(), 0);
+  await page.getByRole("link", { name: "Permissions", exact: true }).click();
+  await row(page, "people.helpdesk").getByRole("link", { name: "policy support" }).click();
+  await fact(page, "Covers", "only the devices plant-*");
+  await fact(page, "OIDC claims", "people.helpdesk");
+  await page.locator(".brand").click();
+  await total(page, "200 entries so far");
+});
+
+test("access: a member whose policies have no page lands on About, which keeps their limits apart", "#/about", async (page, server) => {
+  await signInAs(page, server, [], { policy: "anna", role: "member", permissions: [MEMBER, SUPPORT, PARTNER] });
+  const from = (source) => page.getByRole("region", { name: `Your permissions from the ${source}` });
+  await fact(from("policy support"), "Covers", /^only the devices plant-\*$/);
+  await fact(from("policy support"), "Actions", /^twins\/read$/);
+  await fact(from("policy partner"), "Covers", /^only the streams orders$/);
+  assert.deepEqual([await menu(page), await from("role member").count()], [["About"], 0]);
+});
+
+test("access: functions/read alone shows the functions", "#/about", async (page, server) => {
+  await signInAs(page, server, ["functions"]);
+  const [invoice, remind] = ["invoice", "remind"].map((name) => page.getByRole("region", { name, exact: true }));
+  await invoice.getByText("no such customer").waitFor();
+  assert.match(await invoice.textContent(), /billing · python · http.*not on all nodes.*Calls12.*Failures1.*sent.*the worker has started/);
+  await remind.getByText("stopped").waitFor();
+  assert.deepEqual(await remind.locator(".logs span").allTextContents(), ["the worker has started"]);
+  assert.deepEqual(await menu(page), ["Functions", "About"]);
+}, ["404"]);
