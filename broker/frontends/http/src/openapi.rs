@@ -78,7 +78,8 @@ fn is_included(kind: &str, route: &Route) -> bool {
     !EXCLUDED_KINDS.contains(&kind)
         && route.path != "/hub/id"
         && !route.documented_path().starts_with("/apps/{app}/.auth/")
-        && !matches!(route.auth, Auth::Handler(_) | Auth::Action(Action::CallUnsupported))
+        && (route.path == "/hub/permissions"
+            || !matches!(route.auth, Auth::Handler(_) | Auth::Action(Action::CallUnsupported)))
 }
 
 /// Completes an entry of `operations.json` with the facts of its route declaration.
@@ -105,7 +106,8 @@ fn operation(described: &Value, kind: &str, route: &Route, path: &str) -> Value 
     };
     operation["responses"]["default"] = reference("responses", error);
 
-    operation["security"] = json!([]);
+    // A route whose handler checks the caller describes its credentials itself.
+    operation["security"] = described.get("security").cloned().unwrap_or_else(|| json!([]));
     if let Auth::Action(action) = route.auth {
         operation["security"] = security(action);
         let description = described["description"].as_str().unwrap_or_default();
@@ -120,10 +122,10 @@ fn for_setting(mut operation: Value, setting: &Setting) -> Value {
         operation[field] =
             format!("{}{separator}{name}", operation[field].as_str().unwrap_or_default()).into();
     }
-    for body in ["/requestBody", "/responses/200"] {
-        if let Some(body) = operation.pointer_mut(body) {
-            body["content"]["application/json"]["schema"] = reference("schemas", &schema_name(setting));
-        }
+    // The response to a change is a report, and not the setting.
+    let body = if operation.get("requestBody").is_some() { "/requestBody" } else { "/responses/200" };
+    if let Some(body) = operation.pointer_mut(body) {
+        body["content"]["application/json"]["schema"] = reference("schemas", &schema_name(setting));
     }
     operation
 }
