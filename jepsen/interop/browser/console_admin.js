@@ -3,6 +3,8 @@
 'use strict';
 
 const { randomBytes } = require('node:crypto');
+const { join } = require('node:path');
+const { isDeepStrictEqual } = require('node:util');
 const mqtt = /** @type {any} */ (require('mqtt'));
 const { assert, expect, main, newDevice, runner, test, until, within } = require('../node/kit');
 const { done, opened, picture, withBrowser } = require('./kit_browser');
@@ -193,21 +195,22 @@ async function changeSettings(page) {
 }
 
 /**
- * Adds a policy with the permissions of the role `reader`.
  * @param {Page} page
- * @returns {Promise<string>} Its connection string.
+ * @param {string} name
+ * @param {string[]} rights
+ * @param {Record<string, string>} lists
+ * @returns {Promise<string>} The policy's connection string.
  */
-async function addReader(page) {
+async function addPolicy(page, name, rights, lists) {
   await go(page, 'policies');
   await press(page, 'Add policy');
-  await field(page, 'Name').fill(READER);
-  await field(page, 'registryRead').check();
-  await field(page, 'serviceConnect').check();
-  await field(page, 'actions').fill('twins/read\nstatistics/read\nevents/read\nfunctions/read');
+  await field(page, 'Name').fill(name);
+  for (const right of rights) await field(page, right).check();
+  for (const [list, lines] of Object.entries(lists)) await field(page, list).fill(lines);
   await finish(page, 'Add');
   const connectionString = await page.locator('.secret').first().textContent();
   await finish(page, 'Done');
-  assert(connectionString.endsWith(`=${(await expect('GET', '/hub/settings/policies'))[READER].primaryKey}`));
+  assert(connectionString.endsWith(`=${(await expect('GET', '/hub/settings/policies'))[name].primaryKey}`));
   return connectionString;
 }
 
@@ -215,11 +218,17 @@ async function addReader(page) {
  * @param {any} browser
  * @param {string} address
  * @param {string} connectionString
+ * @returns {Promise<Page>}
  */
-async function readerChangesNothing(browser, address, connectionString) {
+async function signedIn(browser, address, connectionString) {
   const page = await opened(browser, address.split('#')[0]);
   await page.locator('#connection-string').fill(connectionString);
   await press(page, 'Sign in');
+  return page;
+}
+
+/** @param {Page} page */
+async function readerChangesNothing(page) {
   await page.locator('.pill.live').waitFor();
   assert.strictEqual(await page.locator('.nav-item', { hasText: /Policies|Settings|Audit log|MQTT/ }).count(), 0);
   const changes = page.getByRole('button', { name: /^(Add device|Edit|Disable|Delete|Reset offsets|Connection string)$/ });
@@ -282,10 +291,13 @@ async function inspectCluster(page) {
   await row(page, `port ${(await runner('info')).ports[0].mqtt}`).waitFor();
   await go(page, 'audit');
   await field(page, 'Outcome').selectOption('done');
-  await field(page, 'Search').fill(DEVICE);
+  await field(page, 'Object').fill(DEVICE);
+  await press(page, 'Search');
   await row(page, 'delete device').getByText('policy iothubowner').waitFor();
   await field(page, 'Outcome').selectOption('refused');
-  await field(page, 'Search').fill(READER);
+  await field(page, 'Object').fill('');
+  await field(page, 'Caller').fill(READER);
+  await press(page, 'Search');
   await row(page, GROUP).first().waitFor();
 }
 
@@ -300,9 +312,14 @@ test(
       await inspectConfigurations(page);
       await manageMqtt(page);
       await changeSettings(page);
-      await readerChangesNothing(browser, address, await addReader(page));
+      // The permissions of the role `reader`.
+      const actions = 'twins/read\nstatistics/read\nevents/read\nfunctions/read';
+      const reader = await addPolicy(page, READER, ['registryRead', 'serviceConnect'], { actions });
+      await readerChangesNothing(await signedIn(browser, address, reader));
       await press(row(page, READER), 'Delete');
       await finish(page, 'Delete');
+      await page.getByText(`policy ${READER} loses on the whole hub`).waitFor();
+      await finish(page, 'Done');
       assert(!(READER in (await expect('GET', '/hub/settings/policies'))));
       await go(page, `groups/${GROUP}`);
       await press(page, 'Delete');
@@ -314,6 +331,92 @@ test(
     }),
   // A hub of its own, because the case changes settings and counts records.
   'tiers/console-admin',
+);
+
+/**
+ * Empties the only list of a policy. The hub holds the change back with `status` until the user presses `agreement`.
+ * @param {Page} page
+ * @param {{list: string, status: number, agreement: string}} change The policy has the name of its list.
+ */
+async function emptyList(page, { list, status, agreement }) {
+  const stored = async () => (await expect('GET', '/hub/settings/policies'))[list][list] ?? [];
+  await addPolicy(page, list, ['serviceConnect'], { [list]: 'north-*' });
+  await press(row(page, `only the ${list} north-*`), 'Edit');
+  await field(page, list).fill('');
+  await press(page, 'Save');
+  await page.getByText(`so the policy ${list} gains on the whole hub`).waitFor();
+  await picture(page, `console-empty-${list}`);
+  assert.match(page.problems.shift(), new RegExp(`^${status} PUT .*/hub/settings/policies\\?`));
+  assert.deepStrictEqual(await stored(), ['north-*']);
+  await press(page, agreement);
+  await page.getByRole('region', { name: 'Changes of access' }).getByText(`policy ${list} gains on the whole hub`).waitFor();
+  await picture(page, `console-emptied-${list}`);
+  await finish(page, 'Done');
+  assert.deepStrictEqual(await stored(), []);
+}
+
+/** @param {Page} page */
+async function auditorFindsTheGains(page) {
+  await field(page, 'Object').fill('policy streams gains on the whole hub');
+  await field(page, 'Outcome').selectOption('done');
+  await page.getByText('1 entry', { exact: true }).waitFor();
+  await row(page, 'policy admin').getByText('policies.streams.streams').waitFor();
+  await picture(page, 'console-auditor');
+  assert.deepStrictEqual(await page.locator('.nav-item .name').allTextContents(), ['Audit log', 'Permissions', 'About']);
+  await go(page, 'permissions');
+  await row(page, 'policy auditor').waitFor();
+  await picture(page, 'console-permissions');
+  await page.getByRole('link', { name: 'policy streams' }).click();
+  await page.getByText('Read twins', { exact: true }).waitFor();
+  await picture(page, 'console-permissions-of');
+  await go(page, 'about');
+  await page.getByRole('region', { name: 'Your permissions from the policy auditor' }).getByText('Read the audit log').waitFor();
+  await picture(page, 'console-auditor-about');
+  await done(page);
+}
+
+/**
+ * @param {string} name
+ * @param {string[]} rights
+ * @param {string} action
+ * @returns {Promise<string>} The new policy's connection string.
+ */
+async function policyByCli(name, rights, action) {
+  await fleetline('hub', 'settings', 'set', 'policies', `${name}=${JSON.stringify({ rights, actions: [action] })}`);
+  return `HostName=localhost;SharedAccessKeyName=${name};SharedAccessKey=${(await expect('GET', '/hub/settings/policies'))[name].primaryKey}`;
+}
+
+/**
+ * A session with only `functions/read` lands on the functions. The REST API gives it the same cards as the console's own route.
+ * @param {Page} admin
+ * @param {Page} developer
+ */
+async function compareFunctions(admin, developer) {
+  await developer.getByText('No functions yet').waitFor();
+  await runner('deploy', { folder: join(__dirname, '../functions/apps/node_v3'), app: 'shown', settings: { DEVICES: 'none', REALTIME_HUB: 'shown' } });
+  await go(admin, 'functions');
+  const headers = (/** @type {Page} */ page) => page.locator('.function > header').allTextContents();
+  await developer.locator('.function > header', { hasText: /^hello.*running$/ }).waitFor();
+  await until('both see the same functions', async () => isDeepStrictEqual(await headers(developer), await headers(admin)));
+  await done(developer);
+}
+
+test(
+  'browser.console.access',
+  () =>
+    withBrowser(async (browser) => {
+      const address = (await runner('console')).split('\n')[0];
+      // Each change of the policies ends the live feed, whose reconnection the next change could refuse. So this user has no feed.
+      const rights = ['registryWrite', 'serviceConnect'];
+      const page = await signedIn(browser, address, await policyByCli('admin', rights, '!events/read'));
+      await page.locator('.pill.polling').waitFor();
+      await emptyList(page, { list: 'devices', status: 409, agreement: 'Change anyway' });
+      await emptyList(page, { list: 'streams', status: 400, agreement: 'Allow all and save' });
+      await auditorFindsTheGains(await signedIn(browser, address, await addPolicy(page, 'auditor', [], { actions: 'audit/read' })));
+      await compareFunctions(page, await signedIn(browser, address, await policyByCli('developer', rights, 'functions/read')));
+      await done(page);
+    }),
+  'tiers/console-access',
 );
 
 test(

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from kit import WAIT_S, case, equal, expect, main, primary_key, runner, token, until
+from kit_oidc import Provider
 from kit_openapi import Api, send
 from kit_raw import Raw, opened, raw
 from kit_workflows import chain, source, steps
@@ -309,6 +310,28 @@ def settings(api: Api) -> None:
     api.call("PUT /hub/settings/mqtt", 400, body={"receiveMaximum": 0}, headers=ANY_VERSION)
 
 
+def access(api: Api) -> None:
+    """Empties a policy's lists, reads the effective permissions, and finds the changes in the audit log."""
+    put, policies = "PUT /hub/settings/policies", api.call("GET /hub/settings/policies", 200).body
+    limited = {**policies, "described": {**policies["service"], "devices": ["d*"]}}
+    emptied = {**policies, "described": policies["service"]}
+    assert api.call(put, 200, body=limited, headers=ANY_VERSION, query={"report": "true"}).body["access"]
+    file = {"sections": {"policies": {"described": {"rights": ["serviceConnect"], "devices": []}}}}
+    assert api.call("POST /hub/plan", 200, body=file).body["surprises"]
+    assert api.call("POST /hub/plan", 200, body={**file, "allowAll": True}).body["access"]
+    api.call(put, 409, body=emptied, headers=ANY_VERSION, query={"ask": "true"})
+    api.call(put, 204, body=emptied, headers=ANY_VERSION, query={"ask": "true", "allowAll": "true"})
+    oidc = {"issuer": Provider().issuer, "clientId": "console", "people": {"policies": {"staff": "described"}}}
+    api.call("PUT /hub/settings/oidc", 204, body=oidc, headers=ANY_VERSION)
+    assert any("claims" in found for found in api.call("GET /hub/permissions/all", 200).body["permissions"])
+    api.call("GET /hub/permissions", 200)
+    api.call("GET /hub/permissions", 401, token=None)
+    search = {"since": "2020-01-01T00:00:00Z", "until": 2**42, "skipNodes": "8,9", "limit": 1}
+    search |= {"caller": "iothubowner", "action": "change setting", "object": "described", "outcome": "done"}
+    before = api.call("GET /hub/audit", 200, query=search).body["next"]
+    assert api.call("GET /hub/audit", 200, query={**search, "before": before}).body["entries"][0]["details"]
+
+
 def mqtt(api: Api) -> None:
     """Manages a standard MQTT client, its session and its messages."""
     api.call("PUT /hub/mqtt/rules", 200, query={"prefix": "plant", "levels": 3})
@@ -507,6 +530,7 @@ def responses_match_the_description() -> None:
     functions(api)
     workflows(api)
     settings(api)
+    access(api)
     equal(sorted(set(api.operations()) - api.succeeded), [], "operations that this case doesn't call")
 
 

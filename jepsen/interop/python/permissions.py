@@ -17,21 +17,19 @@ import ssl
 import subprocess
 import tempfile
 import time
-import urllib.parse
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from proton import Message
 
 from kit import WAIT_S, case, equal, expect, hub, main, primary_key, runner, token, until
+from kit_access import KEY, policy_token, setting, sign_in, with_keys
 from kit_amqp import Amqp, Refused, commands_of
 from kit_oidc import AUDIENCE, CLIENT, Provider, base64url
 
 MANUAL = Path(__file__).resolve().parents[3] / "docs/reference/permissions.md"
 SECURITY_PAGE = Path(__file__).resolve().parents[3] / "docs/operate/security.md"
-KEY = base64.b64encode(bytes(range(32))).decode()
 READ, WRITE, SERVICE, DEVICE = "registryRead", "registryWrite", "serviceConnect", "deviceConnect"
 ALL = [READ, WRITE, SERVICE, DEVICE]
 # Some roles, written as the policies that they stand for.
@@ -76,6 +74,8 @@ class Caller:
                 return True
             if self.policy is None or not rules.startswith(("`", "any policy")):
                 continue
+            if entry == "any policy or OIDC token":
+                return True
             devices = self.policy.get("devices", [])
             covers = not devices or scope == "any device" or (scope == "the device" and device in devices)
             if covers and any(all(map(self.has, re.findall("`(.*?)`", rule))) for rule in rules.split(" or ")):
@@ -90,7 +90,8 @@ class Caller:
         if word in ALL:
             return word in rights or (word == READ and WRITE in rights)
         included = [action for action in actions if not action.startswith("!")]
-        return f"!{word}" not in actions and (not included or word in included)
+        is_implied = not included and word != "audit/read"
+        return f"!{word}" not in actions and (is_implied or word in included)
 
 
 def table(name: str) -> list[list[str]]:
@@ -101,40 +102,10 @@ def table(name: str) -> list[list[str]]:
     return rows
 
 
-def policy_token(name: str, key: str = KEY, expiry_s: int = 3600) -> str:
-    return runner.token(resource="localhost", key=key, expiry=int(time.time()) + expiry_s, policy=name)
-
-
 def console_token(name: str) -> str:
     parts = ({"alg": "HS256"}, {"aud": "console", "sub": name, "exp": int(time.time()) + 3600})
     signed = ".".join(base64url(json.dumps(part).encode()) for part in parts)
     return f"Bearer {signed}.{base64url(hmac.digest(base64.b64decode(KEY), signed.encode(), 'sha256'))}"
-
-
-@contextlib.contextmanager
-def setting(name: str, additions: dict[str, Any]) -> Iterator[None]:
-    """Adds fields to a hub setting for a while."""
-    path, headers = f"/hub/settings/{name}", {"If-Match": "*"}
-    before = expect("GET", path) or {}
-    expect("PUT", path, body={**before, **additions}, headers=headers)
-    try:
-        yield
-    finally:
-        expect("PUT", path, body=before, headers=headers)
-
-
-def with_keys(policy: dict[str, list[str]]) -> dict[str, Any]:
-    return {**policy, "primaryKey": KEY, "secondaryKey": KEY}
-
-
-def sign_in(provider: Provider, role: str) -> str:
-    """The session token of a user with this role."""
-    attempt = {"ticket": "t" * 43, "page": "https://localhost/console/"}
-    started = expect("POST", "/console/api/sign-in", body=attempt, policy=None) or {}
-    query = dict(urllib.parse.parse_qsl(urllib.parse.urlsplit(started["url"]).query))
-    code = provider.token(aud=CLIENT, sub=role, nonce=query["nonce"], roles=[role])
-    body = {**attempt, "state": query["state"], "code": code}
-    return "Bearer " + (expect("POST", "/console/api/sign-in/code", body=body, policy=None) or {})["token"]
 
 
 @contextlib.contextmanager
@@ -150,17 +121,19 @@ def all_callers() -> Iterator[tuple[str, list[Caller]]]:
         "p-this-device": {"rights": ALL, "devices": [device]},
         "p-other-device": {"rights": ALL, "devices": [other["deviceId"]]},
         "p-included": {"rights": ALL, "actions": ["twins/read", "devices/write", "mqtt/read", "events/send/action"]},
+        "p-auditor": {"rights": [], "actions": ["audit/read"]},
         "p-excluded": {
             "rights": ALL,
             "actions": ["!devices/delete", "!functions/write", "!settings/write", "!events/read"],
         },
     }
     provider = Provider()
+    mapped = {name: name for name in ("p-this-device", "p-other-device", "p-auditor")}
     oidc = {
         "issuer": provider.issuer,
         "clientId": CLIENT,
-        "people": {"roles": {role: role for role in USER_ROLES}},
-        "services": {"audiences": [AUDIENCE], "roles": {role: [role] for role in SERVICE_ROLES}},
+        "people": {"roles": {role: role for role in USER_ROLES}, "policies": mapped},
+        "services": {"audiences": [AUDIENCE], "roles": {role: [role] for role in SERVICE_ROLES}, "policies": mapped},
     }
     with setting("policies", {name: with_keys(policy) for name, policy in policies.items()}), setting("oidc", oidc):
         module_token = token(f"{device}/modules/m", primary_key(module), 3600)
@@ -175,8 +148,12 @@ def all_callers() -> Iterator[tuple[str, list[Caller]]]:
         for name, policy in policies.items():
             callers.append(Caller(name, f"policy {name}", policy_token(name), console_token(name), policy=policy))
         for role, policy in USER_ROLES.items():
-            session = sign_in(provider, role)
+            session = sign_in(provider, role, role)
             callers.append(Caller(role, f"person {role}", session, session, policy=policy))
+        for name in mapped:
+            session, bearer = sign_in(provider, "anna", name), provider.token(aud=AUDIENCE, sub="job", roles=[name])
+            callers.append(Caller(f"a user with {name}", "person anna", session, session, policy=policies[name]))
+            callers.append(Caller(f"a service with {name}", "service job", f"Bearer {bearer}", policy=policies[name]))
         for role, policy in SERVICE_ROLES.items():
             bearer = "Bearer " + provider.token(aud=AUDIENCE, sub="job", roles=[role])
             callers.append(Caller(role, "service job", bearer, policy=policy))
