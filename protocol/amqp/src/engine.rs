@@ -447,6 +447,26 @@ impl Engine {
         }
     }
 
+    /// Like [`Engine::close`], but first ends each session with `session_error`.
+    pub fn end_sessions_and_close(&mut self, session_error: &Error, error: Error) {
+        if self.phase == Phase::Open {
+            let open = self.sessions.iter().filter(|(_, session)| !session.ending);
+            for channel in open.map(|(channel, _)| *channel).collect::<Vec<_>>() {
+                self.write_end(channel, 0x17, Some(session_error));
+            }
+        }
+        self.close(Some(error));
+    }
+
+    /// Ends the connection without a `close` frame. The output so far must still be written.
+    pub fn hang_up(&mut self) {
+        if self.phase != Phase::Over {
+            self.forget_all();
+            self.deferred.clear();
+            self.over(None, false);
+        }
+    }
+
     /// Something is so wrong that nothing more is read.
     fn fail(&mut self, error: Error) {
         match self.phase {

@@ -14,11 +14,10 @@ use std::task::Context;
 use std::time::Duration;
 
 use fleetline_amqp::{Engine, EngineOptions, Event, LinkId, Outcome, PeerOutcome, Receipt, SentId};
-use fleetline_devices::DisconnectReason;
+use fleetline_devices::{DeviceKey, DisconnectReason};
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory_pool::Reservation;
 
-use crate::AmqpContext;
 use crate::links::admission::Admission;
 use crate::links::cbs::{self, Cbs};
 use crate::links::device_sessions::DeviceSessions;
@@ -27,6 +26,7 @@ use crate::links::replies::Replies;
 use crate::links::shared::Shared;
 use crate::links::{Done, Node, Nodes, management};
 use crate::wakers::WakeTarget;
+use crate::{AmqpContext, errors};
 pub(crate) use graceful_close::CONFIRM_WITHIN;
 
 /// The reason in [`Front::ended`] when the client has sent `close`.
@@ -214,6 +214,9 @@ impl Front {
 
     /// Handles the result of a request. The request's link may be gone by now.
     pub(crate) fn on_done(&mut self, done: Done) {
+        if self.login_to_repeat(&done).is_some_and(|device| self.serves_only(&device)) {
+            self.interrupt("the device's login can't be checked now");
+        }
         let (shared, nodes, replies) = (&mut self.shared, &mut self.nodes, &mut self.replies);
         match done {
             Done::PasswordVerified(token, result) => sasl::on_verified(shared, &token, result),
@@ -298,6 +301,17 @@ impl Front {
             }
             Done::CleanedUp(links) => links.into_iter().for_each(|link| self.end_request(link)),
             Done::Aborted => {}
+        }
+    }
+
+    /// The device whose token or session this result refuses for a temporary cause.
+    fn login_to_repeat(&self, done: &Done) -> Option<DeviceKey> {
+        match done {
+            Done::TokenVerified { token, .. } => token.unchecked_device(),
+            Done::SessionOpened { device, result: Err(error) } if errors::is_temporary(error) => {
+                self.devices.key_of(*device).cloned()
+            }
+            _ => None,
         }
     }
 

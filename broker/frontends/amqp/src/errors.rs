@@ -48,9 +48,12 @@ pub(crate) fn of_code(code: ErrorCode, text: impl Into<String>) -> Error {
     Error::new(condition_of(code), text).with("com.microsoft:error-code", Info::Number(code.number()))
 }
 
+/// What a client is told while this node has no lease on its settings.
+pub(crate) const UNCONFIRMED: &str = "this node can't confirm that the credential is still valid";
+
 /// This node has no lease on its settings, so the client must try again.
 pub(crate) fn unconfirmed() -> Error {
-    of_code(ErrorCode::ServiceUnavailable, "this node can't confirm that the credential is still valid")
+    of_code(ErrorCode::ServiceUnavailable, UNCONFIRMED)
 }
 
 /// The error for a link whose direction its node does not support.
@@ -79,6 +82,11 @@ pub(crate) fn of_opening(error: OpenError) -> Error {
             Error::new(condition::INTERNAL_ERROR, "the session can't be opened now, try again")
         }
     }
+}
+
+/// Whether an error tells a device to try again.
+pub(crate) fn is_temporary(error: &Error) -> bool {
+    error.condition == condition::INTERNAL_ERROR
 }
 
 /// A leader's refusal.

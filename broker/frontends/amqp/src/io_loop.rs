@@ -24,6 +24,8 @@ use crate::connection::{CONFIRM_WITHIN, Front};
 const RESULTS_MAX: usize = 64;
 /// How long a node that stops waits for the answers to the requests that it has accepted. The node ends soon after.
 const LAST_ANSWERS: Duration = Duration::from_secs(2);
+/// How long the last bytes may travel before a hang-up. Closing a socket with unread input discards its unsent output.
+const LINGER: Duration = Duration::from_millis(250);
 
 /// Why a connection ends, for the metric.
 pub(crate) struct CloseReason(pub(crate) &'static str);
@@ -143,7 +145,7 @@ impl<IO: Stream> IoLoop<IO> {
             && self.front.shared.engine.is_open()
             && self.stopping.as_mut().poll(cx).is_ready()
         {
-            self.front.begin_stop();
+            self.front.shared.begin_stop();
         }
     }
 
@@ -155,7 +157,7 @@ impl<IO: Stream> IoLoop<IO> {
         let is_new = self.stop_at.is_none();
         self.stop_at.get_or_insert_with(|| Instant::now() + LAST_ANSWERS);
         if !self.front.owes_answers() {
-            self.front.shared.finish_stop();
+            self.front.finish_stop();
         }
         is_new || self.front.shared.has_sent_close()
     }
@@ -225,7 +227,7 @@ impl<IO: Stream> IoLoop<IO> {
                 self.close_deadline = Some(now + Front::CLOSE_TIMEOUT);
             }
             if !self.front.shared.has_sent_close() && self.stop_at.is_some_and(|until| until <= now) {
-                self.front.shared.finish_stop();
+                self.front.finish_stop();
                 continue;
             }
             if self.close_deadline.is_some_and(|until| until <= now) {
@@ -309,8 +311,18 @@ impl<IO: Stream> IoLoop<IO> {
             drop(tokio::time::timeout(CONFIRM_WITHIN, finished).await);
             self.front.shared.engine.confirm_close();
         }
-        self.wire.finish(self.front.shared.engine.output(), Front::CLOSE_TIMEOUT).await;
-        let IoLoop { mut front, .. } = *self;
+        let IoLoop { mut front, mut wire, .. } = *self;
+        if front.shared.has_hung_up() {
+            // The stream isn't shut down, because the Java SDKs don't notice an orderly end of TLS without `close`.
+            let write = poll_fn(|cx| match wire.poll_write(front.shared.engine.output(), cx) {
+                Ok(_) => Poll::Pending,
+                Err(_) => Poll::Ready(()),
+            });
+            drop(tokio::time::timeout(LINGER, write).await);
+        } else {
+            wire.finish(front.shared.engine.output(), Front::CLOSE_TIMEOUT).await;
+        }
+        drop(wire);
         finish(&mut front).await;
     }
 }

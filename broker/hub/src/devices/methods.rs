@@ -155,8 +155,7 @@ async fn session_of(hub: &dyn DeviceHub, key: &DeviceKey) -> Result<Option<Sessi
 }
 
 fn not_looked_up() -> AskError {
-    let text = "the device's partition did not answer in time, the method was not called";
-    HubError::Unavailable(text.to_owned()).into()
+    HubError::Unavailable("the device's partition".to_owned()).into()
 }
 
 async fn call_device(hub: &dyn DeviceHub, method: MethodCall) -> Result<MethodAnswer, MethodError> {

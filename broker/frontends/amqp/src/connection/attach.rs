@@ -64,7 +64,13 @@ impl Front {
                 hub.map(|hub| Entity::to_read(&shared.context, &hub)).transpose()?;
                 self.replies.attach(shared, nodes, link, attach, ReplyKind::Management);
             }
-            Address::Device(key, node) => self.devices.attach(shared, nodes, link, attach, key, node)?,
+            Address::Device(key, node) => {
+                let attached = self.devices.attach(shared, nodes, link, attach, key.clone(), node);
+                if attached.as_ref().is_err_and(errors::is_temporary) && self.serves_only(&key) {
+                    self.interrupt(errors::UNCONFIRMED);
+                }
+                attached?;
+            }
             Address::ServiceCommands if sends => {
                 let sender = CommandSender::attach(shared, admission, link, path)?;
                 self.add_service_link(link, Node::CommandSender(Box::new(sender)));

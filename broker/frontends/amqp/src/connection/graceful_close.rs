@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use fleetline_amqp::{Error, LinkId};
+use fleetline_devices::DeviceKey;
 
 use super::{CLOSED_BY_PEER, Front};
 use crate::links::Node;
@@ -81,6 +82,16 @@ impl Front {
 
     // ---- the connection ends
 
+    /// See [`Shared::interrupt`](crate::links::shared::Shared::interrupt).
+    pub(super) fn interrupt(&mut self, cause: &'static str) {
+        self.shared.interrupt(cause, self.admission.has_grants());
+    }
+
+    /// Whether the connection serves nobody but this device. If so, a temporary failure of the device's login interrupts it.
+    pub(super) fn serves_only(&self, device: &DeviceKey) -> bool {
+        !self.admission.has_grants() && !self.devices.has_other_than(device)
+    }
+
     /// Whether cloud-to-device messages or events have been received and have no outcome yet.
     pub(crate) fn has_queued_messages(&self) -> bool {
         self.shared.requests.links().any(|link| self.nodes.get(&link).is_some_and(Node::queues_messages))
@@ -108,9 +119,9 @@ impl Front {
 
     // ---- the node stops
 
-    /// From now on the connection takes no new work.
-    pub(crate) fn begin_stop(&mut self) {
-        self.shared.begin_stop(!self.devices.is_empty());
+    /// Ends the connection after the last answers.
+    pub(crate) fn finish_stop(&mut self) {
+        self.interrupt("the node is shutting down");
     }
 
     /// Whether an accepted request still waits for its answer.

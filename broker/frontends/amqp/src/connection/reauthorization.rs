@@ -39,7 +39,7 @@ impl Front {
     /// all front ends.
     pub(crate) fn review(&mut self) {
         if self.shared.hub().settings_lease() == LeaseState::Lost && self.admission.has_grants() {
-            return self.shared.close(errors::unconfirmed());
+            return self.interrupt(errors::UNCONFIRMED);
         }
         let settings = self.shared.hub().settings();
         let now_secs = self.shared.now_secs();
@@ -65,7 +65,7 @@ impl Front {
                 Ok(()) => {}
                 // Storing the setting `oidc` drops all keys, and only a new put-token request fetches them. SDKs don't retry
                 // after `error`.
-                Err(LoginError::Issuer) => return self.shared.close(errors::unconfirmed()),
+                Err(LoginError::Issuer) => return self.interrupt(errors::UNCONFIRMED),
                 Err(_) => self.detach_service_link(link, error),
             }
         }

@@ -8,7 +8,9 @@
 //! and most of them would be refused. So while many of its sessions are opening, the responses to the tokens of further devices
 //! wait. They hold the credit of the `$cbs` link, and no more responses wait than one link has credit.
 //!
-//! A valid token is not refused because of load: the Node SDK treats every status except 200 as a wrong key, and gives up.
+//! A valid token is not refused because of load: the Node SDKs for devices and services treat every status except 200 as a wrong key,
+//! and give up. If a device's token can't be checked now, its connection is interrupted, unless that serves others too. Other clients
+//! get status 503, and their request is rejected too, because that is the only temporary error that these SDKs know.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +33,7 @@ use super::replies::{Replies, ReplyKind};
 use super::shared::Shared;
 use super::{Done, Nodes};
 use crate::tokens::{Auth, Signer, Verification, is_event_hubs, named_identity, verify_token};
-use crate::{entity, refusal_log};
+use crate::{entity, errors, refusal_log};
 
 /// Responses wait while this many sessions of the connection are opening.
 const OPENING_MAX: usize = 16;
@@ -48,6 +50,13 @@ pub(crate) struct VerifiedToken {
     receipt: Receipt,
     put: PutToken,
     result: Result<Option<Signer>, Refusal>,
+}
+
+impl VerifiedToken {
+    /// The device that the token is for, if the token can't be checked now.
+    pub(crate) fn unchecked_device(&self) -> Option<DeviceKey> {
+        matches!(self.result, Err(Refusal::Later)).then(|| named_identity(&self.put.token)).flatten()
+    }
 }
 
 /// Starts to verify the token of a request.
@@ -147,8 +156,12 @@ pub(crate) fn respond(
     if let Err(refusal @ (Refusal::Bad(_) | Refusal::TooMany)) = result {
         refusal_log::refused(shared.peer.address, "token", &refusal.status().1);
     }
-    // The delivery is accepted even if its token is refused.
-    shared.engine.settle(receipt, &Outcome::Accepted);
+    if result == Err(Refusal::Later) && !is_event_hubs(&put.token) {
+        shared.reject(receipt, errors::of_code(ErrorCode::ServiceUnavailable, Refusal::Later.status().1));
+    } else {
+        // The delivery is accepted even if its token is invalid.
+        shared.engine.settle(receipt, &Outcome::Accepted);
+    }
     replies.respond(
         shared,
         nodes,
@@ -220,7 +233,7 @@ impl Refusal {
         match self {
             Refusal::Bad(text) => (400, text),
             Refusal::Unauthorized(text) => (401, text),
-            Refusal::Later => (500, "the token can't be checked now, try again"),
+            Refusal::Later => (503, "the token can't be checked now, try again"),
             Refusal::TooMany => (403, "too many tokens on this connection"),
         }
     }

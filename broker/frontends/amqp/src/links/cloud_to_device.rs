@@ -117,8 +117,8 @@ impl CommandSender {
         let hub = shared.hub().clone();
         let granted = shared.tokens.service(&hub.settings(), shared.now_secs(), &self.path, SEND_TO_DEVICES);
         // The token may be valid, but its issuer's keys were dropped. Only a new put-token request fetches them.
-        if matches!(granted, Err(LoginError::Issuer)) && !shared.has_sent_close() {
-            shared.close(errors::unconfirmed());
+        if matches!(granted, Err(LoginError::Issuer)) {
+            shared.interrupt(errors::UNCONFIRMED, true);
         }
         let auth = granted.as_ref().ok().map(|(_, auth)| *auth);
         let audit = audit_trail(shared, auth, &key.text(), &command.message_id);

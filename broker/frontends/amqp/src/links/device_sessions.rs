@@ -51,6 +51,15 @@ impl DeviceSessions {
         self.by_key.contains_key(key)
     }
 
+    /// Whether another device has an open session.
+    pub(crate) fn has_other_than(&self, key: &DeviceKey) -> bool {
+        self.by_id.values().any(|device| device.is_open && device.key() != key)
+    }
+
+    pub(crate) fn key_of(&self, id: u64) -> Option<&DeviceKey> {
+        self.by_id.get(&id).map(|device| device.key())
+    }
+
     /// The number of sessions that wait for their leaders.
     pub(crate) fn opening(&self) -> usize {
         self.opening
@@ -171,7 +180,7 @@ impl DeviceSessions {
             }
             let bits = link.take();
             if bits & Link::SHUTDOWN != 0 {
-                shared.begin_stop(!self.is_empty());
+                shared.begin_stop();
             }
             if bits & Link::LAPSED != 0 && !self.switch_to_valid_token(shared, id) {
                 let text = "the hub's settings no longer allow the device to connect";

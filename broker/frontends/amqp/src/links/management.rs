@@ -85,7 +85,7 @@ pub(crate) fn on_request(
     let (link, request) = (receipt.link, Request::of(&message));
     if !shared.has_lease() {
         // Event Hubs clients retry after this condition.
-        let busy = Error::new(condition::SERVER_BUSY, errors::unconfirmed().description);
+        let busy = Error::new(condition::SERVER_BUSY, errors::UNCONFIRMED);
         let response = refused(&request, &busy);
         shared.engine.settle(receipt, &Outcome::Accepted);
         return replies.respond(

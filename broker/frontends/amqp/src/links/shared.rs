@@ -33,9 +33,10 @@ pub(crate) struct Shared {
     pub(crate) end_reason: Option<DisconnectReason>,
     is_authenticated: bool,
     refused_logins: usize,
-    /// Set while the node stops. The connection is closed with this error when all accepted requests are answered.
-    stop_error: Option<Error>,
+    /// The node stops. The connection is interrupted when all accepted requests are answered.
+    is_stopping: bool,
     has_sent_close: bool,
+    has_hung_up: bool,
 }
 
 impl Shared {
@@ -53,8 +54,9 @@ impl Shared {
             end_reason: None,
             is_authenticated: false,
             refused_logins: 0,
-            stop_error: None,
+            is_stopping: false,
             has_sent_close: false,
+            has_hung_up: false,
         }
     }
 
@@ -146,16 +148,13 @@ impl Shared {
     /// Logs the errors that the client has been sent since the last call.
     pub(crate) fn log_errors(&mut self) {
         for refusal in self.engine.take_refusals() {
-            // A planned stop is no fault of the client.
-            if self.stop_error.as_ref() != Some(&refusal.error) {
-                refusal_log::error_sent(self.peer.address, &refusal);
-            }
+            refusal_log::error_sent(self.peer.address, &refusal);
         }
     }
 
     // ---- closing
 
-    /// Closes the connection.
+    /// Closes the connection because of its client.
     pub(crate) fn close(&mut self, error: Error) {
         self.has_sent_close = true;
         // Once a client has logged in, this side closes only after a revocation, or because the node can't serve it.
@@ -168,32 +167,58 @@ impl Shared {
         self.engine.close(Some(error));
     }
 
+    /// Ends the connection for a temporary cause, in a way after which the client connects again. This is the only way to do so.
+    ///
+    /// A connection with service links gets an `end` for each session, and then `close`:
+    /// - Without `end`, the Node service SDK detaches its links, and waits 45 seconds for answers. It takes the error from `end`,
+    ///   and doesn't retry after `amqp:connection:forced`.
+    /// - The Node Event Hubs SDK reconnects only if `close` has `amqp:connection:forced`.
+    ///
+    /// Any other connection loses its socket, as in a crash. After `end` or `close`, device SDKs give up if they are logging in or
+    /// attaching a link, and some forget their subscriptions.
+    pub(crate) fn interrupt(&mut self, cause: &'static str, has_service_links: bool) {
+        self.has_sent_close = true;
+        if !self.engine.is_open() {
+            return;
+        }
+        self.end_reason.get_or_insert(DisconnectReason::NodeStopped);
+        // The errors that were sent earlier are logged, and those below are not.
+        self.log_errors();
+        if !self.is_stopping {
+            refusal_log::refused(self.peer.address, "connection", &cause);
+        }
+        if has_service_links {
+            let error = Error::new(condition::CONNECTION_FORCED, cause);
+            self.engine.end_sessions_and_close(&Error::new(condition::DETACH_FORCED, cause), error);
+            self.engine.take_refusals();
+        } else {
+            self.has_hung_up = true;
+            self.engine.hang_up();
+        }
+    }
+
+    /// Whether this side has closed or interrupted the connection.
     pub(crate) fn has_sent_close(&self) -> bool {
         self.has_sent_close
     }
 
+    /// Whether the connection was interrupted without `close`.
+    pub(crate) fn has_hung_up(&self) -> bool {
+        self.has_hung_up
+    }
+
     /// The node stops. From now on the connection takes no new work.
-    pub(crate) fn begin_stop(&mut self, has_devices: bool) {
-        // Devices with the Node SDK give up permanently after a forced connection close, but reconnect after a forced
-        // detach. All other clients reconnect after either.
-        let condition = if has_devices { condition::DETACH_FORCED } else { condition::CONNECTION_FORCED };
-        self.stop_error.get_or_insert_with(|| Error::new(condition, "the node is shutting down"));
+    pub(crate) fn begin_stop(&mut self) {
+        self.is_stopping = true;
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.stop_error.is_some()
+        self.is_stopping
     }
 
     /// Whether a message is left without an outcome because the node is stopping. Its sender resends it on its next
     /// connection. A pre-settled message is accepted, because it would not be resent.
     pub(crate) fn is_too_late(&self, receipt: Receipt) -> bool {
-        self.is_stopping() && !receipt.settled
-    }
-
-    /// Closes the connection because the node stops.
-    pub(crate) fn finish_stop(&mut self) {
-        if let Some(error) = self.stop_error.clone() {
-            self.close(error);
-        }
+        self.is_stopping && !receipt.settled
     }
 }

@@ -423,6 +423,12 @@ impl Client {
 
     /// Puts a token for an audience, and returns the status.
     pub async fn put_token_for(&mut self, audience: &str, token: &str) -> i64 {
+        let id = self.send_token(audience, token).await;
+        self.token_status(id).await
+    }
+
+    /// Sends a put-token request, and returns the ID of its delivery.
+    pub async fn send_token(&mut self, audience: &str, token: &str) -> u32 {
         let id = self.next_delivery;
         let request = message(|w| {
             w.properties(&Properties {
@@ -440,7 +446,11 @@ impl Client {
             })
             .value(|w| w.string(token));
         });
-        self.give(0, 0, 0, false, &request).await;
+        self.give(0, 0, 0, false, &request).await
+    }
+
+    /// The status in the response to this put-token request.
+    pub async fn token_status(&mut self, id: u32) -> i64 {
         let (_, _, answer) = self.delivery(1).await;
         let answer = Message::parse(&answer).unwrap();
         assert_eq!(answer.properties().unwrap().correlation_id, Value::Ulong(id.into()));

@@ -125,7 +125,7 @@ async fn a_node_that_stops_answers_what_it_has_accepted() {
         client.outcome(telemetry).await
     };
     assert_eq!(waits_for_the_leader(&world, work).await, "accepted");
-    assert_eq!(client.closed().await, "amqp:link:detach-forced");
+    assert_eq!(client.closed().await, "end of stream");
     assert_eq!(world.bodies(), ["accepted"]);
 }
 

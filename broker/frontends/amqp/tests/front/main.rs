@@ -28,4 +28,5 @@ mod senders;
 mod services;
 mod sharing;
 mod skipped_records;
+mod temporary_failures;
 mod world;

@@ -28,7 +28,7 @@ async fn tokens_of_the_issuer() {
     assert_eq!(client.put_token(&reads).await, 401, "the hub has no issuer");
     world.hub.set(|settings| settings.sign_in = issuer.setting());
     issuer.set_away(true);
-    assert_eq!(client.put_token(&reads).await, 500, "nobody can say now");
+    assert_eq!(client.put_token(&reads).await, 503, "nobody can say now");
     issuer.set_away(false);
     world.hub.advance(30_000);
     // Clients of Event Hubs put the token alone, and need this status.
@@ -85,7 +85,7 @@ async fn a_client_must_put_its_token_again_after_a_change_of_the_setting() {
             issuer.roll_key();
         }
         world.hub.set(|settings| settings.sign_in.scopes.push("phone".to_owned()));
-        assert_eq!(client.closed().await, "amqp:internal-error");
+        assert_eq!(client.closed().await, "amqp:connection:forced");
         assert!(begun.elapsed() < revocation::REVOCATION_DELAY_MAX, "{:?}", begun.elapsed());
         tokio::time::resume();
         let mut client = world.client().await;

@@ -180,7 +180,7 @@ impl DeviceSessions {
                 let error = shared.tracked(error);
                 self.remove(id);
                 // A client that is told to try again has done nothing wrong.
-                if error.condition != condition::INTERNAL_ERROR {
+                if !errors::is_temporary(&error) {
                     shared.on_login_refused();
                 }
                 for link in waiting {

@@ -151,7 +151,7 @@ impl Member {
         let asking = hub.group_heartbeat(&self.group, member, self.generation, &released);
         let assignment = match tokio::time::timeout(self.session_timeout, asking).await {
             Ok(answer) => answer?,
-            Err(_) => return Err(HubError::Unavailable("the coordinator did not answer in time".to_owned())),
+            Err(_) => return Err(HubError::Unavailable("the group's coordinator".to_owned())),
         };
         released.iter().for_each(|partition| drop(self.slots.remove(partition)));
         self.on_assignment(assignment);
