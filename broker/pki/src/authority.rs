@@ -1,7 +1,8 @@
 //! The cluster's own certificate authority (CA).
 //!
 //! It is created with the cluster, and nodes that hold its key can admit other nodes. Keys are P-256. Certificates are valid
-//! from an hour before they are issued, because clocks differ.
+//! from an hour before they are issued, because clocks differ. A certificate that a node presents is valid from the CA's start,
+//! so that its renewal doesn't lock out devices whose clocks are days behind.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -23,8 +24,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const LIFETIME_AUTHORITY: Duration = Duration::from_secs(3653 * 24 * 3600);
 /// How long certificates of nodes, administrators and clients are valid.
 pub const LIFETIME_LEAF: Duration = Duration::from_secs(730 * 24 * 3600);
-const CLOCK_SKEW: Duration = Duration::from_secs(3600);
-const ORGANIZATION: &str = "fleetline";
+pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
+pub(crate) const ORGANIZATION: &str = "fleetline";
 
 /// Signs the certificates of one cluster.
 #[derive(derive_more::Debug)]
@@ -218,6 +219,10 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
         set_validity(&mut params, now, LIFETIME_LEAF);
+        if params.extended_key_usages.contains(&ExtendedKeyUsagePurpose::ServerAuth) {
+            let own = certificate_of_pem(&self.certificate_pem)?;
+            params.not_before = params.not_before.min(parse(&own)?.validity().not_before.to_datetime());
+        }
         params.serial_number = Some(random_serial()?);
         Ok(params.signed_by(key, &self.issuer).map_err(make)?.pem())
     }

@@ -6,13 +6,14 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::GeneralName;
 
 use crate::AuthError;
-use crate::authority::certificate_of_pem;
+use crate::authority::{CLOCK_SKEW, LIFETIME_LEAF, ORGANIZATION, certificate_of_pem};
 use crate::identity::{DOMAIN, parse};
 
 /// The validity period of a certificate, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lifetime {
-    /// The first valid second.
+    /// The first valid second. A node's certificate is valid from its CA's start, but counts as valid from an hour before it
+    /// was issued.
     pub from: i64,
     /// The last valid second.
     pub until: i64,
@@ -25,8 +26,15 @@ impl Lifetime {
     /// When it has none.
     pub fn of(certificate_pem: &str) -> Result<Lifetime, AuthError> {
         let der = certificate_of_pem(certificate_pem)?;
-        let validity = parse(&der)?.validity().clone();
-        Ok(Lifetime { from: validity.not_before.timestamp(), until: validity.not_after.timestamp() })
+        let certificate = parse(&der)?;
+        let validity = certificate.validity();
+        let (mut from, until) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+        let is_ours =
+            certificate.subject().iter_organization().any(|name| name.as_str().ok() == Some(ORGANIZATION));
+        if is_ours && !certificate.is_ca() {
+            from = from.max(until.saturating_sub_unsigned((LIFETIME_LEAF + CLOCK_SKEW).as_secs()));
+        }
+        Ok(Lifetime { from, until })
     }
 
     /// Whether two thirds of the period have passed, so that it is time to renew.

@@ -112,7 +112,7 @@ fn expired_and_early_are_refused() {
     let node = issue(&authority, NODE);
     let day = Duration::from_secs(24 * 3600);
     let now = SystemTime::now();
-    for (made, good) in [(now - LIFETIME_LEAF - day, false), (now + day, false), (now - day, true)] {
+    for (made, good) in [(now - LIFETIME_LEAF - day, false), (now - day, true)] {
         let request = CertificateRequest::generate().unwrap();
         let certificate_pem =
             authority.sign_csr_at(&request.csr_pem, &Role::Node(NodeId(2)), &[], made).unwrap();
@@ -120,6 +120,13 @@ fn expired_and_early_are_refused() {
         let asked = shake_as(&other, &node, &node_name(NodeId(1), "plant"));
         let answered = shake_as(&node, &other, &node_name(NodeId(2), "plant"));
         assert_eq!((asked.is_ok(), answered.is_ok()), (good, good));
+    }
+    // Only a client's certificate can be early, because a node's starts with its CA.
+    for (made, good) in [(now + day, false), (now - day, true)] {
+        let request = CertificateRequest::generate().unwrap();
+        let certificate_pem = authority.sign_csr_at(&request.csr_pem, &Role::Admin, &[], made).unwrap();
+        let client = TlsBundle { certificate_pem, key_pem: request.key_pem, ..node.clone() };
+        assert_eq!(shake_as(&client, &node, &node_name(NodeId(1), "plant")).is_ok(), good);
     }
 }
 

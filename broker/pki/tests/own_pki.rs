@@ -245,3 +245,23 @@ fn lifetimes() {
     let renewed = authority.issue(&NODE, &named).unwrap();
     assert_eq!(hosts_of(&renewed.certificate_pem).unwrap(), named);
 }
+
+/// A device whose clock is behind accepts a renewed certificate. The time of the next renewal doesn't change.
+#[test]
+fn only_the_certificates_of_nodes_start_with_their_authority() {
+    let now = SystemTime::now();
+    let authority = Authority::create_at("plant", now - 4 * LIFETIME_LEAF).unwrap();
+    let request = CertificateRequest::generate().unwrap();
+    let start = |pem: &str| {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
+        pem.parse_x509().unwrap().validity().not_before.timestamp()
+    };
+    let of_client = authority.sign_csr_at(&request.csr_pem, &Role::Admin, &[], now).unwrap();
+    let issued = now.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() as i64;
+    assert_eq!(start(&of_client), issued - 3600);
+    let of_node = authority.sign_csr_at(&request.csr_pem, &NODE, &[], now).unwrap();
+    for pem in [of_node, authority.certify_front(&request.key_pem, &[], now).unwrap()] {
+        assert_eq!(start(&pem), start(authority.certificate_pem()));
+        assert_eq!(Lifetime::of(&pem).unwrap(), Lifetime::of(&of_client).unwrap());
+    }
+}

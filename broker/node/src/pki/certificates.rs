@@ -208,7 +208,7 @@ impl Certificates {
         let wrong = |error: AuthError| NodeError::Certificates(format!("renewal: {error}"));
         let mut texts = self.texts.lock();
         let former = &texts.bundle;
-        let due = Lifetime::of(&former.certificate_pem).map_err(wrong)?.is_due(now)
+        let due = expiry::needs_renewal(&Lifetime::of(&former.certificate_pem).map_err(wrong)?, now)
             || self.lacks(&former.certificate_pem).is_some()
             || !is_signed_by(&authorities.signing, former, now);
         let trusts = former.authority_pem.trim() == authorities.trusted.trim();

@@ -71,7 +71,7 @@ fn seconds(time: SystemTime) -> i64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
 }
 
-/// Whether a certificate is due, or isn't valid yet because it was issued while the clock was ahead.
+/// Whether a certificate is due, or was issued while the clock was ahead.
 pub(super) fn needs_renewal(lifetime: &Lifetime, now: SystemTime) -> bool {
     lifetime.is_due(now) || seconds(now) < lifetime.from
 }

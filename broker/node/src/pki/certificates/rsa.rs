@@ -7,6 +7,7 @@ use fleetline_listener::listen::WaitForRsa;
 use fleetline_pki::{AuthError, Lifetime, RsaPair, certified_key, hosts_of, is_front_of};
 
 use super::Certificates;
+use super::expiry::needs_renewal;
 use crate::error::NodeError;
 use crate::pki::ca_rotation::Authorities;
 
@@ -44,7 +45,7 @@ impl Certificates {
         let mut rsa = self.rsa.lock();
         let is_good = |pair: &RsaPair| {
             let lifetime = Lifetime::of(&pair.certificate_pem);
-            lifetime.is_ok_and(|lifetime| !lifetime.is_due(now))
+            lifetime.is_ok_and(|lifetime| !needs_renewal(&lifetime, now))
                 && self.lacks(&pair.certificate_pem).is_none()
                 && is_front_of(&pair.certificate_pem, &authorities.signing.certificate, now)
         };
