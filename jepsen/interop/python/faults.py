@@ -11,7 +11,7 @@ import time
 
 from azure.eventhub import TransportType
 
-from kit import Inbox, case, equal, main, patch_desired, records, runner, send_command, until, wait_until_settled
+from kit import Inbox, case, equal, expect, main, patch_desired, records, runner, send_command, until, wait_until_settled
 from kit_device import TRANSPORTS, check_reachable, client, listen, new_device, next_patch, within
 from kit_events import Reading
 from kit_events import client as events_client
@@ -111,6 +111,24 @@ for _label, _options in TRANSPORTS.items():
     case(f"fault.python.{_label}.node_killed", "relayed")(lambda options=_options: node_ends(options, runner.kill))
     case(f"fault.python.{_label}.planned_restart", "relayed")(lambda options=_options: node_ends(options, runner.stop))
     case(f"cluster.python.{_label}.failover", "cluster")(lambda options=_options: failover(options))
+
+
+@case("fault.python.mqtt.session_lost", "relayed")
+def session_lost() -> None:
+    """A tool has used the identity with a clean session. Twin calls still work, and the device's health shows the loss."""
+    identity = new_device("py-lost")
+    device, _, states = listening(identity, {})
+
+    def subscriptions() -> list[str]:
+        return expect("GET", f"/hub/devices/{identity['deviceId']}/health")["subscriptions"]
+
+    assert "$iothub/methods/POST/#" in subscriptions()
+    opened(identity, clean=True).close()
+    comes_back(states)
+    within("report", lambda: device.patch_twin_reported_properties({"n": 1}))
+    equal(within("get_twin", device.get_twin)["reported"]["n"], 1, "reported property")
+    equal(subscriptions(), [], "subscriptions")
+    within("shutdown", device.shutdown)
 
 
 @case("fault.python.mqtt.desired_while_away", "relayed")

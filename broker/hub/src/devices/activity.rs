@@ -43,8 +43,16 @@ impl Activity {
     /// # Errors
     /// The leader hasn't answered.
     pub async fn read(hub: &dyn DeviceHub, key: &DeviceKey) -> Result<Option<Activity>, AskError> {
-        let partition = partition_of_key(key.device.as_bytes(), hub.partitions());
-        let get = Request::Get(Ask { key: key.clone(), epoch: 0, after: 0, limit: 1 });
-        Ok(answered(hub.ask(partition, get).await?)?.views.first().map(Activity::of))
+        Ok(read_view(hub, key).await?.as_ref().map(Activity::of))
     }
+}
+
+/// Asks an identity's leader for its view. `None` if the identity doesn't exist.
+///
+/// # Errors
+/// The leader hasn't answered.
+pub async fn read_view(hub: &dyn DeviceHub, key: &DeviceKey) -> Result<Option<DeviceView>, AskError> {
+    let partition = partition_of_key(key.device.as_bytes(), hub.partitions());
+    let get = Request::Get(Ask { key: key.clone(), epoch: 0, after: 0, limit: 1 });
+    Ok(answered(hub.ask(partition, get).await?)?.views.into_iter().next())
 }

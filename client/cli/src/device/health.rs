@@ -57,6 +57,7 @@ fn describe(health: &DeviceHealth) -> String {
     let count = if alarms.is_empty() { absent.to_owned() } else { alarms.len().to_string() };
     let summary = facts([
         ("connection", connection),
+        ("subscriptions", subscriptions(health).unwrap_or_default()),
         ("last message", health.last_message_at().map_or_else(|| absent.to_owned(), |at| time(Some(at)))),
         ("last refusal", health.refusals().as_ref().map(last_of).unwrap_or_default()),
         ("last abnormal disconnect", health.disconnects().as_ref().map(last_of).unwrap_or_default()),
@@ -66,6 +67,13 @@ fn describe(health: &DeviceHealth) -> String {
         return summary;
     }
     format!("{summary}\n\n{}", table(ALARM_HEADS, alarms.iter().map(alarm_row)))
+}
+
+/// `None` if the device is offline.
+fn subscriptions(health: &DeviceHealth) -> Option<String> {
+    let filters = health.json()["subscriptions"].as_array()?;
+    let filters: Vec<String> = filters.iter().filter_map(|filter| filter.as_str().map(line)).collect();
+    Some(if filters.is_empty() { "none".to_owned() } else { filters.join(", ") })
 }
 
 fn last_of(trouble: &Trouble) -> String {
@@ -162,6 +170,20 @@ mod tests {
             error.exit_code() == 1 && error.to_string().contains("from partition 4, node 2\n"),
             "{error}"
         );
+    }
+
+    #[tokio::test]
+    async fn health_shows_the_subscriptions_of_a_connected_device() {
+        for (filters, shown) in [("[]", "none"), (r#"["a/#","b/#"]"#, "a/#, b/#")] {
+            let online = format!(r#"{{"connected":true,"subscriptions":{filters}}}"#);
+            let hub = FakeHub::start(vec![fake_response(200, &online)]).await;
+            let mut text = String::new();
+            of_device(&hub.rest(), &parsed(&["d"]), &mut |out| text = out).await.unwrap();
+            assert!(
+                text.lines().any(|row| row.starts_with("subscriptions") && row.ends_with(shown)),
+                "{text}"
+            );
+        }
     }
 
     #[tokio::test]

@@ -85,6 +85,7 @@ impl<IO: Stream> DeviceConnection<IO> {
             in_flight_max: context.limits.in_flight_max,
             deliveries_max: context.limits.deliveries_max.min(usize::from(opened.receive_maximum.max(1))),
             packet_bytes_max: opened.packet_bytes_max,
+            is_sdk: opened.is_sdk,
         };
         let key = opened.registered.link.key.clone();
         let partition = context.gateway.partition_of(&key.device);

@@ -74,6 +74,8 @@ pub(crate) struct Opened {
     pub(crate) expires: Option<u64>,
     pub(crate) receive_maximum: u16,
     pub(crate) packet_bytes_max: Option<u32>,
+    /// The user name names an SDK.
+    pub(crate) is_sdk: bool,
     pub(crate) rest: Vec<u8>,
 }
 
@@ -389,6 +391,7 @@ impl Asked {
             expires,
             receive_maximum: connect.receive_maximum,
             packet_bytes_max: connect.packet_bytes_max,
+            is_sdk: connect.username.is_some_and(|name| name.contains("DeviceClientType=")),
             rest: connect.rest,
         })
     }

@@ -92,6 +92,7 @@ pub(crate) struct SessionLimits {
     pub(crate) in_flight_max: usize,
     pub(crate) deliveries_max: usize,
     pub(crate) packet_bytes_max: Option<u32>,
+    pub(crate) is_sdk: bool,
 }
 
 /// An open session.
@@ -107,6 +108,9 @@ pub(crate) struct Session {
     requested: Vec<Subscriptions>,
     /// The request ids of twin requests that wait for the leader.
     open_requests: Vec<String>,
+    /// The device waits for twin responses even if it has no filter for them: it uses an SDK, or has asked for its twin.
+    /// SDKs subscribe once, and don't notice that a clean session has removed their filters.
+    expects_responses: bool,
     acks: VecDeque<Slot>,
     /// Records given to the ingest.
     sent: u64,
@@ -136,6 +140,7 @@ impl Session {
             limits,
             requested: Vec::new(),
             open_requests: Vec::new(),
+            expects_responses: limits.is_sdk,
             acks: VecDeque::new(),
             sent: 0,
             last_id: packet_id_base(opened.session.epoch),
@@ -235,6 +240,7 @@ impl Session {
                 return Ok(Step::Telemetry(Telemetry { bag, payload, ack, retain, properties }));
             }
             DeviceTopic::TwinGet { rid } => {
+                self.expects_responses = true;
                 self.open_requests.push(rid.to_owned());
                 self.acks.extend(ack.map(|id| Slot::Work { id, ready: false }));
                 self.conversation.push(Work::TwinGet { request: TwinRequest { rid: rid.to_owned(), ack } });
@@ -473,7 +479,11 @@ impl Session {
     fn answer_twin_request(&mut self, rid: &str, answer: &TwinAnswer, out: &mut Vec<u8>) {
         let mut topic = String::new();
         topics::twin_response_topic(&mut topic, answer.status, rid, answer.version);
-        if let Some(qos) = self.subscriptions.qos_for(Subscription::TwinResponses, &topic) {
+        let qos = match self.subscriptions.qos_of(&[Subscription::TwinResponses]) {
+            Some(_) => self.subscriptions.qos_for(Subscription::TwinResponses, &topic),
+            None => self.expects_responses.then_some(QoS::AtMostOnce),
+        };
+        if let Some(qos) = qos {
             self.publish(&topic, answer.body.as_bytes(), qos, None, out);
         }
     }

@@ -148,3 +148,20 @@ async fn padded_reports_are_accepted_and_the_version_comes_last() {
     let twin = client.next().await;
     assert!(twin.ends_with(r#"{"desired":{"x":1,"$version":2},"reported":{"y":2,"$version":2}}"#), "{twin}");
 }
+
+/// SDKs don't subscribe again after a clean session has removed their filters.
+#[tokio::test(start_paused = true)]
+async fn a_device_without_a_filter_gets_the_responses_that_it_waits_for() {
+    const REPORT: &str = "$iothub/twin/PATCH/properties/reported/?$rid=1";
+    let world = World::new().await;
+    let user = "hub.example/a/?api-version=2021-04-12&DeviceClientType=azure-iot-device";
+    let mut sdk = world.connected("a", Version::V311, |connect| connect.username = Some(user)).await;
+    sdk.publish(REPORT, b"{}", 0).await;
+    assert!(sdk.next().await.starts_with("publish 0 $iothub/twin/res/204/?$rid=1"));
+
+    let mut other = world.connect("b").await;
+    other.publish(REPORT, b"{}", 0).await;
+    settle().await;
+    other.publish("$iothub/twin/GET/?$rid=2", b"", 0).await;
+    assert!(other.next().await.starts_with("publish 0 $iothub/twin/res/200/?$rid=2"));
+}

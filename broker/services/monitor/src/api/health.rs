@@ -4,8 +4,10 @@
 
 use fleetline_devices::{DeviceKey, DisconnectReason};
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::activity::Activity;
+use fleetline_hub::devices::activity::{Activity, read_view};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_iothub::names::Identity;
+use fleetline_iothub::topics::parse_filter;
 use fleetline_runtime::trouble::{self, LIST_MAX, Order, Trouble, Troubles};
 use fleetline_types::utc::format_time;
 use http::StatusCode;
@@ -22,9 +24,16 @@ const DEFAULT_SINCE: &str = "24h";
 /// `GET /hub/devices/{device}/health`.
 pub(super) async fn of_device(cluster: &dyn Cluster, request: RestRequest) -> RestResult {
     let (devices, id) = (cluster.devices(), request.params.get("device"));
-    let Some(activity) = Activity::read(&*devices, &DeviceKey::device(id)).await? else {
+    let Some(view) = read_view(&*devices, &DeviceKey::device(id)).await? else {
         return Err(RestError::not_found(format!("device {id} does not exist")));
     };
+    let activity = Activity::of(&view);
+    // A session also stores the usual spelling of each unusual filter.
+    let filters =
+        view.session.iter().flat_map(|session| &session.subscriptions).map(|row| row.filter.as_str());
+    let subscriptions: Vec<&str> = filters
+        .filter(|filter| parse_filter(filter, Identity { device: id, module: None }).is_ok())
+        .collect();
     let partition = partition_of(&*devices, id);
     let of_monitor = async {
         if !has_monitors(&*devices) {
@@ -43,6 +52,7 @@ pub(super) async fn of_device(cluster: &dyn Cluster, request: RestRequest) -> Re
         "connectionChangedAt": activity.since_ms.map(format_time),
         "disconnectReason": activity.reason.map(DisconnectReason::name),
         "address": activity.address,
+        "subscriptions": activity.connected.then_some(subscriptions),
         "lastMessageAt": exact_ms.max(activity.last_message_ms).map(format_time),
         "refusals": troubles.refusals.first().map(trouble_json),
         "disconnects": troubles.disconnects.first().map(trouble_json),

@@ -18,7 +18,7 @@ fn session(filters: &[(&str, u32)]) -> Session {
     let row = SessionRow { epoch: 7, connected: true, subscriptions, ..SessionRow::default() };
     let opened =
         SessionOpened { session: row, present: true, desired_version: 3, ..SessionOpened::default() };
-    let limits = SessionLimits { in_flight_max: 8, deliveries_max: 2, packet_bytes_max: None };
+    let limits = SessionLimits { in_flight_max: 8, deliveries_max: 2, packet_bytes_max: None, is_sdk: false };
     Session::new(Version::V311, DeviceKey::device("d"), limits, &opened, 0)
 }
 
@@ -118,14 +118,16 @@ fn acknowledgements_keep_their_order() {
     assert!(s.next_work().is_none());
 }
 
-/// A device without a subscription to twin responses gets none, but its request is still performed.
+/// A device that has filters for twin responses gets only those that match.
 #[test]
-fn twin_answers_need_a_subscription() {
-    let mut s = session(&[]);
-    take(&mut s, publish("$iothub/twin/GET/?$rid=9", b" ", None));
-    assert_eq!(s.next_work(), Some(Work::TwinGet { request: request("9", None) }));
-    let answer = TwinAnswer { status: 200, body: "{}".into(), ..TwinAnswer::default() };
-    assert_eq!(done(&mut s, Done::Twin { request: request("9", None), answer }), [""; 0]);
+fn twin_answers_follow_the_filters() {
+    for (filters, count) in [(&[][..], 1), (&[("$iothub/twin/res/204/#", 0)], 0)] {
+        let mut s = session(filters);
+        take(&mut s, publish("$iothub/twin/GET/?$rid=9", b" ", None));
+        assert_eq!(s.next_work(), Some(Work::TwinGet { request: request("9", None) }));
+        let answer = TwinAnswer { status: 200, body: "{}".into(), ..TwinAnswer::default() };
+        assert_eq!(done(&mut s, Done::Twin { request: request("9", None), answer }).len(), count);
+    }
 }
 
 /// Several filters in one packet get a code each: at most QoS 1, and a failure for another device's filter.
