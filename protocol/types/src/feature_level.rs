@@ -209,6 +209,8 @@ pub enum Feature {
     ForwardedInvocations,
     /// A Kafka group records the retention time that a commit has asked for.
     KafkaOffsetRetention,
+    /// At a device's limit of open uploads, a new upload replaces the oldest upload of the same file.
+    ReplacedUploads,
     /// A hub can have more than 16 topic partitions.
     ManyTopicPartitions,
     /// The rules of an authentication service can depend on QoS and the retain flag, and it can be asked only at login.
@@ -321,6 +323,7 @@ impl Feature {
             | Feature::FiveControlVoters
             | Feature::ForwardedInvocations
             | Feature::KafkaOffsetRetention
+            | Feature::ReplacedUploads
             | Feature::ManyTopicPartitions
             | Feature::MqttAuthOptions
             | Feature::PolicyOptions

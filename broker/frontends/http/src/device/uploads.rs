@@ -84,7 +84,10 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
         let upload = UploadRow { correlation_id, blob, started_ms: 0, expires_ms };
         Op::BeginUpload(BeginUpload { key: key.clone(), auth_version, upload })
     };
-    change(call, key, verified, begin).await.map_err(too_many)?;
+    let replaced = change(call, key, verified, begin).await.map_err(too_many)?.upload;
+    if let Some(id) = replaced.as_ref().and_then(|upload| upload_id_of(&upload.correlation_id)) {
+        open_uploads::close(&**call.hub(), &blob, id).await?;
+    }
     match upload_id {
         Some(id) => open_uploads::open(&**call.hub(), &blob, id, expires_ms).await?,
         None => objects(call)?.open(&blob).await.map_err(|error| RestError::internal(error.to_string()))?,

@@ -71,3 +71,26 @@ fn open_uploads_are_limited() {
     hub.ok(begin(auth, "again", START + 99));
     hub.refused(begin(auth, "last", START + 99), ErrorCode::IotHubQuotaExceeded);
 }
+
+#[test]
+fn at_the_limit_an_upload_replaces_the_oldest_upload_of_its_file() {
+    let mut hub = Hub::with(&["d"]);
+    hub.state.set_level(fleetline_types::Feature::ReplacedUploads.level());
+    let auth = hub.auth(&d());
+    for n in (0..UPLOADS_MAX).rev() {
+        hub.now += 1;
+        assert_eq!(hub.ok(begin(auth, &n.to_string(), START + 99)).upload, None);
+    }
+    let upload = UploadRow {
+        correlation_id: "x".into(),
+        blob: "d/other".into(),
+        started_ms: 0,
+        expires_ms: START + 99,
+    };
+    let other_file = Op::BeginUpload(BeginUpload { key: d(), auth_version: auth, upload });
+    hub.refused(other_file, ErrorCode::IotHubQuotaExceeded);
+    assert_eq!(hub.ok(begin(auth, "new", START + 99)).upload.unwrap().correlation_id, "9");
+    hub.refused(finish(auth, "9", ""), ErrorCode::InvalidFileUploadCorrelationId);
+    hub.ok(finish(auth, "8", ""));
+    hub.ok(finish(auth, "new", ""));
+}
