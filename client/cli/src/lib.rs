@@ -33,6 +33,7 @@ mod configurations;
 mod console;
 mod consumer_groups;
 mod context;
+mod csv_table;
 mod device;
 mod enroll;
 mod error;

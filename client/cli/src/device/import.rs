@@ -1,8 +1,9 @@
-//! `fleetline device import`: creates, updates and deletes identities from a file in the format `devices.txt`.
+//! `fleetline device import`: creates, updates and deletes identities from a file in the format `devices.txt`, or in CSV.
 //!
 //! The hub parses the file, piece by piece. The command first has all pieces checked, and shows a preview. Then it sends the pieces
 //! again to import the devices, and once more for the modules, which may precede their devices in the file.
 
+mod csv_list;
 mod preview;
 
 use std::fs::File;
@@ -31,7 +32,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The arguments of `device import`.
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// A file with one JSON object on each line, as Azure IoT Hub and `fleetline device export` write it.
+    /// A file with one JSON object on each line, as Azure IoT Hub and `fleetline device export` write it, or a CSV file.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Check the file and show the preview, but change nothing.
@@ -72,14 +73,19 @@ pub(super) async fn run(
     args: &ImportArgs,
     out: &mut impl FnMut(String),
 ) -> Result<(), CliError> {
-    let file = File::open(&args.file).map_err(|error| unreadable(&args.file, error))?;
+    let mut file = File::open(&args.file).map_err(|error| unreadable(&args.file, error))?;
     if !file.metadata()?.is_file() {
         return Err(CliError::Usage(format!(
             "{} is not a regular file, but the import reads it twice",
             args.file.display()
         )));
     }
-    let (pieces, preview) = check(rest, args, &file).await?;
+    let mut preview = Preview::default();
+    let is_csv = csv_list::is_csv(&file).map_err(|error| unreadable(&args.file, error))?;
+    if is_csv {
+        file = csv_list::convert(&args.file, file, &mut preview)?;
+    }
+    let pieces = check(rest, args, &file, is_csv, &mut preview).await?;
     preview.require_valid(&args.file)?;
     preview.describe().into_iter().for_each(&mut *out);
     if args.dry_run {
@@ -108,16 +114,22 @@ fn digest(bytes: &[u8]) -> ring::digest::Digest {
     ring::digest::digest(&ring::digest::SHA256, bytes)
 }
 
-async fn check(rest: &mut Rest, args: &ImportArgs, file: &File) -> Result<(Vec<Piece>, Preview), CliError> {
+async fn check(
+    rest: &mut Rest,
+    args: &ImportArgs,
+    file: &File,
+    is_converted: bool,
+    preview: &mut Preview,
+) -> Result<Vec<Piece>, CliError> {
     let progress = ProgressBar::new(file.metadata()?.len());
-    let (mut pieces, mut preview) = (Vec::new(), Preview::default());
+    let mut pieces = Vec::new();
     let (mut buffer, mut offset) = (Vec::new(), 0);
     loop {
         let room = (IMPORT_PIECE_BYTES_MAX - buffer.len()) as u64;
         file.take(room).read_to_end(&mut buffer).map_err(|error| unreadable(&args.file, error))?;
         if buffer.is_empty() {
             progress.finish_and_clear();
-            return Ok((pieces, preview));
+            return Ok(pieces);
         }
         let length = next_piece(&buffer, IMPORT_PIECE_LINES_MAX, buffer.len() < IMPORT_PIECE_BYTES_MAX);
         let lines_before = preview.lines;
@@ -131,7 +143,10 @@ async fn check(rest: &mut Rest, args: &ImportArgs, file: &File) -> Result<(Vec<P
         let bytes: Vec<u8> = buffer.drain(..length).collect();
         let digest = digest(&bytes);
         let call = Call::new(Method::POST, &["hub", "devices", "import", "check"]).reads();
-        let checked: Checked = send(rest, args, call, bytes).await?;
+        let mut checked: Checked = send(rest, args, call, bytes).await?;
+        if is_converted {
+            checked.forget_columns();
+        }
         pieces.push(Piece { offset, length, lines_before, digest, has_modules: checked.has_modules() });
         preview.add(checked);
         offset += length as u64;

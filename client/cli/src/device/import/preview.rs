@@ -58,6 +58,11 @@ pub(super) struct Checked {
 }
 
 impl Checked {
+    /// The columns of a converted file mean nothing to the user.
+    pub(super) fn forget_columns(&mut self) {
+        self.errors.iter_mut().for_each(|problem| problem.column = None);
+    }
+
     pub(super) fn has_modules(&self) -> bool {
         self.valid.iter().any(|line| line.identity.contains('/'))
     }
@@ -104,6 +109,19 @@ impl Preview {
             }
         }
         self.lines += piece.lines;
+    }
+
+    /// Adds a note that the command has found itself, before the first piece.
+    pub(super) fn note_line(&mut self, line: u64, text: String) {
+        self.note(text, Occurrences { count: 1, line });
+    }
+
+    /// Adds an invalid line that the command has found itself.
+    pub(super) fn refuse_line(&mut self, line: u64, cause: &str) {
+        self.invalid += 1;
+        if self.errors.len() < ERRORS_SHOWN {
+            self.errors.push(format!("line {line}: {cause}"));
+        }
     }
 
     fn note(&mut self, text: String, found: Occurrences) {

@@ -16,13 +16,12 @@ use serde_json::Value;
 
 use super::report::Report;
 use super::source::{File, Secret, User};
+use crate::csv_table::{self, column};
 use crate::json_input;
 
 /// The columns that can hold the user name, by priority.
 const NAMES: [&str; 3] = ["user_id", "username", "clientid"];
 const OTHER_COLUMNS: [&str; 4] = ["password", "password_hash", "salt", "is_superuser"];
-/// Spreadsheets separate cells with any of these.
-const DELIMITERS: [u8; 4] = *b",;\t|";
 
 /// The place of a user, and its values by column.
 type Row = (String, BTreeMap<String, String>);
@@ -39,11 +38,6 @@ pub(super) fn read(file: &File, pbkdf2: Option<&str>, report: &mut Report) -> Ve
     users
 }
 
-/// A column's name as EMQX spells it.
-fn column(name: &str) -> String {
-    name.trim().trim_matches('"').to_lowercase().replace([' ', '-'], "_")
-}
-
 fn json_rows(file: &File) -> Result<Vec<Row>, String> {
     let json = json_input::json(&file.text)?;
     let entries = json.get("data").unwrap_or(&json).as_array().ok_or("the users have to be a list: [ … ]")?;
@@ -58,52 +52,21 @@ fn json_rows(file: &File) -> Result<Vec<Row>, String> {
 }
 
 fn csv_rows(file: &File, report: &mut Report) -> Result<Vec<Row>, String> {
-    let lines: Vec<&str> = file.text.lines().collect();
-    let delimiter_of = |line: &str| {
-        let has_name =
-            |delimiter: &u8| line.split(char::from(*delimiter)).any(|name| NAMES.contains(&&*column(name)));
-        DELIMITERS.into_iter().find(has_name)
-    };
-    let header = lines.iter().enumerate().find_map(|(at, line)| Some((at, delimiter_of(line)?)));
-    let (skipped, delimiter) =
-        header.ok_or("a line has to name the columns: user_id,password_hash,salt,is_superuser")?;
-    for (_, number) in
-        lines[..skipped].iter().zip(1..).filter(|(line, _)| line.contains(char::is_alphanumeric))
-    {
-        report.note(
-            &file.line(number),
-            "the line is skipped, because it comes before the names of the columns",
-        );
-    }
-    let table = lines[skipped..].join("\n");
-    let mut reader =
-        csv::ReaderBuilder::new().delimiter(delimiter).flexible(true).from_reader(table.as_bytes());
-    let header = reader.headers().map_err(|error| error.to_string())?.clone();
-    // Blanks can be part of a password. They are padding only if the header has them too.
-    let is_padded = header.iter().any(|name| name != name.trim());
-    let columns: Vec<String> = header.iter().map(column).collect();
+    let table = csv_table::read(&file.text, |name| NAMES.contains(&name))
+        .ok_or("a line has to name the columns: user_id,password_hash,salt,is_superuser")?;
+    let columns: Vec<String> = table.header.iter().map(|name| column(name)).collect();
     if let Some((_, twice)) =
         columns.iter().enumerate().find(|(at, name)| !name.is_empty() && columns[..*at].contains(name))
     {
         return Err(format!("there are two columns {twice}"));
     }
     let mut rows = Vec::new();
-    for record in reader.records() {
-        let record = record.map_err(|error| error.to_string())?;
-        // The reader's position is before the empty lines that it skips.
-        let (byte, line) = record.position().map_or((0, 1), |at| (at.byte() as usize, at.line() as usize));
-        let empty_lines = table.bytes().skip(byte).take_while(|byte| *byte == b'\n').count();
-        let place = file.line(skipped + line + empty_lines);
-        let cells: Vec<&str> = record.iter().map(|cell| if is_padded { cell.trim() } else { cell }).collect();
-        if cells.iter().skip(columns.len()).any(|cell| !cell.trim().is_empty()) {
-            report.error(
-                &place,
-                "the row has more cells than there are columns: put quotes around a value with a delimiter",
-            );
-        } else if cells.iter().map(|cell| column(cell)).eq(columns.iter().cloned()) {
-            report.note(&place, "the line is skipped, because it repeats the names of the columns");
-        } else if cells.iter().any(|cell| !cell.trim().is_empty()) {
-            rows.push((place, columns.iter().cloned().zip(cells.into_iter().map(str::to_owned)).collect()));
+    for (line, row) in table.rows {
+        let place = file.line(line);
+        match row {
+            csv_table::Row::Cells(cells) => rows.push((place, columns.iter().cloned().zip(cells).collect())),
+            csv_table::Row::Skipped(note) => report.note(&place, note),
+            csv_table::Row::Broken(cause) => report.error(&place, cause),
         }
     }
     Ok(rows)

@@ -1,0 +1,231 @@
+//! Converts a device list in CSV to the format `devices.txt`. Each row keeps its line number, so the hub's messages fit the CSV file.
+
+use std::fs::File;
+use std::io::{BufWriter, Read, Seek, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::preview::Preview;
+use crate::CliError;
+use crate::csv_table::{self, Row, Table, column};
+use crate::user_files::{in_file, unreadable};
+
+/// How much of a file is examined to find its format.
+const START_BYTES: usize = 4096;
+const ID: &[&str] = &["id"];
+const TYPE: &[&str] = &["authentication", "type"];
+const THUMBPRINTS: &str = "x509Thumbprint";
+
+/// The names of each column, in lower case and without separators, and its field in `devices.txt`.
+const COLUMNS: [(&[&str], &[&str]); 11] = [
+    (&["deviceid", "id"], ID),
+    (&["moduleid"], &["moduleId"]),
+    (&["primarykey", "key"], &["authentication", "symmetricKey", "primaryKey"]),
+    (&["secondarykey"], &["authentication", "symmetricKey", "secondaryKey"]),
+    (&["primarythumbprint", "thumbprint"], &["authentication", THUMBPRINTS, "primaryThumbprint"]),
+    (&["secondarythumbprint"], &["authentication", THUMBPRINTS, "secondaryThumbprint"]),
+    (&["authenticationtype"], TYPE),
+    (&["status"], &["status"]),
+    (&["statusreason"], &["statusReason"]),
+    (&["modelid"], &["modelId"]),
+    (&["importmode"], &["importMode"]),
+];
+
+/// The path of a column's field. It is empty if the column is ignored.
+type Field<'a> = Vec<&'a str>;
+
+/// Whether a file isn't JSON. A file is JSON if one of its first lines begins with `{`, or if it is blank.
+pub(super) fn is_csv(file: &File) -> std::io::Result<bool> {
+    let mut start = [0; START_BYTES];
+    let length = file.read_at(&mut start, 0)?;
+    // This also skips byte order marks, and the zeros of UTF-16.
+    let first_character = |line: &[u8]| line.iter().copied().find(u8::is_ascii_graphic);
+    let firsts: Vec<u8> = start[..length].split(|byte| *byte == b'\n').filter_map(first_character).collect();
+    Ok(!firsts.is_empty() && !firsts.contains(&b'{'))
+}
+
+/// Returns a temporary file that has no name. Rows that can't be converted become errors in `preview`.
+pub(super) fn convert(path: &Path, mut file: File, preview: &mut Preview) -> Result<File, CliError> {
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).map_err(|error| unreadable(path, error))?;
+    let text = fleetline_saved::text(&bytes).map_err(|error| in_file(path, error))?;
+    let table = csv_table::read(&text, |name| field_of(name) == ID).ok_or_else(|| {
+        in_file(
+            path,
+            "each line must be one JSON object, or the file must be CSV with a column named deviceId",
+        )
+    })?;
+    let fields = fields(&table, preview)
+        .map_err(|cause| in_file(path, format!("line {}: {cause}", table.header_line)))?;
+    let mut converted = tempfile::tempfile()?;
+    let mut out = BufWriter::new(&converted);
+    let mut current_line = 1;
+    for (line, row) in &table.rows {
+        let device = match row {
+            Row::Cells(cells) => device(&fields, cells),
+            Row::Broken(cause) => Err((*cause).to_owned()),
+            Row::Skipped(note) => {
+                preview.note_line(*line as u64, (*note).to_owned());
+                continue;
+            }
+        };
+        match device {
+            Ok(device) => {
+                write!(out, "{}{device}", "\n".repeat(line - current_line))?;
+                current_line = *line;
+            }
+            Err(cause) => preview.refuse_line(*line as u64, &cause),
+        }
+    }
+    out.flush()?;
+    drop(out);
+    converted.rewind()?;
+    Ok(converted)
+}
+
+fn field_of(name: &str) -> Field<'_> {
+    if let Some((prefix, tag)) = name.split_once('.')
+        && prefix.eq_ignore_ascii_case("tags")
+    {
+        return vec!["tags", tag];
+    }
+    let name = column(name).replace('_', "");
+    COLUMNS
+        .iter()
+        .find(|(names, _)| names.contains(&name.as_str()))
+        .map_or(Vec::new(), |(_, field)| field.to_vec())
+}
+
+fn fields<'a>(table: &'a Table, preview: &mut Preview) -> Result<Vec<Field<'a>>, String> {
+    let mut fields = Vec::new();
+    for name in &table.header {
+        let field = field_of(name);
+        if field.is_empty() {
+            if !name.is_empty() {
+                preview
+                    .note_line(table.header_line as u64, format!("the unknown column {name:?} is ignored"));
+            }
+        } else if let Some(earlier) = fields.iter().position(|earlier| *earlier == field) {
+            return Err(format!(
+                "the columns {:?} and {name:?} mean the same: rename one",
+                table.header[earlier]
+            ));
+        }
+        fields.push(field);
+    }
+    Ok(fields)
+}
+
+/// A row as a line of `devices.txt`. An empty cell is an omitted field.
+fn device(fields: &[Field<'_>], cells: &[String]) -> Result<Value, String> {
+    let mut device = json!({});
+    for (field, cell) in fields.iter().zip(cells) {
+        let cell = cell.trim();
+        // Exports write `="007"` to stop a spreadsheet from dropping the zeros.
+        let cell = cell.strip_prefix("=\"").and_then(|rest| rest.strip_suffix('"')).unwrap_or(cell);
+        if !field.is_empty() && !cell.is_empty() {
+            // OpenSSL prints thumbprints with colons.
+            let is_thumbprint = field.starts_with(&["authentication", THUMBPRINTS]);
+            let value = if is_thumbprint { cell.replace([':', ' '], "") } else { cell.to_owned() };
+            *field.iter().fold(&mut device, |object, name| &mut object[*name]) = value.into();
+        }
+    }
+    let id = device["id"].as_str().ok_or("the device ID is empty")?;
+    if is_rounded_number(id) {
+        return Err(format!("a spreadsheet has rounded the device ID to {id}: format that column as text"));
+    }
+    if let Some(authentication) = device.get_mut("authentication")
+        && authentication.get(THUMBPRINTS).is_some()
+        && authentication.get("type").is_none()
+    {
+        if authentication.get("symmetricKey").is_some() {
+            return Err(
+                "the row has both a key and a thumbprint: add the column authenticationType".to_owned()
+            );
+        }
+        authentication["type"] = "selfSigned".into();
+    }
+    Ok(device)
+}
+
+/// Whether a text looks like `8.67543E+14`.
+fn is_rounded_number(text: &str) -> bool {
+    text.contains("E+") && text.replace(',', ".").parse::<f64>().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The converted lines and the notes, or the error.
+    fn converted(bytes: &[u8]) -> Result<(Vec<Value>, Vec<String>), String> {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
+        file.rewind().unwrap();
+        assert!(is_csv(&file).unwrap());
+        let (path, mut preview) = (Path::new("list.csv"), Preview::default());
+        let file = convert(path, file, &mut preview).map_err(|error| error.to_string())?;
+        let error = preview.require_valid(path).unwrap_err().to_string();
+        if error.contains("invalid lines") {
+            return Err(error);
+        }
+        let text = std::io::read_to_string(file).unwrap();
+        Ok((
+            text.lines().map(|line| serde_json::from_str(line).unwrap_or_default()).collect(),
+            preview.describe(),
+        ))
+    }
+
+    #[test]
+    fn spellings_of_a_list_give_the_same_devices() {
+        let plain = "deviceId,primaryKey,thumbprint,tags.Site\n007,a2V5,,01\n008,,AB:CD,\n";
+        let expected = [
+            json!({"id": "007", "authentication": {"symmetricKey": {"primaryKey": "a2V5"}}, "tags": {"Site": "01"}}),
+            json!({"id": "008", "authentication": {"type": "selfSigned", THUMBPRINTS: {"primaryThumbprint": "ABCD"}}}),
+        ];
+        let texts = [
+            plain.to_owned(),
+            format!("\u{feff}{}", plain.replace(',', ";").replace('\n', "\r\n")),
+            format!("Batch 7, delivered in May\n\n{}", plain.replace(',', "\t")),
+            plain.replace(',', " | ").replace('\n', "\r"),
+            plain.replace("deviceId,primaryKey", "\"DEVICE ID\",Primary_Key").replace("007", "=\"007\""),
+            format!("{plain},,,\n"),
+        ];
+        let utf16 = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
+            let (mut lines, _) = converted(&bytes).unwrap();
+            lines.retain(|line| !line.is_null());
+            assert_eq!(lines, expected, "{}", String::from_utf8_lossy(&bytes));
+        }
+    }
+
+    #[test]
+    fn rows_keep_their_line_numbers() {
+        let (lines, notes) = converted(b"Title\nid,remark\n\na,\"two\nlines\"\nid,remark\nb\n").unwrap();
+        assert_eq!(Value::from(lines), json!([null, null, null, {"id": "a"}, null, null, {"id": "b"}]));
+        let expected = [
+            "note: the line is skipped, because it comes before the names of the columns (line 1)",
+            "note: the line is skipped, because it repeats the names of the columns (line 6)",
+            "note: the unknown column \"remark\" is ignored (line 2)",
+        ];
+        assert_eq!(notes, expected);
+    }
+
+    #[test]
+    fn a_bad_row_is_named_by_its_line() {
+        for (text, expected) in [
+            ("id,key\na,b\n\n,b\n", "line 4: the device ID is empty"),
+            ("id,key\na,b,c\n", "line 2: the row has more cells"),
+            ("id,remark\na,\"open\nb,x\n", "line 2: a quote is not closed"),
+            ("id;key\n8,67543E+14;\n", "line 2: a spreadsheet has rounded"),
+            ("id,key,thumbprint\na,b,c\n", "line 2: the row has both"),
+            ("\nID,Device ID\n1,a\n", "line 2: the columns \"ID\" and \"Device ID\""),
+            ("serial,key\na,b\n", "a column named deviceId"),
+        ] {
+            let error = converted(text.as_bytes()).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}
