@@ -34,7 +34,7 @@ from typing import IO
 sys.dont_write_bytecode = True
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), os.pardir, os.pardir, ".ci"))
 
-from harness import balancer, compatibility, namespace, tiers  # noqa: E402
+from harness import balancer, compatibility, namespace, planned, tiers  # noqa: E402
 from harness.catalog import BALANCED, DOTNET, GO, HERE, HOME, PARTS, ROOT, Case, all_cases, first_tier_cases  # noqa: E402
 from harness.schedule import Load, Schedule  # noqa: E402
 from harness.site import Over, Ready, Result, environment  # noqa: E402
@@ -197,6 +197,7 @@ def main() -> int:
     absent = {
         "events.go.*": lacks_go,
         "kafka.go.*": lacks_go,
+        "fault.go.*": lacks_go,
         "functions.custom.*": lacks_go,
         "events.rust.*": None if options.rust else "it runs only with --rust",
         "dotnet.*": lacks_dotnet,
@@ -211,6 +212,7 @@ def main() -> int:
     else:
         programs += [*([] if lacks_go else [GO]), *([build_rust("rust", "interop-events")] if options.rust else [])]
         every = all_cases(environment(), programs)
+        every += planned.repeated(every)
         every += [] if lacks_haproxy else balancer.repeated(every)
         tiers.check([case.name for case in every], [name for name, reason in absent.items() if reason])
     ignores_page = only_dotnet or last_tier == "test"

@@ -28,6 +28,7 @@ func cases() []testCase {
 		{"events.go.processors", "stored-azure", processors},
 		// Nobody else may send meanwhile.
 		{"events.go.lag", "lone", lag},
+		{"fault.go.events.node_killed", "lone", on("tcp", nodeKilled)},
 		{"kafka.go.producer.groups", "lone/kafka", kafkaGroups},
 	}
 	for _, transport := range []string{"tcp", "ws"} {
@@ -513,6 +514,37 @@ func lag(ctx context.Context) error {
 			if time.Now().After(end) {
 				return fmt.Errorf("partition %s: %d events are left, as tools count them", partition, last-found[0].SequenceNumber)
 			}
+		}
+	}
+	return nil
+}
+
+// nodeKilled has the same producer and the same reader before and after restarts of the node.
+func nodeKilled(ctx context.Context, h *hub) error {
+	earliest := true
+	reader, err := h.consumer.NewPartitionClient("0", &azeventhubs.PartitionClientOptions{
+		StartPosition: azeventhubs.StartPosition{Earliest: &earliest},
+	})
+	if err != nil {
+		return err
+	}
+	defer reader.Close(ctx)
+	for round := range 3 {
+		if round > 0 {
+			if err := errors.Join(runner("kill", map[string]any{}, new(any)), runner("start", map[string]any{}, new(any))); err != nil {
+				return err
+			}
+		}
+		mark := rand.Text()
+		if err := h.send(ctx, to("0"), text(mark)); err != nil {
+			return err
+		}
+		for found := false; !found; {
+			events, err := reader.ReceiveEvents(ctx, 1, nil)
+			if err != nil {
+				return fmt.Errorf("round %d: %w", round, err)
+			}
+			found = slices.Contains(bodies(events), mark)
 		}
 	}
 	return nil

@@ -39,6 +39,8 @@ JAVA_OPTIONS = (
 )
 # The prefix of a case that runs again behind a load balancer (`balancer.py`).
 BALANCED = "cluster.balanced."
+# The suffix of a case that runs again with a planned stop instead of a crash (`planned.py`).
+PLANNED = ".with_sigterm"
 # A word at the beginning of a name may stand in several parts; the first that fits has the case.
 PARTS = {
     "dotnet": ("dotnet.", "functions.dotnet.", "functions.cluster.dotnet.", "functions.bindings.dotnet."),
@@ -68,7 +70,7 @@ class Case(NamedTuple):
     @property
     def name_in_file(self) -> str:
         """The name under which its file has registered it."""
-        return self.name.removeprefix(BALANCED)
+        return self.name.removeprefix(BALANCED).removesuffix(PLANNED)
 
     @property
     def part(self) -> str:

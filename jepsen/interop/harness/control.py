@@ -26,6 +26,7 @@ class Commands:
     def __init__(self, hub):
         self.hub = hub
         self._numbers = itertools.count(1)
+        self.stops_instead_of_killing = False
 
     def info(self):
         """Where things are."""
@@ -154,8 +155,11 @@ class Commands:
             relay.release()
 
     def kill(self, node=0):
-        """SIGKILL to a node."""
-        self.hub.nodes[node].kill()
+        """SIGKILL to a node, or SIGTERM in the cases of `planned.py`."""
+        if self.stops_instead_of_killing:
+            self.stop(node)
+        else:
+            self.hub.nodes[node].kill()
 
     def stop(self, node=0):
         """Ends a node as its operator does, and waits until it has ended."""

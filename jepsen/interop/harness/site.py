@@ -18,7 +18,7 @@ import time
 from multiprocessing.connection import Connection
 
 from . import control, namespace
-from .catalog import HOME, Case
+from .catalog import HOME, PLANNED, Case
 from .hub import SHARED, Hub, NodeEnded
 from .interpreters import Interpreters
 
@@ -125,6 +125,7 @@ def _serve(pipe: Connection, kind: str, name: str, cases: list[Case], binary: st
         tell = threading.Lock()
 
         def run(case: Case) -> None:
+            commands.stops_instead_of_killing = case.name.endswith(PLANNED)
             result = _run(interpreters, case)
             if kind not in SHARED:
                 hub.restore()

@@ -4,7 +4,7 @@
 // `azure-iothub` 1.16.6 overflows its stack when a connection breaks with a command on its way: `translateError` of
 // `dist/amqp_service_errors.js` makes such an error its own cause, and `getErrorName` of `dist/common-amqp` follows
 // causes to their end. So its connection lives on while the leader dies, or breaks when no command is on its way.
-// The case `failover_while_sending` replaces `getErrorName`, which only formats the SDK's debug output.
+// The cases `failover_while_sending` and `majority_lost` replace `getErrorName`, which only formats the SDK's debug output.
 'use strict';
 
 const { randomUUID } = require('node:crypto');
@@ -13,12 +13,14 @@ const { earliestEventPosition } = require('@azure/event-hubs');
 const { Message } = require('azure-iot-common');
 const { Amqp: DeviceAmqp } = require('azure-iot-device-amqp');
 const { Amqp, Client } = require('azure-iothub');
+const errors = require('azure-iothub/dist/common-amqp/amqp_common_errors');
 const { Inbox, assert, hub, main, newDevice, runner, test, until, within } = require('./kit');
-const { opened } = require('./kit_device');
+const { checkReachable, listen: subscribe, opened } = require('./kit_device');
 const { clientOf, reading } = require('./kit_events');
 
 // Bounds for hangs: the slowest SDK waits 30 s before it connects again.
 const RECONNECT_MS = 120000;
+const { getErrorName } = errors;
 
 /// Does something over and over, with a new id each time; keeps the ids that were acknowledged.
 function over(act) {
@@ -191,8 +193,6 @@ test(
 test(
   'cluster.service.amqp.node.failover_while_sending',
   async () => {
-    const errors = require('azure-iothub/dist/common-amqp/amqp_common_errors');
-    const { getErrorName } = errors;
     errors.getErrorName = String;
     // Service and device are both at the node that leads, and neither client is made anew.
     const { identity, leader, other } = await led('js-svc-sending');
@@ -210,6 +210,82 @@ test(
     await arrived('every acknowledged command has arrived', sent.done, found);
     await within('close', device.close());
     await within('close', client.close());
+    errors.getErrorName = getErrorName;
+  },
+  'cluster',
+);
+
+/// A device that sends, a service that sends it commands, and a reader of the stream. Each has its default retries.
+async function busyClients(prefix) {
+  const identity = await newDevice(prefix);
+  const { device, found } = await obedient(identity);
+  const client = Client.fromConnectionString(hub().connectionStrings.service, Amqp);
+  await within('open', client.open());
+  const consumer = clientOf({}, { retries: 3, delay: 1000 });
+  const reader = reading(consumer, identity.deviceId, { startPosition: earliestEventPosition });
+  const read = [];
+  reader.events.put = (event) => read.push(event.body);
+  const events = over((id) => device.sendEvent(new Message(`"${id}"`)));
+  const commands = over((id) => client.send(identity.deviceId, new Message(id)));
+  const lists = { events: events.done, read, commands: commands.done, found };
+  const close = async () => {
+    await Promise.all([events.stop(), commands.stop()]);
+    await arrived('every acknowledged event is read', events.done, read);
+    await arrived('every acknowledged command has arrived', commands.done, found);
+    await Promise.all([reader.close(), within('close', device.close()), within('close', client.close())]);
+  };
+  return { lists, close };
+}
+
+test(
+  'fault.node.amqp.restart_under_load',
+  async () => {
+    const { lists, close } = await busyClients('js-busy');
+    // The SDKs wait this long for answers that a closed connection can't bring. Without the timer, they hang instead.
+    const RUNDOWN_MS = 45000;
+    const { setTimeout } = globalThis;
+    Object.assign(globalThis, {
+      setTimeout: (act, delay, ...rest) => (delay === RUNDOWN_MS ? undefined : setTimeout(act, delay, ...rest)),
+    });
+    try {
+      for (let round = 0; round < 3; round += 1) {
+        await goOn(`before restart ${round}`, lists);
+        await runner('stop');
+        await runner('start');
+      }
+      await goOn('after the last restart', lists);
+    } finally {
+      Object.assign(globalThis, { setTimeout });
+    }
+    await close();
+  },
+  'lone',
+);
+
+test(
+  'cluster.node.amqp.majority_lost',
+  async () => {
+    errors.getErrorName = String;
+    const { lists, close } = await busyClients('js-majority');
+    const [early, late] = [await newDevice('js-early'), await newDevice('js-late')];
+    const device = await opened(early, DeviceAmqp);
+    const inboxes = await subscribe(device);
+    await goOn('all work', lists);
+    for (const node of [1, 2]) await runner('kill', { node });
+    // The node loses its lease, and interrupts the services. Then the devices have to log in without a leader.
+    for (const isCut of [false, true]) {
+      const before = await runner('accepted', { relay: 'amqp' });
+      if (isCut) await runner('cut', { relay: 'amqp' });
+      const wanted = before + (isCut ? 8 : 1);
+      await until('clients try again', async () => (await runner('accepted', { relay: 'amqp' })) >= wanted, RECONNECT_MS);
+    }
+    const opening = opened(late, DeviceAmqp);
+    await Promise.all([1, 2].map((node) => runner('start', { node })));
+    await goOn('all work again', lists);
+    await checkReachable(early, inboxes, 'after the outage');
+    const lateDevice = await opening;
+    await checkReachable(late, await subscribe(lateDevice), 'after the outage');
+    await Promise.all([close(), within('close', device.close()), within('close', lateDevice.close())]);
     errors.getErrorName = getErrorName;
   },
   'cluster',

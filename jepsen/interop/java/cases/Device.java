@@ -128,6 +128,12 @@ final class Device {
 
     /** The same with a client that isn't open yet. */
     static Device listening(JsonObject identity, Transport transport, DeviceClient client) throws Exception {
+        return listening(identity, transport, client, () -> open(client));
+    }
+
+    /** The same with another way to connect the client. */
+    static Device listening(JsonObject identity, Transport transport, DeviceClient client, Kit.Attempt connect)
+            throws Exception {
         Device device = new Device(identity, transport, client);
         device.client.setMessageCallback(
                 (message, context) -> {
@@ -135,7 +141,7 @@ final class Device {
                     return IotHubMessageResult.COMPLETE;
                 },
                 null);
-        open(device.client);
+        connect.run();
         if (transport.isLasting()) {
             device.client.subscribeToMethods(
                     (name, payload, context) -> new DirectMethodResponse(200, payload.getPayloadAsJsonElement()), null);

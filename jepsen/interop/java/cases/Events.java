@@ -88,7 +88,7 @@ final class Events {
         return Kit.hostName().split("\\.")[0];
     }
 
-    private static EventHubClientBuilder builder(AmqpTransportType transport) {
+    static EventHubClientBuilder builder(AmqpTransportType transport) {
         return new EventHubClientBuilder()
                 .connectionString(connectionString(hubName()))
                 .transportType(transport)
