@@ -17,6 +17,7 @@
 //! 3. Every queue has a limit. When a partition's queue is full, the sockets that feed it aren't read.
 
 pub mod activity;
+pub mod callable;
 #[allow(missing_docs)]
 mod compat;
 pub mod connections;

@@ -42,6 +42,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::ServiceCallHandler;
+use crate::devices::callable::Callable;
 use crate::devices::connections::Connections;
 use crate::devices::hub::{Leaders, MethodAnswer, MethodCall, WakeCall};
 use crate::devices::outbox::{events_batch, push_event};
@@ -122,6 +123,7 @@ pub struct MemoryHub {
     /// Counts changes of settings.
     changes: watch::Sender<u64>,
     leaders: watch::Sender<Leaders>,
+    callable: Callable,
     nodes: Mutex<Nodes>,
     started: Option<Instant>,
     passed_ms: AtomicU64,
@@ -194,6 +196,7 @@ impl MemoryHub {
             settings: RwLock::default(),
             changes: watch::channel(0).0,
             leaders: watch::channel(Arc::new(led)).0,
+            callable: Callable::default(),
             nodes: Mutex::new(Nodes::of(nodes)),
             started: time_flows.then(Instant::now),
             passed_ms: AtomicU64::new(0),
@@ -538,8 +541,12 @@ impl MemoryHub {
     /// Performs a leader's work after a commit: it notifies gateways, and turns events into records.
     fn perform(&self, partition: &Partition) -> Result<(), HubError> {
         for effect in partition.effects() {
-            if let Effect::Wake { place, epoch, wake, .. } = effect {
-                self.tell(&WakeCall { place, epoch, wake: WakeCall::number(wake) });
+            match effect {
+                Effect::Wake { place, epoch, wake, .. } => {
+                    self.tell(&WakeCall { place, epoch, wake: WakeCall::number(wake) });
+                }
+                Effect::Callable(key) => self.callable.announce(partition.id, key),
+                Effect::Outbox => {}
             }
         }
         if self.events_flow { self.drain_outbox(partition) } else { Ok(()) }

@@ -5,6 +5,7 @@
 //! gateway, which is the node that holds the device's connection (see `notifications`).
 
 mod batch_queue;
+mod commands;
 mod expiry;
 mod leader_search;
 pub(crate) mod login_limit;
@@ -32,8 +33,9 @@ use bytes::Bytes;
 use fleetline_access::audit::Audit;
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_config::NodeConfig;
-use fleetline_devices::{ConnectionPlace, DeviceAnswer, Request};
+use fleetline_devices::{ConnectionPlace, DeviceAnswer, DeviceKey, Request};
 use fleetline_env::Clock as _;
+use fleetline_hub::devices::callable::Callable;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer};
 use fleetline_hub::memory_pool::{MemoryPool, Purpose};
@@ -50,7 +52,7 @@ use fleetline_types::{GroupId, NodeId, PartitionId, Term};
 use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tracing::{Instrument, Span};
 
 use crate::control_group::Control;
@@ -99,6 +101,7 @@ pub(crate) struct NodeDevices {
     batches: session_batches::SessionBatches,
     rechecks: missed_wakes::Rechecks,
     late: notifications::DeferredWakes,
+    callable: Callable,
     refusals: shared_barrier::SharedBarriers,
     searches: searches::Searches,
     pool: MemoryPool,
@@ -137,6 +140,7 @@ impl NodeDevices {
             batches: session_batches::SessionBatches::new(this),
             rechecks: missed_wakes::Rechecks::default(),
             late: notifications::DeferredWakes::default(),
+            callable: Callable::default(),
             refusals: shared_barrier::SharedBarriers::default(),
             searches: searches::Searches::new(),
             pool: parts.pool,
@@ -595,6 +599,10 @@ impl DeviceHub for NodeDevices {
 
     fn leaders(&self) -> watch::Receiver<Leaders> {
         self.leaders.subscribe()
+    }
+
+    fn callable(&self, partition: PartitionId) -> broadcast::Receiver<DeviceKey> {
+        self.callable.subscribe(partition)
     }
 
     fn stream_leader(&self, partition: PartitionId) -> Option<(NodeId, Term)> {

@@ -38,6 +38,7 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_amqp_login_refused_total", &[("reason", LOGIN_ERRORS)]),
     ("fleetline_amqp_refused_total", &[]),
     ("fleetline_amqp_stopped_total", &[("bound", "output_bytes partition waiting_bytes")]),
+    ("fleetline_command_outcomes_total", &[("outcome", "completed deadLettered expired purged rejected")]),
     ("fleetline_device_disconnects_total", &[("reason", DISCONNECT_REASONS)]),
     ("fleetline_feedback_dropped_total", &[("reason", "deliveries expired full")]),
     ("fleetline_front_refused_total", &[]),

@@ -61,6 +61,9 @@ enum JobCommand {
         /// Seconds to wait for each response, from 5 to 300.
         #[arg(long, default_value_t = 30, value_parser = integer::<u32>(Unit::Seconds, 5..=300), value_name = "S")]
         timeout: u32,
+        /// Call a device again if it doesn't answer, for example because it sleeps without disconnecting. The method must be safe to repeat.
+        #[arg(long)]
+        repeat_unanswered: bool,
         #[command(flatten)]
         target: Target,
         #[command(flatten)]
@@ -147,12 +150,13 @@ pub(crate) async fn run(context: &ContextArgs, args: JobArgs) -> Result<(), CliE
             let condition = confirm(rest, &target, &schedule).await?;
             create(rest, NewJob::update_twin(&condition, &twin), &schedule).await
         }
-        JobCommand::Invoke { method, payload, timeout, target, schedule } => {
+        JobCommand::Invoke { method, payload, timeout, repeat_unanswered, target, schedule } => {
             let payload = payload.map(|text| json_argument("the payload", &text)).transpose()?;
             let call = MethodCall::new(&method, payload.unwrap_or_default())
                 .response_timeout(Duration::from_secs(timeout.into()));
             let condition = confirm(rest, &target, &schedule).await?;
-            create(rest, NewJob::invoke(&condition, &call), &schedule).await
+            let job = NewJob::invoke(&condition, &call);
+            create(rest, if repeat_unanswered { job.repeat_unanswered() } else { job }, &schedule).await
         }
         JobCommand::List { status, json } => list(rest, status.as_deref(), json).await,
         JobCommand::Show { job, json } => {

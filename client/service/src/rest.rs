@@ -96,7 +96,7 @@ pub use history::{Aggregate, CsvPage, HistoryPage, HistoryQuery, HistoryRow, Ret
 pub use http::{HeaderName, Method, StatusCode};
 pub use identities::{Authentication, Identity, Target};
 pub use jobs::{Job, NewJob};
-pub use messages::{Feedback, Message};
+pub use messages::{Feedback, Message, QueuedMessage};
 pub use methods::{MethodCall, MethodResult};
 pub use options::{Credential, RestOptions, parse_authorities, split_port, tls_config};
 pub use pages::Pages;

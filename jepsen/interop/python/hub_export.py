@@ -54,6 +54,7 @@ hub settings set access hostNames=hub.test
 hub settings set linked-hubs hubs.west.host=west.test hubs.west.weight=0
 hub settings set signalr allowedOrigins=https://app.test hubs.chat.transports=WebSockets
 hub settings set limits device.messages=500
+hub settings set cloud-to-device defaultTtlSeconds=172800
 hub settings set alarm-rules silent.silentFor=10m
 hub settings set event-hubs partitionKeyHash=deviceId
 hub settings set kafka autoCreateTopics=true

@@ -11,9 +11,9 @@ pub const D2C_MESSAGE_BYTES_MAX: usize = 262_144;
 pub const C2D_MESSAGE_BYTES_MAX: usize = 65_536;
 /// Cloud-to-device messages that wait for one device. Beyond: 403004.
 pub const C2D_QUEUE_MAX: usize = 50;
-/// Milliseconds that a cloud-to-device message lives unless its sender says otherwise: one hour.
+/// Milliseconds that a cloud-to-device message lives unless its sender or the setting `cloud-to-device` says otherwise: one hour.
 pub const C2D_TTL_MS_DEFAULT: u64 = 3_600_000;
-/// Milliseconds that a cloud-to-device message lives at most: two days.
+/// Milliseconds that a cloud-to-device message lives at most below feature level 5: two days. From then on, the setting `cloud-to-device` decides.
 pub const C2D_TTL_MS_MAX: u64 = 172_800_000;
 /// Deliveries of a cloud-to-device message before it is given up.
 pub const C2D_DELIVERIES_DEFAULT: u32 = 10;

@@ -4,6 +4,7 @@ pub mod access;
 pub mod alarm_rules;
 pub mod app_sign_in;
 pub mod authorities;
+pub mod cloud_to_device;
 pub mod event_hubs;
 pub mod fleet;
 pub mod group_expiry;
@@ -35,6 +36,7 @@ pub const SETTINGS: &[Setting] = &[
     linked_hubs::LINKED_HUBS.untyped(),
     signalr::SIGNALR.untyped(),
     limits::LIMITS.untyped(),
+    cloud_to_device::CLOUD_TO_DEVICE.untyped(),
     fleet::FLEET.untyped(),
     routing::ROUTING.untyped(),
     alarm_rules::ALARM_RULES.untyped(),

@@ -220,6 +220,9 @@ pub enum Feature {
     PolicyOptions,
     /// Endpoints have `timeRules`, and windows can have `groupBy`, `each` and Sparkplug.
     RouteValues,
+    /// Cloud-to-device messages have configurable lifetimes, and their outcomes are events. Job results record the identity's
+    /// generation, and a method job can repeat unanswered calls.
+    WaitingWork,
 }
 
 impl Feature {
@@ -327,7 +330,8 @@ impl Feature {
             | Feature::ManyTopicPartitions
             | Feature::MqttAuthOptions
             | Feature::PolicyOptions
-            | Feature::RouteValues => 5,
+            | Feature::RouteValues
+            | Feature::WaitingWork => 5,
         }
     }
 }

@@ -11,7 +11,7 @@ use fleetline_devices::{
 };
 use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
 use fleetline_types::{Feature, NodeId, PartitionId, Term};
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 
 use super::refusals::DeviceRefusal;
 use crate::memory_pool::MemoryPool;
@@ -134,6 +134,11 @@ pub trait DeviceHub: Send + Sync + 'static {
     /// The leader of a partition of a named stream and its term, as far as this node knows.
     fn stream_leader(&self, _partition: PartitionId) -> Option<(NodeId, Term)> {
         None
+    }
+
+    /// The identities that begin to listen for direct methods while this node leads their partition. The default is closed.
+    fn callable(&self, _partition: PartitionId) -> broadcast::Receiver<DeviceKey> {
+        broadcast::channel(1).1
     }
 
     /// Proposes a commit of workflow runs to a partition that this node leads. It is never forwarded or retried.

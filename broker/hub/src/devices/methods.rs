@@ -103,12 +103,27 @@ impl Invocation {
         hub: &dyn DeviceHub,
         key: &DeviceKey,
     ) -> Result<CloudToDeviceMethodResult, MethodError> {
+        self.invoke_generation(hub, key, None).await
+    }
+
+    /// Like [`Invocation::invoke`]. If a generation is given, an identity with another generation is not called.
+    ///
+    /// # Errors
+    /// As [`Invocation::invoke`]. An identity with another generation counts as not registered.
+    pub async fn invoke_generation(
+        &self,
+        hub: &dyn DeviceHub,
+        key: &DeviceKey,
+        generation: Option<&str>,
+    ) -> Result<CloudToDeviceMethodResult, MethodError> {
         let started = Instant::now();
         let connect_until = started + self.connect;
         let deadline = started + self.total;
         let mut backoff = CONNECT_POLL_INTERVAL;
         loop {
-            let session = timeout_at(deadline, session_of(hub, key)).await.map_err(|_| not_looked_up())??;
+            let session = timeout_at(deadline, session_of(hub, key, generation))
+                .await
+                .map_err(|_| not_looked_up())??;
             if let Some(session) = session.filter(is_callable) {
                 let method = MethodCall {
                     key: key.clone(),
@@ -141,11 +156,19 @@ pub fn is_callable(session: &SessionRow) -> bool {
         && session.subscriptions.iter().any(|subscription| subscription.filter == METHODS_FILTER)
 }
 
-async fn session_of(hub: &dyn DeviceHub, key: &DeviceKey) -> Result<Option<SessionRow>, MethodError> {
+async fn session_of(
+    hub: &dyn DeviceHub,
+    key: &DeviceKey,
+    generation: Option<&str>,
+) -> Result<Option<SessionRow>, MethodError> {
     let ask = Ask { key: key.clone(), epoch: 0, after: 0, limit: 1 };
     let partition = partition_of_key(key.device.as_bytes(), hub.partitions());
     let answer = answered(hub.ask(partition, Request::Get(ask)).await.map_err(AskError::Hub)?)?;
-    match answer.views.into_iter().next() {
+    match answer
+        .views
+        .into_iter()
+        .find(|view| generation.is_none_or(|wanted| view.device.generation == wanted))
+    {
         Some(view) => Ok(view.session),
         None if key.is_module() => {
             refused(ErrorCode::ModuleNotFound, format!("module {} is not registered", key.text()))

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_access::audit::Audit;
 use fleetline_batch::BatchHeader;
-use fleetline_devices::{ConnectionPlace, DeviceAnswer};
+use fleetline_devices::{ConnectionPlace, DeviceAnswer, DeviceKey};
 use fleetline_outbound::AddressRule;
 use fleetline_partition::{assigned, claimed, described, joining};
 use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
@@ -17,7 +17,7 @@ use fleetline_streams::{StreamCommand, StreamReply};
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{MemberId, NodeId, Offset, PartitionId, Term};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 
 use super::MemoryHub;
 use super::partition::Partition;
@@ -434,6 +434,10 @@ impl DeviceHub for MemoryNode {
 
     fn leaders(&self) -> watch::Receiver<Leaders> {
         self.hub.leaders.subscribe()
+    }
+
+    fn callable(&self, partition: PartitionId) -> broadcast::Receiver<DeviceKey> {
+        self.hub.callable.subscribe(partition)
     }
 
     fn stream_leader(&self, partition: PartitionId) -> Option<(NodeId, Term)> {

@@ -1,6 +1,7 @@
 //! The notifications that a partition's leader sends for its devices after a commit.
 //!
 //! - It wakes a connection when its session has ended, its desired properties have changed, or commands are pending.
+//! - It tells method jobs which devices can now be called.
 //! - It moves events from the outbox into the stream.
 //! - It logs and counts dead-lettered messages and dropped feedback.
 //!
@@ -200,6 +201,7 @@ impl NodeDevices {
                     by_node.entry(node).or_default().push(call);
                 }
                 Effect::Outbox => outbox = true,
+                Effect::Callable(key) => self.callable.announce(partition.id(), key),
             }
         }
         let near = |node: NodeId| node == self.driver.node() || self.driver.transport().is_up(node);
@@ -260,6 +262,7 @@ impl NodeDevices {
             let appended = partition.append(batch.clone()).await;
             if appended.as_ref().is_ok_and(|appended| !appended.duplicate) {
                 self.connections.disconnects().note_batch(&batch, &events);
+                super::commands::report_outcomes(&batch, &events);
             }
             match appended {
                 Ok(_) if partition.device_head().outbox_done >= end => return,

@@ -34,10 +34,11 @@ impl NodeDevices {
     pub(super) async fn answer(
         &self,
         partition: PartitionId,
-        request: Request,
+        mut request: Request,
     ) -> Result<DeviceAnswer, HubError> {
         let hosted = self.hosted(partition)?;
         self.follow_level(&hosted, &request).await?;
+        super::commands::limit_lifetimes(self, &mut request);
         match request {
             Request::Change(command) => self.change_and_revoke(&hosted, command).await,
             Request::Connect(connect) => self.connect(&hosted, connect).await,
@@ -106,6 +107,10 @@ impl NodeDevices {
             // An identity that is created below the level gets ETags that its predecessor may have had.
             Request::Change(command) if command.op.as_ref().is_some_and(may_create) => {
                 Feature::UniqueEtags.level()
+            }
+            // Below the level, apply shortens a message to two days.
+            Request::Change(DeviceCommand { op: Some(Op::SendCommand(_)), .. }) => {
+                Feature::WaitingWork.level()
             }
             Request::Change(command) => command.level(),
             _ if is_of_edge_gateway(request) => Feature::EdgeGateways.level(),

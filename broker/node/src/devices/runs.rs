@@ -22,7 +22,7 @@ impl NodeDevices {
             // A partition reaches the cluster's feature level a moment after the cluster.
             Box::pin(hosted.follow_level(self.feature_level())).await?;
         }
-        hosted.commit_runs(commit).await
+        hosted.commit_runs(&super::commands::with_limited_lifetimes(self, commit)).await
     }
 
     pub(super) async fn route_run_request(

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use fleetline_devices::edge_gateways::{EDGE_HUB, Revocation};
 use fleetline_devices::{
-    Ask, Condition, Connect, DeviceCommand, DeviceKey, DeviceSpec, GatewayProof, Op, Proof, PutDevice, Shown,
-    Verify,
+    Ask, Bulk, BulkItem, CommandRow, Commit, Condition, Connect, DeviceCommand, DeviceKey, DeviceSpec,
+    GatewayProof, Op, Proof, PutDevice, SendCommand, Shown, Verify,
 };
 use fleetline_env::real::RealClock;
 use fleetline_hub::devices::hub::MethodCall;
@@ -13,6 +13,7 @@ use fleetline_hub::devices::trouble::TroubleQuery;
 use fleetline_hub::session::{self, OpenError};
 use fleetline_raft_driver::PeerService;
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
+use fleetline_runs::Turn;
 use fleetline_types::{Feature, TimestampMs};
 use tokio::time::{sleep, timeout};
 
@@ -79,6 +80,32 @@ async fn a_leader_without_a_majority_tells_a_login_to_try_again() {
         assert_eq!(log_in(&leader, &key).await, Ok(()));
         network.isolate(NodeId(1));
         assert_eq!(log_in(&leader, &key).await, Err(OpenError::Unavailable), "level {level}");
+    }
+}
+
+/// Apply alone would let these messages live for a year.
+#[tokio::test(start_paused = true)]
+async fn the_leader_shortens_the_messages_of_all_senders() {
+    let network = MemNetwork::new(MemOptions::default());
+    let (nodes, _groups) = three_voters(&network).await;
+    let (leader, key) = start_leader(&nodes[0], Feature::WaitingWork.level()).await;
+    let command = CommandRow { expires_ms: u64::MAX, ..CommandRow::default() };
+    let send = Op::SendCommand(SendCommand { key, command });
+    let days_of = |row: &CommandRow| (row.expires_ms - leader.now_ms()).div_ceil(86_400_000);
+    assert_eq!(days_of(&leader.change(PARTITION, send.clone()).await.unwrap().command.unwrap()), 30);
+
+    let items = vec![BulkItem { op: Some(send) }];
+    let mut of_function =
+        Request::Commit(Commit { changes: Bulk { ops: items.clone() }, ..Commit::default() });
+    commands::limit_lifetimes(&*leader, &mut of_function);
+    let Request::Commit(of_function) = of_function else { panic!() };
+    let of_run =
+        RunCommit { turns: vec![Turn { changes: items, ..Turn::default() }], ..RunCommit::default() };
+    for items in
+        [&of_function.changes.ops, &commands::with_limited_lifetimes(&*leader, &of_run).turns[0].changes]
+    {
+        let Some(Op::SendCommand(send)) = &items[0].op else { panic!() };
+        assert_eq!(days_of(&send.command), 30);
     }
 }
 

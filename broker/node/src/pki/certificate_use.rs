@@ -89,7 +89,8 @@ mod tests {
     use super::*;
 
     fn issue(list: &mut Credentials, serial: &str, name: &str, node: Option<u64>, days: i64) {
-        let issued = Issued { name: name.to_owned(), node, from: 0, until: days * 24 * 60 * 60 };
+        let issued =
+            Issued { name: name.to_owned(), node, from: 0, until: days * 24 * 60 * 60, ..Issued::default() };
         list.certificates.insert(serial.to_owned(), issued);
     }
 

@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     fn issued(name: &str, node: Option<u64>, from: i64) -> Issued {
-        Issued { name: name.to_owned(), node, from, until: from + 100 }
+        Issued { name: name.to_owned(), node, from, until: from + 100, ..Issued::default() }
     }
 
     #[test]

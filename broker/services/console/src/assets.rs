@@ -74,6 +74,7 @@ static ALL: &[Asset] = assets! {
     "js/views/backups.js"
     "js/views/configurations.js"
     "js/views/dead-letters.js"
+    "js/views/device-commands.js"
     "js/views/device-health.js"
     "js/views/device-telemetry.js"
     "js/views/device.js"

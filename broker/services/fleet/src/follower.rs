@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_batch::RecordView;
 use fleetline_devices::level_limits::BULK_MAX;
-use fleetline_devices::{DeviceReply, DeviceView, Op};
+use fleetline_devices::{DeviceKey, DeviceReply, DeviceView, Op};
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_query::{Filter, Table, quote};
@@ -27,7 +27,6 @@ use fleetline_types::{Offset, PartitionId, Term};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::connections::subject;
 use crate::fleet::Fleet;
 
 /// The fields that a target condition may name. All other fields of a twin can change without an event.
@@ -266,6 +265,16 @@ fn change_of(event: &RecordView) -> Option<(String, Change)> {
         _ => return None,
     };
     Some((key.device, change))
+}
+
+/// The identity that an event of the hub is about, and the event's `opType`.
+fn subject(event: &RecordView) -> Option<(DeviceKey, &str)> {
+    let property = |name: &str| {
+        let (_, value) = event.property_slices().find(|(found, _)| *found == name.as_bytes())?;
+        str::from_utf8(value).ok()
+    };
+    let key = DeviceKey::module(property("deviceId")?, property("moduleId").unwrap_or_default());
+    Some((key, property("opType")?))
 }
 
 #[cfg(test)]

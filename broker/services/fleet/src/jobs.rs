@@ -15,6 +15,7 @@
 
 mod api;
 mod calls;
+mod identities;
 mod job;
 mod progress;
 mod request;

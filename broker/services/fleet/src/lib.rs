@@ -22,7 +22,6 @@
 
 mod catalog;
 mod configurations;
-mod connections;
 mod documents;
 mod firmware;
 mod fleet;

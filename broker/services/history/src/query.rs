@@ -112,7 +112,7 @@ pub(crate) fn parse_kinds(parameters: &Parameters, may_read_twins: bool) -> Resu
     if !text.split(',').all(|name| Kind::EVENTS.iter().any(|kind| is_named(kind, name))) {
         return Err(invalid(
             "kind",
-            "telemetry, events, or a list of connection, twin, lifecycle and alarm",
+            "telemetry, events, or a list of connection, twin, lifecycle, alarm and command",
             text,
         ));
     }

@@ -26,7 +26,7 @@ use fleetline_runtime::health::Finding;
 use fleetline_runtime::rpc::{Method, Router, ServiceId};
 use fleetline_runtime::{Codec, Service};
 use fleetline_types::utc::format_time;
-use fleetline_types::{NodeId, PartitionId, partition_of_key};
+use fleetline_types::{Feature, NodeId, PartitionId, partition_of_key};
 use http::StatusCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -38,7 +38,7 @@ use crate::index::span::KeyHasher;
 use crate::limits::{ADMITTED_MAX, Limits, MEMORY_WAIT, RUNNING_MAX};
 use crate::query::{Query, parse_kinds, parse_topic};
 use crate::replicas::Replicas;
-use crate::subject::{Device, Identity, Subject};
+use crate::subject::{Device, Identity, Kind, Subject};
 
 /// Runs a query on a partition of which the called node has a replica.
 const QUERY: Method<(u32, Query), Answer> =
@@ -120,10 +120,13 @@ impl History {
         let id = request.params.get("device");
         let viewer = Viewer::of_device(&request.principal, id);
         let may_read_twins = viewer.reads_twins();
+        let mut kinds = parse_kinds(&request.query, may_read_twins)?;
+        // Below the level, there are no such events, and another node may not know the kind.
+        kinds.retain(|kind| *kind != Kind::Command || devices.supports(Feature::WaitingWork));
         let device = Device {
             id: id.to_owned(),
             module: request.query.get("module").map(str::to_owned),
-            kinds: parse_kinds(&request.query, may_read_twins)?,
+            kinds,
             identity: None,
             may_read_twins,
             is_redacted: !viewer.sees_secrets(),

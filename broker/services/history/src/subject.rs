@@ -4,6 +4,7 @@
 //! stamped. The outputs of functions are left out, because the device hasn't sent them.
 
 use fleetline_batch::RecordView;
+use fleetline_devices::Outcome;
 use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, sender};
 use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::bag::SystemProperty;
@@ -20,10 +21,12 @@ pub(crate) enum Kind {
     Twin,
     Lifecycle,
     Alarm,
+    Command,
 }
 
 impl Kind {
-    pub(crate) const EVENTS: [Kind; 4] = [Kind::Connection, Kind::Twin, Kind::Lifecycle, Kind::Alarm];
+    pub(crate) const EVENTS: [Kind; 5] =
+        [Kind::Connection, Kind::Twin, Kind::Lifecycle, Kind::Alarm, Kind::Command];
 
     /// Its name in requests and responses.
     pub(crate) fn name(self) -> &'static str {
@@ -33,6 +36,7 @@ impl Kind {
             Kind::Twin => "twin",
             Kind::Lifecycle => "lifecycle",
             Kind::Alarm => "alarm",
+            Kind::Command => "command",
         }
     }
 
@@ -43,6 +47,7 @@ impl Kind {
             "twinChangeEvents" => Some(Kind::Twin),
             "deviceLifecycleEvents" => Some(Kind::Lifecycle),
             ALARM_SOURCE => Some(Kind::Alarm),
+            Outcome::SOURCE => Some(Kind::Command),
             _ => None,
         }
     }

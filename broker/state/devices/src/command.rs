@@ -608,6 +608,7 @@ impl Op {
                 let items = bulk.ops.iter().filter_map(|item| item.op.as_ref());
                 items.map(Op::level).fold(Feature::Fleet.level(), u32::max)
             }
+            Op::NoteResult(note) if !note.result.generation.is_empty() => Feature::WaitingWork.level(),
             Op::NoteResult(_)
             | Op::DropJob(_)
             | Op::Configure(_)

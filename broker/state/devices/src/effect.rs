@@ -32,6 +32,8 @@ pub enum Effect {
     },
     /// There are events that should become records of the stream.
     Outbox,
+    /// An identity has begun to listen for direct methods, so the jobs that wait for it can call it.
+    Callable(DeviceKey),
 }
 
 /// Data that was dropped at a limit. The leader reports it to the operator after commit.

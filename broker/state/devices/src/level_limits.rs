@@ -99,13 +99,23 @@ limits! {
 /// Bytes of a document's name in a partition of MQTT topics, from feature level 4. It has room for a topic after a prefix.
 pub const TOPIC_DOCUMENT_NAME_MAX: usize = fleetline_batch::limits::LONG_KEY_BYTES_MAX + 64;
 
+/// The maximum time to live of a cloud-to-device message from feature level 5. The leader applies the hub's own maximum, which
+/// can be lower, before it proposes a message.
+const LONG_COMMAND_TTL_MS_MAX: u64 = 365 * 24 * 60 * 60 * 1000;
+
 impl DeviceLimits {
     /// The limits of a level.
     pub fn at(level: u32) -> DeviceLimits {
         // Each provisioned device can have an enrollment and a registration record.
         let documents_max =
             if Feature::Provisioning.is_enabled_at(level) { 20_000_000 } else { DOCUMENTS_MAX };
+        let command_ttl_ms_max = if Feature::WaitingWork.is_enabled_at(level) {
+            LONG_COMMAND_TTL_MS_MAX
+        } else {
+            COMMAND_TTL_MS_MAX
+        };
         DeviceLimits {
+            command_ttl_ms_max,
             forgets_fences: Feature::ForgottenFences.is_enabled_at(level),
             documents_max,
             ..DeviceLimits::default()

@@ -566,6 +566,28 @@ pub enum Outcome {
     Purged = 4,
 }
 
+impl Outcome {
+    /// The message source of the events that report outcomes.
+    pub const SOURCE: &str = "commandEvents";
+
+    /// The `opType` of its event.
+    pub const fn event_type(self) -> &'static str {
+        match self {
+            Outcome::Success => "commandCompleted",
+            Outcome::Expired => "commandExpired",
+            Outcome::DeliveryCountExceeded => "commandDeadLettered",
+            Outcome::Rejected => "commandRejected",
+            Outcome::Purged => "commandPurged",
+        }
+    }
+
+    /// The outcome that an event with this `opType` reports.
+    pub fn of_event(event_type: &str) -> Option<Outcome> {
+        let mut all = (0..).map_while(|number: i32| Outcome::try_from(number).ok());
+        all.find(|outcome| outcome.event_type() == event_type)
+    }
+}
+
 /// A feedback record.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FeedbackRow {

@@ -145,7 +145,7 @@ pub struct SendArgs {
     /// Which delivery outcomes produce feedback.
     #[arg(long, default_value = "none")]
     pub(super) ack: Ack,
-    /// Seconds until the message expires. Default: one hour.
+    /// Seconds until the message expires. The hub setting cloud-to-device has the default (one hour) and the maximum (30 days).
     #[arg(long, value_parser = integer::<u64>(Unit::Seconds, 1..=u64::MAX), value_name = "S")]
     pub(super) expires: Option<u64>,
 }

@@ -13,7 +13,7 @@ pub(super) struct DeviceHistoryArgs {
     /// The device.
     #[arg(value_parser = device_id)]
     id: String,
-    /// Print events instead of messages: connections, twin changes, the device's creation and its alarms.
+    /// Print events instead of messages: connections, twin changes, the device's creation, its alarms and the outcomes of cloud-to-device messages.
     #[arg(long)]
     events: bool,
     /// Only this module.

@@ -81,7 +81,7 @@ impl HistoryQuery {
         self.set("order", "newest")
     }
 
-    /// Returns a device's events instead of its messages: those of the kinds `connection`, `twin`, `lifecycle` and `alarm` that
+    /// Returns a device's events instead of its messages: those of the kinds `connection`, `twin`, `lifecycle`, `alarm` and `command` that
     /// are listed. An empty list selects all kinds that the caller may read.
     pub fn events(self, kinds: &[&str]) -> HistoryQuery {
         self.set("kind", &if kinds.is_empty() { "events".to_owned() } else { kinds.join(",") })

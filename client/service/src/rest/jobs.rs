@@ -49,9 +49,16 @@ impl NewJob {
 
     /// Repeats a finished job for the devices that have failed in it.
     pub fn retry(old: &Job) -> NewJob {
-        ["type", "updateTwin", "cloudToDeviceMethod", "maxExecutionTimeInSeconds", "maxDevicesPerSecond"]
-            .into_iter()
-            .fold(NewJob(json!({"retryOf": old.id()})), |job, name| job.with(name, old.0[name].clone()))
+        let job =
+            ["type", "updateTwin", "cloudToDeviceMethod", "maxExecutionTimeInSeconds", "maxDevicesPerSecond"]
+                .into_iter()
+                .fold(NewJob(json!({"retryOf": old.id()})), |job, name| job.with(name, old.0[name].clone()));
+        if old.0["repeatUnanswered"] == true { job.repeat_unanswered() } else { job }
+    }
+
+    /// Calls a device again if it has not answered, until the job ends. The method must be safe to repeat.
+    pub fn repeat_unanswered(self) -> NewJob {
+        self.with("repeatUnanswered", true)
     }
 
     /// Delays the start.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use fleetline_iothub::bag::{HEADER_CASE, SystemProperty};
 use fleetline_iothub::time::format_time;
 use fleetline_types::TimestampMs;
+use fleetline_values::parse_time;
 use http::{HeaderName, Method};
 use serde_json::Value;
 
@@ -47,6 +48,16 @@ pub struct Message {
     pub feedback: Option<Feedback>,
     /// Application properties: names and values.
     pub properties: Vec<(String, String)>,
+}
+
+/// A [`Message`] that the hub has accepted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueuedMessage {
+    /// The message ID.
+    pub message_id: String,
+    /// When it expires. That is earlier than requested if the hub has shortened its lifetime. Hubs before 0.5.0 don't report it.
+    pub expiry: Option<TimestampMs>,
 }
 
 /// The outcomes of a [`Message`] that cause feedback.
@@ -129,6 +140,15 @@ impl RestClient {
         target: impl Into<Target>,
         message: &Message,
     ) -> Result<String, RestError> {
+        Ok(self.queue_message(target, message).await?.message_id)
+    }
+
+    /// Like [`RestClient::send_message`], and also returns when the message expires.
+    pub async fn queue_message(
+        &self,
+        target: impl Into<Target>,
+        message: &Message,
+    ) -> Result<QueuedMessage, RestError> {
         let target = target.into();
         let request = message.request(&target)?;
         let response = match self.call(&request).await {
@@ -141,11 +161,12 @@ impl RestClient {
             }
             response => response?,
         };
-        Ok(response
-            .header("iothub-messageid")
-            .or(message.message_id.as_deref())
-            .unwrap_or_default()
-            .to_owned())
+        let message_id = response.header("iothub-messageid").or(message.message_id.as_deref());
+        let expiry = response.header("iothub-expiry").and_then(|text| parse_time(text).ok());
+        Ok(QueuedMessage {
+            message_id: message_id.unwrap_or_default().to_owned(),
+            expiry: expiry.map(TimestampMs),
+        })
     }
 
     /// Deletes the waiting messages of a device or module, and returns their number.

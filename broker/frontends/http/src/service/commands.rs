@@ -40,9 +40,12 @@ pub(super) async fn send(call: &mut Call) -> Answer {
     let command = command(message, call.guid())?;
     let message_id = command.message_id.clone();
     let partition = call.gateway().partition_of(&key.device);
-    call.hub().change(partition, Op::SendCommand(SendCommand { key, command })).await?;
+    let stored = call.hub().change(partition, Op::SendCommand(SendCommand { key, command })).await?.command;
     let mut response = reply::empty(StatusCode::CREATED);
     reply::put(&mut response, "iothub-messageid", &message_id);
+    if let Some(stored) = stored {
+        reply::put(&mut response, "iothub-expiry", &format_time(stored.expires_ms));
+    }
     Ok(response)
 }
 

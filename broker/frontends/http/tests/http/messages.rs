@@ -283,6 +283,7 @@ async fn a_command_has_its_headers() {
     assert_eq!((sent.status, sent.header("iothub-messageid")), (201, Some("m1")));
     let got = world.device("d", "GET", "/devices/d/messages/deviceBound", &[], b"").await;
     assert_eq!((got.status, got.body.as_slice()), (200, &b"hello"[..]));
+    assert_eq!(sent.header("iothub-expiry").unwrap(), got.header("iothub-expiry").unwrap());
     let rows = [
         ("iothub-messageid", "m1"),
         ("iothub-correlationid", "c1"),

@@ -147,7 +147,7 @@ async fn data_rules_change_only_on_request_and_are_stored_only_from_level_5() {
 #[tokio::test]
 async fn settings_are_as_taught() {
     let world = World::new();
-    world.hub.release.lock().level = 4;
+    world.hub.release.lock().level = fleetline_types::FEATURE_LEVEL;
     for setting in SETTINGS {
         let path = format!("/hub/settings/{}", setting.name);
         let put = async |value: &Value| world.owner("PUT", &path, &["If-Match: *"], &value.to_string()).await;

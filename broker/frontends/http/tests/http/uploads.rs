@@ -56,10 +56,14 @@ async fn a_revoked_device_uploads_nothing() {
         assert_eq!(put(&target).await, 403);
     }
     world.add_device("d").await;
-    let target = address(&begin(&world, "f").await, "");
+    let begun = begin(&world, "f").await;
+    let target = address(&begun, "");
     world.owner("DELETE", "/devices/d", &["If-Match: *"], "").await;
     world.add_device("d").await;
     assert_eq!(put(&target).await, 403);
+    let body = json!({"correlationId": begun["correlationId"], "isSuccess": true}).to_string();
+    let done = world.device("d", "POST", &format!("{FILES}/notifications"), &[], body.as_bytes()).await;
+    assert_eq!(done.status, 400, "{done:?}");
     assert_eq!(put(&address(&begin(&world, "f").await, "")).await, 201);
 }
 

@@ -38,6 +38,8 @@ export class HealthApi {
     this.disconnects = [];
     /** Connection events, oldest first. */
     this.events = [];
+    /** The outcomes of cloud-to-device messages, oldest first. */
+    this.commands = [];
     this.connection = { connected: false, connectionChangedAt: null, disconnectReason: null, address: null, lastMessageAt: null };
     this.missing = { missingPartitions: [], missingNodes: [] };
     this.partlyExpired = false;
@@ -59,6 +61,7 @@ export class HealthApi {
     this.refusals.push({ ...trouble, reason: "the token has expired" });
     this.disconnects.push({ ...trouble, reason: "keepAliveTimeout" });
     this.connection = { connected: false, connectionChangedAt: iso(ago(18)), disconnectReason: "keepAliveTimeout", address: "10.2.0.17", lastMessageAt: iso(ago(19)) };
+    this.commands.push({ at: ago(10), type: "commandExpired", properties: {}, body: JSON.stringify({ messageId: "<i>open-valve</i>", enqueuedTimeUtc: iso(ago(70)) }) });
     this.events.push({ at: ago(50), type: "deviceConnected", properties: {} }, { at: ago(18), type: "deviceDisconnected", properties: { disconnectReason: "keepAliveTimeout" } });
   }
 
@@ -124,7 +127,7 @@ export class HealthApi {
     const time = (text) => (/^\d+$/.test(text) ? Number(text) : now - durationMs(text));
     const [since, until] = [time(query.get("since") ?? "0"), query.has("until") ? time(query.get("until")) : Infinity];
     const [fields, isCsv, isNewest] = [query.getAll("field"), query.get("format") === "csv", query.get("order") === "newest"];
-    let rows = (query.get("kind") === "connection" ? this.events : this.world.messages(name, now)).filter(({ at }) => at >= since && at < until);
+    let rows = ({ connection: this.events, command: this.commands }[query.get("kind")] ?? this.world.messages(name, now)).filter(({ at }) => at >= since && at < until);
     // A continuation is the offset at which the next page starts.
     if (query.has("continuation")) rows = rows.filter(({ offset }) => (offset - Number(query.get("continuation"))) * (isNewest ? -1 : 1) >= 0);
     if (fields.length > 0) {

@@ -41,6 +41,7 @@ test("the overview lists stored trouble, and says when answers are missing", "#/
   await page.locator(".alarm").first().click();
   await region(page, "Health").getByText("the token has expired").waitFor();
   await region(page, "Connections").getByText("The keep-alive timed out").waitFor();
+  await region(page, "Commands").getByRole("row", { name: /expired.*<i>open-valve<\/i>/ }).waitFor();
   await region(page, "Alarms").getByText("2 alarms").waitFor();
 });
 

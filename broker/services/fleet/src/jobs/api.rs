@@ -207,7 +207,10 @@ fn show(id: &str, job: &Job, statistics: Result<Statistics, String>, now_ms: u64
             shown["updateTwin"] =
                 json!({ "etag": "*", "tags": value(tags), "properties": { "desired": value(desired) } });
         }
-        Work::Method { name, payload, response_secs } => {
+        Work::Method { name, payload, response_secs, repeat_unanswered } => {
+            if *repeat_unanswered {
+                shown["repeatUnanswered"] = json!(true);
+            }
             shown["cloudToDeviceMethod"] = json!({ "methodName": name, "payload": value(payload), "responseTimeoutInSeconds": response_secs });
         }
     }

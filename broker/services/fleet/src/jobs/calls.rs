@@ -10,36 +10,36 @@
 //! claims no device. If the outcome of a claim or a call is lost, the device fails with "may have been called" after the
 //! response timeout.
 //!
-//! Offline devices are called when their connection event appears. A periodic sweep over the job's results finds the rest.
+//! A job with `repeat_unanswered` treats an unanswered call like one that wasn't made, so the device waits again.
+//!
+//! An offline device is called as soon as the leader announces that it listens. A periodic sweep over the job's results finds the rest.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_devices::{DeviceKey, FleetAsk, JOB_PAYLOAD_MAX, JobResult, NoteResult, Op, job_state};
 use fleetline_hub::devices::hub::AskError;
-use fleetline_hub::devices::methods::{Invocation, MethodError, is_callable};
+use fleetline_hub::devices::methods::{Invocation, MethodError};
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{CloudToDeviceMethod, CloudToDeviceMethodResult};
-use fleetline_query::{Filter, Table, quote};
 use fleetline_types::PartitionId;
 use futures::StreamExt;
+use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use serde_json::value::RawValue;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::identities::{self, Identity, KEYS_PER_QUERY, Target};
 use super::job::{Job, Work};
-use crate::connections::Connections;
 use crate::fleet::Fleet;
 use crate::pass::{Guard, Pace, RETRY, STEP_OPS_MAX, log_retry};
 
 /// The open calls of one job in one partition.
 const CALLS_MAX: usize = 256;
-/// The devices whose sessions are read with one query. Their IDs must fit into its text.
-const KEYS_PER_QUERY: usize = 50;
 /// The time for storing a call's outcome, after its response timeout.
 const OUTCOME_MARGIN_MS: u64 = 30_000;
 /// How often storing an outcome is tried.
@@ -48,37 +48,37 @@ const OUTCOME_ATTEMPTS: u32 = 15;
 const SWEEP_PAUSE_FACTOR: u32 = 20;
 const SWEEP_PAUSE_MIN: Duration = Duration::from_secs(10);
 const SWEEP_PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
-/// A device subscribes to methods after its connection event. It is checked at this interval, so many times.
-const CONNECTED_INTERVAL: Duration = Duration::from_secs(1);
-const CONNECTED_CHECKS: u32 = 15;
-/// The newly connected devices that are checked. The next sweep finds any others.
-const CONNECTED_MAX: usize = 10_000;
+/// How long a call waits for its device. The leader can learn of a subscription a moment before the device's node does.
+const CONNECT_SECS: u32 = 1;
+/// How long a sweep leaves a device alone that hasn't answered. Calls would otherwise pile up in a sleeping device's connection.
+const REPEAT_PAUSE_MS: u64 = 10 * 60 * 1000;
 
 /// Calls a job's devices until none is left or the job is stopped. A twin job has no calls.
 pub(super) async fn run(fleet: &Arc<Fleet>, partition: PartitionId, job: &Job) {
-    let Work::Method { name, payload, response_secs } = &job.work else { return };
+    let Work::Method { name, payload, response_secs, .. } = &job.work else { return };
     let method = CloudToDeviceMethod {
         method_name: name.clone(),
         payload: RawValue::from_string(payload.clone()).ok(),
         response_timeout_in_seconds: *response_secs,
-        connect_timeout_in_seconds: 0,
+        connect_timeout_in_seconds: CONNECT_SECS,
     };
     let invocation = match Invocation::new(&method) {
         Ok(invocation) => Arc::new(invocation),
         Err(error) => return tracing::error!(%error, "the method of a stored job is invalid"),
     };
-    let mut connections = Connections::open(fleet, partition).await;
     let mut caller = Caller {
         fleet,
         partition,
         job,
         invocation,
+        callable: fleet.devices.callable(partition),
+        has_missed: false,
         open_calls: Arc::new(Semaphore::new(CALLS_MAX)),
         pace: Pace::new(fleet, partition, job.rate),
     };
     let mut retry = RETRY;
     loop {
-        match caller.round(&mut connections).await {
+        match caller.round().await {
             Ok(0) => return,
             Ok(_) => retry.reset(),
             Err(error) => {
@@ -94,106 +94,111 @@ struct Caller<'a> {
     partition: PartitionId,
     job: &'a Job,
     invocation: Arc<Invocation>,
+    /// The announcements of identities that begin to listen.
+    callable: broadcast::Receiver<DeviceKey>,
+    /// Whether announcements were dropped since the last sweep began.
+    has_missed: bool,
     open_calls: Arc<Semaphore>,
     pace: Pace,
 }
 
 impl Caller<'_> {
-    /// Sweeps once, and serves new connections until the next sweep is due. Returns the unfinished devices that the sweep found.
-    async fn round(&mut self, connections: &mut Connections) -> Result<usize, AskError> {
+    /// Sweeps once, and calls announced devices until the next sweep is due. Returns the unfinished devices that the sweep found.
+    async fn round(&mut self) -> Result<usize, AskError> {
+        self.has_missed = false;
         let mut unfinished = 0;
         let mut reading = Duration::ZERO;
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let started = Instant::now();
-            let page = sweep_page(self.fleet, self.partition, self.job, from).await?;
-            let online = self.online(&page.waiting).await?;
+            let mut page = sweep_page(self.fleet, self.partition, self.job, from).await?;
+            unfinished += page.waiting.len() + page.calling;
+            let now_ms = self.fleet.now_ms();
+            page.waiting.retain(|JobResult { row, .. }| {
+                row.error_code == 0 || now_ms.abs_diff(row.changed_ms) >= REPEAT_PAUSE_MS
+            });
+            let online = self.online(page.waiting).await?;
             reading += started.elapsed();
             self.call(&online).await?;
-            unfinished += page.waiting.len() + page.calling;
+            // A long sweep must not outlast a short wake.
+            self.call_announced(Vec::new()).await?;
             next = page.next;
         }
-        if unfinished > 0 {
-            let pause = (reading * SWEEP_PAUSE_FACTOR).clamp(SWEEP_PAUSE_MIN, SWEEP_PAUSE_MAX);
-            self.serve_connections(connections, Instant::now() + pause).await?;
+        let deadline =
+            Instant::now() + (reading * SWEEP_PAUSE_FACTOR).clamp(SWEEP_PAUSE_MIN, SWEEP_PAUSE_MAX);
+        while unfinished > 0 && !self.has_missed && Instant::now() < deadline {
+            match timeout_at(deadline, self.callable.recv()).await {
+                Ok(Ok(key)) => self.call_announced(vec![key]).await?,
+                Ok(Err(RecvError::Lagged(_))) => self.has_missed = true,
+                Ok(Err(RecvError::Closed)) | Err(_) => sleep_until(deadline).await,
+            }
         }
         Ok(unfinished)
     }
 
-    /// Calls waiting devices as they connect, until the deadline or until events were missed.
-    async fn serve_connections(
-        &mut self,
-        connections: &mut Connections,
-        deadline: Instant,
-    ) -> Result<(), AskError> {
-        // Each device with its remaining checks.
-        let mut connected = BTreeMap::<DeviceKey, u32>::new();
-        let mut check_at = Instant::now() + CONNECTED_INTERVAL;
-        while Instant::now() < deadline {
-            tokio::select! {
-                biased;
-                () = sleep_until(check_at) => {
-                    let online = self.online(&Vec::from_iter(connected.keys().cloned())).await?;
-                    self.call(&online).await?;
-                    online.iter().for_each(|key| _ = connected.remove(key));
-                    connected.values_mut().for_each(|checks| *checks -= 1);
-                    connected.retain(|_, checks| *checks > 0);
-                    check_at = Instant::now() + CONNECTED_INTERVAL;
-                }
-                key = connections.next() => {
-                    let Some(key) = key else { break };
-                    if connected.len() < CONNECTED_MAX && self.is_waiting(&key).await? {
-                        connected.insert(key, CONNECTED_CHECKS);
-                    }
+    /// Calls those of `keys` and of the next announced identities that wait for this job.
+    async fn call_announced(&mut self, mut keys: Vec<DeviceKey>) -> Result<(), AskError> {
+        while keys.len() < KEYS_PER_QUERY {
+            match self.callable.try_recv() {
+                Ok(key) => keys.push(key),
+                Err(TryRecvError::Lagged(_)) => self.has_missed = true,
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+            }
+        }
+        let (fleet, partition, job) = (self.fleet, self.partition, self.job.number);
+        let asks = keys.into_iter().map(|key| fleet.ask(partition, FleetAsk::results_of(key, vec![job])));
+        let results = try_join_all(asks).await?.into_iter().flat_map(|answer| answer.results);
+        let waiting: Vec<_> = results.filter(|result| result.row.state == job_state::WAITING).collect();
+        let online = self.online(waiting).await?;
+        self.call(&online).await
+    }
+
+    /// The identities of these results that can be called now. The results of deleted identities fail.
+    async fn online(&self, waiting: Vec<JobResult>) -> Result<Vec<Target>, AskError> {
+        let identities = identities::look_up(self.fleet, self.partition, &waiting).await?;
+        let (mut online, mut deleted) = (Vec::new(), Vec::new());
+        for (JobResult { key, .. }, identity) in waiting.into_iter().zip(identities) {
+            match identity {
+                Identity::Exists { generation, is_callable: true } => online.push(Target { key, generation }),
+                Identity::Exists { .. } => {}
+                Identity::Deleted | Identity::Replaced => {
+                    let code =
+                        if key.is_module() { ErrorCode::ModuleNotFound } else { ErrorCode::DeviceNotFound };
+                    let note =
+                        NoteResult::new(self.job.number, key, Some(job_state::WAITING), job_state::FAILED);
+                    deleted.push(with_error(
+                        note,
+                        code,
+                        "the identity was deleted after the job had selected it",
+                    ));
                 }
             }
         }
-        Ok(())
-    }
-
-    async fn is_waiting(&self, key: &DeviceKey) -> Result<bool, AskError> {
-        let answer =
-            self.fleet.ask(self.partition, FleetAsk::results_of(key.clone(), vec![self.job.number])).await?;
-        Ok(answer.results.iter().any(|result| result.row.state == job_state::WAITING))
-    }
-
-    /// The identities that aren't offline. That includes deleted identities, so that their calls fail at once.
-    async fn online(&self, keys: &[DeviceKey]) -> Result<Vec<DeviceKey>, AskError> {
-        let mut offline = BTreeSet::new();
-        for keys in keys.chunks(KEYS_PER_QUERY) {
-            // A job has either devices or modules.
-            let table = if keys[0].is_module() { Table::Modules } else { Table::Devices };
-            let ids: Vec<String> = keys.iter().map(|key| quote(&key.device)).collect();
-            let filter = Filter::parse(&format!("deviceId IN [{}]", ids.join(",")))
-                .map_err(|error| HubError::Internal(error.to_string()))?;
-            let mut next = Some(Bytes::new());
-            while let Some(from) = next {
-                let page = self.fleet.select(self.partition, table, &filter, &from, STEP_OPS_MAX).await?;
-                let views =
-                    page.views.into_iter().filter(|view| !view.session.as_ref().is_some_and(is_callable));
-                offline.extend(views.map(|view| view.device.key));
-                next = page.next;
-            }
-        }
-        Ok(keys.iter().filter(|key| !offline.contains(*key)).cloned().collect())
+        write(self.fleet, self.partition, deleted).await?;
+        Ok(online)
     }
 
     /// Claims these devices at the job's rate, and starts their calls.
-    async fn call(&mut self, keys: &[DeviceKey]) -> Result<(), AskError> {
+    async fn call(&mut self, targets: &[Target]) -> Result<(), AskError> {
         let stopped = || HubError::Unavailable("the job's pass".to_owned());
-        for keys in keys.chunks(self.pace.limit().min(CALLS_MAX / 4)) {
+        for targets in targets.chunks(self.pace.limit().min(CALLS_MAX / 4)) {
             self.pace.wait().await;
-            let permits =
-                self.open_calls.clone().acquire_many_owned(keys.len() as u32).await.map_err(|_| stopped())?;
+            let permits = self
+                .open_calls
+                .clone()
+                .acquire_many_owned(targets.len() as u32)
+                .await
+                .map_err(|_| stopped())?;
             let guard =
                 Guard::read(self.fleet, self.partition, self.job.pass()).await?.ok_or_else(stopped)?;
-            self.pace.spend(keys.len());
+            self.pace.spend(targets.len());
             let batch = Batch {
                 fleet: self.fleet.clone(),
                 partition: self.partition,
                 job: self.job.number,
                 invocation: self.invocation.clone(),
-                keys: keys.to_vec(),
+                repeats: self.job.repeats_unanswered(),
+                targets: targets.to_vec(),
             };
             // The batch has its own task, so it completes even if this node loses the leadership in the meantime.
             let claimed = tokio::spawn(batch.claim(guard, permits)).await;
@@ -209,13 +214,15 @@ struct Batch {
     partition: PartitionId,
     job: u64,
     invocation: Arc<Invocation>,
-    keys: Vec<DeviceKey>,
+    /// Whether an unanswered call may be repeated.
+    repeats: bool,
+    targets: Vec<Target>,
 }
 
 impl Batch {
     /// Returns once the calls of the claimed devices have started.
     async fn claim(mut self, guard: Guard, permits: OwnedSemaphorePermit) -> Result<(), AskError> {
-        let claim = |key: &DeviceKey| {
+        let claim = |Target { key, .. }: &Target| {
             Op::NoteResult(NoteResult::new(
                 self.job,
                 key.clone(),
@@ -223,17 +230,17 @@ impl Batch {
                 job_state::CALLING,
             ))
         };
-        let claims: Vec<Op> = self.keys.iter().map(claim).collect();
+        let claims: Vec<Op> = self.targets.iter().map(claim).collect();
         let replies = guard.commit(&self.fleet, &claims).await?;
         let replies = replies.ok_or_else(|| HubError::Unavailable("the job's pass".to_owned()))?;
-        let claimed = self.keys.into_iter().zip(replies).filter(|(_, reply)| reply.error.is_none());
-        self.keys = claimed.map(|(key, _)| key).collect();
+        let claimed = self.targets.into_iter().zip(replies).filter(|(_, reply)| reply.error.is_none());
+        self.targets = claimed.map(|(target, _)| target).collect();
         tokio::spawn(self.call(permits));
         Ok(())
     }
 
     async fn call(self, mut permits: OwnedSemaphorePermit) {
-        let calls: FuturesUnordered<_> = self.keys.iter().map(|key| self.call_one(key)).collect();
+        let calls: FuturesUnordered<_> = self.targets.iter().map(|target| self.call_one(target)).collect();
         // The calls go on while outcomes are stored.
         let (sender, receiver) = futures::channel::mpsc::unbounded();
         let store = async {
@@ -247,8 +254,14 @@ impl Batch {
         drop(tokio::join!(calls.map(Ok).forward(sender), store));
     }
 
-    async fn call_one(&self, key: &DeviceKey) -> NoteResult {
-        outcome(self.job, key, self.invocation.invoke(&*self.fleet.devices, key).await)
+    async fn call_one(&self, Target { key, generation }: &Target) -> NoteResult {
+        let invoke = || self.invocation.invoke_generation(&*self.fleet.devices, key, Some(generation));
+        let mut called = invoke().await;
+        // A device that wakes breaks its old connection. The announcement of the new one has found it claimed, and was ignored.
+        if self.repeats && matches!(called, Err(MethodError::Refused(ErrorCode::GenericBadGateway, _))) {
+            called = invoke().await;
+        }
+        outcome(self.job, key, called, self.repeats)
     }
 
     async fn store(&self, mut notes: Vec<NoteResult>) {
@@ -265,8 +278,13 @@ impl Batch {
     }
 }
 
-/// The result of a call. A device that certainly wasn't called waits again.
-fn outcome(job: u64, key: &DeviceKey, called: Result<CloudToDeviceMethodResult, MethodError>) -> NoteResult {
+/// The result of a call. A device waits again if it certainly wasn't called, or if it hasn't answered and the job `repeats`.
+fn outcome(
+    job: u64,
+    key: &DeviceKey,
+    called: Result<CloudToDeviceMethodResult, MethodError>,
+    repeats: bool,
+) -> NoteResult {
     let note = |state| NoteResult::new(job, key.clone(), Some(job_state::CALLING), state);
     match called {
         Ok(answer) => {
@@ -289,6 +307,10 @@ fn outcome(job: u64, key: &DeviceKey, called: Result<CloudToDeviceMethodResult, 
                 _,
             ),
         ) => note(job_state::WAITING),
+        Err(MethodError::Refused(
+            code @ (ErrorCode::GatewayTimeout | ErrorCode::GenericBadGateway),
+            text,
+        )) if repeats => with_error(note(job_state::WAITING), code, &text),
         Err(MethodError::Refused(code, text)) => with_error(note(job_state::FAILED), code, &text),
     }
 }
@@ -306,7 +328,7 @@ async fn write(fleet: &Fleet, partition: PartitionId, notes: Vec<NoteResult>) ->
 
 /// The unfinished devices on one page of a job's results.
 struct Swept {
-    waiting: Vec<DeviceKey>,
+    waiting: Vec<JobResult>,
     calling: usize,
     next: Option<Bytes>,
 }
@@ -329,13 +351,15 @@ async fn sweep_page(
     let mut swept =
         Swept { waiting: Vec::new(), calling: 0, next: Some(page.next).filter(|next| !next.is_empty()) };
     let mut overdue = Vec::new();
-    for JobResult { key, row, .. } in page.results {
+    let after_loss = if job.repeats_unanswered() { job_state::WAITING } else { job_state::FAILED };
+    for result in page.results {
+        let row = &result.row;
         if row.state == job_state::WAITING {
-            swept.waiting.push(key);
+            swept.waiting.push(result);
         } else if row.state == job_state::CALLING {
             swept.calling += 1;
             if fleet.now_ms().abs_diff(row.changed_ms) > response_ms + OUTCOME_MARGIN_MS {
-                let note = NoteResult::new(job.number, key, Some(job_state::CALLING), job_state::FAILED);
+                let note = NoteResult::new(job.number, result.key, Some(job_state::CALLING), after_loss);
                 let text = "the outcome was lost in a failover, the method may have been called";
                 overdue.push(with_error(note, ErrorCode::GatewayTimeout, text));
             }
@@ -347,12 +371,16 @@ async fn sweep_page(
 
 /// Gives the waiting devices of a stopped job their final results. Calls in flight keep their time.
 pub(super) async fn give_up(fleet: &Fleet, partition: PartitionId, job: &Job) -> Result<(), AskError> {
-    let final_note = |key| {
+    let final_note = |JobResult { key, .. }| {
         let note = |state| NoteResult::new(job.number, key, Some(job_state::WAITING), state);
         if job.is_cancelled() {
             return note(job_state::CANCELLED);
         }
-        let text = "the device was not called within maxExecutionTimeInSeconds";
+        let text = if job.repeats_unanswered() {
+            "the device did not answer within maxExecutionTimeInSeconds, the method may have been called"
+        } else {
+            "the device was not called within maxExecutionTimeInSeconds"
+        };
         with_error(note(job_state::FAILED), ErrorCode::DeviceNotOnline, text)
     };
     let mut next = Some(Bytes::new());

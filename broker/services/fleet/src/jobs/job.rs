@@ -47,7 +47,14 @@ pub(super) enum Work {
     #[serde(rename = "scheduleUpdateTwin")]
     Twin { tags: String, desired: String },
     #[serde(rename = "scheduleDeviceMethod", rename_all = "camelCase")]
-    Method { name: String, payload: String, response_secs: u32 },
+    Method {
+        name: String,
+        payload: String,
+        response_secs: u32,
+        /// Whether a device that has not answered is called again. Written from feature level 5 on.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        repeat_unanswered: bool,
+    },
 }
 
 /// The job that another job retries.
@@ -109,6 +116,10 @@ impl Job {
 
     pub(super) fn is_cancelled(&self) -> bool {
         self.outcome.as_ref().is_some_and(|outcome| outcome.status == Status::Cancelled)
+    }
+
+    pub(super) fn repeats_unanswered(&self) -> bool {
+        matches!(self.work, Work::Method { repeat_unanswered: true, .. })
     }
 
     /// Whether it has reached all of its devices.

@@ -7,6 +7,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{CloudToDeviceMethod, from_object};
 use fleetline_query::{Filter, InvalidQuery, Table};
 use fleetline_twins::{DocumentLimits, parse_patch};
+use fleetline_types::Feature;
 use fleetline_values::parse_time_saturating;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -39,6 +40,7 @@ struct Body {
     cloud_to_device_method: Option<CloudToDeviceMethod>,
     max_devices_per_second: Option<f64>,
     retry_of: Option<String>,
+    repeat_unanswered: Option<bool>,
 }
 
 /// Other fields of a twin are ignored, including its `etag`.
@@ -87,6 +89,9 @@ pub(super) fn parse(fleet: &Fleet, id: &str, body: &[u8]) -> Result<Job, RestErr
         ended_ms: None,
         results: None,
     };
+    if job.repeats_unanswered() {
+        fleet.devices.require(Feature::WaitingWork, "repeatUnanswered needs")?;
+    }
     let bytes = fleetline_runtime::Codec::json().encode(&job).len();
     if bytes > JOB_BYTES_MAX {
         let text = format!("the job has {bytes} bytes, at most {JOB_BYTES_MAX} are allowed");
@@ -135,6 +140,7 @@ fn work(body: &Body) -> Result<Work, RestError> {
                 name: method.method_name.clone(),
                 payload: method.payload_text().to_owned(),
                 response_secs: method.response_timeout_in_seconds,
+                repeat_unanswered: body.repeat_unanswered.unwrap_or_default(),
             })
         }
         _ => Err(RestError::invalid("type must be scheduleUpdateTwin or scheduleDeviceMethod")),

@@ -1,16 +1,18 @@
 //! The pass of a job in one partition. It patches the twins of a twin job, and marks the devices of a method job as waiting.
 //!
-//! A device belongs to a job if it matches the condition when the pass reaches its key.
+//! A device belongs to a job if it matches the condition when the pass reaches its key. A later device with the same ID doesn't
+//! take its place, not even in a retry.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_devices::{Condition, DeviceKey, FleetAsk, NoteResult, Op, PatchTwin, job_state};
+use fleetline_devices::{Condition, FleetAsk, NoteResult, Op, PatchTwin, job_state};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
 
+use super::identities::{self, Identity, Target};
 use super::job::{Job, Work};
 use super::{Jobs, calls, request};
 use crate::pass::{self, End, Item, Step, Steps};
@@ -41,17 +43,26 @@ impl Targets<'_> {
     }
 
     /// The next identities, and the position after them.
-    async fn keys(&self, from: &Bytes, limit: usize) -> Result<(Vec<DeviceKey>, Option<Bytes>), AskError> {
+    async fn select(&self, from: &Bytes, limit: usize) -> Result<(Vec<Target>, Option<Bytes>), AskError> {
         let fleet = &self.jobs.fleet;
         let catalog = self.jobs.catalog.current();
         let mut job = self.job;
         while let Some(retried) = &job.retry_of {
             let ask = FleetAsk::results(retried.number, 0, from.clone(), limit as u32);
-            let results = fleet.ask(self.partition, ask).await?.results;
+            let mut results = fleet.ask(self.partition, ask).await?.results;
             if let Some(last) = results.last() {
                 let next = Bytes::from([last.key.row_key(), vec![0]].concat());
-                let open = results.into_iter().filter(|result| result.row.state != job_state::COMPLETED);
-                return Ok((open.map(|result| result.key).collect(), Some(next)));
+                results.retain(|result| result.row.state != job_state::COMPLETED);
+                let identities = identities::look_up(fleet, self.partition, &results).await?;
+                let targets =
+                    results.into_iter().zip(identities).filter_map(|(result, identity)| match identity {
+                        Identity::Exists { generation, .. } => Some(Target { key: result.key, generation }),
+                        Identity::Deleted => {
+                            Some(Target { key: result.key, generation: result.row.generation })
+                        }
+                        Identity::Replaced => None,
+                    });
+                return Ok((targets.collect(), Some(next)));
             }
             let Some(other) = retried.cut_short_in(&catalog) else { return Ok((Vec::new(), None)) };
             job = other;
@@ -59,7 +70,8 @@ impl Targets<'_> {
         let (table, filter) =
             request::target(&job.condition).map_err(|error| HubError::Invalid(error.to_string()))?;
         let page = fleet.select(self.partition, table, &filter, from, limit).await?;
-        Ok((page.views.into_iter().map(|view| view.device.key).collect(), page.next))
+        let rows = page.views.into_iter().map(|view| view.device);
+        Ok((rows.map(|row| Target { key: row.key, generation: row.generation }).collect(), page.next))
     }
 }
 
@@ -69,7 +81,7 @@ impl Steps for Targets<'_> {
         if from.is_empty() {
             self.confirm_start().await?;
         }
-        let (keys, next) = self.keys(from, limit).await?;
+        let (targets, next) = self.select(from, limit).await?;
         let patch = match &self.job.work {
             Work::Twin { tags, desired } => Some(PatchTwin {
                 tags: tags.clone().into(),
@@ -79,14 +91,21 @@ impl Steps for Targets<'_> {
             }),
             Work::Method { .. } => None,
         };
-        let item = |key: DeviceKey| {
+        let stores_generations = self.jobs.fleet.devices.supports(Feature::WaitingWork);
+        let item = |Target { key, generation }| {
             let position = key.row_key().into();
             let op = match &patch {
                 Some(patch) => Op::PatchTwin(PatchTwin { key, ..patch.clone() }),
-                None => Op::NoteResult(NoteResult::new(self.job.number, key, Some(0), job_state::WAITING)),
+                None => {
+                    let mut note = NoteResult::new(self.job.number, key, Some(0), job_state::WAITING);
+                    if stores_generations {
+                        note.result.generation = generation;
+                    }
+                    Op::NoteResult(note)
+                }
             };
             Item { position, ops: vec![op] }
         };
-        Ok(Step { items: keys.into_iter().map(item).collect(), next })
+        Ok(Step { items: targets.into_iter().map(item).collect(), next })
     }
 }

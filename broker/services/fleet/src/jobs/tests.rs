@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use fleetline_devices::{
-    ConnectionPlace, DeviceKey, JobResultRow, Op, OpenSession, Subscribe, SubscriptionRow, job_state,
+    Condition, ConnectionPlace, DeleteDevice, DeviceKey, JobResultRow, Op, OpenSession, Subscribe,
+    SubscriptionRow, job_state,
 };
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_hub::memory::Fate;
@@ -212,7 +213,7 @@ async fn a_method_job_waits_for_offline_devices_and_can_be_retried() {
     let answered = result(&world, "j", "d0").await;
     assert_eq!((answered.status, answered.payload), (Some(200), r#"{"ok":true}"#.into()));
 
-    // The connection event is faster than the next sweep. The clock is simulated.
+    // The announcement is faster than the next sweep. The clock is simulated.
     answer(&world, 1, &format!("\"{}\"", "x".repeat(5000)));
     connect(&world, "d1").await;
     sleep(Duration::from_secs(3)).await;
@@ -225,6 +226,82 @@ async fn a_method_job_waits_for_offline_devices_and_can_be_retried() {
     put(&world, "again", method_job(json!({ "queryCondition": null, "retryOf": "j" }))).await;
     assert_eq!(counts(&reaches(&world, "again", "completed").await), [1, 1, 0, 0]);
     assert_eq!(called(&world), ["d0", "d0", "d1", "d2"]);
+}
+
+/// Starts a method job `j` that waits for the offline device `d0`, and returns between two sweeps.
+async fn waiting_job(level: Feature, fields: Value) -> World {
+    let world = world(1).await;
+    world.hub.raise_level(level.level());
+    put(&world, "j", method_job(fields)).await;
+    until(async || counts(&get(&world, "j").await) == [1, 0, 0, 1]).await;
+    sleep(Duration::from_secs(3)).await;
+    world
+}
+
+async fn replace(world: &World, device: &str) {
+    let key = DeviceKey::device(device);
+    world
+        .hub
+        .apply_to(&key, Op::DeleteDevice(DeleteDevice { key: key.clone(), condition: Condition::any() }));
+    world.put_device(device, json!({ "site": "a" })).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_is_called_as_soon_as_it_listens() {
+    let world = waiting_job(Feature::Fleet, json!({})).await;
+    answer(&world, 1, "");
+    connect(&world, "d0").await;
+    // The clock is simulated.
+    sleep(Duration::from_millis(10)).await;
+    assert_eq!(called(&world), ["d0"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_job_nor_its_retry_reaches_a_replacement() {
+    for level in [Feature::Fleet, Feature::WaitingWork] {
+        let world = waiting_job(level, json!({})).await;
+        answer(&world, 2, "");
+        replace(&world, "d0").await;
+        connect(&world, "d0").await;
+        assert_eq!(counts(&reaches(&world, "j", "completed").await), [1, 0, 1, 0]);
+        let failed = result(&world, "j", "d0").await;
+        assert_eq!(failed.error_code, ErrorCode::DeviceNotFound.number());
+        // Release 0.4.0 can't read a generation.
+        assert_eq!(failed.generation.is_empty(), level == Feature::Fleet);
+        put(&world, "again", method_job(json!({ "queryCondition": null, "retryOf": "j" }))).await;
+        assert_eq!(counts(&reaches(&world, "again", "completed").await), [0; 4]);
+        assert_eq!(called(&world), [""; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unanswered_call_is_repeated_only_on_request() {
+    let unanswered = |world: &World, outcome| {
+        world.hub.method_answers.lock().push_back(Ok(MethodAnswer::without(outcome)));
+    };
+    let world = waiting_job(Feature::WaitingWork, json!({})).await;
+    unanswered(&world, MethodAnswer::TIMED_OUT);
+    connect(&world, "d0").await;
+    assert_eq!(counts(&reaches(&world, "j", "completed").await), [1, 0, 1, 0]);
+
+    let world = waiting_job(Feature::WaitingWork, json!({ "repeatUnanswered": true })).await;
+    unanswered(&world, MethodAnswer::TIMED_OUT);
+    unanswered(&world, MethodAnswer::TIMED_OUT);
+    connect(&world, "d0").await;
+    // On the same connection, the next call follows after a pause.
+    for calls in [1, 2] {
+        sleep(Duration::from_secs(400)).await;
+        assert_eq!((called(&world).len(), counts(&get(&world, "j").await)), (calls, [1, 0, 0, 1]));
+    }
+    // A new connection is called at once, and so is the connection that replaces it during that call.
+    unanswered(&world, MethodAnswer::BROKEN);
+    answer(&world, 1, "");
+    connect(&world, "d0").await;
+    sleep(Duration::from_millis(10)).await;
+    assert_eq!(called(&world).len(), 4);
+    let job = reaches(&world, "j", "completed").await;
+    assert_eq!((counts(&job), &job["repeatUnanswered"]), ([1, 1, 0, 0], &json!(true)));
+    assert_eq!(result(&world, "j", "d0").await.error_code, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -423,6 +500,7 @@ async fn invalid_jobs_are_refused_and_change_nothing() {
         (twin_job(json!({ "maxDevicesPerSecond": 0 })), "maxDevicesPerSecond"),
         (twin_job(json!({ "maxExecutionTimeInSeconds": u64::MAX })), "maxExecutionTimeInSeconds"),
         (twin_job(json!({ "queryCondition": "", "retryOf": "none" })), "JobNotFound"),
+        (method_job(json!({ "repeatUnanswered": true })), "repeatUnanswered needs feature level 5"),
         (method_job(json!({ "cloudToDeviceMethod": null })), "needs cloudToDeviceMethod"),
         (method_job(json!({ "cloudToDeviceMethod": large })), "MessageTooLarge"),
     ] {

@@ -69,6 +69,17 @@ async fn telemetry_is_what_the_device_and_its_modules_have_sent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_outcomes_of_commands_are_events() {
+    let node = node();
+    node.hub.raise_level(fleetline_types::Feature::WaitingWork.level());
+    emit(&node.hub, "a", "commandEvents", endpoints::EVENTS);
+    for query in ["kind=events", "kind=command"] {
+        assert_eq!(node.get("a", query).await.column("kind"), json!(["command"]));
+    }
+    assert_eq!(node.get("a", "").await.column("kind"), json!([]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn downsampling_skips_and_counts_other_values() {
     let node = node();
     let start = node.hub.now_ms();

@@ -1,5 +1,5 @@
 //! Cloud-to-device messages, called commands in the code. Each device has a queue, and each message ends in exactly
-//! one way (P13).
+//! one way (P13). From feature level 5 on, an event reports that outcome.
 //!
 //! ```text
 //! stored --lock--> locked --complete / reject--> ended          stored --too old, purge--> ended
@@ -10,10 +10,13 @@
 //! A delivery is counted when it is abandoned. A delivery that nobody settles leaves its token in the row, and is counted
 //! before the next delivery. A session that is closed takes its token back.
 
+use fleetline_iothub::bag::format_time;
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_types::{Feature, mutant, situation};
+use serde_json::json;
 
 use super::Applied;
+use super::events::EventKind;
 use crate::command::{DeviceReply, LockCommand, NoteDelivery, SendCommand, Settle, SettleCommand};
 use crate::effect::{Discard, Effect, Wake};
 use crate::error::DeviceError;
@@ -161,6 +164,14 @@ impl DeviceState {
         if !mutant("a command that has ended stays in its queue") {
             self.delete(out, KeyKind::Command, key.numbered(row.sequence));
             self.expiries.removed(&key.numbered_prefix(), row.sequence);
+        }
+        if Feature::WaitingWork.is_enabled_at(self.level) {
+            let body = json!({
+                "enqueuedTimeUtc": format_time(row.enqueued_ms),
+                "expiryTimeUtc": format_time(row.expires_ms),
+                "messageId": row.message_id,
+            });
+            self.emit_about(key, &EventKind::command(outcome), &body, out);
         }
         self.feedback_of(key, row, outcome, out)
     }

@@ -11,7 +11,7 @@ use crate::effect::Effect;
 use crate::endpoints;
 use crate::error::DeviceError;
 use crate::rows::{
-    ADDRESS_PROPERTY, DeviceKey, DisconnectReason, EventRow, Property, SessionRow, SystemPropertyRow,
+    ADDRESS_PROPERTY, DeviceKey, DisconnectReason, EventRow, Outcome, Property, SessionRow, SystemPropertyRow,
 };
 use crate::state::DeviceState;
 
@@ -32,6 +32,14 @@ impl EventKind {
             source: "deviceConnectionStateEvents",
             operation,
             schema: "deviceConnectionStateNotification",
+        }
+    }
+
+    pub(crate) const fn command(outcome: Outcome) -> EventKind {
+        EventKind {
+            source: Outcome::SOURCE,
+            operation: outcome.event_type(),
+            schema: "commandOutcomeNotification",
         }
     }
 

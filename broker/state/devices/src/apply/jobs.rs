@@ -83,8 +83,10 @@ impl DeviceState {
             self.count(Counted::Job, job, old.state, -1, out)?;
         }
         self.count(Counted::Job, job, new.state, 1, out)?;
-        let created_ms = old.map_or(self.now, |old| old.created_ms);
-        let row = JobResultRow { created_ms, changed_ms: self.now, ..new };
+        let mut row = JobResultRow { created_ms: self.now, changed_ms: self.now, ..new };
+        if let Some(old) = old {
+            (row.created_ms, row.generation) = (old.created_ms, old.generation);
+        }
         self.put(out, KeyKind::JobResult, result_key(job, key), &row);
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! times of last messages.
 
 use fleetline_iothub::bag::{Bag, SystemProperty, parse_into};
+use fleetline_iothub::topics::METHODS_FILTER;
 use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_twins::PropertyNames;
 use fleetline_types::{Feature, mutant, situation};
@@ -14,8 +15,8 @@ use crate::effect::{Effect, Wake};
 use crate::endpoints;
 use crate::error::DeviceError;
 use crate::rows::{
-    ActivityRow, DeviceKey, DisconnectReason, EventRow, Property, SessionRow, SystemPropertyRow, TwinRow,
-    WillRow,
+    ActivityRow, DeviceKey, DisconnectReason, EventRow, Property, SessionRow, SubscriptionRow,
+    SystemPropertyRow, TwinRow, WillRow,
 };
 use crate::state::{DeviceState, missing};
 
@@ -76,6 +77,7 @@ impl DeviceState {
             self.put_twin(key, Some(&twin), Some(&announced), out)?;
         }
         self.emit_connection(key, &session, out);
+        self.announce_if_callable(key, &session.subscriptions);
         let names = if Feature::ExactTwins.is_enabled_at(self.level) {
             PropertyNames::of(&desired.document)
         } else {
@@ -233,6 +235,14 @@ impl DeviceState {
             return Err(DeviceError::Limit(text).into());
         }
         self.put(out, KeyKind::Session, key.row_key(), &session);
+        self.announce_if_callable(key, &subscribe.add);
         Ok(DeviceReply::default())
+    }
+
+    /// `started` has the subscriptions that take effect now.
+    fn announce_if_callable(&mut self, key: &DeviceKey, started: &[SubscriptionRow]) {
+        if started.iter().any(|subscription| subscription.filter == METHODS_FILTER) {
+            self.effects.push(Effect::Callable(key.clone()));
+        }
     }
 }

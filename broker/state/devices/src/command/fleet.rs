@@ -89,6 +89,7 @@ impl NoteResult {
             ));
         }
         at_most("bytes of an id", self.key.device.len().max(self.key.module.len()), limits.text_bytes_max)?;
+        at_most("bytes of a generation", self.result.generation.len(), limits.text_bytes_max)?;
         at_most("bytes of an error text", self.result.error_text.len(), limits.text_bytes_max)?;
         at_most("bytes of a method's answer", self.result.payload.len(), JOB_PAYLOAD_MAX)
     }

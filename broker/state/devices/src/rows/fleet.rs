@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fleetline_twins::Section;
 use prost::Message;
 
-use super::{DeviceKey, TwinRow};
+use super::{DeviceKey, DeviceRow, TwinRow};
 
 /// The states of an [`Assignment`]. Apply accepts any state from 1 to 255, and doesn't interpret it.
 pub mod assignment_state {
@@ -116,6 +116,22 @@ pub struct JobResultRow {
     /// The payload of that answer.
     #[prost(bytes = "bytes", tag = "7")]
     pub payload: Bytes,
+    /// The generation of the identity that a method job has selected. A later change of the result keeps it. Written from
+    /// feature level 5 on.
+    #[prost(string, tag = "8")]
+    pub generation: String,
+}
+
+impl JobResultRow {
+    /// Whether the result belongs to this identity, and not to a deleted one of the same name. Without a generation, the times
+    /// of their creation decide.
+    pub fn belongs_to(&self, identity: &DeviceRow) -> bool {
+        if self.generation.is_empty() {
+            identity.created_ms <= self.created_ms
+        } else {
+            identity.generation == self.generation
+        }
+    }
 }
 
 /// The subject of a count row.

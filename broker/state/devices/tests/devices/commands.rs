@@ -75,6 +75,64 @@ fn expiry_times_are_capped_and_validated() {
     }
 }
 
+/// A partition at this feature level, with the device `d` and no events.
+fn at_level(level: u32) -> Hub {
+    let mut hub = Hub::with(&["d"]);
+    hub.state.set_level(level);
+    hub.state.set_limits(DeviceLimits::at(level));
+    hub.events();
+    hub
+}
+
+#[test]
+fn a_message_waits_for_weeks_only_from_level_5_on() {
+    const DAY: u64 = 86_400_000;
+    let level = Feature::WaitingWork.level();
+    for (level, kept) in [(level - 1, vec![]), (level, vec!["a"])] {
+        let mut hub = at_level(level);
+        hub.ok(send(&d(), CommandRow { expires_ms: START + 30 * DAY, ..command("a") }));
+        hub.now += 30 * DAY - 1;
+        hub.ok(Op::ExpireCommands(ExpireCommands { keys: vec![d()] }));
+        assert_eq!(waiting(&hub), kept);
+        assert_eq!(hub.events(), []);
+    }
+}
+
+#[test]
+fn each_outcome_is_one_event() {
+    let mut hub = at_level(Feature::WaitingWork.level());
+    let auth = hub.auth(&d());
+    for (id, how, times) in
+        [("a", Settle::Complete, 1), ("b", Settle::Reject, 1), ("c", Settle::Abandon, DELIVERIES_MAX)]
+    {
+        hub.ok(send(&d(), command(id)));
+        for _ in 0..times {
+            locked(&mut hub, "t").unwrap();
+            hub.ok(settle(&d(), auth, "t", how));
+        }
+    }
+    hub.ok(send(&d(), command("d")));
+    hub.ok(Op::PurgeCommands(PurgeCommands { key: d() }));
+    hub.ok(send(&d(), command("e")));
+    hub.now += COMMAND_TTL_MS;
+    hub.ok(Op::ExpireCommands(ExpireCommands { keys: vec![d()] }));
+    let events = hub.events();
+    let ended =
+        events.iter().map(|event| format!("{} {}", event_name(event), json(&event.body)["messageId"]));
+    assert_eq!(
+        ended.collect::<Vec<_>>(),
+        [
+            r#"commandCompleted d "a""#,
+            r#"commandRejected d "b""#,
+            r#"commandDeadLettered d "c""#,
+            r#"commandPurged d "d""#,
+            r#"commandExpired d "e""#,
+        ]
+    );
+    // Telemetry has another bit, so its consumers don't get these events.
+    assert!(events.iter().all(|event| event.endpoints == endpoints::EVENTS));
+}
+
 /// "404001: the device either isn't registered or is disabled."
 #[test]
 fn sends_to_missing_or_disabled_identities_are_refused() {

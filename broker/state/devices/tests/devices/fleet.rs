@@ -343,6 +343,7 @@ fn stored_forms_are_pinned() {
         changed_ms: 7,
         status: Some(0),
         payload: "1".into(),
+        generation: String::new(),
     };
     let change = AssignmentChange::set(5, 2).expecting(0).named("n");
     let path = IndexPath { segments: vec!["p".into()] };

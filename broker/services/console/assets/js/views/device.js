@@ -11,6 +11,7 @@ import { actions, patchTags } from "./act.js";
 import { against, mergePatch, plain, tree } from "../tree.js";
 import { runList } from "../workflows/run-list.js";
 import { deviceAlarms } from "./alarms.js";
+import { commandOutcomes } from "./device-commands.js";
 import { connectionTimeline, healthPanel } from "./device-health.js";
 import { stateBadge } from "./devices.js";
 import { historyPanels } from "./history.js";
@@ -159,10 +160,11 @@ export function device(element, [id]) {
       fill(left, health.element, runs?.element, panel("History", null, empty("overview", "No permission", "You have no permission to read telemetry.")));
       return [health];
     }
-    const alarms = deviceAlarms(id), timeline = connectionTimeline(id);
-    const history = historyPanels(deviceSource(id), { onRange: timeline.show, onRecords: placeFrom });
-    fill(left, health.element, alarms.element, history.charts, timeline.element, runs?.element, history.messages);
-    return [health, alarms, timeline, history];
+    const alarms = deviceAlarms(id), timeline = connectionTimeline(id), commands = commandOutcomes(id);
+    const onRange = (range) => [timeline, commands].forEach((part) => part.show(range));
+    const history = historyPanels(deviceSource(id), { onRange, onRecords: placeFrom });
+    fill(left, health.element, alarms.element, history.charts, timeline.element, commands.element, runs?.element, history.messages);
+    return [health, alarms, timeline, commands, history];
   }
   /** Puts the device on the map out of its records, when no live feed does. */
   function placeFrom(list) {

@@ -1,0 +1,54 @@
+// How a device's cloud-to-device messages have ended.
+
+import { h, panel } from "../dom.js";
+import { date, duration } from "../format.js";
+import { deviceSource, readHistory } from "../history.js";
+import { badge, dataTable, loadInto, note } from "../widgets.js";
+
+const REFRESH_MS = 10_000;
+const OUTCOMES_MAX = 20;
+
+/** @type {Record<string, [string, string]>} The badge of each type of event. */
+const OUTCOMES = {
+  commandCompleted: ["good", "completed"],
+  commandRejected: ["bad", "rejected"],
+  commandExpired: ["warn", "expired"],
+  commandDeadLettered: ["bad", "delivered too often"],
+  commandPurged: ["", "purged"],
+};
+
+/** @param {{rows: any[], continuation: string | null}} page */
+function render({ rows, continuation }) {
+  const cut = continuation !== null && note("The range may have earlier outcomes. Choose a shorter range to see them.");
+  if (rows.length === 0) return cut || note("No cloud-to-device message has ended in this range.");
+  const outcomes = rows.map((row) => ({ ...JSON.parse(row.body), type: row.type, at: Date.parse(row.time) }));
+  return [
+    dataTable("Outcomes of cloud-to-device messages", outcomes, [
+      ["Time", ({ at }) => date(at)],
+      ["Outcome", ({ type }) => badge(...(OUTCOMES[type] ?? ["", type]))],
+      ["Message ID", ({ messageId }) => messageId],
+      ["Waited", ({ at, enqueuedTimeUtc }) => duration(Math.max(0, Math.round((at - Date.parse(enqueuedTimeUtc)) / 1000)), 2), "num only-wide"],
+    ]),
+    cut,
+  ];
+}
+
+/**
+ * @param {string} id
+ * @returns {{element: HTMLElement, show: (range: import("../history.js").Range) => void, leave: () => void}}
+ */
+export function commandOutcomes(id) {
+  const body = h("div");
+  /** @type {ReturnType<typeof loadInto> | undefined} */
+  let loader;
+  const leave = () => loader?.leave();
+  const show = (/** @type {import("../history.js").Range} */ range) => {
+    leave();
+    const request = async () => {
+      const { rows, continuation } = await readHistory(deviceSource(id), { ...range, kind: "command", order: "newest", limit: OUTCOMES_MAX });
+      return { rows, continuation };
+    };
+    loader = loadInto(body, request, render, REFRESH_MS);
+  };
+  return { element: panel("Commands", null, body), show, leave };
+}
