@@ -218,6 +218,9 @@ pub enum Feature {
     /// More than 16 policies, the action `audit/read`, OIDC claims that map to policies, and `refuseEmptyLists`. Certificates are
     /// listed with their permissions, and administrators can search the audit log and change the IP rules over QUIC.
     PolicyOptions,
+    /// A rollout repeats its update for a device that has fallen back, and keeps the verdicts of deleted devices. Its changes
+    /// name the identity's generation, and its plan can have the condition `installed`.
+    RepeatedUpdates,
     /// Endpoints have `timeRules`, and windows can have `groupBy`, `each` and Sparkplug.
     RouteValues,
     /// Cloud-to-device messages have configurable lifetimes, and their outcomes are events. Job results record the identity's
@@ -330,6 +333,7 @@ impl Feature {
             | Feature::ManyTopicPartitions
             | Feature::MqttAuthOptions
             | Feature::PolicyOptions
+            | Feature::RepeatedUpdates
             | Feature::RouteValues
             | Feature::WaitingWork => 5,
         }

@@ -44,6 +44,9 @@ pub struct Plan {
     /// Whether devices that have installed the update in another rollout get it again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reinstall: bool,
+    /// The condition that holds while a device runs the update. Without it, the device's report about its offer decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub installed: Option<Condition>,
 }
 
 /// A stage of a rollout. It contains the devices of all earlier stages.

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A device's progress is an assignment in its twin, and a rollout's progress is the count of these assignments. There is
-//! no list of devices.
+//! no list of devices. The verdict of a deleted device remains in the counts.
 //!
 //! Invariants:
 //! 1. Only a step of a pass makes a new offer. So no offer is made after a stop or a pause has been confirmed. Any task
@@ -29,6 +29,7 @@ mod files;
 pub(crate) mod model;
 mod partition;
 mod rollouts;
+mod running;
 mod stop_conditions;
 #[cfg(test)]
 mod tests;

@@ -6,11 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_access::policy::default_policies;
-use fleetline_devices::{Condition, DeviceKey, DeviceView, Op, PutDevice};
+use fleetline_devices::{
+    Condition, ConnectionPlace, DeviceKey, DeviceView, Op, OpenSession, PutDevice, Subscribe, SubscriptionRow,
+};
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::sas::{SasKey, generate_token};
+use fleetline_iothub::topics::METHODS_FILTER;
 use fleetline_runtime::Services;
 use fleetline_runtime::health::Finding;
 use fleetline_types::Feature;
@@ -62,6 +65,17 @@ pub(crate) fn create(hub: &MemoryHub, key: &DeviceKey, tags: &str) {
         ..PutDevice::default()
     };
     hub.apply_to(key, Op::PutDevice(put));
+}
+
+/// Connects a device to node 2, and subscribes it to methods.
+pub(crate) fn connect_for_methods(hub: &MemoryHub, device: &str) {
+    let key = DeviceKey::device(device);
+    let auth_version = hub.devices(hub.partition_of(device)).auth_version(&hub.view(&key).device).unwrap();
+    let place = ConnectionPlace { node: 2, incarnation: 1, connection: 1 };
+    let open = OpenSession { key: key.clone(), auth_version, place, ..OpenSession::default() };
+    let epoch = hub.apply_to(&key, Op::OpenSession(open)).opened.unwrap().session.epoch;
+    let add = vec![SubscriptionRow { filter: METHODS_FILTER.into(), ..SubscriptionRow::default() }];
+    hub.apply_to(&key, Op::Subscribe(Subscribe { key: key.clone(), epoch, add, remove: Vec::new() }));
 }
 
 /// Waits until a condition holds, for at most ten minutes of simulated time.

@@ -18,11 +18,12 @@ use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
 use fleetline_hub::provisioning::Registrant;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
-use fleetline_twins::Section;
+use fleetline_twins::{DocumentLimits, Section};
 use fleetline_types::{PartitionId, mutant, partition_of_key};
 use serde_json::{Map, Value};
 
 use crate::allocation::fence;
+use crate::allocation::steps::{UPDATE, is_offer};
 use crate::attestation::Attested;
 use crate::documents::{RECORDS, Record};
 use crate::errors::{Failure, contended, dps_error};
@@ -265,8 +266,8 @@ fn changes(device_id: &str, attested: &Attested, view: Option<&DeviceView>) -> C
     let edge = enrollment.capabilities.iot_edge;
     let empty = InitialTwin::default();
     let initial = enrollment.initial_twin.as_ref().unwrap_or(&empty);
-    let (tags, desired) = (to_json(&initial.tags), to_json(&initial.properties.desired));
     let Some(view) = view else {
+        let (tags, desired) = (to_json(&initial.tags), to_json(&initial.properties.desired));
         let spec = DeviceSpec { auth: attested.auth.clone(), edge, ..DeviceSpec::default() };
         let put =
             PutDevice { key, spec, condition: Condition::absent(), tags, desired, ..PutDevice::default() };
@@ -285,17 +286,39 @@ fn changes(device_id: &str, attested: &Attested, view: Option<&DeviceView>) -> C
         condition: Condition::tag(row.etag),
         ..PutDevice::default()
     });
-    let resets = enrollment.reprovision_policy.resets_twin() && !is_initial(view, initial);
-    let condition = Condition::tag(view.twin.version);
-    Changes { identity, twin: resets.then_some(PatchTwin { key, tags, desired, replace: true, condition }) }
+    let twin = enrollment.reprovision_policy.resets_twin().then(|| reset(view, initial)).flatten();
+    Changes { identity, twin }
 }
 
 pub(crate) fn to_json(document: &Map<String, Value>) -> Bytes {
     Value::Object(document.clone()).to_string().into()
 }
 
-fn is_initial(view: &DeviceView, initial: &InitialTwin) -> bool {
-    serde_json::from_slice::<Map<String, Value>>(&view.twin.tags).is_ok_and(|tags| tags == initial.tags)
-        && Section::decode(&view.twin.desired)
-            .is_ok_and(|section| section.document == initial.properties.desired)
+/// The change that resets a twin, unless the twin is reset already.
+fn reset(view: &DeviceView, initial: &InitialTwin) -> Option<PatchTwin> {
+    let tags = serde_json::from_slice::<Map<String, Value>>(&view.twin.tags).ok();
+    let desired = Section::decode(&view.twin.desired).ok().map(|section| section.document);
+    let wanted = after_reset(initial, desired.as_ref().unwrap_or(&Map::new()));
+    let is_reset =
+        tags.as_ref() == Some(&wanted.tags) && desired.as_ref() == Some(&wanted.properties.desired);
+    (!is_reset).then(|| PatchTwin {
+        key: view.device.key.clone(),
+        tags: to_json(&wanted.tags),
+        desired: to_json(&wanted.properties.desired),
+        replace: true,
+        condition: Condition::tag(view.twin.version),
+    })
+}
+
+/// The content that a reset gives a twin with these desired properties. A rollout's offer stays if it fits, because the device
+/// may read its twin only once, right after it has registered.
+pub(crate) fn after_reset(initial: &InitialTwin, desired: &Map<String, Value>) -> InitialTwin {
+    let mut twin = initial.clone();
+    if let Some(offer) = desired.get(UPDATE).filter(|update| is_offer(update)) {
+        twin.properties.desired.insert(UPDATE.to_owned(), offer.clone());
+        if Section::new(0).replace(&twin.properties.desired, 0, &DocumentLimits::DESIRED, true).is_err() {
+            return initial.clone();
+        }
+    }
+    twin
 }

@@ -1,10 +1,12 @@
 //! The state that the parts of the firmware service share on one node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_devices::{Ask, DeviceKey, DeviceView, Request};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{AskError, answered};
+use parking_lot::Mutex;
 
 use super::copies::Copies;
 use super::files::UpdateStorage;
@@ -29,6 +31,8 @@ pub(super) struct Context {
     pub(super) copies: Arc<Copies>,
     pub(super) origin: Box<dyn Fn(&str) -> String + Send + Sync>,
     pub(super) connections: Arc<Connections>,
+    /// For each rollout that this node coordinates, the failures that hold its next stage.
+    pub(super) holds: Mutex<BTreeMap<String, Option<String>>>,
 }
 
 impl Context {
@@ -40,6 +44,7 @@ impl Context {
             copies: Copies::new(fleet.cluster.clone(), options.storage),
             origin: options.origin,
             connections: options.connections,
+            holds: Mutex::default(),
         })
     }
 

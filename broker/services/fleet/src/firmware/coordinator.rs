@@ -7,13 +7,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use fleetline_devices::{Count, Counted, FleetAsk};
 use fleetline_hub::devices::hub::AskError;
+use fleetline_types::{Feature, PartitionId};
 use fleetline_updates::plan::Wait;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::assignments::RETRIED;
+use super::assignments::{OFFERED, RETRIED, WAITING};
 use super::context::Context;
 use super::model::{Rollout, Status};
 use super::partition::{Pause, SCANNED};
@@ -24,6 +26,8 @@ use crate::pass;
 
 /// How much of a stage's wait may be unsaved. A new leader waits for that time again.
 const UNSAVED_WAIT_MS: u64 = 60_000;
+/// The devices that are read at a time in the search for an enabled device. Usually the first device is enabled.
+const DISABLED_PAGE_SIZE: u32 = 16;
 
 /// Coordinates all rollouts while this node leads the catalog. Never returns.
 pub(super) async fn run(context: &Arc<Context>) {
@@ -45,6 +49,12 @@ struct Coordinator {
     /// The start of the part of the stage's wait that isn't saved yet.
     waiting_since: Instant,
     progress: Progress,
+}
+
+impl Drop for Coordinator {
+    fn drop(&mut self) {
+        self.context.holds.lock().remove(&self.name);
+    }
 }
 
 impl Coordinator {
@@ -79,6 +89,12 @@ impl Coordinator {
         }
         let (counts, failure) = counts(fleet, &[rollout.number]).await;
         self.progress = Progress::of(rollout.number, &counts);
+        if failure.is_none() {
+            self.progress = progress(fleet, &rollout, &counts).await;
+            let is_held = rollout.status_in(fleet.era()) == Status::Running && !rollout.is_in_last_stage();
+            let failures = self.progress.failures_over(&rollout.plan.stop).filter(|_| is_held);
+            context.holds.lock().insert(self.name.clone(), failures);
+        }
         if rollout.is_retrying_in(fleet.era()) {
             // The earlier failures must be gone from all partitions, or they would stop the rollout again.
             if failure.is_none() && !counts.iter().any(|count| RETRIED.contains(&count.state)) {
@@ -153,13 +169,52 @@ pub(super) async fn is_scanned(context: &Context, rollout: &Rollout) -> Result<b
 
 /// The counts of these rollouts in all partitions that answer, and the error of a partition that doesn't.
 pub(super) async fn counts(fleet: &Fleet, numbers: &[u64]) -> (Vec<Count>, Option<AskError>) {
-    let of = |partition| fleet.ask(partition, FleetAsk::counts(Counted::Assignment, numbers.to_vec()));
+    let of = |partition| counts_in(fleet, partition, numbers);
     let (mut counts, mut failure) = (Vec::new(), None);
     for answer in join_all(fleet.partitions().map(of)).await {
         match answer {
-            Ok(answer) => counts.extend(answer.counts),
+            Ok(answer) => counts.extend(answer),
             Err(error) => failure = Some(error),
         }
     }
     (counts, failure)
+}
+
+/// The counts of these rollouts in one partition, with the verdicts of deleted devices.
+pub(super) async fn counts_in(
+    fleet: &Fleet,
+    partition: PartitionId,
+    numbers: &[u64],
+) -> Result<Vec<Count>, AskError> {
+    let of =
+        if fleet.devices.supports(Feature::RepeatedUpdates) { Counted::Rollout } else { Counted::Assignment };
+    Ok(fleet.ask(partition, FleetAsk::counts(of, numbers.to_vec())).await?.counts)
+}
+
+/// Adds up a rollout's counts, and finds out whether it waits only for disabled devices.
+pub(super) async fn progress(fleet: &Fleet, rollout: &Rollout, counts: &[Count]) -> Progress {
+    let mut progress = Progress::of(rollout.number, counts);
+    if progress.awaits_devices() && progress.started + progress.done == 0 {
+        // The devices of a partition that doesn't answer remain pending.
+        progress.disabled = disabled_devices(fleet, rollout.number).await.unwrap_or(0);
+    }
+    progress
+}
+
+/// The number of devices that have not started, if all of them are disabled. Otherwise 0.
+async fn disabled_devices(fleet: &Fleet, number: u64) -> Result<u64, AskError> {
+    let mut disabled = 0;
+    for partition in fleet.partitions() {
+        let mut position = Some(Bytes::new());
+        while let Some(from) = position {
+            let ask = FleetAsk::assigned(number, vec![WAITING, OFFERED], None, from, DISABLED_PAGE_SIZE);
+            let page = fleet.ask(partition, ask).await?;
+            if page.views.iter().any(|view| !view.device.spec.disabled) {
+                return Ok(0);
+            }
+            disabled += page.views.len() as u64;
+            position = Some(page.next).filter(|next| !next.is_empty());
+        }
+    }
+    Ok(disabled)
 }

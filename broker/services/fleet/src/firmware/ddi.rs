@@ -5,7 +5,7 @@
 //!
 //! Invariants: a poll writes nothing. Every accepted request gets status 200, because some clients take no other.
 //!
-//! Not here: confirmations, `installedBase`, CBOR, and hawkBit's management API.
+//! Not here: confirmations, reading `installedBase`, CBOR, and hawkBit's management API.
 
 mod login;
 mod messages;
@@ -31,7 +31,7 @@ use hyper::body::Incoming;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-use self::messages::{ConfigData, Feedback};
+use self::messages::{ConfigData, Feedback, InstalledBase};
 use self::polling::{Activity, PollInterval};
 use super::assignments::{STARTED, loses_offer, state_in};
 use super::context::{Context, with_id};
@@ -77,6 +77,13 @@ impl RestApi for Ddi {
         Endpoint(
             route("PUT /{tenant}/controller/v1/{device}/configData", "hawkBit: send the device's attributes"),
             |api, request| Box::pin(api.config_data(request)),
+        ),
+        Endpoint(
+            route(
+                "PUT /{tenant}/controller/v1/{device}/installedBase",
+                "hawkBit: state the installed version",
+            ),
+            |api, request| Box::pin(api.installed_base(request)),
         ),
         Endpoint(
             route("GET /{tenant}/controller/v1/{device}/deploymentBase/{id}", "hawkBit: get a deployment"),
@@ -154,7 +161,7 @@ impl Ddi {
         } else {
             activity = Activity::Idle;
         }
-        if messages::wants_attributes(&twin) {
+        if messages::wants_attributes(&twin, self.context.fleet.now_ms()) {
             links["configData"] = link("configData".to_owned());
         }
         let sleep = self.interval.count_poll(activity);
@@ -233,7 +240,15 @@ impl Ddi {
     async fn config_data(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         let (view, body) = self.device_and_body(&mut request).await?;
         let data = ConfigData::parse(&body)?;
-        if let Some(patch) = data.patch(&Twin::decode(&view)?) {
+        if let Some(patch) = data.patch(&Twin::decode(&view)?, self.context.fleet.now_ms()) {
+            self.report(&view, &patch).await?;
+        }
+        Ok(accepted())
+    }
+
+    async fn installed_base(self: Arc<Self>, mut request: RestRequest) -> RestResult {
+        let (view, body) = self.device_and_body(&mut request).await?;
+        if let Some(patch) = InstalledBase::parse(&body)?.patch(&Twin::decode(&view)?) {
             self.report(&view, &patch).await?;
         }
         Ok(accepted())

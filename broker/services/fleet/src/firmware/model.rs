@@ -23,6 +23,8 @@ const ID_MINUTES_MAX: u64 = 18_000_000;
 const RETRY_ID_STEP: u32 = 20_000_000;
 /// The retries of one rollout. Their IDs fit into 31 bits.
 pub(super) const RETRIES_MAX: u32 = 100;
+/// How often a device that falls back gets the update again. The IDs of these offers follow those of the retries.
+pub(super) const FALLBACKS_MAX: u32 = 2;
 
 /// The key of an update's document.
 pub(super) fn update_key(name: &UpdateName) -> String {
@@ -108,14 +110,17 @@ pub(crate) struct Rollout {
 fleetline_types::debug_without_secrets!(Rollout { name, number, id, plan, status, failure, stage });
 
 impl Rollout {
-    /// The ID of new offers.
-    pub(super) fn offer_id(&self) -> u32 {
-        self.retry_ids.last().copied().unwrap_or(self.id)
+    /// The ID of a new offer to a device that has fallen back this often. Devices ignore an ID that they know.
+    pub(super) fn offer_id(&self, fallbacks: u32) -> u32 {
+        match fallbacks.min(FALLBACKS_MAX) {
+            0 => self.retry_ids.last().copied().unwrap_or(self.id),
+            fallbacks => first_id(self.id) + (RETRIES_MAX + fallbacks) * RETRY_ID_STEP,
+        }
     }
 
     /// Whether an offer with this ID belongs to the rollout.
     pub(super) fn has_id(&self, id: u32) -> bool {
-        self.id == id || self.retry_ids.contains(&id)
+        self.id == id || self.retry_ids.contains(&id) || (1..=FALLBACKS_MAX).any(|n| self.offer_id(n) == id)
     }
 
     /// The ID for the next retry, unless all are used. The clock picks it, so that a restore rarely brings an ID back.

@@ -14,17 +14,18 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_devices::{Counted, DeviceView, FleetAsk, Op};
+use fleetline_devices::{DeviceView, DropJob, FleetAsk, Op};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::outbound;
 use fleetline_hub::stream::HubError;
 use fleetline_query::Table;
 use fleetline_runtime::documents::hub_error;
-use fleetline_types::{Feature, PartitionId, Term};
+use fleetline_types::{PartitionId, Term};
 use tokio::time::{Instant, sleep};
 
-use super::assignments::{Cause, DONE, OFFERED, REFUSED, RETRIED, Rules, SILENT, STARTED, WAITING, due_ms};
+use super::assignments::{Cause, DONE, OFFERED, REFUSED, RETRIED, Rules, SKIPPED, STARTED, WAITING, due_ms};
 use super::context::Context;
+use super::coordinator::counts_in;
 use super::model::{Rollout, Status};
 use crate::catalog::Snapshot;
 use crate::follower::{self, Change, Reconciler};
@@ -114,13 +115,12 @@ impl Leader {
     /// The changes that these devices need, each with the index of its device.
     async fn changes(&self, cause: Cause, views: &[DeviceView]) -> Vec<(usize, Op)> {
         let Context { fleet, rollouts, .. } = &*self.context;
-        let records_installed = fleet.devices.supports(Feature::RolloutOperations);
         let rules = Rules {
             rollouts: rollouts.current(),
             era: fleet.era(),
             now_ms: fleet.now_ms(),
             cause,
-            records_installed,
+            devices: fleet.devices.clone(),
         };
         let (mut changes, mut slice) = (Vec::new(), TimeSlice::start());
         for (index, view) in views.iter().enumerate() {
@@ -192,21 +192,21 @@ impl Leader {
         }
     }
 
-    /// Removes the offers that a rollout that isn't running has left in twins. Silent devices keep their state, so they are
-    /// visited only the first time. A device that falls silent later loses its offer with its verdict.
+    /// Removes the offers that a rollout that isn't running has left in twins. Finished devices keep their state, so they are
+    /// visited only the first time. A device that finishes later loses its offer with its verdict.
     async fn withdraw(&self, rollout: &Rollout, is_first_time: bool) -> Result<(), AskError> {
         let fleet = &self.context.fleet;
         let status = rollout.status_in(fleet.era());
         if status == Status::Running {
             return Ok(());
         }
-        let ask = FleetAsk::counts(Counted::Assignment, vec![rollout.number]);
-        let counts = fleet.ask(self.partition, ask).await?.counts;
+        let counts = counts_in(fleet, self.partition, &[rollout.number]).await?;
         let must_go = |state: &u32| match status {
             Status::Removing => true,
-            Status::Stopped if *state == SILENT => is_first_time,
             Status::Stopped if *state == STARTED => rollout.is_cancelled,
-            Status::Stopped => matches!(*state, OFFERED | WAITING | REFUSED),
+            Status::Stopped => {
+                matches!(*state, OFFERED | WAITING | REFUSED) || (is_first_time && *state != SKIPPED)
+            }
             Status::Paused if rollout.is_retrying_in(fleet.era()) => RETRIED.contains(state),
             Status::Paused | Status::Running => *state == OFFERED,
         };
@@ -214,7 +214,12 @@ impl Leader {
         if states.is_empty() {
             return Ok(());
         }
-        self.revisit(rollout, &states, Cause::Change, |_| true).await
+        self.revisit(rollout, &states, Cause::Change, |_| true).await?;
+        if status == Status::Removing || rollout.is_retrying_in(fleet.era()) {
+            // This forgets the verdicts of deleted devices.
+            fleet.devices.change(self.partition, Op::DropJob(DropJob { job: rollout.number })).await?;
+        }
+        Ok(())
     }
 
     /// Evaluates the devices whose time is over. Returns the earliest time at which there can be more of them.
@@ -256,13 +261,9 @@ impl Leader {
 impl Reconciler for Leader {
     fn wants(&self, change: Change) -> bool {
         let uses_model = |rollout: &Arc<Rollout>| {
-            rollout
-                .plan
-                .target
-                .filter()
-                .paths()
-                .iter()
-                .any(|path| path.0.first().is_some_and(|root| root == "modelId"))
+            let conditions = rollout.plan.installed.iter().chain([&rollout.plan.target]);
+            let mut paths = conditions.flat_map(|condition| condition.filter().paths());
+            paths.any(|path| path.0.first().is_some_and(|root| root == "modelId"))
         };
         change != Change::Connected || self.context.rollouts.current().items.values().any(uses_model)
     }

@@ -43,6 +43,8 @@ const PLAN_BYTES_MAX: usize = 40 << 10;
 const FAILURES_MAX: usize = 100;
 /// How often a cancellation is tried for a twin that keeps changing.
 const CANCEL_ATTEMPTS: usize = 8;
+/// The fields in which a device can state its version.
+const INSTALLED_PATHS: &[&str] = &["properties.reported", "modelId"];
 
 pub(super) struct Rollouts {
     pub(super) context: Arc<Context>,
@@ -139,13 +141,15 @@ impl Service for Rollouts {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        let Context { fleet, rollouts, .. } = &*self.context;
+        let Context { fleet, rollouts, holds, .. } = &*self.context;
         let snapshot = rollouts.current();
         if snapshot.items.is_empty() || !fleet.leads(fleet.catalog_partition()) {
             return Vec::new();
         }
         let era = fleet.era();
-        snapshot.items.values().filter_map(|rollout| issue_of(rollout, era)).collect()
+        let holds = holds.lock();
+        let hold = |name: &String| holds.get(name)?.as_deref();
+        snapshot.items.iter().filter_map(|(name, rollout)| issue_of(rollout, era, hold(name))).collect()
     }
 }
 
@@ -188,6 +192,11 @@ impl Rollouts {
         let fleet = &self.context.fleet;
         for condition in plan.healthy.iter().chain([&plan.target]) {
             fleet.require_fields(condition.filter())?;
+        }
+        if let Some(installed) = &plan.installed {
+            fleet.devices.require(Feature::RepeatedUpdates, "plans with installed need")?;
+            let restricted = installed.filter().restrict(INSTALLED_PATHS);
+            restricted.map_err(|error| RestError::invalid(format!("installed: {error}")))?;
         }
         if plan.reinstall {
             fleet.devices.require(Feature::RolloutOperations, "plans with reinstall need")?;
@@ -294,8 +303,8 @@ impl Rollouts {
             return Ok(Some("some devices of this stage have no offer yet".to_owned()));
         }
         let (counts, failure) = coordinator::counts(&self.context.fleet, &[rollout.number]).await;
-        failure
-            .map_or_else(|| Ok(Progress::of(rollout.number, &counts).reason_to_hold(&rollout.plan.stop)), Err)
+        let progress = coordinator::progress(&self.context.fleet, rollout, &counts).await;
+        failure.map_or_else(|| Ok(progress.reason_to_hold(&rollout.plan.stop)), Err)
     }
 
     /// Pauses or stops a rollout. When this succeeds, no further offer is made.
@@ -339,7 +348,7 @@ impl Rollouts {
         for _ in 0..CANCEL_ATTEMPTS {
             let view = self.context.device(id).await?;
             let view = view.ok_or_else(|| RestError::not_found(format!("there is no device {id:?}")))?;
-            let Some(change) = cancellation(&rollout, &Twin::decode(&view)?) else {
+            let Some(change) = cancellation(&rollout, &Twin::decode(&view)?, &*fleet.devices) else {
                 return Err(conflict(format!(
                     "the device {id} is not installing the update of the rollout {}",
                     rollout.name
@@ -444,9 +453,13 @@ impl Rollouts {
         let numbers: Vec<u64> = rollouts.iter().map(|rollout| rollout.number).collect();
         let (counts, failure) = coordinator::counts(&self.context.fleet, &numbers).await;
         let (era, now_ms) = (self.context.fleet.era(), self.context.fleet.now_ms());
-        let describe = |rollout: &&Rollout| {
-            let progress = Progress::of(rollout.number, &counts);
-            json!({
+        let mut descriptions = Vec::new();
+        for rollout in rollouts {
+            let progress = match failure {
+                None => coordinator::progress(&self.context.fleet, rollout, &counts).await,
+                Some(_) => Progress::of(rollout.number, &counts),
+            };
+            descriptions.push(json!({
                 "name": rollout.name,
                 "id": rollout.id,
                 "createdMs": rollout.created_ms,
@@ -457,9 +470,9 @@ impl Rollouts {
                 "stage": rollout.stage + 1,
                 "devices": progress,
                 "isCountComplete": failure.is_none(),
-            })
-        };
-        rollouts.iter().map(describe).collect()
+            }));
+        }
+        descriptions
     }
 
     async fn failures(&self, rollout: &Rollout) -> Result<Vec<Value>, RestError> {
@@ -535,12 +548,20 @@ fn next_stage_detail(rollout: &Rollout, progress: &Progress) -> String {
     }
 }
 
-fn issue_of(rollout: &Rollout, era: u32) -> Option<Finding> {
+fn issue_of(rollout: &Rollout, era: u32, hold: Option<&str>) -> Option<Finding> {
     let name = &rollout.name;
     if rollout.is_paused_by_restore(era) {
         let what = format!("the rollout {name} is paused, because the hub was restored or recovered");
         let todo = format!("run `fleetline rollout resume {name}`, or `fleetline rollout stop {name}`");
         return Some(issue("rollout-paused", name, what, todo));
+    }
+    if let Some(failures) = hold.filter(|_| rollout.status == Status::Running) {
+        let what = format!("the next stage of the rollout {name} is on hold: {failures}");
+        let todo = format!(
+            "see the failed devices with `fleetline rollout show {name}`, then run `fleetline rollout retry {name}`, \
+             `fleetline rollout advance {name} --force` or `fleetline rollout stop {name}`"
+        );
+        return Some(issue("rollout-held", name, what, todo));
     }
     let failure = rollout.failure.as_ref().filter(|_| rollout.status == Status::Stopped)?;
     let todo = format!(

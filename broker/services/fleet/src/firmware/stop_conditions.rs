@@ -24,6 +24,9 @@ pub(super) struct Progress {
     /// This state and the next say nothing about the update, so no stop and no stage depends on them.
     pub(super) skipped: u64,
     pub(super) cancelled: u64,
+    /// Waiting and offered devices that are known to be disabled. They reach no verdict.
+    #[serde(skip)]
+    pub(super) disabled: u64,
 }
 
 impl Progress {
@@ -45,6 +48,7 @@ impl Progress {
             unhealthy: sum(UNHEALTHY),
             skipped: sum(SKIPPED),
             cancelled: sum(CANCELLED),
+            disabled: 0,
         }
     }
 
@@ -61,6 +65,11 @@ impl Progress {
     fn has_too_many_failures(&self, rule: &StopRule) -> bool {
         let allowed = rule.failed_percent.basis_points() * self.finished();
         self.failures() > 0 && self.failures() * Percent::ALL_BASIS_POINTS >= allowed
+    }
+
+    /// Describes the failures, if their share has reached the limit.
+    pub(super) fn failures_over(&self, rule: &StopRule) -> Option<String> {
+        self.has_too_many_failures(rule).then(|| self.summary(rule))
     }
 
     /// Why the rollout must stop.
@@ -82,7 +91,7 @@ impl Progress {
 
     /// The devices without a verdict. Waiting devices count, because a pause makes every offered device wait.
     fn pending(&self) -> u64 {
-        self.waiting + self.offered + self.started + self.done
+        (self.waiting + self.offered).saturating_sub(self.disabled) + self.started + self.done
     }
 
     /// Why the devices of the open stages don't yet justify the next stage.

@@ -6,10 +6,11 @@
 //! ```
 
 use data_encoding::BASE64URL_NOPAD;
-use fleetline_devices::DeviceView;
+use fleetline_devices::{DeviceView, search};
 use fleetline_hub::stream::HubError;
 use fleetline_twins::Section;
 use fleetline_types::percent;
+use fleetline_updates::plan::Condition;
 use ring::hmac;
 use serde_json::{Value, json};
 
@@ -71,6 +72,25 @@ impl<'a> Twin<'a> {
     /// The device's report about one offer.
     pub(super) fn report_for(&self, id: u32) -> Option<Reported> {
         self.report().filter(|(reported, _)| *reported == id).map(|(_, state)| state)
+    }
+
+    /// Whether the device is in the rollout's target and in an open stage.
+    pub(super) fn is_reached_by(&self, rollout: &Rollout) -> Result<bool, HubError> {
+        Ok(rollout.stage_includes(self.device()) && self.matches(&rollout.plan.target)?)
+    }
+
+    /// Whether the device's reports count for the rollout.
+    pub(super) fn belongs_to(&self, rollout: &Rollout) -> Result<bool, HubError> {
+        Ok(self.view.twin.assignment(rollout.number).is_some() || self.is_reached_by(rollout)?)
+    }
+
+    /// Whether an optional condition of a plan is absent or true.
+    pub(super) fn meets(&self, condition: &Option<Condition>) -> Result<bool, HubError> {
+        condition.as_ref().map_or(Ok(true), |condition| self.matches(condition))
+    }
+
+    fn matches(&self, condition: &Condition) -> Result<bool, HubError> {
+        search::matches(condition.filter(), self.view).map_err(|error| HubError::Internal(error.to_string()))
     }
 
     /// The error that the device has reported for a rollout.

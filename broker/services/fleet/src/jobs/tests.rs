@@ -2,22 +2,18 @@
 
 use std::time::Duration;
 
-use fleetline_devices::{
-    Condition, ConnectionPlace, DeleteDevice, DeviceKey, JobResultRow, Op, OpenSession, Subscribe,
-    SubscriptionRow, job_state,
-};
+use fleetline_devices::{Condition, DeleteDevice, DeviceKey, JobResultRow, Op, job_state};
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::time::format_time;
-use fleetline_iothub::topics::METHODS_FILTER;
 use fleetline_types::{Feature, PartitionId};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::*;
-use crate::testkit::{World, create, hub_before_upgrade, until};
+use crate::testkit::{World, connect_for_methods, create, hub_before_upgrade, until};
 
 /// Two nodes and four partitions, with the devices `d0`, `d1` and so on. Tests send their requests to node 2.
 async fn world(devices: usize) -> World {
@@ -92,18 +88,6 @@ async fn result(world: &World, id: &str, device: &str) -> JobResultRow {
     let number = number_of(world, id).await;
     let query = world.hub.devices(world.hub.partition_of(device));
     query.job_result(number, &DeviceKey::device(device)).unwrap().unwrap()
-}
-
-/// Connects a device to node 2, and subscribes it to methods.
-async fn connect(world: &World, device: &str) {
-    let key = DeviceKey::device(device);
-    let query = world.hub.devices(world.hub.partition_of(device));
-    let auth_version = query.auth_version(&world.twin(device).await.device).unwrap();
-    let place = ConnectionPlace { node: 2, incarnation: 1, connection: 1 };
-    let open = OpenSession { key: key.clone(), auth_version, place, ..OpenSession::default() };
-    let epoch = world.hub.apply_to(&key, Op::OpenSession(open)).opened.unwrap().session.epoch;
-    let add = vec![SubscriptionRow { filter: METHODS_FILTER.into(), ..SubscriptionRow::default() }];
-    world.hub.apply_to(&key, Op::Subscribe(Subscribe { key: key.clone(), epoch, add, remove: Vec::new() }));
 }
 
 fn answer(world: &World, calls: usize, payload: &str) {
@@ -204,7 +188,7 @@ async fn jobs_wait_for_their_start_time_and_for_a_free_slot() {
 #[tokio::test(start_paused = true)]
 async fn a_method_job_waits_for_offline_devices_and_can_be_retried() {
     let world = world(3).await;
-    connect(&world, "d0").await;
+    connect_for_methods(&world.hub, "d0");
     // The first attempt finds that the device has just gone.
     world.hub.method_answers.lock().push_back(Ok(MethodAnswer::without(MethodAnswer::NOT_ONLINE)));
     answer(&world, 1, r#"{"ok":true}"#);
@@ -215,13 +199,13 @@ async fn a_method_job_waits_for_offline_devices_and_can_be_retried() {
 
     // The announcement is faster than the next sweep. The clock is simulated.
     answer(&world, 1, &format!("\"{}\"", "x".repeat(5000)));
-    connect(&world, "d1").await;
+    connect_for_methods(&world.hub, "d1");
     sleep(Duration::from_secs(3)).await;
     assert!(result(&world, "j", "d1").await.payload.starts_with(b"\"the response had 5002 bytes"));
     assert_eq!(counts(&reaches(&world, "j", "completed").await), [3, 2, 1, 0]);
     assert_eq!(result(&world, "j", "d2").await.error_code, ErrorCode::DeviceNotOnline.number());
 
-    connect(&world, "d2").await;
+    connect_for_methods(&world.hub, "d2");
     answer(&world, 1, "");
     put(&world, "again", method_job(json!({ "queryCondition": null, "retryOf": "j" }))).await;
     assert_eq!(counts(&reaches(&world, "again", "completed").await), [1, 1, 0, 0]);
@@ -250,7 +234,7 @@ async fn replace(world: &World, device: &str) {
 async fn a_device_is_called_as_soon_as_it_listens() {
     let world = waiting_job(Feature::Fleet, json!({})).await;
     answer(&world, 1, "");
-    connect(&world, "d0").await;
+    connect_for_methods(&world.hub, "d0");
     // The clock is simulated.
     sleep(Duration::from_millis(10)).await;
     assert_eq!(called(&world), ["d0"]);
@@ -262,7 +246,7 @@ async fn neither_a_job_nor_its_retry_reaches_a_replacement() {
         let world = waiting_job(level, json!({})).await;
         answer(&world, 2, "");
         replace(&world, "d0").await;
-        connect(&world, "d0").await;
+        connect_for_methods(&world.hub, "d0");
         assert_eq!(counts(&reaches(&world, "j", "completed").await), [1, 0, 1, 0]);
         let failed = result(&world, "j", "d0").await;
         assert_eq!(failed.error_code, ErrorCode::DeviceNotFound.number());
@@ -281,13 +265,13 @@ async fn an_unanswered_call_is_repeated_only_on_request() {
     };
     let world = waiting_job(Feature::WaitingWork, json!({})).await;
     unanswered(&world, MethodAnswer::TIMED_OUT);
-    connect(&world, "d0").await;
+    connect_for_methods(&world.hub, "d0");
     assert_eq!(counts(&reaches(&world, "j", "completed").await), [1, 0, 1, 0]);
 
     let world = waiting_job(Feature::WaitingWork, json!({ "repeatUnanswered": true })).await;
     unanswered(&world, MethodAnswer::TIMED_OUT);
     unanswered(&world, MethodAnswer::TIMED_OUT);
-    connect(&world, "d0").await;
+    connect_for_methods(&world.hub, "d0");
     // On the same connection, the next call follows after a pause.
     for calls in [1, 2] {
         sleep(Duration::from_secs(400)).await;
@@ -296,7 +280,7 @@ async fn an_unanswered_call_is_repeated_only_on_request() {
     // A new connection is called at once, and so is the connection that replaces it during that call.
     unanswered(&world, MethodAnswer::BROKEN);
     answer(&world, 1, "");
-    connect(&world, "d0").await;
+    connect_for_methods(&world.hub, "d0");
     sleep(Duration::from_millis(10)).await;
     assert_eq!(called(&world).len(), 4);
     let job = reaches(&world, "j", "completed").await;
@@ -327,13 +311,13 @@ async fn only_jobs_that_work_keep_other_jobs_queued() {
 #[tokio::test(start_paused = true)]
 async fn a_retry_calls_the_devices_that_a_cancelled_job_has_not_called() {
     let world = world(2).await;
-    connect(&world, "d0").await;
+    connect_for_methods(&world.hub, "d0");
     answer(&world, 2, "");
     put(&world, "j", method_job(json!({}))).await;
     until(async || counts(&get(&world, "j").await) == [2, 1, 0, 1]).await;
     cancel(&world, "j").await;
     sleep(Duration::from_secs(10)).await;
-    connect(&world, "d1").await;
+    connect_for_methods(&world.hub, "d1");
     put(&world, "again", method_job(json!({ "queryCondition": null, "retryOf": "j" }))).await;
     assert_eq!(counts(&reaches(&world, "again", "completed").await), [1, 1, 0, 0]);
     assert_eq!(called(&world), ["d0", "d1"]);
@@ -387,7 +371,7 @@ async fn a_new_leader_never_repeats_a_call() {
     world.hub.asks.next(Fate::done());
     let held = world.hub.asks.hold(Fate::lost());
     answer(&world, 2, "");
-    connect(&world, "d0").await;
+    connect_for_methods(&world.hub, "d0");
     until(async || !world.hub.asks.is_scripted()).await;
     world.fail_over(1, 2);
     drop(held);
@@ -399,7 +383,7 @@ async fn a_new_leader_never_repeats_a_call() {
 #[tokio::test(start_paused = true)]
 async fn a_call_with_an_unknown_outcome_is_not_repeated() {
     let world = world(1).await;
-    connect(&world, "d0").await;
+    connect_for_methods(&world.hub, "d0");
     world.hub.method_answers.lock().push_back(Err(HubError::Unknown("node 2".into())));
     put(&world, "j", method_job(json!({}))).await;
     assert_eq!(counts(&reaches(&world, "j", "completed").await), [1, 0, 1, 0]);

@@ -33,7 +33,7 @@ use super::registry::Registry;
 use super::steps::{self, Step, StepKind, UPDATE, is_offer};
 use super::{cannot_move, conflict, fence, handover};
 use crate::Provisioning;
-use crate::assignment::{count, device_id};
+use crate::assignment::{after_reset, count, device_id};
 use crate::attestation::Attested;
 use crate::documents::{Handover, Move, Place, RECORDS, Record};
 use crate::errors::dps_error;
@@ -163,8 +163,12 @@ impl<'a> Placement<'a> {
         }
         let registry = self.registry(hub);
         let update = self.update_of(identity, false);
-        let resets = self.attested.enrollment.reprovision_policy.resets_twin()
-            && registry.twin(&device_id).await?.content != *twin;
+        let mut reset = None;
+        if self.attested.enrollment.reprovision_policy.resets_twin() {
+            let current = registry.twin(&device_id).await?.content;
+            reset = Some(after_reset(twin, &current.properties.desired)).filter(|wanted| *wanted != current);
+        }
+        let resets = reset.is_some();
         let state = self.state_in(hub, &device_id);
         if update.is_none() && !resets && state == self.record.state {
             count(self.device, if self.has_moved { "moved" } else { "unchanged" });
@@ -173,7 +177,7 @@ impl<'a> Placement<'a> {
         if let Some(update) = update {
             self.audited("register device", &device_id, registry.apply(update)).await?;
         }
-        if resets {
+        if let Some(twin) = &reset {
             registry.replace_twin(&device_id, twin, None).await?;
         }
         let (substatus, outcome) = match (resets, self.has_moved) {

@@ -30,7 +30,7 @@ use crate::errors::{Failure, dps_error};
 pub(crate) const STEP_BYTES_MAX: usize = fleetline_devices::PARCEL_BYTES_MAX / 3 * 4 + 4096;
 const TICKET_NAME_MAX: usize = 64;
 /// The property through which a rollout talks to a device, in both sections of its twin.
-pub(super) const UPDATE: &str = "update";
+pub(crate) const UPDATE: &str = "update";
 
 /// The kinds of step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -337,7 +337,7 @@ fn leave_rollout(twin: &mut TwinRow, now_ms: u64) {
 }
 
 /// Whether the desired property `update` is a rollout's offer, rather than a property of the user.
-pub(super) fn is_offer(update: &Value) -> bool {
+pub(crate) fn is_offer(update: &Value) -> bool {
     let is_signed = |url: &str| url.contains("/updates/") && url.contains("?sig=");
     update["id"].is_u64() && update["sha256"].is_string() && update["url"].as_str().is_some_and(is_signed)
 }

@@ -85,6 +85,21 @@ async fn registering_again_writes_only_what_has_changed() {
     assert_eq!(operation.registration_state.substatus, Some(Substatus::DeviceDataReset));
     assert_eq!(twin_of(&world, "Boiler"), json!([{ "site": "b" }, { "rate": 5 }]));
     assert_eq!(world.register(&device).await, Ok(operation));
+
+    // A reset keeps a rollout's offer, but no other value of that property.
+    let offer = json!({ "id": 1_000_001, "sha256": "a", "url": "https://hub/updates/1000001/Boiler?sig=b" });
+    for (update, kept) in
+        [(json!("own"), json!({ "rate": 5 })), (offer.clone(), json!({ "rate": 5, "update": offer }))]
+    {
+        let key = DeviceKey::device("Boiler");
+        let desired = json!({ "rate": 6, "update": update }).to_string().into();
+        let patch =
+            PatchTwin { key: key.clone(), desired, condition: Condition::any(), ..PatchTwin::default() };
+        world.hub.apply_to(&key, Op::PatchTwin(patch));
+        let operation = world.register(&device).await.unwrap();
+        assert_eq!(twin_of(&world, "Boiler")[1], kept);
+        assert_eq!(world.register(&device).await, Ok(operation));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,6 +8,7 @@ use super::Applied;
 use super::events::EventKind;
 use crate::command::{ASSIGNMENTS_MAX, AssignmentChange, Configure, DeviceReply, PatchTwin};
 use crate::error::DeviceError;
+use crate::rows::assignment_state::{DONE, FAILED, SILENT, STARTED, SUCCEEDED, UNHEALTHY};
 use crate::rows::{Assignment, Counted, TwinRow};
 use crate::state::{DeviceState, missing};
 
@@ -15,6 +16,10 @@ impl DeviceState {
     pub(super) fn configure(&mut self, configure: &Configure, out: &mut StateBatch) -> Applied {
         let key = &configure.key;
         let old = self.twin(key)?.ok_or_else(|| missing(key))?;
+        // The twin of a replacement starts with the same versions as that of its predecessor.
+        if !configure.if_generation.is_empty() && self.existing(key)?.generation != configure.if_generation {
+            return Err(missing(key).into());
+        }
         if configure.if_version != 0 {
             require("version of the twin", old.version, configure.if_version)?;
         }
@@ -27,7 +32,8 @@ impl DeviceState {
                 || !old.assignments.is_sorted_by_key(|one| one.number),
             "invariant: assignments stay sorted by number"
         );
-        let installed = configure.installed.clone().or_else(|| old.installed.clone());
+        let kept = || old.installed.clone().filter(|_| !configure.removes_installed);
+        let installed = configure.installed.clone().or_else(kept);
         let mut twin = TwinRow { assignments, installed, ..old.clone() };
         if !configure.desired.is_empty() {
             let patch =
@@ -44,6 +50,22 @@ impl DeviceState {
             self.emit_about(key, &EventKind::twin("updateTwin"), &body, out);
         }
         Ok(DeviceReply { number: twin.version, ..DeviceReply::default() })
+    }
+
+    /// Keeps the verdicts of a twin that is deleted. A device that awaits its verdict will never report again.
+    pub(super) fn keep_verdicts(&mut self, twin: &TwinRow, out: &mut StateBatch) -> Result<(), StateError> {
+        if !Feature::RepeatedUpdates.is_enabled_at(self.level) {
+            return Ok(());
+        }
+        for assignment in &twin.assignments {
+            let verdict = match assignment.state {
+                STARTED | DONE => SILENT,
+                SUCCEEDED | FAILED | SILENT | UNHEALTHY => assignment.state,
+                _ => continue,
+            };
+            self.count(Counted::Rollout, assignment.number, verdict, 1, out)?;
+        }
+        Ok(())
     }
 
     /// Updates the counts for a twin whose assignments change from `old` to `new`. Both lists are sorted by number.
@@ -70,7 +92,7 @@ fn changed(
     changes: &[AssignmentChange],
     now_ms: u64,
 ) -> Result<Vec<Assignment>, DeviceError> {
-    for AssignmentChange { number, expected, state, name } in changes {
+    for AssignmentChange { number, expected, state, name, fallbacks } in changes {
         let found = position(&assignments, *number);
         if let Some(expected) = expected {
             let current = found.map_or(0, |at| assignments[at].state);
@@ -84,13 +106,15 @@ fn changed(
                 if assignment.state != state {
                     (assignment.state, assignment.since_ms) = (state, now_ms);
                 }
+                assignment.fallbacks = fallbacks.unwrap_or(assignment.fallbacks);
                 if !name.is_empty() {
                     assignment.name.clone_from(name);
                 }
             }
             (Err(at), state) => {
+                let (name, fallbacks) = (name.clone(), fallbacks.unwrap_or(0));
                 assignments
-                    .insert(at, Assignment { number: *number, state, since_ms: now_ms, name: name.clone() });
+                    .insert(at, Assignment { number: *number, state, since_ms: now_ms, name, fallbacks });
             }
         }
     }

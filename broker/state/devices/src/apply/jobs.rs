@@ -1,6 +1,7 @@
 //! Job results, and the counts of results and assignments. A count changes in the same entry as the rows that it counts.
 
 use fleetline_state::{KeyKind, StateBatch, StateError};
+use fleetline_types::Feature;
 
 use super::Applied;
 use crate::command::{DeviceReply, NoteResult};
@@ -47,6 +48,9 @@ impl DeviceState {
     pub(super) fn drop_job(&mut self, job: u64, out: &mut StateBatch) -> DeviceReply {
         self.delete_prefix(out, KeyKind::JobResult, job.to_be_bytes().to_vec());
         self.delete_prefix(out, KeyKind::Count, count_prefix(Counted::Job, job));
+        if Feature::RepeatedUpdates.is_enabled_at(self.level) {
+            self.delete_prefix(out, KeyKind::Count, count_prefix(Counted::Rollout, job));
+        }
         DeviceReply::default()
     }
 

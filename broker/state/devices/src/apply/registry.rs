@@ -288,6 +288,9 @@ impl DeviceState {
         }
         self.put_identity(key, identity.as_ref(), None, out);
         self.put_twin(key, twin.as_ref(), None, out)?;
+        if let Some(twin) = &twin {
+            self.keep_verdicts(twin, out)?;
+        }
         for kind in [KeyKind::Session, KeyKind::CommandQueue] {
             self.delete(out, kind, key.row_key());
         }

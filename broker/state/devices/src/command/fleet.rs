@@ -95,7 +95,7 @@ impl NoteResult {
     }
 }
 
-/// Deletes a job's results and counts.
+/// Deletes a job's results and counts, or the verdicts of a rollout's deleted devices.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DropJob {
     /// The job's number.
@@ -126,9 +126,20 @@ pub struct Configure {
     /// Replaces the twin's installed update. From feature level 4 on.
     #[prost(message, optional, boxed, tag = "6")]
     pub installed: Option<Box<InstalledUpdate>>,
+    /// The generation that the identity must have; empty for any. From feature level 5 on.
+    #[prost(string, tag = "7")]
+    pub if_generation: String,
+    /// Removes the twin's installed update. From feature level 5 on.
+    #[prost(bool, tag = "8")]
+    pub removes_installed: bool,
 }
 
 impl Configure {
+    pub(crate) fn has_level_5_fields(&self) -> bool {
+        let counts_fallbacks = self.assignments.iter().any(|change| change.fallbacks.is_some());
+        !self.if_generation.is_empty() || self.removes_installed || counts_fallbacks
+    }
+
     pub(crate) fn check(&self, limits: &DeviceLimits) -> Result<(), DeviceError> {
         at_most("changes of assignments", self.assignments.len(), 2 * ASSIGNMENTS_MAX)?;
         let installed_bytes = self.installed.as_deref().map_or(0, Message::encoded_len);
@@ -157,6 +168,9 @@ pub struct AssignmentChange {
     /// The configuration's id. If it is empty, the stored name is kept.
     #[prost(string, tag = "4")]
     pub name: String,
+    /// The new number of fallbacks; `None` keeps the stored number. From feature level 5 on.
+    #[prost(uint32, optional, tag = "5")]
+    pub fallbacks: Option<u32>,
 }
 
 impl AssignmentChange {

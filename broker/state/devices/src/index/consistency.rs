@@ -41,6 +41,8 @@ pub fn check_derived_rows(rows: &[(KeyKind, Bytes, Bytes)]) -> Result<(), String
                     1;
             }
             KeyKind::Index if !key.is_empty() => drop(stored_entries.insert(key.to_vec(), row.clone())),
+            // No other row is left of a deleted device.
+            KeyKind::Count if key.first() == Some(&(Counted::Rollout as u8)) => {}
             KeyKind::Count => drop(stored_counts.insert(key.to_vec(), read::<CountRow>(row)?.devices)),
             _ => {}
         }

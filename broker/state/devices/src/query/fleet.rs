@@ -44,7 +44,8 @@ impl DeviceQuery<'_> {
         if prefixes.is_empty() {
             prefixes.push(vec![of as u8]);
         }
-        let mut counts = Vec::new();
+        let mut counts =
+            if of == Counted::Rollout { self.counts(Counted::Assignment, numbers)? } else { Vec::new() };
         for prefix in prefixes {
             for (key, row) in
                 scan_prefix(self.store, self.group, KeyKind::Count, &prefix, &prefix, usize::MAX)?

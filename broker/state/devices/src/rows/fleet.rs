@@ -11,7 +11,7 @@ use prost::Message;
 
 use super::{DeviceKey, DeviceRow, TwinRow};
 
-/// The states of an [`Assignment`]. Apply accepts any state from 1 to 255, and doesn't interpret it.
+/// The states of an [`Assignment`]. Apply accepts any state from 1 to 255. Only the deletion of a device interprets it.
 pub mod assignment_state {
     /// The twin matches the configuration's target condition.
     pub const TARGETED: u32 = 1;
@@ -29,6 +29,10 @@ pub mod assignment_state {
     pub const SUCCEEDED: u32 = 7;
     /// The update has failed.
     pub const FAILED: u32 = 8;
+    /// The device has started, and has not finished in time.
+    pub const SILENT: u32 = 9;
+    /// The device has installed the update, and was not healthy afterwards.
+    pub const UNHEALTHY: u32 = 10;
 }
 
 /// The states of a [`JobResultRow`]. Apply accepts any state from 1 to 255.
@@ -60,6 +64,9 @@ pub struct Assignment {
     /// The configuration's id; empty for a rollout.
     #[prost(string, tag = "4")]
     pub name: String,
+    /// How often the device has lost the rollout's update. Written from feature level 5 on.
+    #[prost(uint32, tag = "5")]
+    pub fallbacks: u32,
 }
 
 /// An update that a device has reported as installed.
@@ -142,6 +149,9 @@ pub enum Counted {
     Job = 0,
     /// The assignments of a configuration or rollout.
     Assignment = 1,
+    /// The verdicts of a rollout's deleted devices, from feature level 5 on. A query returns them together with the counts of
+    /// the rollout's assignments, so that it sees each device once.
+    Rollout = 2,
 }
 
 /// The number of results or assignments in one state. There is no row for zero.

@@ -190,8 +190,8 @@ fn configure_changes_desired_properties_and_assignments_together() {
         assert_eq!(hub.effects, [], "assignments alone emit no event");
     }
     let stored = [
-        Assignment { number: 4, state: STARTED, since_ms: START + 5, name: String::new() },
-        Assignment { number: 5, state: APPLIED, since_ms: START, name: "fast".into() },
+        Assignment { number: 4, state: STARTED, since_ms: START + 5, name: String::new(), fallbacks: 0 },
+        Assignment { number: 5, state: APPLIED, since_ms: START, name: "fast".into(), fallbacks: 0 },
     ];
     assert_eq!(hub.query().twin(&key("a")).unwrap().unwrap().assignments, stored);
     assert_eq!(counts(&hub, Counted::Assignment, 5), [(APPLIED, 1)]);
@@ -371,7 +371,7 @@ fn stored_forms_are_pinned() {
     for (op, expected) in operations {
         assert_eq!(hex(&DeviceCommand::new(op).encode_entry().1), expected);
     }
-    let assignments = vec![Assignment { number: 5, state: 2, since_ms: 6, name: "n".into() }];
+    let assignments = vec![Assignment { number: 5, state: 2, since_ms: 6, name: "n".into(), fallbacks: 0 }];
     assert_eq!(hex(&TwinRow { assignments, ..TwinRow::default() }.encode_to_vec()), "3a0908051002180622016e");
     let declared = vec![DeclaredIndex { number: 16, path, complete: true }];
     let indexes = IndexesRow { built_in_complete: true, declared, build_from: "d".into(), removals: 2 };
@@ -419,6 +419,38 @@ fn installed_updates_and_imported_tokens_are_pinned_and_need_level_4() {
     assert_eq!(hex(&spec.encode_to_vec()), "1a00420168");
     let twin = TwinRow { installed: Some(Box::default()), ..TwinRow::default() };
     assert_eq!(hex(&twin.encode_to_vec()), "4a00");
+}
+
+#[test]
+fn generations_and_fallbacks_are_pinned_and_need_level_5() {
+    let mut hub = Hub::for_fleet(&["d"]);
+    hub.state.set_level(fleetline_types::Feature::RolloutOperations.level());
+    let plain = Configure { key: key("d"), ..Configure::default() };
+    let assignments = vec![AssignmentChange { fallbacks: Some(2), ..AssignmentChange::set(5, STARTED) }];
+    for (configure, expected) in [
+        (Configure { if_generation: "1".into(), ..plain.clone() }, "c201080a030a01643a0131"),
+        (Configure { removes_installed: true, ..plain.clone() }, "c201070a030a01644001"),
+        (Configure { assignments, ..plain }, "c2010d0a030a01642a06080518052802"),
+    ] {
+        let op = Op::Configure(configure);
+        assert_eq!(hex(&DeviceCommand::new(op.clone()).encode_entry().1), expected);
+        hub.refused(op, ErrorCode::ArgumentInvalid);
+    }
+    assert_eq!(hex(&Assignment { fallbacks: 2, ..Assignment::default() }.encode_to_vec()), "2802");
+}
+
+#[test]
+fn the_verdict_of_a_deleted_device_remains_from_level_5_on() {
+    for (level, verdicts) in [(4, Vec::new()), (5, vec![(fleetline_devices::assignment_state::SILENT, 1)])] {
+        let mut hub = Hub::for_fleet(&["d"]);
+        hub.state.set_level(level);
+        hub.ok(Op::Configure(configure("d", "", AssignmentChange::set(5, STARTED))));
+        assert_eq!(counts(&hub, Counted::Rollout, 5), [(STARTED, 1)]);
+        hub.ok(delete(key("d"), Condition::any()));
+        assert_eq!(counts(&hub, Counted::Rollout, 5), verdicts);
+        hub.ok(Op::DropJob(DropJob { job: 5 }));
+        assert_eq!(counts(&hub, Counted::Rollout, 5), []);
+    }
 }
 
 #[test]

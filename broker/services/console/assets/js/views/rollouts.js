@@ -18,7 +18,7 @@ const STATES = {
   skipped: "Had installed the update already",
   failed: "Has reported a failure",
   silent: "Has started, and has not finished in time",
-  unhealthy: "Has failed the health check",
+  unhealthy: "Has failed the health check, or keeps falling back",
   refused: "Its twin is too large for the offer",
   cancelled: "Had started, and was told to cancel",
 };

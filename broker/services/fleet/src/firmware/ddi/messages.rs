@@ -1,7 +1,7 @@
 //! Translates between hawkBit's JSON messages and the twin.
 //!
-//! Besides `reported.update`, hawkBit clients use `reported.attributes`. Two flags in `reported.update` record what a
-//! client still has to be asked for, or has answered.
+//! Besides `reported.update`, hawkBit clients use `reported.attributes` and `reported.installedBase`. Two flags in
+//! `reported.update` record what a client still has to be asked for, or has answered.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,9 @@ use crate::firmware::model::{Rollout, Update};
 use crate::firmware::twin::{Reported, Twin, UPDATE};
 
 const ATTRIBUTES: &str = "attributes";
+const INSTALLED_BASE: &str = "installedBase";
+/// After this time without a report, an updated client is asked for its attributes again. It may have been reset.
+const ATTRIBUTES_AGE_MAX_MS: u64 = 24 * 3_600_000;
 /// The update has ended, and the device has not sent its attributes since.
 const ATTRIBUTES_DUE: &str = "attributesDue";
 /// The device has refused to cancel the update.
@@ -54,9 +57,11 @@ pub(super) fn id_to_cancel(twin: &Twin<'_>, now_ms: u64) -> Option<u32> {
     (is_withdrawn && is_recent && !has_flag(twin, CANCEL_REFUSED)).then_some(id)
 }
 
-/// Whether the poll asks for the device's attributes: at first, and after each update.
-pub(super) fn wants_attributes(twin: &Twin<'_>) -> bool {
-    !twin.reported.document.contains_key(ATTRIBUTES) || has_flag(twin, ATTRIBUTES_DUE)
+/// Whether the poll asks for the device's attributes: at first, after each update, and daily from then on.
+pub(super) fn wants_attributes(twin: &Twin<'_>, now_ms: u64) -> bool {
+    let age_ms = now_ms.saturating_sub(twin.reported.metadata.last_updated_ms());
+    let is_outdated = twin.reported_id().is_some() && age_ms > ATTRIBUTES_AGE_MAX_MS;
+    !twin.reported.document.contains_key(ATTRIBUTES) || has_flag(twin, ATTRIBUTES_DUE) || is_outdated
 }
 
 fn has_flag(twin: &Twin<'_>, flag: &str) -> bool {
@@ -127,6 +132,32 @@ impl Feedback {
     }
 }
 
+/// The version that a client states as installed.
+#[derive(Deserialize)]
+pub(super) struct InstalledBase {
+    name: String,
+    version: String,
+}
+
+impl InstalledBase {
+    pub(super) fn parse(body: &[u8]) -> Result<InstalledBase, RestError> {
+        parse(body)
+    }
+
+    /// The reported patch, unless nothing changes. Another version than that of the last update removes the report about it.
+    pub(super) fn patch(&self, twin: &Twin<'_>) -> Option<Value> {
+        let stated = json!({ "name": self.name, "version": self.version });
+        let has_lost_update = twin.view.twin.installed.as_ref().is_some_and(|installed| {
+            installed.version != self.version && twin.report_for(installed.offer_id) == Some(Reported::Done)
+        });
+        if has_lost_update {
+            return Some(json!({ INSTALLED_BASE: stated, UPDATE: null }));
+        }
+        (twin.reported.document.get(INSTALLED_BASE) != Some(&stated))
+            .then(|| json!({ INSTALLED_BASE: stated }))
+    }
+}
+
 /// A client's attributes.
 #[derive(Deserialize)]
 pub(super) struct ConfigData {
@@ -148,7 +179,7 @@ impl ConfigData {
     }
 
     /// The reported patch, unless nothing changes. SWUpdate sends its attributes at every start.
-    pub(super) fn patch(self, twin: &Twin<'_>) -> Option<Value> {
+    pub(super) fn patch(self, twin: &Twin<'_>, now_ms: u64) -> Option<Value> {
         let none = Map::new();
         let old = twin.reported.document.get(ATTRIBUTES).and_then(Value::as_object).unwrap_or(&none);
         let mut changes = Map::new();
@@ -161,7 +192,7 @@ impl ConfigData {
             changes.insert(name, if self.mode == Some(Mode::Remove) { Value::Null } else { value });
         }
         changes.retain(|name, value| *value != *old.get(name).unwrap_or(&Value::Null));
-        if changes.is_empty() && !wants_attributes(twin) {
+        if changes.is_empty() && !wants_attributes(twin, now_ms) {
             return None;
         }
         let mut patch = json!({ ATTRIBUTES: changes });

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::kit::{Answer, Client, Cluster, HOST, IMAGE, connect, pass_minutes, sha256};
 use crate::testkit::{KEY, until};
 
-const BASE: &str = "/DEFAULT/controller/v1/d0";
+pub(super) const BASE: &str = "/DEFAULT/controller/v1/d0";
 
 /// The client of the device `d0`. It uses one connection for all requests, as Zephyr does.
 pub(super) struct Device {
@@ -25,7 +25,7 @@ impl Device {
         }
     }
 
-    async fn send(&mut self, line: &str, body: &str) -> Answer {
+    pub(super) async fn send(&mut self, line: &str, body: &str) -> Answer {
         self.client.send(line, &[("authorization", &self.authorization)], body.to_owned()).await
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use fleetline_access::peer::ShownCertificate;
-use fleetline_devices::{DeviceKey, Op, PutDevice, Report};
+use fleetline_devices::{DeleteDevice, DeviceKey, Op, PutDevice, Report};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::http::mount::{PeerInfo, Unencrypted};
 use fleetline_hub::memory::MemoryHub;
@@ -44,7 +44,29 @@ pub(super) struct Node {
     pub(super) context: Arc<Context>,
     pub(super) services: Services,
     pub(super) disk_bytes_left: Arc<AtomicU64>,
-    _tasks: JoinSet<()>,
+    pub(super) store: Arc<InMemory>,
+    pub(super) tasks: JoinSet<()>,
+}
+
+impl Node {
+    pub(super) fn start(hub: &Arc<MemoryHub>, node: u64, store: Arc<InMemory>) -> Node {
+        let disk_bytes_left = Arc::new(AtomicU64::new(u64::MAX));
+        let left = disk_bytes_left.clone();
+        let storage = UpdateStorage {
+            store: store.clone(),
+            is_shared: false,
+            bytes_left: Some(Arc::new(move || Ok(left.load(Ordering::Relaxed)))),
+            bytes_max: BYTES_MAX,
+        };
+        let origin = Box::new(|host: &str| format!("https://{host}:8443"));
+        let options = FirmwareOptions { storage, origin, connections: Connections::new(1) };
+        let context = Context::new(&Fleet::new(hub.node(node)), options);
+        let mut services = Services::default();
+        services_of(&context).into_iter().for_each(|service| services.add(service));
+        let mut tasks = JoinSet::new();
+        services.start(&mut tasks);
+        Node { context, services, disk_bytes_left, store, tasks }
+    }
 }
 
 pub(super) struct Cluster {
@@ -120,26 +142,18 @@ impl Cluster {
         Cluster::on(hub, nodes)
     }
 
+    /// The same, at the feature level of fallbacks.
+    pub(super) fn newest(nodes: u64) -> Cluster {
+        let hub = memory_hub(nodes, 2);
+        hub.raise_level(fleetline_types::Feature::RepeatedUpdates.level());
+        Cluster::on(hub, nodes)
+    }
+
     pub(super) fn on(hub: Arc<MemoryHub>, nodes: u64) -> Cluster {
-        let start = |node| {
-            let disk_bytes_left = Arc::new(AtomicU64::new(u64::MAX));
-            let left = disk_bytes_left.clone();
-            let storage = UpdateStorage {
-                store: Arc::new(InMemory::new()),
-                is_shared: false,
-                bytes_left: Some(Arc::new(move || Ok(left.load(Ordering::Relaxed)))),
-                bytes_max: BYTES_MAX,
-            };
-            let origin = Box::new(|host: &str| format!("https://{host}:8443"));
-            let options = FirmwareOptions { storage, origin, connections: Connections::new(1) };
-            let context = Context::new(&Fleet::new(hub.node(node)), options);
-            let mut services = Services::default();
-            services_of(&context).into_iter().for_each(|service| services.add(service));
-            let mut tasks = JoinSet::new();
-            services.start(&mut tasks);
-            (node, Node { context, services, disk_bytes_left, _tasks: tasks })
-        };
-        Cluster { nodes: (1..=nodes).map(start).collect(), hub }
+        Cluster {
+            nodes: (1..=nodes).map(|node| (node, Node::start(&hub, node, Arc::default()))).collect(),
+            hub,
+        }
     }
 
     /// Kills the first node, and makes the next node the leader of all partitions.
@@ -250,6 +264,12 @@ impl Cluster {
         let ids: Vec<String> = (0..count).map(|number| format!("d{number}")).collect();
         ids.iter().for_each(|id| create(&self.hub, &DeviceKey::device(id), r#"{"model":"t7"}"#));
         ids
+    }
+
+    pub(super) fn delete(&self, device: &str) {
+        let key = DeviceKey::device(device);
+        let delete = DeleteDevice { key: key.clone(), condition: fleetline_devices::Condition::any() };
+        self.hub.apply_to(&key, Op::DeleteDevice(delete));
     }
 
     pub(super) fn change_identity(

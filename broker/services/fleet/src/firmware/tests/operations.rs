@@ -10,7 +10,7 @@ use super::ddi::Device;
 use super::kit::{Cluster, pass_minutes};
 use crate::testkit::until;
 
-fn installed(cluster: &Cluster, device: &str) -> Value {
+pub(super) fn installed(cluster: &Cluster, device: &str) -> Value {
     twin_json(&cluster.hub.view(&DeviceKey::device(device))).unwrap()["installedUpdate"].take()
 }
 
@@ -24,7 +24,7 @@ async fn installing(cluster: &Cluster, id: u64) -> Device {
     device
 }
 
-async fn remove(cluster: &Cluster, name: &str) {
+pub(super) async fn remove(cluster: &Cluster, name: &str) {
     cluster.call(&format!("POST /hub/rollouts/{name}/stop")).await;
     cluster.call(&format!("DELETE /hub/rollouts/{name}")).await;
     until(async || cluster.send(&format!("GET /hub/rollouts/{name}"), &[], "").await.status == 404).await;
@@ -106,6 +106,8 @@ async fn a_retry_offers_a_new_id_to_the_failed_devices_across_a_failover() {
     }
     cluster.until_counts("r", json!({ "succeeded": 1, "failed": 1, "silent": 1, "unhealthy": 1 })).await;
 
+    until(async || cluster.offered(&devices).is_empty()).await;
+
     cluster.call("POST /hub/rollouts/r/retry").await;
     cluster.fail_over();
     pass_minutes(3).await;
@@ -115,7 +117,7 @@ async fn a_retry_offers_a_new_id_to_the_failed_devices_across_a_failover() {
     let retry = cluster.offer("d1")["id"].as_u64().unwrap();
     assert!(retry > id && devices[1..].iter().all(|device| cluster.offer(device)["id"] == retry));
     assert!(cluster.offer("d1")["url"].as_str().unwrap().contains(&format!("/updates/{retry}/")));
-    assert_eq!(cluster.offer("d0")["id"], id);
+    assert!(cluster.offer("d0").is_null());
 
     // The silent device was only slow.
     cluster.report("d2", id, "done");

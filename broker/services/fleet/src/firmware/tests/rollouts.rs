@@ -11,7 +11,7 @@ use crate::firmware::model::rank;
 use crate::testkit::{create, until};
 
 /// The devices in the first `percent` of the rollout `r`.
-fn stage(devices: &[String], percent: u64) -> Vec<String> {
+pub(super) fn stage(devices: &[String], percent: u64) -> Vec<String> {
     devices.iter().filter(|device| rank("r", device) < percent * 100).cloned().collect()
 }
 
@@ -77,7 +77,7 @@ async fn reported_failures_stop_a_rollout_and_withdraw_its_offers() {
     );
     let failure = json!({ "deviceId": "d2", "state": "failed", "error": "no space" });
     assert!(rollout["failures"].as_array().unwrap().contains(&failure));
-    assert_eq!(cluster.offered(&devices), devices[..4]);
+    until(async || cluster.offered(&devices) == ["d0"]).await;
     assert_eq!(cluster.issues(), ["rollout-stopped"]);
     cluster.send("POST /hub/rollouts/r/resume", &[], "").await.assert_refused(409, "has stopped; retry it");
 

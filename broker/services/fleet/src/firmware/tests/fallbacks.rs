@@ -1,0 +1,191 @@
+//! Devices that lose an update which they have installed.
+
+use fleetline_types::Feature;
+use serde_json::{Value, json};
+
+use super::ddi::{BASE, Device};
+use super::kit::{Cluster, pass_minutes};
+use super::operations::{installed, remove};
+use crate::testkit::until;
+
+const RUNS_2: &str = "properties.reported.firmware = 2";
+
+/// Waits for an offer to `d0`, and installs it as firmware 2. Returns the offer's ID.
+async fn install(cluster: &Cluster, rollout: &str) -> u64 {
+    cluster.until_counts(rollout, json!({ "offered": 1 })).await;
+    let id = cluster.offer("d0")["id"].as_u64().unwrap();
+    cluster.patch_reported("d0", json!({ "firmware": 2, "update": { "id": id, "state": "done" } }));
+    cluster.until_counts(rollout, json!({ "succeeded": 1 })).await;
+    id
+}
+
+async fn started(plan: Value) -> Cluster {
+    let cluster = Cluster::newest(1);
+    cluster.devices(1);
+    cluster.start("r", plan).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_without_its_report_gets_the_update_again_but_not_for_ever() {
+    let cluster = started(json!({})).await;
+    for _ in 0..3 {
+        install(&cluster, "r").await;
+        assert_eq!(installed(&cluster, "d0")["version"], "r");
+        cluster.patch_reported("d0", json!({ "update": null }));
+        until(async || installed(&cluster, "d0").is_null()).await;
+    }
+    cluster.until_counts("r", json!({ "unhealthy": 1 })).await;
+    assert!(cluster.offer("d0").is_null());
+
+    cluster.call("POST /hub/rollouts/r/retry").await;
+    install(&cluster, "r").await;
+    cluster.patch_reported("d0", json!({ "update": null }));
+    install(&cluster, "r").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_that_keeps_starting_again_loses_its_offer() {
+    let cluster = started(json!({ "stop": { "failedPercent": 100 } })).await;
+    let id = install(&cluster, "r").await;
+    for _ in 0..2 {
+        for (report, state) in [("started", "started"), ("done", "succeeded")] {
+            cluster.report("d0", id, report);
+            cluster.until_counts("r", json!({ state: 1 })).await;
+        }
+    }
+    cluster.report("d0", id, "started");
+    cluster.until_counts("r", json!({ "unhealthy": 1 })).await;
+    assert!(cluster.offer("d0").is_null());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_that_states_another_version_gets_a_new_id() {
+    let cluster = started(json!({ "installed": RUNS_2 })).await;
+    let mut ids = Vec::new();
+    for _ in 0..3 {
+        let id = install(&cluster, "r").await;
+        assert!(!ids.contains(&id));
+        ids.push(id);
+        cluster.patch_reported("d0", json!({ "firmware": 1 }));
+        until(async || installed(&cluster, "d0").is_null()).await;
+    }
+    pass_minutes(5).await;
+    cluster.until_counts("r", json!({ "unhealthy": 1 })).await;
+    assert!(cluster.offer("d0").is_null());
+    cluster.call("POST /hub/rollouts/r/retry").await;
+    assert!(!ids.contains(&install(&cluster, "r").await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_stated_version_decides_about_success_and_skipping() {
+    let cluster = Cluster::newest(1);
+    cluster.devices(3);
+    cluster.patch_reported("d0", json!({ "firmware": 2 }));
+    let id = cluster.start("r", json!({ "installed": RUNS_2, "within": "3min" })).await;
+    cluster.until_counts("r", json!({ "skipped": 1, "offered": 2 })).await;
+    cluster.report("d1", id, "done");
+    cluster.report("d2", id, "done");
+    cluster.patch_reported("d0", json!({ "firmware": 1 }));
+    cluster.until_counts("r", json!({ "offered": 1, "done": 2 })).await;
+    cluster.patch_reported("d1", json!({ "firmware": 2 }));
+    cluster.until_counts("r", json!({ "offered": 1, "succeeded": 1, "unhealthy": 1 })).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_rollout_does_not_skip_a_device_that_has_fallen_back() {
+    let cluster = started(json!({})).await;
+    install(&cluster, "r").await;
+    remove(&cluster, "r").await;
+    cluster.patch_reported("d0", json!({ "firmware": 1 }));
+    cluster.start("s", json!({ "update": "t7 r", "installed": RUNS_2 })).await;
+    install(&cluster, "s").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_reset_device_goes_back_to_an_older_rollout() {
+    let cluster = started(json!({})).await;
+    install(&cluster, "r").await;
+    let id = cluster.start("3", json!({ "installed": "properties.reported.firmware = 3" })).await;
+    cluster.until_counts("3", json!({ "offered": 1 })).await;
+    cluster.patch_reported("d0", json!({ "firmware": 3, "update": { "id": id, "state": "done" } }));
+    cluster.until_counts("3", json!({ "succeeded": 1 })).await;
+    cluster.call("POST /hub/rollouts/3/cancel").await;
+    cluster.patch_reported("d0", json!({ "update": null }));
+    pass_minutes(2).await;
+    assert!(cluster.offer("d0").is_null());
+
+    cluster.patch_reported("d0", json!({ "firmware": 1 }));
+    install(&cluster, "r").await;
+    cluster.until_counts("3", json!({ "succeeded": 1 })).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_rollout_repeats_no_update() {
+    let cluster = started(json!({})).await;
+    install(&cluster, "r").await;
+    cluster.call("POST /hub/rollouts/r/pause").await;
+    cluster.patch_reported("d0", json!({ "update": null }));
+    cluster.until_counts("r", json!({ "waiting": 1 })).await;
+    assert!(cluster.offer("d0").is_null());
+    cluster.call("POST /hub/rollouts/r/resume").await;
+    install(&cluster, "r").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_rollout_follows_fallbacks_after_the_upgrade() {
+    let cluster = Cluster::upgraded(1);
+    cluster.devices(1);
+    cluster.start("r", json!({})).await;
+    install(&cluster, "r").await;
+    let put = async |installed: &str| {
+        let plan = json!({ "update": "t7 r", "target": "*", "installed": installed });
+        cluster.send("PUT /hub/rollouts/s", &[], plan.to_string()).await
+    };
+    put(RUNS_2).await.assert_refused(400, "cluster upgrade finish");
+
+    cluster.hub.raise_level(Feature::RepeatedUpdates.level());
+    put("connectionState = 'Connected'").await.assert_refused(400, "installed: line 1");
+    cluster.patch_reported("d0", json!({ "other": 1 }));
+    pass_minutes(1).await;
+    cluster.until_counts("r", json!({ "succeeded": 1 })).await;
+    cluster.patch_reported("d0", json!({ "update": null }));
+    install(&cluster, "r").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hawkbit_client_is_asked_for_its_version_daily() {
+    let cluster = started(json!({ "installed": "properties.reported.attributes.version = '2'" })).await;
+    let mut device = Device::new(&cluster).await;
+    let version = |version: &str| json!({ "data": { "version": version } });
+    for _ in 0..2 {
+        device.attributes(version("1")).await;
+        until(async || device.links().await == ["deploymentBase"]).await;
+        let id = cluster.offer("d0")["id"].as_u64().unwrap();
+        assert_eq!(device.deployment(id).await.status, 200);
+        device.feedback("deploymentBase", id, "closed", "success").await;
+        for _ in 0..2 {
+            device.attributes(version("2")).await;
+            cluster.until_counts("r", json!({ "succeeded": 1 })).await;
+            assert!(device.links().await.is_empty());
+            cluster.hub.advance(25 * 3_600_000);
+            assert_eq!(device.links().await, ["configData"]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hawkbit_client_can_state_its_installed_base() {
+    let cluster = started(json!({})).await;
+    install(&cluster, "r").await;
+    let mut device = Device::new(&cluster).await;
+    device.attributes(json!({ "data": {} })).await;
+    let line = format!("PUT {BASE}/installedBase");
+    device.send(&line, r#"{"name":"t7"}"#).await.assert_refused(400, "version");
+    assert_eq!(device.send(&line, r#"{"name":"t7","version":"r"}"#).await.status, 200);
+    pass_minutes(1).await;
+    assert!(device.links().await.is_empty());
+    assert_eq!(device.send(&line, r#"{"name":"t7","version":"factory"}"#).await.status, 200);
+    assert_eq!(device.links().await, ["deploymentBase"]);
+    install(&cluster, "r").await;
+}
