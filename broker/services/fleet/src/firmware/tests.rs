@@ -1,5 +1,6 @@
 //! Tests of updates, rollouts and hawkBit's API through their HTTP routes, on the in-memory hub with a paused clock.
 
+mod campaign;
 mod ddi;
 mod fallbacks;
 mod kit;
