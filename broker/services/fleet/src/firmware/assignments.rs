@@ -102,20 +102,27 @@ impl Rules {
         }
         let mut assignments = Vec::new();
         let mut update = None;
+        let (mut states_winner, mut has_idle_offer) = (false, false);
         for rollout in self.all() {
             let old = Place::of(rollout, twin);
-            let new = self.next_place(rollout, twin, &running, winner == Some(rollout.id))?;
+            let is_winner = winner == Some(rollout.id);
+            let new = self.next_place(rollout, twin, &running, is_winner)?;
             let offered = twin.offered_id().filter(|id| rollout.has_id(*id));
             let reported = twin.reported_id().filter(|id| rollout.has_id(*id));
             let started = reported.filter(|_| new.state == STARTED);
-            let id = offered.or(started).unwrap_or_else(|| rollout.offer_id(new.fallbacks));
+            // A device that has succeeded needs its offer after a reset that the hub can't see. Until then, it ignores that ID.
+            let succeeded = running.installed.as_ref().map(|installed| installed.offer_id).filter(|id| {
+                let is_last = twin.reported_id().is_none() || twin.report_for(*id) == Some(Reported::Done);
+                new.state == SUCCEEDED && is_winner && rollout.has_id(*id) && is_last
+            });
+            let id = succeeded.or(offered).or(started).unwrap_or_else(|| rollout.offer_id(new.fallbacks));
             // Another writer may have removed the offer, or an import may have brought the URL of another identity.
-            let is_missing = matches!(new.state, OFFERED | STARTED)
+            let is_missing = (matches!(new.state, OFFERED | STARTED) || succeeded == Some(id))
                 && (new.state == OFFERED || offered == twin.offered_id())
                 && !twin::has_own_url(rollout, id, twin);
             // A silent device has reported its success after all, and doesn't need the offer of the retry.
             let is_outdated =
-                matches!(new.state, DONE | SUCCEEDED) && reported.is_some_and(|known| known != id);
+                matches!(new.state, DONE | SUCCEEDED) && reported.is_some_and(|known| Some(known) != offered);
             if is_missing && rollout.status_in(self.era) == Status::Running && self.offer_fits(rollout, twin)
             {
                 if new.state == OFFERED || update.is_none() {
@@ -124,11 +131,17 @@ impl Rules {
             } else if offered.is_some() && (is_outdated || loses_offer(rollout, new.state)) {
                 update.get_or_insert(Value::Null);
             }
+            states_winner |= is_winner && new.state == SKIPPED && rollout.plan.installed.is_some();
+            has_idle_offer |= offered.is_some() && new.state != STARTED;
             if new != old {
                 let fallbacks = (new.fallbacks != old.fallbacks).then_some(new.fallbacks);
                 let change = AssignmentChange::set(rollout.number, new.state).expecting(old.state);
                 assignments.push(AssignmentChange { fallbacks, ..change });
             }
+        }
+        // An older offer would take the device away from the version that it should run.
+        if states_winner && has_idle_offer {
+            update = Some(Value::Null);
         }
         let is_recorded = running.installed.as_ref() == twin.view.twin.installed.as_deref();
         let has_changes = update.is_some() || !assignments.is_empty() || !is_recorded;

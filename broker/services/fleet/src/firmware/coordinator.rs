@@ -96,16 +96,16 @@ impl Coordinator {
             context.holds.lock().insert(self.name.clone(), failures);
         }
         if rollout.is_retrying_in(fleet.era()) {
-            // The earlier failures must be gone from all partitions, or they would stop the rollout again.
-            if failure.is_none() && !counts.iter().any(|count| RETRIED.contains(&count.state)) {
-                self.replace(&rollout, Some(rollout.with_status(Status::Running))).await?;
+            if failure.is_none() {
+                self.complete_retry(&rollout).await?;
             }
             return failure.map_or(Ok(false), Err);
         }
         // The partitions that answer keep making offers, so their counts are enough for a stop.
-        let mut reason = self.progress.reason_to_stop(&rollout.plan.stop);
+        let since_retry = self.progress.without(rollout.deleted_failures);
+        let mut reason = since_retry.reason_to_stop(&rollout.plan.stop);
         if reason.is_none() && failure.is_none() && rollout.is_stage_offered {
-            reason = self.progress.reason_to_stop_small(&rollout.plan.stop, rollout.is_in_last_stage());
+            reason = since_retry.reason_to_stop_small(&rollout.plan.stop, rollout.is_in_last_stage());
         }
         if let Some(reason) = reason.filter(|_| rollout.is_active()) {
             tracing::warn!(rollout = self.name, reason, "a rollout stops itself");
@@ -128,6 +128,26 @@ impl Coordinator {
         Ok(false)
     }
 
+    /// Resumes the rollout once no device is left with an earlier failure, which would stop it again.
+    async fn complete_retry(&self, rollout: &Rollout) -> Result<(), AskError> {
+        let fleet = &self.context.fleet;
+        for partition in fleet.partitions() {
+            let existing =
+                fleet.ask(partition, FleetAsk::counts(Counted::Assignment, vec![rollout.number])).await?;
+            if existing.counts.iter().any(|count| RETRIED.contains(&count.state)) {
+                return Ok(());
+            }
+        }
+        // The failures that are still counted belong to deleted devices.
+        let (counts, failure) = counts(fleet, &[rollout.number]).await;
+        failure.map_or(Ok(()), Err)?;
+        let Progress { failed, silent, unhealthy, .. } = Progress::of(rollout.number, &counts);
+        let deleted_failures = Some([failed, silent, unhealthy])
+            .filter(|failures| *failures != [0; 3] && fleet.devices.supports(Feature::RepeatedUpdates));
+        self.replace(rollout, Some(Rollout { deleted_failures, ..rollout.with_status(Status::Running) }))
+            .await
+    }
+
     async fn follow_stage(&mut self, rollout: &Rollout) -> Result<(), AskError> {
         if !rollout.is_stage_offered {
             self.waiting_since = Instant::now();
@@ -142,7 +162,9 @@ impl Coordinator {
         };
         let unsaved_ms = self.waiting_since.elapsed().as_millis() as u64;
         let waited_ms = wait_ms.min(rollout.waited_ms + unsaved_ms);
-        if waited_ms == wait_ms && self.progress.reason_to_hold(&rollout.plan.stop).is_none() {
+        let is_held =
+            self.progress.lacks_success() || self.progress.reason_to_hold(&rollout.plan.stop).is_some();
+        if waited_ms == wait_ms && !is_held {
             tracing::info!(rollout = self.name, stage = rollout.stage + 2, "a rollout opens its next stage");
             self.replace(rollout, Some(rollout.in_next_stage())).await?;
         } else if waited_ms > rollout.waited_ms && (waited_ms == wait_ms || unsaved_ms >= UNSAVED_WAIT_MS) {
@@ -193,7 +215,8 @@ pub(super) async fn counts_in(
 
 /// Adds up a rollout's counts, and finds out whether it waits only for disabled devices.
 pub(super) async fn progress(fleet: &Fleet, rollout: &Rollout, counts: &[Count]) -> Progress {
-    let mut progress = Progress::of(rollout.number, counts);
+    let is_retried = !rollout.retry_ids.is_empty();
+    let mut progress = Progress { is_retried, ..Progress::of(rollout.number, counts) };
     if progress.awaits_devices() && progress.started + progress.done == 0 {
         // The devices of a partition that doesn't answer remain pending.
         progress.disabled = disabled_devices(fleet, rollout.number).await.unwrap_or(0);

@@ -105,6 +105,10 @@ pub(crate) struct Rollout {
     /// It is stopped, and also takes its offer from the devices that have started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_cancelled: bool,
+    /// The failed, silent and unhealthy devices that the last retry couldn't reach, because they were deleted. They hold
+    /// stages, but don't stop the rollout again. Written from feature level 5 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) deleted_failures: Option<[u64; 3]>,
 }
 
 fleetline_types::debug_without_secrets!(Rollout { name, number, id, plan, status, failure, stage });

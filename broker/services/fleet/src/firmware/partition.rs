@@ -215,7 +215,7 @@ impl Leader {
             return Ok(());
         }
         self.revisit(rollout, &states, Cause::Change, |_| true).await?;
-        if status == Status::Removing || rollout.is_retrying_in(fleet.era()) {
+        if status == Status::Removing {
             // This forgets the verdicts of deleted devices.
             fleet.devices.change(self.partition, Op::DropJob(DropJob { job: rollout.number })).await?;
         }

@@ -255,6 +255,7 @@ impl Rollouts {
             retry_ids: Vec::new(),
             is_retrying: false,
             is_cancelled: false,
+            deleted_failures: None,
         })
     }
 
@@ -528,7 +529,7 @@ fn detail(rollout: &Rollout, progress: &Progress, era: u32, now_ms: u64) -> Stri
 /// Describes a rollout in its last stage whose devices all have a verdict.
 fn final_detail(rollout: &Rollout, progress: &Progress) -> String {
     let Plan { stop, stages, .. } = &rollout.plan;
-    if let Some(failures) = progress.reason_to_hold(stop) {
+    if let Some(failures) = progress.without(rollout.deleted_failures).failures_over(stop) {
         return format!("about to stop itself: {failures}");
     }
     let percent = stages.last().map_or_else(String::new, |stage| stage.percent.to_string());
@@ -540,6 +541,9 @@ fn next_stage_detail(rollout: &Rollout, progress: &Progress) -> String {
         (Some(reason), _) => format!("the next stage is on hold: {reason}"),
         (None, Wait::Manual) => {
             Cause::AwaitsOperator.attach("waiting for an operator to open the next stage")
+        }
+        (None, Wait::For(_)) if progress.lacks_success() => {
+            "the next stage is on hold: no device has succeeded".to_owned()
         }
         (None, Wait::For(wait)) => {
             let minutes = wait.millis().saturating_sub(rollout.waited_ms).div_ceil(60_000).max(1);

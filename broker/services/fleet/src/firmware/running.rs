@@ -1,14 +1,15 @@
 //! Finds out which update a device runs.
 //!
 //! A plan's condition `installed` tests the version that the device states. Without that condition, a device runs the update
-//! that it reports as done, for as long as it keeps that report. The twin's `installedUpdate` follows this.
+//! that it has last reported as done. A missing report alone is no reset, because some firmware clears its report after a
+//! success. The twin's `installedUpdate` follows this.
 
 use fleetline_devices::InstalledUpdate;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_types::Feature;
 
-use super::assignments::{has_started, state_in};
+use super::assignments::{SKIPPED, has_started, state_in};
 use super::context::with_id;
 use super::model::{Rollout, Update, first_id};
 use super::twin::{Reported, Twin};
@@ -18,7 +19,7 @@ use crate::catalog::Snapshot;
 pub(super) struct Running {
     /// The value that `installedUpdate` should have.
     pub(super) installed: Option<InstalledUpdate>,
-    /// The ID of the last rollout that the device has started, or 0 after a reset. That rollout may have been removed.
+    /// The ID of the last rollout that the device has started or already runs, or 0 after a reset. That rollout may have been removed.
     pub(super) rollout_id: u32,
 }
 
@@ -41,18 +42,34 @@ impl Running {
                 let Update { name, version, sha256, .. } = rollout.update.clone();
                 installed = Some(InstalledUpdate { name, version, sha256, offer_id });
             }
-            (None, _) if follows_fallbacks && twin.reported_id().is_none() => installed = None,
+            (None, _) if twin.reported_id().is_none() => {
+                if let Some(source) =
+                    installed.as_ref().and_then(|installed| with_id(rollouts, installed.offer_id))
+                    && !twin.meets(&source.plan.installed)?
+                {
+                    installed = None;
+                }
+            }
             _ => {}
         }
         // A device that has cancelled an installation still has the update that it had before.
         let kept = twin.reported_id().and(installed.as_ref()).map(|installed| installed.offer_id);
         let reported = twin.report().map(|(id, _)| id).or(rollout.map(|rollout| rollout.id)).or(kept);
         let mut rollout_id = reported.map_or(0, first_id);
-        for started in rollouts.items.values().filter(|rollout| has_started(state_in(rollout, twin))) {
-            // A device without a report counts as new, unless it states the version of a rollout.
-            let condition = &started.plan.installed;
-            if !follows_fallbacks || (condition.is_some() && twin.meets(condition)?) {
-                rollout_id = rollout_id.max(started.id);
+        let started = rollouts.items.values().filter(|rollout| has_started(state_in(rollout, twin)));
+        // Only the condition `installed` can tell that a device without a report was reset.
+        if let Some(newest) = started.max_by_key(|rollout| rollout.id)
+            && (!follows_fallbacks || (twin.reported_id().is_none() && newest.plan.installed.is_none()))
+        {
+            rollout_id = rollout_id.max(newest.id);
+        }
+        let is_installing = matches!(twin.report(), Some((_, Reported::Started)));
+        for stated in rollouts.items.values().filter(|rollout| rollout.plan.installed.is_some()) {
+            let state = state_in(stated, twin);
+            if (has_started(state) || (state == SKIPPED && !is_installing))
+                && twin.meets(&stated.plan.installed)?
+            {
+                rollout_id = rollout_id.max(stated.id);
             }
         }
         Ok(Running { installed, rollout_id })

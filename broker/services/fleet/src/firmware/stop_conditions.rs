@@ -21,12 +21,15 @@ pub(super) struct Progress {
     pub(super) failed: u64,
     pub(super) silent: u64,
     pub(super) unhealthy: u64,
-    /// This state and the next say nothing about the update, so no stop and no stage depends on them.
+    /// This state and the next say nothing about the update, so they are no verdicts.
     pub(super) skipped: u64,
     pub(super) cancelled: u64,
     /// Waiting and offered devices that are known to be disabled. They reach no verdict.
     #[serde(skip)]
     pub(super) disabled: u64,
+    /// After a retry, a disabled device may be one that the update has broken.
+    #[serde(skip)]
+    pub(super) is_retried: bool,
 }
 
 impl Progress {
@@ -49,7 +52,26 @@ impl Progress {
             skipped: sum(SKIPPED),
             cancelled: sum(CANCELLED),
             disabled: 0,
+            is_retried: false,
         }
+    }
+
+    /// The counts without these failed, silent and unhealthy devices.
+    pub(super) fn without(&self, failures: Option<[u64; 3]>) -> Progress {
+        let [failed, silent, unhealthy] = failures.unwrap_or_default();
+        Progress {
+            failed: self.failed.saturating_sub(failed),
+            silent: self.silent.saturating_sub(silent),
+            unhealthy: self.unhealthy.saturating_sub(unhealthy),
+            ..*self
+        }
+    }
+
+    /// Whether the open stages have devices, and none has succeeded. The next stage then doesn't open by itself.
+    pub(super) fn lacks_success(&self) -> bool {
+        let untested =
+            self.waiting + self.offered + self.started + self.refused + self.skipped + self.cancelled;
+        self.succeeded == 0 && untested + self.finished() > 0
     }
 
     fn failures(&self) -> u64 {
@@ -97,7 +119,9 @@ impl Progress {
     /// Why the devices of the open stages don't yet justify the next stage.
     pub(super) fn reason_to_hold(&self, rule: &StopRule) -> Option<String> {
         let verdicts = self.failures() + self.succeeded;
-        let pending = self.pending();
+        let awaits_disabled = self.succeeded == 0 || self.is_retried;
+        let pending =
+            if awaits_disabled { Progress { disabled: 0, ..*self }.pending() } else { self.pending() };
         if self.has_too_many_failures(rule) {
             // These devices are too few to stop the rollout, but no reason to widen it.
             return Some(self.summary(rule));

@@ -144,11 +144,13 @@ impl InstalledBase {
         parse(body)
     }
 
-    /// The reported patch, unless nothing changes. Another version than that of the last update removes the report about it.
+    /// The reported patch, unless nothing changes. Another version of the last update removes the report about it.
     pub(super) fn patch(&self, twin: &Twin<'_>) -> Option<Value> {
         let stated = json!({ "name": self.name, "version": self.version });
         let has_lost_update = twin.view.twin.installed.as_ref().is_some_and(|installed| {
-            installed.version != self.version && twin.report_for(installed.offer_id) == Some(Reported::Done)
+            installed.name == self.name
+                && installed.version != self.version
+                && twin.report_for(installed.offer_id) == Some(Reported::Done)
         });
         if has_lost_update {
             return Some(json!({ INSTALLED_BASE: stated, UPDATE: null }));

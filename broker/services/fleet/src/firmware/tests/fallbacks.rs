@@ -19,6 +19,19 @@ async fn install(cluster: &Cluster, rollout: &str) -> u64 {
     id
 }
 
+fn reset(cluster: &Cluster) {
+    cluster.patch_reported("d0", json!({ "firmware": 1, "update": null }));
+}
+
+/// Lets `d0` take the offer that it has kept, after a reset that the hub can't see.
+async fn install_again(cluster: &Cluster) {
+    let id = cluster.offer("d0")["id"].as_u64().unwrap();
+    for (report, state) in [("started", "started"), ("done", "succeeded")] {
+        cluster.report("d0", id, report);
+        cluster.until_counts("r", json!({ state: 1 })).await;
+    }
+}
+
 async fn started(plan: Value) -> Cluster {
     let cluster = Cluster::newest(1);
     cluster.devices(1);
@@ -27,12 +40,12 @@ async fn started(plan: Value) -> Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_device_without_its_report_gets_the_update_again_but_not_for_ever() {
-    let cluster = started(json!({})).await;
+async fn a_reset_device_gets_the_update_again_but_not_for_ever() {
+    let cluster = started(json!({ "installed": RUNS_2 })).await;
     for _ in 0..3 {
         install(&cluster, "r").await;
         assert_eq!(installed(&cluster, "d0")["version"], "r");
-        cluster.patch_reported("d0", json!({ "update": null }));
+        reset(&cluster);
         until(async || installed(&cluster, "d0").is_null()).await;
     }
     cluster.until_counts("r", json!({ "unhealthy": 1 })).await;
@@ -40,8 +53,73 @@ async fn a_device_without_its_report_gets_the_update_again_but_not_for_ever() {
 
     cluster.call("POST /hub/rollouts/r/retry").await;
     install(&cluster, "r").await;
-    cluster.patch_reported("d0", json!({ "update": null }));
+    reset(&cluster);
     install(&cluster, "r").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_gives_a_device_that_has_succeeded_its_offer_back() {
+    for patch in [json!({}), json!({ "update": null })] {
+        let cluster = started(json!({})).await;
+        install(&cluster, "r").await;
+        let offer = cluster.offer("d0");
+        cluster.call("POST /hub/rollouts/r/stop").await;
+        until(async || cluster.offer("d0").is_null()).await;
+        cluster.patch_reported("d0", patch);
+        cluster.call("POST /hub/rollouts/r/retry").await;
+        until(async || cluster.offer("d0") == offer).await;
+        cluster.until_counts("r", json!({ "succeeded": 1 })).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn firmware_may_clear_its_report_after_a_success() {
+    for cluster in [Cluster::upgraded(1), Cluster::newest(1)] {
+        cluster.devices(1);
+        for name in ["r", "s"] {
+            cluster.start(name, json!({})).await;
+            install(&cluster, name).await;
+            cluster.patch_reported("d0", json!({ "update": null }));
+            pass_minutes(1).await;
+            cluster.until_counts(name, json!({ "succeeded": 1 })).await;
+        }
+        remove(&cluster, "s").await;
+        cluster.hub.raise_level(Feature::RepeatedUpdates.level());
+        cluster.patch_reported("d0", json!({ "battery": 1 }));
+        pass_minutes(2).await;
+        assert!(cluster.offer("d0").is_null());
+        assert_eq!(installed(&cluster, "d0")["version"], "s");
+        cluster.until_counts("r", json!({ "succeeded": 1 })).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_skipped_device_gets_no_older_update_while_it_states_the_version() {
+    let cluster = started(json!({})).await;
+    cluster.until_counts("r", json!({ "offered": 1 })).await;
+    cluster.patch_reported("d0", json!({ "firmware": 3 }));
+    cluster.start("3", json!({ "installed": "properties.reported.firmware = 3" })).await;
+    cluster.until_counts("3", json!({ "skipped": 1 })).await;
+    cluster.call("POST /hub/rollouts/3/stop").await;
+    cluster.patch_reported("d0", json!({ "battery": 1 }));
+    pass_minutes(2).await;
+    assert!(cluster.offer("d0").is_null());
+    reset(&cluster);
+    install(&cluster, "r").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_skipped_device_loses_the_offer_that_it_has_failed() {
+    let cluster = Cluster::newest(1);
+    cluster.devices(2);
+    let id = cluster.start("r", json!({})).await;
+    cluster.until_counts("r", json!({ "offered": 2 })).await;
+    cluster.patch_reported("d0", json!({ "firmware": 1, "update": { "id": id, "state": "failed" } }));
+    cluster.until_counts("r", json!({ "offered": 1, "failed": 1 })).await;
+    cluster.call("POST /hub/rollouts/r/pause").await;
+    cluster.start("1", json!({ "installed": "properties.reported.firmware = 1" })).await;
+    cluster.until_counts("1", json!({ "offered": 1, "skipped": 1 })).await;
+    assert!(cluster.offer("d0").is_null());
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,10 +200,10 @@ async fn only_a_reset_device_goes_back_to_an_older_rollout() {
 
 #[tokio::test(start_paused = true)]
 async fn a_paused_rollout_repeats_no_update() {
-    let cluster = started(json!({})).await;
+    let cluster = started(json!({ "installed": RUNS_2 })).await;
     install(&cluster, "r").await;
     cluster.call("POST /hub/rollouts/r/pause").await;
-    cluster.patch_reported("d0", json!({ "update": null }));
+    reset(&cluster);
     cluster.until_counts("r", json!({ "waiting": 1 })).await;
     assert!(cluster.offer("d0").is_null());
     cluster.call("POST /hub/rollouts/r/resume").await;
@@ -149,8 +227,8 @@ async fn a_running_rollout_follows_fallbacks_after_the_upgrade() {
     cluster.patch_reported("d0", json!({ "other": 1 }));
     pass_minutes(1).await;
     cluster.until_counts("r", json!({ "succeeded": 1 })).await;
-    cluster.patch_reported("d0", json!({ "update": null }));
-    install(&cluster, "r").await;
+    reset(&cluster);
+    install_again(&cluster).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,9 +261,10 @@ async fn a_hawkbit_client_can_state_its_installed_base() {
     let line = format!("PUT {BASE}/installedBase");
     device.send(&line, r#"{"name":"t7"}"#).await.assert_refused(400, "version");
     assert_eq!(device.send(&line, r#"{"name":"t7","version":"r"}"#).await.status, 200);
+    assert_eq!(device.send(&line, r#"{"name":"bootloader","version":"7"}"#).await.status, 200);
     pass_minutes(1).await;
     assert!(device.links().await.is_empty());
     assert_eq!(device.send(&line, r#"{"name":"t7","version":"factory"}"#).await.status, 200);
     assert_eq!(device.links().await, ["deploymentBase"]);
-    install(&cluster, "r").await;
+    install_again(&cluster).await;
 }

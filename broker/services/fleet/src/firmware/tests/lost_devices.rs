@@ -10,7 +10,7 @@ use crate::firmware::assignments::{Cause, Rules};
 use crate::testkit::until;
 
 #[tokio::test(start_paused = true)]
-async fn deleted_devices_hold_the_next_stage_until_a_retry() {
+async fn deleted_devices_hold_the_next_stage_until_it_is_forced() {
     for report in ["failed", "started"] {
         let mut cluster = Cluster::newest(2);
         let devices = cluster.devices(20);
@@ -32,8 +32,61 @@ async fn deleted_devices_hold_the_next_stage_until_a_retry() {
         assert!(cluster.issues().contains(&"rollout-held".to_owned()));
 
         cluster.call("POST /hub/rollouts/r/retry").await;
-        until(async || cluster.rollout("r").await["stage"] == 2).await;
+        pass_minutes(5).await;
+        assert_eq!(cluster.rollout("r").await["stage"], 1);
+        assert!(cluster.issues().contains(&"rollout-held".to_owned()));
+        cluster.send("POST /hub/rollouts/r/advance", &[], "").await.assert_refused(409, "devices failed");
+
+        cluster.call("POST /hub/rollouts/r/advance?force=true").await;
+        let rest: Vec<_> = devices.iter().filter(|device| !first.contains(device)).cloned().collect();
+        until(async || cluster.offered(&rest) == rest).await;
+        for device in &rest {
+            cluster.report(device, cluster.offer(device)["id"].as_u64().unwrap(), "done");
+        }
+        pass_minutes(5).await;
+        assert_eq!(cluster.rollout("r").await["status"], "running");
         assert!(!cluster.issues().contains(&"rollout-held".to_owned()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_opens_no_stage_while_the_broken_devices_are_disabled() {
+    for successes in [0, 1] {
+        let cluster = Cluster::newest(1);
+        let devices = cluster.devices(20);
+        let stages = json!([{ "percent": 20 }, { "percent": 100 }]);
+        let id = cluster.start("r", json!({ "within": "1min", "stages": stages })).await;
+        let first = stage(&devices, 20);
+        until(async || cluster.offered(&devices) == first).await;
+        let (good, broken) = first.split_at(successes);
+        good.iter().for_each(|device| cluster.report(device, id, "done"));
+        broken.iter().for_each(|device| cluster.report(device, id, "started"));
+        pass_minutes(5).await;
+        broken.iter().for_each(|device| cluster.change_identity(device, |spec| spec.disabled = true));
+        cluster.call("POST /hub/rollouts/r/retry").await;
+        pass_minutes(5).await;
+        let rollout = cluster.rollout("r").await;
+        assert!(rollout["status"] == "running" && rollout["stage"] == 1, "{rollout}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn disabled_or_skipped_devices_alone_open_no_stage() {
+    for is_disabled in [true, false] {
+        let cluster = Cluster::newest(1);
+        for device in stage(&cluster.devices(20), 20) {
+            cluster.change_identity(&device, |spec| spec.disabled = is_disabled);
+            cluster.patch_reported(&device, json!({ "firmware": if is_disabled { 1 } else { 2 } }));
+        }
+        let stages = json!([{ "percent": 20 }, { "percent": 100 }]);
+        let installed = "properties.reported.firmware = 2";
+        cluster.start("r", json!({ "within": "1min", "stages": stages, "installed": installed })).await;
+        pass_minutes(5).await;
+        let rollout = cluster.rollout("r").await;
+        assert_eq!(rollout["stage"], 1);
+        assert!(rollout["detail"].as_str().unwrap().contains("on hold"), "{rollout}");
+        let advanced = cluster.send("POST /hub/rollouts/r/advance", &[], "").await;
+        assert_eq!(advanced.status, if is_disabled { 409 } else { 200 });
     }
 }
 

@@ -117,14 +117,14 @@ async fn a_retry_offers_a_new_id_to_the_failed_devices_across_a_failover() {
     let retry = cluster.offer("d1")["id"].as_u64().unwrap();
     assert!(retry > id && devices[1..].iter().all(|device| cluster.offer(device)["id"] == retry));
     assert!(cluster.offer("d1")["url"].as_str().unwrap().contains(&format!("/updates/{retry}/")));
-    assert!(cluster.offer("d0").is_null());
+    assert_eq!(cluster.offer("d0")["id"], id);
 
     // The silent device was only slow.
     cluster.report("d2", id, "done");
     cluster.report("d1", retry, "done");
     cluster.report("d4", retry, "failed");
     cluster.until_counts("r", json!({ "succeeded": 3, "offered": 1, "failed": 1 })).await;
-    assert!(cluster.offer("d2").is_null());
+    assert_eq!(cluster.offer("d2")["id"], id);
 }
 
 #[tokio::test(start_paused = true)]
