@@ -20,7 +20,7 @@
 //! | [`alarm_events`] | the hub's events about alarms |
 //! | [`amqp_event`] | a record as the AMQP message for Event Hubs consumers |
 //! | [`search`] | queries across partitions |
-//! | [`settings`] | a node's snapshot of the hub settings |
+//! | [`settings`], [`confirmed`] | a node's snapshot of the hub settings, and the reads that confirm it |
 //! | [`session`], [`socket_io`] | a device's session and socket, for MQTT and AMQP |
 //! | [`viewer`], [`twin_secrets`] | a record or a twin as a caller may see it |
 //! | [`memory_pool`] | how much memory front ends and services may use |
@@ -39,6 +39,7 @@ pub mod amqp_event;
 pub mod cluster;
 #[allow(missing_docs)]
 mod compat;
+pub mod confirmed;
 pub mod devices;
 pub mod edge_gateways;
 pub mod grid;

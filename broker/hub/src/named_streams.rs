@@ -102,7 +102,7 @@ pub fn resolve(settings: &HubSettings, name: &str) -> Option<Source> {
 /// This node doesn't know the name, and can't reach the control group.
 pub async fn find(cluster: &dyn Cluster, name: &str) -> Result<Option<NamedStream>, HubError> {
     if cluster.hub().streams().get(name).is_none() {
-        cluster.refresh_settings().await?;
+        cluster.latest_settings().await?;
     }
     Ok(cluster.hub().streams().get(name).cloned())
 }
@@ -324,7 +324,7 @@ async fn change(
     cluster: &dyn Cluster,
     edit: impl Fn(&mut StreamCatalog) -> Result<NamedStream, StreamError> + Send + Sync,
 ) -> Result<NamedStream, ChangeError> {
-    cluster.refresh_settings().await?;
+    cluster.latest_settings().await?;
     check_level(cluster)?;
     for _ in 0..ATTEMPTS_MAX {
         let stored = cluster.setting(CATALOG_SETTING);
@@ -344,7 +344,7 @@ async fn change(
         if !matches!(error, HubError::Invalid(_)) {
             return Err(error.into());
         }
-        cluster.refresh_settings().await?;
+        cluster.latest_settings().await?;
         if cluster.setting(CATALOG_SETTING).version == stored.version {
             return Err(error.into());
         }

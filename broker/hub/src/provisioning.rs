@@ -32,7 +32,7 @@ pub const HANDOVER_ANNOUNCEMENT: &str = "this hub supports handovers";
 /// As [`DeviceHub::sync_settings`].
 pub async fn supports_handovers(hub: &dyn DeviceHub) -> Result<bool, HubError> {
     if !hub.supports(Feature::DeviceMoves) {
-        hub.sync_settings().await?;
+        hub.latest_settings().await?;
     }
     Ok(hub.supports(Feature::DeviceMoves))
 }

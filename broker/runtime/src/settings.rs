@@ -8,21 +8,16 @@
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::hub::{DeviceHub, LeaseState};
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::settings::parse;
 pub use fleetline_settings::{Schema, Setting, checks, setting_enum, setting_struct};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-/// Whether this node has every completed change of the leased settings, such as `routing` and `mqtt`. Read those settings afterwards.
-///
-/// Waits for an expired lease, but not for a lost lease, so that forwarding continues while the control group is unavailable.
+/// `try_leased_settings` without its result, as in release 0.4.0.
+#[doc(hidden)]
 pub async fn are_confirmed(devices: &dyn DeviceHub) -> bool {
-    match devices.settings_lease() {
-        LeaseState::Held => true,
-        LeaseState::Expired => devices.renew_settings_lease().await.is_ok(),
-        LeaseState::Lost => false,
-    }
+    devices.try_leased_settings().await.is_some()
 }
 
 /// Adds `watch` to [`Setting`].

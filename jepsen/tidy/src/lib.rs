@@ -5,6 +5,7 @@
 //!
 //! - [`source`]: module headers, file size, leftovers, and what deterministic code may not call.
 //! - [`secrets`]: no derived `Debug` prints a key or a password.
+//! - [`settings_reads`]: credentials are checked only with confirmed settings.
 //! - [`manifest`]: arrows between crates point downward; licence and lints are the workspace's.
 //! - [`targets`]: every test is compiled into a test executable.
 //! - [`imports`]: no import cycle in a crate has more than three modules.
@@ -31,6 +32,7 @@ mod items;
 pub mod links;
 pub mod manifest;
 pub mod secrets;
+pub mod settings_reads;
 pub mod source;
 pub mod targets;
 pub mod terms;

@@ -2,7 +2,7 @@
 
 use fleetline_tidy::{
     Problem, citations, code_map, error_codes, identifiers, impl_spread, imports, links, manifest, secrets,
-    source, targets, terms, tree, word_budget, written,
+    settings_reads, source, targets, terms, tree, word_budget, written,
 };
 
 /// Reads all files that end with `suffix`; fewer than `least` means that the walk missed the tree.
@@ -102,6 +102,11 @@ fn standard_terms() {
 #[test]
 fn identifiers_use_standard_terms() {
     assert_tidy(read(".rs", 100).iter().flat_map(|(path, text)| identifiers::check(path, text)).collect());
+}
+
+#[test]
+fn credentials_are_checked_with_confirmed_settings() {
+    assert_tidy(read(".rs", 100).iter().flat_map(|(path, text)| settings_reads::check(path, text)).collect());
 }
 
 /// The page of error codes lists every code that the broker uses.

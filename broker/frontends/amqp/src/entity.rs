@@ -15,7 +15,7 @@ use crate::{AmqpContext, errors};
 /// Brings this node's settings up to date if it doesn't know an event hub, which another node may have just created.
 pub(crate) async fn learn(context: &AmqpContext, name: &str) {
     if Entity::to_read(context, name).is_err()
-        && let Err(error) = context.gateway.hub.sync_settings().await
+        && let Err(error) = context.gateway.hub.latest_settings().await
     {
         tracing::debug!(%error, "the list of named streams may be outdated");
     }

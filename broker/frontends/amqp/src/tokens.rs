@@ -10,13 +10,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use fleetline_access::login::{
-    Presented, accepts_host, claimed_name, device_login, gateway_login, signed_in_any_form, verify_for_path,
+    Presented, accepts_host, claimed_name, device_login, gateway_login, signed_in_any_form,
 };
 use fleetline_access::oidc::{self, Claims};
 use fleetline_access::settings::{AccessSettings as _, Versions};
 use fleetline_access::{LoginError, Principal, authorize};
 use fleetline_devices::DeviceKey;
 use fleetline_devices::edge_gateways::EDGE_HUB;
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::limits::SAS_EXPIRY_SECS_MAX;
 use fleetline_iothub::names::{check_device_id, check_module_id};
@@ -306,7 +307,7 @@ impl Tokens {
     /// The [`LoginError`] of the last token that was tried.
     pub(crate) fn service(
         &self,
-        settings: &HubSettings,
+        settings: &Confirmed,
         now_secs: u64,
         path: &str,
         needed: Permission,
@@ -316,15 +317,14 @@ impl Tokens {
             let Some(token) = self.by_id.get(id) else { continue };
             let Some(shown) = token.shown.as_deref() else { continue };
             let principal = match shown {
-                Shown::Signed(sas) => verify_for_path(settings, now_secs, sas, path),
+                Shown::Signed(sas) => settings.verify_for_path(now_secs, sas, path),
                 Shown::Issued(claims, verified) => {
                     let current = Some((now_secs, settings.versions()));
                     let is_verified = *verified.lock() == current;
                     let identity = if is_verified {
-                        claims.who(settings, now_secs)
+                        settings.identity_of(now_secs, claims)
                     } else {
-                        oidc::validate(settings, now_secs, &token.text)
-                            .inspect(|_| *verified.lock() = current)
+                        settings.validate_token(now_secs, &token.text).inspect(|_| *verified.lock() = current)
                     };
                     identity.map(Principal::from)
                 }
@@ -352,17 +352,17 @@ impl Tokens {
 /// # Errors
 /// [`LoginError`].
 pub(crate) fn covers(
-    settings: &HubSettings,
+    settings: &Confirmed,
     now_secs: u64,
     text: &str,
     path: &str,
     needed: Permission,
 ) -> Result<(), LoginError> {
     let principal = if oidc::jwt(text).is_some() {
-        oidc::validate(settings, now_secs, text)?.into()
+        settings.validate_token(now_secs, text)?.into()
     } else {
         let sas = SasToken::parse(text).map_err(|error| LoginError::Malformed(error.to_string()))?;
-        verify_for_path(settings, now_secs, &sas, path)?
+        settings.verify_for_path(now_secs, &sas, path)?
     };
     authorized(principal, needed).map(drop)
 }
@@ -481,7 +481,7 @@ mod tests {
             let token =
                 generate_token("sb://other/eh1", &SasKey::new(key.as_bytes()).unwrap(), 10, Some("service"));
             assert_eq!(verify_token(&settings, 0, &token).is_ok(), is_valid);
-            assert_eq!(covers(&settings, 0, &token, "eh1", READ_EVENTS).is_ok(), is_valid);
+            assert_eq!(covers(&Confirmed::assume(settings), 0, &token, "eh1", READ_EVENTS).is_ok(), is_valid);
         }
     }
 
@@ -523,7 +523,7 @@ mod tests {
     /// A token covers what lies below its resource, one device's not another one's.
     #[test]
     fn covering() {
-        let settings = settings();
+        let settings = Confirmed::assume(settings());
         let mut tokens = Tokens::new(8);
         assert!(tokens.put(&token("hub/devices/a", 1000, None), None));
         assert!(tokens.put(&token("sb://hub/h/ConsumerGroups", 1000, Some("service")), None));
@@ -535,7 +535,7 @@ mod tests {
         let service = |tokens: &Tokens, path: &str| {
             tokens.service(&settings, 900, path, READ_EVENTS).map(|found| found.0)
         };
-        let policy = Principal::of_policy(&settings, "service", &settings.policies["service"]);
+        let policy = Principal::of_policy(&**settings, "service", &settings.policies["service"]);
         assert_eq!(service(&tokens, "h/consumergroups/g/partitions/1"), Ok(policy));
         assert_eq!(service(&tokens, "h/consumergroupsX"), Err(LoginError::OtherResource));
         // A policy of devices is for all of them, and not for services.
@@ -549,6 +549,7 @@ mod tests {
     fn policies_of_some_devices() {
         let mut settings = settings();
         settings.policies.get_mut("service").unwrap().devices = vec!["a*".into()];
+        let settings = Confirmed::assume(settings);
         let mut tokens = Tokens::new(8);
         assert!(tokens.put(&token("hub", 1000, Some("service")), None));
         let service = |path: &str, action: Permission| tokens.service(&settings, 900, path, action).map(drop);

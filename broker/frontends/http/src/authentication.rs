@@ -2,13 +2,13 @@
 
 use fleetline_access::decision::Denied;
 use fleetline_access::http_request::token;
-use fleetline_access::login::{Presented, authenticate_service, device_login};
+use fleetline_access::login::Presented;
 use fleetline_access::revocation::Credential;
 use fleetline_access::{Action, LoginError, Principal, Resource};
 use fleetline_devices::{Ask, DeviceAnswer, DeviceKey, Request, Verified, Verify};
+use fleetline_hub::confirmed::{Confirmed, DeviceLoginSettings};
 use fleetline_hub::devices::connections::Registered;
 use fleetline_hub::devices::hub::answered;
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::settings::HubSettings;
@@ -55,13 +55,18 @@ pub(crate) async fn confirm_settings(
     let hub = &*call.context.gateway.hub;
     let (text, peer) = (token(&call.headers), call.peer());
     let confirmed = if takes_devices && is_device_call(call, action) {
-        settings_lease::confirm_if(hub, || settings_lease::uses_settings(text, peer)).await
+        hub.settings_for_device(text, peer).await.map(drop)
     } else {
-        settings_lease::confirm_for(hub, action).await
+        hub.leased_settings_for(action).await.map(drop)
     };
     confirmed.map_err(|error| unconfirmed(peer, call.path(), error))?;
     call.settings = hub.settings();
     Ok(())
+}
+
+/// The settings with which a service's credential is checked. After [`confirm_settings`], this rarely waits.
+pub(crate) async fn leased_settings(call: &Call) -> Result<Confirmed, RestError> {
+    call.hub().leased_settings().await.map_err(|error| unconfirmed(call.peer(), call.path(), error))
 }
 
 /// Checks the IP rules. As in Azure IoT Hub, a denied address gets 401, not 403.
@@ -91,7 +96,7 @@ pub(crate) async fn authorize(call: &mut Call, action: Action) -> Result<(), Res
             if basis != Credential::Own {
                 let key = key.clone();
                 call.check_after_change(move |request, settings, start_secs| {
-                    present(request, settings, start_secs, &key)
+                    present(request, &settings.for_device(), start_secs, &key)
                         .map(drop)
                         .map_err(|error| request.refuse(&error))
                 });
@@ -100,13 +105,10 @@ pub(crate) async fn authorize(call: &mut Call, action: Action) -> Result<(), Res
         }
         None => {
             let resource = call.route().resource(&call.params);
-            authenticate_service(
-                &call.settings,
-                call.hub().credential_time_ms(),
-                token(&call.headers),
-                resource,
-            )
-            .await
+            let settings = leased_settings(call).await?;
+            settings
+                .authenticate_service(call.hub().credential_time_ms(), token(&call.headers), resource)
+                .await
         }
     };
     match call.decide(principal, action).await {
@@ -139,8 +141,10 @@ pub(crate) async fn signing_policy(call: &Call) -> Result<Option<Principal>, Res
     if !text.is_some_and(|text| SasToken::parse(text).is_ok_and(|token| token.policy.is_some())) {
         return Ok(None);
     }
-    let policy =
-        authenticate_service(&call.settings, call.hub().credential_time_ms(), text, Resource::Hub).await;
+    let policy = leased_settings(call)
+        .await?
+        .authenticate_service(call.hub().credential_time_ms(), text, Resource::Hub)
+        .await;
     policy.map(Some).map_err(|error| refused(call, &error))
 }
 
@@ -203,19 +207,17 @@ pub(crate) async fn connect_device(
 /// The part of a device's login that this node checks.
 fn present(
     request: &RestRequest,
-    settings: &HubSettings,
+    settings: &DeviceLoginSettings,
     now_secs: u64,
     key: &DeviceKey,
 ) -> Result<Presented, LoginError> {
-    let peer = request.peer();
-    device_login(settings, now_secs, key, token(&request.headers), peer.certificate.as_deref(), |shown| {
-        (peer.chained)(shown)
-    })
+    settings.device_login(now_secs, key, token(&request.headers), request.peer())
 }
 
 /// Like [`device`], and also returns the kind of the credential.
 async fn verify_device(call: &Call, key: &DeviceKey) -> Result<(Verified, Credential), RestError> {
-    let presented = present(call, &call.settings, call.now_secs(), key).map_err(|error| {
+    let settings = call.hub().settings_for_device(token(&call.headers), call.peer()).await?;
+    let presented = present(call, &settings, call.now_secs(), key).map_err(|error| {
         note_refusal(call, key, &error);
         refused(call, &error)
     })?;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use fleetline_access::route::Route;
 use fleetline_access::settings::AccessSettings as _;
 use fleetline_devices::{DeviceKey, Verified};
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::devices::connections::Registered;
 use fleetline_hub::http::rest::{RestError, RestRequest};
@@ -149,12 +150,11 @@ impl Call {
     /// time of this call in seconds since 1970.
     pub(super) fn check_after_change(
         &mut self,
-        check: impl Fn(&RestRequest, &HubSettings, u64) -> Result<(), RestError> + Send + Sync + 'static,
+        check: impl Fn(&RestRequest, &Confirmed, u64) -> Result<(), RestError> + Send + Sync + 'static,
     ) {
         let (versions, start_secs) = (self.settings.versions(), self.now_secs());
-        self.request.set_credential_check(move |request| {
-            let settings = request.hub().settings();
-            if settings.versions() == versions { Ok(()) } else { check(request, &settings, start_secs) }
+        self.request.check_credential_with(move |request, settings| {
+            if settings.versions() == versions { Ok(()) } else { check(request, settings, start_secs) }
         });
     }
 

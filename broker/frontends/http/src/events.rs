@@ -14,17 +14,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fleetline_access::http_request::token;
-use fleetline_access::login::{authenticate_service, verify_for_path, verify_key, verify_service};
 use fleetline_access::permissions;
 use fleetline_access::route::{Route, Scope};
 use fleetline_access::{Action, LoginError, Principal, Resource, authorize};
 use fleetline_batch::limits::BATCH_BYTES_MAX;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::endpoints;
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::named_streams::is_hub_name;
-use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::bag::{SystemProperty, is_stamped_name};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::sas::SasToken;
@@ -60,7 +59,8 @@ pub(crate) const ROUTES: &[Endpoint] = &[
 
 /// Authenticates the caller, and authorizes the action for the stream in the path.
 pub(crate) async fn authorize_sender(call: &mut Call, action: Action) -> Result<(), RestError> {
-    let principal = authenticate(call).await.map_err(|error| refused(call, &error))?;
+    let settings = crate::authentication::leased_settings(call).await?;
+    let principal = authenticate(call, &settings).await.map_err(|error| refused(call, &error))?;
     let name = call.params.get("stream");
     let resource = if is_hub_name(&call.settings, name) { Resource::Hub } else { Resource::Stream(name) };
     authorize(&principal, action, resource).map_err(|error| {
@@ -72,29 +72,29 @@ pub(crate) async fn authorize_sender(call: &mut Call, action: Action) -> Result<
     })?;
     call.principal = principal;
     call.check_after_change(|request, settings, start_secs| {
-        let by_token = || verify_service(settings, start_secs, token(&request.headers), Resource::Hub);
+        let by_token = || settings.verify_service(start_secs, token(&request.headers), Resource::Hub);
         request.expect_same_caller(verify_signed(request, settings, start_secs).unwrap_or_else(by_token))
     });
     Ok(())
 }
 
-async fn authenticate(call: &Call) -> Result<Principal, LoginError> {
-    if let Some(verified) = verify_signed(call, &call.settings, call.now_secs()) {
+async fn authenticate(call: &Call, settings: &Confirmed) -> Result<Principal, LoginError> {
+    if let Some(verified) = verify_signed(call, settings, call.now_secs()) {
         return verified;
     }
     let now_ms = call.hub().credential_time_ms();
-    authenticate_service(&call.settings, now_ms, token(&call.headers), Resource::Hub).await
+    settings.authenticate_service(now_ms, token(&call.headers), Resource::Hub).await
 }
 
 /// Verifies a policy's key, or a token that it has signed. `None` if the request has neither.
 fn verify_signed(
     call: &RestRequest,
-    settings: &HubSettings,
+    settings: &Confirmed,
     now_secs: u64,
 ) -> Option<Result<Principal, LoginError>> {
     let name = call.params.get("stream");
     if let Some(key) = call.header("aeg-sas-key").or_else(|| call.query.get("aeg-sas-key")) {
-        return Some(verify_key(settings, None, key.trim()));
+        return Some(settings.verify_key(None, key.trim()));
     }
     let text = token(&call.headers);
     let grid_form = text
@@ -111,7 +111,7 @@ fn verify_signed(
         (_, Some(_)) => name.to_owned(),
         (None, None) => format!("{name}/messages"),
     };
-    Some(verify_for_path(settings, now_secs, &signed, &path))
+    Some(settings.verify_for_path(now_secs, &signed, &path))
 }
 
 /// An event of a request.
@@ -146,7 +146,7 @@ impl Target {
         let name = call.params.get("stream");
         if call.settings.streams().get(name).is_none() {
             // Another node may have just created the stream.
-            call.hub().sync_settings().await?;
+            call.hub().latest_settings().await?;
         }
         let settings = call.hub().settings();
         let missing = || RestError::coded(ErrorCode::GenericNotFound, format!("there is no stream {name:?}"));

@@ -96,7 +96,7 @@ impl HubFileApi {
     }
 
     async fn context(&self, request: &RestRequest, allows_short_keys: bool) -> Result<Context, RestError> {
-        self.cluster.refresh_settings().await?;
+        self.cluster.latest_settings().await?;
         let mut resources = self.resources.clone();
         let configurations =
             resources.iter().find(|found| found.kind().section.name == CONFIGURATIONS.name).cloned();
@@ -140,7 +140,7 @@ impl HubFileApi {
         let task = tokio::spawn(async move {
             let _permit = permit;
             let work = async {
-                context.cluster.refresh_settings().await?;
+                context.cluster.latest_settings().await?;
                 context.confirm_caller().await?;
                 Ok::<_, RestError>(execution::run(&context, planned).await)
             };

@@ -341,9 +341,11 @@ async fn mounted(
     request_id: &str,
 ) -> reply::Answer {
     let hub = &context.gateway.hub;
-    let confirmed =
-        fleetline_hub::devices::settings_lease::confirm_if(&**hub, || !mount.serves_devices()).await;
-    confirmed.map_err(|error| authentication::unconfirmed(&peer, request.uri().path(), error))?;
+    if !mount.serves_devices() {
+        hub.leased_settings()
+            .await
+            .map_err(|error| authentication::unconfirmed(&peer, request.uri().path(), error))?;
+    }
     if let Err(error) = authentication::check_address(&hub.settings(), &peer) {
         let routes = mount.routes().into_iter().map(|route| (route, ()));
         if let Ok(found) = route::find(routes, request.method().as_str(), request.uri().path()) {

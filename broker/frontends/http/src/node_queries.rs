@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use fleetline_access::audit::{Kind, Search};
 use fleetline_access::http_request::token;
-use fleetline_access::login::authenticate_service;
 use fleetline_access::route::Route;
 use fleetline_access::{Action, Resource, permissions};
 use fleetline_hub::cluster::Cluster;
@@ -65,8 +64,11 @@ impl NodeQueries {
 /// No action fits, because every valid credential may ask, whatever devices or streams it is limited to.
 async fn own_permissions(request: RestRequest) -> RestResult {
     let (hub, token) = (request.hub(), token(&request.headers));
-    request.confirm_settings().await?;
-    let caller = authenticate_service(&hub.settings(), hub.credential_time_ms(), token, Resource::Hub).await;
+    let caller = request
+        .leased_settings()
+        .await?
+        .authenticate_service(hub.credential_time_ms(), token, Resource::Hub)
+        .await;
     let caller = caller.map_err(|error| request.refuse(&error))?;
     Ok(json_response(StatusCode::OK, &json!({ "permissions": permissions::of_principal(&caller) })))
 }

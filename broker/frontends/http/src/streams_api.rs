@@ -138,7 +138,7 @@ impl StreamsApi {
 
     /// Another node may have just changed the catalog. Without a control group, this node's view is the best there is.
     async fn catch_up(&self) {
-        drop(timeout(PARTITION_TIMEOUT, self.cluster.refresh_settings()).await);
+        drop(timeout(PARTITION_TIMEOUT, self.cluster.latest_settings()).await);
     }
 
     async fn list(self: Arc<Self>, request: RestRequest) -> RestResult {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fleetline_access::peer::PeerInfo;
 use fleetline_access::settings::{AccessSettings, Versions};
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_kafka::{
     ApiVersionsResponse, ErrorCode, ListGroupsResponse, ProduceRequest, ProduceResponse, Request,
     RequestHeader, Response,
@@ -119,8 +120,7 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Connection<'a, IO> {
     async fn answer_requests(&mut self) -> Result<Infallible, End> {
         loop {
             let Frame { bytes, memory: _memory } = self.next_frame().await?;
-            login::confirm_settings(self.client.front).await?;
-            self.watch.check(self.client)?;
+            self.watch.check_with(self.client, &login::leased_settings(self.client.front).await?)?;
             match Incoming::decode(bytes)? {
                 Incoming::Request(header, request) => {
                     metrics::counter!("fleetline_kafka_requests_total", "request" => header.api_key.name())
@@ -273,9 +273,12 @@ impl Watch {
     }
 
     fn check(&mut self, client: Client<'_>) -> Result<(), End> {
-        let settings = client.front.devices.settings();
+        self.check_with(client, &client.front.devices.settings_for_recheck().ok_or(End::Unconfirmed)?)
+    }
+
+    fn check_with(&mut self, client: Client<'_>, settings: &Confirmed) -> Result<(), End> {
         let versions = Some(settings.versions());
-        if self.checked != versions && !client.login.is_current(&settings) {
+        if self.checked != versions && !client.login.is_current(settings) {
             return Err(End::Revoked);
         }
         self.checked = versions;

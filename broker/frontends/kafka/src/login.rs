@@ -6,9 +6,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use fleetline_access::login::verify_key;
 use fleetline_access::{Action, Principal, Resource};
-use fleetline_hub::devices::settings_lease;
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::named_streams::is_hub_name;
 use fleetline_hub::settings::HubSettings;
 use fleetline_kafka::{
@@ -70,8 +69,8 @@ impl Credential {
         })
     }
 
-    fn verify(&self, settings: &HubSettings) -> Option<Principal> {
-        verify_key(settings, Some(&self.policy), &self.key).ok()
+    fn verify(&self, settings: &Confirmed) -> Option<Principal> {
+        settings.verify_key(Some(&self.policy), &self.key).ok()
     }
 }
 
@@ -85,7 +84,12 @@ fn remote_host(endpoint: &str) -> Option<String> {
 
 impl Login {
     /// Verifies a SASL PLAIN token. The error is a text for the client.
-    fn new(front: &KafkaFront, address: SocketAddr, token: &[u8]) -> Result<Login, String> {
+    fn new(
+        front: &KafkaFront,
+        settings: &Confirmed,
+        address: SocketAddr,
+        token: &[u8],
+    ) -> Result<Login, String> {
         let plain = PlainCredentials::parse(token).filter(|plain| plain.user.eq_ignore_ascii_case(USER));
         let plain = plain
             .ok_or_else(|| format!("the user name must be {USER}; in a shell, put it in single quotes"))?;
@@ -101,7 +105,7 @@ impl Login {
             return Err(format!("the host and the EntityPath can have at most {NAME_BYTES_MAX} bytes"));
         }
         let policy = &credential.policy;
-        let principal = credential.verify(&front.devices.settings());
+        let principal = credential.verify(settings);
         let principal = principal.ok_or_else(|| format!("the hub has no policy {policy:?} with this key"))?;
         let actions = [Action::DescribeEventHubs, Action::WriteStreams];
         if !actions.into_iter().any(|action| principal.may(action, Resource::AnyStream)) {
@@ -118,7 +122,7 @@ impl Login {
     }
 
     /// Whether the settings still admit the client, with the same permissions.
-    pub(crate) fn is_current(&self, settings: &HubSettings) -> bool {
+    pub(crate) fn is_current(&self, settings: &Confirmed) -> bool {
         settings.admits(self.address.ip())
             && self.credential.verify(settings).as_ref() == Some(&self.principal)
     }
@@ -214,15 +218,13 @@ async fn exchange<IO: AsyncRead + AsyncWrite + Unpin>(
                 if has_mechanism && header.version == 0 {
                     // After version 0, the token and its empty answer have no header.
                     let token = socket.read_frame(FRAME_BYTES_MAX).await?.bytes;
-                    confirm_settings(front).await?;
-                    let login = authenticate(front, address, &token).await.map_err(End::Login)?;
+                    let login = authenticate(front, address, &token).await?.map_err(End::Login)?;
                     socket.write(&[0; 4]).await?;
                     return Ok(login);
                 }
             }
             Request::SaslAuthenticate(request) if has_mechanism => {
-                confirm_settings(front).await?;
-                let login = authenticate(front, address, &request.auth_bytes).await;
+                let login = authenticate(front, address, &request.auth_bytes).await?;
                 let response = SaslAuthenticateResponse {
                     error_code: if login.is_ok() {
                         ErrorCode::NONE
@@ -246,16 +248,21 @@ async fn exchange<IO: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Waits for the lease on the settings. Without it the connection just closes, because clients treat a refusal as fatal.
-pub(crate) async fn confirm_settings(front: &KafkaFront) -> Result<(), End> {
-    settings_lease::confirm(&*front.devices).await.map_err(|_| End::Unconfirmed)
+pub(crate) async fn leased_settings(front: &KafkaFront) -> Result<Confirmed, End> {
+    front.devices.leased_settings().await.map_err(|_| End::Unconfirmed)
 }
 
-async fn authenticate(front: &KafkaFront, address: SocketAddr, token: &[u8]) -> Result<Login, String> {
-    if let Ok(login) = Login::new(front, address, token) {
-        return Ok(login);
+/// The inner error is the refusal for the client.
+async fn authenticate(
+    front: &KafkaFront,
+    address: SocketAddr,
+    token: &[u8],
+) -> Result<Result<Login, String>, End> {
+    if let Ok(login) = Login::new(front, &leased_settings(front).await?, address, token) {
+        return Ok(Ok(login));
     }
     sleep(REFUSAL_DELAY).await;
     // Clients treat a refusal as fatal, and this node may not know a new policy yet.
     front.topics.refresh().await;
-    Login::new(front, address, token)
+    Ok(Login::new(front, &leased_settings(front).await?, address, token))
 }

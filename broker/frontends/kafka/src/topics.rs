@@ -135,7 +135,7 @@ impl Topics {
     /// Learns of changes that were just made through another node. Without the control group, the known state stays, and
     /// the result is `false`.
     pub(crate) async fn refresh(&self) -> bool {
-        matches!(timeout(REFRESH_TIMEOUT, self.cluster.refresh_settings()).await, Ok(Ok(())))
+        matches!(timeout(REFRESH_TIMEOUT, self.cluster.latest_settings()).await, Ok(Ok(_)))
     }
 }
 

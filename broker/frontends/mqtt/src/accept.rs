@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fleetline_access::peer::MoveRule;
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory_pool::input::{BufferedInput, InputShare};
 use fleetline_hub::socket_io::{Stream, Wire};
@@ -150,7 +149,7 @@ async fn open<IO: Stream>(
         && !login.contains('/')
     {
         // A node that has just started may not know of the hub's first client yet.
-        if let Err(error) = settings_lease::confirm(&*context.gateway.hub).await {
+        if let Err(error) = context.gateway.hub.leased_settings().await {
             refused("unavailable");
             context.report(read.subject(peer.address), Event::ConnectRefused, "", &error);
             return None;

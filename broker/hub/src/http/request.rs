@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_access::decision::{AuditTrail, Denied, Details};
 use fleetline_access::http_request::{RequestId, token};
-use fleetline_access::login::{authenticate_service, verify_service};
 use fleetline_access::peer::ShownCertificate;
 use fleetline_access::route::{Auth, Params, Query, Route};
 use fleetline_access::{Action, LoginError, Principal, permissions};
@@ -17,8 +16,8 @@ use http::{Extensions, HeaderMap, Method, Request, Uri, header};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 
-use crate::devices::hub::{DeviceHub, LeaseState};
-use crate::devices::settings_lease;
+use crate::confirmed::Confirmed;
+use crate::devices::hub::DeviceHub;
 use crate::http::body::{self, BODY_TIMEOUT, BodyError};
 use crate::http::error::RestError;
 use crate::http::mount::PeerInfo;
@@ -28,7 +27,7 @@ use crate::log_limit::LogLimit;
 const UNROUTED: Route = Route::public("any /*", "");
 
 /// Checks a request's credential against the current settings.
-type CredentialCheck = Box<dyn Fn(&RestRequest) -> Result<(), RestError> + Send + Sync>;
+type CredentialCheck = Box<dyn Fn(&RestRequest, &Confirmed) -> Result<(), RestError> + Send + Sync>;
 
 /// A request. When a handler gets it, its caller is authorized and its body is still unread.
 ///
@@ -265,7 +264,7 @@ impl RestRequest {
 
     /// Authorizes the result of an authentication for the route's resource, records the decision in the audit trail, and sets
     /// [`RestRequest::principal`]. A policy or an OIDC user is later confirmed by the token in the `Authorization` header,
-    /// unless [`RestRequest::set_credential_check`] follows.
+    /// unless [`RestRequest::check_credential_with`] follows.
     ///
     /// # Errors
     /// [`Denied`].
@@ -280,10 +279,9 @@ impl RestRequest {
         self.principal = self.audit.decide(authenticated, action, resource).await?;
         if matches!(self.principal, Principal::Policy { .. } | Principal::Oidc { .. }) {
             let start_secs = self.hub.credential_time_ms() / 1000;
-            self.set_credential_check(move |request| {
-                let (settings, resource) = (request.hub.settings(), request.route.resource(&request.params));
-                request.expect_same_caller(verify_service(
-                    &settings,
+            self.check_credential_with(move |request, settings| {
+                let resource = request.route.resource(&request.params);
+                request.expect_same_caller(settings.verify_service(
                     start_secs,
                     token(&request.headers),
                     resource,
@@ -295,37 +293,51 @@ impl RestRequest {
 
     /// Sets how [`RestRequest::confirm_caller`] checks the credential. `check` should use the time of the request's start,
     /// because a long upload may outlast its token.
+    pub fn check_credential_with(
+        &mut self,
+        check: impl Fn(&RestRequest, &Confirmed) -> Result<(), RestError> + Send + Sync + 'static,
+    ) {
+        self.credential_check = Some(Box::new(check));
+    }
+
+    /// The form of [`RestRequest::check_credential_with`] in release 0.4.0.
+    #[doc(hidden)]
     pub fn set_credential_check(
         &mut self,
         check: impl Fn(&RestRequest) -> Result<(), RestError> + Send + Sync + 'static,
     ) {
-        self.credential_check = Some(Box::new(check));
+        self.check_credential_with(move |request, _| check(request));
     }
 
     /// Checks that the caller's access hasn't been revoked since it was authorized.
     ///
     /// It does nothing for a device's own credential, which the partition's versions and fences protect. A handler that
-    /// checks a credential itself calls [`RestRequest::confirm_settings`] instead, and repeats its check.
+    /// checks a credential itself calls [`RestRequest::leased_settings`] instead, and repeats its check.
     ///
     /// # Errors
     /// 401 after a revocation, and 503 if the caller should send the request again.
     pub async fn confirm_caller(&self) -> Result<(), RestError> {
         let Some(check) = &self.credential_check else { return Ok(()) };
-        self.confirm_settings().await?;
-        check(self)
+        check(self, &self.leased_settings().await?)
     }
 
     /// Waits until this node's settings contain every completed revocation, and checks the IP rules again.
     ///
     /// # Errors
     /// 503 if the node can't renew its lease, and 401 if the caller's address is denied.
-    pub async fn confirm_settings(&self) -> Result<(), RestError> {
-        settings_lease::confirm(&*self.hub).await?;
+    pub async fn leased_settings(&self) -> Result<Confirmed, RestError> {
+        let settings = self.hub.leased_settings().await?;
         let address = self.peer.address;
-        if address == PeerInfo::IN_PROCESS || self.hub.settings().admits(address.ip()) {
-            return Ok(());
+        if address == PeerInfo::IN_PROCESS || settings.admits(address.ip()) {
+            return Ok(settings);
         }
         Err(self.refuse(&LoginError::Forbidden))
+    }
+
+    /// [`RestRequest::leased_settings`] without its result, as in release 0.4.0.
+    #[doc(hidden)]
+    pub async fn confirm_settings(&self) -> Result<(), RestError> {
+        self.leased_settings().await.map(drop)
     }
 
     /// Compares the result of a repeated authentication with [`RestRequest::principal`]. No permission may differ, because a
@@ -347,12 +359,11 @@ impl RestRequest {
 
     /// Authorizes a caller who has a token of a policy or of the OIDC provider.
     pub(super) async fn authorize_service(&mut self, action: Action) -> Result<(), RestError> {
-        settings_lease::confirm_for(&*self.hub, action).await?;
-        let settings = self.hub.settings();
+        let settings = self.hub.leased_settings_for(action).await?;
         let resource = self.route.resource(&self.params);
-        let principal =
-            authenticate_service(&settings, self.hub.credential_time_ms(), token(&self.headers), resource)
-                .await;
+        let principal = settings
+            .authenticate_service(self.hub.credential_time_ms(), token(&self.headers), resource)
+            .await;
         match self.decide(principal, action).await {
             Ok(()) => Ok(()),
             Err(Denied::Unaudited(error)) => Err(error.into()),
@@ -382,14 +393,12 @@ impl RestRequest {
         let address = self.peer.address.ip();
         let token = token(&self.headers).map(str::to_owned);
         move || {
-            let settings = hub.settings();
-            let Auth::Action(action) = route.auth else { return settings.admits(address) };
+            let Auth::Action(action) = route.auth else { return hub.settings().admits(address) };
+            let Some(settings) = hub.settings_for_recheck() else { return false };
             let resource = route.resource(&params);
             let principal =
-                verify_service(&settings, hub.credential_time_ms() / 1000, token.as_deref(), resource);
-            hub.settings_lease() != LeaseState::Lost
-                && settings.admits(address)
-                && principal.is_ok_and(|principal| principal.may(action, resource))
+                settings.verify_service(hub.credential_time_ms() / 1000, token.as_deref(), resource);
+            settings.admits(address) && principal.is_ok_and(|principal| principal.may(action, resource))
         }
     }
 
@@ -405,7 +414,10 @@ impl RestRequest {
         let token = token(&self.headers).map(str::to_owned);
         Some(move || {
             let resource = route.resource(&params);
-            verify_service(&hub.settings(), hub.credential_time_ms() / 1000, token.as_deref(), resource)
+            let settings = hub
+                .settings_for_recheck()
+                .ok_or_else(|| RestError::unavailable("this node has lost its lease"))?;
+            (settings.verify_service(hub.credential_time_ms() / 1000, token.as_deref(), resource))
                 .and_then(|principal| fleetline_access::authorize(&principal, action, resource))
                 .map_err(|error| refused(&peer, route, &error))
         })

@@ -12,7 +12,7 @@ pub(super) async fn call(
     set: Option<String>,
     version: u64,
 ) -> Result<Value, HubError> {
-    devices.sync_settings().await?;
+    devices.latest_settings().await?;
     let settings = devices.settings();
     let current = settings.json(&ACCESS);
     let Some(text) = set else {

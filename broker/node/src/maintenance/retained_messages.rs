@@ -11,7 +11,6 @@ use fleetline_health::{Finding, retained_limit};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::periodic;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_topics::quota::RetainedLimits;
 use fleetline_types::NodeId;
@@ -28,10 +27,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The limits that a partition should have, given its `current` limits.
 async fn next_limits(devices: &dyn DeviceHub, current: RetainedLimits) -> RetainedLimits {
-    if !are_confirmed(devices).await {
-        return current;
-    }
-    let settings = devices.settings();
+    let Some(settings) = devices.try_leased_settings().await else { return current };
     let mqtt = settings.get(&MQTT);
     RetainedLimits { messages: mqtt.max_retained_messages, bytes: mqtt.max_retained_bytes }
 }

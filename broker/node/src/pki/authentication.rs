@@ -230,6 +230,7 @@ impl Authenticator {
     }
 }
 
+#[deny(clippy::missing_trait_methods, reason = "the default of `settings_lease` reports the lease as held")]
 impl Authorizer for Authenticator {
     fn identify(&self, certs: Option<&[CertificateDer<'_>]>) -> Access {
         self.caller(certs, IpAddr::from([127, 0, 0, 1])).access

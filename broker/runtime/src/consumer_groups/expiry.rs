@@ -128,8 +128,7 @@ impl StreamExpiry {
             return Ok(SEEN.upsert(devices, self.first, group, &current).await.map_err(hub_error)?);
         }
         // An operator may have raised the idle time, or turned the expiry off.
-        devices.sync_settings().await?;
-        if devices.settings().get(&GROUP_EXPIRY).idle_seconds != self.idle.as_secs() {
+        if devices.latest_settings().await?.get(&GROUP_EXPIRY).idle_seconds != self.idle.as_secs() {
             return Ok(());
         }
         self.groups.clone().delete_as_of(group.to_owned(), snapshot).await?;

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use fleetline_access::audit::{CallerName, Kind};
-use fleetline_access::console_token::{self, ConsoleSession};
+use fleetline_access::console_token::ConsoleSession;
 use fleetline_access::decision::Denied;
 use fleetline_access::route::{self, Found, NoRoute, Route, Scope};
 use fleetline_access::{Action, LoginError, Principal};
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::http::body::{self, BodyError};
 use fleetline_hub::http::dispatch::{Protocol, dispatch};
 use fleetline_hub::http::mount::{Body, HttpMount, PeerInfo};
@@ -224,13 +225,14 @@ impl Protocol for ApiCall<'_> {
 
     async fn authorize(&mut self, action: Action) -> Result<(), RestError> {
         let start_secs = self.console.devices.credential_time_ms() / 1000;
-        self.session = authenticate(self.console, &self.request)?;
+        self.session =
+            authenticate(self.console, &self.console.devices.leased_settings().await?, &self.request)?;
         self.request.audit_trail().set_caller(self.session.audit_name());
         match self.request.decide(Ok(self.session.principal.clone()), action).await {
             Ok(()) => {
-                self.request.set_credential_check(move |request| {
+                self.request.check_credential_with(move |request, settings| {
                     let token = request.bearer_token().unwrap_or_default();
-                    let session = console_token::verify(token, &request.hub().settings(), start_secs);
+                    let session = settings.console_session(start_secs, token);
                     request.expect_same_caller(
                         session.map(|session| session.principal).ok_or(LoginError::Policy),
                     )
@@ -263,23 +265,26 @@ impl Protocol for ApiCall<'_> {
     }
 }
 
-fn authenticate(console: &Console, call: &RestRequest) -> Result<ConsoleSession, RestError> {
+fn authenticate(
+    console: &Console,
+    settings: &Confirmed,
+    call: &RestRequest,
+) -> Result<ConsoleSession, RestError> {
     // A page without a token asks once and then shows its sign-in form. That doesn't count as a failure.
     let token = call.bearer_token().ok_or_else(error::unauthorized)?;
-    console_token::verify(token, &console.devices.settings(), console.devices.credential_time_ms() / 1000)
-        .ok_or_else(|| {
-            console.failed(call.peer().address.ip());
-            error::unauthorized()
-        })
+    (settings.console_session(console.devices.credential_time_ms() / 1000, token)).ok_or_else(|| {
+        console.failed(call.peer().address.ip());
+        error::unauthorized()
+    })
 }
 
 /// Only a signed-in user learns which paths exist, apart from those of the sign-in.
 fn no_route(console: &Console, call: &RestRequest, error: NoRoute) -> RestError {
     let is_sign_in = call.path().strip_prefix(API_PREFIX).is_some_and(api::sign_in::is_one);
-    if !is_sign_in
-        && let Err(error) =
-            console.may_try(call.peer().address.ip()).and_then(|()| authenticate(console, call))
-    {
+    let signed_in = |()| {
+        authenticate(console, &console.devices.settings_for_recheck().ok_or_else(error::unauthorized)?, call)
+    };
+    if !is_sign_in && let Err(error) = console.may_try(call.peer().address.ip()).and_then(signed_in) {
         return error;
     }
     match error {

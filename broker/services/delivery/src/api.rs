@@ -213,7 +213,7 @@ impl Delivery {
         if let Ok(outbox) = self.outbox(name) {
             return Ok(outbox);
         }
-        self.cluster.refresh_settings().await?;
+        self.cluster.latest_settings().await?;
         self.outbox(name).map_err(RestError::not_found)
     }
 

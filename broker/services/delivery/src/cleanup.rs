@@ -63,8 +63,8 @@ async fn is_unused(
     if is_used(routing) {
         return Ok(false);
     }
-    cluster.refresh_settings().await?;
-    *routing = known_routing(cluster)?;
+    let unreadable = || HubError::Internal("the setting routing can't be parsed".to_owned());
+    routing.clone_from(cluster.latest_settings().await?.try_get(&ROUTING).ok_or_else(unreadable)?);
     Ok(!is_used(routing))
 }
 

@@ -129,7 +129,7 @@ impl Follower {
         let is_new = self.hub.checkpoint_read(self.partition, &self.group()).await?.next.is_none();
         // A node that was down or frozen may lack a new route, and would pass that route's messages. While the control group
         // is unavailable, deliveries continue with the known routes.
-        let refreshed = cluster.refresh_settings().await;
+        let refreshed = cluster.latest_settings().await;
         let is_current = refreshed.is_ok() && self.endpoint.is_current();
         if is_new {
             // The checkpoint may have been deleted with a generation whose end this node hasn't learned yet.
@@ -140,7 +140,7 @@ impl Follower {
         }
         let created_version = self.endpoint.created_version.unwrap_or(0);
         let confirm =
-            async { is_current && cluster.refresh_settings().await.is_ok() && self.endpoint.is_current() };
+            async { is_current && cluster.latest_settings().await.is_ok() && self.endpoint.is_current() };
         take_over(&*self.devices, self.partition, &self.endpoint.name, created_version, confirm).await?;
         if is_new {
             self.wait_for_start().await;

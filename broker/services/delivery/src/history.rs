@@ -29,7 +29,6 @@ use fleetline_runtime::health::Outages;
 use fleetline_runtime::leader::{leading_term, wait_for};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::retry::Retry;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_types::{Offset, PartitionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -153,7 +152,7 @@ impl History {
     /// Brings the index up to date. If the setting is confirmed, seals the records before `end`, which the caller has already
     /// seen in the log, and returns `true`.
     async fn confirm(&self, end: Offset) -> Result<bool, HubError> {
-        let is_confirmed = are_confirmed(&*self.devices).await;
+        let is_confirmed = self.devices.try_leased_settings().await.is_some();
         self.seal(is_confirmed.then_some(end)).await?;
         Ok(is_confirmed)
     }

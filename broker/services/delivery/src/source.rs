@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Rules};
 use fleetline_runtime::cursor::Start;
@@ -46,7 +45,7 @@ impl Source {
         self.progress.set_window(self.rules.window_ms());
         self.reader.windows.release(from);
         loop {
-            settings_lease::confirm(&*self.reader.devices).await?;
+            self.reader.devices.leased_settings().await?;
             // The lease may have brought new routes, and the follower is replaced only a moment later.
             if !(self.is_current)() {
                 return Err(HubError::Unavailable("the follower for the changed routes".to_owned()));

@@ -13,9 +13,9 @@ use fleetline_access::Action;
 use fleetline_access::route::Route;
 use fleetline_devices::{FleetAsk, IndexPath, IndexesRow, Op, Reindex, SetIndexes};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestResult, json_response};
+use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::Service;
 use fleetline_runtime::leader::{leading_term, supervise};
@@ -50,7 +50,7 @@ impl Indexes {
         let entry = |path: &str, is_built_in: bool, complete: usize| json!({ "path": path, "builtIn": is_built_in, "completePartitions": complete, "partitions": rows.len() });
         let built_in = rows.iter().filter(|row| row.built_in_complete).count();
         let mut entries: Vec<Value> = BUILT_IN.iter().map(|path| entry(path, true, built_in)).collect();
-        for path in declared(fleet) {
+        for path in declared(&fleet.devices.settings()) {
             let indexes = rows.iter().flat_map(|row| &row.declared);
             let complete = indexes.filter(|index| index.path == path && index.complete).count();
             entries.push(entry(&path.segments.join("."), false, complete));
@@ -64,7 +64,7 @@ impl Service for Indexes {
     async fn run(self: Arc<Self>) {
         let fleet = &self.fleet;
         let wanted = || {
-            let paths = declared(fleet);
+            let paths = declared(&fleet.devices.settings());
             let led =
                 |partition| Some((partition, (leading_term(&*fleet.devices, partition)?, paths.clone())));
             fleet.partitions().filter(|_| fleet.is_enabled()).filter_map(led).collect::<BTreeMap<_, _>>()
@@ -95,8 +95,8 @@ impl RestApi for Indexes {
 }
 
 /// The declared paths, in order and without duplicates.
-fn declared(fleet: &Fleet) -> Vec<IndexPath> {
-    let mut paths = fleet.devices.settings().get(&FLEET).indexes.clone();
+fn declared(settings: &HubSettings) -> Vec<IndexPath> {
+    let mut paths = settings.get(&FLEET).indexes.clone();
     paths.sort();
     paths.dedup();
     paths.iter().map(|path| IndexPath { segments: path.split('.').map(str::to_owned).collect() }).collect()
@@ -125,8 +125,8 @@ async fn build(fleet: &Fleet, partition: PartitionId, paths: &[IndexPath]) -> Re
     let indexes = read(fleet, partition).await?;
     if !indexes.declares(paths) {
         // An outdated list would delete the newer indexes.
-        settings_lease::confirm(&*fleet.devices).await?;
-        if declared(fleet) != paths {
+        let settings = fleet.devices.leased_settings().await?;
+        if declared(&settings) != paths {
             return Err(HubError::Unavailable("the current list of indexes".to_owned()).into());
         }
         fleet.devices.change(partition, Op::SetIndexes(SetIndexes { paths: paths.to_vec() })).await?;
@@ -160,12 +160,12 @@ mod tests {
         node.fall_behind();
         hub.put(FLEET.name, r#"{"indexes":["properties.desired.a"]}"#);
         let current = Fleet::new(hub.node(1));
-        build(&current, PartitionId(0), &declared(&current)).await.unwrap();
+        build(&current, PartitionId(0), &declared(&current.devices.settings())).await.unwrap();
 
         let outdated = Fleet::new(node.clone());
         for lease in [LeaseState::Lost, LeaseState::Expired] {
             node.set_lease(lease);
-            build(&outdated, PartitionId(0), &declared(&outdated)).await.unwrap_err();
+            build(&outdated, PartitionId(0), &declared(&outdated.devices.settings())).await.unwrap_err();
             assert_eq!(read(&current, PartitionId(0)).await.unwrap().declared.len(), 1);
         }
     }

@@ -28,7 +28,6 @@ use std::time::{Duration, Instant};
 
 use fleetline_bindings::blob_store::BlobRef;
 use fleetline_bindings::delivery::Appender;
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::memory_pool::{Account, Purpose, Reservation};
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::stream::HubError;
@@ -349,7 +348,7 @@ impl App {
     /// deletion that has begun to remove data. Fails if this node can't renew an expired lease.
     pub(crate) async fn is_deleted(&self) -> Result<bool, HubError> {
         let Some(archive) = self.archive() else { return Ok(false) };
-        settings_lease::confirm(self.core.devices.as_ref()).await?;
+        self.core.devices.leased_settings().await?;
         let setting = self.core.cluster.setting(&format!("{}{}", manifest::PREFIX, self.name));
         // A later app of this name repeats the version numbers, but not the IDs of blobs.
         Ok(!matches!(manifest::read(&setting), Ok(Some(manifest)) if manifest.blobs().contains(archive)))

@@ -481,7 +481,7 @@ async fn buffer_body(
     };
     let time = app.core.options.http_body_timeout;
     let bytes = body::read_reserving(&mut incoming, bytes_max, time, reserve, unread_body).await?;
-    request.confirm_settings().await?;
+    request.leased_settings().await?;
     if !is_local(app) && !app.refresh_keys() {
         return Err(RestError::not_found("no function app is here"));
     }

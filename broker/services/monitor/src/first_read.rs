@@ -10,7 +10,6 @@ use std::time::Duration;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_runtime::retry::Retry;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 
@@ -82,8 +81,8 @@ async fn time_without_rules(cluster: &dyn Cluster) -> Result<Option<u64>, HubErr
         return Ok(Some(time_ms));
     }
     // A node that the control log doesn't reach can't refresh, but can have the lease.
-    if !are_confirmed(&*devices).await {
-        cluster.refresh_settings().await?;
+    if devices.try_leased_settings().await.is_none() {
+        cluster.latest_settings().await?;
     }
     let setting = cluster.setting(ALARM_RULES.name);
     let has_no_rules = ALARM_RULES.decode(&setting.value).is_ok_and(|rules| rules.is_empty());

@@ -32,7 +32,6 @@ use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::lag::Lag;
 use fleetline_runtime::page::Page;
 use fleetline_runtime::read_interval::ReadInterval;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use tokio::task::coop::consume_budget;
@@ -164,7 +163,7 @@ impl Monitor {
         };
         if cluster.setting(ALARM_RULES.name).version < stored.setting_version {
             // A rule that this node doesn't know yet would count as removed.
-            cluster.refresh_settings().await?;
+            cluster.latest_settings().await?;
         }
         let setting = cluster.setting(ALARM_RULES.name);
         let rules = ALARM_RULES.decode(&setting.value).map_err(|error| {
@@ -264,7 +263,7 @@ impl Monitor {
 
     /// Does nothing unless the rules are current. An outdated rule could clear an alarm that the current rule raises again.
     async fn load_devices(&mut self) -> Result<(), AskError> {
-        if !are_confirmed(&*self.devices).await || self.has_outdated_rules() {
+        if self.devices.try_leased_settings().await.is_none() || self.has_outdated_rules() {
             return Ok(());
         }
         let mut next = (!self.evaluator.rules().is_empty()).then(Bytes::new);
@@ -338,7 +337,7 @@ impl Monitor {
             self.confirmed = Some(ConfirmedEnd { end, until_ms, is_complete });
         }
         let page = self.read(self.next).await?;
-        if !are_confirmed(&*self.devices).await {
+        if self.devices.try_leased_settings().await.is_none() {
             return self.hold_position().await;
         }
         self.first_waiting = None;

@@ -141,7 +141,7 @@ impl Provisioning {
             .as_deref()
             .is_none_or(|host| Hub::named(&settings, host).is_some())
             && record.moving.as_ref().is_none_or(|plan| is_known(&plan.to) && plan.from.iter().all(is_known));
-        if knows_all { Ok(()) } else { self.cluster.refresh_settings().await }
+        if knows_all { Ok(()) } else { self.cluster.latest_settings().await.map(drop) }
     }
 
     pub(crate) async fn assign_anywhere(
@@ -165,7 +165,7 @@ impl Provisioning {
         request: &RegistrationRequest,
     ) -> Result<Operation, DpsError> {
         // A node that has missed a new link would fail the registration, and devices don't retry a failed registration.
-        self.cluster.refresh_settings().await.map_err(dps_error)?;
+        self.cluster.latest_settings().await.map_err(dps_error)?;
         let settings = self.devices.settings();
         let enrollment = &attested.enrollment;
         let mut placement = Placement::begin(self, &settings, device, attested).await?;

@@ -35,7 +35,7 @@ impl Provisioning {
             return self.attest_individual(device, Arc::new(enrollment));
         }
         // A node that was frozen or cut off may have missed that a group was disabled.
-        self.cluster.refresh_settings().await.map_err(dps_error)?;
+        self.cluster.latest_settings().await.map_err(dps_error)?;
         let groups = self.groups()?;
         if has_token(device) {
             self.attest_by_group_key(device, &groups)
@@ -52,7 +52,7 @@ impl Provisioning {
         let address = &device.address;
         if !self.devices.supports(Feature::Provisioning) || !self.has_scope(&address.scope) {
             // Devices don't retry a 401, and a node that has just restarted may have older settings.
-            self.cluster.refresh_settings().await.map_err(dps_error)?;
+            self.cluster.latest_settings().await.map_err(dps_error)?;
         }
         if !self.devices.settings().admits(device.peer.address.ip()) {
             return Err(Failure::refused("address", "the IP rules deny this address"));

@@ -167,7 +167,7 @@ impl Provisioning {
         let csr = request.csr.as_deref().filter(|csr| !csr.is_empty());
         if csr.is_some() {
             // A node that has missed the issuer would fail the registration.
-            self.cluster.refresh_settings().await.map_err(dps_error)?;
+            self.cluster.latest_settings().await.map_err(dps_error)?;
         }
         let order = csr.map(|csr| self.order_certificate(device, &mut attested, csr)).transpose()?;
         let mut operation = if allocation::is_local(&self.devices.settings(), &attested.enrollment) {

@@ -442,7 +442,7 @@ impl Realtime {
 
     /// The settings with every change that any node has acknowledged, if the control group can confirm that.
     pub(crate) async fn latest_settings(&self) -> Arc<Settings> {
-        if let Err(error) = self.cluster.refresh_settings().await {
+        if let Err(error) = self.cluster.latest_settings().await {
             tracing::debug!(%error, "the settings may be out of date");
         }
         self.settings()

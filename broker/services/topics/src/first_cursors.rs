@@ -12,7 +12,6 @@ use std::time::Duration;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::cursor::Start;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_types::TimestampMs;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -71,7 +70,7 @@ impl<K: Clone + Ord> FirstCursors<K> {
         loop {
             sleep(CHECK_INTERVAL).await;
             let asked_ms = self.devices.now_ms();
-            if !are_confirmed(&*self.devices).await {
+            if self.devices.try_leased_settings().await.is_none() {
                 continue;
             }
             let mut new = wanted();

@@ -13,7 +13,6 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::{Connections, Link};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::refusals::Refusals;
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::Service;
@@ -192,9 +191,8 @@ impl Topics {
 
     /// Waits for the settings lease, unless nothing can be copied.
     async fn confirm_settings(&self, due: &[(PartitionId, Range<Offset>)]) -> Result<(), HubError> {
-        let may_copy =
-            || !due.is_empty() && self.opened().is_some_and(|broker| broker.backlogs.are_enabled());
-        settings_lease::confirm_if(&*self.devices, may_copy).await
+        let may_copy = !due.is_empty() && self.opened().is_some_and(|broker| broker.backlogs.are_enabled());
+        if may_copy { self.devices.leased_settings().await.map(drop) } else { Ok(()) }
     }
 
     async fn copy_waiting(&self, due: &[(PartitionId, Range<Offset>)]) -> Vec<PartitionId> {
@@ -227,10 +225,7 @@ impl Topics {
     /// Whether this node knows no topic partitions, and can't confirm that the hub has none.
     async fn may_have_missed_partitions(&self) -> bool {
         self.opened().is_none()
-            && !matches!(
-                timeout(telemetry::REFRESH_TIMEOUT, self.cluster.refresh_settings()).await,
-                Ok(Ok(()))
-            )
+            && !matches!(timeout(telemetry::REFRESH_TIMEOUT, self.cluster.latest_settings()).await, Ok(Ok(_)))
     }
 
     /// [`Topics::before_trim`] for device partitions, whose trims wait only for a limited time once this node knows the topic

@@ -26,7 +26,6 @@ use fleetline_runtime::cursor::{Cursor, DocumentCursor, Start};
 use fleetline_runtime::follower::{Follower, Handler};
 use fleetline_runtime::leader::{leading_term, supervise, wait_for};
 use fleetline_runtime::page::Page;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_topics::matching::matches;
@@ -148,7 +147,7 @@ async fn forward_partition(
         let wanted = devices.settings().topic_streams.clone();
         // A node that was down may lack a new event hub, and would pass its messages. While the control group is unavailable,
         // forwarding continues with the known setting.
-        drop(timeout(SETTINGS_TIMEOUT, devices.sync_settings()).await);
+        drop(timeout(SETTINGS_TIMEOUT, devices.latest_settings()).await);
         let forwarder = StreamForwarder {
             cluster: cluster.clone(),
             wanted,
@@ -181,7 +180,7 @@ impl Handler for StreamForwarder {
         let Page { partition, first, next, lag, batches, .. } = page;
         set_lag(partition, lag);
         let devices = self.cluster.devices();
-        let is_confirmed = are_confirmed(&*devices).await;
+        let is_confirmed = devices.try_leased_settings().await.is_some();
         let settings = devices.settings();
         let from = self.unconfirmed_from.map_or(first, |from| from.min(first));
         if self.wanted != settings.topic_streams {

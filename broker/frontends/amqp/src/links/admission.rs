@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use fleetline_access::login::LoginError;
 use fleetline_amqp::{Error, LinkId, condition};
-use fleetline_hub::settings::HubSettings;
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::viewer::Viewer;
 
 use super::shared::Shared;
@@ -60,10 +60,7 @@ impl Admission {
         needed: Permission<'static>,
         stream: Option<&str>,
     ) -> Result<(), Error> {
-        if !shared.has_lease() {
-            return Err(errors::unconfirmed());
-        }
-        let settings = shared.hub().settings();
+        let settings = shared.hub().held_settings().ok_or_else(errors::unconfirmed)?;
         let granted = shared.tokens.service(&settings, shared.now_secs(), &path, needed.on_stream(stream));
         let (principal, auth) = granted.map_err(|error| errors::of_service_login(&error, needed.action))?;
         let viewer = Viewer::of_consumer(&principal);
@@ -75,7 +72,7 @@ impl Admission {
     pub(crate) fn reauthorize(
         &mut self,
         tokens: &Tokens,
-        settings: &HubSettings,
+        settings: &Confirmed,
         now_secs: u64,
         link: LinkId,
     ) -> Result<(), LoginError> {

@@ -21,8 +21,8 @@ use fleetline_amqp::message::{Body, Message};
 use fleetline_amqp::value::Value;
 use fleetline_amqp::{Outcome, Receipt, Writer};
 use fleetline_devices::{DeviceKey, Request, Verify};
+use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::devices::hub::{AskError, answered};
-use fleetline_hub::devices::{DeviceGateway, settings_lease};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::sas::SasToken;
 use fleetline_types::partition_of_key;
@@ -278,16 +278,17 @@ pub(crate) async fn verify(
         }
     };
     let refused = |error: &LoginError| refused_because(error, error);
-    let is_own_key = || SasToken::parse(&token).is_ok_and(|token| token.policy.is_none());
-    if let Err(error) = settings_lease::confirm_if(&**hub, || !is_own_key()).await {
+    let is_own_key = SasToken::parse(&token).is_ok_and(|token| token.policy.is_none());
+    let leased = if is_own_key { None } else { Some(hub.leased_settings().await) };
+    let leased = leased.transpose().map_err(|error| {
         refusal_log::refused(client, "token", &error);
-        return Err(Refusal::Later);
-    }
+        Refusal::Later
+    })?;
     let settings = hub.settings();
     let now_secs = hub.credential_time_ms() / 1000;
-    if oidc::jwt(&token).is_some() {
-        let learned = oidc::fetch_keys(&settings, hub.credential_time_ms(), Some(&token)).await;
-        let validated = learned.and_then(|()| oidc::validate(&settings, now_secs, &token));
+    if let Some(settings) = leased.filter(|_| oidc::jwt(&token).is_some()) {
+        let learned = oidc::fetch_keys(&**settings, hub.credential_time_ms(), Some(&token)).await;
+        let validated = learned.and_then(|()| settings.validate_token(now_secs, &token));
         return validated.map(|_| None).map_err(|error| refused(&error));
     }
     let candidates = match verify_token(&settings, now_secs, &token) {

@@ -115,9 +115,12 @@ impl CommandSender {
         let Some(Queued { receipt, key, command, bytes }) = self.queue.pop_front() else { return };
         self.is_storing = true;
         let hub = shared.hub().clone();
-        let granted = shared.tokens.service(&hub.settings(), shared.now_secs(), &self.path, SEND_TO_DEVICES);
+        let settings = hub.settings_for_recheck().ok_or(LoginError::Away);
+        let granted = settings.and_then(|settings| {
+            shared.tokens.service(&settings, shared.now_secs(), &self.path, SEND_TO_DEVICES)
+        });
         // The token may be valid, but its issuer's keys were dropped. Only a new put-token request fetches them.
-        if matches!(granted, Err(LoginError::Issuer)) {
+        if matches!(granted, Err(LoginError::Issuer | LoginError::Away)) {
             shared.interrupt(errors::UNCONFIRMED, true);
         }
         let auth = granted.as_ref().ok().map(|(_, auth)| *auth);

@@ -7,6 +7,7 @@ use fleetline_access::login::LoginError;
 use fleetline_amqp::message::{Message, MessageWriter, Properties};
 use fleetline_amqp::value::Value;
 use fleetline_amqp::{Error, Outcome, Receipt, Writer, condition};
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::stream::HubError;
 use fleetline_hub::visible::{Found, Last};
 use fleetline_runtime::visible_start::empty_topic_end;
@@ -83,7 +84,7 @@ pub(crate) fn on_request(
 ) {
     let Some(message) = shared.parse_or_reject(receipt, payload) else { return };
     let (link, request) = (receipt.link, Request::of(&message));
-    if !shared.has_lease() {
+    let Some(settings) = shared.hub().held_settings() else {
         // Event Hubs clients retry after this condition.
         let busy = Error::new(condition::SERVER_BUSY, errors::UNCONFIRMED);
         let response = refused(&request, &busy);
@@ -96,8 +97,8 @@ pub(crate) fn on_request(
             request.reply_to.as_deref(),
             response,
         );
-    }
-    if let Err(error) = authorize(shared, &request) {
+    };
+    if let Err(error) = authorize(shared, &settings, &request) {
         refusal_log::refused(shared.peer.address, "management request", &error);
         let response = refused(&request, &errors::of_login(&error));
         shared.engine.settle(receipt, &Outcome::Accepted);
@@ -124,8 +125,7 @@ pub(crate) fn on_response(shared: &mut Shared, nodes: &mut Nodes, replies: &mut 
 
 /// Authorizes a request by its own token or a token of the connection. A send-only token may query the partitions
 /// too. SDKs put the host name that they were given into their tokens, so any name of the hub is accepted.
-fn authorize(shared: &Shared, request: &Request) -> Result<(), LoginError> {
-    let settings = shared.hub().settings();
+fn authorize(shared: &Shared, settings: &Confirmed, request: &Request) -> Result<(), LoginError> {
     let now_secs = shared.now_secs();
     let mut refusal = LoginError::Missing;
     // An unknown name is authorized as a named stream, so that a policy for streams learns that it doesn't exist.
@@ -138,9 +138,9 @@ fn authorize(shared: &Shared, request: &Request) -> Result<(), LoginError> {
     names.push(request.name.clone());
     for name in &names {
         let path = format!("{name}/$management");
-        let put = shared.tokens.service(&settings, now_secs, &path, needed).map(drop);
+        let put = shared.tokens.service(settings, now_secs, &path, needed).map(drop);
         let checked = match &request.token {
-            Some(own) if put.is_err() => covers(&settings, now_secs, own, &path, needed),
+            Some(own) if put.is_err() => covers(settings, now_secs, own, &path, needed),
             _ => put,
         };
         match checked {

@@ -5,8 +5,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use fleetline_access::login::policy_with_key;
 use fleetline_access::{LoginError, Principal};
+use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::limits::SAS_CLOCK_SKEW_SECS;
 use fleetline_types::percent;
@@ -15,7 +15,7 @@ use ring::hmac;
 
 /// Authenticates a token for the stream with this name.
 pub(super) fn verify(
-    settings: &HubSettings,
+    settings: &Confirmed,
     now_secs: u64,
     token: &str,
     stream: &str,
@@ -34,7 +34,7 @@ pub(super) fn verify(
     if !covers(settings, &resource, stream) {
         return Err(LoginError::OtherResource);
     }
-    policy_with_key(settings, |_, key| {
+    settings.policy_with_key(|_, key| {
         STANDARD.decode(key.trim()).is_ok_and(|key| {
             let is_signed =
                 hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &key), signed.as_bytes(), &signature).is_ok();
@@ -96,7 +96,11 @@ mod tests {
     fn a_token_needs_its_key_its_stream_and_its_time() {
         let mut policies = default_policies(|| STANDARD.encode("other"));
         policies.get_mut("service").unwrap().secondary_key = STANDARD.encode("key");
-        let settings = HubSettings { policies, host_names: vec!["hub".into()], ..HubSettings::default() };
+        let settings = Confirmed::assume(HubSettings {
+            policies,
+            host_names: vec!["hub".into()],
+            ..HubSettings::default()
+        });
         let check = |resource: &str, key: &str, now_secs: u64| {
             let signed = format!("r={resource}&e=1%2f1%2f1970+1%3a00%3a00+AM");
             let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), signed.as_bytes());

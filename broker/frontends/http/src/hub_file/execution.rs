@@ -93,7 +93,7 @@ impl Execution<'_> {
         for (section, steps) in &sections {
             self.context
                 .cluster
-                .refresh_settings()
+                .latest_settings()
                 .await
                 .map_err(|error| failure(section, "", error.into()))?;
             let Some(resources) = self.context.resources(section) else {
@@ -208,7 +208,7 @@ impl Execution<'_> {
                 self.context.note_stored(setting, &snapshot);
                 return Ok(changes);
             };
-            cluster.refresh_settings().await?;
+            cluster.latest_settings().await?;
             let after = devices.settings();
             if after.version(setting) == version {
                 return Err(error);

@@ -8,11 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use fleetline_access::audit::{AuditEvent, Kind, Outcome};
 use fleetline_access::decision::AuditTrail;
 use fleetline_access::http_request::token;
-use fleetline_access::login::{authenticate_service, claimed_name};
+use fleetline_access::login::claimed_name;
 use fleetline_access::{Action, LoginError, Principal, Resource, permissions};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_hub::settings::HubSettings;
@@ -149,12 +148,12 @@ impl Context {
     /// Authorizes the caller again, with the current settings. A request can wait for minutes, and its key may have been
     /// revoked meanwhile.
     pub(super) async fn current_caller(&self) -> Result<Principal, RestError> {
-        let settings = self.devices.settings();
+        let settings = self.devices.leased_settings().await?;
         if self.address != PeerInfo::IN_PROCESS && !settings.admits(self.address.ip()) {
             return Err(RestError::unauthorized());
         }
         let caller =
-            authenticate_service(&settings, self.started_ms, self.token.as_deref(), Resource::Hub).await;
+            settings.authenticate_service(self.started_ms, self.token.as_deref(), Resource::Hub).await;
         match caller {
             Ok(principal) if principal.may(Action::WriteSettings, Resource::Hub) => Ok(principal),
             Err(error @ LoginError::Away) => Err(RestError::unavailable(error.to_string())),
@@ -168,8 +167,8 @@ impl Context {
 
     /// Fails if another writer has changed the permissions that the plan was made with.
     pub(super) async fn confirm_caller(&self) -> Result<(), RestError> {
-        settings_lease::confirm(&*self.devices).await?;
-        let version = access_version(&self.devices.settings());
+        let settings = self.devices.leased_settings().await?;
+        let version = access_version(&settings);
         if version > self.confirmed_version.load(Ordering::Relaxed)
             && self.current_caller().await? != self.principal
         {

@@ -76,16 +76,19 @@ async fn replace(call: &Call, setting: &Setting, value: Value) -> Answer {
     let flag = |name| Ok::<_, RestError>(call.query.flag(name)?.unwrap_or(false));
     let wants_report = flag("report")?;
     let change = AccessChange::of(&call.settings, setting, &value, flag("allowAll")?);
-    call.audited_details().set(|| change.audit_details(&call.settings, setting, &value));
     if expected != call.settings.version(setting) {
         return Err(outdated());
     }
     if !change.refusals.is_empty() {
+        let reasons = change.refusals.iter().map(|problem| format!("not stored: {problem}"));
+        call.audited_details().set(|| reasons.collect());
         return Err(invalid(&change.refusals));
     }
     if flag("ask")? && !change.surprises.is_empty() {
+        call.audited_details().add(|| "not stored: the caller is asked to confirm the change".to_owned());
         return Err(RestError::new(StatusCode::CONFLICT, change.surprises.join("\n")));
     }
+    call.audited_details().set(|| change.audit_details(&call.settings, setting, &value));
     store(call, setting, &setting_change::at_level(call.hub().feature_level(), setting, &value), expected)
         .await?;
     release_entries(call, setting, &current, &value).await;
@@ -114,7 +117,7 @@ async fn catch_up(call: &mut Call, setting: &Setting) -> Result<(), RestError> {
     let known = call.settings.version(setting);
     let expected = expected_version(call, known).unwrap_or(known);
     if expected > known {
-        call.hub().sync_settings().await?;
+        call.hub().latest_settings().await?;
         reload(call).await?;
     }
     if expected > call.settings.version(setting) { Err(outdated()) } else { Ok(()) }
@@ -130,7 +133,7 @@ pub(super) async fn store(
     let stored = call.hub().put_setting(setting.name, value.to_string().into(), expected).await;
     if matches!(stored, Err(HubError::Invalid(_))) {
         // This node may not have applied the change that caused the refusal.
-        call.hub().sync_settings().await?;
+        call.hub().latest_settings().await?;
     }
     stored.map_err(|error| match error {
         HubError::Fenced { .. } | HubError::OutOfSequence { .. } => outdated(),

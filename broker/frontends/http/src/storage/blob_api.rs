@@ -18,7 +18,6 @@ use bytes::Bytes;
 use fleetline_access::audit::Kind;
 use fleetline_access::decision::Denied;
 use fleetline_access::http_request::token;
-use fleetline_access::login::authenticate_service;
 use fleetline_access::route::{Route, Scope};
 use fleetline_access::{Action, LoginError, Principal};
 use fleetline_hub::http::range::ByteRange;
@@ -108,7 +107,8 @@ pub(crate) async fn authorize(call: &mut Call, action: Action) -> Result<(), Sto
     }
     let resource = call.route().resource(&call.params);
     let now_ms = call.hub().credential_time_ms();
-    let is_signed = signed_url::check(&call.settings, blob, &call.query, now_ms);
+    let settings = authentication::leased_settings(call).await.map_err(unavailable)?;
+    let is_signed = signed_url::check(&settings, blob, &call.query, now_ms);
     let principal = if is_signed {
         check_device(call, blob).await?;
         let principal = Principal::SignedUrl(device_of(blob).to_owned());
@@ -118,7 +118,7 @@ pub(crate) async fn authorize(call: &mut Call, action: Action) -> Result<(), Sto
         });
         Ok(principal)
     } else {
-        authenticate_service(&call.settings, now_ms, token(&call.headers), resource).await
+        settings.authenticate_service(now_ms, token(&call.headers), resource).await
     };
     match call.decide(principal, action).await {
         Ok(()) => Ok(()),

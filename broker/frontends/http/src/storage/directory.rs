@@ -191,7 +191,7 @@ impl Directory {
             _ => {}
         }
         // The node has left or has another store. Another node may have its volume, or a copy that an operator has made.
-        self.cluster.refresh_settings().await?;
+        self.cluster.latest_settings().await?;
         for (node, description) in self.describe_everywhere(blob).await? {
             let is_copy = description.file.as_ref().is_some_and(|(found, _)| is_copy_of(location, found));
             if is_copy || description.store == location.store {

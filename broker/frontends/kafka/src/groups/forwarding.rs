@@ -15,7 +15,6 @@ use fleetline_kafka::{
 use fleetline_runtime::Codec;
 use fleetline_runtime::leader::wait_for;
 use fleetline_runtime::rpc::{Method, Router, ServiceId};
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_types::{Feature, NodeId};
 use prost::Message;
 
@@ -115,7 +114,7 @@ impl Groups {
         let (header, request) = decode_request(frame).map_err(|error| error.to_string())?;
         let version = header.version;
         let changes_offsets = matches!(header.api_key, ApiKey::OffsetCommit | ApiKey::OffsetDelete);
-        let outcome = if changes_offsets && !are_confirmed(&*self.devices).await {
+        let outcome = if changes_offsets && self.devices.try_leased_settings().await.is_none() {
             let reason = "this node has no lease on the settings, so its topics may be outdated";
             Err(refuse(&group, ErrorCode::COORDINATOR_NOT_AVAILABLE, &reason))
         } else {

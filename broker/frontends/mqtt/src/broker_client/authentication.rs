@@ -7,8 +7,6 @@ use std::net::IpAddr;
 
 use fleetline_access::peer::MoveRule;
 use fleetline_devices::CertificateProof;
-use fleetline_hub::devices::hub::LeaseState;
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_iothub::mqtt_login;
 use fleetline_mqtt::Connect;
@@ -57,15 +55,18 @@ pub(super) async fn confirm_settings(
     connect: &Connect<'_>,
 ) -> Result<bool, Refused> {
     let hub = &*context.gateway.hub;
-    if hub.settings_lease() == LeaseState::Held {
+    if hub.held_settings().is_some() {
         return Ok(true);
     }
     let uses_settings = has_credentials(connect)
         || peer.certificate.is_some()
         || connect.properties.authentication_method.is_some()
         || !hub.settings().get(&MQTT_ANONYMOUS).is_empty();
-    let confirmed = settings_lease::confirm_if(hub, || uses_settings).await;
-    confirmed.map_err(|error| unavailable("the settings can't be confirmed", &error))?;
+    if uses_settings {
+        hub.leased_settings()
+            .await
+            .map_err(|error| unavailable("the settings can't be confirmed", &error))?;
+    }
     Ok(uses_settings)
 }
 

@@ -21,13 +21,13 @@ pub(super) async fn validate(context: &MqttContext, token: &[u8]) -> Result<Opti
     let Some(text) = std::str::from_utf8(token).ok().filter(|text| oidc::jwt(text).is_some()) else {
         return Ok(None);
     };
-    let settings = context.gateway.hub.settings();
+    let settings = context.gateway.hub.leased_settings().await.map_err(|_| UNAVAILABLE)?;
     let now_ms = context.gateway.hub.credential_time_ms();
     oidc::fetch_keys(&settings, now_ms, Some(text)).await.map_err(|error| {
         tracing::debug!(%error, "a client's token can't be validated now");
         UNAVAILABLE
     })?;
-    let validated = oidc::validate_client(&settings, now_ms / 1000, text);
+    let validated = settings.validate_client(now_ms / 1000, text);
     Ok(validated.inspect_err(|error| tracing::debug!(%error, "a client's token is invalid")).ok())
 }
 

@@ -6,14 +6,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use fleetline_access::login::{LoginError, device_login, gateway_login};
+use fleetline_access::login::{LoginError, gateway_login};
 use fleetline_access::revocation::Grant;
 use fleetline_devices::{
     ConnectionPlace, DeviceKey, DisconnectReason, OpenSession, Proof, SessionOpened, WillRow,
 };
+use fleetline_hub::confirmed::DeviceLoginSettings;
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::devices::record_origin::Stamps;
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::session;
 use fleetline_hub::session::{Ending, OpenError};
@@ -176,10 +176,12 @@ where
 {
     let version = connect.version;
     let mut rest = std::mem::take(&mut connect.rest);
-    let uses_settings = || settings_lease::uses_settings(connect.password.as_deref(), peer);
-    let confirmed = settings_lease::confirm_if(&*context.gateway.hub, uses_settings).await;
+    let confirmed = context.gateway.hub.settings_for_device(connect.password.as_deref(), peer).await;
     let confirmed = confirmed.inspect_err(|error| note(context, peer, &connect.client_id, error));
-    let opened = match confirmed.map_err(|_| UNAVAILABLE).and_then(|()| request(context, peer, connect)) {
+    let opened = match confirmed
+        .map_err(|_| UNAVAILABLE)
+        .and_then(|settings| request(context, &settings, peer, connect))
+    {
         Ok(asked) => {
             let withdrawal = asked.withdrawal(context);
             tokio::select! {
@@ -287,7 +289,12 @@ struct Asked {
 }
 
 /// The request for the leader, if the login passes this node's own checks.
-fn request(context: &MqttContext, peer: &PeerInfo, connect: Received) -> Result<Asked, Refusal> {
+fn request(
+    context: &MqttContext,
+    settings: &DeviceLoginSettings,
+    peer: &PeerInfo,
+    connect: Received,
+) -> Result<Asked, Refusal> {
     if let Some(refusal) = connect.unsupported {
         return Err(refusal);
     }
@@ -295,7 +302,6 @@ fn request(context: &MqttContext, peer: &PeerInfo, connect: Received) -> Result<
     if gateway.connections.closing().is_shut() {
         return Err(STOPPING);
     }
-    let settings = gateway.hub.settings();
     let username = connect.username.as_deref().unwrap_or_default();
     let login = mqtt_login::parse(&connect.client_id, username);
     let login = login.inspect_err(|error| note(context, peer, &connect.client_id, error));
@@ -323,14 +329,10 @@ fn request(context: &MqttContext, peer: &PeerInfo, connect: Received) -> Result<
         note(context, peer, &key.device, &"the will is not a telemetry message of the device")
     })?;
     let now_secs = gateway.hub.credential_time_ms() / 1000;
-    let certificate = peer.certificate.as_deref();
-    let presented =
-        device_login(&settings, now_secs, &key, connect.password.as_deref(), certificate, |shown| {
-            (peer.chained)(shown)
-        })
+    let presented = (settings.device_login(now_secs, &key, connect.password.as_deref(), peer))
         .or_else(|error| match (&error, &connect.password) {
             // The registry decides what a gateway may connect for, so the `auth-chain` in its user name isn't read.
-            (LoginError::OtherResource, Some(token)) => gateway_login(&settings, now_secs, token),
+            (LoginError::OtherResource, Some(token)) => gateway_login(settings, now_secs, token),
             _ => Err(error),
         })
         .map_err(|error| {

@@ -50,7 +50,7 @@ impl Replay {
 /// `POST /routing/endpoints/{name}/replay`.
 pub(super) async fn replay(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
     let replay: Replay = read_json(&mut request).await?;
-    delivery.cluster.refresh_settings().await?;
+    delivery.cluster.latest_settings().await?;
     let stored = delivery.cluster.setting(ROUTING.name);
     let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
     let name = &*endpoint.name;
@@ -117,7 +117,7 @@ async fn store(delivery: &Delivery, name: &str, value: &Value, version: u64) -> 
 /// `POST /hub/routing/endpoints/{name}/pause`.
 pub(super) async fn pause(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
-    delivery.cluster.refresh_settings().await?;
+    delivery.cluster.latest_settings().await?;
     delivery.devices.require(Feature::RouteHistory, "pausing needs")?;
     set_paused(&delivery, &endpoint.name, true).await?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
@@ -146,7 +146,7 @@ fn unreadable(error: serde_json::Error) -> HubError {
 pub(super) async fn resume(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let outbox = delivery.named_outbox(request.params.get("name")).await?;
     if split_name(outbox.name()).is_none() {
-        delivery.cluster.refresh_settings().await?;
+        delivery.cluster.latest_settings().await?;
         set_paused(&delivery, outbox.name(), false).await?;
         if let Some((mut resumed, version)) = Resumed::read(&*delivery.cluster)
             && resumed.endpoints.insert(outbox.name().to_owned())

@@ -18,7 +18,6 @@ use fleetline_routes::setting::{Decode, ROUTING};
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::leader::{leading_term, wait_for};
 use fleetline_runtime::page::Page;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_topics::message::of_document;
 use fleetline_topics::sparkplug::CERTIFICATES;
 use fleetline_types::Offset;
@@ -139,7 +138,7 @@ impl<'a> Recorder<'a> {
             let start = hub.resolve(births.partition, ReadFrom::Earliest).await?;
             if !is_needed
                 && start >= self.needed_until
-                && are_confirmed(&*births.devices).await
+                && births.devices.try_leased_settings().await.is_some()
                 && !has_route(births)
             {
                 return self.delete_all().await.map(|()| None);

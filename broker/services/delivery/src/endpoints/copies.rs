@@ -95,7 +95,7 @@ impl Copies<'_> {
     /// A node that has missed a replay must not overwrite the position of the new generation.
     async fn check_generation(&self) -> Result<(), Failure> {
         let Context { cluster, name, generation, .. } = self.context;
-        cluster.refresh_settings().await?;
+        cluster.latest_settings().await?;
         let routing = ROUTING.decode(&cluster.setting(ROUTING.name).value).map_err(Failure::endpoint)?;
         match routing.endpoints.get(&**name) {
             Some(current) if current.generation != *generation => {

@@ -11,7 +11,6 @@ use fleetline_hub::stream::HubError;
 use fleetline_routes::setting::{ROUTING, Route, Routing, Source};
 use fleetline_routes::{Origin, Rules, twin_paths};
 use fleetline_runtime::page::Page;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_types::Offset;
 use parking_lot::Mutex;
 
@@ -63,7 +62,7 @@ impl Reader {
     pub(crate) async fn confirm(&self, page: &Page) -> Result<bool, HubError> {
         match &self.history {
             Some(history) => history.confirm(page.end).await,
-            None => Ok(are_confirmed(&*self.devices).await),
+            None => Ok(self.devices.try_leased_settings().await.is_some()),
         }
     }
 

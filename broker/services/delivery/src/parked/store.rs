@@ -644,7 +644,7 @@ pub(crate) async fn delete_all(
         if page.is_empty() {
             continue;
         }
-        devices.sync_settings().await?;
+        devices.latest_settings().await?;
         if !is_gone() {
             break;
         }

@@ -146,7 +146,7 @@ pub(super) async fn unused_groups(
     store: &AppStore,
     mut unused: BTreeSet<String>,
 ) -> Result<BTreeSet<String>, FunctionsError> {
-    core.devices.sync_settings().await?;
+    core.devices.latest_settings().await?;
     for (app, manifest) in manifest::all(core.cluster.as_ref()) {
         for version in &manifest.versions {
             let Some(stored) = store.stored(&app, version).await? else {

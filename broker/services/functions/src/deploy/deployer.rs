@@ -104,7 +104,7 @@ impl Deployer {
     ) -> Result<Deployed, FunctionsError> {
         let options = &self.core.options;
         // This node may not know the active version or a new stream yet.
-        self.core.devices.sync_settings().await?;
+        self.core.devices.latest_settings().await?;
         let apps = manifest::all(self.core.cluster.as_ref());
         if !apps.contains_key(app) && apps.len() >= options.apps_max {
             return Err(FunctionsError::TooLarge(format!("the limit of {} apps is reached", apps.len())));

@@ -77,7 +77,7 @@ pub(super) async fn reserve(
         let found = retry(REQUEST_RETRIES, || RESERVATIONS.get(devices, PARTITION, &key)).await?;
         if let Some(other) = &found.value {
             if other.app != app {
-                devices.sync_settings().await?;
+                devices.latest_settings().await?;
                 if other.is_valid(core, store).await? {
                     return Ok(false);
                 }
@@ -109,7 +109,7 @@ async fn try_release(core: &Core, store: &AppStore, app: &str) -> Result<(), Fun
     let mut own = RESERVATIONS.scan(devices, PARTITION, "").all().await?;
     own.retain(|entry| entry.value.app == app);
     if !own.is_empty() {
-        devices.sync_settings().await?;
+        devices.latest_settings().await?;
     }
     for entry in own {
         if !entry.value.is_valid(core, store).await? {

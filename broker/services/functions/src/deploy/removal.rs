@@ -92,7 +92,7 @@ impl Remover {
 
     /// Whether the cluster's current settings lack the app, or all its retained versions lack the `function`.
     async fn is_gone(&self, app: &str, function: Option<&str>) -> Result<bool, HubError> {
-        self.core.devices.sync_settings().await?;
+        self.core.devices.latest_settings().await?;
         let (Ok(manifest), Some(function)) = (self.store.manifest(app), function) else {
             return Ok(self.is_deleted(app));
         };

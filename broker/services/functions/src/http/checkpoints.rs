@@ -28,7 +28,7 @@ pub(super) async fn move_checkpoints(
     (app, function): (&str, &str),
     request: &[u8],
 ) -> Result<Json, RestError> {
-    core.devices.sync_settings().await?;
+    core.devices.latest_settings().await?;
     let timeout = LOAD_TIMEOUT + core.options.revoke_grace + core.options.session_timeout;
     let mut retry = Retry::every(POLL_INTERVAL).within(timeout);
     loop {

@@ -244,7 +244,7 @@ impl Management {
         let body = request.take_body().ok_or_else(|| RestError::invalid("the request has no archive"))?;
         let _upload = UPLOADS.acquire().await;
         let mut archive = self.receive(&request, body).await?;
-        self.core.devices.sync_settings().await?;
+        self.core.devices.latest_settings().await?;
         self.store.remove_left_archives().await;
         let blob = archive.store(&*self.core.devices).await?;
         Ok(json_response(StatusCode::CREATED, &json!(blob)))

@@ -93,7 +93,7 @@ impl DurableInvoker {
 
     /// Says why a function doesn't exist. `None` if it may exist in a revision that this node doesn't host.
     async fn explain_missing(&self, call: &DurableCall) -> Option<String> {
-        self.core.devices.sync_settings().await.ok()?;
+        self.core.devices.latest_settings().await.ok()?;
         let app = match (self.store.manifest(&call.app), self.apps.get(&call.app)) {
             (Ok(manifest), Some(app)) if manifest.revision() == app.revision => app,
             // An app under local development has no manifest, and is loaded some time after the node has started.

@@ -198,7 +198,8 @@ async fn the_conditions_of_a_trial_cannot_guess_hidden_secrets() {
     });
     let rules = Rules::new(&ALARM_RULES.decode(rules.to_string().as_bytes()).unwrap(), &BTreeMap::new(), 0);
     for (hides_secrets, targets) in [(false, 0b11), (true, 0b01)] {
-        let facts = rules.trial_facts(world.hub.view(&key), hides_secrets);
+        let facts =
+            rules.trial_facts(world.hub.view(&key), fleetline_hub::viewer::Viewer::new(true, !hides_secrets));
         assert_eq!(facts.targets, targets);
         assert_eq!(facts.twin.unwrap().to_string().contains("hunter2"), !hides_secrets);
     }

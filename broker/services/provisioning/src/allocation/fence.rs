@@ -33,7 +33,7 @@ pub(crate) async fn guard(devices: &dyn DeviceHub, device_id: &str) -> Result<Op
     let partition = partition_of_key(device_id.as_bytes(), devices.partitions());
     let fence = FENCES.get_unconfirmed(devices, partition, KEY).await?;
     if fence.value.is_some() {
-        devices.sync_settings().await?;
+        devices.latest_settings().await?;
     }
     Ok(Some(Op::PutDocument(FENCES.operation(KEY, Condition::at_version(fence.version), None))))
 }

@@ -116,7 +116,7 @@ impl Provisioning {
                 return refusal.map_or(Ok(()), Err);
             };
             // This node may have missed that a hub was linked or unlinked.
-            self.cluster.refresh_settings().await.map_err(dps_error)?;
+            self.cluster.latest_settings().await.map_err(dps_error)?;
             let sides = self.sides(from, &plan.to, handover);
             let next = advance(&sides, handover.tickets).await?;
             if sides[0].is_none() && matches!(next, Next::Dropped(_)) && !may_give_up {

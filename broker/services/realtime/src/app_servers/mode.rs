@@ -44,7 +44,7 @@ impl AppServers {
                 }
                 Err(error) => failure = error.to_string(),
             }
-            if let Err(error) = cluster.refresh_settings().await {
+            if let Err(error) = cluster.latest_settings().await {
                 failure = error.to_string();
                 break;
             }

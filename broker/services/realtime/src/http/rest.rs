@@ -170,7 +170,7 @@ async fn message(
         }
         None => Bytes::new(),
     };
-    request.confirm_settings().await?;
+    request.leased_settings().await?;
     let current = realtime.settings();
     if !std::ptr::eq(settings, Arc::as_ptr(&current)) {
         access::backend(realtime.tokens(), &current, request)?;

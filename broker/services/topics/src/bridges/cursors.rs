@@ -9,6 +9,7 @@ use bytes::Bytes;
 use fleetline_devices::Condition;
 use fleetline_devices::after_restore::documents::Offsets;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::cursor::{Cursor, CursorDocument, DocumentCursor, Start};
 use fleetline_runtime::{Codec, Table};
@@ -198,20 +199,19 @@ pub(crate) async fn delete_unused_cursors(
 ) -> Result<(), TopicsError> {
     let reaches =
         |filter: &str| tails.placement.moves_filter(filter) || tails.reached(filter).contains(&partition);
-    let is_used = |name: &str| {
-        let settings = devices.settings();
+    let is_used = |settings: &HubSettings, name: &str| {
         settings.mqtt_bridges.get(name).is_some_and(|bridge| bridge.to.iter().any(|to| reaches(&to.filter)))
     };
     // The sweep must not wake idle partitions. A stale listing is harmless, because the deletion is conditional.
     for cursor in CURSORS.scan(devices, partition, "").unconfirmed().all().await? {
-        if is_used(&cursor.key) {
+        if is_used(&devices.settings(), &cursor.key) {
             continue;
         }
         // This node's settings may be older than the bridge, which would lose its backlog with its cursor.
-        let synced = timeout(SETTINGS_TIMEOUT, devices.sync_settings()).await;
-        synced.map_err(|_| HubError::Unavailable("the control group".to_owned()))??;
+        let latest = timeout(SETTINGS_TIMEOUT, devices.latest_settings()).await;
+        let latest = latest.map_err(|_| HubError::Unavailable("the control group".to_owned()))??;
         tails.placement.refresh();
-        if !is_used(&cursor.key) {
+        if !is_used(&latest, &cursor.key) {
             super::deletions::forget_all(devices, partition, &cursor.key).await?;
             CURSORS.write(devices, partition, &cursor.key, Condition::tag(cursor.version), None).await?;
         }

@@ -14,7 +14,6 @@ use fleetline_delivery::owners::{Output, Outputs};
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Ack, Packet, PacketId, QoS, encode, reason};
 use fleetline_runtime::page::Page;
-use fleetline_runtime::settings::are_confirmed;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::Message;
 use futures::future::BoxFuture;
@@ -328,7 +327,7 @@ impl<'a> Bridge<'a> {
         // An outdated setting may lack a filter. The changed bridge reads its messages again, from the saved cursors.
         let devices = &*self.context.documents.devices;
         let may_save = self.exports.feeds.iter().any(is_due)
-            && are_confirmed(devices).await
+            && devices.try_leased_settings().await.is_some()
             && devices.settings().mqtt_bridges.get(self.name) == Some(self.setting);
         for (at, feed) in self.exports.feeds.iter_mut().enumerate() {
             if may_save && feed.is_new() && has_sent_retained {

@@ -9,7 +9,6 @@
 use std::sync::Arc;
 
 use fleetline_devices::Once;
-use fleetline_hub::devices::settings_lease;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
 use fleetline_topics::message::{ONCE, of_document};
@@ -115,10 +114,9 @@ impl Sessions {
                 .is_some_and(|will| rights.may_publish_with(will.topic(), will.qos(), will.retain()))
         };
         if !extension.anonymous_from.is_empty() {
-            settings_lease::confirm(&*self.devices).await?;
+            let settings = self.devices.leased_settings().await?;
             let address = extension.anonymous_from.parse().ok();
-            let rights =
-                address.and_then(|address| Rights::anonymous(&self.devices.settings(), address, client_id));
+            let rights = address.and_then(|address| Rights::anonymous(&settings, address, client_id));
             row.due.retain(|will| rights.as_ref().is_some_and(|rights| is_allowed(rights, will)));
         }
         if row.due.is_empty() || row.login.is_empty() {
@@ -126,8 +124,7 @@ impl Sessions {
         }
         let stored = self.login(&row.login).await?;
         if let Some(grant) = extension.grant.as_deref() {
-            settings_lease::confirm(&*self.devices).await?;
-            let settings = self.devices.settings();
+            let settings = self.devices.leased_settings().await?;
             let rights = Rights::of_login(stored.as_ref(), Some(grant), &row.login, client_id, &settings);
             row.due.retain(|will| rights.as_ref().is_some_and(|rights| is_allowed(rights, will)));
             return Ok(());
@@ -139,8 +136,8 @@ impl Sessions {
             Some(login) if login.row.disabled || has_new_credentials(&login.row) => row.due.clear(),
             Some(login) => {
                 // A node without a lease may have missed a group that allows or denies the will.
-                settings_lease::confirm(&*self.devices).await?;
-                let rights = Rights::of(&login, &row.login, client_id, &self.devices.settings());
+                let settings = self.devices.leased_settings().await?;
+                let rights = Rights::of(&login, &row.login, client_id, &settings);
                 row.due.retain(|will| is_allowed(&rights, will));
             }
             // Before feature level 3, the name may be a user name that an anonymous client made up.

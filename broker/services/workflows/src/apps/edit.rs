@@ -69,7 +69,7 @@ impl<'a> Edit<'a> {
     pub(crate) async fn begin(apps: &'a Apps, name: &str) -> Result<Edit<'a>, RestError> {
         check_name("an app", name).map_err(RestError::invalid)?;
         let turn = apps.editing.lock().await;
-        apps.cluster.refresh_settings().await?;
+        apps.cluster.latest_settings().await?;
         let level = apps.cluster.devices().feature_level();
         if !Feature::Workflows.is_enabled_at(level) {
             return Err(RestError::invalid(format!(

@@ -94,7 +94,7 @@ impl Apps {
 
     /// An app with every change that any node has acknowledged. `None` means for certain that there is no such app.
     pub(crate) async fn latest(&self, name: &str) -> Result<Option<Arc<App>>, String> {
-        self.cluster.refresh_settings().await.map_err(|error| error.to_string())?;
+        self.cluster.latest_settings().await.map_err(|error| error.to_string())?;
         // The engine asks for one app after the other, so waiting for this app would hold up the others.
         if let Some(cause) = self.catalog().failures.get(name) {
             return Err(format!("this node has not loaded the workflow app {name}: {cause}"));
@@ -119,7 +119,7 @@ impl Apps {
 
     /// Learns of the changes that other nodes have acknowledged, if the control group answers.
     pub(crate) async fn refresh(&self) {
-        if !matches!(timeout(REFRESH_WAIT, self.cluster.refresh_settings()).await, Ok(Ok(()))) {
+        if !matches!(timeout(REFRESH_WAIT, self.cluster.latest_settings()).await, Ok(Ok(_))) {
             tracing::debug!("the control group did not confirm this node's workflow apps");
         }
     }
@@ -226,7 +226,7 @@ impl Apps {
                 continue;
             }
             sleep(SWEEP_DELAY).await;
-            if self.cluster.refresh_settings().await.is_ok()
+            if self.cluster.latest_settings().await.is_ok()
                 && let Some(referenced) = self.referenced_packages()
             {
                 BLOBS.remove_orphans(&*self.cluster.devices(), |id| referenced.contains(id)).await;

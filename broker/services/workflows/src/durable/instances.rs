@@ -34,7 +34,7 @@ pub(crate) async fn purge_deleted_app(cluster: Arc<dyn Cluster>, app: &str) -> R
     let mut selection = Selection::default();
     loop {
         let page = instances.next_page(app, &mut selection).await?;
-        cluster.refresh_settings().await?;
+        cluster.latest_settings().await?;
         // A deleted app leaves an empty setting.
         if !cluster.setting(&format!("{APP_SETTING_PREFIX}{app}")).value.is_empty() {
             return Ok(());

@@ -125,7 +125,7 @@ async fn trim(
                 }
             }
             if !drops.is_empty() {
-                let refreshed = partition.resources.cluster.refresh_settings().await;
+                let refreshed = partition.resources.cluster.latest_settings().await;
                 if refreshed.is_err() || setting_version(partition) != version {
                     return false;
                 }

@@ -86,7 +86,7 @@ pub(super) async fn verify(
 
 /// Follows the body, because the URL's key can be revoked while the body arrives.
 async fn verify_again(api: &Api, request: &RestRequest, grant: Grant<'_>) -> Result<(), RestError> {
-    request.confirm_settings().await?;
+    request.leased_settings().await?;
     verify(api, request, grant).await.map(drop)
 }
 

@@ -4,11 +4,10 @@
 //! The device must exist and be enabled. Unlike in hawkBit, a gateway token registers no device.
 
 use fleetline_access::http_request;
-use fleetline_access::login::device_login;
 use fleetline_access::policy::Policy;
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_devices::{AuthKind, DeviceRow, DeviceView, check_proof};
-use fleetline_hub::devices::settings_lease;
+use fleetline_hub::confirmed::DeviceLoginSettings;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_types::Feature;
 use fleetline_updates::token;
@@ -33,19 +32,27 @@ pub(super) async fn verify(context: &Context, request: &RestRequest) -> Result<D
     let is_gateway =
         http_request::token(&request.headers).is_some_and(|text| text.starts_with("GatewayToken"));
     let peer = request.peer();
-    let uses_settings = || is_gateway || settings_lease::uses_settings(None, peer);
-    settings_lease::confirm_if(&*context.fleet.devices, uses_settings).await?;
+    let devices = &context.fleet.devices;
+    let settings = if is_gateway {
+        devices.leased_settings().await?.for_device()
+    } else {
+        devices.settings_for_device(None, peer).await?
+    };
     let view = context.device(device).await?;
     let view = view.ok_or_else(|| refused(context, request, "the device doesn't exist"))?;
-    check(context, request, &view.device).map_err(|reason| refused(context, request, &reason))?;
+    check(context, &settings, request, &view.device).map_err(|reason| refused(context, request, &reason))?;
     Ok(view)
 }
 
-fn check(context: &Context, request: &RestRequest, identity: &DeviceRow) -> Result<(), String> {
+fn check(
+    context: &Context,
+    settings: &DeviceLoginSettings,
+    request: &RestRequest,
+    identity: &DeviceRow,
+) -> Result<(), String> {
     if identity.spec.disabled {
         return Err("the device is disabled".to_owned());
     }
-    let settings = context.fleet.devices.settings();
     let auth = &identity.spec.auth;
     let stored_hash = &identity.spec.update_token_hash;
     // The time of comparing two hashes reveals nothing about the token.
@@ -62,7 +69,7 @@ fn check(context: &Context, request: &RestRequest, identity: &DeviceRow) -> Resu
         Some(("GatewayToken", shown)) => {
             let allows = |(name, policy): (&String, &Policy)| {
                 is_token_of(&policy.primary_key, &policy.secondary_key, shown)
-                    && Principal::of_policy(&settings, name, policy)
+                    && Principal::of_policy(settings, name, policy)
                         .may(Action::ConnectDevice, Resource::Device(&identity.key.device))
             };
             if settings.policies.iter().any(allows) {
@@ -74,11 +81,9 @@ fn check(context: &Context, request: &RestRequest, identity: &DeviceRow) -> Resu
     };
     // SWUpdate can send a token beside its certificate.
     let peer = request.peer();
-    let certificate = peer.certificate.as_deref().ok_or(reason)?;
-    let now_secs = context.fleet.devices.credential_time_ms() / 1000;
-    let login = device_login(&settings, now_secs, &identity.key, None, Some(certificate), |shown| {
-        (peer.chained)(shown)
-    });
+    peer.certificate.as_ref().ok_or(reason)?;
+    let login =
+        settings.device_login(context.fleet.devices.credential_time_ms() / 1000, &identity.key, None, peer);
     check_proof(identity, &login.map_err(|error| error.to_string())?.proof).map_err(|error| error.to_string())
 }
 

@@ -229,7 +229,7 @@ impl ToRun {
 impl Destination for ToRun {
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
         // A resend that follows a rollback is meant for the new revision, which may not have started here yet.
-        self.app.core.devices.sync_settings().await?;
+        self.app.core.devices.latest_settings().await?;
         while self.app.is_replaced() {
             tokio::time::sleep(self.app.core.options.scale_interval).await;
         }
