@@ -84,7 +84,7 @@ impl Front {
 
     /// See [`Shared::interrupt`](crate::links::shared::Shared::interrupt).
     pub(super) fn interrupt(&mut self, cause: &'static str) {
-        self.shared.interrupt(cause, self.admission.has_grants());
+        self.shared.interrupt(cause, self.admission.client_kind());
     }
 
     /// Whether the connection serves nobody but this device. If so, a temporary failure of the device's login interrupts it.

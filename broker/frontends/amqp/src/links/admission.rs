@@ -7,12 +7,13 @@
 
 use std::collections::HashMap;
 
+use fleetline_access::Action;
 use fleetline_access::login::LoginError;
 use fleetline_amqp::{Error, LinkId, condition};
 use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::viewer::Viewer;
 
-use super::shared::Shared;
+use super::shared::{ClientKind, Shared};
 use crate::errors;
 use crate::permissions::Permission;
 use crate::tokens::{Auth, Tokens};
@@ -92,6 +93,16 @@ impl Admission {
     /// What a receiver gets of the hub's events.
     pub(crate) fn viewer(&self, link: LinkId) -> Viewer {
         self.grants.get(&link).map_or(Viewer::ANYONE, |grant| grant.viewer)
+    }
+
+    pub(crate) fn client_kind(&self) -> ClientKind {
+        let is_for_events =
+            |grant: &Grant| matches!(grant.needed.action, Action::ReadEvents | Action::SendEvents);
+        match (self.has_grants(), self.grants.values().all(is_for_events)) {
+            (false, _) => ClientKind::Device,
+            (true, true) => ClientKind::EventHubs,
+            (true, false) => ClientKind::Service,
+        }
     }
 
     pub(crate) fn has_grants(&self) -> bool {

@@ -18,7 +18,7 @@ use fleetline_iothub::limits::C2D_MESSAGE_BYTES_MAX;
 use fleetline_types::partition_of_key;
 
 use super::admission::Admission;
-use super::shared::Shared;
+use super::shared::{ClientKind, Shared};
 use super::{Done, REQUEST_BYTES_MAX};
 use crate::address::command_target;
 use crate::errors;
@@ -121,7 +121,7 @@ impl CommandSender {
         });
         // The token may be valid, but its issuer's keys were dropped. Only a new put-token request fetches them.
         if matches!(granted, Err(LoginError::Issuer | LoginError::Away)) {
-            shared.interrupt(errors::UNCONFIRMED, true);
+            shared.interrupt(errors::UNCONFIRMED, ClientKind::Service);
         }
         let auth = granted.as_ref().ok().map(|(_, auth)| *auth);
         let audit = audit_trail(shared, auth, &key.text(), &command.message_id);

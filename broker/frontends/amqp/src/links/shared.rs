@@ -18,6 +18,17 @@ use crate::{AmqpContext, errors, refusal_log};
 /// a leader. Clients that pool devices send at most a few wrong tokens in a row.
 const REFUSALS_MAX: usize = 16;
 
+/// The kind of SDK that a connection's links suggest.
+#[derive(Clone, Copy)]
+pub(crate) enum ClientKind {
+    /// No service link.
+    Device,
+    /// Only links that read or send events.
+    EventHubs,
+    /// Links for cloud-to-device messages, feedback or file notifications.
+    Service,
+}
+
 /// The state that the links of one connection share.
 pub(crate) struct Shared {
     pub(crate) context: Arc<AmqpContext>,
@@ -169,14 +180,16 @@ impl Shared {
 
     /// Ends the connection for a temporary cause, in a way after which the client connects again. This is the only way to do so.
     ///
-    /// A connection with service links gets an `end` for each session, and then `close`:
+    /// An Event Hubs client gets only `close`. After `end`, its Node SDK would wait for its retry delay of 30 seconds.
+    ///
+    /// A connection with other service links gets an `end` for each session, and then `close`:
     /// - Without `end`, the Node service SDK detaches its links, and waits 45 seconds for answers. It takes the error from `end`,
     ///   and doesn't retry after `amqp:connection:forced`.
     /// - The Node Event Hubs SDK reconnects only if `close` has `amqp:connection:forced`.
     ///
     /// Any other connection loses its socket, as in a crash. After `end` or `close`, device SDKs give up if they are logging in or
     /// attaching a link, and some forget their subscriptions.
-    pub(crate) fn interrupt(&mut self, cause: &'static str, has_service_links: bool) {
+    pub(crate) fn interrupt(&mut self, cause: &'static str, client: ClientKind) {
         self.has_sent_close = true;
         if !self.engine.is_open() {
             return;
@@ -187,14 +200,18 @@ impl Shared {
         if !self.is_stopping {
             refusal_log::refused(self.peer.address, "connection", &cause);
         }
-        if has_service_links {
-            let error = Error::new(condition::CONNECTION_FORCED, cause);
-            self.engine.end_sessions_and_close(&Error::new(condition::DETACH_FORCED, cause), error);
-            self.engine.take_refusals();
-        } else {
-            self.has_hung_up = true;
-            self.engine.hang_up();
+        let error = Error::new(condition::CONNECTION_FORCED, cause);
+        match client {
+            ClientKind::EventHubs => self.engine.close(Some(error)),
+            ClientKind::Service => {
+                self.engine.end_sessions_and_close(&Error::new(condition::DETACH_FORCED, cause), error);
+            }
+            ClientKind::Device => {
+                self.has_hung_up = true;
+                self.engine.hang_up();
+            }
         }
+        self.engine.take_refusals();
     }
 
     /// Whether this side has closed or interrupted the connection.

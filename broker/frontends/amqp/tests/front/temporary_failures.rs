@@ -34,12 +34,17 @@ async fn last_frames(client: &mut Client, earlier_requests: u32) -> Vec<String> 
 
 #[tokio::test(start_paused = true)]
 async fn a_service_gets_the_same_end_from_a_stop_and_from_a_lost_lease() {
-    for is_stop in [true, false] {
+    for (is_stop, is_consumer) in [(true, true), (true, false), (false, true), (false, false)] {
         let world = World::new().await;
         tokio::spawn(revocation::follow(world.node.clone(), world.connections.clone()));
-        let mut client = consumer(&world).await;
+        let (mut client, source) = if is_consumer {
+            (consumer(&world).await, address(0))
+        } else {
+            let token = world.signed_by_text("sb://hub.example", "service");
+            (world.client_of(&[token]).await, "/messages/serviceBound/feedback".to_owned())
+        };
         client.begin(3).await;
-        client.try_attach(3, Role::Receiver, &address(0), Wish::default()).await.unwrap();
+        client.try_attach(3, Role::Receiver, &source, Wish::default()).await.unwrap();
         if is_stop {
             world.context.stop();
         } else {
@@ -50,6 +55,7 @@ async fn a_service_gets_the_same_end_from_a_stop_and_from_a_lost_lease() {
             "end 3 amqp:link:detach-forced",
             "close amqp:connection:forced",
         ];
+        let expected = if is_consumer { &expected[2..] } else { &expected[..] };
         assert_eq!(last_frames(&mut client, 1).await, expected, "is_stop: {is_stop}");
     }
 }
