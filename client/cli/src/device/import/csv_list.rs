@@ -51,7 +51,9 @@ pub(super) fn convert(path: &Path, mut file: File, preview: &mut Preview) -> Res
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).map_err(|error| unreadable(path, error))?;
     let text = fleetline_saved::text(&bytes).map_err(|error| in_file(path, error))?;
-    let table = csv_table::read(&text, |name| field_of(name) == ID).ok_or_else(|| {
+    // A title above the header can have a cell `ID`.
+    let table = csv_table::read(&text, |name| column(name).replace('_', "") == "deviceid");
+    let table = table.or_else(|| csv_table::read(&text, |name| field_of(name) == ID)).ok_or_else(|| {
         in_file(
             path,
             "each line must be one JSON object, or the file must be CSV with a column named deviceId",
@@ -115,6 +117,17 @@ fn fields<'a>(table: &'a Table, preview: &mut Preview) -> Result<Vec<Field<'a>>,
         }
         fields.push(field);
     }
+    // Otherwise each device would get a random key, and none could connect.
+    let suggests_credential = |name: &&String| {
+        ["key", "thumbprint"].iter().any(|word| column(name).contains(word)) && field_of(name).is_empty()
+    };
+    if !fields.iter().any(|field| field.starts_with(&["authentication"]))
+        && let Some(name) = table.header.iter().find(suggests_credential)
+    {
+        return Err(format!(
+            "the column {name:?} is unknown: name it primaryKey or thumbprint, or remove it"
+        ));
+    }
     Ok(fields)
 }
 
@@ -152,7 +165,7 @@ fn device(fields: &[Field<'_>], cells: &[String]) -> Result<Value, String> {
 
 /// Whether a text looks like `8.67543E+14`.
 fn is_rounded_number(text: &str) -> bool {
-    text.contains("E+") && text.replace(',', ".").parse::<f64>().is_ok()
+    (text.contains("E+") || text.contains("e+")) && text.replace(',', ".").parse::<f64>().is_ok()
 }
 
 #[cfg(test)]
@@ -192,6 +205,7 @@ mod tests {
             plain.replace(',', " | ").replace('\n', "\r"),
             plain.replace("deviceId,primaryKey", "\"DEVICE ID\",Primary_Key").replace("007", "=\"007\""),
             format!("{plain},,,\n"),
+            format!("ID,4711\n{plain}"),
         ];
         let utf16 = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
@@ -222,6 +236,8 @@ mod tests {
             ("id;key\n8,67543E+14;\n", "line 2: a spreadsheet has rounded"),
             ("id,key,thumbprint\na,b,c\n", "line 2: the row has both"),
             ("\nID,Device ID\n1,a\n", "line 2: the columns \"ID\" and \"Device ID\""),
+            ("id,Symmetric Key\na,b\n", "line 1: the column \"Symmetric Key\" is unknown"),
+            ("id,key\n8.67543e+14,\n", "line 2: a spreadsheet has rounded"),
             ("serial,key\na,b\n", "a column named deviceId"),
         ] {
             let error = converted(text.as_bytes()).unwrap_err();
