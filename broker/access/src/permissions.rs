@@ -33,12 +33,24 @@ pub struct Effective {
 impl Effective {
     fn new(source: Source<'_>) -> Effective {
         let allowed = source.allowed(source.own_resource());
+        let actions = source.names(&allowed);
+        // Consumers keep these abilities unless their policy excludes the action.
+        let implied = [
+            ("twins/read", true, "read the twins in the events that a route copies to a stream"),
+            ("consumerGroups/write", source.streams.is_empty(), "reset and delete any Kafka group"),
+        ];
+        let is_consumer = allowed.contains(&Action::ReadEvents) && source.policy.devices.is_empty();
+        let implied = implied.into_iter().filter_map(|(name, applies, operation)| {
+            (is_consumer && applies && !actions.contains(name) && !source.policy.excludes(name))
+                .then_some(operation)
+        });
+        let operations = allowed.iter().copied().map(Action::description).chain(implied).collect();
         Effective {
             source: source.to_string(),
             devices: source.policy.devices.clone(),
             streams: source.streams.to_vec(),
-            actions: source.names(&allowed),
-            operations: allowed.into_iter().map(Action::description).collect(),
+            actions,
+            operations,
             claims: Vec::new(),
         }
     }

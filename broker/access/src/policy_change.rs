@@ -22,7 +22,7 @@ const PATTERNS_PER_LINE: usize = 20;
 pub struct PolicyChange {
     /// The new access, such as `policy app gains on the whole hub: twins/write`.
     pub gains: Vec<String>,
-    /// The lost access.
+    /// The lost access. For a policy that no longer covers the whole hub, the remaining access follows.
     pub losses: Vec<String>,
     /// The fields whose last granted entry is removed, so that they cover everything: `streams`, `devices` or `actions`.
     pub emptied: Vec<&'static str>,
@@ -38,10 +38,18 @@ pub fn compare(name: &str, old: &Value, new: &Value) -> PolicyChange {
     }
     let (old, new) = (old.as_ref().map(NamedPolicy::source), new.as_ref().map(NamedPolicy::source));
     let gains = new.map(|new| surplus(new, old, "gains")).unwrap_or_default();
+    let mut losses = old.map(|old| surplus(old, new, "loses")).unwrap_or_default();
+    if let Some((old, new)) = old.zip(new)
+        && old.covers(Resource::Hub)
+        && !new.covers(Resource::Hub)
+        && !losses.is_empty()
+    {
+        losses.extend(surplus(new, None, "keeps"));
+    }
     PolicyChange {
         emptied: old.zip(new).filter(|_| !gains.is_empty()).map(emptied).unwrap_or_default(),
         gains,
-        losses: old.map(|old| surplus(old, new, "loses")).unwrap_or_default(),
+        losses,
         warnings: new.map(warnings).unwrap_or_default(),
     }
 }

@@ -56,19 +56,19 @@ impl Viewer {
     /// An Event Hubs or Kafka consumer. It gets events only if a route has copied them to its stream, so it gets their twins unless
     /// its policy excludes `twins/read`.
     ///
-    /// As in release 0.3.0, a policy gets the full content of the streams that it lists, and of the twins that it may read. An Event
+    /// As in release 0.3.0, a policy gets the secrets in the streams that it lists, and in the twins that it may read. An Event
     /// Hubs role gets whole events, as in Azure.
     pub fn of_consumer(principal: &Principal) -> Viewer {
-        let gets_whole_events = match principal {
-            Principal::Oidc { roles, policies, .. } => {
-                roles.iter().any(|role| matches!(role, Role::EventsReceiver | Role::EventsOwner))
-                    || (!policies.is_empty() && !principal.may(Action::ReadEvents, Resource::Hub))
-            }
-            _ => principal.has_streams() || principal.may(Action::ReadTwins, Resource::Hub),
+        let (has_events_role, gets_secrets) = match principal {
+            Principal::Oidc { roles, policies, .. } => (
+                roles.iter().any(|role| matches!(role, Role::EventsReceiver | Role::EventsOwner)),
+                !policies.is_empty() && !principal.may(Action::ReadEvents, Resource::Hub),
+            ),
+            _ => (false, principal.has_streams() || principal.may(Action::ReadTwins, Resource::Hub)),
         };
         Viewer {
-            reads_twins: gets_whole_events || !principal.is_excluded_from("twins/read"),
-            sees_secrets: gets_whole_events || Viewer::of(principal).sees_secrets,
+            reads_twins: has_events_role || !principal.is_excluded_from("twins/read"),
+            sees_secrets: has_events_role || gets_secrets || Viewer::of(principal).sees_secrets,
             searches_messages: false,
         }
     }
@@ -149,6 +149,18 @@ mod tests {
                 record.body
             },
         )
+    }
+
+    #[test]
+    fn an_exclusion_also_holds_for_the_streams_that_a_policy_lists() {
+        let mut policy = default_policies(String::new).remove("service").unwrap();
+        let seen = |policy| {
+            let streams = vec!["copies".to_owned()];
+            bodies(Viewer::of_consumer(&Principal::Policy { name: "viewer".to_owned(), policy, streams }))
+        };
+        assert_eq!(seen(policy.clone()), [BODY; 4]);
+        policy.actions = vec!["!twins/read".to_owned()];
+        assert_eq!(seen(policy), ["", "", BODY, BODY]);
     }
 
     #[test]

@@ -141,13 +141,15 @@ pub fn first_to_expire(pem: &str) -> Option<(String, i64)> {
 }
 
 /// Whether the proof of possession for the certificates in `old` also holds for those in `new`. Each new certificate must have one
-/// of the old keys, or be signed with one of them.
+/// of the old keys, or be a CA that is signed with one of them.
 pub(crate) fn has_same_owner(old: &str, new: &str) -> bool {
     let (old, new) = (certificates_in(old), certificates_in(new));
     let (old, parsed) = (parse_all(&old), parse_all(&new));
     let is_known = |ca: &X509Certificate<'_>| {
         let mut keys = old.iter().map(|known| known.public_key());
-        keys.any(|key| key.raw == ca.public_key().raw || ca.verify_signature(Some(key)).is_ok())
+        keys.any(|key| {
+            key.raw == ca.public_key().raw || (ca.is_ca() && ca.verify_signature(Some(key)).is_ok())
+        })
     };
     !new.is_empty() && parsed.len() == new.len() && parsed.iter().all(is_known)
 }

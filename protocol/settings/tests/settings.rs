@@ -312,7 +312,7 @@ fn json_schemas_have_what_a_form_needs() {
     assert_eq!(mqtt["properties"]["sessionExpirySeconds"]["type"], json!(["integer", "string"]));
     assert_eq!(mqtt["properties"]["sharedSubscriptions"]["enum"], json!(["orderPerTopic", "workQueue"]));
     let policies = find("policies").unwrap().json_schema();
-    assert_eq!(policies["maxProperties"], 16);
+    assert_eq!(policies["maxProperties"], 256);
     let policy = &policies["additionalProperties"];
     assert_eq!(policy["required"], json!(["rights", "primaryKey", "secondaryKey"]));
     assert_eq!(policy["properties"]["primaryKey"]["writeOnly"], true);

@@ -41,6 +41,10 @@ fn gains_and_losses_name_their_devices_and_streams() {
         ["policy app loses on the streams returns: events/read, events/send/action, statistics/read"]
     );
     assert!(found.gains.is_empty());
+
+    let found = change(json!({}), json!({ "streams": ["orders"] }));
+    assert!(found.losses[0].starts_with("policy app loses on the whole hub: "));
+    assert!(found.losses[1].starts_with("policy app keeps on the streams orders: events/read"));
 }
 
 #[test]

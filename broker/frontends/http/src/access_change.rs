@@ -81,7 +81,8 @@ impl AccessChange {
         let changes = hub_file::difference(setting, &settings.json(setting), new);
         let version = format!("version {}", settings.version(setting) + 1);
         let difference = changes.iter().flat_map(|change| change.audit_lines(true));
-        [version].into_iter().chain(difference).chain(self.lines.iter().cloned()).collect()
+        let ended = (setting.name == OIDC.name).then(|| "all OIDC sessions end".to_owned());
+        [version].into_iter().chain(difference).chain(self.lines.iter().cloned()).chain(ended).collect()
     }
 
     fn add_policy(&mut self, name: &str, old: &Value, new: &Value, empty_lists: EmptyLists) {

@@ -138,6 +138,14 @@ fn parse(query: &Query) -> Result<(Search, Vec<NodeId>), String> {
     };
     let before = Some(text("before")).filter(|text| !text.is_empty());
     let invalid_position = || "the parameter before must be the `next` of an earlier page".to_owned();
+    let outcome = text("outcome");
+    let outcomes = ["done", "refused", "failed", "unknown", "begun"];
+    if !outcome.is_empty()
+        && !outcome.ends_with('*')
+        && !outcomes.iter().any(|one| one.eq_ignore_ascii_case(&outcome))
+    {
+        return Err(format!("the parameter outcome must be one of {}", outcomes.join(", ")));
+    }
     let search = Search {
         since_ms: time("since")?.unwrap_or(0),
         until_ms: time("until")?,
@@ -145,7 +153,7 @@ fn parse(query: &Query) -> Result<(Search, Vec<NodeId>), String> {
         caller: text("caller"),
         action: text("action"),
         object: text("object"),
-        outcome: text("outcome"),
+        outcome,
         limit: query
             .number("limit")
             .map_err(|error| error.to_string())?

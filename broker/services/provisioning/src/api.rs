@@ -2,6 +2,7 @@
 //!
 //! Callers of the service API use the hub's own policies and OIDC roles. Every `api-version` is accepted.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -245,11 +246,30 @@ async fn put(service: &Provisioning, request: &mut RestRequest, kind: Kind) -> A
     };
     let updated =
         service.change_enrollment(kind, request.params.get("id"), &precondition, Some(&given)).await?;
+    request.audited_details().set(|| difference(updated.before.as_ref(), updated.after.as_ref()));
     // The response to a change has the stored keys, which this caller may not be allowed to read.
     let shows_keys =
         updated.before.is_none() || request.principal.may(Action::ReadEnrollmentKeys, Resource::Hub);
     let stored = updated.after.unwrap_or_default();
     Ok(with_etag(&shown(if shows_keys { stored } else { stored.without_keys() })))
+}
+
+/// The changed fields of an enrollment for the audit log. Only the status is shown, because the others can contain keys.
+fn difference(before: Option<&Enrollment>, after: Option<&Enrollment>) -> Vec<String> {
+    let [old, new] = [before, after].map(|enrollment| serde_json::json!(enrollment));
+    let names: BTreeSet<&String> = [&old, &new]
+        .into_iter()
+        .filter_map(|side| side.as_object())
+        .flat_map(|fields| fields.keys())
+        .collect();
+    let changed = names
+        .into_iter()
+        .filter(|name| old[*name] != new[*name] && *name != "etag" && !name.ends_with("DateTimeUtc"));
+    let line = |name: &String| match name.as_str() {
+        "provisioningStatus" => format!("{name}: {} -> {}", old[name], new[name]),
+        _ => format!("{name}: changed"),
+    };
+    before.is_none().then(|| "created".to_owned()).into_iter().chain(changed.map(line)).collect()
 }
 
 async fn delete(service: &Provisioning, request: &mut RestRequest, kind: Kind) -> Answer {

@@ -69,7 +69,7 @@ async fn there_and_back() {
         assert_eq!(hub.asked().await.line, "GET /hub/settings/policies?api-version=2021-04-12");
     }
     let put = hub.asked().await;
-    assert_eq!(put.line, "PUT /hub/settings/policies?api-version=2021-04-12");
+    assert_eq!(put.line, "PUT /hub/settings/policies?api-version=2021-04-12&report=true");
     assert_eq!(put.header("if-match"), "\"4\"");
     let mut expected: Value = serde_json::from_str(POLICIES).unwrap();
     expected["owner"]["rights"] = json!(["registryWrite", "deviceConnect", "serviceConnect"]);

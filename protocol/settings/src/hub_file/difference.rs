@@ -51,7 +51,7 @@ pub fn difference(section: &Setting, old: &Value, new: &Value) -> Vec<Change> {
 
 impl Change {
     /// The change for the audit log. Each line starts with its path, so that it can be found alone. Without `shows_values`, only
-    /// booleans are shown.
+    /// booleans and a device's status are shown.
     pub fn audit_lines(&self, shows_values: bool) -> Vec<String> {
         let within =
             |path: &str, name: &str| if name.is_empty() { path.to_owned() } else { join(path, name) };
@@ -62,16 +62,40 @@ impl Change {
             ChangeAction::Delete => vec![format!("{path} is deleted")],
         };
         for FieldChange { place, old, new, secret } in &self.fields {
-            let is_shown = !secret && (shows_values || old.iter().chain(new).all(Value::is_boolean));
-            let values = match (old, new) {
-                _ if !is_shown => "changed".to_owned(),
+            let is_plain = place == "status" || old.iter().chain(new).all(Value::is_boolean);
+            let path = within(&path, place);
+            let [old, new] = [old, new].map(|side| side.as_ref().map(|value| for_auditor(&path, value)));
+            let values = match (&old, &new) {
+                _ if *secret || !(shows_values || is_plain) || old == new => "changed".to_owned(),
                 (Some(old), Some(new)) => format!("{} -> {}", shortened(old), shortened(new)),
                 (Some(old), None) => format!("{} -> removed", shortened(old)),
                 (None, new) => shortened(new.as_ref().unwrap_or(&Value::Null)),
             };
-            lines.push(format!("{}: {values}", within(&path, place)));
+            lines.push(format!("{path}: {values}"));
         }
         lines
+    }
+}
+
+/// The value at `path` without the free text in which users put API keys: request headers and fields, and a URL after its host.
+fn for_auditor(path: &str, value: &Value) -> Value {
+    let is_within = |names: &[&str]| path.split('.').any(|part| names.contains(&part));
+    match value {
+        Value::Array(items) => items.iter().map(|item| for_auditor(path, item)).collect(),
+        Value::Object(members) => members
+            .iter()
+            .map(|(name, member)| (name.clone(), for_auditor(&join(path, name), member)))
+            .collect(),
+        Value::String(_) if is_within(&["headers", "fields", "urlSuffix"]) => "…".into(),
+        Value::String(text) if !is_within(&["issuer", "audiences"]) => match text.split_once("://") {
+            Some((scheme, rest)) => {
+                let authority = rest.split(['/', '?', '#', ' ']).next().unwrap_or_default();
+                let host = authority.rsplit('@').next().unwrap_or_default();
+                format!("{scheme}://{host}{}", if host == rest { "" } else { "/…" }).into()
+            }
+            None => value.clone(),
+        },
+        _ => value.clone(),
     }
 }
 
@@ -145,5 +169,34 @@ impl Schema {
             }
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::definitions::routing::ROUTING;
+
+    #[test]
+    fn the_audit_log_gets_no_free_text_that_can_hold_a_key() {
+        let routing = |key: &str| {
+            let headers = json!({ "X-Api-Key": key });
+            let hook = json!({ "kind": "webhook", "url": "https://a/", "urlSuffix": format!("?k={key}"), "headers": headers });
+            json!({ "endpoints": { "hook": hook } })
+        };
+        for (old, new) in
+            [(json!({}), routing("KEY1")), (routing("KEY1"), routing("KEY2")), (routing("KEY2"), json!({}))]
+        {
+            let changes = difference(&ROUTING.untyped(), &old, &new);
+            let lines = changes.iter().flat_map(|change| change.audit_lines(true)).collect::<String>();
+            assert!(lines.contains("endpoints") && !lines.contains("KEY"), "{lines}");
+        }
+        let urls = json!(["https://user:KEY@host:1/KEY", "https://host?KEY", "https://host", "plant-*"]);
+        assert_eq!(
+            for_auditor("a", &urls),
+            json!(["https://host:1/…", "https://host/…", "https://host", "plant-*"])
+        );
     }
 }

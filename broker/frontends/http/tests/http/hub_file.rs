@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
-fn old_world() -> World {
+pub fn old_world() -> World {
     let mut world = World::new();
     let mounts = &mut Arc::get_mut(&mut world.context).unwrap().mounts;
     mounts.push(StreamsApi::new(world.hub.node(1)));

@@ -1,6 +1,7 @@
 //! The HTTPS front over raw HTTP text, against a hub whose partitions apply commands for real.
 #![allow(clippy::unwrap_used)]
 
+mod access_changes;
 mod audit;
 mod client;
 mod device_scopes;

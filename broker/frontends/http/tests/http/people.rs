@@ -43,6 +43,8 @@ async fn roles() {
         ("owner", "GET", "/twins/d", "", 401),
         ("IoT Hub Registry Contributor", "DELETE", "/devices/d", "", 204),
     ] {
+        // The log is ordered by time.
+        world.hub.advance(1);
         let answer = ask(role, method, path, body).await;
         assert_eq!(answer.status, status, "{role} {method} {path}: {answer:?}");
     }
