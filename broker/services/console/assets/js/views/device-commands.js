@@ -8,7 +8,7 @@ import { badge, dataTable, loadInto, note } from "../widgets.js";
 const REFRESH_MS = 10_000;
 const OUTCOMES_MAX = 20;
 
-/** @type {Record<string, [string, string]>} The badge of each type of event. */
+/** @type {Record<string, ["" | "good" | "warn" | "bad", string]>} The badge of each type of event. */
 const OUTCOMES = {
   commandCompleted: ["good", "completed"],
   commandRejected: ["bad", "rejected"],
@@ -25,7 +25,7 @@ function render({ rows, continuation }) {
   return [
     dataTable("Outcomes of cloud-to-device messages", outcomes, [
       ["Time", ({ at }) => date(at)],
-      ["Outcome", ({ type }) => badge(...(OUTCOMES[type] ?? ["", type]))],
+      ["Outcome", ({ type }) => badge(OUTCOMES[type]?.[0] ?? "", OUTCOMES[type]?.[1] ?? type)],
       ["Message ID", ({ messageId }) => messageId],
       ["Waited", ({ at, enqueuedTimeUtc }) => duration(Math.max(0, Math.round((at - Date.parse(enqueuedTimeUtc)) / 1000)), 2), "num only-wide"],
     ]),
