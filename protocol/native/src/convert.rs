@@ -672,7 +672,7 @@ mod tests {
     #[test]
     fn names_are_distinct() {
         let names: std::collections::BTreeSet<_> = requests().iter().map(Request::name).collect();
-        assert_eq!(names.len(), 22);
+        assert_eq!(names.len(), 24);
     }
 
     /// A missing, unknown or overlong field is refused, and the error names it.

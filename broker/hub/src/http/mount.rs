@@ -45,7 +45,7 @@ pub trait HttpMount: Send + Sync + 'static {
     }
 
     /// Whether devices call this mount with their own credentials, which must work without a lease on the settings. Such a
-    /// mount calls [`confirm`](crate::devices::settings_lease::confirm) for other credentials. For all other mounts, the front
+    /// mount calls [`leased_settings`](crate::confirmed) for other credentials. For all other mounts, the front
     /// end does that.
     fn serves_devices(&self) -> bool {
         false

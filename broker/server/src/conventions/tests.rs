@@ -55,6 +55,7 @@ const MESSAGE_COMMANDS: &[&str] = &[
     "functions new",
     "functions start",
     "functions workers install",
+    "hub end-sessions",
     "hub settings set",
     "index add",
     "index remove",
