@@ -127,7 +127,8 @@ test("access: a new policy's keys and gains are in one dialog", "#/policies", as
   await finish(page, "Add");
   assert.deepEqual([await dialog(page).locator(".secret").count(), await reported(page, "Changes of access")], [2, [GAIN]]);
   await finish(page, "Done");
-  assert.equal(await page.locator("dialog.dialog").count(), 0);
+  // A closed dialog leaves the page a moment later. No other dialog may follow it.
+  await page.locator("dialog.dialog").waitFor({ state: "detached" });
 });
 
 test("access: a stream policy shows its streams, and leads to its effective permissions", "#/about", async (page, server) => {
