@@ -93,12 +93,10 @@ fn surplus(one: Source<'_>, other: Option<Source<'_>>, verb: &str) -> Vec<String
 /// The action names that only `one` can use on a resource, and the descriptions of its other additional actions.
 fn extra_actions(one: Source<'_>, other: Option<Source<'_>>, resource: Resource<'_>) -> Vec<&'static str> {
     let mut extra = one.allowed(resource);
-    let mut names = one.names(&extra);
-    if let Some(other) = other {
-        let known = other.allowed(resource);
-        extra.retain(|action| !known.contains(action));
-        names = &names - &other.names(&known);
-    }
+    let known = other.map(|other| other.allowed(resource)).unwrap_or_default();
+    extra.retain(|action| !known.contains(action));
+    // A name that only offers a second way to a known action is no difference.
+    let names = &one.names(&extra) - &other.map(|other| other.names(&known)).unwrap_or_default();
     extra.retain(|action| *action != Action::CallUnsupported && one.names(&[*action]).is_disjoint(&names));
     names.into_iter().chain(extra.into_iter().map(Action::description)).collect()
 }

@@ -69,6 +69,13 @@ fn a_list_is_emptied_only_if_it_then_covers_everything() {
 }
 
 #[test]
+fn a_second_name_for_an_allowed_action_is_no_gain() {
+    let found =
+        change(json!({ "actions": ["!statistics/read"], "streams": ["a"] }), json!({ "streams": ["a"] }));
+    assert_eq!(found, PolicyChange::default());
+}
+
+#[test]
 fn entries_without_their_apparent_effect_get_a_warning() {
     let warnings = |fields| compare("app", &Value::Null, &policy(fields)).warnings.join("\n");
     assert_eq!(
