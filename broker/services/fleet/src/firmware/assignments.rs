@@ -1,8 +1,8 @@
 //! Decides where a device stands in each rollout. This is a pure function of the rollouts, the twin and the time.
 //!
 //! ```text
-//!    ┌────────────────────── fallback ───────────────────────────┐
-//!    ▼                                                           │
+//!    ┌─────────────────┬──── fallback ─────────────────────────┐
+//!    ▼                 ▼                                       │
 //! WAITING ──pass──► OFFERED ──► STARTED ──► DONE ──within──► SUCCEEDED
 //!    ▲                 │           ├──► FAILED    └──within──► UNHEALTHY
 //!    └───── pause ─────┘           ├──within──► SILENT
@@ -74,13 +74,25 @@ pub(super) struct Rules {
 struct Place {
     state: u32,
     fallbacks: u32,
+    /// The device has lost its report before it has succeeded. That fallback is counted, and leaves the state as it is.
+    has_lost_report: bool,
 }
 
 impl Place {
+    /// The bit of an assignment's `fallbacks` that stores `has_lost_report`.
+    const LOST_REPORT: u32 = 1 << 6;
+
     fn of(rollout: &Rollout, twin: &Twin<'_>) -> Place {
-        let fallbacks =
-            twin.view.twin.assignment(rollout.number).map_or(0, |assignment| assignment.fallbacks);
-        Place { state: state_in(rollout, twin), fallbacks }
+        let stored = twin.view.twin.assignment(rollout.number).map_or(0, |assignment| assignment.fallbacks);
+        Place {
+            state: state_in(rollout, twin),
+            fallbacks: stored & !Place::LOST_REPORT,
+            has_lost_report: stored & Place::LOST_REPORT != 0,
+        }
+    }
+
+    fn stored_fallbacks(self) -> u32 {
+        self.fallbacks | if self.has_lost_report { Place::LOST_REPORT } else { 0 }
     }
 }
 
@@ -115,26 +127,31 @@ impl Rules {
                 let is_last = twin.reported_id().is_none() || twin.report_for(*id) == Some(Reported::Done);
                 new.state == SUCCEEDED && is_winner && rollout.has_id(*id) && is_last
             });
-            let id = succeeded.or(offered).or(started).unwrap_or_else(|| rollout.offer_id(new.fallbacks));
+            // A device that has fallen back and kept its report needs a new ID, unless it has just started the old offer.
+            let usable =
+                offered.filter(|id| new.state != OFFERED || twin.report_for(*id) != Some(Reported::Done));
+            let id = succeeded.or(started).or(usable).unwrap_or_else(|| rollout.offer_id(new.fallbacks));
             // Another writer may have removed the offer, or an import may have brought the URL of another identity.
             let is_missing = (matches!(new.state, OFFERED | STARTED) || succeeded == Some(id))
                 && (new.state == OFFERED || offered == twin.offered_id())
                 && !twin::has_own_url(rollout, id, twin);
-            // A silent device has reported its success after all, and doesn't need the offer of the retry.
-            let is_outdated =
-                matches!(new.state, DONE | SUCCEEDED) && reported.is_some_and(|known| Some(known) != offered);
+            // The result of an earlier offer has arrived after all, so the device doesn't need the later offer.
+            let is_outdated = matches!(new.state, DONE | SUCCEEDED | FAILED)
+                && reported.is_some_and(|known| Some(known) != offered);
+            // After a reset, the stated version decides which rollout comes first.
+            let is_left = new.state == SUCCEEDED && !is_winner && rollout.plan.installed.is_some();
             if is_missing && rollout.status_in(self.era) == Status::Running && self.offer_fits(rollout, twin)
             {
                 if new.state == OFFERED || update.is_none() {
                     update = Some(twin::offer(rollout, id, twin));
                 }
-            } else if offered.is_some() && (is_outdated || loses_offer(rollout, new.state)) {
+            } else if offered.is_some() && (is_outdated || is_left || loses_offer(rollout, new.state)) {
                 update.get_or_insert(Value::Null);
             }
             states_winner |= is_winner && new.state == SKIPPED && rollout.plan.installed.is_some();
             has_idle_offer |= offered.is_some() && new.state != STARTED;
             if new != old {
-                let fallbacks = (new.fallbacks != old.fallbacks).then_some(new.fallbacks);
+                let fallbacks = Some(new.stored_fallbacks()).filter(|new| *new != old.stored_fallbacks());
                 let change = AssignmentChange::set(rollout.number, new.state).expecting(old.state);
                 assignments.push(AssignmentChange { fallbacks, ..change });
             }
@@ -166,8 +183,16 @@ impl Rules {
         let old = Place::of(rollout, twin);
         let report = current_report(rollout, twin, running.installed.as_ref());
         let starts_again = matches!(old.state, DONE | SUCCEEDED) && report == Some(Reported::Started);
-        let has_fallen_back = self.devices.supports(Feature::RepeatedUpdates)
+        let counts_fallbacks = self.devices.supports(Feature::RepeatedUpdates);
+        // Without its report, a device takes the same offer again.
+        let has_lost_report = counts_fallbacks
+            && matches!(old.state, STARTED | SILENT | FAILED)
+            && twin.reported_id().is_none()
+            && (old.has_lost_report
+                || (self.has_open_offer(rollout, twin) && twin.runs(rollout)? != Some(true)));
+        let has_fallen_back = counts_fallbacks
             && (starts_again
+                || (has_lost_report && !old.has_lost_report)
                 || (old.state == SUCCEEDED
                     && is_winner
                     && report != Some(Reported::Failed)
@@ -176,10 +201,15 @@ impl Rules {
         let mut progress = match has_fallen_back {
             true if fallbacks > FALLBACKS_MAX => Some(UNHEALTHY),
             true if starts_again => Some(STARTED),
-            // A device that has forgotten its report takes the offer that it has. Any other device needs a new ID.
-            true if twin.reported_id().is_none() && self.has_open_offer(rollout, twin) => Some(OFFERED),
+            true if has_lost_report => Some(old.state),
+            // The device may be reading its offer just now, so the offer stays, or is replaced in one write.
+            true if self.has_open_offer(rollout, twin)
+                && (twin.reported_id().is_none() || self.may_replace_offer(rollout)) =>
+            {
+                Some(OFFERED)
+            }
             true => Some(WAITING),
-            false => self.progress(rollout, twin, report)?,
+            false => self.progress(rollout, twin, running, report)?,
         };
         if rollout.is_retrying_in(self.era) && progress.is_some_and(|state| RETRIED.contains(&state)) {
             (progress, fallbacks) = (None, 0);
@@ -195,7 +225,7 @@ impl Rules {
             None if !rollout.plan.reinstall && running.has_without(rollout, twin)? => SKIPPED,
             None => self.offer_state(rollout, twin),
         };
-        Ok(Place { state, fallbacks })
+        Ok(Place { state, fallbacks, has_lost_report: has_lost_report && has_started(state) })
     }
 
     /// The state of a device that has started this rollout.
@@ -203,19 +233,24 @@ impl Rules {
         &self,
         rollout: &Rollout,
         twin: &Twin<'_>,
+        running: &Running,
         report: Option<Reported>,
     ) -> Result<Option<u32>, HubError> {
-        let old = state_in(rollout, twin);
+        let Place { state: old, fallbacks, .. } = Place::of(rollout, twin);
         // A device outside the rollout must not be able to stop it.
         if report.is_some() && !twin.belongs_to(rollout)? {
             return Ok(None);
         }
         let Plan { healthy, installed, .. } = &rollout.plan;
+        let states_version_late = installed.is_some()
+            && fallbacks <= FALLBACKS_MAX
+            && twin.reported_id().is_some_and(|id| is_just_installed(twin, running.installed.as_ref(), id));
         let new = match (report, old) {
             // Some clients report a cancellation as a failure.
             (Some(Reported::Failed), CANCELLED) => CANCELLED,
             (Some(Reported::Failed), _) => FAILED,
-            (Some(Reported::Done), SUCCEEDED | UNHEALTHY) => old,
+            (Some(Reported::Done), SUCCEEDED) => old,
+            (Some(Reported::Done), UNHEALTHY) if !states_version_late => old,
             (Some(Reported::Done), _) if healthy.is_none() && twin.meets(installed)? => SUCCEEDED,
             (Some(Reported::Done), _) => DONE,
             _ if has_started(old) => old,
@@ -236,6 +271,11 @@ impl Rules {
     fn has_open_offer(&self, rollout: &Rollout, twin: &Twin<'_>) -> bool {
         (rollout.status_in(self.era) == Status::Running || rollout.is_retrying_in(self.era))
             && twin.offered_id().is_some_and(|id| rollout.has_id(id))
+    }
+
+    fn may_replace_offer(&self, rollout: &Rollout) -> bool {
+        rollout.status_in(self.era) == Status::Running
+            && rollout.plan.window.as_ref().is_none_or(|window| window.is_open(self.now_ms))
     }
 
     /// The state of a device that should get this rollout's update, and has not started it.
@@ -316,9 +356,15 @@ fn current_report(
     let is_current = id == rollout.offer_id(place.fallbacks)
         || twin.offered_id() == Some(id)
         || has_started(place.state)
-        || installed
-            .is_some_and(|new| new.offer_id == id && twin.view.twin.installed.as_deref() != Some(new));
+        // A fallback deals only with the report of a success.
+        || (place.fallbacks > 0 && report != Reported::Done)
+        || is_just_installed(twin, installed, id);
     is_current.then_some(report)
+}
+
+/// Whether the device has `installed` the offer with this ID, and the twin doesn't record that yet.
+fn is_just_installed(twin: &Twin<'_>, installed: Option<&InstalledUpdate>, id: u32) -> bool {
+    installed.is_some_and(|new| new.offer_id == id && twin.view.twin.installed.as_deref() != Some(new))
 }
 
 /// When the device's time in its current state is over.

@@ -1,7 +1,7 @@
 //! Sends update files to devices, whole or in ranges.
 //!
 //! The URL in an offer is signed for one device. It has no expiry time, because a device can be offline for months.
-//! Instead it works only while that device is enabled and has the offer, and never for a new device with the same ID.
+//! Instead it works only while that device is enabled and has an offer of that rollout, and never for a new device with the same ID.
 
 use std::io;
 use std::sync::Arc;
@@ -69,7 +69,8 @@ impl Downloads {
         if view.device.generation != generation {
             return Err(refuse("the download URL belongs to a deleted device with the same ID"));
         }
-        if Twin::decode(&view)?.offered_id() != Some(id) {
+        // A device may have read its offer just before the offer got a new ID.
+        if !Twin::decode(&view)?.offered_id().is_some_and(|offered| rollout.has_id(offered)) {
             return Err(refuse("the offer of the download URL was withdrawn"));
         }
         count_operation(context, device)?;

@@ -2,14 +2,14 @@
 //!
 //! A plan's condition `installed` tests the version that the device states. Without that condition, a device runs the update
 //! that it has last reported as done. A missing report alone is no reset, because some firmware clears its report after a
-//! success. The twin's `installedUpdate` follows this.
+//! success. A missing version is no reset either. The twin's `installedUpdate` follows this.
 
 use fleetline_devices::InstalledUpdate;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_types::Feature;
 
-use super::assignments::{SKIPPED, has_started, state_in};
+use super::assignments::{SKIPPED, SUCCEEDED, has_started, state_in};
 use super::context::with_id;
 use super::model::{Rollout, Update, first_id};
 use super::twin::{Reported, Twin};
@@ -32,9 +32,14 @@ impl Running {
         let follows_fallbacks = devices.supports(Feature::RepeatedUpdates);
         let rollout = twin.reported_id().and_then(|id| with_id(rollouts, id));
         let mut installed = twin.view.twin.installed.as_deref().cloned();
+        let mut is_report_outdated = false;
         match (twin.report(), &rollout) {
             (Some((offer_id, Reported::Done)), Some(rollout)) if !twin.meets(&rollout.plan.installed)? => {
-                installed.take_if(|installed| installed.offer_id == offer_id);
+                if twin.runs(rollout)? == Some(false) {
+                    installed.take_if(|installed| installed.offer_id == offer_id);
+                    // In other states, the device may still be about to state the new version.
+                    is_report_outdated = state_in(rollout, twin) == SUCCEEDED;
+                }
             }
             (Some((offer_id, Reported::Done)), Some(rollout))
                 if devices.supports(Feature::RolloutOperations) && twin.belongs_to(rollout)? =>
@@ -45,7 +50,7 @@ impl Running {
             (None, _) if twin.reported_id().is_none() => {
                 if let Some(source) =
                     installed.as_ref().and_then(|installed| with_id(rollouts, installed.offer_id))
-                    && !twin.meets(&source.plan.installed)?
+                    && twin.runs(&source)? == Some(false)
                 {
                     installed = None;
                 }
@@ -55,7 +60,7 @@ impl Running {
         // A device that has cancelled an installation still has the update that it had before.
         let kept = twin.reported_id().and(installed.as_ref()).map(|installed| installed.offer_id);
         let reported = twin.report().map(|(id, _)| id).or(rollout.map(|rollout| rollout.id)).or(kept);
-        let mut rollout_id = reported.map_or(0, first_id);
+        let mut rollout_id = reported.filter(|_| !is_report_outdated).map_or(0, first_id);
         let started = rollouts.items.values().filter(|rollout| has_started(state_in(rollout, twin)));
         // Only the condition `installed` can tell that a device without a report was reset.
         if let Some(newest) = started.max_by_key(|rollout| rollout.id)
@@ -67,7 +72,7 @@ impl Running {
         for stated in rollouts.items.values().filter(|rollout| rollout.plan.installed.is_some()) {
             let state = state_in(stated, twin);
             if (has_started(state) || (state == SKIPPED && !is_installing))
-                && twin.meets(&stated.plan.installed)?
+                && twin.runs(stated)? != Some(false)
             {
                 rollout_id = rollout_id.max(stated.id);
             }
@@ -79,7 +84,7 @@ impl Running {
     pub(super) fn has_kept(&self, rollout: &Rollout, twin: &Twin<'_>) -> Result<bool, HubError> {
         match &rollout.plan.installed {
             None => Ok(self.rollout_id == rollout.id),
-            condition => twin.meets(condition),
+            Some(_) => Ok(twin.runs(rollout)? != Some(false)),
         }
     }
 
@@ -92,7 +97,7 @@ impl Running {
             (Some(installed), None) => Ok(twin.reported_id() == Some(installed.offer_id)
                 && (name, version, sha256) == (&installed.name, &installed.version, &installed.sha256)),
             (None, None) => Ok(false),
-            (_, condition) => twin.meets(condition),
+            (_, Some(_)) => Ok(twin.runs(rollout)?.unwrap_or(state_in(rollout, twin) == SKIPPED)),
         }
     }
 }

@@ -8,6 +8,7 @@
 use data_encoding::BASE64URL_NOPAD;
 use fleetline_devices::{DeviceView, search};
 use fleetline_hub::stream::HubError;
+use fleetline_query::Path;
 use fleetline_twins::Section;
 use fleetline_types::percent;
 use fleetline_updates::plan::Condition;
@@ -87,6 +88,27 @@ impl<'a> Twin<'a> {
     /// Whether an optional condition of a plan is absent or true.
     pub(super) fn meets(&self, condition: &Option<Condition>) -> Result<bool, HubError> {
         condition.as_ref().map_or(Ok(true), |condition| self.matches(condition))
+    }
+
+    /// Whether the device runs the rollout's update, by the condition `installed`. `None` if the plan has no such condition,
+    /// or if the device states no version.
+    pub(super) fn runs(&self, rollout: &Rollout) -> Result<Option<bool>, HubError> {
+        let Some(condition) = &rollout.plan.installed else { return Ok(None) };
+        let is_met = self.matches(condition)?;
+        Ok((is_met || condition.filter().paths().into_iter().any(|path| self.states(path))).then_some(is_met))
+    }
+
+    /// Whether a path of the condition `installed` has a value that isn't empty.
+    fn states(&self, path: &Path) -> bool {
+        match &path.0[..] {
+            [_properties, _reported, first, rest @ ..] => {
+                let value =
+                    rest.iter().fold(self.reported.document.get(first), |value, name| value?.get(name));
+                value.is_some_and(|value| value != "")
+            }
+            [_model_id] => !self.view.twin.model_id.is_empty(),
+            _ => true,
+        }
     }
 
     fn matches(&self, condition: &Condition) -> Result<bool, HubError> {

@@ -1,12 +1,13 @@
 //! Devices that lose an update which they have installed.
 
+use fleetline_devices::DeviceKey;
 use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use super::ddi::{BASE, Device};
 use super::kit::{Cluster, pass_minutes};
 use super::operations::{installed, remove};
-use crate::testkit::until;
+use crate::testkit::{create, until};
 
 const RUNS_2: &str = "properties.reported.firmware = 2";
 
@@ -267,4 +268,124 @@ async fn a_hawkbit_client_can_state_its_installed_base() {
     assert_eq!(device.send(&line, r#"{"name":"t7","version":"factory"}"#).await.status, 200);
     assert_eq!(device.links().await, ["deploymentBase"]);
     install_again(&cluster).await;
+}
+
+async fn download(cluster: &Cluster, offer: &Value) -> u16 {
+    cluster.connect().await.send(&format!("GET {}", offer["url"].as_str().unwrap()), &[], "").await.status
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_device_can_install_the_offer_that_it_has_read_before_it_states_its_version() {
+    let cluster = started(json!({ "installed": RUNS_2 })).await;
+    let id = install(&cluster, "r").await;
+    let offer = cluster.offer("d0");
+    pass_minutes(1).await;
+    cluster.patch_reported("d0", json!({ "firmware": 1 }));
+    until(async || cluster.offer("d0") != offer).await;
+    assert!(!cluster.offer("d0").is_null());
+    assert_eq!(download(&cluster, &offer).await, 200);
+
+    // With the new ID in its twin, the device would install the update twice.
+    cluster.report("d0", id, "started");
+    cluster.until_counts("r", json!({ "started": 1 })).await;
+    assert_eq!(cluster.offer("d0"), offer);
+    cluster.patch_reported("d0", json!({ "firmware": 2, "update": { "state": "done" } }));
+    cluster.until_counts("r", json!({ "succeeded": 1 })).await;
+    assert_eq!(cluster.offer("d0"), offer);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_that_keeps_falling_back_before_its_success_loses_its_offer() {
+    for (report, minutes, state) in
+        [("started", 1, "started"), ("started", 15, "silent"), ("failed", 1, "failed")]
+    {
+        let cluster = Cluster::newest(1);
+        cluster.devices(2);
+        let id = cluster.start("r", json!({ "installed": RUNS_2, "within": "12min" })).await;
+        cluster.until_counts("r", json!({ "offered": 2 })).await;
+        for _ in 0..3 {
+            assert_eq!(cluster.offer("d0")["id"], id, "{state}");
+            cluster.report("d0", id, report);
+            pass_minutes(minutes).await;
+            cluster.until_counts("r", json!({ "offered": 1, state: 1 })).await;
+            reset(&cluster);
+            // Further changes of the twin are no further fallbacks.
+            for battery in 0..2 {
+                pass_minutes(1).await;
+                cluster.patch_reported("d0", json!({ "battery": battery }));
+            }
+        }
+        cluster.until_counts("r", json!({ "offered": 1, "unhealthy": 1 })).await;
+        assert!(cluster.offer("d0").is_null());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_device_goes_through_chained_rollouts_again() {
+    let runs = |version: u32| format!("properties.reported.firmware = {version}");
+    let cluster = Cluster::newest(1);
+    cluster.devices(1);
+    for (name, version) in [("2", 2), ("3", 3)] {
+        cluster.start(name, json!({ "target": runs(version - 1), "installed": runs(version) })).await;
+    }
+    for _ in 0..2 {
+        cluster.patch_reported("d0", json!({ "firmware": 1 }));
+        for (name, version) in [("2", 2), ("3", 3)] {
+            cluster.until_counts(name, json!({ "offered": 1 })).await;
+            let offer = cluster.offer("d0");
+            assert_eq!(offer["version"], name);
+            let update = json!({ "id": offer["id"], "state": "done" });
+            cluster.patch_reported("d0", json!({ "firmware": version, "update": update }));
+            cluster.until_counts(name, json!({ "succeeded": 1 })).await;
+        }
+        // After a reset, the device would take this offer before the older one.
+        assert!(cluster.offer("d0").is_null());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_counts_that_is_reported_after_the_fallback() {
+    let cluster = started(json!({ "installed": RUNS_2 })).await;
+    let id = install(&cluster, "r").await;
+    cluster.patch_reported("d0", json!({ "firmware": 1 }));
+    cluster.until_counts("r", json!({ "offered": 1 })).await;
+    cluster.report("d0", id, "failed");
+    cluster.until_counts("r", json!({ "failed": 1 })).await;
+    assert!(cluster.offer("d0").is_null());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_in_the_stated_version_changes_nothing() {
+    let cluster = started(json!({ "installed": RUNS_2 })).await;
+    install(&cluster, "r").await;
+    let devices = ["d0", "skipped"];
+    create(&cluster.hub, &DeviceKey::device("skipped"), r#"{"model":"t7"}"#);
+    cluster.patch_reported("skipped", json!({ "firmware": 2 }));
+    let counts = json!({ "succeeded": 1, "skipped": 1 });
+    cluster.until_counts("r", counts.clone()).await;
+    let offers = devices.map(|device| cluster.offer(device));
+    for firmware in [Value::Null, json!(2), json!(""), json!(2), Value::Null, json!(2)] {
+        for device in devices {
+            cluster.patch_reported(device, json!({ "firmware": firmware }));
+        }
+        pass_minutes(1).await;
+        assert_eq!(devices.map(|device| cluster.offer(device)), offers);
+        assert_eq!(installed(&cluster, "d0")["version"], "r");
+        cluster.until_counts("r", counts.clone()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_version_that_is_stated_late_counts() {
+    for healthy in [Value::Null, json!("tags.model = 't7'")] {
+        let cluster = Cluster::newest(1);
+        cluster.devices(2);
+        let id =
+            cluster.start("r", json!({ "installed": RUNS_2, "healthy": healthy, "within": "1min" })).await;
+        cluster.until_counts("r", json!({ "offered": 2 })).await;
+        cluster.report("d0", id, "done");
+        cluster.until_counts("r", json!({ "offered": 1, "unhealthy": 1 })).await;
+        cluster.patch_reported("d0", json!({ "firmware": 2 }));
+        cluster.until_counts("r", json!({ "offered": 1, "succeeded": 1 })).await;
+    }
 }
