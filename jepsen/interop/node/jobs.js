@@ -25,9 +25,10 @@ const reaches = (jobs, id, what, holds) =>
 
 const completed = (jobs, id) => reaches(jobs, id, 'completed', (job) => job.status === 'completed');
 
-/// Connects a device that answers `reboot`, and records the payloads in `calls`.
-async function listening(identity, calls) {
+/// Connects a device that answers `reboot` after `startMs`, and records the payloads in `calls`.
+async function listening(identity, calls, startMs = 0) {
   const device = await opened(identity);
+  await new Promise((resolve) => setTimeout(resolve, startMs));
   device.onDeviceMethod('reboot', (request, response) => {
     calls.push(request.payload);
     response.send(200, { ok: true }, () => {});
@@ -69,6 +70,21 @@ test('service.node.jobs', async () => {
   const invalid = jobs.scheduleTwinUpdate(randomUUID(), 'colour = 1', patch, new Date(), HOUR_S);
   await rejected('an invalid condition', invalid, 'ArgumentError');
   for (const device of devices) await within('close', device.close());
+});
+
+test('service.node.jobs_for_a_slow_app', async () => {
+  // The first call leaves a persistent session that listens for methods.
+  const identity = await newDevice('js-slow');
+  const [jobs, calls] = [newClient(), []];
+  for (const startMs of [0, 2000]) {
+    const id = randomUUID();
+    await jobs.scheduleDeviceMethod(id, `deviceId = '${identity.deviceId}'`, REBOOT, new Date(), HOUR_S);
+    await reaches(jobs, id, 'the device waits', (_, counts) => counts.pendingCount);
+    const device = await listening(identity, calls, startMs);
+    assert.strictEqual((await completed(jobs, id)).deviceJobStatistics.succeededCount, 1);
+    await within('close', device.close());
+  }
+  assert.strictEqual(calls.length, 2);
 });
 
 test(

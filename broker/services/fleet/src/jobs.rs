@@ -13,11 +13,11 @@
 //! 2. A job shows `cancelled` only after its pass has been stopped in every partition.
 //! 3. A job from before a restore or a recovery never continues.
 
-mod announcements;
 mod api;
 mod calls;
 mod identities;
 mod job;
+mod named;
 mod progress;
 mod request;
 mod schedule;

@@ -18,11 +18,12 @@ use fleetline_hub::session::{CommandCursor, DeviceSession, TwinAnswer};
 use fleetline_iothub::bag::{SystemProperty, format_time};
 use fleetline_iothub::names::Identity;
 use fleetline_iothub::topics;
-use fleetline_iothub::topics::{DeviceTopic, Subscription, parse_publish};
+use fleetline_iothub::topics::{DeviceTopic, METHODS_FILTER, Subscription, parse_publish};
 use fleetline_mqtt::{
     Packet, PacketId, Publish, PublishProperties, QoS, Subscribe, Unsubscribe, Version, encode, reason,
 };
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::subscriptions::{Refusal, Subscriptions};
 use crate::close::Close;
@@ -93,6 +94,8 @@ pub(crate) struct SessionLimits {
     pub(crate) deliveries_max: usize,
     pub(crate) packet_bytes_max: Option<u32>,
     pub(crate) is_sdk: bool,
+    /// Until then, the app may lack its method handler, although a persistent session has the filter. It subscribes once it has one.
+    pub(crate) starts_until: Option<Instant>,
 }
 
 /// An open session.
@@ -324,6 +327,9 @@ impl Session {
         let mut codes = Vec::new();
         for (filter, options) in subscribe.filters {
             let qos = options.qos.bits().min(1);
+            if filter == METHODS_FILTER {
+                self.limits.starts_until = None;
+            }
             codes.push(match next.subscribe(filter, qos, identity(&self.key)) {
                 Ok(()) => qos,
                 Err(refusal) => self.refuse_filter(filter, refusal),
@@ -382,6 +388,12 @@ impl Session {
         topics::method_request_topic(&mut topic, &job.call.name, &rid.to_string());
         let refused = match self.subscriptions.qos_for(Subscription::Methods, &topic) {
             None => MethodAnswer::NOT_ONLINE,
+            Some(_)
+                if job.call.can_wait
+                    && self.limits.starts_until.is_some_and(|until| Instant::now() < until) =>
+            {
+                MethodAnswer::NOT_ONLINE
+            }
             Some(_) if self.methods.len() >= METHODS_MAX => MethodAnswer::BUSY,
             Some(_) => {
                 self.last_rid = rid;

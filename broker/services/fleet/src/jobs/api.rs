@@ -67,7 +67,7 @@ async fn create(jobs: Arc<Jobs>, mut request: RestRequest) -> RestResult {
     jobs.fleet.devices.require(Feature::Fleet, "jobs need")?;
     let body = request.read_body(BODY_BYTES_MAX).await?;
     let id = request.params.get("job");
-    let job = request::parse(&jobs.fleet, id, &body)?;
+    let job = request::parse(&jobs.fleet, id, &body).await?;
     let action = match job.work {
         Work::Twin { .. } => Action::WriteTwins,
         Work::Method { .. } => Action::InvokeMethods,

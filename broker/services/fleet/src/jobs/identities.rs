@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fleetline_devices::{DeviceKey, DeviceRow, JobResult};
+use fleetline_devices::{DeviceKey, DeviceView, JobResult};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::devices::methods::is_callable;
 use fleetline_hub::stream::HubError;
@@ -37,30 +37,38 @@ pub(super) async fn look_up(
     for results in results.chunks(KEYS_PER_QUERY) {
         // A job has either devices or modules.
         let table = if results[0].key.is_module() { Table::Modules } else { Table::Devices };
-        let ids: Vec<String> = results.iter().map(|result| quote(&result.key.device)).collect();
-        let filter = Filter::parse(&format!("deviceId IN [{}]", ids.join(",")))
-            .map_err(|error| HubError::Internal(error.to_string()))?;
-        let mut found = BTreeMap::<_, (DeviceRow, bool)>::new();
-        let mut next = Some(Bytes::new());
-        while let Some(from) = next {
-            let page = fleet.select(partition, table, &filter, &from, STEP_OPS_MAX).await?;
-            for view in page.views {
-                found.insert(
-                    view.device.key.clone(),
-                    (view.device, view.session.as_ref().is_some_and(is_callable)),
-                );
-            }
-            next = page.next;
-        }
+        let views =
+            read(fleet, partition, table, results.iter().map(|result| result.key.device.as_str())).await?;
+        let found: BTreeMap<_, _> = views.iter().map(|view| (&view.device.key, view)).collect();
         identities.extend(results.iter().map(|result| match found.get(&result.key) {
-            Some((row, is_callable)) if result.row.belongs_to(row) => {
-                Identity::Exists { generation: row.generation.clone(), is_callable: *is_callable }
-            }
+            Some(view) if result.row.belongs_to(&view.device) => Identity::Exists {
+                generation: view.device.generation.clone(),
+                is_callable: view.session.as_ref().is_some_and(is_callable),
+            },
             Some(_) => Identity::Replaced,
             None => Identity::Deleted,
         }));
     }
     Ok(identities)
+}
+
+/// The rows of at most [`KEYS_PER_QUERY`] devices.
+pub(super) async fn read(
+    fleet: &Fleet,
+    partition: PartitionId,
+    table: Table,
+    ids: impl Iterator<Item = &str>,
+) -> Result<Vec<DeviceView>, AskError> {
+    let ids: Vec<String> = ids.map(quote).collect();
+    let filter = Filter::parse(&format!("deviceId IN [{}]", ids.join(",")))
+        .map_err(|error| HubError::Internal(error.to_string()))?;
+    let (mut views, mut next) = (Vec::new(), Some(Bytes::new()));
+    while let Some(from) = next {
+        let page = fleet.select(partition, table, &filter, &from, STEP_OPS_MAX).await?;
+        views.extend(page.views);
+        next = page.next;
+    }
+    Ok(views)
 }
 
 /// An identity that a job has selected.

@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::named::Named;
 use crate::catalog::Snapshot;
 use crate::pass::PassSpec;
 
@@ -23,6 +24,9 @@ pub(crate) struct Job {
     pub(super) work: Work,
     /// The condition as the user wrote it.
     pub(super) condition: String,
+    /// Set if the condition names its devices by ID. Written from feature level 5 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) named: Option<Named>,
     /// If set, the job's devices are the devices that this other job has failed for, or has not reached.
     pub(super) retry_of: Option<RetriedJob>,
     /// The earliest start.
@@ -155,6 +159,6 @@ impl Job {
             Work::Twin { tags, desired } => tags.len() + desired.len(),
             Work::Method { name, payload, .. } => name.len() + payload.len(),
         };
-        size_of::<Job>() + self.condition.len() + work
+        size_of::<Job>() + self.condition.len() + work + self.named.as_ref().map_or(0, Named::bytes)
     }
 }

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::job::{Job, RetriedJob, Work};
+use super::named::Named;
 use crate::fleet::Fleet;
 
 const HOUR_SECS: u64 = 60 * 60;
@@ -25,6 +26,8 @@ const START_DELAY_MS_MAX: u64 = 366 * 24 * HOUR_SECS * 1000;
 const ID_BYTES_MAX: usize = 128;
 /// The stored size of a new job. The rest of its document is reserved for the fields that are set later.
 const JOB_BYTES_MAX: usize = DOCUMENT_BYTES_MAX - 2048;
+/// The part of that rest that [`Named`] can use.
+const NAMED_BYTES_RESERVED: usize = 64;
 /// The lowest rate, in devices per second.
 const RATE_MIN: f64 = 0.001;
 
@@ -58,7 +61,7 @@ struct Properties {
 }
 
 /// The new job. The caller must still look up the number of a retried job.
-pub(super) fn parse(fleet: &Fleet, id: &str, body: &[u8]) -> Result<Job, RestError> {
+pub(super) async fn parse(fleet: &Fleet, id: &str, body: &[u8]) -> Result<Job, RestError> {
     let body: Body = from_object(body).map_err(|error| {
         RestError::coded(ErrorCode::IotHubFormatError, format!("the job can't be read: {error}"))
     })?;
@@ -74,11 +77,12 @@ pub(super) fn parse(fleet: &Fleet, id: &str, body: &[u8]) -> Result<Job, RestErr
         return Err(RestError::invalid(format!("maxDevicesPerSecond must be at least {RATE_MIN}")));
     }
     let now_ms = fleet.now_ms();
-    let job = Job {
+    let mut job = Job {
         number: fleet.new_number(),
         era: fleet.era(),
         created_ms: now_ms,
         condition,
+        named: None,
         retry_of: body.retry_of.map(|id| RetriedJob { id, number: 0 }),
         start_ms: start_ms(body.start_time.as_deref(), now_ms)?,
         max_execution_secs: max_execution_secs(body.max_execution_time_in_seconds, &work)?,
@@ -92,10 +96,18 @@ pub(super) fn parse(fleet: &Fleet, id: &str, body: &[u8]) -> Result<Job, RestErr
     if job.repeats_unanswered() {
         fleet.devices.require(Feature::WaitingWork, "repeatUnanswered needs")?;
     }
-    let bytes = fleetline_runtime::Codec::json().encode(&job).len();
+    let stored_bytes = |job: &Job| fleetline_runtime::Codec::json().encode(job).len();
+    let bytes = stored_bytes(&job);
     if bytes > JOB_BYTES_MAX {
         let text = format!("the job has {bytes} bytes, at most {JOB_BYTES_MAX} are allowed");
         return Err(RestError::coded(ErrorCode::MessageTooLarge, text));
+    }
+    if fleet.devices.supports(Feature::WaitingWork) {
+        job.named = Named::of(fleet, &job.condition).await;
+        // Only a long list of missing devices can exceed the limit. Earlier releases accept such a job.
+        if stored_bytes(&job) > JOB_BYTES_MAX + NAMED_BYTES_RESERVED {
+            job.named = None;
+        }
     }
     Ok(job)
 }

@@ -1,7 +1,7 @@
 //! The pass of a job in one partition. It patches the twins of a twin job, and marks the devices of a method job as waiting.
 //!
 //! A device belongs to a job if it matches the condition when the pass reaches its key. A later device with the same ID doesn't
-//! take its place, not even in a retry.
+//! take its place, not even in a retry. Nor does it take the place of a device that the condition [names](super::named).
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use fleetline_types::{Feature, PartitionId};
 
 use super::identities::{self, Identity, Target};
 use super::job::{Job, Work};
+use super::named::PREDECESSOR;
 use super::{Jobs, calls, request};
 use crate::pass::{self, End, Item, Step, Steps};
 
@@ -71,7 +72,12 @@ impl Targets<'_> {
             request::target(&job.condition).map_err(|error| HubError::Invalid(error.to_string()))?;
         let page = fleet.select(self.partition, table, &filter, from, limit).await?;
         let rows = page.views.into_iter().map(|view| view.device);
-        Ok((rows.map(|row| Target { key: row.key, generation: row.generation }).collect(), page.next))
+        let mut targets: Vec<_> =
+            rows.map(|row| Target { key: row.key, generation: row.generation }).collect();
+        if let Some(named) = &job.named {
+            named.mark_replacements(fleet, self.partition, &mut targets).await?;
+        }
+        Ok((targets, page.next))
     }
 }
 
@@ -95,6 +101,12 @@ impl Steps for Targets<'_> {
         let item = |Target { key, generation }| {
             let position = key.row_key().into();
             let op = match &patch {
+                _ if generation == PREDECESSOR => {
+                    let text = "the device was deleted after the job had been created, and its replacement is skipped";
+                    let mut note = calls::not_found(self.job.number, key, 0, text);
+                    note.result.generation = generation;
+                    Op::NoteResult(note)
+                }
                 Some(patch) => Op::PatchTwin(PatchTwin { key, ..patch.clone() }),
                 None => {
                     let mut note = NoteResult::new(self.job.number, key, Some(0), job_state::WAITING);

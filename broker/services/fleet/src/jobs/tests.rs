@@ -108,7 +108,8 @@ fn stored_jobs_are_pinned() {
     let twin = r#""scheduleUpdateTwin","tags":"{\"a\":1}","desired":"","condition":"*","retryOf":null,"#;
     let method = r#""scheduleDeviceMethod","name":"m","payload":"null","responseSecs":5,"condition":"","retryOf":{"id":"j","number":6},"#;
     let end = r#""startMs":3,"maxExecutionSecs":4,"rate":0.5,"startedMs":5,"outcome":{"status":"cancelled","reason":""},"endedMs":6,"results":9}"#;
-    for text in [twin, method].map(|work| [start, work, end].concat()) {
+    let named = twin.replace(r#""retryOf""#, r#""named":{"newestMs":1,"absent":["d"]},"retryOf""#);
+    for text in [twin, method, &named].map(|work| [start, work, end].concat()) {
         let job: Job = Codec::json().decode(text.clone().into()).unwrap();
         assert_eq!(Codec::json().encode(&job), text);
     }
@@ -231,14 +232,12 @@ async fn replace(world: &World, device: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_device_is_called_after_its_start_and_within_a_short_wake() {
+async fn a_device_is_called_as_soon_as_it_listens() {
     let world = waiting_job(Feature::Fleet, json!({})).await;
     answer(&world, 1, "");
     connect_for_methods(&world.hub, "d0");
     // The clock is simulated.
-    sleep(Duration::from_millis(240)).await;
-    assert_eq!(called(&world), [""; 0]);
-    sleep(Duration::from_millis(20)).await;
+    sleep(Duration::from_millis(10)).await;
     assert_eq!(called(&world), ["d0"]);
 }
 
@@ -261,6 +260,44 @@ async fn neither_a_job_nor_its_retry_reaches_a_replacement() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_scheduled_job_skips_the_replacement_of_a_device_that_it_names() {
+    let world = world(2).await;
+    world.hub.raise_level(Feature::WaitingWork.level());
+    let start = format_time(world.hub.now_ms() + 100_000);
+    let later = |condition: &str| json!({ "startTime": start, "queryCondition": condition });
+    let named = "deviceId IN ['d0', 'd1', 'd2']";
+    put(&world, "method", method_job(later(named))).await;
+    put(&world, "twin", twin_job(later(named))).await;
+    put(&world, "module", twin_job(later(&format!("FROM devices.modules WHERE {named}")))).await;
+    put(&world, "cancelled", twin_job(later("deviceId = 'd0'"))).await;
+    put(&world, "tags", twin_job(later("tags.site = 'a'"))).await;
+    cancel(&world, "cancelled").await;
+    sleep(Duration::from_secs(10)).await;
+    replace(&world, "d0").await;
+    world.put_device("d2", json!({ "site": "a" })).await;
+    answer(&world, 3, "");
+    for device in ["d0", "d1", "d2"] {
+        create(&world.hub, &DeviceKey::module(device, "m"), "{}");
+        connect_for_methods(&world.hub, device);
+    }
+    for id in ["method", "twin", "module"] {
+        assert_eq!(counts(&reaches(&world, id, "completed").await), [3, 2, 1, 0], "{id}");
+    }
+    for id in ["method", "twin"] {
+        assert!(result(&world, id, "d0").await.error_text.contains("replacement is skipped"));
+    }
+    assert_eq!(counts(&reaches(&world, "tags", "completed").await), [3, 3, 0, 0]);
+    sleep(Duration::from_secs(10)).await;
+    for (id, expected) in [("twin", [0; 4]), ("cancelled", [1, 0, 1, 0])] {
+        let retry = format!("{id}-again");
+        put(&world, &retry, twin_job(json!({ "queryCondition": null, "retryOf": id }))).await;
+        assert_eq!(counts(&reaches(&world, &retry, "completed").await), expected);
+    }
+    assert_eq!(called(&world), ["d1", "d2"]);
+    assert_eq!(changes(&world, 3).await, [1, 2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unanswered_call_is_repeated_only_on_request() {
     let unanswered = |world: &World, outcome| {
         world.hub.method_answers.lock().push_back(Ok(MethodAnswer::without(outcome)));
@@ -279,11 +316,11 @@ async fn an_unanswered_call_is_repeated_only_on_request() {
         sleep(Duration::from_secs(400)).await;
         assert_eq!((called(&world).len(), counts(&get(&world, "j").await)), (calls, [1, 0, 0, 1]));
     }
-    // A new connection is called after its start, and so is the connection that replaces it during that call.
+    // A new connection is called at once, and so is the connection that replaces it during that call.
     unanswered(&world, MethodAnswer::BROKEN);
     answer(&world, 1, "");
     connect_for_methods(&world.hub, "d0");
-    sleep(Duration::from_millis(260)).await;
+    sleep(Duration::from_millis(10)).await;
     assert_eq!(called(&world).len(), 4);
     let job = reaches(&world, "j", "completed").await;
     assert_eq!((counts(&job), &job["repeatUnanswered"]), ([1, 1, 0, 0], &json!(true)));

@@ -18,7 +18,13 @@ fn session(filters: &[(&str, u32)]) -> Session {
     let row = SessionRow { epoch: 7, connected: true, subscriptions, ..SessionRow::default() };
     let opened =
         SessionOpened { session: row, present: true, desired_version: 3, ..SessionOpened::default() };
-    let limits = SessionLimits { in_flight_max: 8, deliveries_max: 2, packet_bytes_max: None, is_sdk: false };
+    let limits = SessionLimits {
+        in_flight_max: 8,
+        deliveries_max: 2,
+        packet_bytes_max: None,
+        is_sdk: false,
+        starts_until: None,
+    };
     Session::new(Version::V311, DeviceKey::device("d"), limits, &opened, 0)
 }
 
@@ -255,6 +261,7 @@ fn method(name: &str) -> (MethodJob, oneshot::Receiver<MethodAnswer>) {
         name: name.into(),
         payload: Bytes::from_static(b"null"),
         timeout_ms: 1000,
+        can_wait: false,
     };
     (MethodJob { call, answer }, answered)
 }
@@ -280,6 +287,31 @@ fn a_method_call_gets_the_first_response_of_the_device() {
     let (job, mut answered) = method("reboot");
     unsubscribed.on_method(job, &mut Vec::new());
     assert_eq!(answered.try_recv().unwrap().outcome, MethodAnswer::NOT_ONLINE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_can_wait_is_not_sent_to_an_app_that_is_starting() {
+    let is_sent = |s: &mut Session, can_wait| {
+        let ((mut job, mut answered), mut out) = (method("m"), Vec::new());
+        job.call.can_wait = can_wait;
+        s.on_method(job, &mut out);
+        let is_refused = answered.try_recv().is_ok_and(|answer| answer.outcome == MethodAnswer::NOT_ONLINE);
+        assert_eq!(is_refused, out.is_empty());
+        !is_refused
+    };
+    let start_time = std::time::Duration::from_secs(10);
+    for subscribes in [true, false] {
+        let mut s = session(&[(METHODS, 0)]);
+        s.limits.starts_until = Some(Instant::now() + start_time);
+        subscribe(&mut s, TWIN);
+        assert!(!is_sent(&mut s, true) && is_sent(&mut s, false));
+        if subscribes {
+            subscribe(&mut s, METHODS);
+        } else {
+            tokio::time::advance(start_time).await;
+        }
+        assert!(is_sent(&mut s, true));
+    }
 }
 
 #[test]
