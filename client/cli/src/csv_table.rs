@@ -35,10 +35,14 @@ pub(crate) fn read(text: &str, is_required: impl Fn(&str) -> bool) -> Option<Tab
         let splits_header =
             |delimiter: &u8| line.split(char::from(*delimiter)).any(|name| is_required(&column(name)));
         if let Some(delimiter) = DELIMITERS.into_iter().find(splits_header) {
-            let mut records = records(rest, delimiter, number);
+            let rest = without_blanks_before_quotes(rest, delimiter.into());
+            let mut records = records(&rest, delimiter, number);
             let header = records.next()?.1?;
             // Blanks can be part of a value. They are padding only if the header has them too.
-            let is_padded = header.iter().any(|name| name != name.trim());
+            let is_padded = header
+                .iter()
+                .chain(line.trim_end_matches('\n').split(char::from(delimiter)))
+                .any(|name| name != name.trim());
             rows.extend(records.filter_map(|(line, record)| Some((line, row(record, &header, is_padded)?))));
             let header = header.iter().map(|name| name.trim().to_owned()).collect();
             return Some(Table { header, header_line: number, rows });
@@ -52,6 +56,25 @@ pub(crate) fn read(text: &str, is_required: impl Fn(&str) -> bool) -> Option<Tab
         rest = &rest[line.len()..];
     }
     None
+}
+
+/// The reader takes a quote for text unless it is the first character of its cell.
+fn without_blanks_before_quotes(text: &str, delimiter: char) -> String {
+    let mut out = String::with_capacity(text.len());
+    let (mut cell_start, mut is_quoted) = (0, false);
+    for c in text.chars() {
+        if c == '"' {
+            if out[cell_start..].trim_start().is_empty() {
+                out.truncate(cell_start);
+            }
+            is_quoted = !is_quoted && out[cell_start..].chars().next().is_none_or(|first| first == '"');
+        }
+        out.push(c);
+        if !is_quoted && (c == delimiter || c == '\n') {
+            cell_start = out.len();
+        }
+    }
+    out
 }
 
 /// Each record with the number of its first line. A record is `None` if it has a quote that isn't closed.

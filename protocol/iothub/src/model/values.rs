@@ -8,6 +8,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::time::{NEVER, format_time};
 
+/// How much of an unknown word an error repeats.
+const SHOWN_CHARS_MAX: usize = 24;
+
 macro_rules! words {
     ($(#[$meta:meta])* $type:ident, $what:literal { $($(#[$word_meta:meta])* $name:ident = $text:literal,)* }) => {
         $(#[$meta])*
@@ -35,7 +38,8 @@ macro_rules! words {
                         return Ok($type::$name);
                     }
                 )*
-                Err(concat!("unknown ", $what).to_owned())
+                let shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
+                Err(format!("unknown {} {shown:?}: use one of {}", $what, [$($text),*].join(", ")))
             }
         }
 
@@ -213,7 +217,10 @@ mod tests {
         assert_eq!(DeviceStatus::Disabled.to_string(), "disabled");
         assert_eq!(serde_json::to_string(&ConnectionState::Connected).unwrap(), "\"Connected\"");
         assert_eq!(serde_json::to_string(&AuthenticationType::SelfSigned).unwrap(), "\"selfSigned\"");
-        assert_eq!("on".parse::<DeviceStatus>(), Err("unknown device status".to_owned()));
+        assert_eq!(
+            "on".parse::<DeviceStatus>(),
+            Err(r#"unknown device status "on": use one of enabled, disabled"#.to_owned())
+        );
         assert!(serde_json::from_str::<ImportMode>("7").is_err());
     }
 

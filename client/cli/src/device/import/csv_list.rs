@@ -36,14 +36,21 @@ const COLUMNS: [(&[&str], &[&str]); 11] = [
 /// The path of a column's field. It is empty if the column is ignored.
 type Field<'a> = Vec<&'a str>;
 
-/// Whether a file isn't JSON. A file is JSON if one of its first lines begins with `{`, or if it is blank.
+/// Whether a file isn't JSON. A file is JSON if one of its first lines begins an object, or if it is blank.
 pub(super) fn is_csv(file: &File) -> std::io::Result<bool> {
     let mut start = [0; START_BYTES];
     let length = file.read_at(&mut start, 0)?;
     // This also skips byte order marks, and the zeros of UTF-16.
-    let first_character = |line: &[u8]| line.iter().copied().find(u8::is_ascii_graphic);
-    let firsts: Vec<u8> = start[..length].split(|byte| *byte == b'\n').filter_map(first_character).collect();
-    Ok(!firsts.is_empty() && !firsts.contains(&b'{'))
+    let visible = |line: &[u8]| line.iter().copied().filter(u8::is_ascii_graphic).collect::<Vec<u8>>();
+    let lines: Vec<Vec<u8>> = start[..length].split(|byte| *byte == b'\n').map(visible).collect();
+    Ok(lines.iter().any(|line| !line.is_empty()) && !lines.iter().any(|line| begins_object(line)))
+}
+
+/// A GUID in braces is a cell. The examined part of a file can end inside it.
+fn begins_object(line: &[u8]) -> bool {
+    let Some(rest) = line.strip_prefix(b"{") else { return false };
+    let length = rest.iter().take_while(|byte| byte.is_ascii_hexdigit() || **byte == b'-').count();
+    length == 0 || rest.get(length).is_some_and(|byte| *byte != b'}')
 }
 
 /// Returns a temporary file that has no name. Rows that can't be converted become errors in `preview`.
@@ -64,8 +71,12 @@ pub(super) fn convert(path: &Path, mut file: File, preview: &mut Preview) -> Res
     let mut converted = tempfile::tempfile()?;
     let mut out = BufWriter::new(&converted);
     let mut current_line = 1;
+    let has_credentials = table.rows.iter().any(|(_, row)| {
+        matches!(row, Row::Cells(cells) if device(&fields, cells).is_ok_and(|device| device.get("authentication").is_some()))
+    });
     for (line, row) in &table.rows {
         let device = match row {
+            Row::Cells(cells) if has_credentials => device(&fields, cells).and_then(require_credential),
             Row::Cells(cells) => device(&fields, cells),
             Row::Broken(cause) => Err((*cause).to_owned()),
             Row::Skipped(note) => {
@@ -163,6 +174,24 @@ fn device(fields: &[Field<'_>], cells: &[String]) -> Result<Value, String> {
     Ok(device)
 }
 
+/// In a list with credentials, a row without one is a footer or has lost its key. It would become a device with a random key.
+fn require_credential(device: Value) -> Result<Value, String> {
+    let authentication = &device["authentication"];
+    let mode = device["importMode"].as_str().unwrap_or_default().to_ascii_lowercase();
+    let needs_none = ["delete", "updatetwin"].iter().any(|start| mode.starts_with(start));
+    if needs_none
+        || authentication["type"].is_string()
+        || authentication["symmetricKey"]["primaryKey"].is_string()
+    {
+        return Ok(device);
+    }
+    Err(format!(
+        "{} has no primary key or thumbprint in a list with credentials: remove the row if it is a footer, or set its \
+         authenticationType to sas",
+        device["id"]
+    ))
+}
+
 /// Whether a text looks like `8.67543E+14`.
 fn is_rounded_number(text: &str) -> bool {
     (text.contains("E+") || text.contains("e+")) && text.replace(',', ".").parse::<f64>().is_ok()
@@ -206,6 +235,7 @@ mod tests {
             plain.replace("deviceId,primaryKey", "\"DEVICE ID\",Primary_Key").replace("007", "=\"007\""),
             format!("{plain},,,\n"),
             format!("ID,4711\n{plain}"),
+            plain.replace("a2V5", " \"a2V5\"").replace(",01", ",  \"01\" "),
         ];
         let utf16 = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
@@ -213,6 +243,23 @@ mod tests {
             lines.retain(|line| !line.is_null());
             assert_eq!(lines, expected, "{}", String::from_utf8_lossy(&bytes));
         }
+    }
+
+    #[test]
+    fn braces_and_quotes_in_cells() {
+        let text = "uuid,id,tags.a,tags.b\n{12AB-34},a, \"x, \"\"y\"\", \"\"\",7\"\n{56},b, \"1,2\"\n";
+        let (lines, _) = converted(text.as_bytes()).unwrap();
+        assert_eq!(lines[1], json!({"id": "a", "tags": {"a": "x, \"y\", \"", "b": "7\""}}));
+        assert_eq!(lines[2], json!({"id": "b", "tags": {"a": "1,2"}}));
+        assert!(
+            ["{", "{}", r#"{"id":1}"#, "{id:1}", "{a:1}"].iter().all(|line| begins_object(line.as_bytes()))
+        );
+    }
+
+    #[test]
+    fn a_row_can_say_that_it_needs_no_credential() {
+        let text = "id,key,authenticationType,importMode\na,a2V5\nb,,sas\nc,,,Delete\n";
+        assert_eq!(converted(text.as_bytes()).unwrap().0.len(), 4);
     }
 
     #[test]
@@ -231,6 +278,8 @@ mod tests {
     fn a_bad_row_is_named_by_its_line() {
         for (text, expected) in [
             ("id,key\na,b\n\n,b\n", "line 4: the device ID is empty"),
+            ("id,key,qty\na,b,1\nTotal,,1\n", "line 3: \"Total\" has no primary key"),
+            ("id,key,secondaryKey\na,,b\n", "line 2: \"a\" has no primary key"),
             ("id,key\na,b,c\n", "line 2: the row has more cells"),
             ("id,remark\na,\"open\nb,x\n", "line 2: a quote is not closed"),
             ("id;key\n8,67543E+14;\n", "line 2: a spreadsheet has rounded"),
