@@ -5,11 +5,13 @@
 
 use fleetline_batch::RecordView;
 use fleetline_devices::Outcome;
+use fleetline_hub::alarm_events::AlarmChange;
 use fleetline_hub::devices::record_origin::{OUTPUT_SOURCE, sender};
 use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_routes::stamps::ALARM_SOURCE;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::reader::Record;
 
@@ -72,10 +74,17 @@ impl Identity {
     fn has(&self, record: &Record) -> bool {
         // An event can wait in the outbox until the next identity exists.
         let time_ms = if record.is_from_hub { record.view.time.0 } else { record.enqueued_ms };
-        time_ms >= self.created_ms
+        (time_ms >= self.created_ms && !ends_alarm_of_deleted_device(&record.view))
             || system(&record.view, SystemProperty::ConnectionGenerationId)
                 == Some(self.generation.as_bytes())
     }
+}
+
+/// The hub can notice a deletion after the next identity exists.
+fn ends_alarm_of_deleted_device(view: &RecordView) -> bool {
+    AlarmChange::of(view) == Some(AlarmChange::Cleared)
+        && serde_json::from_slice::<Value>(&view.body)
+            .is_ok_and(|alarm| alarm["clearReason"] == "deviceDeleted")
 }
 
 /// The part of a device's history that a caller asks for and may see.

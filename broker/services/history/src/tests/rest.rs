@@ -6,6 +6,7 @@ use fleetline_devices::{
     Condition, DeleteDevice, DeviceKey, EventRow, Op, PatchTwin, Property, PutDevice, endpoints,
 };
 use fleetline_env::memory::MemDisk;
+use fleetline_hub::alarm_events::{AlarmChange, AlarmEvent, sample};
 use fleetline_hub::http::rest::RestApi;
 use fleetline_hub::memory::MemoryHub;
 use fleetline_hub::memory_pool::Purpose;
@@ -271,6 +272,20 @@ async fn a_recreated_device_starts_with_an_empty_history() {
         node.get("a", "kind=lifecycle").await.column("type"),
         json!(["createDeviceIdentity", "deleteDeviceIdentity", "createDeviceIdentity"])
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_does_not_show_the_end_of_its_predecessors_alarm() {
+    let node = node();
+    create(&node.hub, "a");
+    for reason in ["deviceDeleted", "resolved"] {
+        let body = json!({ "clearReason": reason }).to_string().into();
+        let event = AlarmEvent { time_ms: node.hub.now_ms(), body, ..sample(AlarmChange::Cleared, "a") };
+        node.hub.apply_to(&DeviceKey::device("a"), Op::Emit(event.into_emit()));
+    }
+    let own = node.get_as("service", "/hub/devices/a/history?kind=alarm").await;
+    assert_eq!(own.column("body"), json!([r#"{"clearReason":"resolved"}"#]));
+    assert_eq!(node.get("a", "kind=alarm").await.column("type"), json!(["alarmCleared", "alarmCleared"]));
 }
 
 #[tokio::test(start_paused = true)]
