@@ -86,7 +86,10 @@ RELEASE = {
         kept="cluster.python.mqtt.failover",
         unless=("fault.node.mqtt.send_while_away",),
     ),
-    "planned stops": Feature(("*.with_sigterm",), kept="fault.node.amqp.restart_under_load"),
+    "planned stops": Feature(
+        ("*.with_sigterm", "cluster.events.node.default_retries"),
+        kept="fault.node.amqp.restart_under_load",
+    ),
     "a lost majority": Feature(("*.majority_lost",), kept="cluster.node.amqp.failover"),
     "the MQTT broker on a cluster": Feature(
         ("cluster.topics.*", "dotnet.cluster.mqtt.*"),

@@ -9,18 +9,35 @@
 
 const { randomUUID } = require('node:crypto');
 const { promisify } = require('node:util');
-const { earliestEventPosition } = require('@azure/event-hubs');
+const { EventHubConsumerClient, earliestEventPosition } = require('@azure/event-hubs');
 const { Message } = require('azure-iot-common');
 const { Amqp: DeviceAmqp } = require('azure-iot-device-amqp');
 const { Amqp, Client } = require('azure-iothub');
 const errors = require('azure-iothub/dist/common-amqp/amqp_common_errors');
 const { Inbox, assert, hub, main, newDevice, runner, test, until, within } = require('./kit');
 const { checkReachable, listen: subscribe, opened } = require('./kit_device');
-const { clientOf, reading } = require('./kit_events');
+const { clientOf, connectionString, hubName, reading } = require('./kit_events');
 
 // Bounds for hangs: the slowest SDK waits 30 s before it connects again.
 const RECONNECT_MS = 120000;
+// The IoT Hub SDKs wait this long for answers that a closed connection can't bring.
+const RUNDOWN_MS = 45000;
+// By default, the Event Hubs SDK waits this long after an error.
+const RETRY_DELAY_MS = 30000;
 const { getErrorName } = errors;
+
+/// Runs something while timers of this length never fire. So an SDK that would stall for that long hangs instead.
+async function withoutTimer(ms, run) {
+  const { setTimeout } = globalThis;
+  Object.assign(globalThis, {
+    setTimeout: (act, delay, ...rest) => (delay === ms ? undefined : setTimeout(act, delay, ...rest)),
+  });
+  try {
+    await run();
+  } finally {
+    Object.assign(globalThis, { setTimeout });
+  }
+}
 
 /// Does something over and over, with a new id each time; keeps the ids that were acknowledged.
 function over(act) {
@@ -103,6 +120,34 @@ for (const [name, breaks] of [
     },
     'cluster',
   );
+
+test(
+  'cluster.events.node.default_retries',
+  async () => {
+    // The reader's node gets SIGTERM. The device and its partition's leader are at another node.
+    const { identity, leader, other } = await led('js-eh-default');
+    await runner('target', { node: leader });
+    const device = await opened(identity);
+    await runner('target', { node: other });
+    const client = new EventHubConsumerClient('$Default', connectionString(), hubName());
+    const reader = reading(client, identity.deviceId, { startPosition: earliestEventPosition });
+    const read = [];
+    reader.events.put = (event) => read.push(event.body);
+    const sent = over((id) => device.sendEvent(new Message(`"${id}"`)));
+    const lists = { sent: sent.done, read };
+    await goOn('events are sent and read', lists);
+    await runner('target', { node: leader });
+    await withoutTimer(RETRY_DELAY_MS, async () => {
+      await runner('stop', { node: other });
+      await goOn('sending and reading go on', lists);
+    });
+    await sent.stop();
+    await arrived('every acknowledged event is read', sent.done, read);
+    await reader.close();
+    await within('close', device.close());
+  },
+  'cluster',
+);
 
 /// A service that collects the ids of commands on which it has feedback.
 async function service() {
@@ -241,22 +286,14 @@ test(
   'fault.node.amqp.restart_under_load',
   async () => {
     const { lists, close } = await busyClients('js-busy');
-    // The SDKs wait this long for answers that a closed connection can't bring. Without the timer, they hang instead.
-    const RUNDOWN_MS = 45000;
-    const { setTimeout } = globalThis;
-    Object.assign(globalThis, {
-      setTimeout: (act, delay, ...rest) => (delay === RUNDOWN_MS ? undefined : setTimeout(act, delay, ...rest)),
-    });
-    try {
+    await withoutTimer(RUNDOWN_MS, async () => {
       for (let round = 0; round < 3; round += 1) {
         await goOn(`before restart ${round}`, lists);
         await runner('stop');
         await runner('start');
       }
       await goOn('after the last restart', lists);
-    } finally {
-      Object.assign(globalThis, { setTimeout });
-    }
+    });
     await close();
   },
   'lone',
