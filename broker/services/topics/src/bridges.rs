@@ -34,6 +34,7 @@ pub(crate) mod import_writer;
 mod inbound;
 mod link;
 mod loops;
+mod replaced_values;
 mod salvage;
 #[cfg(test)]
 mod samples;

@@ -1,7 +1,8 @@
 //! Compares the remote broker's copies of its retained messages with the values that the two brokers last agreed on.
 //!
 //! A connection exports the hub's changes before it requests the copies. The hub's values at that moment are the agreed ones, so
-//! they needn't be stored a second time. A copy with another value is a change that the bridge has missed, and is imported.
+//! they needn't be stored a second time. A copy with another value is a change that the bridge has missed, and is imported, unless
+//! the hub has recently replaced that value (`replaced_values`).
 //!
 //! A copy with the agreed value is discarded. It looks like a new retained message, but subscribers would get the value twice, and
 //! it would replace a value that was published at the hub while the copy was in flight.
@@ -67,6 +68,11 @@ impl ExpectedCopies {
             expected.payload = Some(payload);
         }
         false
+    }
+
+    /// Whether a copy with the agreed value has arrived.
+    pub(super) fn has_arrived(&self, topic: &str) -> bool {
+        self.values.get(&fingerprint(topic)).is_some_and(|expected| expected.has_arrived)
     }
 
     /// Whether the remote broker has sent nothing for a topic whose copy was expected.

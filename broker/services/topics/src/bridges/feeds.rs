@@ -18,6 +18,7 @@ use super::cursors::{BridgeCursor, BridgeCursorRow, open_cursors};
 use super::deletions::Listed;
 use super::exporter::{BridgeOwner, Event, Exporter, Job, is_covered, resend_only};
 use super::link::{Link, Request, output_of};
+use super::replaced_values::ReplacedValues;
 
 /// The state of a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +139,7 @@ pub(super) struct Exports {
     pub(super) is_in_sync: bool,
     /// The copies that an earlier connection has requested, and that may still be in the remote broker's queue.
     pub(super) leftover_copies: ExpectedCopies,
+    pub(super) replaced: ReplacedValues,
     link: Arc<Link>,
 }
 
@@ -192,6 +194,7 @@ impl Exports {
             tasks,
             is_in_sync: false,
             leftover_copies: ExpectedCopies::default(),
+            replaced: ReplacedValues::default(),
             link,
         })
     }

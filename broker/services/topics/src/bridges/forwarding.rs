@@ -120,6 +120,8 @@ impl<'a> Bridge<'a> {
             resync.is_complete() && in_flight.unanswered().any(|(ticket, _)| ticket.export.is_late);
         if resync.stage == Stage::Copies {
             exports.leftover_copies = resync.copies.with_known_values();
+        } else if resync.stage == Stage::Live {
+            exports.replaced.on_disconnected();
         }
         in_flight.end(&error.to_string());
         exports
@@ -257,6 +259,9 @@ impl<'a> Bridge<'a> {
         }
         if retain {
             self.expect_copies(&topic, Some(message.payload()));
+            if !message.is_by(&self.client) && is_two_way(self.setting, message.topic()) {
+                self.exports.replaced.on_export(&topic, message.payload());
+            }
             let feed = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == ticket.partition);
             if let Some(feed) = feed {
                 self.note_retained_export(feed, message);
@@ -429,6 +434,7 @@ impl<'a> Bridge<'a> {
         let mut disconnect = None;
         let mut count = 0;
         let mut subscribed = None;
+        let mut outdated = Vec::new();
         let received = Instant::now();
         let importer = Importer {
             devices: &*self.context.documents.devices,
@@ -446,12 +452,21 @@ impl<'a> Bridge<'a> {
                     ids.extend(publish.packet_id);
                     let has_parked =
                         || self.exports.feeds.iter().any(|feed| feed.parked.has_sender(publish.topic));
+                    let is_outdated = publish.retain
+                        && self.resync.stage == Stage::Copies
+                        && !self.resync.copies.has_arrived(publish.topic)
+                        && self.exports.replaced.contains(publish.topic, publish.payload);
+                    outdated.extend(is_outdated.then(|| publish.topic.to_owned()));
                     let is_copy = publish.retain
                         && (self.exports.leftover_copies.take(&publish, || false)
+                            || is_outdated
                             || self.resync.copies.take(&publish, has_parked));
                     if is_copy {
                         self.resync.idle_wait.on_copy();
                     } else {
+                        if publish.retain && is_two_way(self.setting, publish.topic) {
+                            self.exports.replaced.on_import(publish.topic, publish.payload);
+                        }
                         match importer.store(&publish, defect.as_ref(), &mut rounds) {
                             Ok(is_stored) => count += u64::from(is_stored),
                             Err(reason) => protocol_error = Some(RemoteError::Failed(reason)),
@@ -485,6 +500,7 @@ impl<'a> Bridge<'a> {
             self.writer.append(&*self.context.documents.devices, batches).await?;
         }
         self.arrived.increment(count);
+        self.delete_again(outdated).await?;
         let version = self.remote.version;
         ids.into_iter().for_each(|id| encode::puback(output, version, id, reason::SUCCESS));
         Ok(self.on_answers(acks).await?)

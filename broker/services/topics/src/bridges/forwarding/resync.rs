@@ -317,6 +317,9 @@ impl Bridge<'_> {
             return;
         };
         let (feed, topic) = (&self.exports.feeds[at], message.topic());
+        if is_two_way(self.setting, topic) {
+            self.exports.replaced.on_stored(topic, message.payload());
+        }
         let is_restoring = self.resync.stage == Stage::Restoring;
         let is_exported = if message.is_by(&self.client) {
             self.resync.restores_imports
@@ -352,6 +355,18 @@ impl Bridge<'_> {
                 if is_two_way(self.setting, &topic) && context.retained_message(&topic).await?.is_none() {
                     self.resync.copies.expect(&topic, None, self.subscriptions.awaited_copies(&topic));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats the deletions that the remote broker has forgotten. [`Stage::Restoring`] repeats the hub's other changes.
+    pub(super) async fn delete_again(&mut self, outdated: Vec<String>) -> Result<(), BridgeError> {
+        for topic in outdated {
+            if self.context.retained_message(&topic).await?.is_none()
+                && let Some(deletion) = deletions::deletion(&topic, Offset(0), self.context.now())
+            {
+                self.in_flight.add_correction(self.context.tails.placement.partition_of(&topic), deletion);
             }
         }
         Ok(())

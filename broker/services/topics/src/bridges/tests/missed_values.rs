@@ -102,3 +102,54 @@ async fn an_added_export_filter_brings_the_value_of_the_hub() {
     world.connect().await;
     world.assert_both_retain(&[("valve", "closed")]).await;
 }
+
+impl World {
+    /// Runs a connection of a bridge that keeps running between its connections.
+    async fn reconnect(&mut self, exports: Exports) -> Exports {
+        let (exports, error) = self.run_connection(exports, CONNECTION_TIME).await;
+        assert!(error.is_none(), "{error:?}");
+        exports
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rollback_of_the_remote_broker_does_not_undo_the_changes_of_the_hub() {
+    for is_v311 in [false, true] {
+        let mut world = World::new().await;
+        world.remote.is_v311 = is_v311;
+        world.configure(&["#"], &["#"]).await;
+        world.remote.retain("imported", "saved");
+        for topic in ["changed", "deleted", "missed", "queued"] {
+            world.publish(topic, "saved", true).await;
+        }
+        world.connect().await;
+        let mut exports = world.reconnect(world.open_exports().await).await;
+        let saved = world.remote.retained.clone();
+
+        for topic in ["changed", "deleted", "imported", "missed", "queued"] {
+            world.publish(topic, "between", true).await;
+            world.publish(topic, if topic == "deleted" { "" } else { "hub" }, true).await;
+        }
+        exports = world.reconnect(exports).await;
+        sleep(Duration::from_secs(24 * 60 * 60)).await;
+        world.remote.retained = saved;
+        world.remote.retain("missed", "remote");
+        world.remote.publish("queued", "saved");
+        world.reconnect(exports).await;
+        let expected = [("changed", "hub"), ("imported", "hub"), ("missed", "remote"), ("queued", "saved")];
+        world.assert_both_retain(&expected).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_that_the_hub_has_replaced_long_ago_is_a_change() {
+    let mut world = World::with_open_valve().await;
+    let mut exports = world.reconnect(world.open_exports().await).await;
+    world.publish("valve", "closed", true).await;
+    exports = world.reconnect(exports).await;
+    sleep(Duration::from_secs(60 * 60)).await;
+    exports = world.reconnect(exports).await;
+    world.remote.retain("valve", "open");
+    world.reconnect(exports).await;
+    world.assert_both_retain(&[("valve", "open")]).await;
+}
