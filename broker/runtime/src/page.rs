@@ -125,13 +125,25 @@ impl Page {
     }
 
     fn records_of(&self, is_wanted: fn(&&StoredBatch) -> bool) -> impl Iterator<Item = Record> + use<'_> {
-        let all = self.batches.iter().filter(is_wanted).flat_map(|stored| {
-            let reader =
-                BatchReader::new(stored.batch.clone()).inspect_err(|error| self.log_skipped(stored, error));
-            let views = reader.into_iter().flatten().map_while(Result::ok);
-            let record = |(offset, view)| Record { offset: Offset(offset), enqueued: stored.enqueued, view };
-            (stored.base_offset.0..).zip(views).map(record)
-        });
-        all.filter(|record| (self.first..self.next).contains(&record.offset))
+        // A chain of iterator adapters would copy each record several times.
+        let mut batches = self.batches.iter().filter(is_wanted);
+        let mut current: Option<(BatchReader, Offset, TimestampMs)> = None;
+        std::iter::from_fn(move || {
+            loop {
+                if let Some((reader, next, enqueued)) = &mut current
+                    && let Some(Ok(view)) = reader.next()
+                {
+                    let offset = std::mem::replace(next, Offset(next.0 + 1));
+                    if (self.first..self.next).contains(&offset) {
+                        return Some(Record { offset, enqueued: *enqueued, view });
+                    }
+                } else {
+                    let stored = batches.next()?;
+                    let reader = BatchReader::new(stored.batch.clone());
+                    let reader = reader.inspect_err(|error| self.log_skipped(stored, error)).ok();
+                    current = reader.map(|reader| (reader, stored.base_offset, stored.enqueued));
+                }
+            }
+        })
     }
 }

@@ -50,6 +50,7 @@ impl RecordView {
     }
 
     /// A record that begins at `start`.
+    #[inline(always)]
     fn of(raw: &Bytes, start: usize, parts: &Parts, device: Bytes, time: TimestampMs) -> RecordView {
         let base = parts.lists.start;
         let has_none = parts.lists.len() == LISTS_EMPTY;
@@ -83,12 +84,14 @@ impl RecordView {
     }
 
     /// The system properties as borrowed slices, which avoids reference counting.
+    #[inline]
     pub fn system_slices(&self) -> impl Iterator<Item = (u8, &[u8])> {
         let mut rest = Reader::new(&self.lists[self.system.start as usize..self.system.end as usize]);
         std::iter::from_fn(move || Some((rest.u8("system property").ok()?, value(&mut rest)?)))
     }
 
     /// The same of the application properties.
+    #[inline]
     pub fn property_slices(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut rest = Reader::new(&self.lists[self.properties_from as usize..]);
         std::iter::from_fn(move || Some((value(&mut rest)?, value(&mut rest)?)))
@@ -96,6 +99,7 @@ impl RecordView {
 }
 
 /// The next name or value of a list; `None` at its end.
+#[inline]
 fn value<'a>(rest: &mut Reader<'a>) -> Option<&'a [u8]> {
     rest.prefixed("property", PROPERTY_BYTES_MAX).ok()
 }
@@ -212,6 +216,7 @@ impl BatchReader {
     }
 
     /// The record that begins at `at`, and where it ends.
+    #[inline(always)]
     pub(crate) fn record(&self, at: usize) -> Result<(RecordView, usize), BatchError> {
         let (parts, Range { start, end }) = record_at(&self.raw, at)?;
         let devices = self.devices.len();
@@ -241,7 +246,7 @@ struct Parts {
 }
 
 /// Checks the record whose length is at `at`. Returns its parts, and its range without the length.
-#[inline]
+#[inline(always)]
 fn record_at(raw: &[u8], at: usize) -> Result<(Parts, Range<usize>), DecodeError> {
     let mut reader = Reader::new(&raw[at..]);
     let len = reader.varint_u32("record length")? as usize;
@@ -252,7 +257,7 @@ fn record_at(raw: &[u8], at: usize) -> Result<(Parts, Range<usize>), DecodeError
     Ok((parts, end - len..end))
 }
 
-#[inline]
+#[inline(always)]
 fn parse_record(r: &mut Reader<'_>) -> Result<Parts, DecodeError> {
     let device = r.varint("record device")?;
     let time_delta = r.varint_signed("record time")?;
@@ -291,6 +296,8 @@ fn unpack(stored: &[u8], raw_len: usize) -> Result<Bytes, BatchError> {
 impl Iterator for BatchReader {
     type Item = Result<RecordView, BatchError>;
 
+    // A view is large, and each call that returns it copies it.
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.left == 0 {
             return None;

@@ -55,6 +55,8 @@ pub struct Output {
     pub needs_body: bool,
     /// Added application properties. They replace the message's properties of the same name.
     pub enrichments: Vec<(String, String)>,
+    /// Whether `selected` or `enrichments` can have values of the sender's twin.
+    pub has_twin_values: bool,
     /// Why the output can't be delivered. It must then become a dead letter.
     pub defect: Option<String>,
 }
@@ -89,6 +91,7 @@ impl Output {
             parse_bytes_max: usize::MAX,
             needs_body: true,
             enrichments: Vec::new(),
+            has_twin_values: false,
             defect: None,
         }
     }

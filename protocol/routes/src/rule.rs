@@ -42,6 +42,8 @@ pub(crate) struct Rule {
     /// The names in `select`.
     pub(crate) declared: Arc<[String]>,
     pub(crate) reads_twin: bool,
+    /// Whether `each` or `select` reads the twin.
+    pub(crate) selects_twin: bool,
     /// Whether the condition is evaluated for each element instead of once.
     filters_items: bool,
     /// With a window: a text that is equal for the versions of the route whose aggregates can be added up.
@@ -93,10 +95,11 @@ pub(crate) fn data_rules_of(routing: &Routing, route: &Route) -> &'static [DataR
 impl Rule {
     pub(crate) fn new(route: &Route, data_rules: DataRules) -> Result<Rule, InvalidField> {
         let parsed = ParsedRoute::new(route)?;
-        let expressions = [&parsed.condition, &parsed.each].into_iter().flatten().map(|found| found.paths());
-        let reads_twin = expressions
-            .chain(parsed.select.as_ref().map(Projection::paths))
-            .any(|paths| paths.has_root("$twin"));
+        let selected =
+            [parsed.each.as_ref().map(Expression::paths), parsed.select.as_ref().map(Projection::paths)];
+        let selects_twin = selected.into_iter().flatten().any(|paths| paths.has_root("$twin"));
+        let reads_twin =
+            selects_twin || parsed.condition.as_ref().is_some_and(|found| found.paths().has_root("$twin"));
         let has_wildcards = parsed.each.as_ref().is_some_and(Expression::has_wildcards);
         let item_roots: &[&str] = if has_wildcards { &["$item", "$key", "$parent"] } else { &["$item"] };
         let reads_item = |found: &Expression| item_roots.iter().any(|root| found.paths().has_root(root));
@@ -118,6 +121,7 @@ impl Rule {
             declared: parsed.select.iter().flat_map(Projection::names).collect(),
             parsed,
             reads_twin,
+            selects_twin,
             filters_items,
             series: route.window_ms().map(|_| format!("{identity}\0{decode:?}\0{select}").into()),
         })

@@ -101,6 +101,7 @@ pub struct Rules {
     routes: Vec<Rule>,
     fallback: Option<Fallback>,
     enrichments: Vec<(Enrichment, EnrichmentValue)>,
+    enriches_from_twin: bool,
     hub_name: String,
     twin_paths: Vec<Vec<String>>,
     /// How often the templates of the endpoint read `$body` for one output.
@@ -147,13 +148,23 @@ impl Rules {
             }
             enrichments.push((enrichment.clone(), value));
         }
+        let enriches_from_twin = !twin_paths.is_empty();
         let routes: Vec<Rule> =
             own.into_iter().map(|route| parse(route, data_rules)).collect::<Result<_, _>>()?;
         let of_fallback = fallback.iter().flat_map(|fallback| fallback.others.iter().chain([&fallback.rule]));
         twin_paths.extend(routes.iter().chain(of_fallback).flat_map(Rule::twin_paths));
         let template_reads = routing.endpoints.get(endpoint).map_or(0, |found| body_reads(&found.kind));
         let (hub_name, window_ms) = (hub_name.to_owned(), routing.window_ms(endpoint));
-        Ok(Rules { routes, fallback, enrichments, hub_name, twin_paths, template_reads, window_ms })
+        Ok(Rules {
+            routes,
+            fallback,
+            enrichments,
+            enriches_from_twin,
+            hub_name,
+            twin_paths,
+            template_reads,
+            window_ms,
+        })
     }
 
     /// The length of the routes' windows in milliseconds. With windows, [`Rules::evaluate`] makes no outputs: they come from
@@ -208,9 +219,12 @@ impl Rules {
 
     /// Whether [`Rules::evaluate`] can read the twin of the message's sender.
     pub fn needs_twin(&self, message: &Message) -> bool {
-        let is_enriched = self.enrichments.iter().any(|(_, value)| matches!(value, EnrichmentValue::Twin(_)));
+        if self.twin_paths.is_empty() {
+            return false;
+        }
         let others = self.fallback.iter().flat_map(|fallback| &fallback.others);
-        let mut rules = self.delivering().chain(others).filter(|rule| rule.reads_twin || is_enriched);
+        let mut rules =
+            self.delivering().chain(others).filter(|rule| rule.reads_twin || self.enriches_from_twin);
         message.origin == Origin::Devices && rules.any(|rule| message.source() == Some(rule.source))
     }
 
@@ -229,10 +243,12 @@ impl Rules {
 
     /// Whether a message without outputs counts as unmatched. An event of the hub does so only if a route reads its source.
     pub fn could_match(&self, message: &Message) -> bool {
-        message.source().is_some_and(|source| {
-            matches!(source, Source::DeviceMessages | Source::Topics | Source::Stream)
-                || self.delivering().any(|rule| rule.source == source)
-        })
+        message.source().is_some_and(|source| self.counts_source(source))
+    }
+
+    fn counts_source(&self, source: Source) -> bool {
+        matches!(source, Source::DeviceMessages | Source::Topics | Source::Stream)
+            || self.delivering().any(|rule| rule.source == source)
     }
 
     /// Appends the outputs of a message. `twin` has the sender's `tags` and `properties`.
@@ -256,18 +272,33 @@ impl Rules {
         outputs: &mut Vec<Output>,
         counts: &mut Counts,
     ) {
+        self.try_match(message, inputs, outputs, counts);
+    }
+
+    /// Does [`Rules::evaluate_with`], and returns [`Rules::could_match`]. It searches the message for its source only once.
+    pub fn try_match(
+        &self,
+        message: &Message,
+        inputs: Inputs<'_>,
+        outputs: &mut Vec<Output>,
+        counts: &mut Counts,
+    ) -> bool {
+        let Some(source) = message.source() else { return false };
         let mut counter = Counter { counts, counted: 0 };
         within(inputs.parse_bytes_max, |budget| {
-            self.evaluate_row(&MessageRow::with(message, inputs, budget), outputs, &mut counter);
+            self.evaluate_row(source, &MessageRow::with(message, inputs, budget), outputs, &mut counter);
         });
+        self.counts_source(source)
     }
 
     /// Whether the outputs of a message can differ between two twins. They can't if the conditions reject it before they read
     /// the twin, and the matching routes don't read it. This costs an evaluation.
     pub fn depends_on_twin(&self, message: &Message, inputs: Inputs<'_>) -> bool {
+        let Some(source) = message.source() else { return false };
         within(inputs.parse_bytes_max, |budget| {
             let row = MessageRow::with(message, Inputs { twin: None, ..inputs }, budget);
             self.evaluate_row(
+                source,
                 &row,
                 &mut Vec::new(),
                 &mut Counter { counts: &mut Counts::default(), counted: 0 },
@@ -276,9 +307,17 @@ impl Rules {
         })
     }
 
-    fn evaluate_row(&self, row: &MessageRow<'_>, outputs: &mut Vec<Output>, counter: &mut Counter<'_>) {
+    fn evaluate_row(
+        &self,
+        source: Source,
+        row: &MessageRow<'_>,
+        outputs: &mut Vec<Output>,
+        counter: &mut Counter<'_>,
+    ) {
+        if self.window_ms.is_some() {
+            return;
+        }
         let message = row.message;
-        let (Some(source), None) = (message.source(), self.window_ms) else { return };
         let mut sink = Sink::new(self, row, outputs);
         for rule in self.routes.iter().filter(|rule| rule.reads(source, message)) {
             sink.apply(rule, counter);
@@ -486,6 +525,7 @@ impl<'a> Sink<'a> {
             parse_bytes_max: self.row.budget.bytes_max,
             needs_body: self.rules.template_reads > 0,
             enrichments: self.rules.enrich(self.row),
+            has_twin_values: rule.selects_twin || self.rules.enriches_from_twin,
             defect,
         };
         if !output.enrichments.is_empty()

@@ -37,6 +37,9 @@ pub(crate) struct StoredOutput {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     decode: Option<Decode>,
     enrichments: Vec<(String, String)>,
+    /// Release 0.4.0 ignores this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_twin_values: bool,
     defect: Option<String>,
 }
 
@@ -89,6 +92,7 @@ impl From<Output> for StoredOutput {
             declared,
             decode: output.decode,
             enrichments: output.enrichments,
+            has_twin_values: output.has_twin_values,
             defect: output.defect,
         }
     }
@@ -135,6 +139,7 @@ impl TryFrom<StoredOutput> for Output {
             parse_bytes_max: usize::MAX,
             needs_body: true,
             enrichments: stored.enrichments,
+            has_twin_values: stored.has_twin_values,
             defect: stored.defect,
         })
     }

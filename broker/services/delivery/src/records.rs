@@ -10,8 +10,12 @@ pub(crate) const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Waits until a message may be evaluated. `bodies` is that account.
 pub(crate) async fn turn_for(bodies: &Account, message: &Message) -> Option<Reservation> {
-    let size = message.record.body.len();
-    if size > SMALL_BODY_BYTES_MAX { Some(bodies.reserve(size).await) } else { None }
+    if is_large(message) { Some(bodies.reserve(message.record.body.len()).await) } else { None }
+}
+
+/// Whether a message has to wait for its turn.
+pub(crate) fn is_large(message: &Message) -> bool {
+    message.record.body.len() > SMALL_BODY_BYTES_MAX
 }
 
 /// Secrets are hidden in every body, because routes can copy twin events to streams and topics.

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::births::BirthSource;
 use crate::history::reader::{Reader, Span};
-use crate::records::{messages_of, turn_for};
+use crate::records::{is_large, messages_of, turn_for};
 use crate::window_cache::{PASSES_MAX, Pass, Windows};
 use crate::window_scan::{Found, Scan};
 
@@ -221,7 +221,8 @@ impl<'a> Selector<'a> {
                         (found.and_then(|found| found.twin.as_ref()), is_exact)
                     }
                 };
-                let _turn = turn_for(&bodies, message).await;
+                // Even an await that doesn't wait is slow, compared with a simple condition.
+                let _turn = if is_large(message) { turn_for(&bodies, message).await } else { None };
                 let inputs = Inputs { twin, birth: birth.as_deref(), parse_bytes_max };
                 let is_counted = message.offset >= self.count_from;
                 let counts = if is_counted { &mut selection.counts } else { &mut uncounted };
@@ -230,15 +231,18 @@ impl<'a> Selector<'a> {
                 } else {
                     message.source().is_some().then_some(UNKNOWN_ROUTES)
                 };
-                match defect {
-                    Some(reason) => selection.outputs.push(unevaluated(message, reason)),
-                    None => rules.evaluate_with(message, inputs, &mut selection.outputs, counts),
+                if let Some(reason) = defect {
+                    selection.outputs.push(unevaluated(message, reason));
                 }
-                selection.add_bytes(known);
+                let could_match =
+                    defect.is_none() && rules.try_match(message, inputs, &mut selection.outputs, counts);
                 let has_matched = selection.outputs.len() > known;
+                if has_matched {
+                    selection.add_bytes(known);
+                }
                 if is_counted {
                     selection.matched += u64::from(has_matched);
-                    selection.unmatched += u64::from(!has_matched && rules.could_match(message));
+                    selection.unmatched += u64::from(!has_matched && could_match);
                     selection.uncertain += u64::from(defect.is_some());
                 }
             }

@@ -69,9 +69,10 @@ fn with_ids(partition: PartitionId, page: Vec<Entry<Parked>>) -> Vec<(ParkedId, 
 }
 
 fn describe(id: ParkedId, mut parked: Parked, viewer: Viewer) -> Value {
-    if let Some(output) =
-        parked.output.as_mut().filter(|output| viewer.withholds_body(&output.message.record))
-    {
+    let shows_twin = |output: &&mut Output| {
+        viewer.withholds_body(&output.message.record) || (output.has_twin_values && !viewer.reads_twins())
+    };
+    if let Some(output) = parked.output.as_mut().filter(shows_twin) {
         viewer.redact(&mut output.message.record);
         (output.selected, output.enrichments) = (None, Vec::new());
         // An endpoint's error can quote the message.

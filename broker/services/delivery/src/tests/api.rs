@@ -75,6 +75,41 @@ async fn dead_letters_are_listed_in_pages_across_partitions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dead_letters_show_values_of_twins_only_with_the_action() {
+    let enrichment = |value| json!([{ "key": "wifi", "value": value, "endpointNames": ["out"] }]);
+    for (route, enrichments, is_withheld) in [
+        (json!({ "select": "$twin.tags.wifi AS wifi" }), json!([]), true),
+        (json!({ "each": "$twin.tags.all", "select": "$item AS wifi" }), json!([]), true),
+        (json!({}), enrichment("$twin.tags.wifi"), true),
+        (json!({}), enrichment("hunter2"), false),
+        (json!({ "condition": "$twin.tags.wifi != ''", "select": "'hunter2' AS wifi" }), json!([]), false),
+    ] {
+        let mock = Mock::new(Limits::default());
+        mock.fail_on("", Failure::refused("400"));
+        let world = world_with(&mock, 1, 1);
+        world.hub.set(|settings| {
+            let mut policy = settings.policies["service"].clone();
+            policy.actions = vec!["!twins/read".to_owned()];
+            settings.policies.insert("viewer".to_owned(), policy);
+        });
+        create_device(&world.hub, "d", &json!({ "wifi": "hunter2", "all": ["hunter2"] }));
+        let mut setting = routing(route);
+        setting["enrichments"] = enrichments;
+        world.configure(setting.clone());
+        send(&world.hub, "d", r#"{"t":20}"#);
+        until(async || parked(&world).await.len() == 1).await;
+        // The dead letter keeps its values when the route stops reading the twin.
+        world.configure(routing(json!({})));
+        for (policy, shows_value) in [("service", true), ("viewer", !is_withheld)] {
+            let target = "/routing/endpoints/out/dead-letters";
+            let (_, page) = world.request_as(policy, 1, "GET", target, Value::Null).await;
+            assert_eq!(page["items"][0]["key"], "d", "{page}");
+            assert_eq!(page.to_string().contains("hunter2"), shows_value, "{policy} {setting}: {page}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn routes_are_tested_on_stored_messages() {
     let mock = Mock::new(Limits::default());
     let world = world_with(&mock, 1, 1);
