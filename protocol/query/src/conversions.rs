@@ -180,7 +180,7 @@ fn unix_time(text: &str, power: Option<u32>) -> Option<Timestamp> {
 }
 
 /// A Unix time or a written time. `local` is the zone of a written time without an offset.
-fn time(text: &str, local: &TimeZone) -> Option<Timestamp> {
+pub(crate) fn time(text: &str, local: &TimeZone) -> Option<Timestamp> {
     if Decimal::parse(text.trim()).is_some() {
         return unix_time(text, None);
     }

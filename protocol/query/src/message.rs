@@ -13,13 +13,14 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
+use jiff::tz::TimeZone;
 use serde_json::Value;
 
 use crate::each::{self, EachItem, ItemKey, Level, Wildcard};
 use crate::expr::Expr;
 use crate::parser::{Dialect, Item, Parser};
 use crate::statement::{Column, columns, last_name};
-use crate::{InvalidQuery, JsonText, Path, QueryError, Row, Totals, cost};
+use crate::{InvalidQuery, JsonText, Logic, Path, QueryError, Row, Totals, conversions, cost};
 
 /// The length of an expression, a select list or a template in bytes.
 const BYTES_MAX: usize = 8 << 10;
@@ -165,6 +166,21 @@ impl Expression {
     /// Whether the value is `true`.
     pub fn holds(&self, row: &dyn Row) -> bool {
         self.expr.holds(row)
+    }
+
+    /// The content of a string, or the text of a number or a boolean.
+    pub fn plain_text<'a>(&'a self, row: &'a dyn Row) -> Option<Cow<'a, str>> {
+        self.expr.text(row)
+    }
+
+    /// The value as a time in milliseconds since 1970, converted as by `TO_UNIXTIME`.
+    pub fn time_ms(&self, row: &dyn Row) -> Option<u64> {
+        conversions::time(&self.expr.text(row)?, &TimeZone::UTC)?.as_millisecond().try_into().ok()
+    }
+
+    /// The condition as clauses.
+    pub fn logic(&self) -> Logic {
+        Logic::new(&self.expr)
     }
 }
 

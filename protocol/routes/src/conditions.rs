@@ -1,4 +1,4 @@
-//! Tests single conditions on a message, for alarm rules. Names mean what they mean in routes.
+//! Tests single conditions on a message. Names mean what they mean in routes. Alarm rules use `readings`.
 
 use std::borrow::Cow;
 

@@ -8,6 +8,7 @@
 //! - [`Rules`] holds the routes and enrichments of one endpoint, and turns a [`Message`] into [`Output`]s.
 //! - [`Template`] makes a topic or a measurement name from an output, and [`RequestTemplate`] a webhook's request.
 //! - [`Aggregation`] adds up the messages of a [`Window`], for routes that have the field `window`.
+//! - [`readings`] turns a message into readings, for alarm rules and history.
 //! - [`testing`] answers the route tests of Azure's management API.
 //! - [`import`] converts the routing configuration of an Azure IoT Hub.
 //!
@@ -31,6 +32,7 @@ pub mod import;
 mod message;
 mod output;
 mod position;
+pub mod readings;
 mod row;
 mod rule;
 mod rules;

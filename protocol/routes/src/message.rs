@@ -170,6 +170,11 @@ impl Message {
         })
     }
 
+    /// A system property, unless the message is from an MQTT topic.
+    pub(crate) fn device_property(&self, property: SystemProperty) -> Option<&[u8]> {
+        self.stored(property).filter(|_| !self.is_mqtt())
+    }
+
     pub(crate) fn content_encoding(&self) -> Option<&[u8]> {
         self.stored(SystemProperty::ContentEncoding)
     }

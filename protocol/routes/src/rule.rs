@@ -16,7 +16,7 @@ use crate::setting::{DataRules, Decode, InvalidField, ParsedRoute, Route, Routin
 use crate::{Message, Origin};
 
 /// The most outputs that a route makes from one message.
-const OUTPUTS_MAX: usize = 25_000;
+pub(crate) const OUTPUTS_MAX: usize = 25_000;
 /// The most bytes of one selected object.
 const OBJECT_BYTES_MAX: usize = 1 << 20;
 /// The most bytes that a route selects from one message.
@@ -394,7 +394,7 @@ impl Rule {
 }
 
 /// Visits the items that `each` names, with their numbers. Returns `false` if the message doesn't have what `each` names.
-fn for_items(
+pub(crate) fn for_items(
     each: &Expression,
     message: &dyn Row,
     budget: &Budget,

@@ -20,6 +20,7 @@ pub mod mqtt_groups;
 pub mod oidc;
 pub mod policies;
 pub mod provisioning;
+pub mod readings;
 pub mod routing;
 pub mod signalr;
 pub mod topic_streams;

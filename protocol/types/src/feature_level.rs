@@ -199,6 +199,9 @@ pub enum Feature {
     WorkflowStreams,
 
     // Level 5
+    /// Alarm rules read series, device times and MQTT topics, and keep the latest results of their clauses. Alarms can be muted
+    /// and acknowledged in bulk, and workflows can collect them. History queries have the options of readings.
+    AlarmReadings,
     /// A command that a function returns becomes a dead letter if its device's queue has no room.
     CommandDeadLetters,
     /// Apps, endpoints, streams and hub settings have options that keep the behavior of an earlier release.
@@ -324,7 +327,8 @@ impl Feature {
             | Feature::WebhookTemplates
             | Feature::WorkflowSources
             | Feature::WorkflowStreams => 4,
-            Feature::CommandDeadLetters
+            Feature::AlarmReadings
+            | Feature::CommandDeadLetters
             | Feature::CompatibilityOptions
             | Feature::FiveControlVoters
             | Feature::ForwardedInvocations

@@ -2,6 +2,8 @@
 //!
 //! Validation and evaluation parse the expressions with the same functions, so a stored rule can always be evaluated.
 
+mod warnings;
+
 use std::collections::BTreeMap;
 
 use fleetline_query::{Expression, Filter, InvalidQuery};
@@ -9,7 +11,8 @@ use fleetline_types::Feature;
 use fleetline_values::Unit;
 use serde_json::Value;
 
-use super::routing::{ParsedRoute, Route};
+use super::readings::{MappingOptions, ParsedMapping};
+use super::routing::{Decode, InvalidField};
 use crate::form::join;
 use crate::{LevelRequirement, Problem, Schema, Setting, checks, setting_enum, setting_struct};
 
@@ -29,8 +32,8 @@ pub const ALARM_RULES: Setting<BTreeMap<String, AlarmRule>> = Setting::new(
     Schema::map("RULE", checks::name, &AlarmRule::SCHEMA, RULES_MAX),
 )
 .with_remarks(
-    "A rule has either when or silentFor. Editing a rule keeps its active alarms and restarts its durations. Removing \
-     a rule clears its alarms.",
+    "A rule has either when or silentFor. Editing a rule keeps its active alarms. It restarts the durations, unless only \
+     description or severity changes. Removing a rule clears its alarms.",
 )
 .with_example(
     r#"{
@@ -43,6 +46,14 @@ pub const ALARM_RULES: Setting<BTreeMap<String, AlarmRule>> = Setting::new(
     level: Feature::Alarms.level(),
     feature: "alarm rules",
     applies_to: |rules| rules.as_object().is_some_and(|rules| !rules.is_empty()),
+})
+.needs_level(LevelRequirement {
+    level: Feature::AlarmReadings.level(),
+    feature: "alarm rules with topic, decode, each, series or time",
+    applies_to: |rules| {
+        let mut rules = rules.as_object().into_iter().flat_map(|rules| rules.values());
+        rules.any(|rule| ["topic", "decode", "each", "series", "time"].iter().any(|field| rule.get(field).is_some()))
+    },
 });
 
 setting_struct! {
@@ -52,19 +63,34 @@ setting_struct! {
         /// A condition on `deviceId` and `tags` that selects the devices. Without it, the rule covers all devices.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub target: String => Schema::text(|text| parse_target(text).map(drop).map_err(|error| error.to_string())),
-        /// A route condition that raises the alarm. It skips messages that have none of the fields that it names.
+        /// A topic filter, such as `tele/+/SENSOR`. The rule then reads these MQTT topics instead of devices.
         #[serde(skip_serializing_if = "String::is_empty")]
-        pub when: String => Schema::text(check_condition),
+        pub topic: String => Schema::text(check_topic),
+        /// Decodes the body, as in a route. A rule can't decode Sparkplug.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub decode: Option<Decode> => Decode::SCHEMA,
+        /// The items of a message that are readings, as in a route. Expressions read them as `$item`.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub each: String => Schema::text(checks::any),
+        /// An expression that names the sensor of a reading, such as `$body.tag`. Each sensor gets its own alarm. Modules and components are always separate.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub series: String => Schema::text(checks::any),
+        /// An expression for the time of a reading, such as `$body.ts`, or `device` for the creation time of its message. Durations then also pass between buffered readings.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub time: String => Schema::text(checks::any),
+        /// A route condition that raises the alarm. It tests the latest value of each field.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub when: String => Schema::text(checks::any),
         /// How long `when` must hold. A result holds until a message contradicts it.
         #[serde(skip_serializing_if = "is_zero")]
         pub r#for: u64 => DURATION,
         /// A route condition that clears the alarm. Without it, the alarm clears when `when` is false.
         #[serde(skip_serializing_if = "String::is_empty")]
-        pub clear: String => Schema::text(check_condition),
+        pub clear: String => Schema::text(checks::any),
         /// How long the condition for clearing must hold.
         #[serde(skip_serializing_if = "is_zero")]
         pub clear_for: u64 => DURATION,
-        /// Raises the alarm when a device has sent no message for this long. Any message clears it.
+        /// Raises the alarm when a device or a topic has sent no message for this long. Any message clears it.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub silent_for: Option<u64> => Schema::number(10..=SECONDS_MAX).unit(Unit::Seconds),
         /// How long `silentFor` waits for devices to reconnect after a node has started or was lost. The default is 5 minutes.
@@ -97,6 +123,17 @@ impl AlarmRule {
     pub fn grace_seconds(&self) -> u64 {
         self.grace.unwrap_or(DEFAULT_GRACE_SECONDS)
     }
+
+    /// How the rule turns messages into readings.
+    pub fn mapping(&self) -> MappingOptions {
+        MappingOptions {
+            is_for_topics: !self.topic.is_empty(),
+            decode: self.decode,
+            each: self.each.clone(),
+            series: self.series.clone(),
+            time: self.time.clone(),
+        }
+    }
 }
 
 /// Parses [`AlarmRule::target`]. A blank text gives `None`.
@@ -112,13 +149,12 @@ pub fn parse_target(text: &str) -> Result<Option<Filter>, InvalidQuery> {
     Ok(Some(filter))
 }
 
-/// Parses [`AlarmRule::when`] or [`AlarmRule::clear`]. A blank text gives `None`.
+/// Parses [`AlarmRule::when`] or [`AlarmRule::clear`] of a rule without `each`. A blank text gives `None`.
 ///
 /// # Errors
 /// As for the condition of a route of device messages.
 pub fn parse_condition(text: &str) -> Result<Option<Expression>, InvalidQuery> {
-    let route = Route { condition: text.to_owned(), ..Route::default() };
-    ParsedRoute::new(&route).map(|parsed| parsed.condition).map_err(|invalid| invalid.error)
+    MappingOptions::default().parse_expression(text)
 }
 
 /// Checks the length of a description or a note.
@@ -132,8 +168,36 @@ pub fn check_text(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn check_condition(text: &str) -> Result<(), String> {
-    parse_condition(text).map(drop).map_err(|error| error.to_string())
+fn check_topic(filter: &str) -> Result<(), String> {
+    if filter.is_empty() { Ok(()) } else { checks::topic_filter(filter) }
+}
+
+/// The names that an expression may use depend on `topic` and `each`.
+fn check_expressions(name: &str, rule: &Value, out: &mut Vec<Problem>) {
+    let text = |field: &str| rule[field].as_str().unwrap_or_default().to_owned();
+    let is_for_topics = !text("topic").is_empty();
+    let options = MappingOptions {
+        is_for_topics,
+        decode: None,
+        each: text("each"),
+        series: text("series"),
+        time: text("time"),
+    };
+    let mut refuse = |field: &str, problem: String| out.push(Problem::new(&join(name, field), problem));
+    if let Err(InvalidField { field, error }) = ParsedMapping::new(&options) {
+        return refuse(field, error.to_string());
+    }
+    for field in ["when", "clear"] {
+        if let Err(error) = options.parse_expression(&text(field)) {
+            refuse(field, error.to_string());
+        }
+    }
+    if is_for_topics && !text("target").trim().is_empty() {
+        refuse("target", "a rule with topic can't have target".to_owned());
+    }
+    if text("decode") == "sparkplug" {
+        refuse("decode", "a rule can't decode Sparkplug: let a route decode it to another topic".to_owned());
+    }
 }
 
 fn is_zero(seconds: &u64) -> bool {
@@ -143,6 +207,7 @@ fn is_zero(seconds: &u64) -> bool {
 /// Refuses the fields that a rule of its kind would ignore.
 fn check_kinds(rules: &Value, out: &mut Vec<Problem>) {
     for (name, rule) in rules.as_object().into_iter().flatten().filter(|(_, rule)| rule.is_object()) {
+        check_expressions(name, rule, out);
         let has = |field: &str| match &rule[field] {
             Value::Null => false,
             Value::String(text) => !text.trim().is_empty(),
@@ -154,7 +219,9 @@ fn check_kinds(rules: &Value, out: &mut Vec<Problem>) {
                 continue;
             }
             (true, false) => ("when", &["grace"]),
-            (_, true) => ("silentFor", &["when", "for", "clear", "clearFor"]),
+            (_, true) => {
+                ("silentFor", &["when", "for", "clear", "clearFor", "decode", "each", "series", "time"])
+            }
         };
         for field in foreign.iter().filter(|field| has(field)) {
             out.push(Problem::new(&join(name, field), format!("a rule with {kind} can't have {field}")));
@@ -195,6 +262,16 @@ mod tests {
                 json!({ "when": "a", "target": "status = 'enabled'" }),
                 "r.target: line 1, column 1: status can't",
             ),
+            (json!({ "when": "$item.t > 1" }), "r.when: line 1, column 1: $item is available only"),
+            (
+                json!({ "when": "$twin.tags.a", "topic": "#" }),
+                "r.when: line 1, column 1: $twin is available only",
+            ),
+            (json!({ "when": "a", "topic": "#", "target": "tags.a" }), "r.target: a rule with topic can't"),
+            (json!({ "when": "a", "topic": "a/#/b" }), "r.topic: "),
+            (json!({ "when": "a", "time": "$body." }), "r.time: line 1"),
+            (json!({ "when": "a", "decode": "sparkplug" }), "r.decode: a rule can't decode Sparkplug"),
+            (json!({ "silentFor": 60, "series": "a" }), "r.series: a rule with silentFor can't have series"),
             (json!({ "when": "a", "fro": 1 }), "r.fro: there is no such field: do you mean for?"),
             (json!({ "when": "a", "severity": "high" }), "r.severity: \"high\" is unknown"),
         ] {
@@ -214,5 +291,25 @@ mod tests {
         assert_eq!(ALARM_RULES.to_stored(stored.clone(), &Value::Null), stored);
         assert!(ALARM_RULES.unmet_level(&stored, 3).is_some());
         assert!(ALARM_RULES.unmet_level(&json!({}), 3).is_none());
+        assert!(ALARM_RULES.unmet_level(&stored, 4).is_none());
+    }
+
+    #[test]
+    fn the_options_of_readings_are_pinned_and_need_level_5() {
+        for (field, value) in [
+            ("topic", "a/#"),
+            ("decode", "cbor"),
+            ("each", "$body.all"),
+            ("series", "$body.tag"),
+            ("time", "device"),
+        ] {
+            let stored = json!({ "r": { "when": "a", "severity": "info", field: value } });
+            assert!(ALARM_RULES.problems(&stored).is_empty());
+            assert_eq!(ALARM_RULES.to_stored(stored.clone(), &Value::Null), stored);
+            assert!(
+                ALARM_RULES.unmet_level(&stored, 4).is_some()
+                    && ALARM_RULES.unmet_level(&stored, 5).is_none()
+            );
+        }
     }
 }

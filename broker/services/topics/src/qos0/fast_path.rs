@@ -1,7 +1,7 @@
 //! Delivers QoS 0 messages directly to their subscribers, without the log.
 //!
 //! Subscribers of this node get them at once, and subscribers of other nodes through `forwarding`. A message is stored as
-//! usual if some reader needs it in the log: `topic-streams`, a bridge, a route, a workflow, a shared subscription, a subscriber
+//! usual if some reader needs it in the log: `topic-streams`, a bridge, a route, a workflow, an alarm rule, a shared subscription, a subscriber
 //! that is behind, or a node of an earlier release.
 //!
 //! Called by the MQTT front end. Invariant: a publisher's messages in one partition reach subscribers in order, whether they
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_settings::definitions::routing::ROUTING;
 use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
@@ -158,7 +159,7 @@ impl FastPath {
         self.forwarder.arrived().await;
     }
 
-    /// Whether a topic's messages are forwarded to an event hub, another broker, a workflow or the endpoint of a route.
+    /// Whether a topic's messages are forwarded to an event hub, another broker, a workflow, an alarm rule or the endpoint of a route.
     fn has_log_reader(&self, topic: &str, cache: &mut FilterCache) -> bool {
         let settings = self.devices.settings();
         let mut streams = settings.topic_streams.values().flatten();
@@ -166,6 +167,10 @@ impl FastPath {
         streams.any(|filter| matches(filter, topic))
             || cache.current(&self.stored_filters).iter().any(|filter| matches(filter, topic))
             || bridged.any(|route| matches(&route.filter, topic))
+            || settings
+                .get(&ALARM_RULES)
+                .values()
+                .any(|rule| !rule.topic.is_empty() && matches(&rule.topic, topic))
             || (settings.get(&ROUTING).topic_filters().any(|filter| matches(filter, topic))
                 && !mutant("a routed QoS 0 message bypasses the log"))
     }
