@@ -15,6 +15,7 @@ import { alarmRules } from "./views/alarm-rules.js";
 import { alarms } from "./views/alarms.js";
 import { audit } from "./views/audit.js";
 import { backups } from "./views/backups.js";
+import { compare } from "./views/compare.js";
 import { configuration, configurations } from "./views/configurations.js";
 import { deadLetters, deadLettersOf } from "./views/dead-letters.js";
 import { device } from "./views/device.js";
@@ -42,6 +43,7 @@ import { signIn } from "./views/signin.js";
 import { stream, streams } from "./views/streams.js";
 import { topics } from "./views/topics.js";
 import { workflow, workflows } from "./views/workflows.js";
+import { capitalized } from "./widgets.js";
 
 const $ = (id) => document.getElementById(id);
 /** `needs`: the permissions of the session of which the page needs one. `heading`: the section of the menu. `pinned`: in a phone's bar. */
@@ -49,6 +51,7 @@ const ROUTES = [
   { name: "overview", title: "Overview", pinned: true, picture: icon("overview"), view: overview, needs: ["status", "devices", "live"] },
   { name: "devices", title: "Devices", pinned: true, picture: icon("devices"), view: devices, needs: ["devices"] },
   { name: "devices", title: "Device", deep: true, view: device, needs: ["devices"] },
+  { name: "compare", title: "Compare", picture: icon("chart"), view: compare, needs: ["telemetry"] },
   { name: "alarms", title: "Alarms", pinned: true, picture: icon("bell"), view: alarms, needs: ["telemetry"] },
   { name: "alarm-rules", title: "Alarm rules", picture: icon("sliders"), view: alarmRules, needs: ["settings", "testRoutes"] },
   { name: "provisioning", title: "Provisioning", picture: icon("plus"), view: provisioning, needs: ["enrollments"] },
@@ -174,8 +177,9 @@ function top() {
     const [worst] = kind === "good" ? store.troubles() : [];
     dot.className = `dot ${worst?.kind ?? kind}`;
     pill.className = `pill ${store.link} ${worst?.kind ?? ""}`;
-    pill.title = long;
-    setText(name, worst?.text ?? text);
+    pill.title = worst?.text ?? long;
+    // The details of a health issue follow a colon. The page Health has room for them.
+    setText(name, worst ? capitalized(worst.text.split(": ")[0]) : text);
   };
   showTheme();
   showLink();

@@ -110,21 +110,36 @@ function timeLabels(plot, splits, _axis, _space, step) {
   return splits.map((seconds) => new Date(seconds * 1000).toLocaleString(undefined, { ...day, ...clock }));
 }
 
-/** The points that have no neighbour, and therefore no line. */
-const isolated = (plot) => plot.data[1].flatMap((item, i, all) => (item !== null && (all[i - 1] ?? all[i + 1] ?? null) === null ? [i] : []));
+/** The points that have no neighbour, and therefore no line. An undefined value is at the time of another line's point. */
+function isolated(plot, series) {
+  const values = plot.data[series];
+  const own = values.flatMap((item, i) => (item === undefined ? [] : [i]));
+  return own.filter((i, at) => values[i] !== null && (values[own[at - 1]] ?? values[own[at + 1]] ?? null) === null);
+}
 
 /**
- * A chart of one field, whose pointer moves with those of the same group. `data()` gives `[times, values, minima, maxima]`.
- * `onZoom({since, until})` gets the milliseconds that the user has dragged over.
+ * A chart of one field, whose pointer moves with those of the same group. `styles` has `{color, isDashed}` for each line, and `data()` gives
+ * `[times, values, minima, maxima]` for each line. `axis()` gives the seconds at both ends, or null for an end that follows the data.
+ * `onHover(seconds or null)` tells where the pointer is. `onZoom({since, until})` gets the milliseconds that the user has dragged over.
  */
-export function multiple(element, { color, data, group, onHover, onZoom }) {
+export function multiple(element, { styles, data: tables, axis, group, onHover, onZoom }) {
+  const data = () => uPlot.join(tables());
+  const timeRange = ({ data: [times] }) => {
+    const [start, end] = axis();
+    const last = end ?? times.at(-1) ?? 1;
+    return [start ?? Math.min(times[0] ?? last, last - SPAN_MIN), last];
+  };
   const zoom = (plot) => {
     const { left, width } = plot.select;
     if (width > 0) onZoom({ since: plot.posToVal(left, "x") * 1000, until: plot.posToVal(left + width, "x") * 1000 });
   };
   const handle = sized(element, (width, height) => {
     const [time, values] = axes(short);
-    const bound = { stroke: theme.faded(color, 0), points: { show: false } };
+    const seriesOf = ({ color, isDashed }) => {
+      const bound = { stroke: theme.faded(color, 0), points: { show: false } };
+      const points = { show: false, filter: isolated, size: 5, fill: theme.color(color) };
+      return [{ stroke: theme.color(color), width: 1.6, dash: isDashed ? [6, 4] : undefined, points }, bound, { ...bound }];
+    };
     return new uPlot({
       width, height,
       legend: { show: false }, padding: [8, 24, 0, 0],
@@ -134,15 +149,15 @@ export function multiple(element, { color, data, group, onHover, onZoom }) {
       },
       axes: [{ ...time, space: (_plot, _axis, low, high) => (high - low > 86_400 ? 90 : 56), values: timeLabels }, { ...values, scale: "y", size: 58, space: 26, values: (_, splits) => splits.map((split) => split.toLocaleString(undefined, { maximumSignificantDigits: 6 })) }],
       scales: {
-        x: { range: (plot) => [Math.min(plot.data[0][0], plot.data[0].at(-1) - SPAN_MIN) || 0, plot.data[0].at(-1) ?? 1] },
+        x: { range: timeRange },
         y: { range: (_, low, high) => {
           const pad = (high - low) * 0.12 || Math.abs(high) * 0.05 || 1;
           return [low - pad, high + pad];
         } },
       },
-      series: [{}, { stroke: theme.color(color), width: 1.6, points: { show: false, filter: isolated, size: 5, fill: theme.color(color) } }, bound, bound],
-      bands: [{ series: [3, 2], fill: theme.faded(color, 0.2) }],
-      hooks: { setCursor: [(plot) => onHover(plot.cursor.idx ?? null)], setSelect: [zoom] },
+      series: [{}, ...styles.flatMap(seriesOf)],
+      bands: styles.map(({ color }, line) => ({ series: [3 * line + 3, 3 * line + 2], fill: theme.faded(color, styles.length > 1 ? 0.1 : 0.2) })),
+      hooks: { setCursor: [(plot) => onHover(plot.data[0][plot.cursor.idx] ?? null)], setSelect: [zoom] },
     }, data(), element);
   });
   return { update: () => handle.plot?.setData(data()), destroy: handle.destroy };

@@ -35,6 +35,8 @@ export const bytes = (n) => bytesParts(n).join(" ").trim();
 export function value(n) {
   if (!Number.isFinite(n)) return String(n);
   const size = Math.abs(n);
+  // The last digits of such a number are lost.
+  if (size > Number.MAX_SAFE_INTEGER) return n.toExponential(5);
   if (Number.isInteger(n) || size >= 1000) return whole.format(n);
   if (size < 0.01) return String(Number(n.toPrecision(3)));
   return n.toFixed(size >= 100 ? 1 : size >= 1 ? 2 : 4);

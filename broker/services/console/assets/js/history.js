@@ -6,6 +6,9 @@ import * as hub from "./hub.js";
 const CSV_PAGE_ROWS = 10_000;
 /** A download is collected in the browser's memory. */
 const CSV_CHARACTERS_MAX = 100_000_000;
+/** The first line of CSV. A field's name can have a line break, between quotes. */
+const CSV_HEADER = /^(?:"[^"]*"|[^"\n])*\n/;
+const DEVICE_FIELD = "$connectionDeviceId";
 
 /** @typedef {{name: string, path: string, parameters: Record<string, string>}} Source A device or a topic. */
 /** @typedef {{since?: string | number, until?: number}} Range Milliseconds since 1970, or an age such as `24h`. */
@@ -46,26 +49,36 @@ export function toRecord(row) {
 }
 
 /**
- * Saves all messages of a range as one file, oldest first. An error saves nothing.
- * @param {Source} source
- * @param {Range} range
+ * Saves the rows of some sources as one file, each source's oldest first. The hub writes every cell. An error saves nothing.
+ * @param {Source[]} sources
+ * @param {Record<string, any>} query Without `bySeries`, it is for a hub that has no format for spreadsheets yet.
  * @returns {Promise<{isPartlyExpired: boolean}>}
  */
-export async function downloadCsv(source, range) {
+export async function downloadCsv(sources, query) {
+  const isComparison = sources.length > 1;
+  if (isComparison && !query.bySeries) throw new Error("Until all nodes are upgraded, download each device from its own page.");
+  if (isComparison && query.field.length === 0) throw new Error("Choose the fields to download.");
+  const format = query.bySeries ? { format: "spreadsheet", timeZone: new Intl.DateTimeFormat().resolvedOptions().timeZone } : { format: "csv" };
+  const parameters = { ...query, field: isComparison ? [DEVICE_FIELD, ...query.field] : query.field, ...format, limit: CSV_PAGE_ROWS };
   const parts = [];
-  let continuation = null, characters = 0, isPartlyExpired = false;
-  do {
-    const { text, headers } = await hub.ask("GET", hub.withQuery(source.path, { ...source.parameters, ...range, format: "csv", limit: CSV_PAGE_ROWS, continuation }));
-    // Each page starts with the header line, so only a broken connection leaves it empty.
-    if (text === "") throw new Error("The download was interrupted. Try again.");
-    characters += text.length;
-    if (characters > CSV_CHARACTERS_MAX) throw new Error("The file would exceed 100 MB. Choose a shorter range, or use the CLI.");
-    parts.push(parts.length === 0 ? text : text.slice(text.indexOf("\n") + 1));
-    isPartlyExpired ||= headers.get("x-partly-expired") === "true";
-    continuation = headers.get("x-ms-continuation");
-  } while (continuation);
-  const href = URL.createObjectURL(new Blob(parts, { type: "text/csv" }));
-  Object.assign(document.createElement("a"), { href, download: `${source.name.replaceAll(/[^\w.-]/g, "_")}.csv` }).click();
+  let characters = 0, isPartlyExpired = false;
+  for (const source of sources) {
+    let continuation = null;
+    do {
+      const { text, headers } = await hub.ask("GET", hub.withQuery(source.path, { ...source.parameters, ...parameters, continuation }));
+      // Each page starts with the header line, so only a broken connection leaves it empty.
+      if (text === "") throw new Error("The download was interrupted. Try again.");
+      characters += text.length;
+      if (characters > CSV_CHARACTERS_MAX) throw new Error("The file would exceed 100 MB. Choose a shorter range, or use the CLI.");
+      parts.push(parts.length === 0 ? text : text.replace(CSV_HEADER, ""));
+      isPartlyExpired ||= headers.get("x-partly-expired") === "true";
+      continuation = headers.get("x-ms-continuation");
+    } while (continuation);
+  }
+  // The browser has dropped the byte order mark of each page.
+  const href = URL.createObjectURL(new Blob(["\uFEFF", ...parts], { type: "text/csv" }));
+  const name = isComparison ? "comparison" : sources[0].name.replaceAll(/[^\w.-]/g, "_");
+  Object.assign(document.createElement("a"), { href, download: `${name}.csv` }).click();
   setTimeout(() => URL.revokeObjectURL(href));
   return { isPartlyExpired };
 }

@@ -17,8 +17,24 @@ export function path() {
   });
 }
 
+/** The parameters of the address. */
+export const query = () => new URLSearchParams(location.hash.split("?")[1] ?? "");
+
 /** A parameter of the address: `q` of `#/devices?q=plane`. */
-export const parameter = (name) => new URLSearchParams(location.hash.split("?")[1] ?? "").get(name) ?? "";
+export const parameter = (name) => query().get(name) ?? "";
+
+/** All values of a parameter that can be repeated. */
+export const parameters = (name) => query().getAll(name);
+
+/** Changes parameters of the address, and keeps the view. A list repeats its parameter, and undefined removes it. */
+export function setParameters(changes) {
+  const changed = query();
+  for (const [name, values] of Object.entries(changes)) {
+    changed.delete(name);
+    for (const value of [values ?? []].flat()) changed.append(name, value);
+  }
+  history.replaceState(null, "", [location.hash.split("?")[0], String(changed)].filter(Boolean).join("?"));
+}
 
 /** Goes somewhere. */
 export const go = (hash) => { location.hash = hash; };

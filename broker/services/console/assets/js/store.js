@@ -56,14 +56,14 @@ export const ticks = new Map();
 export function troubles() {
   const found = [];
   const leaderless = status?.partitions.filter((row) => row.leader === null).length ?? 0;
-  if (leaderless > 0) found.push({ kind: "bad", text: `${leaderless} ${leaderless === 1 ? "partition" : "partitions"} without a leader` });
+  if (leaderless > 0) found.push({ kind: "bad", text: `${leaderless} ${leaderless === 1 ? "partition" : "partitions"} without a leader`, isAboutPartitions: true });
   const down = status?.nodes.filter((node) => !node.alive) ?? [];
-  if (down.length > 0) found.push({ kind: "warn", text: down.length === 1 ? `Node ${down[0].node} is down` : `${down.length} nodes are down` });
+  if (down.length > 0) found.push({ kind: "warn", text: down.length === 1 ? `Node ${down[0].node} is down` : `${down.length} nodes are down`, isAboutPartitions: true });
   // Those two are said above, in fewer words.
   const said = ["partition-without-leader", "node-away"];
   for (const finding of status?.findings ?? []) {
     if (finding.state === "notice" || said.includes(finding.id)) continue;
-    found.push({ kind: finding.state === "unavailable" ? "bad" : "warn", text: finding.what });
+    found.push({ kind: finding.state === "unavailable" ? "bad" : "warn", text: finding.what, isAboutPartitions: /partition|replica|leader/.test(finding.id) });
   }
   return found.sort((one, other) => (one.kind === "bad" ? 0 : 1) - (other.kind === "bad" ? 0 : 1));
 }

@@ -330,7 +330,7 @@ test("a reader gets no administration", "#/groups/archive", async (page, server)
   await page.reload();
   await page.getByText("no members").waitFor();
   assert.equal(await page.locator("#main button").count(), 0);
-  const menu = ["Overview", "Devices", "Alarms", "Alarm rules", "Functions", "SignalR", "Routes", "Endpoints", "Dead letters", "Records", "Consumer groups", "Partitions", "Named streams", "Nodes", "Health", "Backups", "About"];
+  const menu = ["Overview", "Devices", "Compare", "Alarms", "Alarm rules", "Functions", "SignalR", "Routes", "Endpoints", "Dead letters", "Records", "Consumer groups", "Partitions", "Named streams", "Nodes", "Health", "Backups", "About"];
   assert.deepEqual(await page.locator(".nav-item .name").allTextContents(), menu);
   await go(page, "#/settings/signalr");
   await page.getByText("No permission", { exact: true }).waitFor();

@@ -107,7 +107,7 @@ test("a quiet device has its last messages, a downsampled chart and a whole down
   await page.getByText("Each point is the average of 10s").waitFor();
   await page.getByText(/Messages before .* have expired/).waitFor();
   const [download] = await Promise.all([page.waitForEvent("download"), press(page, "Download CSV")]);
-  assert.deepEqual(readFileSync(await download.path(), "utf8").trim().split("\r\n"), ["offset", ...Array.from({ length: 2500 }, (_, offset) => String(offset))]);
+  assert.deepEqual(readFileSync(await download.path(), "utf8").trim().split("\r\n"), ["offset,temp", ...Array.from({ length: 2500 }, (_, offset) => `${offset},${offset}`)]);
   // Dragging over a chart selects a range that is short enough to show each message.
   await page.locator(".multiple .u-over").hover({ position: { x: 100, y: 30 } });
   await page.mouse.down();

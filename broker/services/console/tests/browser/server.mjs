@@ -96,7 +96,7 @@ function answer(state, request, url, body, send) {
   if (url.pathname.startsWith("/hub/") && state.admin.answerHub(request, url, body, send)) return;
   if (state.access.answer(url, send)) return;
   if (state.routing.answer(request.method, url, body, send)) return;
-  if (state.health.answer(url, body, send)) return;
+  if (state.health.answer(request.method, url, body, send)) return;
   if (state.jobs.answer(url, body, send)) return;
   if (url.pathname.startsWith("/hub/mqtt/")) return topics(state, request, url, body, send);
   if (!url.pathname.startsWith("/console/api/")) return asset(url.pathname, send);

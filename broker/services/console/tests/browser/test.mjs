@@ -10,6 +10,7 @@ import { ADMIN_TESTS } from "./admin-tests.mjs";
 import { DATA_TESTS } from "./data-tests.mjs";
 import { HEALTH_TESTS } from "./health-tests.mjs";
 import { chromium } from "./packages.mjs";
+import { READING_TESTS } from "./reading-tests.mjs";
 import { CONNECTION_STRING, start, token } from "./server.mjs";
 import { WORKFLOW_TESTS } from "./workflow-tests.mjs";
 
@@ -48,9 +49,13 @@ async function open(server, { viewport = DESKTOP, colorScheme = "dark", reducedM
 const shot = async (page, name) => { if (shots) await page.screenshot({ path: `${shots}/${name}.png` }); };
 const isLive = (page) => page.locator(".pill.live").waitFor();
 const onMap = (page) => page.locator(".map-info", { hasText: "on the map" }).waitFor();
-/** Nothing is wider than the screen; says what is. */
+/** Nothing is wider than the screen, or than a part that would cut it off; says what is. */
 const fits = async (page) => assert.deepEqual(await page.evaluate(() => {
   const main = document.getElementById("main");
+  // A chart gets its size a frame after its panel does.
+  const parts = "#top, .panel:not(:has(.uplot)), .panel > header, .legend, .line-legend, .field-chooser, .checks, .dialog-body";
+  const cut = [...document.querySelectorAll(parts)].filter((one) => one.scrollWidth > one.clientWidth + 1);
+  if (cut.length > 0) return cut.map((one) => `${one.tagName} ${one.className}: ${one.scrollWidth} of ${one.clientWidth}, ${one.textContent.slice(0, 60)}`);
   if (document.documentElement.scrollWidth <= innerWidth && main.scrollWidth <= main.clientWidth) return [];
   const over = [...document.querySelectorAll("body *")].filter((one) => one.getBoundingClientRect().right > innerWidth);
   return [`page ${document.documentElement.scrollWidth} of ${innerWidth}, main ${main.scrollWidth} of ${main.clientWidth}`, ...over.slice(0, 20).map((one) => `${one.tagName} ${one.className}: ${one.getBoundingClientRect().right}, ${one.textContent.slice(0, 60)}`)];
@@ -423,6 +428,7 @@ test("every view in both themes and on a phone: readable, named, within the scre
   server.health.addTrouble(id);
   const views = [["overview", "#/overview", ".record"], ["devices", "#/devices", "tbody tr"], ["device", `#/devices/${id}`, ".multiple canvas"], ["nodes", "#/nodes", ".node-card"], ["partitions", "#/partitions", "tbody tr"], ["topics", "#/topics", ".tree"], ["functions", "#/functions", ".function .logs p"], ["about", "#/about", ".facts"], ["none", "#/devices?q=nothing", ".empty"],
     ["alarms", "#/alarms", ".alarm-card"], ["alarm-rules", "#/alarm-rules", "td.actions"], ["topic", `#/topics/${id}`, ".multiple canvas"],
+    ["compare", `#/compare?device=${id}&device=${server.world.planes[9].id}`, ".line-legend"],
     ["records", "#/records", ".record-row"], ["groups", "#/groups", "tbody tr"], ["group", "#/groups/archive", ".facts"], ["mqtt-clients", "#/mqtt-clients", "tbody tr"], ["mqtt-client", "#/mqtt-clients/pumps", ".facts"],
     ["mqtt-sessions", "#/mqtt-sessions", ".list-foot"], ["mqtt-session", "#/mqtt-sessions/dashboard", ".facts"], ["health", "#/health", ".empty"], ["signalr", "#/signalr", "td.wraps"], ["backups", "#/backups", ".facts"],
     ["routes", "#/routes", "td.wraps"], ["endpoint", "#/endpoints/pager", ".facts"], ["dead-letters", "#/dead-letters/pager", "td.actions"],
@@ -461,6 +467,22 @@ for (const [name, hash, steps, statuses = ["412"]] of [...ACCESS_TESTS, ...ADMIN
     await steps(page, server);
     await page.done();
   });
+}
+
+for (const [name, steps] of READING_TESTS) {
+  for (const [kind, viewport] of [["desktop", DESKTOP], ["phone", PHONE]]) {
+    test(`${name} (${kind})`, async (server) => {
+      const page = await open(server, { viewport, allow: (text) => /status of 40[03]/.test(text) });
+      await isLive(page);
+      await steps(page, server, async (view) => {
+        assert.deepEqual(await barriers(page), [], view);
+        await shot(page, `${view}-${kind}`);
+        await fits(page);
+        assert.deepEqual([...await nameless(page), ...await faintTexts(page)], [], view);
+      });
+      await page.done();
+    });
+  }
 }
 
 let failed = 0;

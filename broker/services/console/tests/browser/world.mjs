@@ -91,7 +91,7 @@ export class World {
         info: { term: 4 + (i % 2), voters: NODES, learners: [], start: 0, end, lastEnqueued: now - 400, bytes: end * 231, replicationLag: i === 5 ? 3 : 0, applyLag: 0, damaged: 0 },
       })),
       devices: { registered: this.planes.length + 21, connected: this.planes.length, disabled: 2, partitionsMissing: 0 },
-      findings: this.nodeDown ? [{ id: "node-away", state: "degraded", subject: "node 3", what: "node 3 is away", todo: "start it again, or, if it is lost for good, replace it by a new one (`fleetline cluster replace 3 NEW`)", lasts_s: 70 }] : [],
+      findings: this.nodeDown ? [{ id: "node-away", state: "degraded", subject: "node 3", what: "node 3 is away", todo: "start it again, or, if it is lost for good, replace it by a new one (`fleetline cluster replace 3 NEW`)", lasts_s: 70 }] : this.findings ?? [],
       functions: true, live: { watchers: 1 },
     };
   }

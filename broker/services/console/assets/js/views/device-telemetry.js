@@ -23,7 +23,7 @@ const row = (record) => recordRow(record, h("span", null, date(record.at)), h("c
 /**
  * @param {import("../history.js").Source} source
  * @param {import("../history.js").Range} range
- * @param {(records: StreamRecord[], page: import("../history.js").Page) => Promise<void>} onPoll Gets the messages, newest first.
+ * @param {(records: StreamRecord[], page: import("../history.js").Page) => void} onPoll Gets the messages, newest first.
  */
 export function telemetryList(source, range, onPoll) {
   const list = h("div");
@@ -80,7 +80,7 @@ export function telemetryList(source, range, onPoll) {
     if (isChanged) takeNewest(page);
     isFirst = false;
     show();
-    await onPoll(records, page);
+    onPoll(records, page);
   }
 
   async function loadOlder() {

@@ -6,9 +6,11 @@ import { hasMembers, parseExactly } from "../exact-json.js";
 import { date } from "../format.js";
 import { deviceSource } from "../history.js";
 import { worldMap } from "../map.js";
+import * as router from "../router.js";
 import * as store from "../store.js";
 import { actions, patchTags } from "./act.js";
 import { against, mergePatch, plain, tree } from "../tree.js";
+import { button } from "../widgets.js";
 import { runList } from "../workflows/run-list.js";
 import { deviceAlarms } from "./alarms.js";
 import { commandOutcomes } from "./device-commands.js";
@@ -162,7 +164,8 @@ export function device(element, [id]) {
     }
     const alarms = deviceAlarms(id), timeline = connectionTimeline(id), commands = commandOutcomes(id);
     const onRange = (range) => [timeline, commands].forEach((part) => part.show(range));
-    const history = historyPanels(deviceSource(id), { onRange, onRecords: placeFrom });
+    const compare = button("Compare", () => router.go(`#/compare?${new URLSearchParams([["device", id], ...router.query()])}`), "quiet");
+    const history = historyPanels(deviceSource(id), { onRange, onRecords: placeFrom, tools: compare });
     fill(left, health.element, alarms.element, history.charts, timeline.element, commands.element, runs?.element, history.messages);
     return [health, alarms, timeline, commands, history];
   }

@@ -1,11 +1,13 @@
-// The history of a device or an MQTT topic: the choice of a time range, its charts, its messages and their download.
+// The history of a device or an MQTT topic: the choice of a time range and of fields, the charts, the messages and their download.
 
 import { append, fill, h, icon, panel, problem } from "../dom.js";
 import { date } from "../format.js";
 import { downloadCsv, topicSource } from "../history.js";
+import * as router from "../router.js";
 import * as store from "../store.js";
 import { button, detailHeading, labeled, note, select } from "../widgets.js";
 import { telemetryList } from "./device-telemetry.js";
+import { fieldChooser } from "./field-chooser.js";
 import { historyCharts } from "./history-charts.js";
 
 /** @typedef {import("../history.js").Range} Range */
@@ -16,7 +18,7 @@ const HOUR_MS = 3_600_000;
  * @type {[string, string][]}
  */
 const RANGES = [
-  ["latest", "Latest hour with messages"], ["15m", "Last 15 minutes"], ["1h", "Last hour"], ["6h", "Last 6 hours"], ["24h", "Last 24 hours"],
+  ["latest", "Latest messages"], ["15m", "Last 15 minutes"], ["1h", "Last hour"], ["6h", "Last 6 hours"], ["24h", "Last 24 hours"],
   ["7d", "Last 7 days"], ["30d", "Last 30 days"], ["custom", "From and to"],
 ];
 
@@ -26,16 +28,25 @@ const RANGES = [
  */
 const localTime = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 
-/** @param {(range: Range) => void} onChange The range of `latest` is empty. */
+/**
+ * The page's address keeps the range.
+ * @param {(range: Range) => void} onChange The range of `latest` is empty.
+ */
 function rangeForm(onChange) {
-  const choice = select(RANGES);
-  const [from, to] = [0, 1].map(() => h("input", { type: "datetime-local", step: "1" }));
+  const choice = select(RANGES, router.parameter("range"));
+  const [from, to] = ["since", "until"].map((name) => {
+    const ms = new Date(Number(router.parameter(name))).getTime();
+    return h("input", { type: "datetime-local", step: "1", value: ms > 0 ? localTime(ms) : "" });
+  });
   const custom = [labeled("From", from), labeled("To", to), h("button", { type: "submit" }, "Show")];
   const timeOf = (/** @type {HTMLInputElement} */ input) => (input.value ? new Date(input.value).getTime() : undefined);
 
   function apply() {
-    for (const control of custom) control.hidden = choice.value !== "custom";
-    if (choice.value === "custom") onChange({ since: timeOf(from) ?? 0, until: timeOf(to) });
+    const isCustom = choice.value === "custom";
+    const [since, until] = isCustom ? [timeOf(from) ?? 0, timeOf(to)] : [];
+    for (const control of custom) control.hidden = !isCustom;
+    router.setParameters({ range: choice.value === "latest" ? undefined : choice.value, since, until });
+    if (isCustom) onChange({ since, until });
     else onChange(choice.value === "latest" ? {} : { since: choice.value });
   }
 
@@ -59,39 +70,26 @@ function rangeForm(onChange) {
 }
 
 /**
- * @param {import("../history.js").Source} source
- * @param {object} [listeners]
- * @param {(range: Range) => void} [listeners.onRange]
- * @param {(records: import("../record-details.js").StreamRecord[]) => void} [listeners.onRecords] Gets the messages, newest first.
- * @returns {{charts: HTMLElement, messages: HTMLElement, leave: () => void}}
+ * The charts of some sources, with their choices and their download.
+ * @param {import("../history.js").Source[]} sources
+ * @param {object} [options]
+ * @param {(range: Range) => void} [options.onRange]
+ * @param {import("../widgets.js").Content} [options.tools]
+ * @returns {{element: HTMLElement, leave: () => void}}
  */
-export function historyPanels(source, { onRange, onRecords } = {}) {
-  const chartBox = h("div"), retention = h("div"), outcome = h("div", { role: "status" }), messages = h("div");
+export function historyPanel(sources, { onRange, tools } = {}) {
+  const chartBox = h("div"), outcome = h("div", { role: "status" });
   const form = rangeForm(show);
+  const chooser = fieldChooser(() => charts.restart());
   const download = button([icon("in", "small"), "Download CSV"], save, "quiet");
-  /** @type {Range} The range of the charts. */
-  let charted = {};
-  /** @type {{leave: () => void}[]} */
-  let parts = [];
-  const leave = () => parts.forEach((part) => part.leave());
+  /** @type {ReturnType<typeof historyCharts>} */
+  let charts;
 
   /** @param {Range} range */
   function show(range) {
-    leave();
-    charted = range;
-    const charts = historyCharts(source, form.set);
-    const list = telemetryList(source, range, (records, page) => {
-      const from = date(Date.parse(page.retainedFrom));
-      const stored = page.partlyExpired ? `Messages before ${from} have expired.` : `Messages are stored from ${from}.`;
-      fill(retention, note([stored, page.note].filter(Boolean).join(" ")));
-      if (range.since === undefined && records.length > 0) charted = { since: records[0].at - HOUR_MS };
-      onRecords?.(records);
-      return charts.update(records, charted);
-    });
-    parts = [charts, list];
+    charts?.leave();
+    charts = historyCharts(sources, range, chooser, form.set);
     fill(chartBox, charts.element);
-    fill(messages, list.element);
-    fill(retention);
     fill(outcome);
     onRange?.(range);
   }
@@ -100,7 +98,7 @@ export function historyPanels(source, { onRange, onRecords } = {}) {
     download.disabled = true;
     fill(outcome, note("Downloading…"));
     try {
-      const { isPartlyExpired } = await downloadCsv(source, charted);
+      const { isPartlyExpired } = await downloadCsv(sources, await charts.query());
       fill(outcome, isPartlyExpired && note("The file lacks the messages of this range that have expired."));
     } catch (error) {
       fill(outcome, problem(error));
@@ -109,9 +107,42 @@ export function historyPanels(source, { onRange, onRecords } = {}) {
   }
 
   form.apply();
-  const charts = panel("History", download, form.element, outcome, chartBox, retention);
-  charts.classList.add("history");
-  return { charts, messages, leave };
+  const element = panel("History", [tools, download], form.element, chooser.element, outcome, chartBox);
+  element.classList.add("history");
+  return { element, leave: () => charts.leave() };
+}
+
+/**
+ * The charts and the messages of one source.
+ * @param {import("../history.js").Source} source
+ * @param {object} [options]
+ * @param {(range: Range) => void} [options.onRange]
+ * @param {(records: import("../record-details.js").StreamRecord[]) => void} [options.onRecords] Gets the messages, newest first.
+ * @param {import("../widgets.js").Content} [options.tools]
+ * @returns {{charts: HTMLElement, messages: HTMLElement, leave: () => void}}
+ */
+export function historyPanels(source, { onRange, onRecords, tools } = {}) {
+  const retention = h("div"), messages = h("div");
+  /** @type {ReturnType<typeof telemetryList>} */
+  let list;
+
+  /** @param {Range} range */
+  function showMessages(range) {
+    list?.leave();
+    list = telemetryList(source, range, (records, page) => {
+      const from = date(Date.parse(page.retainedFrom));
+      const stored = page.partlyExpired ? `Messages before ${from} have expired.` : `Messages are stored from ${from}.`;
+      fill(retention, note([stored, page.note].filter(Boolean).join(" ")));
+      onRecords?.(records);
+    });
+    fill(messages, list.element);
+    fill(retention);
+    onRange?.(range);
+  }
+
+  const charts = historyPanel([source], { onRange: showMessages, tools });
+  charts.element.append(retention);
+  return { charts: charts.element, messages, leave: () => [charts, list].forEach((part) => part.leave()) };
 }
 
 /**

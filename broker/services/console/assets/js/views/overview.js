@@ -52,7 +52,7 @@ function tiles() {
     devices.set(count(connected), "online", more);
     const stream = status.partitions.filter((row) => !row.forTopics);
     const led = stream.filter((row) => row.leader !== null).length;
-    const [worst] = store.troubles();
+    const worst = store.troubles().find((trouble) => trouble.isAboutPartitions);
     const lag = status.partitions.reduce((sum, row) => sum + (row.info?.replicationLag ?? 0), 0);
     partitions.set(`${led}`, `of ${stream.length} up`, worst?.text ?? `${plural(status.nodes.length, "node")} up${lag > 0 ? ` · replica lag ${count(lag)}` : ""}`, worst?.kind);
   };

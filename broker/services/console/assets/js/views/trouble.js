@@ -5,7 +5,7 @@ import { count, date, time, value } from "../format.js";
 import * as hub from "../hub.js";
 import * as store from "../store.js";
 import { loadInto, note, plural, redraw } from "../widgets.js";
-import { alarmText, missingNotice, rulesLink } from "./alarms.js";
+import { alarmText, missingNotice, rulesLink, subjectAddress } from "./alarms.js";
 import { reasonText } from "./device-health.js";
 
 const REFRESH_MS = 5000;
@@ -33,12 +33,12 @@ export function troublePanel(selectOnMap) {
   /** @type {Map<string, import("./alarms.js").Alarm | undefined>} The listed alarms with their descriptions and values. */
   let details = new Map();
 
-  /** @type {(device: string, level: string, at: number, text: string) => HTMLElement} */
-  function row(device, level, at, text) {
+  /** @type {(device: string, level: string, at: number, text: string, topic?: string) => HTMLElement} */
+  function row(device, level, at, text, topic) {
     // A device that is on the map is selected there, and its card leads to its page.
     const onclick = (/** @type {MouseEvent} */ event) => { if (!event.ctrlKey && !event.metaKey && selectOnMap(device)) event.preventDefault(); };
-    return h("a", { class: `alarm ${level}`, href: device ? `#/devices/${encodeURIComponent(device)}` : null, onclick },
-      icon("alert", "small"), h("b", null, store.places.get(device)?.label || device || "hub"), h("time", null, moment(at)), h("p", null, text));
+    return h("a", { class: `alarm ${level}`, href: device ? subjectAddress({ deviceId: device, topic }) : null, onclick },
+      icon("alert", "small"), h("b", null, topic ?? (store.places.get(device)?.label || device || "hub")), h("time", null, moment(at)), h("p", null, text));
   }
 
   /** @type {(title: string, rows: HTMLElement[]) => import("../widgets.js").Content} */
@@ -73,11 +73,12 @@ export function troublePanel(selectOnMap) {
       const explanation = "Alarms, refused logins and abnormal disconnects appear here. Rules raise an alarm when a value crosses a threshold or a device falls silent.";
       return missingNotice(answer) || empty("check", "No device is in trouble", explanation, rulesLink());
     }
-    const textOf = (/** @type {import("./alarms.js").Alarm} */ alarm) => [alarm.rule, alarm.severity, alarmText(alarm), alarm.acknowledgedAt && "acknowledged"].filter(Boolean).join(" · ");
+    const textOf = (/** @type {import("./alarms.js").Alarm} */ alarm) =>
+      [alarm.rule, alarm.series, alarm.severity, alarmText(alarm), alarm.acknowledgedAt && "acknowledged", alarm.isMuted && "muted"].filter(Boolean).join(" · ");
     return [
       missingNotice(answer),
       section(`${alarms.length < activeAlarms ? `${count(alarms.length)} of ` : ""}${plural(activeAlarms, "active alarm")}`,
-        alarms.map((alarm) => row(alarm.deviceId, alarm.severity, Date.parse(alarm.raisedAt), textOf(alarm)))),
+        alarms.map((alarm) => row(alarm.deviceId, alarm.severity, Date.parse(alarm.raisedAt), textOf(alarm), alarm.topic))),
       troubles("Refused logins", refusals, String),
       troubles("Abnormal disconnects", disconnects, reasonText),
     ];
