@@ -26,6 +26,8 @@ use crate::terminal::Line;
 const UPDATE: &str = "transponder";
 const GOOD_VERSION: &str = "1.1.0";
 const BAD_VERSION: &str = "1.2.0";
+/// The console's bar names a rollout that has stopped itself, so this name tells a visitor that nothing is wrong.
+const BAD_ROLLOUT: &str = "deliberately-bad-firmware";
 /// The aircraft that have an update client.
 const AIRCRAFT_MAX: usize = 40;
 /// How often the demo looks for aircraft that have registered.
@@ -57,7 +59,7 @@ pub(crate) async fn show(mut rest: Rest, recording: &Recording, line: &Line) {
 }
 
 fn rollout_name(version: &str) -> String {
-    format!("{UPDATE}-{version}")
+    if version == BAD_VERSION { BAD_ROLLOUT.to_owned() } else { format!("{UPDATE}-{version}") }
 }
 
 async fn roll_out(

@@ -54,6 +54,19 @@ async function rolledOut(demo) {
   assert.match(demo.said, /transponder 1\.1\.0: (\d+) of \1 aircraft have installed it/);
 }
 
+/**
+ * The first screen says that the stopped rollout is deliberate, and keeps its bar whole.
+ * @param {any} page
+ */
+async function explained(page) {
+  await page.getByRole('link', { name: 'Overview', exact: true }).click();
+  await page.locator('.pill', { hasText: 'The rollout deliberately-bad-firmware has stopped itself' }).waitFor({ timeout: 4 * WAIT_MS });
+  const parts = page.locator('#top, #top h1, .pill .name');
+  assert.ok(await parts.evaluateAll((all) => all.every((part) => part.scrollWidth <= part.clientWidth)), 'the bar cuts something off');
+  assert.doesNotMatch(await page.locator('.tile', { hasText: 'Partitions' }).textContent(), /rollout/);
+  await picture(page, 'demo-stopped');
+}
+
 /// The route's counts rise in the status line and in the console.
 async function routed(demo, page) {
   await until('the status line counts routed messages', () => / [1-9]\d* routed /.test(demo.said), 4 * WAIT_MS);
@@ -125,6 +138,7 @@ test(
       await routed(first, page);
       await followedUp(page);
       await rolledOut(first);
+      await explained(page);
       await done(page);
       await ended(first);
       const second = await started(data);
