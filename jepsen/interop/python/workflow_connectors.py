@@ -133,7 +133,7 @@ def mail() -> None:
         Grid=managed("sendgrid", "/api/mail.send.json", body=grid, retryPolicy=ONE_RETRY),
         BuiltIn=built_in("Smtp", "sendEmail", to="e@example.com", subject="built in", body="text"),
         Unknown=managed("office365", "/Mail", body={"To": "unknown@example.com"}),
-        Locked=managed("locked", "/v2/Mail", body=full),
+        Locked=managed("locked", "/v2/Mail", body=full, retryPolicy=NO_RETRY),
         Downgraded=managed("downgraded", "/v2/Mail", body=full),
         Untrusted=managed("untrusted", "/v2/Mail", body=full, retryPolicy=NO_RETRY),
     )

@@ -27,7 +27,7 @@ use tokio::sync::Semaphore;
 
 use super::mail::Letter;
 use super::outcome::{Failure, done_with, for_interpreter};
-use super::smtp::{REJECTED, Receipt, Session};
+use super::smtp::{LOGIN_REFUSED, REJECTED, Receipt, Session};
 use crate::connections::smtp_port;
 
 /// Exchange Online allows no more connections from one sender.
@@ -219,7 +219,11 @@ impl Mailer {
         let (workflow, host) = (&*mailing.workflow, mailing.server.host.as_str());
         match result {
             Err(failure) if failure.is_transient && mailing.is_retried => {
-                let problem = if failure.code == REJECTED { "defers it" } else { "can't be reached" };
+                let problem = match failure.code {
+                    REJECTED if failure.message.starts_with(LOGIN_REFUSED) => "refuses the login",
+                    REJECTED => "defers it",
+                    _ => "can't be reached",
+                };
                 self.outages.part_failed(workflow, host, format_args!("the server {host} {problem}"));
             }
             _ => self.outages.part_succeeded(workflow, host),

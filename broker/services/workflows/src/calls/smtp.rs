@@ -38,6 +38,10 @@ const GREETING: &[u8] = b"220 ready\r\n";
 
 /// The code of a step whose mail server has answered with an error.
 pub(super) const REJECTED: &str = "MailRejected";
+/// The start of the message if the server refuses the hub itself, whatever the mail is.
+pub(super) const LOGIN_REFUSED: &str = "the mail server refuses the login";
+/// The replies of RFC 4954 that ask for another login. A server can give them to any command.
+const LOGIN_CODES: [u16; 4] = [530, 534, 535, 538];
 
 /// What a server has done with a mail. A recipient that is in neither list was not tried.
 #[derive(Default)]
@@ -57,7 +61,11 @@ pub(super) struct Session {
 impl Session {
     /// Connects and logs in. `own_name` is the hub's host name, for the greeting.
     pub(super) async fn open(rule: &AddressRule, server: &Smtp, own_name: &str) -> Result<Session, Failure> {
-        Ok(Session { connection: in_time(connect(rule, server, own_name)).await?, needs_reset: false })
+        let connection = in_time(connect(rule, server, own_name)).await.map_err(|failure| {
+            // The server hasn't seen the mail yet, so no reply is a verdict on it.
+            Failure { is_transient: failure.is_transient || failure.code == REJECTED, ..failure }
+        })?;
+        Ok(Session { connection, needs_reset: false })
     }
 
     /// Sends a mail to those of the recipients that the server accepts. With `is_last_chance`, the caller can't send it
@@ -266,6 +274,9 @@ impl AsyncWrite for Encrypted {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
+        if error.status().is_some_and(|code| LOGIN_CODES.contains(&code.into())) {
+            return Failure::transient(REJECTED, format!("{LOGIN_REFUSED}: {error}"));
+        }
         Failure {
             code: if error.status().is_some() { REJECTED } else { "ConnectionFailed" },
             message: format!("cannot send the mail: {error}"),

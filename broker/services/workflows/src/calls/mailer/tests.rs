@@ -14,6 +14,8 @@ use crate::calls::mail::Body;
 /// Refuses `gone@`, and defers `full@`.
 #[derive(Default)]
 struct Server {
+    /// A command that fails, and its reply.
+    refusal: Mutex<Option<(&'static str, &'static str)>>,
     /// The recipients and the content of each mail.
     mails: Mutex<Vec<(String, String)>>,
     /// The connections that have not delivered a mail yet, and their highest number.
@@ -45,6 +47,10 @@ impl Server {
         let mut recipients = Vec::new();
         let mut is_served = false;
         while let Some(line) = lines.next() {
+            if let Some((_, reply)) = self.refusal.lock().filter(|(command, _)| line.starts_with(command)) {
+                say(reply);
+                continue;
+            }
             match line.strip_prefix("RCPT TO:<").and_then(|rest| rest.split_once('@')) {
                 Some(("gone", _)) => say("550 no such user"),
                 Some(("full", _)) => say("452 the mailbox is full"),
@@ -52,6 +58,7 @@ impl Server {
                     recipients.push(user.to_owned());
                     say("250 ok");
                 }
+                None if line.starts_with("EHLO") => say("250-mail\r\n250 AUTH PLAIN"),
                 None if line == "DATA" => {
                     say("354 go on");
                     let content =
@@ -107,6 +114,29 @@ async fn bad_addresses_stop_the_mail_for_nobody_else() {
 
     let outcome = send(&Mailer::new(), mailing(&smtp, "gone@example.com")).await;
     assert!(!outcome.retryable && outcome.error.unwrap().message.contains("no such user"));
+}
+
+#[tokio::test]
+async fn a_refusal_of_the_hub_is_retried_and_a_refusal_of_the_mail_is_not() {
+    let ((server, smtp), mailer) = (Server::start(), Mailer::new());
+    let smtp = Smtp { username: "hub".to_owned(), password: "old".to_owned(), ..smtp };
+    for (command, reply, is_retried) in [
+        ("AUTH", "535 the password has expired", true),
+        ("AUTH", "550 the account is locked", true),
+        ("EHLO", "554 no service", true),
+        ("MAIL", "530 authentication required", true),
+        ("RCPT", "530 authentication required", true),
+        ("MAIL", "550 no such sender", false),
+        ("DATA", "554 spam", false),
+    ] {
+        *server.refusal.lock() = Some((command, reply));
+        let outcome = send(&mailer, mailing(&smtp, "a@example.com")).await;
+        assert_eq!(
+            (outcome.retryable, outcome.error.unwrap().code.as_str()),
+            (is_retried, REJECTED),
+            "{reply}"
+        );
+    }
 }
 
 #[tokio::test]
