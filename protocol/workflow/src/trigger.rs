@@ -119,18 +119,36 @@ impl Trigger {
         self.alarms.as_ref()?.rule.as_deref()
     }
 
+    /// The period of `collectFor`, whose alarms start one run together.
+    pub fn collect_ms(&self) -> Option<u64> {
+        self.alarms.as_ref()?.collect_ms
+    }
+
     /// The runs that an event starts. With `splitOn`, the conditions apply to each element.
+    ///
+    /// With `collectFor`, a run's body is `{count, alarms}`. A single event that passes the filter and the conditions becomes
+    /// such a list. A list passes unchanged.
     ///
     /// A condition that can't be evaluated is false. Its error is returned unless another element starts a run.
     pub fn fire(&self, plan: &Plan, outputs: Value, host: &mut dyn Host) -> Result<Vec<Firing>, String> {
-        if self.alarms.as_ref().is_some_and(|filter| !filter.passes(&outputs["body"])) {
-            return Ok(Vec::new());
-        }
         let mut event = TriggerEvent { name: &self.name, plan, outputs, host };
         let budget = &mut Budget::default();
+        let collects = self.collect_ms().is_some();
+        if collects && event.outputs["body"]["alarms"].as_array().is_some() {
+            return Ok(vec![self.firing(&mut event, budget)?]);
+        }
+        if self.alarms.as_ref().is_some_and(|filter| !filter.passes(&event.outputs["body"])) {
+            return Ok(Vec::new());
+        }
         let Some(split_on) = &self.split_on else {
-            let is_wanted = self.wants(&mut event, budget)?;
-            return Ok(if is_wanted { vec![self.firing(&mut event, budget)?] } else { Vec::new() });
+            if !self.wants(&mut event, budget)? {
+                return Ok(Vec::new());
+            }
+            if collects {
+                let alarms = std::iter::once(event.outputs["body"].clone()).collect();
+                event.outputs.insert("body", Value::object([("count", Value::Int(1)), ("alarms", alarms)]));
+            }
+            return Ok(vec![self.firing(&mut event, budget)?]);
         };
         let elements = event.evaluate("splitOn", split_on, budget)?;
         if !elements.is_null() && elements.as_array().is_none() {

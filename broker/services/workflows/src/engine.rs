@@ -23,6 +23,7 @@ mod deletion;
 mod failures;
 mod handle;
 mod interpreter;
+mod last_run;
 mod leader;
 mod limits;
 mod messages;
@@ -103,6 +104,7 @@ impl Engine {
             () = self.publish_topic_filters() => {}
             () = triggers::named_streams::run(&self.resources) => {}
             () = triggers::watch_lag(&self.resources) => {}
+            () = last_run::watch(&self.resources, &self.leaders) => {}
             () = while_leading(&*self.resources.cluster, partitions, lead) => {}
         }
     }

@@ -35,6 +35,7 @@ pub(super) fn read(subject: &Subject<'_>, uses: &[Use], notes: &mut Notes) -> Ve
             Reader { subject, source, parser: Parser::new(&place, notes) }.trigger(name, connection);
         if let Some(trigger) = trigger {
             warn_of_floods(subject, &trigger, &place, uses, notes);
+            check_collection(&trigger, written.entries().count(), &place, notes);
             triggers.push(trigger);
         }
     }
@@ -56,6 +57,19 @@ pub(super) fn has_hub_action(plan: &Plan, wanted: HubAction) -> bool {
         .iter()
         .filter_map(|action| action.outside()?.channel.target(&action.source["inputs"]).ok());
     targets.any(|target| target == Target::Hub(wanted))
+}
+
+fn check_collection(trigger: &Trigger, triggers: usize, place: &Place, notes: &mut Notes) {
+    if trigger.collect_ms().is_none() {
+        return;
+    }
+    if triggers > 1 {
+        notes.problem(place, "a trigger with collectFor must be the workflow's only trigger");
+    }
+    if trigger.split_on.is_some() || matches!(trigger.kind, TriggerKind::Hub { one_run_per_device: true, .. })
+    {
+        notes.problem(place, "collectFor can't be used with splitOn or oneRunPerDevice");
+    }
 }
 
 fn warn_of_floods(subject: &Subject<'_>, trigger: &Trigger, place: &Place, uses: &[Use], notes: &mut Notes) {

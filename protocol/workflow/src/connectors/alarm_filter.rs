@@ -3,6 +3,8 @@
 
 use fleetline_expression::Value;
 
+use crate::limits::duration;
+
 const DEFAULT_TYPE: &str = "alarmRaised";
 const ANY_TYPE: &str = "any";
 /// The values of the parameter `type`.
@@ -16,13 +18,20 @@ pub(crate) struct AlarmFilter {
     kind: Option<&'static str>,
     pub(crate) rule: Option<String>,
     severity: Option<&'static str>,
+    /// The period whose events start one run together.
+    pub(crate) collect_ms: Option<u64>,
 }
 
 impl AlarmFilter {
     /// Reads the trigger's evaluated parameters.
     pub(crate) fn parse(parameters: &Value) -> Result<AlarmFilter, String> {
         let kind = choice(parameters, "type", TYPES)?.unwrap_or(DEFAULT_TYPE);
+        let collect_ms = duration("collectFor", &parameters["collectFor"])?;
+        if collect_ms.is_some_and(|ms| !(1000..=86_400_000).contains(&ms)) {
+            return Err("collectFor must be at least one second, and at most one day".to_owned());
+        }
         Ok(AlarmFilter {
+            collect_ms,
             kind: (kind != ANY_TYPE).then_some(kind),
             rule: text_parameter(parameters, "rule")?.map(str::to_owned),
             severity: choice(parameters, "severity", SEVERITIES)?,

@@ -38,6 +38,7 @@ const ALARM_FILTER: &[Field] = &[
     Field::text("severity", "The alarm's severity. The default is all severities.").one_of(SEVERITIES),
     DEVICES,
     ONE_RUN,
+    Field::text("collectFor", "A duration such as PT1M. One run gets all alarms of this period as a list."),
 ];
 const TOPIC_FILTER: &[Field] = &[
     Field::text("topic", "An MQTT topic filter.").required(),

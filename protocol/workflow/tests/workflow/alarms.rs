@@ -42,6 +42,10 @@ fn an_invalid_alarm_filter_is_named() {
         (json!({ "type": "raised" }), "type must be one of alarmRaised,"),
         (json!({ "severity": "fatal" }), "severity must be one of"),
         (json!({ "rule": "" }), "rule must be a string that is not empty"),
+        (json!({ "collectFor": "1m" }), "collectFor must be an ISO 8601 duration"),
+        (json!({ "collectFor": "PT0S" }), "at least one second"),
+        (json!({ "collectFor": "P2D" }), "at most one day"),
+        (json!({ "collectFor": "PT1M", "oneRunPerDevice": true }), "can't be used with"),
         (json!({ "rules": "hot" }), "unknown field \"rules\""),
     ] {
         let problems =
@@ -71,4 +75,23 @@ fn a_workflow_that_its_own_alarms_can_start_gets_a_warning() {
         let of_loop = checked.warnings.iter().filter(|warning| warning.message.contains("start it again"));
         assert_eq!((checked.problems.len(), of_loop.count()), (0, warnings));
     }
+}
+
+#[test]
+fn a_collecting_trigger_on_mocks_takes_an_event_or_a_list() {
+    let definition = on_alarm(json!({ "rule": "hot", "collectFor": "PT1M" }), json!({}));
+    let workflow = compile(&definition);
+    let bodies = |event: &Json| -> Vec<Json> {
+        let runs = mock::run(&workflow, event.into(), &mocks(json!({})), START_MS).unwrap();
+        runs.iter().map(|run| run.history.trigger.outputs.as_ref().unwrap()["body"].to_serde()).collect()
+    };
+    let hot = event("alarmRaised", "hot", "critical");
+    assert_eq!(bodies(&hot), [json!({ "count": 1, "alarms": [hot["body"]] })]);
+    assert!(bodies(&event("alarmRaised", "silent", "critical")).is_empty());
+    let list = json!({ "count": 9, "alarms": [hot["body"]] });
+    assert_eq!(bodies(&json!({ "body": list })), [list]);
+
+    let two = with(definition, "triggers.Other", json!({ "type": "Request" }));
+    let problems = check_text(&two.to_string(), &Bindings::default()).problems;
+    assert!(matches!(&problems[..], [only] if only.message.contains("only trigger")), "{problems:?}");
 }

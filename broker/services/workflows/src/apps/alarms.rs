@@ -12,7 +12,7 @@ use super::sources::kind_of_records;
 /// Refuses alarms below their feature level, because a node of an earlier release couldn't load the app. Warns of a
 /// trigger whose rule doesn't exist.
 pub(super) fn check(project: &Project, hub: &dyn DeviceHub, checked: &mut Checked) {
-    let (level, needed) = (hub.feature_level(), Feature::AlarmEvents.level());
+    let level = hub.feature_level();
     let settings = hub.settings();
     let rules = settings.get(&ALARM_RULES);
     for workflow in &checked.workflows {
@@ -23,9 +23,12 @@ pub(super) fn check(project: &Project, hub: &dyn DeviceHub, checked: &mut Checke
             step,
             message,
         };
-        if !Feature::AlarmEvents.is_enabled_at(level) && uses_alarms(workflow) {
+        if let Some((feature, what)) = needed_feature(workflow)
+            && !feature.is_enabled_at(level)
+        {
+            let needed = feature.level();
             let message = format!(
-                "alarms need feature level {needed}, and this cluster is at level {level}: run `fleetline cluster upgrade`"
+                "{what} feature level {needed}, and this cluster is at level {level}: run `fleetline cluster upgrade`"
             );
             checked.problems.push(note(None, message));
         }
@@ -40,7 +43,12 @@ pub(super) fn check(project: &Project, hub: &dyn DeviceHub, checked: &mut Checke
     }
 }
 
-fn uses_alarms(workflow: &Workflow) -> bool {
-    workflow.has_hub_action(HubAction::RaiseAlarm)
-        || workflow.triggers.iter().any(|trigger| kind_of_records(&trigger.kind) == Some(HubTrigger::Alarm))
+/// The newest feature of alarms that a workflow uses, and the start of its refusal.
+fn needed_feature(workflow: &Workflow) -> Option<(Feature, &'static str)> {
+    if workflow.triggers.iter().any(|trigger| trigger.collect_ms().is_some()) {
+        return Some((Feature::AlarmReadings, "collectFor needs"));
+    }
+    let uses_alarms = workflow.has_hub_action(HubAction::RaiseAlarm)
+        || workflow.triggers.iter().any(|trigger| kind_of_records(&trigger.kind) == Some(HubTrigger::Alarm));
+    uses_alarms.then_some((Feature::AlarmEvents, "alarms need"))
 }

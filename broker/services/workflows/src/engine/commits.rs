@@ -179,6 +179,7 @@ impl Committer {
                 submission.plan = None;
             }
             bytes += submission.plan.as_ref().map_or(0, Message::encoded_len);
+            bytes += submission.triggers.as_ref().map_or(0, Message::encoded_len);
             for (turn, _) in &submission.turns {
                 bytes += turn.encoded_len();
                 changes += turn.changes.len();

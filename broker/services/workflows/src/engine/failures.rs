@@ -32,7 +32,10 @@ impl Failures {
         let workflows = Outages::new("workflow-failing", |workflow, cause| {
             Description::new(
                 format!("the workflow {workflow} doesn't work: {cause}"),
-                format!("`fleetline workflows runs {workflow}` and `fleetline workflows status` say why"),
+                format!(
+                    "`fleetline workflows runs {workflow}` and `fleetline workflows status` say why; then resubmit a run, \
+                     or disable the workflow"
+                ),
             )
         });
         let partitions = Outages::new("workflow-engine-failing", |partition, cause| {

@@ -22,7 +22,9 @@ use futures::future::join_all;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::messages::{Answer, EngineError, Operation, REQUEST, Request, StartRequest, TriggerReport};
+use super::messages::{
+    Answer, CollectRequest, EngineError, Operation, REQUEST, Request, StartRequest, TriggerReport,
+};
 use super::stored::{self, Detail};
 use crate::apps::{App, Workflow, reads_stream};
 
@@ -374,6 +376,23 @@ impl Handle {
         }
     }
 
+    /// When each workflow's last successful run ended, as far as the current leaders have seen it and answer.
+    pub(super) async fn last_successes(&self) -> BTreeMap<String, u64> {
+        let answers = join_all(self.partitions().into_iter().map(|at| self.trigger_reports(at))).await;
+        let mut successes = BTreeMap::new();
+        for report in answers.into_iter().flatten().flatten() {
+            let last_ms: &mut u64 = successes.entry(report.workflow).or_default();
+            *last_ms = report.succeeded_ms.unwrap_or(0).max(*last_ms);
+        }
+        successes
+    }
+
+    /// Adds alarms to their workflow's collection, and returns when they are stored. A repetition changes nothing.
+    pub(super) async fn collect(&self, request: CollectRequest) -> Result<(), EngineError> {
+        let home = self.home_partition(&request.workflow);
+        self.send(home, RunId::default(), Operation::Collect(request), Duration::ZERO).await.map(drop)
+    }
+
     async fn trigger_reports(&self, partition: PartitionId) -> Result<Vec<TriggerReport>, HubError> {
         let operation = Some(Operation::Triggers(()));
         let request = Request { partition: partition.0, operation, ..Request::default() };
@@ -389,7 +408,7 @@ impl Handle {
         crate::trigger_state::partitions(&*devices)
     }
 
-    /// The partition of a workflow's ticks.
+    /// The partition of a workflow's ticks and collected alarms.
     pub(super) fn home_partition(&self, workflow: &str) -> PartitionId {
         partition_of_key(workflow.as_bytes(), self.cluster.devices().partitions())
     }
@@ -459,7 +478,7 @@ impl Handle {
     ) -> Result<Answer, EngineError> {
         let is_idempotent = match &operation {
             Operation::Start(start) => !start.key.is_empty() && !stored::has_own_decider(&start.workflow),
-            Operation::Response(()) => true,
+            Operation::Response(()) | Operation::Collect(_) => true,
             _ => false,
         };
         let mut request = Request { partition: partition.0, run, wait_ms: 0, operation: Some(operation) };

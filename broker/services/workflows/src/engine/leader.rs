@@ -52,6 +52,11 @@ impl Leaders {
         Leaders { resources, led: Mutex::default(), requests }
     }
 
+    /// The partitions whose engine is running.
+    pub(super) fn claimed(&self) -> Vec<Arc<Partition>> {
+        self.led.lock().values().filter_map(|led| led.upgrade()?.claimed.borrow().clone()).collect()
+    }
+
     /// Executes a request. An error means that nothing has changed, and names the partition.
     pub(super) async fn answer(self: Arc<Self>, request: Request) -> Result<Answer, String> {
         let id = PartitionId(request.partition);
@@ -178,6 +183,7 @@ impl Leaders {
         tasks.spawn(timers::run(partition.clone()));
         tasks.spawn(triggers::ticks::run(partition.clone()));
         tasks.spawn(triggers::streams::run(partition.clone()));
+        tasks.spawn(triggers::collections::run(partition.clone()));
         tasks.spawn(retention::run(partition.clone()));
         tasks.spawn(deletion::run(partition.clone()));
         publish.send_replace(Some(partition.clone()));

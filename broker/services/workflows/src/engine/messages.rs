@@ -7,6 +7,8 @@ use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::{Method, ServiceId};
 use prost::{Message, Oneof};
 
+use crate::trigger_state::RecordMark;
+
 pub(super) const REQUEST: Method<Request, Answer> =
     Method::new(ServiceId::WORKFLOWS, 1, Codec::protobuf(), Codec::protobuf());
 
@@ -80,7 +82,7 @@ pub(super) struct Request {
     /// How long to wait for the run's response.
     #[prost(uint64, tag = "3")]
     pub(super) wait_ms: u64,
-    #[prost(oneof = "Operation", tags = "4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "Operation", tags = "4, 5, 6, 7, 8, 9, 10, 11")]
     pub(super) operation: Option<Operation>,
 }
 
@@ -100,6 +102,35 @@ pub(super) enum Operation {
     Purge(()),
     #[prost(message, tag = "10")]
     Triggers(()),
+    /// It is sent from feature level 5 on.
+    #[prost(message, tag = "11")]
+    Collect(CollectRequest),
+}
+
+/// Consecutive alarms of one partition for a trigger with `collectFor`.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct CollectRequest {
+    #[prost(string, tag = "1")]
+    pub(super) workflow: String,
+    /// The app's version and the workflow's incarnation on the calling node.
+    #[prost(uint64, tag = "2")]
+    pub(super) version: u64,
+    #[prost(uint32, tag = "3")]
+    pub(super) incarnation: u32,
+    /// The partition of the records.
+    #[prost(uint32, tag = "4")]
+    pub(super) source: u32,
+    #[prost(message, repeated, tag = "5")]
+    pub(super) alarms: Vec<CollectedAlarm>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct CollectedAlarm {
+    #[prost(message, required, tag = "1")]
+    pub(super) record: RecordMark,
+    /// The event as JSON, as a trigger without `collectFor` gets it.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) body: Bytes,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -165,4 +196,7 @@ pub(super) struct TriggerReport {
     /// When the first unread record was enqueued. Earlier releases don't send it.
     #[prost(uint64, optional, tag = "7")]
     pub(super) oldest_ms: Option<u64>,
+    /// When the last successful run ended. Earlier releases don't send it.
+    #[prost(uint64, optional, tag = "8")]
+    pub(super) succeeded_ms: Option<u64>,
 }

@@ -7,8 +7,8 @@
 //!
 //! | Channel | Holds at most |
 //! |---|---|
-//! | submissions | One for each run in memory, open request, schedule and background task. A stream trigger adds `MATCHES_AT_ONCE` and a cursor. |
-//! | tasks | One for each run in memory and open request, and the last calls of runs. Its receiver waits for nothing else. |
+//! | submissions | Two for each run in memory, and one for each open request, schedule and background task. A stream trigger adds `MATCHES_AT_ONCE` and a cursor. |
+//! | tasks | One for each run in memory, open request and trigger with `collectFor`, and the last calls of runs. Its receiver waits for nothing else. |
 //! | a run's mailbox | One message for each open request and each child run, a promotion, and a deletion's cancellation |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -34,6 +34,7 @@ use super::commits::{Background, Cancelling, Committer, Queued, Submission};
 use super::messages::{EngineError, TriggerReport};
 use super::resources::Resources;
 use super::stored::{CLOCK_ROW, Detail, Triggers};
+use crate::trigger_state::Collection;
 
 pub(super) type Task = BoxFuture<'static, ()>;
 pub(super) type Ack = oneshot::Sender<Result<(), EngineError>>;
@@ -60,6 +61,8 @@ pub(super) enum TriggerUpdate {
         replaces: Option<String>,
     },
     Clock,
+    Collection(Collection),
+    FailedAt(Option<u64>),
     /// The runs of [`WorkflowState::retiring`] have ended.
     Retired,
 }
@@ -76,7 +79,11 @@ pub(super) struct Partition {
     pub(super) timers_changed: Notify,
     /// Notified when an incarnation of a workflow starts its first run.
     pub(super) incarnation_added: Notify,
-    /// Changes when a run has ended.
+    /// Held from reading a workflow's [`Collection`] until its change is submitted.
+    pub(super) collecting: tokio::sync::Mutex<()>,
+    /// Notified when alarms are added to a [`Collection`].
+    pub(super) collected: Notify,
+    /// Changes when a run has ended, or a trigger's alarms have been handed over.
     pub(super) ended: watch::Sender<()>,
     /// Changes when an entry leaves [`State::locked_keys`].
     pub(super) key_unlocked: watch::Sender<()>,
@@ -185,6 +192,8 @@ impl Partition {
             state: Mutex::new(state),
             timers_changed: Notify::new(),
             incarnation_added: Notify::new(),
+            collecting: tokio::sync::Mutex::new(()),
+            collected: Notify::new(),
             ended: watch::Sender::new(()),
             key_unlocked: watch::Sender::new(()),
             cancelling: committer.cancelling.clone(),
@@ -264,8 +273,17 @@ impl Partition {
         update: TriggerUpdate,
     ) -> oneshot::Receiver<()> {
         // The lock keeps the submissions in the order of their updates.
-        let mut state = self.state.lock();
-        let state = state.workflow(workflow);
+        self.submit_locked(self.state.lock().workflow(workflow), submission, workflow, update)
+    }
+
+    /// [`Partition::submit_with`] for a caller that has locked the state.
+    pub(super) fn submit_locked(
+        &self,
+        state: &mut WorkflowState,
+        submission: Submission,
+        workflow: &str,
+        update: TriggerUpdate,
+    ) -> oneshot::Receiver<()> {
         self.update_triggers(state, update);
         self.submit(Submission { triggers: Some(state.stored_triggers(workflow)), ..submission })
     }
@@ -305,7 +323,10 @@ impl Partition {
                 triggers.ticks.insert(trigger, at_ms);
             }
             TriggerUpdate::Clock => triggers.history_clock_s = self.history_clock_s(),
+            TriggerUpdate::Collection(collection) => triggers.collection = Some(collection),
+            TriggerUpdate::FailedAt(failed_ms) => triggers.failed_ms = failed_ms,
             TriggerUpdate::Retired => {
+                triggers.failed_ms = None;
                 let retired = std::mem::take(&mut state.retiring);
                 triggers.incarnations.retain(|incarnation| !retired.contains(incarnation));
             }

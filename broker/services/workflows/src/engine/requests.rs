@@ -22,6 +22,7 @@ use super::run::{ask, cancel, deliver};
 use super::start::{NewRuns, Origin, start};
 use super::stored::{self, CLOCK_ROW, Detail};
 use super::stream_progress::{Progress, with_lag};
+use super::triggers::collections;
 use super::turn::Run;
 
 /// How long a large input waits for the memory to parse it.
@@ -52,6 +53,7 @@ async fn execute(partition: &Arc<Partition>, request: Request) -> Result<Answer,
         Operation::Start(start) => return start_requested(partition, start, wait).await,
         Operation::Response(()) => return response(partition, request.run, wait).await,
         Operation::Triggers(()) => return trigger_reports(partition).await,
+        Operation::Collect(alarms) => collections::add(partition, alarms).await?,
         Operation::Signal(signal) => {
             partition.check_disk()?;
             let _memory = reserve_input(partition, &signal).await?;

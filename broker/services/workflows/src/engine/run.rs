@@ -19,6 +19,7 @@ use super::commits::{Submission, TurnReceipt};
 use super::compute::isolated;
 use super::decider::{Execution, Input, Payload, Work};
 use super::interpreter::Interpreter;
+use super::last_run;
 use super::limits::{Lease, PAUSE_MIN, is_large_run, run_bytes_max};
 use super::messages::{EngineError, Operation};
 use super::partition::{Ack, Message, Partition, State, received};
@@ -575,6 +576,7 @@ impl RunTask {
         };
         metrics::counter!("fleetline_workflow_runs_total", "workflow" => self.lease.workflow.clone(), "status" => status)
             .increment(1);
+        last_run::record(&self.partition, head);
         release(&self.partition, &head.workflow, head.id);
     }
 

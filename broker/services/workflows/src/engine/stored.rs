@@ -136,11 +136,11 @@ pub(super) fn decode_plan(content: &[u8]) -> Result<Arc<Plan>, String> {
     Plan::from_bytes(&unpack(content)?).map(Arc::new).map_err(damaged)
 }
 
-fn pack(bytes: &[u8]) -> Bytes {
+pub(super) fn pack(bytes: &[u8]) -> Bytes {
     [&[VERSION][..], &lz4_flex::block::compress_prepend_size(bytes)].concat().into()
 }
 
-fn unpack(packed: &[u8]) -> Result<Bytes, String> {
+pub(super) fn unpack(packed: &[u8]) -> Result<Bytes, String> {
     let Some((&VERSION, sized)) = packed.split_first() else {
         return Err(damaged("its version is unknown to this release"));
     };
@@ -158,6 +158,7 @@ pub(super) fn damaged(reason: impl std::fmt::Display) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::trigger_state::{Collection, RecordMark};
 
     #[test]
     fn the_stored_forms_are_pinned() {
@@ -190,8 +191,16 @@ mod tests {
             ticks: [("t".to_owned(), 2)].into(),
             history_clock_s: 3,
             incarnations: vec![4],
+            ..Triggers::default()
         };
         assert_eq!(triggers.encode_to_vec(), b"\x08\x01\x12\x05\x0a\x01t\x10\x02\x18\x03\x22\x01\x04");
+        let last_records = [(4, RecordMark { since_ms: 5, offset: 6, enqueued_ms: 7 })].into();
+        let collection =
+            Some(Collection { opened_ms: 1, count: 2, listed: 3, list: "x".into(), last_records });
+        assert_eq!(
+            Triggers { collection, failed_ms: Some(8), ..Triggers::default() }.encode_to_vec(),
+            b"\x2a\x15\x08\x01\x10\x02\x18\x03\x22\x01x\x2a\x0a\x08\x04\x12\x06\x08\x05\x10\x06\x18\x07\x30\x08"
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Tests of the real engine and the real run state on the in-memory hub, with tokio's paused clock.
 
 mod alarms;
+mod collections;
 mod failures;
 mod kit;
 mod limits;

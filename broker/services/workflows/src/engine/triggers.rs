@@ -1,15 +1,24 @@
 //! The triggers that start runs without a request: schedules, and records of the hub's partitions.
 
+pub(super) mod collections;
 pub(super) mod named_streams;
 pub(super) mod records;
 pub(super) mod streams;
 pub(super) mod ticks;
 
+use std::sync::Arc;
+
+use fleetline_expression::Value;
 use fleetline_runtime::lag::Reader;
 use fleetline_runtime::leader::leading_term;
 use fleetline_types::PartitionId;
+use fleetline_workflow::Concurrency;
 
-use super::resources::Resources;
+use super::compute::isolated;
+use super::interpreter::TurnHost;
+use super::partition::Partition;
+use super::resources::{Deployed, Resources};
+use super::start::{NewRuns, Origin};
 
 /// Whether an enabled workflow has a trigger in the partition.
 pub(super) fn any_in(resources: &Resources, partition: PartitionId) -> bool {
@@ -17,6 +26,29 @@ pub(super) fn any_in(resources: &Resources, partition: PartitionId) -> bool {
     enabled.iter().any(|deployed| {
         records::reads(deployed, partition) || ticks::is_scheduled(resources, deployed, partition)
     })
+}
+
+/// The runs that the workflow's trigger at `index` starts for the outputs of these events.
+async fn fire(
+    partition: &Arc<Partition>,
+    deployed: Deployed,
+    index: usize,
+    events: Vec<Value>,
+    concurrency: Option<Concurrency>,
+) -> Result<NewRuns, String> {
+    let workflow: Arc<str> = deployed.workflow.id.as_str().into();
+    let mut new = NewRuns::new(workflow.clone(), concurrency);
+    let shared = partition.clone();
+    let job = move || {
+        let compiled = &deployed.workflow.compiled;
+        let mut host = TurnHost::new(&shared.resources, Some(&deployed), shared.now_ms());
+        for outputs in events {
+            let firings = compiled.triggers[index].fire(&compiled.plan, outputs, &mut host)?;
+            new.add_firings(&shared, &deployed, &Origin::default(), firings);
+        }
+        Ok(new)
+    };
+    partition.resources.compute.run(&workflow, || isolated(job)).await
 }
 
 /// Measures the lag of the triggers in the partitions that this node leads. Never returns.

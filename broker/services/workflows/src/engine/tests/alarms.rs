@@ -62,6 +62,14 @@ async fn workflows_with_alarms_are_refused_below_their_feature_level() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn collecting_is_refused_below_its_feature_level() {
+    let world = World::with(&[]).await;
+    world.hub.raise_level(Feature::AlarmEvents.level());
+    let problems = checked(&world, chain(hub("alarm", json!({ "collectFor": "PT1M" })), [])).await.problems;
+    assert!(matches!(&problems[..], [only] if only.message.contains("feature level 5")), "{problems:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_trigger_whose_rule_does_not_exist_gets_a_warning() {
     let world = World::with(&[]).await;
     world.hub.raise_level(Feature::AlarmEvents.level());

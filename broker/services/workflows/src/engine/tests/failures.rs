@@ -3,9 +3,11 @@
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::RunStatus::Succeeded;
+use fleetline_types::{Feature, PartitionId};
 use serde_json::json;
 
 use super::kit::*;
+use crate::engine::limits::Limits;
 
 fn cause(world: &World) -> String {
     let reported = world.first_engine().resources.failures.partitions.reported();
@@ -87,4 +89,38 @@ async fn failing_runs_are_reported_until_a_run_succeeds() {
     world.start("w").await;
     pass(1).await;
     assert_eq!(reported(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_run_is_reported_until_any_partition_has_a_success_or_the_workflow_is_disabled() {
+    let divide = json!({"type": "Compose", "inputs": "@div(1, triggerBody().body)"});
+    let world = World::new(2, Limits::DEFAULT, &[("w", chain(telemetry(), [divide]))]).await;
+    world.hub.raise_level(Feature::AlarmReadings.level());
+    world.hub.lead(PartitionId(1), Some(2));
+    let [first, second] = [FIRST, PartitionId(1)].map(|partition| {
+        (0..)
+            .map(|number| format!("dev-{number}"))
+            .find(|id| world.hub.partition_of(id) == partition)
+            .unwrap()
+    });
+    let is_reported_after = async |seconds| {
+        pass(seconds).await;
+        !world.issues("workflow-failing").is_empty()
+    };
+    for repaired in [Some(&first), Some(&second), None] {
+        world.send(&second, json!(1));
+        pass(1).await;
+        world.send(&first, json!(0));
+        assert!(is_reported_after(3600).await);
+        world.crash(1);
+        assert!(is_reported_after(60).await);
+        match repaired {
+            Some(device) => world.send(device, json!(1)),
+            None => world.enable("w", false, None).await,
+        }
+        assert!(!is_reported_after(15).await, "{repaired:?}");
+        world.enable("w", true, None).await;
+        (1..=2).for_each(|node| world.crash(node));
+        assert!(!is_reported_after(60).await, "{repaired:?}");
+    }
 }

@@ -183,6 +183,12 @@ impl World {
         self.engines.lock()[0].0.clone()
     }
 
+    /// The texts of a health issue on all nodes.
+    pub(super) fn issues(&self, id: &str) -> Vec<String> {
+        let all: Vec<_> = self.engines.lock().iter().flat_map(|(engine, _)| engine.health_issues()).collect();
+        all.into_iter().filter(|found| found.id == id).map(|found| found.what).collect()
+    }
+
     pub(super) async fn deploy(&self, workflows: &[(&str, Json)]) {
         // The text is inserted into `{"definition":…}`.
         let text = |(name, definition): &(&str, Json)| {

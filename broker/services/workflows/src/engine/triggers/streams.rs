@@ -1,6 +1,7 @@
 //! Reads a partition's records once for all workflows, and starts their runs.
 //!
 //! Invariants: each workflow has its own checkpoint, which passes a record in the entry that starts the record's runs.
+//! With `collectFor`, it passes a record after its alarm is stored in the workflow's collection.
 //! A record that starts nothing costs no write. A workflow at a limit falls behind without delaying the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,18 +15,21 @@ use fleetline_runtime::page::Page;
 use fleetline_types::{Gaps, Offset, TimestampMs};
 use fleetline_workflow::{Concurrency, Firing, Host, TriggerKind};
 use futures::future::join_all;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use super::collections;
 use super::records::{Event, hub_triggers, reads};
 use crate::apps::Source;
 use crate::engine::commits::{Background, Submission};
 use crate::engine::compute::isolated;
 use crate::engine::interpreter::TurnHost;
-use crate::engine::messages::EngineError;
+use crate::engine::messages::{CollectedAlarm, EngineError};
 use crate::engine::partition::{Partition, TriggerUpdate, changed, received};
 use crate::engine::planted::Bug;
 use crate::engine::resources::Deployed;
 use crate::engine::start::{NewRuns, Origin, admit, capacity, take_first_turns};
+use crate::trigger_state::RecordMark;
 
 const READ_BYTES: u64 = 64 << 10;
 const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,6 +38,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The records whose runs are submitted before the reader waits for their commit. With small records, several such
 /// entries fit into a follower's 64 KiB read buffer, which stays allocated while its log caches any of them.
 const MATCHES_AT_ONCE: u64 = 24;
+/// The alarms that a trigger with `collectFor` hands over in one request.
+const ALARMS_AT_ONCE: u64 = 256;
 
 type Subscribers = BTreeMap<String, Subscriber>;
 
@@ -57,6 +63,7 @@ pub(in crate::engine) async fn run(partition: Arc<Partition>) {
         let mut is_blocked = false;
         let mut has_chores = reconcile_at.is_some();
         for subscriber in subscribers.values_mut() {
+            subscriber.finish_hand_over();
             subscriber.save_if_due(&partition);
             has_chores |= subscriber.saved != subscriber.next;
             if subscriber.capacity(&partition) > 0 {
@@ -84,10 +91,10 @@ pub(in crate::engine) async fn run(partition: Arc<Partition>) {
         let read = partition
             .until_read(|| Page::read(&*hub, partition.id, from.unwrap_or(Offset(0)), READ_BYTES, read_wait));
         let unblocked = async {
-            while !subscribers
-                .values()
-                .any(|other| !positions.contains(&other.next) && other.capacity(&partition) > 0)
-            {
+            while !subscribers.values().any(|other| {
+                other.has_handed_over()
+                    || (!positions.contains(&other.next) && other.capacity(&partition) > 0)
+            }) {
                 changed(&mut ended).await;
             }
         };
@@ -225,6 +232,7 @@ async fn subscribe(
         saved: next,
         saved_at: Instant::now(),
         saving: Background::default(),
+        hand_over: None,
     }))
 }
 
@@ -240,6 +248,8 @@ struct Subscriber {
     saved: Offset,
     saved_at: Instant,
     saving: Background,
+    /// The receipt for alarms on their way to the collection, and the position after them.
+    hand_over: Option<(oneshot::Receiver<()>, Offset)>,
 }
 
 /// A record that meets a trigger's conditions.
@@ -260,12 +270,43 @@ impl Subscriber {
         Some(Concurrency { runs, waiting: 0 })
     }
 
-    /// It is 0 while a change of the app is being loaded, because the old triggers could pass records that the new ones want.
+    /// How many records with runs it can take at once. It is 0 while a change of the app is being loaded, because the old
+    /// triggers could pass records that the new ones want.
     fn capacity(&self, partition: &Partition) -> u64 {
-        if !partition.resources.apps.is_current(&self.deployed.app) {
+        if !partition.resources.apps.is_current(&self.deployed.app) || self.hand_over.is_some() {
             return 0;
         }
-        capacity(partition, &mut partition.state.lock(), &self.workflow, self.concurrency()).unwrap_or(0)
+        if self.collects() {
+            return ALARMS_AT_ONCE;
+        }
+        let free = capacity(partition, &mut partition.state.lock(), &self.workflow, self.concurrency());
+        free.unwrap_or(0).min(MATCHES_AT_ONCE)
+    }
+
+    /// A trigger with `collectFor` is its workflow's only trigger.
+    fn collects(&self) -> bool {
+        self.deployed.workflow.compiled.triggers.first().is_some_and(|trigger| trigger.collect_ms().is_some())
+    }
+
+    /// Sends alarms to the collection in the background, because its partition may be unavailable.
+    fn begin_hand_over(&mut self, partition: &Arc<Partition>, matches: Vec<Match>, next: Offset) {
+        let alarm = |Match { offset, enqueued, others, .. }| {
+            let record = RecordMark { since_ms: self.since_ms, offset: offset.0, enqueued_ms: enqueued.0 };
+            let body = others.first()?.outputs["body"]["alarms"].items().first()?.to_json().into();
+            Some(CollectedAlarm { record, body })
+        };
+        let alarms = matches.into_iter().filter_map(alarm).collect();
+        self.hand_over = Some((collections::hand_over(partition, &self.deployed, alarms), next));
+    }
+
+    fn has_handed_over(&self) -> bool {
+        self.hand_over.as_ref().is_some_and(|(receipt, _)| !receipt.is_empty())
+    }
+
+    fn finish_hand_over(&mut self) {
+        if let Some((_, next)) = self.hand_over.take_if(|(receipt, _)| receipt.try_recv().is_ok()) {
+            self.next = self.next.max(next);
+        }
     }
 
     fn move_to(&self, next: Offset) -> Submission {
@@ -302,7 +343,7 @@ impl Subscriber {
     /// Processes the records up to `end`, or until the workflow reaches a limit.
     async fn process(&mut self, partition: &Arc<Partition>, events: &Arc<[Event]>, end: Offset) {
         while self.next < end {
-            let limit = self.capacity(partition).min(MATCHES_AT_ONCE) as usize;
+            let limit = self.capacity(partition) as usize;
             if limit == 0 {
                 return;
             }
@@ -310,6 +351,9 @@ impl Subscriber {
             let (shared, deployed, events) = (partition.clone(), self.deployed.clone(), events.clone());
             let job = move || evaluate(&shared, &deployed, &events[first..], limit);
             let (matches, rest) = partition.resources.compute.run(&self.workflow, job).await;
+            if self.collects() && !matches.is_empty() {
+                return self.begin_hand_over(partition, matches, rest.unwrap_or(end));
+            }
             let refused = self.start_runs(partition, matches).await;
             self.next = refused.or(rest).unwrap_or(end);
         }

@@ -14,15 +14,14 @@ use fleetline_workflow::{Concurrency, Trigger, TriggerKind};
 use futures::future::join_all;
 use tokio::time::sleep;
 
+use super::fire;
 use crate::engine::commits::Submission;
-use crate::engine::compute::isolated;
-use crate::engine::interpreter::TurnHost;
 use crate::engine::messages::EngineError;
 use crate::engine::partition::{Partition, TriggerUpdate, WorkflowState, changed, received};
 use crate::engine::planted::Bug;
 use crate::engine::resources::{Deployed, Resources};
 use crate::engine::run::CLOCK_CHECK_INTERVAL;
-use crate::engine::start::{NewRuns, Origin, capacity, start};
+use crate::engine::start::{capacity, start};
 
 /// A stored tick that is further ahead than this came from a wrong clock, and must not silence the trigger.
 const TICK_AHEAD_MS_MAX: i64 = 3_600_000;
@@ -126,7 +125,7 @@ async fn check(partition: &Arc<Partition>, deployed: &Deployed, index: usize) ->
         return Next::AfterARunEnds(i64::MAX);
     }
     let is_apart = Bug::TickStartsTwoRuns.is_planted();
-    let started = match fire(partition, deployed.clone(), index, tick.outputs, concurrency).await {
+    let started = match fire(partition, deployed.clone(), index, vec![tick.outputs], concurrency).await {
         Ok(new) => {
             start(partition, new, Submission::default(), (!is_apart).then(|| update(tick.at_ms))).await
         }
@@ -183,26 +182,6 @@ fn pace(state: &mut WorkflowState, trigger: &str, missed_window_ms: Option<i64>,
         *next_ms = now_ms + window_ms / 2;
     }
     start_ms
-}
-
-async fn fire(
-    partition: &Arc<Partition>,
-    deployed: Deployed,
-    index: usize,
-    outputs: Value,
-    concurrency: Option<Concurrency>,
-) -> Result<NewRuns, String> {
-    let workflow: Arc<str> = deployed.workflow.id.as_str().into();
-    let mut new = NewRuns::new(workflow.clone(), concurrency);
-    let shared = partition.clone();
-    let job = move || {
-        let compiled = &deployed.workflow.compiled;
-        let mut host = TurnHost::new(&shared.resources, Some(&deployed), shared.now_ms());
-        let firings = compiled.triggers[index].fire(&compiled.plan, outputs, &mut host)?;
-        new.add_firings(&shared, &deployed, &Origin::default(), firings);
-        Ok(new)
-    };
-    partition.resources.compute.run(&workflow, || isolated(job)).await
 }
 
 /// The tick after `last_ms`, for a schedule that is in effect since `since_ms`.
