@@ -92,7 +92,9 @@ pub use alarms::{Alarm, AlarmFilter, AlarmPage, AlarmRule, NewAlarm, RuleTrial};
 pub use error::{ErrorResponse, RestError};
 pub use feedback::{FeedbackBatch, FeedbackRecord};
 pub use health::{DeviceHealth, Trouble, TroubleReport};
-pub use history::{Aggregate, CsvPage, HistoryPage, HistoryQuery, HistoryRow, Retained};
+pub use history::{
+    Aggregate, CsvPage, HistoryField, HistoryFields, HistoryPage, HistoryQuery, HistoryRow, Retained,
+};
 pub use http::{HeaderName, Method, StatusCode};
 pub use identities::{Authentication, Identity, Target};
 pub use jobs::{Job, NewJob};

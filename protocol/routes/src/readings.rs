@@ -6,9 +6,10 @@
 //! Not here: the validation of the options, which is in `protocol/settings`.
 
 use std::borrow::Cow;
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::model::json_text;
 use fleetline_query::{Expression, JsonText, Path, Row, parse_float};
@@ -22,13 +23,14 @@ use crate::message::text;
 use crate::row::MessageRow;
 use crate::rule::{OUTPUTS_MAX, for_items};
 use crate::setting::{DataRules, Decode, InvalidField};
-use crate::{Inputs, Message};
+use crate::{Inputs, Message, body};
 
 /// A longer key is cut.
 const KEY_BYTES_MAX: usize = 128;
-/// A device's time is implausible if it is further before or after the enqueue time.
-const EARLY_MS_MAX: u64 = 365 * 24 * 60 * 60 * 1000;
-const LATE_MS_MAX: u64 = 5 * 60 * 1000;
+/// A device's time is implausible if it is further before the enqueue time.
+pub const EARLY_MS_MAX: u64 = 365 * 24 * 60 * 60 * 1000;
+/// A device's time is implausible if it is further after the enqueue time.
+pub const LATE_MS_MAX: u64 = 5 * 60 * 1000;
 
 /// How messages become readings. The default makes one reading of each message, at its enqueue time.
 #[derive(Clone, Debug, Default)]
@@ -66,6 +68,8 @@ pub struct Readings<'a> {
     message: MessageRow<'a>,
     /// The body as JSON, whatever its content type says.
     body: OnceCell<Option<JsonText>>,
+    /// Whether `for_each` has left out items.
+    is_cut: Cell<bool>,
 }
 
 /// One reading.
@@ -93,7 +97,7 @@ impl Mapping {
         within(inputs.parse_bytes_max, |budget| {
             let message = MessageRow::with(message, inputs, budget);
             message.begin_route(self.decode, DataRules::Strict);
-            work(&Readings { mapping: self, message, body: OnceCell::new() })
+            work(&Readings { mapping: self, message, body: OnceCell::new(), is_cut: Cell::new(false) })
         })
     }
 }
@@ -106,6 +110,7 @@ impl Readings<'_> {
         };
         for_items(each, &self.message, self.message.budget, |item, row| {
             if item as usize >= OUTPUTS_MAX || !row.spend(0) {
+                self.is_cut.set(true);
                 return ControlFlow::Break(());
             }
             visit(&Reading { all: self, row });
@@ -113,7 +118,21 @@ impl Readings<'_> {
         });
     }
 
-    fn body(&self) -> Option<&JsonText> {
+    /// Whether nothing has exceeded the limits of a route so far.
+    pub fn is_complete(&self) -> bool {
+        !self.is_cut.get() && self.message.budget.check().is_ok()
+    }
+
+    /// The text in which expressions find `$body`: the result of the decoder, or else the body in UTF-8, if it may be JSON.
+    pub fn text(&self) -> Option<Bytes> {
+        match self.mapping.decode {
+            Some(_) => self.message.decoded_text().cloned(),
+            None => body::text(self.message.message),
+        }
+    }
+
+    /// The body as JSON, whatever its content type says.
+    pub fn body(&self) -> Option<&JsonText> {
         let parse = || {
             let body = &self.message.message.record.body;
             match self.mapping.decode {
@@ -173,6 +192,15 @@ impl Reading<'_> {
         }
     }
 
+    /// The text of [`Reading::json`], also for an item that an expression has computed.
+    pub fn json_text(&self) -> Option<Cow<'_, str>> {
+        match self.json() {
+            Some(json) => Some(json.as_str().into()),
+            None if self.all.mapping.parsed.each.is_none() => None,
+            None => Some(self.row.field(&Path(vec!["$item".to_owned()]))?.to_string().into()),
+        }
+    }
+
     /// The JSON text of a field. A value of the body keeps its text, such as `1.10`.
     pub fn field(&self, field: &Field) -> Option<Cow<'_, str>> {
         let found = match field.path.as_str() {
@@ -202,8 +230,17 @@ pub struct Field {
 impl Field {
     /// Any text is a name, because any text can name a member.
     pub fn new(name: &str) -> Field {
-        let expression = name.starts_with('$').then(|| Expression::parse(name).ok()).flatten();
+        // As an expression, such a path would only parse the body again, and `$body` would also be a text that isn't JSON.
+        let is_plain = |c: char| c.is_alphanumeric() || matches!(c, '_' | '-' | '.');
+        let is_path =
+            name == "$body" || name.strip_prefix("$body.").is_some_and(|path| path.chars().all(is_plain));
+        let expression = (name.starts_with('$') && !is_path).then(|| Expression::parse(name).ok()).flatten();
         Field { path: name.to_owned(), expression }
+    }
+
+    /// Whether the field can be more than a part of the JSON.
+    pub fn is_expression(&self) -> bool {
+        self.expression.is_some()
     }
 }
 
@@ -213,11 +250,8 @@ fn find<'a>(json: &'a JsonText, path: &str) -> Option<&'a JsonText> {
         Some(elements) => elements.get(name.strip_suffix(']').unwrap_or(name).parse::<usize>().ok()?),
         None => json.member(name),
     };
-    let below = |separator: char| {
-        let (name, rest) = path.split_once(separator)?;
-        find(part(name)?, rest)
-    };
-    part(path).or_else(|| below('.')).or_else(|| below('['))
+    let below = |(at, _): (usize, &str)| find(part(&path[..at])?, &path[at + 1..]);
+    part(path).or_else(|| path.match_indices('.').chain(path.match_indices('[')).find_map(below))
 }
 
 /// The number that the JSON text of a field stands for in a chart. A string can contain a number, and `true` is 1.

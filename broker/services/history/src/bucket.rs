@@ -1,6 +1,9 @@
-//! The aggregates of the records in one step of a downsampled history. Steps are aligned to 1970 in UTC.
+//! The aggregates of the readings of one series in one step of a downsampled history.
 
-use crate::fields::number;
+use fleetline_routes::readings::number;
+
+/// About the size of a row of JSON without its fields, and of a field without its numbers.
+const BASE_BYTES: usize = 56;
 
 /// The aggregates of one field.
 #[derive(Clone, Debug, Default)]
@@ -17,18 +20,20 @@ pub(crate) struct Aggregate {
 }
 
 impl Aggregate {
-    fn add(&mut self, json: &str) {
-        let Some(value) = number(json) else {
+    fn add(&mut self, json: &str, has_all_numbers: bool) {
+        let is_number = json.starts_with(|c: char| c == '-' || c.is_ascii_digit());
+        let Some(value) = number(json).filter(|_| is_number || has_all_numbers) else {
             self.skipped += 1;
             return;
         };
+        let text = || if is_number { json.to_owned() } else { value.to_string() };
         self.count += 1;
         self.sum += value;
         if self.min.as_ref().is_none_or(|(min, _)| value < *min) {
-            self.min = Some((value, json.to_owned()));
+            self.min = Some((value, text()));
         }
         if self.max.as_ref().is_none_or(|(max, _)| value > *max) {
-            self.max = Some((value, json.to_owned()));
+            self.max = Some((value, text()));
         }
     }
 
@@ -38,29 +43,32 @@ impl Aggregate {
     }
 }
 
-/// One step.
+/// One series in one step.
 #[derive(Debug)]
 pub(crate) struct Bucket {
-    pub(crate) start_ms: u64,
-    /// The first record that was added. A page that leaves out this bucket continues there.
-    pub(crate) first_offset: u64,
-    pub(crate) records: u64,
+    pub(crate) readings: u64,
     /// One for each selected field.
     pub(crate) fields: Vec<Aggregate>,
 }
 
 impl Bucket {
-    pub(crate) fn new(start_ms: u64, first_offset: u64, fields: usize) -> Bucket {
-        Bucket { start_ms, first_offset, records: 0, fields: vec![Aggregate::default(); fields] }
+    pub(crate) fn new(fields: usize) -> Bucket {
+        Bucket { readings: 0, fields: vec![Aggregate::default(); fields] }
     }
 
-    /// Adds a record, given the JSON text of each field.
-    pub(crate) fn add(&mut self, values: &[Option<&str>]) {
-        self.records += 1;
+    /// Adds a reading, given the JSON text of each field. With `has_all_numbers`, booleans and quoted numbers count too.
+    pub(crate) fn add(&mut self, values: &[Option<String>], has_all_numbers: bool) {
+        self.readings += 1;
         for (aggregate, value) in self.fields.iter_mut().zip(values) {
             if let Some(json) = value {
-                aggregate.add(json);
+                aggregate.add(json, has_all_numbers);
             }
         }
+    }
+
+    /// About the size of its row.
+    pub(crate) fn bytes(&self) -> usize {
+        let extremes = self.fields.iter().flat_map(|field| [&field.min, &field.max]).flatten();
+        BASE_BYTES * (1 + self.fields.len()) + extremes.map(|(_, text)| text.len()).sum::<usize>()
     }
 }

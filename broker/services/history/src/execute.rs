@@ -1,28 +1,32 @@
 //! Runs a query on this node, and builds the body of its response.
 //!
 //! Invariants:
-//! 1. A result is never cut silently. It is complete, or it has a continuation, or the query is refused.
-//! 2. A step of a downsampled history is never split between pages.
-//! 3. The first page covers every record that was acknowledged before the query.
+//! 1. A result is never cut silently. It is complete, or it has a continuation, or the query is refused. Only a list of fields
+//!    is a sample.
+//! 2. The first page covers every record that was acknowledged before the query.
 
 use std::ops::Range;
 
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom};
+use fleetline_routes::readings::{EARLY_MS_MAX, LATE_MS_MAX};
 use fleetline_types::utc::format_time;
 use fleetline_types::{PartitionId, TimestampMs};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::bucket::Bucket;
+use crate::calendar::Calendar;
+use crate::extract::Extractor;
 use crate::index::catalog::Catalog;
-use crate::limits::{Limits, READING_TIME, ROWS_MAX};
+use crate::limits::{Limit, Limits, READING_TIME, ROWS_MAX};
+use crate::listing::Listing;
 use crate::order::overlap;
-use crate::query::{Query, continuation};
+use crate::query::Query;
 use crate::reader::{Reader, Record, Target, read_page};
 use crate::replicas::Replicas;
+use crate::rows;
 use crate::subject::Subject;
-use crate::{fields, rows};
+use crate::table::{Stop, Table};
 
 const TOPIC_NOTE: &str = "Messages with QoS 0 are usually not stored, so they can be missing.";
 
@@ -43,102 +47,81 @@ pub(crate) struct Answer {
     pub(crate) is_partly_expired: bool,
 }
 
-/// The limit that has ended a page.
-#[derive(Clone, Copy)]
-enum Limit {
-    Rows,
-    ResponseBytes,
-    Reading,
-}
-
-/// The limit that has ended a page, and the offsets that remain.
-type Stop = (Limit, Range<u64>);
-
-/// The rows of one response.
-struct Table<'a> {
+/// Reads the records of a query, within its limits.
+struct Scan<'a> {
     query: &'a Query,
-    /// The offsets that the page starts with.
-    range: Range<u64>,
-    bytes_max: usize,
-    text: String,
-    count: usize,
-    open: Option<Bucket>,
+    reader: Reader<'a>,
+    extractor: Extractor<'a>,
+    scan_bytes_max: u64,
+    deadline: Instant,
 }
 
-impl Table<'_> {
-    /// Adds a row, or stops the page before the row's first record.
-    fn push(&mut self, row: &str, first_offset: u64) -> Result<(), Stop> {
-        let stop = |limit: Limit| Err((limit, self.query.order.starting_at(&self.range, first_offset)));
-        if self.count == self.query.limit.unwrap_or(ROWS_MAX) {
-            return stop(Limit::Rows);
-        }
-        let bytes_max = if self.count == 0 { 2 * self.bytes_max } else { self.bytes_max };
-        if self.text.len() + row.len() >= bytes_max {
-            return stop(Limit::ResponseBytes);
-        }
-        if self.count > 0 && !self.query.is_csv {
-            self.text.push(',');
-        }
-        self.text.push_str(row);
-        self.count += 1;
-        Ok(())
+impl Scan<'_> {
+    /// The records of one step of the reader.
+    async fn step(&mut self) -> Result<Vec<Record>, HubError> {
+        let mut records = self.reader.step().await?;
+        records.retain(|record| self.query.subject.has(record));
+        Ok(records)
     }
 
-    fn add(&mut self, record: &Record) -> Result<(), Stop> {
-        let query = self.query;
-        let values = if query.fields.is_empty() {
-            Vec::new()
-        } else {
-            let Some(values) = fields::select(&record.view.body, &query.fields) else { return Ok(()) };
-            values
-        };
-        match query.step_ms {
-            Some(step_ms) => {
-                self.reach(record.enqueued_ms)?;
-                let start_ms = record.enqueued_ms - record.enqueued_ms % step_ms;
-                self.open
-                    .get_or_insert_with(|| Bucket::new(start_ms, record.offset, values.len()))
-                    .add(&values);
-                Ok(())
+    /// Whether the query may read no more.
+    fn is_exhausted(&self) -> bool {
+        self.reader.scanned_bytes >= self.scan_bytes_max || Instant::now() >= self.deadline
+    }
+
+    /// Whether the time is up between two records. With `decode` or `each`, even a small record can take long.
+    async fn must_pause(&self) -> bool {
+        if !self.query.options.replaces_body() {
+            return false;
+        }
+        tokio::task::yield_now().await;
+        Instant::now() >= self.deadline
+    }
+
+    /// Fills a page. Returns where it stops, unless it is the last page.
+    async fn fill(&mut self, table: &mut Table<'_>) -> Result<Option<Stop>, HubError> {
+        while !self.reader.rest.is_empty() {
+            let records = self.step().await?;
+            if let Err(stop) = self.take(records, table).await {
+                return Ok(Some(stop));
             }
-            None if values.is_empty() => self.push(&rows::whole(query, record), record.offset),
-            None => self.push(&rows::selected(query, record, &values), record.offset),
         }
+        Ok(None)
     }
 
-    /// Closes the open bucket if this time comes after it.
-    fn reach(&mut self, time_ms: u64) -> Result<(), Stop> {
-        let is_past = self.open.as_ref().zip(self.query.step_ms).is_some_and(|(open, step_ms)| {
-            self.query.order.is_after(time_ms - time_ms % step_ms, open.start_ms)
-        });
-        if is_past { self.close() } else { Ok(()) }
-    }
-
-    fn close(&mut self) -> Result<(), Stop> {
-        let Some(bucket) = self.open.take() else { return Ok(()) };
-        self.push(&rows::aggregated(self.query, &bucket), bucket.first_offset)
-    }
-
-    /// Takes the records of one step of the reader. `is_exhausted` says that the query may read no more.
-    fn take(&mut self, records: Vec<Record>, reader: &Reader<'_>, is_exhausted: bool) -> Result<(), Stop> {
-        let query = self.query;
-        for record in records.into_iter().filter_map(|record| query.subject.select(record)) {
-            self.add(&record)?;
+    async fn take(&self, records: Vec<Record>, table: &mut Table<'_>) -> Result<(), Stop> {
+        for (at, mut record) in records.into_iter().enumerate() {
+            if at > 0 && self.must_pause().await {
+                return Err(table.stop_at(Limit::Reading, record.offset));
+            }
+            table.add(&self.extractor, &mut record)?;
         }
-        if reader.rest.is_empty() {
-            return self.close();
+        if self.reader.rest.is_empty() {
+            return table.close();
         }
-        if let Some(time_ms) = reader.reached_ms {
-            self.reach(time_ms)?;
+        if let Some(time_ms) = self.reader.reached_ms {
+            table.reach(time_ms)?;
         }
-        let limit = match query.limit {
-            Some(limit) if self.count == limit => Limit::Rows,
-            _ if is_exhausted => Limit::Reading,
-            _ => return Ok(()),
+        let limit = match () {
+            () if table.is_full() => Limit::Rows,
+            () if self.is_exhausted() => Limit::Reading,
+            () => return Ok(()),
         };
-        let unfinished =
-            self.open.as_ref().map(|open| query.order.starting_at(&self.range, open.first_offset));
-        Err((limit, unfinished.unwrap_or_else(|| reader.rest.clone())))
+        Err(table.stop(limit, self.reader.rest.clone()))
+    }
+
+    async fn list(&mut self) -> Result<Listing, HubError> {
+        let root = if self.query.options.each.is_empty() { "$body" } else { "$item" };
+        let mut listing = Listing::default();
+        while !self.reader.rest.is_empty() && !self.is_exhausted() {
+            for mut record in self.step().await? {
+                listing.add(&self.extractor, &mut record, root);
+                if listing.is_full() || self.must_pause().await {
+                    return Ok(listing);
+                }
+            }
+        }
+        Ok(listing)
     }
 }
 
@@ -157,10 +140,7 @@ pub(crate) async fn execute(
     let retained = info.start.0..info.high_watermark.0;
     let asked = match &query.rest {
         Some(rest) => rest.clone(),
-        None => {
-            let start = offset_at(hub, partition, query.since_ms).await?.unwrap_or(0);
-            start..offset_at(hub, partition, query.until_ms).await?.unwrap_or(u64::MAX)
-        }
+        None => offsets(hub, partition, query).await?,
     };
     let range = overlap(&asked, &retained);
     let target = Target {
@@ -171,19 +151,22 @@ pub(crate) async fn execute(
         gaps: hub.gaps(partition, info.high_watermark).await?,
         read_bytes: limits.read_bytes,
     };
-    let mut reader = Reader::new(hub, replicas, catalog, target, range.clone());
-    let mut table =
-        Table { query, range, bytes_max: limits.response_bytes, text: String::new(), count: 0, open: None };
-    let mut stop = None;
-    while stop.is_none() && !reader.rest.is_empty() {
-        let records = reader.step().await?;
-        let is_exhausted = reader.scanned_bytes >= limits.scan_bytes || Instant::now() >= deadline;
-        stop = table.take(records, &reader, is_exhausted).err();
-    }
-    if let Some((limit, rest)) = &stop
-        && (query.limit.is_none() || *rest == table.range)
-    {
-        return Err(refusal(*limit, query));
+    let mut scan = Scan {
+        query,
+        reader: Reader::new(hub, replicas, catalog, target, range.clone()),
+        extractor: Extractor::new(query, partition, hub.memory_pool().parse_limit())?,
+        scan_bytes_max: limits.scan_bytes,
+        deadline,
+    };
+    let calendar = Calendar::new(&query.options.time_zone)?;
+    let mut table = Table::new(query, &calendar, range, limits.response_bytes);
+    let (listing, stop) = if query.options.lists_fields {
+        (Some(scan.list().await?), None)
+    } else {
+        (None, scan.fill(&mut table).await?)
+    };
+    if let Some(stop) = stop.as_ref().filter(|stop| query.limit.is_none() || table.is_stuck(stop)) {
+        return Err(refusal(stop.limit, query));
     }
 
     // Retention may have deleted records during the query, so this comes last.
@@ -197,14 +180,17 @@ pub(crate) async fn execute(
     // An age such as 24h moves with the retention, so only the offsets show what has expired between two pages.
     let has_expired_since_last_page = query.rest.is_some() && asked.start < retained.start;
     let is_partly_expired =
-        (has_deleted && starts_earlier) || has_expired_since_last_page || reader.has_skipped;
-    Ok(answer(
-        query,
-        &table.text,
-        stop.map(|(_, rest)| continuation(&rest)),
-        retained_from_ms,
-        is_partly_expired,
-    ))
+        (has_deleted && starts_earlier) || has_expired_since_last_page || scan.reader.has_skipped;
+    let continuation = stop.map(|stop| query.continuation(&stop.offsets, &stop.times));
+    Ok(answer(query, listing, &table.text, continuation, retained_from_ms, is_partly_expired))
+}
+
+/// The offsets of all records that can have a reading in the query's range.
+async fn offsets(hub: &dyn Hub, partition: PartitionId, query: &Query) -> Result<Range<u64>, HubError> {
+    let (ahead_ms, behind_ms) = if query.options.has_time() { (LATE_MS_MAX, EARLY_MS_MAX) } else { (0, 0) };
+    let start = offset_at(hub, partition, query.since_ms.map(|ms| ms.saturating_sub(ahead_ms))).await?;
+    let end = offset_at(hub, partition, query.until_ms.map(|ms| ms.saturating_add(behind_ms))).await?;
+    Ok(start.unwrap_or(0)..end.unwrap_or(u64::MAX))
 }
 
 /// The first record that was enqueued at or after a time.
@@ -224,8 +210,18 @@ fn refusal(limit: Limit, query: &Query) -> RestError {
         Limit::Reading => {
             format!("needs more than {} s, or a scan of more than 256 MiB", READING_TIME.as_secs())
         }
+        Limit::Message(enqueued_ms) => {
+            return RestError::invalid(format!(
+                "the message of {} has too many readings, or too large ones; select fewer fields or items",
+                format_time(enqueued_ms)
+            ));
+        }
     };
     RestError::invalid(match (query.limit, limit) {
+        (_, Limit::Reading) if query.has_open_steps() => format!(
+            "the result {excess}, because steps with the parameter time need all messages from since until now; \
+             choose a later since, or leave out time or step"
+        ),
         (None, Limit::Reading) => {
             format!("the result {excess}; shorten the range, or page with the parameter limit")
         }
@@ -237,15 +233,23 @@ fn refusal(limit: Limit, query: &Query) -> RestError {
     })
 }
 
-/// The response with these rows.
-pub(crate) fn answer(
+/// The response for a subject without records.
+pub(crate) fn empty_answer(query: &Query, now_ms: u64) -> Answer {
+    answer(query, query.options.lists_fields.then(Listing::default), "", None, now_ms, false)
+}
+
+/// The response with this list of fields, or else with these rows.
+fn answer(
     query: &Query,
+    listing: Option<Listing>,
     rows: &str,
     continuation: Option<String>,
     retained_from_ms: u64,
     is_partly_expired: bool,
 ) -> Answer {
-    let text = if query.is_csv {
+    let text = if let Some(listing) = listing {
+        json!(listing).to_string()
+    } else if query.is_csv {
         rows::csv_header(query) + rows
     } else {
         let of_subject = match &query.subject {

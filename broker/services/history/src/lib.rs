@@ -1,11 +1,11 @@
 //! The history of one device or MQTT topic: its retained records in a time range, over REST.
 //!
 //! ```text
-//! query ──► a node with a replica ──► index: which batches ──► reader: their records ──► rows or buckets ──► JSON or CSV
+//! query ──► a node with a replica ──► index: which batches ──► reader: their records ──► readings ──► rows or steps ──► JSON or CSV
 //! ```
 //!
 //! Every replica builds its own index in the background. The index only saves reads: each record is checked, and ranges without
-//! an index are scanned. So nothing here is replicated or backed up, and nothing needs a feature level.
+//! an index are scanned. So nothing here is replicated or backed up.
 //!
 //! Invariant: a response has the same rows with and without the index.
 //!
@@ -13,17 +13,23 @@
 #![deny(missing_docs)]
 
 mod bucket;
+mod calendar;
+mod csv;
 mod execute;
-mod fields;
+mod extract;
 mod index;
 mod limits;
+mod listing;
+mod options;
 mod order;
 mod query;
 mod reader;
 mod replicas;
 mod rows;
 mod service;
+mod steps;
 mod subject;
+mod table;
 #[cfg(test)]
 mod tests;
 

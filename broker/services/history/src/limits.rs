@@ -8,12 +8,24 @@ pub(crate) const RUNNING_MAX: usize = 4;
 pub(crate) const ADMITTED_MAX: usize = RUNNING_MAX + 64;
 /// The fields that a query can select.
 pub(crate) const FIELDS_MAX: usize = 32;
+/// The bytes of a field's name.
+pub(crate) const FIELD_BYTES_MAX: usize = 256;
 /// The rows of a response.
 pub(crate) const ROWS_MAX: usize = 10_000;
 /// How long a response waits for memory.
 pub(crate) const MEMORY_WAIT: Duration = Duration::from_secs(20);
 /// How long a query reads the log.
 pub(crate) const READING_TIME: Duration = Duration::from_secs(20);
+
+/// The limit that has ended a page.
+#[derive(Clone, Copy)]
+pub(crate) enum Limit {
+    Rows,
+    ResponseBytes,
+    Reading,
+    /// The message with this enqueue time has too many readings, or too large ones.
+    Message(u64),
+}
 
 /// The sizes that tests reduce, to reach them with few records.
 #[derive(Clone, Copy, Debug)]

@@ -13,7 +13,8 @@ use fleetline_types::utc::format_time;
 use fleetline_values::{parse_duration, parse_time_saturating};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{FIELDS_MAX, ROWS_MAX};
+use crate::limits::{FIELD_BYTES_MAX, FIELDS_MAX, ROWS_MAX};
+use crate::options::Options;
 use crate::order::Order;
 use crate::subject::{Kind, Subject};
 
@@ -21,18 +22,17 @@ use crate::subject::{Kind, Subject};
 const COMMON: [&str; 8] = ["since", "until", "order", "limit", "continuation", "field", "step", "format"];
 /// A smaller number is a duration without its unit, or a time in seconds. As milliseconds, it would be before 1974.
 const TIME_MS_MIN: u64 = 100_000_000_000;
-const FIELD_BYTES_MAX: usize = 256;
 
 /// What a request asks for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Query {
     pub(crate) subject: Subject,
-    /// The first enqueue time.
+    /// The first time. That is an enqueue time, unless the options have `time`.
     pub(crate) since_ms: Option<u64>,
-    /// The enqueue time after the range.
+    /// The time after the range.
     pub(crate) until_ms: Option<u64>,
-    /// The offsets that earlier pages have left. They replace the times, which may be relative.
+    /// The offsets that earlier pages have left. They replace enqueue times, which may be relative.
     pub(crate) rest: Option<Range<u64>>,
     pub(crate) order: Order,
     /// The rows of a page. Without it, the whole result must fit into one response.
@@ -40,6 +40,9 @@ pub(crate) struct Query {
     pub(crate) fields: Vec<String>,
     pub(crate) step_ms: Option<u64>,
     pub(crate) is_csv: bool,
+    /// Release 0.4.0 accepts a query without them.
+    #[serde(default, skip_serializing_if = "Options::is_default")]
+    pub(crate) options: Options,
 }
 
 impl Query {
@@ -50,7 +53,7 @@ impl Query {
         subject: Subject,
         now_ms: u64,
     ) -> Result<Query, RestError> {
-        let known = [own, &COMMON[..]].concat();
+        let known = [own, &COMMON[..], &Options::PARAMETERS[..]].concat();
         let mut fields: Vec<String> = Vec::new();
         for (name, value) in parameters.to_pairs() {
             let is = |other: &&str| name.eq_ignore_ascii_case(other);
@@ -72,14 +75,29 @@ impl Query {
 
         let time =
             |name: &str| given(parameters, name).map(|text| parse_time(name, text, now_ms)).transpose();
-        let (since_ms, until_ms) = (time("since")?, time("until")?);
+        let (mut since_ms, mut until_ms) = (time("since")?, time("until")?);
         if let Some((since, until)) = since_ms.zip(until_ms).filter(|(since, until)| since > until) {
             let (since, until) = (format_time(since), format_time(until));
             return Err(RestError::invalid(format!(
                 "the range is reversed: since ({since}) is after until ({until})"
             )));
         }
-        let rest = given(parameters, "continuation").map(parse_continuation).transpose()?;
+        let formats = [("json", (false, false)), ("csv", (true, false)), ("spreadsheet", (true, true))];
+        let (is_csv, is_spreadsheet) = choice(parameters, "format", &formats)?;
+        let options = Options::parse(parameters, &subject, is_spreadsheet)?;
+        let mut rest = None;
+        if let Some(text) = given(parameters, "continuation") {
+            let numbers: Option<Vec<u64>> = text.split('-').map(|number| number.parse().ok()).collect();
+            rest = Some(match (numbers.as_deref(), options.has_time()) {
+                (Some(&[start, end]), false) if start < end => start..end,
+                (Some(&[start, end, since, until]), true) if start < end => {
+                    (since_ms, until_ms) = (Some(since), Some(until));
+                    start..end
+                }
+                _ => return Err(invalid("continuation", "from the previous page", text)),
+            });
+        }
+        let order = choice(parameters, "order", &[("oldest", Order::Oldest), ("newest", Order::Newest)])?;
         let limit = parameters.number::<usize>("limit")?;
         if let Some(limit) = limit.filter(|limit| !(1..=ROWS_MAX).contains(limit)) {
             return Err(invalid("limit", &format!("between 1 and {ROWS_MAX}"), &limit.to_string()));
@@ -90,11 +108,32 @@ impl Query {
             until_ms,
             limit: limit.or(rest.is_some().then_some(ROWS_MAX)),
             rest,
-            order: choice(parameters, "order", [("oldest", Order::Oldest), ("newest", Order::Newest)])?,
+            order: if options.lists_fields { Order::Newest } else { order },
             fields,
             step_ms: given(parameters, "step").map(parse_step).transpose()?,
-            is_csv: choice(parameters, "format", [("json", false), ("csv", true)])?,
+            is_csv: is_csv && !options.lists_fields,
+            options,
         })
+    }
+
+    /// The range of times.
+    pub(crate) fn times(&self) -> Range<u64> {
+        self.since_ms.unwrap_or(0)..self.until_ms.unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn rows_max(&self) -> usize {
+        self.limit.unwrap_or(ROWS_MAX)
+    }
+
+    /// Whether any record can add to any step, so that no step is complete before all records are read.
+    pub(crate) fn has_open_steps(&self) -> bool {
+        self.step_ms.is_some() && self.options.has_time()
+    }
+
+    /// The continuation that stands for the remaining offsets. Offsets don't determine device times, so it has those too.
+    pub(crate) fn continuation(&self, offsets: &Range<u64>, times: &Range<u64>) -> String {
+        let text = format!("{}-{}", offsets.start, offsets.end);
+        if self.options.has_time() { format!("{text}-{}-{}", times.start, times.end) } else { text }
     }
 }
 
@@ -137,19 +176,6 @@ pub(crate) fn parse_topic(parameters: &Parameters) -> Result<String, RestError> 
     Ok(topic.to_owned())
 }
 
-/// The continuation that stands for the remaining offsets.
-pub(crate) fn continuation(rest: &Range<u64>) -> String {
-    format!("{}-{}", rest.start, rest.end)
-}
-
-fn parse_continuation(text: &str) -> Result<Range<u64>, RestError> {
-    let range =
-        text.split_once('-').and_then(|(start, end)| Some(start.parse::<u64>().ok()?..end.parse().ok()?));
-    range
-        .filter(|range| !range.is_empty())
-        .ok_or_else(|| invalid("continuation", "from the previous page", text))
-}
-
 fn parse_time(name: &str, text: &str, now_ms: u64) -> Result<u64, RestError> {
     let time_ms = match text.parse::<u64>() {
         Ok(ms) => (ms == 0 || ms >= TIME_MS_MIN).then_some(ms),
@@ -169,20 +195,25 @@ fn duration_ms(text: &str) -> Option<u64> {
     u64::try_from(parse_duration(text).ok()?.as_millis()).ok()
 }
 
-/// One of two values. The first is the default.
-fn choice<T: Copy>(parameters: &Parameters, name: &str, values: [(&str, T); 2]) -> Result<T, RestError> {
+/// One of at least two values. The first is the default.
+pub(crate) fn choice<T: Copy>(
+    parameters: &Parameters,
+    name: &str,
+    values: &[(&str, T)],
+) -> Result<T, RestError> {
     let text = given(parameters, name).unwrap_or(values[0].0);
     let found = values.iter().find(|(word, _)| text.eq_ignore_ascii_case(word));
-    found
-        .map(|(_, value)| *value)
-        .ok_or_else(|| invalid(name, &format!("{} or {}", values[0].0, values[1].0), text))
+    found.map(|(_, value)| *value).ok_or_else(|| {
+        let words: Vec<&str> = values.iter().map(|(word, _)| *word).collect();
+        invalid(name, &words.join(" or "), text)
+    })
 }
 
-fn given<'a>(parameters: &'a Parameters, name: &str) -> Option<&'a str> {
+pub(crate) fn given<'a>(parameters: &'a Parameters, name: &str) -> Option<&'a str> {
     parameters.get(name).map(str::trim).filter(|text| !text.is_empty())
 }
 
-fn invalid(name: &str, expected: &str, text: &str) -> RestError {
+pub(crate) fn invalid(name: &str, expected: &str, text: &str) -> RestError {
     RestError::invalid(format!("the parameter {name} must be {expected}, but is {}", quoted(text)))
 }
 

@@ -1,7 +1,8 @@
-//! Writes records and buckets as rows of JSON or CSV.
+//! Writes readings and steps as rows of JSON or CSV.
 //!
-//! A body is a string with its original text, or Base64. In CSV, text that a spreadsheet would take for a formula gets a
-//! leading apostrophe.
+//! A body is a string with its original text, or Base64. Programs read CSV by position, so a new column comes last.
+
+use std::fmt::Display;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,10 +11,13 @@ use fleetline_iothub::model::json_text;
 use fleetline_topics::Message;
 use fleetline_types::utc::format_time;
 use fleetline_types::{Offset, TimestampMs};
+use fleetline_values::parse_time;
 use serde_json::{Map, Value, json};
 
 use crate::bucket::{Aggregate, Bucket};
-use crate::fields::number;
+use crate::calendar::Calendar;
+use crate::csv;
+use crate::extract::Point;
 use crate::query::Query;
 use crate::reader::Record;
 use crate::subject::{Kind, Subject, system};
@@ -22,38 +26,134 @@ use crate::subject::{Kind, Subject, system};
 const PADDING_BYTES_MAX: usize = 64 << 10;
 const AGGREGATES: [&str; 4] = ["count", "min", "avg", "max"];
 
-/// The members of a whole record that are columns in CSV.
+/// The columns of a whole record in CSV, after its time and series.
 fn columns(subject: &Subject) -> &'static [&'static str] {
     match subject {
-        Subject::Topic(_) => &["time", "offset", "qos", "retain", "properties", "body", "base64"],
-        _ if subject.is_events() => {
-            &["time", "offset", "moduleId", "kind", "type", "properties", "body", "base64"]
+        Subject::Topic(_) => &["offset", "qos", "retain", "properties", "body", "base64"],
+        _ if subject.is_events() => &["offset", "moduleId", "kind", "type", "properties", "body", "base64"],
+        Subject::Device(_) => {
+            &["offset", "moduleId", "properties", "body", "base64", "creationTime", "component"]
         }
-        Subject::Device(_) => &["time", "offset", "moduleId", "properties", "body", "base64"],
     }
 }
 
 /// The first line of CSV.
 pub(crate) fn csv_header(query: &Query) -> String {
     let mut names = vec!["time".to_owned()];
+    names.extend(query.options.is_by_series.then(|| "series".to_owned()));
     match (query.step_ms, query.fields.as_slice()) {
-        (None, []) => names = columns(&query.subject).iter().map(|name| (*name).to_owned()).collect(),
+        (None, []) => names.extend(columns(&query.subject).iter().map(|name| (*name).to_owned())),
         (None, fields) => names.extend_from_slice(fields),
         (Some(_), []) => names.push("count".to_owned()),
         (Some(_), fields) => {
             names.extend(fields.iter().flat_map(|field| AGGREGATES.map(|name| format!("{field}.{name}"))));
         }
     }
-    csv_line(names.iter().map(|name| csv_text(name)))
+    let byte_order_mark = if query.options.is_spreadsheet { "\u{feff}" } else { "" };
+    byte_order_mark.to_owned() + &csv::line(names.iter().map(|name| csv::cell(name)))
 }
 
-/// A record with its properties and its body.
-pub(crate) fn whole(query: &Query, record: &Record) -> String {
+/// Writes the rows of one query.
+pub(crate) struct Writer<'a> {
+    pub(crate) query: &'a Query,
+    pub(crate) calendar: &'a Calendar,
+}
+
+impl Writer<'_> {
+    /// The selected fields of a reading, or else its whole record.
+    pub(crate) fn reading(&self, record: &Record, point: &Point) -> String {
+        if point.values.is_empty() {
+            return self.whole(record, point);
+        }
+        if self.query.is_csv {
+            let cell = |value: &Option<String>| match value.as_deref() {
+                None | Some("null") => String::new(),
+                Some(json) => csv::cell(serde_json::from_str::<String>(json).as_deref().unwrap_or(json)),
+            };
+            return self.csv_row(point.time_ms, &point.series, point.values.iter().map(cell));
+        }
+        let start = self.json_start(point.time_ms, &point.series);
+        let values = json_object(self.query, point.values.iter().map(Option::as_deref));
+        format!(r#"{{{start},"offset":{},"values":{values}}}"#, record.offset)
+    }
+
+    fn whole(&self, record: &Record, point: &Point) -> String {
+        let mut row = members(self.query, record);
+        // `Extractor::read` has redacted the body.
+        match point.json.as_deref().or_else(|| body_text(&record.view.body)) {
+            Some(body) => row["body"] = body.into(),
+            None => row["base64"] = STANDARD.encode(&record.view.body).into(),
+        }
+        if !self.query.is_csv {
+            row["time"] = format_time(point.time_ms).into();
+            if self.query.options.is_by_series {
+                row["series"] = point.series.as_str().into();
+            }
+            return row.to_string();
+        }
+        let system = |property: SystemProperty| &row["system"][property.routed_name().unwrap_or_default()];
+        let cell = |name: &&str| match *name {
+            "creationTime" => self.creation_time(system(SystemProperty::CreationTime)),
+            "component" => value_cell(system(SystemProperty::Component)),
+            name => value_cell(&row[name]),
+        };
+        self.csv_row(point.time_ms, &point.series, columns(&self.query.subject).iter().map(cell))
+    }
+
+    /// A creation time keeps the device's text, unless a spreadsheet needs another form.
+    fn creation_time(&self, value: &Value) -> String {
+        let text = value.as_str().filter(|_| self.query.options.is_spreadsheet);
+        let time_ms = text.and_then(|text| parse_time(text).ok());
+        time_ms.map_or_else(|| value_cell(value), |time_ms| self.calendar.spreadsheet_time(time_ms))
+    }
+
+    /// The aggregates of a series in a step.
+    pub(crate) fn aggregated(&self, start_ms: u64, series: &str, bucket: &Bucket) -> String {
+        if self.query.is_csv {
+            let count = self.query.fields.is_empty().then(|| bucket.readings.to_string());
+            let cells = count.into_iter().chain(bucket.fields.iter().flat_map(|field| aggregates(field, "")));
+            return self.csv_row(start_ms, series, cells);
+        }
+        let object = |field: &Aggregate| {
+            let ([count, min, avg, max], skipped) = (aggregates(field, "null"), field.skipped);
+            Some(format!(r#"{{"count":{count},"min":{min},"avg":{avg},"max":{max},"skipped":{skipped}}}"#))
+        };
+        let values = json_object(self.query, bucket.fields.iter().map(object));
+        format!(r#"{{{},"count":{},"values":{values}}}"#, self.json_start(start_ms, series), bucket.readings)
+    }
+
+    /// The first members of a row.
+    fn json_start(&self, time_ms: u64, series: &str) -> String {
+        let time = format!(r#""time":"{}""#, format_time(time_ms));
+        if self.query.options.is_by_series { format!(r#"{time},"series":{}"#, json!(series)) } else { time }
+    }
+
+    fn csv_row(&self, time_ms: u64, series: &str, cells: impl Iterator<Item = String>) -> String {
+        let options = &self.query.options;
+        let time = if options.is_spreadsheet {
+            self.calendar.spreadsheet_time(time_ms)
+        } else {
+            format_time(time_ms)
+        };
+        csv::line([time].into_iter().chain(options.is_by_series.then(|| csv::cell(series))).chain(cells))
+    }
+}
+
+fn value_cell(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => csv::cell(text),
+        other => csv::cell(&other.to_string()),
+    }
+}
+
+/// The row of a whole record without its body, as the caller may see it.
+fn members(query: &Query, record: &Record) -> Value {
     let view = &record.view;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let properties: Map<String, Value> =
         view.property_slices().map(|(name, value)| (text(name), text(value).into())).collect();
-    let mut row = json!({ "time": format_time(record.enqueued_ms), "offset": record.offset });
+    let mut row = json!({ "offset": record.offset });
     if let Subject::Topic(_) = query.subject {
         let message = Message::new(Offset(record.offset), TimestampMs(record.enqueued_ms), view.clone());
         row["qos"] = message.qos().into();
@@ -75,20 +175,7 @@ pub(crate) fn whole(query: &Query, record: &Record) -> String {
         row["system"] = Value::Object(view.system_slices().filter_map(named).collect());
     }
     row["properties"] = Value::Object(properties);
-    // `Subject::select` has redacted the body.
-    row = query.subject.viewer().json(row);
-    match body_text(&view.body) {
-        Some(body) => row["body"] = body.into(),
-        None => row["base64"] = STANDARD.encode(&view.body).into(),
-    }
-    if !query.is_csv {
-        return row.to_string();
-    }
-    csv_line(columns(&query.subject).iter().map(|name| match &row[*name] {
-        Value::Null => String::new(),
-        Value::String(text) => csv_text(text),
-        other => csv_text(&other.to_string()),
-    }))
+    query.subject.viewer().json(row)
 }
 
 /// A body as text, unless it has invalid UTF-8, or control characters other than white space and padding.
@@ -96,37 +183,6 @@ fn body_text(body: &[u8]) -> Option<&str> {
     let content = json_text(body);
     let is_binary = content.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
     std::str::from_utf8(body).ok().filter(|_| !is_binary && body.len() - content.len() <= PADDING_BYTES_MAX)
-}
-
-/// The selected fields of a record, given as JSON text.
-pub(crate) fn selected(query: &Query, record: &Record, values: &[Option<&str>]) -> String {
-    let time = format_time(record.enqueued_ms);
-    if query.is_csv {
-        let cell = |value: &Option<&str>| match *value {
-            None | Some("null") => String::new(),
-            Some(json) => csv_text(serde_json::from_str::<String>(json).as_deref().unwrap_or(json)),
-        };
-        return csv_line([time].into_iter().chain(values.iter().map(cell)));
-    }
-    let values = json_object(query, values.iter().map(|value| value.map(str::to_owned)));
-    format!(r#"{{"time":"{time}","offset":{},"values":{values}}}"#, record.offset)
-}
-
-/// The aggregates of a step.
-pub(crate) fn aggregated(query: &Query, bucket: &Bucket) -> String {
-    let time = format_time(bucket.start_ms);
-    if query.is_csv {
-        let mut cells = vec![time];
-        cells.extend(query.fields.is_empty().then(|| bucket.records.to_string()));
-        cells.extend(bucket.fields.iter().flat_map(|field| aggregates(field, "")));
-        return csv_line(cells.into_iter());
-    }
-    let object = |field: &Aggregate| {
-        let ([count, min, avg, max], skipped) = (aggregates(field, "null"), field.skipped);
-        Some(format!(r#"{{"count":{count},"min":{min},"avg":{avg},"max":{max},"skipped":{skipped}}}"#))
-    };
-    let values = json_object(query, bucket.fields.iter().map(object));
-    format!(r#"{{"time":"{time}","count":{},"values":{values}}}"#, bucket.records)
 }
 
 /// The texts of [`AGGREGATES`].
@@ -139,54 +195,14 @@ fn aggregates(field: &Aggregate, missing: &str) -> [String; 4] {
 }
 
 /// An object with a member for each field that has a JSON text.
-fn json_object(query: &Query, values: impl Iterator<Item = Option<String>>) -> String {
-    let member = |(name, value): (&String, Option<String>)| Some(format!("{}:{}", json!(name), value?));
+fn json_object<T: Display>(query: &Query, values: impl Iterator<Item = Option<T>>) -> String {
+    let member = |(name, value): (&String, Option<T>)| Some(format!("{}:{}", json!(name), value?));
     format!("{{{}}}", query.fields.iter().zip(values).filter_map(member).collect::<Vec<_>>().join(","))
-}
-
-fn csv_line(cells: impl Iterator<Item = String>) -> String {
-    cells.collect::<Vec<_>>().join(",") + "\r\n"
-}
-
-/// A cell of RFC 4180. Semicolons and tabs are quoted too, because some spreadsheets split cells there.
-fn csv_text(text: &str) -> String {
-    let is_negative_number = text.starts_with('-') && number(text).is_some();
-    let starts_formula =
-        |text: &str| text.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠', '\t', '\r']);
-    let is_formula = !is_negative_number && (starts_formula(text) || starts_formula(text.trim_start()));
-    let prefix = if is_formula { "'" } else { "" };
-    if text.contains([',', '"', '\r', '\n', ';', '\t']) {
-        format!("\"{prefix}{}\"", text.replace('"', "\"\""))
-    } else {
-        format!("{prefix}{text}")
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn csv_cells_are_quoted_and_never_formulas() {
-        for (text, expected) in [
-            ("plain", "plain"),
-            ("-1.50", "-1.50"),
-            ("a,b", "\"a,b\""),
-            ("a \"b\"\nc", "\"a \"\"b\"\"\nc\""),
-            ("=1+1", "'=1+1"),
-            ("-1+1", "'-1+1"),
-            ("-inf", "'-inf"),
-            ("+1", "'+1"),
-            ("@A1", "'@A1"),
-            (" =A1", "' =A1"),
-            ("＝A1", "'＝A1"),
-            ("\tx", "\"'\tx\""),
-            ("=SUM(1,2)", "\"'=SUM(1,2)\""),
-            ("a;b", "\"a;b\""),
-        ] {
-            assert_eq!(csv_text(text), expected);
-        }
-    }
 
     #[test]
     fn only_text_bodies_are_text() {

@@ -30,7 +30,7 @@ use fleetline_types::{Feature, NodeId, PartitionId, partition_of_key};
 use http::StatusCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::execute::{Answer, answer, execute};
+use crate::execute::{Answer, empty_answer, execute};
 use crate::index::catalog::Catalog;
 use crate::index::file::Folder;
 use crate::index::indexer::Indexer;
@@ -148,7 +148,7 @@ impl History {
         let query = Query::parse(&request.query, &["topic"], Subject::Topic(topic), now_ms)?;
         match partition {
             Some(partition) => self.serve(partition, query).await,
-            None => respond(&self.memory, query.is_csv, answer(&query, "", None, now_ms, false)),
+            None => respond(&self.memory, query.is_csv, empty_answer(&query, now_ms)),
         }
     }
 
@@ -190,7 +190,10 @@ impl History {
     /// Runs a query on the best node.
     async fn route(&self, partition: PartitionId, query: Query) -> Result<Answer, RestError> {
         let call = (partition.0, query);
-        if !self.has_replica(partition) {
+        // Below the level, another node may not know the options.
+        let is_portable =
+            call.1.options.is_default() || self.cluster.devices().supports(Feature::AlarmReadings);
+        if is_portable && !self.has_replica(partition) {
             for node in self.holders(partition) {
                 match QUERY.call(&*self.cluster, node, &call, CALL_TIMEOUT).await {
                     Ok(answer) => return Ok(answer),

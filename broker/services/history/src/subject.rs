@@ -131,19 +131,15 @@ impl Subject {
         matches!(self, Subject::Device(device) if device.kinds != [Kind::Telemetry])
     }
 
-    /// A record with the subject's key as the caller may see it, if it belongs to this history.
-    pub(crate) fn select(&self, mut record: Record) -> Option<Record> {
-        let Subject::Device(device) = self else { return Some(record) };
+    /// Whether a record with the subject's key belongs to this history.
+    pub(crate) fn has(&self, record: &Record) -> bool {
+        let Subject::Device(device) = self else { return true };
         let module = system(&record.view, SystemProperty::ConnectionModuleId).unwrap_or_default();
         let is_selected = sender(&record.view).as_deref() == Some(device.id.as_bytes())
             && system(&record.view, SystemProperty::MessageSource) != Some(OUTPUT_SOURCE.as_bytes())
             && device.module.as_ref().is_none_or(|wanted| wanted.as_bytes() == module)
-            && device.identity.as_ref().is_none_or(|identity| identity.has(&record));
+            && device.identity.as_ref().is_none_or(|identity| identity.has(record));
         let has_kind = || Kind::of_event(&record.view).is_some_and(|kind| device.kinds.contains(&kind));
-        if !is_selected || (self.is_events() && !has_kind()) {
-            return None;
-        }
-        self.viewer().redact(&mut record.view);
-        Some(record)
+        is_selected && (!self.is_events() || has_kind())
     }
 }

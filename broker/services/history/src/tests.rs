@@ -3,4 +3,5 @@
 mod format;
 mod index;
 mod kit;
+mod readings;
 mod rest;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use fleetline_client::rest::HistoryRow;
+use fleetline_client::rest::{HistoryFields, HistoryRow};
 use fleetline_types::utc::format_time;
 use serde_json::value::RawValue;
 
@@ -37,7 +37,8 @@ impl<'a> Layout<'a> {
         }
     }
 
-    pub(super) fn heads(&self) -> Vec<String> {
+    /// The heading for rows like this one.
+    pub(super) fn heads(&self, row: &HistoryRow) -> Vec<String> {
         let fixed = |heads: &[&str]| heads.iter().map(|head| line(head)).collect::<Vec<String>>();
         let others: Vec<String> = match self {
             Layout::Records(Subject::Telemetry) => fixed(&["MODULE", "BODY"]),
@@ -50,7 +51,8 @@ impl<'a> Layout<'a> {
                 .flat_map(|field| AGGREGATES.map(|name| format!("{}.{name}", line(field))))
                 .collect(),
         };
-        std::iter::once("TIME".to_owned()).chain(others).collect()
+        let series = row.series().map(|_| "SERIES".to_owned());
+        std::iter::once("TIME".to_owned()).chain(series).chain(others).collect()
     }
 
     pub(super) fn cells(&self, row: &HistoryRow) -> Vec<String> {
@@ -65,7 +67,11 @@ impl<'a> Layout<'a> {
             Layout::Steps([]) => vec![row.count().unwrap_or_default().to_string()],
             Layout::Steps(fields) => fields.iter().flat_map(|field| aggregates(row, field)).collect(),
         };
-        std::iter::once(format!("{}Z", &format_time(row.time().0)[..23])).chain(others).collect()
+        let series = row.series().map(|name| line(if name.is_empty() { "-" } else { name }));
+        std::iter::once(format!("{}Z", &format_time(row.time().0)[..23]))
+            .chain(series)
+            .chain(others)
+            .collect()
     }
 
     /// How many values of a step aren't numbers.
@@ -73,6 +79,16 @@ impl<'a> Layout<'a> {
         let Layout::Steps(fields) = self else { return 0 };
         fields.iter().filter_map(|field| row.aggregate(field)).map(|aggregate| aggregate.skipped).sum()
     }
+}
+
+/// The table of `--list-fields`. `time` is the value of `--time`.
+pub(super) fn choices(listed: &HistoryFields, time: Option<&str>) -> Vec<Vec<String>> {
+    let fields = listed.fields.iter().map(|field| ["field", &field.name, &field.r#type]);
+    let series = listed.series.iter().filter(|name| !name.is_empty()).map(|name| ["series", name, "-"]);
+    let arrays = listed.arrays.iter().map(|name| ["each", name, "-"]);
+    let time = listed.has_device_time.then(|| ["time", time.unwrap_or("device"), "-"]);
+    let rows = [["KIND", "NAME", "TYPE"]].into_iter().chain(fields).chain(series).chain(arrays).chain(time);
+    rows.map(|cells| cells.map(line).to_vec()).collect()
 }
 
 fn body(row: &HistoryRow) -> String {

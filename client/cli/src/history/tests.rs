@@ -88,6 +88,38 @@ async fn csv_has_one_header_and_reports_expired_records() {
 }
 
 #[tokio::test]
+async fn the_options_of_readings_are_sent_and_rows_show_their_series() {
+    let rows = [r#""series":"","count":1"#, r#""series":"pump\n1","count":2"#];
+    let mut hub = FakeHub::start(vec![page(&rows)]).await;
+    let words =
+        "--step=1d --by-series --all-numbers --decode=cbor --each=e --series=s --time=device --time-zone -05";
+    let (lines, _) = printed(&hub, Subject::Telemetry, &words.split(' ').collect::<Vec<_>>()).await;
+    let cells: Vec<&str> = lines.iter().flat_map(|line| line.split_whitespace().skip(1)).collect();
+    assert_eq!(cells, ["SERIES", "COUNT", "-", "1", r"pump\n1", "2"]);
+    let asked = hub.asked().await.line;
+    let expected = "&bySeries=true&numbers=all&decode=cbor&each=e&series=s&time=device&timeZone=-05&";
+    assert!(asked.contains(expected), "{asked}");
+}
+
+#[tokio::test]
+async fn a_spreadsheet_has_one_byte_order_mark() {
+    let [first, second] = ["1", "2"].map(|row| fake_response(200, &format!("\u{feff}time\r\n{row}\r\n")));
+    let mut hub = FakeHub::start(vec![continued(first), second]).await;
+    assert_eq!(printed(&hub, Subject::Telemetry, &["--spreadsheet"]).await.0, ["\u{feff}time", "1", "2"]);
+    assert!(hub.asked().await.line.contains("format=spreadsheet"));
+}
+
+#[tokio::test]
+async fn the_choices_are_listed() {
+    let listed = r#"{"fields":[{"name":"t","type":"number"}],"series":["","a"],"hasDeviceTime":true,"arrays":["$body.r"]}"#;
+    let hub = FakeHub::start(vec![fake_response(200, listed)]).await;
+    let (lines, _) = printed(&hub, Subject::Telemetry, &["--list-fields"]).await;
+    let rows: Vec<String> =
+        lines.iter().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    assert_eq!(rows, ["KIND NAME TYPE", "field t number", "series a -", "each $body.r -", "time device -"]);
+}
+
+#[tokio::test]
 async fn a_lost_page_fails_the_command() {
     let hub = FakeHub::start(vec![continued(page(&[r#""body":"a""#])), fake_response(0, "")]).await;
     let (lines, notes) = printed(&hub, Subject::Topic, &[]).await;

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use fleetline_types::{Offset, TimestampMs};
 use fleetline_values::parse_time;
 use http::Method;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::RestError;
@@ -55,18 +55,18 @@ impl HistoryQuery {
         HistoryQuery(request).page_size(DEFAULT_PAGE_SIZE)
     }
 
-    /// Starts at this enqueue time.
+    /// Starts at this time. That is an enqueue time, unless the query has a [`time`](HistoryQuery::time).
     pub fn since(self, time: impl Into<PastTime>) -> HistoryQuery {
         self.set("since", &time.into().to_string())
     }
 
-    /// Ends before this enqueue time.
+    /// Ends before this time.
     pub fn until(self, time: impl Into<PastTime>) -> HistoryQuery {
         self.set("until", &time.into().to_string())
     }
 
-    /// Adds a field of JSON bodies, such as `gps.lat`. Rows then have the fields instead of the body, and messages without any of
-    /// the fields are left out.
+    /// Adds a field of JSON bodies, such as `gps.lat`, or an expression such as `$dt-subject`. Rows then have the fields instead of
+    /// the body, and messages without any of the fields are left out.
     pub fn field(self, path: &str) -> HistoryQuery {
         HistoryQuery(self.0.query("field", path))
     }
@@ -74,6 +74,42 @@ impl HistoryQuery {
     /// Returns one row for each step that has messages, with an [`Aggregate`] of each field.
     pub fn step(self, step: Duration) -> HistoryQuery {
         self.set("step", &format!("{}ms", step.as_millis()))
+    }
+
+    /// Decodes bodies as a route does: `cbor`, `gzip` or `sparkplug`.
+    pub fn decode(self, format: &str) -> HistoryQuery {
+        self.set("decode", format)
+    }
+
+    /// Makes a reading of each item of an array, such as `$body.readings`. Fields are then those of the item.
+    pub fn each(self, expression: &str) -> HistoryQuery {
+        self.set("each", expression)
+    }
+
+    /// Keeps modules and components apart. Each row then has a [`series`](HistoryRow::series).
+    pub fn by_series(self) -> HistoryQuery {
+        self.set("bySeries", "true")
+    }
+
+    /// Like [`HistoryQuery::by_series`], and also keeps the values of an expression apart, such as `$body.tag`.
+    pub fn series(self, expression: &str) -> HistoryQuery {
+        self.set("series", expression)
+    }
+
+    /// Uses the device's time for the range, rows and steps: `device` for the creation time, or an expression such as `$item.ts`.
+    /// A reading without a plausible time has its enqueue time.
+    pub fn time(self, expression: &str) -> HistoryQuery {
+        self.set("time", expression)
+    }
+
+    /// Sets the time zone of steps of whole days, and of the times in a spreadsheet, such as `Europe/Berlin`.
+    pub fn time_zone(self, zone: &str) -> HistoryQuery {
+        self.set("timeZone", zone)
+    }
+
+    /// Makes steps count booleans and quoted numbers too.
+    pub fn all_numbers(self) -> HistoryQuery {
+        self.set("numbers", "all")
     }
 
     /// Starts with the newest row.
@@ -109,6 +145,31 @@ impl HistoryQuery {
     pub(super) fn request(&self) -> Request {
         self.0.clone().hub_waits(PAGE_TIME_MAX)
     }
+}
+
+/// What the newest messages of a history contain.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct HistoryFields {
+    /// The fields.
+    pub fields: Vec<HistoryField>,
+    /// The names of the series. That of the device itself is empty.
+    pub series: Vec<String>,
+    /// Whether a reading has a plausible time for the query's [`time`](HistoryQuery::time), or else for `device`.
+    pub has_device_time: bool,
+    /// The arrays of objects, as expressions for [`HistoryQuery::each`].
+    pub arrays: Vec<String>,
+}
+
+/// A field that a query can select.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct HistoryField {
+    /// The name for [`HistoryQuery::field`].
+    pub name: String,
+    /// `number`, `numericText`, `boolean` or `text`.
+    pub r#type: String,
 }
 
 /// How far back the hub's records reach.
@@ -192,6 +253,7 @@ pub struct HistoryRow {
 #[serde(rename_all = "camelCase", default)]
 struct Members {
     time: String,
+    series: Option<String>,
     offset: Option<u64>,
     module_id: Option<String>,
     r#type: Option<String>,
@@ -216,9 +278,14 @@ impl HistoryRow {
         self.json.get()
     }
 
-    /// The enqueue time, or the start of the step.
+    /// The enqueue time, the device's [`time`](HistoryQuery::time), or the start of the step.
     pub fn time(&self) -> TimestampMs {
         self.time
+    }
+
+    /// The name of its series, if the query keeps series apart. That of the device itself is empty.
+    pub fn series(&self) -> Option<&str> {
+        self.members.series.as_deref()
     }
 
     /// The offset in its partition. A step has none.

@@ -13,7 +13,7 @@ use super::RestClient;
 use super::alarms::{Alarm, AlarmFilter, AlarmPage, AlarmRule, NewAlarm, RuleTrial};
 use super::error::RestError;
 use super::health::{DeviceHealth, TroubleReport};
-use super::history::{CsvPage, HistoryPage, HistoryQuery, HistoryRow};
+use super::history::{CsvPage, HistoryFields, HistoryPage, HistoryQuery, HistoryRow};
 use super::past_time::PastTime;
 use super::request::{Request, Response};
 
@@ -52,7 +52,28 @@ impl RestClient {
 
     /// Reads a history as CSV, page by page.
     pub fn history_csv(&self, query: &HistoryQuery) -> BoxStream<'static, Result<CsvPage, RestError>> {
-        self.pages_by(query.request().query("format", "csv"), "continuation", |response| {
+        self.csv_pages(query, "csv")
+    }
+
+    /// Like [`RestClient::history_csv`], for a spreadsheet. The header starts with a byte order mark, and times have no zone.
+    pub fn history_spreadsheet(
+        &self,
+        query: &HistoryQuery,
+    ) -> BoxStream<'static, Result<CsvPage, RestError>> {
+        self.csv_pages(query, "spreadsheet")
+    }
+
+    /// Lists the fields and series of the newest messages of a history.
+    pub async fn history_fields(&self, query: &HistoryQuery) -> Result<HistoryFields, RestError> {
+        self.call(&query.request().query("listFields", "true")).await?.json()
+    }
+
+    fn csv_pages(
+        &self,
+        query: &HistoryQuery,
+        format: &str,
+    ) -> BoxStream<'static, Result<CsvPage, RestError>> {
+        self.pages_by(query.request().query("format", format), "continuation", |response| {
             Ok((CsvPage::read(response), continuation(response)))
         })
     }

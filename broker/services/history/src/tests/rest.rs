@@ -20,7 +20,7 @@ use super::kit::{Node, PARTITION, emit, hub, message, send, stamp};
 use crate::History;
 use crate::limits::{ADMITTED_MAX, Limits};
 
-fn node() -> Node {
+pub(super) fn node() -> Node {
     Node::start(&hub(), &MemDisk::new(), Limits::default())
 }
 
@@ -32,7 +32,7 @@ fn create(hub: &MemoryHub, device: &str) {
 }
 
 /// Adds a copy of the policy `service` with restrictions.
-fn restrict(hub: &MemoryHub, name: &str, devices: &[&str], actions: &[&str]) {
+pub(super) fn restrict(hub: &MemoryHub, name: &str, devices: &[&str], actions: &[&str]) {
     hub.set(|settings| {
         let mut policy = settings.policies["service"].clone();
         policy.devices = devices.iter().copied().map(String::from).collect();
@@ -108,7 +108,9 @@ async fn csv_escapes_bodies_fields_and_their_names() {
     let whole = node.get("a", "format=csv&limit=1").await;
     assert_eq!(
         whole.text,
-        format!("time,offset,moduleId,properties,body,base64\r\n{time},0,,{{}},'=1+1,\r\n")
+        format!(
+            "time,offset,moduleId,properties,body,base64,creationTime,component\r\n{time},0,,{{}},'=1+1,,,\r\n"
+        )
     );
     assert_eq!(whole.headers["content-type"], "text/csv; charset=utf-8");
     assert_eq!(whole.headers["x-ms-continuation"], "1-2");
