@@ -45,7 +45,7 @@ const CREDENTIAL_PREFIXES: [&str; 2] =
 /// change skips messages.
 const FORWARDING_SETTINGS: [&str; 3] = ["mqtt-bridges", "routing", "topic-streams"];
 
-/// Whether the lease covers this setting: a change can revoke access, add a destination or an alarm rule for messages, or raise a
+/// Whether the lease covers this setting: a change can revoke access, add a destination or an alarm rule for messages, mute alarms, or raise a
 /// limit beyond which MQTT messages and sessions are dropped. The start time of the monitors keeps alarm rules from seeing old messages.
 /// With an outdated catalog, a node would acknowledge writes to a deleted stream whose name a new stream has taken.
 pub(crate) fn is_leased(name: &str) -> bool {
@@ -53,6 +53,7 @@ pub(crate) fn is_leased(name: &str) -> bool {
         || FORWARDING_SETTINGS.contains(&name)
         || name == alarm_rules::ALARM_RULES.name
         || name == fleetline_monitor::START_SETTING
+        || name == fleetline_monitor::MUTES_SETTING
         || name == mqtt::MQTT.name
         || name == CATALOG_SETTING
         || CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))

@@ -1,15 +1,19 @@
 //! [`Alarm`], the stored form of an incident, with its JSON in responses and its events.
 //!
 //! An incident starts when its condition first holds. It is *pending* until it is raised, and users never see a pending incident.
+//! They don't see an *idle* incident either, which only keeps what later messages need.
 //!
 //! Invariant: events have no notes, because documents are encrypted and records are not.
 
 use fleetline_devices::Emit;
 use fleetline_hub::alarm_events::{AlarmChange, AlarmEvent};
+use fleetline_routes::readings::Series;
 use fleetline_settings::definitions::alarm_rules::Severity;
 use fleetline_types::utc::format_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+
+use crate::topics;
 
 /// What has raised an alarm.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +55,21 @@ impl Transition {
     }
 }
 
+/// The positions of the clauses whose latest results are true.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Truths {
+    pub(crate) when: Vec<u16>,
+    pub(crate) clear: Vec<u16>,
+}
+
+impl Truths {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.when.is_empty() && self.clear.is_empty()
+    }
+}
+
+/// The fields from `series` on are written from feature level 5 on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Alarm {
@@ -63,7 +82,7 @@ pub(crate) struct Alarm {
     pub(crate) severity: Severity,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) description: String,
-    /// A hash of the rule's conditions when the running duration started. Other conditions cancel that duration.
+    /// A hash of the rule's conditions. Other conditions cancel the running duration.
     pub(crate) conditions: u32,
     /// When the condition first held, or the time of the last message before a silence.
     pub(crate) since_ms: u64,
@@ -81,9 +100,42 @@ pub(crate) struct Alarm {
     pub(crate) cleared: Option<Transition>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) clear_reason: Option<ClearReason>,
+    /// `None` for a silence, a manual alarm, and an incident from a lower feature level.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) series: Option<Series>,
+    /// A hash of the rule's options that define its series.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) keying: Option<u32>,
+    /// `None` if the rule doesn't need them, or if they are unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) truths: Option<Truths>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_idle: bool,
+    /// The device's time of the first reading that met the condition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) measured_ms: Option<u64>,
+    /// The device's time at the start of the running duration.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) device_start_ms: Option<u64>,
+    /// It was raised during a mute, and has had no event.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_held: bool,
+    /// The newest first. Each has its sender in `by`, and its error in `note`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failed_notifications: Vec<Transition>,
 }
 
 impl Alarm {
+    pub(crate) fn topic(&self) -> Option<&str> {
+        topics::topic_of(&self.device)
+    }
+
+    /// A pending incident with what this alarm knows about its readings.
+    pub(crate) fn as_pending(&self) -> Alarm {
+        let Alarm { since_ms, values, series, truths, measured_ms, .. } = self.clone();
+        Alarm { since_ms, values, series, truths, measured_ms, ..Alarm::default() }
+    }
+
     pub(crate) fn is_active(&self) -> bool {
         self.raised.is_some() && self.cleared.is_none()
     }
@@ -100,7 +152,7 @@ impl Alarm {
         let by = |transition: &Option<Transition>| {
             transition.as_ref().map_or(Value::Null, |found| text(&found.by))
         };
-        json!({
+        let mut alarm = json!({
             "id": self.id,
             "deviceId": self.device,
             "rule": self.rule,
@@ -115,7 +167,12 @@ impl Alarm {
             "clearedAt": time(&self.cleared),
             "clearedBy": by(&self.cleared),
             "clearReason": self.clear_reason,
-        })
+        });
+        let series = self.series.as_ref().map(|series| Series { key: String::new(), ..series.clone() });
+        add(&mut alarm, "series", text(&series.unwrap_or_default().name()));
+        add(&mut alarm, "topic", self.topic().into());
+        add(&mut alarm, "isMuted", self.is_held.then_some(true).into());
+        alarm
     }
 
     /// The JSON in events.
@@ -123,6 +180,9 @@ impl Alarm {
         let mut alarm = self.summary();
         alarm["description"] = text(&self.description);
         alarm["values"] = self.values.clone().into();
+        // A key is a value of a message, so the summary omits it.
+        add(&mut alarm, "series", text(&self.series.as_ref().map(Series::name).unwrap_or_default()));
+        add(&mut alarm, "measuredAt", self.measured_ms.map(format_time).into());
         alarm
     }
 
@@ -134,6 +194,10 @@ impl Alarm {
         let mut alarm = self.without_notes();
         alarm["acknowledgeNote"] = note(&self.acknowledged);
         alarm["clearNote"] = note(&self.cleared);
+        let failure = |it: &Transition| json!({ "by": it.by, "at": format_time(it.at_ms), "error": it.note });
+        if !self.failed_notifications.is_empty() {
+            alarm["failedNotifications"] = self.failed_notifications.iter().map(failure).collect();
+        }
         alarm
     }
 
@@ -154,6 +218,13 @@ impl Alarm {
             body: self.without_notes().to_string().into(),
         };
         event.into_emit()
+    }
+}
+
+/// Adds a member unless it is null.
+fn add(alarm: &mut Value, name: &str, value: Value) {
+    if !value.is_null() {
+        alarm[name] = value;
     }
 }
 

@@ -6,6 +6,8 @@
 mod alarms;
 mod health;
 mod lists;
+mod mutes;
+mod rules;
 mod trial;
 
 use std::sync::Arc;
@@ -58,6 +60,12 @@ impl RestApi for Api {
             |api, request| Box::pin(async move { alarms::raise(&*api.cluster, request).await }),
         ),
         Endpoint(
+            Route::new("POST /hub/alarms/ack", Action::OperateAlarms, "Acknowledge many alarms")
+                .scope(Scope::AnyDevice)
+                .audited(Kind::Devices, "acknowledge alarms"),
+            |api, request| Box::pin(async move { alarms::acknowledge_all(&*api.cluster, request).await }),
+        ),
+        Endpoint(
             Route::new("GET /hub/alarms/{alarm}", Action::ReadEvents, "Get an alarm").scope(Scope::AnyDevice),
             |api, request| Box::pin(async move { alarms::get(&*api.cluster, request).await }),
         ),
@@ -76,6 +84,31 @@ impl RestApi for Api {
             |api, request| {
                 Box::pin(async move { alarms::change(&*api.cluster, request, Request::Clear).await })
             },
+        ),
+        Endpoint(
+            Route::new("GET /hub/alarm-mutes", Action::ReadEvents, "List the mutes of alarms")
+                .scope(Scope::AnyDevice),
+            |api, request| Box::pin(async move { mutes::list(&*api.cluster, request).await }),
+        ),
+        Endpoint(
+            Route::new("POST /hub/alarm-mutes", Action::OperateAlarms, "Mute alarms")
+                .scope(Scope::AnyDevice)
+                .audited(Kind::Devices, "mute alarms"),
+            |api, request| Box::pin(async move { mutes::create(&*api.cluster, request).await }),
+        ),
+        Endpoint(
+            Route::new("DELETE /hub/alarm-mutes/{mute}", Action::OperateAlarms, "End a mute of alarms")
+                .scope(Scope::AnyDevice)
+                .audited(Kind::Devices, "unmute alarms"),
+            |api, request| Box::pin(async move { mutes::delete(&*api.cluster, request).await }),
+        ),
+        Endpoint(
+            Route::new(
+                "GET /hub/alarm-rules",
+                Action::ReadEvents,
+                "List the counts and warnings of alarm rules",
+            ),
+            |api, _| Box::pin(async move { rules::list(&*api.cluster).await }),
         ),
         Endpoint(
             Route::new(

@@ -2,6 +2,7 @@
 //!
 //! Every request may be repeated: raising an active alarm, or acknowledging or clearing an alarm again, changes nothing.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
@@ -12,19 +13,24 @@ use fleetline_runtime::Codec;
 use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::{Method, ServiceId};
 use fleetline_settings::checks;
-use fleetline_settings::definitions::alarm_rules::{Severity, check_text};
+use fleetline_settings::definitions::alarm_rules::{Severity, TEXT_BYTES_MAX, check_text};
 use fleetline_types::{Feature, PartitionId, partition_of_key};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::alarm::Alarm;
+use crate::rules::Count;
 use crate::selection::Selection;
+use crate::topics;
 
 /// How long a monitor may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// A request is sent again for this long while it can't have reached a monitor, as during an election.
 const RETRY_TIME: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The alarms that a monitor acknowledges for one request.
+pub(crate) const ACKNOWLEDGED_MAX: usize = 1000;
 
 /// The request has the number of the partition.
 pub(crate) const CALL: Method<(u32, Request), Answer> =
@@ -65,11 +71,25 @@ pub(crate) enum Request {
     Raise(NewAlarm),
     Acknowledge(Remark),
     Clear(Remark),
+    /// The counts of the rules. This request and the following need feature level 5.
+    Rules,
+    AcknowledgeAll {
+        selection: Box<Selection>,
+        by: String,
+        note: String,
+    },
+    /// The note is the error of a notification, and is empty after a success.
+    Notified(Remark),
 }
 
 impl Request {
     pub(crate) fn is_change(&self) -> bool {
-        matches!(self, Request::Raise(_) | Request::Acknowledge(_) | Request::Clear(_))
+        !matches!(self, Request::List(_) | Request::Get(_) | Request::Device(_) | Request::Rules)
+    }
+
+    /// Whether it also concerns the monitors of topics whose home is the partition.
+    pub(crate) fn includes_topics(&self) -> bool {
+        matches!(self, Request::List(_) | Request::Rules | Request::AcknowledgeAll { .. })
     }
 }
 
@@ -87,14 +107,35 @@ pub(crate) type Answer = Result<Reply, Failure>;
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Reply {
     pub(crate) alarms: Vec<Alarm>,
-    /// The matching alarms on all pages.
+    /// The matching alarms on all pages, or the acknowledged alarms.
     pub(crate) total: u64,
     /// 0 if the monitor knows no later time than the stored time.
     pub(crate) last_message_ms: u64,
     pub(crate) is_changed: bool,
+    /// The messages and the active alarms, by rule.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) counts: BTreeMap<String, Count>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) active: BTreeMap<String, u64>,
 }
 
 impl Reply {
+    /// Adds another monitor's reply to the same request.
+    pub(crate) fn merge(&mut self, other: Reply, request: &Request) {
+        self.total += other.total;
+        if let Request::List(selection) = request {
+            self.alarms = selection.page(self.alarms.iter().chain(&other.alarms)).0;
+        }
+        for (rule, added) in other.counts {
+            let count = self.counts.entry(rule).or_default();
+            count.evaluated += added.evaluated;
+            count.skipped += added.skipped;
+        }
+        for (rule, added) in other.active {
+            *self.active.entry(rule).or_default() += added;
+        }
+    }
+
     /// The alarm of a request that concerns one alarm.
     pub(crate) fn alarm(&self) -> Result<&Alarm, HubError> {
         self.alarms.first().ok_or_else(|| HubError::Internal("the monitor has returned no alarm".to_owned()))
@@ -137,6 +178,38 @@ pub async fn raise(cluster: &dyn Cluster, alarm: NewAlarm) -> Result<Raised, Hub
     Ok(Raised { alarm: reply.alarm()?.to_json(), is_new: reply.is_changed })
 }
 
+/// Records on an alarm that the notification by a sender, such as a workflow, has failed. Without an error, it removes that record.
+///
+/// It does nothing below feature level 5, or if the alarm is gone. It may be called again after any error.
+///
+/// # Errors
+/// If the alarm's monitor doesn't answer.
+pub async fn note_notification(
+    cluster: &dyn Cluster,
+    alarm_id: &str,
+    by: &str,
+    error: Option<&str>,
+) -> Result<(), HubError> {
+    let partition = partition_of_alarm(cluster, alarm_id);
+    let Some(partition) = partition.filter(|_| cluster.devices().supports(Feature::AlarmReadings)) else {
+        return Ok(());
+    };
+    let cut = |text: &str| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
+    let remark = Remark { id: alarm_id.to_owned(), by: cut(by), note: cut(error.unwrap_or_default()) };
+    match call(cluster, partition, Request::Notified(remark)).await {
+        Ok(_) | Err(HubError::NotFound(_)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// The partition whose monitor can have an alarm with this ID.
+pub(crate) fn partition_of_alarm(cluster: &dyn Cluster, id: &str) -> Option<PartitionId> {
+    let (devices, partition) = (cluster.devices(), PartitionId(id.split_once('-')?.0.parse().ok()?));
+    let exists =
+        partition.0 < devices.partitions() || topics::partitions(cluster).any(|other| other == partition);
+    (exists && has_monitors(&*devices)).then_some(partition)
+}
+
 pub(crate) fn partition_of(devices: &dyn DeviceHub, device: &str) -> PartitionId {
     partition_of_key(device.as_bytes(), devices.partitions())
 }
@@ -159,10 +232,11 @@ pub(crate) async fn call(
         );
         return Err(HubError::Invalid(text));
     }
-    let request = (partition.0, request);
+    let (home, request) =
+        (topics::home_of(partition, cluster.devices().partitions()), (partition.0, request));
     let mut retry = Retry::every(RETRY_DELAY).within(RETRY_TIME);
     loop {
-        let answer = CALL.call_leader(cluster, partition, &request, TIMEOUT).await;
+        let answer = CALL.call_leader(cluster, home, &request, TIMEOUT).await;
         match answer.and_then(|answer| answer.map_err(HubError::from)) {
             Err(HubError::Unavailable(_) | HubError::Busy { .. }) if !retry.is_expired() => {}
             Err(HubError::Unknown(_)) if !request.1.is_change() => {

@@ -9,13 +9,12 @@ use fleetline_types::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use crate::alarm::Alarm;
-use crate::rules::RuleVersion;
+use crate::rules::{Count, RuleVersion};
 use crate::timeline::Timeline;
 
-/// Each partition has one head, whose key is [`HEAD_KEY`].
+/// Each monitor has one head, whose key is its [`head_key`].
 pub(crate) const HEADS: Table<Head> = Table::new("monitor/head/", Codec::json()).ignoring_undecodable();
-pub(crate) const HEAD_KEY: &str = "devices";
-/// The incidents of a partition's devices, by their IDs.
+/// The incidents, by their IDs. An ID starts with the number of the partition that its monitor reads, and a dash.
 pub(crate) const ALARMS: Table<Alarm> = Table::new("monitor/alarm/", Codec::json()).ignoring_undecodable();
 
 /// The kinds of documents that this crate stores.
@@ -36,12 +35,27 @@ pub(crate) struct Head {
     pub(crate) setting_version: u64,
     pub(crate) rules: BTreeMap<String, RuleVersion>,
     pub(crate) timeline: Timeline,
+    /// The number of the topic partition that the offsets belong to. This field and the following need feature level 5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) topics: Option<u32>,
+    /// If the incidents reflect a part of the record `next`: the rule and the index of the first reading that they don't reflect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next_reading: Option<(String, u32)>,
+    /// The messages before `next`, by rule.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) counts: BTreeMap<String, Count>,
+}
+
+/// The key of the head of the monitor that reads this partition.
+pub(crate) fn head_key(partition: PartitionId) -> String {
+    partition.number_of_topics().map_or_else(|| "devices".to_owned(), |number| format!("topics-{number}"))
 }
 
 /// Messages may have been lost, so the time until the hub is resumed is an outage.
 fn restore_head(stored: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
     let codec = Codec::<Head>::json();
     let mut head = codec.decode(stored.clone()).ok()?;
+    let partition = head.topics.map_or(partition, PartitionId::of_topics);
     head.next = offsets.position(partition.0, head.next);
     head.activity_from = offsets.position(partition.0, head.activity_from).min(head.next);
     head.timeline.suspend();
@@ -68,6 +82,10 @@ mod tests {
     fn every_kind_of_document_is_pinned() {
         let (head, alarm) = (samples::DOCUMENTS[0], samples::DOCUMENTS[1]);
         assert_round_trip(HEADS, head.0, head.1);
+        assert_round_trip(HEADS, samples::DOCUMENTS[2].0, samples::DOCUMENTS[2].1);
+        assert_round_trip(ALARMS, samples::DOCUMENTS[3].0, samples::DOCUMENTS[3].1);
+        let mutes: Vec<crate::mutes::Mute> = serde_json::from_str(samples::SETTINGS[1].1).unwrap();
+        assert_eq!((crate::MUTES_SETTING, &*serde_json::to_string(&mutes).unwrap()), samples::SETTINGS[1]);
         for (value, all) in [
             ("threshold", "threshold silence manual"),
             ("critical", "warning info"),

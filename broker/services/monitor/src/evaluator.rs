@@ -5,28 +5,30 @@
 //!
 //! Invariants:
 //! 1. The state follows from the stored incidents, the [`Timeline`], the registry and the times of the last messages.
-//! 2. One step of a device yields at most [`Evaluator::step_ops_max`] operations, which fit into one entry.
+//! 2. The changes fit into one entry. A method that returns false has stopped early for that reason. The driver stores the changes,
+//!    and calls it again.
 
 mod device;
 mod ledger;
+mod operators;
+mod threshold;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use fleetline_hub::alarm_events::AlarmChange;
 use fleetline_routes::Message;
 
-use self::device::{Device, Step};
+use self::device::{Device, Step, TOPIC_TIME_INTERVAL_MS, key_of};
 pub(crate) use self::ledger::{Changes, Ledger};
-use crate::alarm::{Alarm, ClearReason, Kind, Transition};
-use crate::calls::{Failure, NewAlarm};
-use crate::rules::{Facts, Rules};
+use crate::alarm::{Alarm, ClearReason, Kind};
+use crate::condition::LatestValues;
+use crate::mutes::Mute;
+use crate::observation::{self, Observation};
+use crate::rules::{Count, Facts, RuleSet, Rules, Test};
 use crate::timeline::Timeline;
 
-/// The pending and active incidents of a partition.
+/// The open incidents of a partition. Those that can't raise an alarm yet get half of them.
 pub(crate) const INCIDENTS_MAX: usize = 100_000;
-/// The active manual alarms of a device.
-const MANUAL_ALARMS_MAX: usize = 20;
 /// The estimated memory of a device and its timer, without its ID and its twin.
 const DEVICE_BYTES: usize = 256;
 /// A silence alarm that has found no room is tried again after this time.
@@ -77,24 +79,63 @@ pub(crate) struct Evaluator {
     device_bytes: usize,
     /// Each device with a deadline, at a time that is not after that deadline.
     timers: BTreeSet<(u64, Arc<str>)>,
-    /// The skipped messages of each rule.
+    /// The messages of each rule.
+    counts: Vec<Count>,
+    /// The skipped messages of each rule that the metrics don't have yet.
     skipped: Vec<u64>,
+}
+
+/// A message or a twin whose observations are being applied.
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// The observations that are left, the next one last.
+    rest: Vec<Observation>,
+    /// The rules about which an observation has said something.
+    evaluated: RuleSet,
+}
+
+impl Progress {
+    /// The position of the next observation's rule, and the index of its reading.
+    pub(crate) fn next(&self) -> Option<(usize, u32)> {
+        self.rest.last().map(|seen| (seen.position, seen.index))
+    }
+
+    /// Leaves out the observations that an earlier monitor has applied.
+    pub(crate) fn skip(&mut self, is_applied: impl Fn(usize, u32) -> bool) {
+        while let Some(seen) = self.rest.pop_if(|seen| is_applied(seen.position, seen.index)) {
+            self.evaluated |= 1 << seen.position;
+        }
+    }
 }
 
 /// Loading and observing.
 impl Evaluator {
     pub(crate) fn new(rules: Rules, timeline: Timeline, ledger: Ledger, limits: Limits) -> Evaluator {
-        let skipped = vec![0; rules.all.len()];
+        let (counts, skipped) = (vec![Count::default(); rules.all.len()], vec![0; rules.all.len()]);
         let (devices, timers) = (HashMap::new(), BTreeSet::new());
-        Evaluator { limits, timeline, rules, ledger, devices, device_bytes: 0, timers, skipped }
+        Evaluator { limits, timeline, rules, ledger, devices, device_bytes: 0, timers, counts, skipped }
     }
 
     /// Adds a stored incident. Its device is [unchecked](Evaluator::unchecked) until it is updated.
     pub(crate) fn load(&mut self, alarm: Alarm) {
         let position = self.rules.position(&alarm.rule).filter(|_| alarm.kind != Kind::Manual);
         match (&alarm.cleared, position) {
-            (None, _) => self.entry(&alarm.device).open.push((position, alarm.id.clone())),
-            (Some(cleared), Some(position)) if alarm.clear_reason == Some(ClearReason::Manual) => {
+            (None, None) => self.entry(&alarm.device).others.push(alarm.id.clone()),
+            (None, Some(position)) => {
+                let now_ms = self.timeline.now_ms();
+                let device = self.entry(&alarm.device);
+                device.others.extend(
+                    device.incidents.insert(key_of(position, alarm.series.as_ref()), alarm.id.clone()),
+                );
+                if alarm.is_idle && alarm.kind == Kind::Silence {
+                    // The topic's last message can't be later.
+                    let last_ms = now_ms.clamp(alarm.since_ms, alarm.since_ms + TOPIC_TIME_INTERVAL_MS);
+                    device.facts.last_message_ms = device.facts.last_message_ms.max(last_ms);
+                }
+            }
+            (Some(cleared), Some(position))
+                if alarm.clear_reason == Some(ClearReason::Manual) && alarm.topic().is_none() =>
+            {
                 self.entry(&alarm.device).restart_silence(position, cleared.at_ms);
             }
             _ => {}
@@ -107,6 +148,41 @@ impl Evaluator {
             self.device_bytes += DEVICE_BYTES + id.len();
         }
         self.devices.entry(id.into()).or_default()
+    }
+
+    /// Continues the stored counts of the rules whose conditions are unchanged.
+    pub(crate) fn load_counts(&mut self, stored: &BTreeMap<String, Count>) {
+        for (rule, count) in self.rules.all.iter().zip(&mut self.counts) {
+            let initial = Count { conditions: rule.conditions, ..Count::default() };
+            *count = stored
+                .get(&rule.name)
+                .copied()
+                .filter(|stored| stored.conditions == rule.conditions)
+                .unwrap_or(initial);
+        }
+    }
+
+    pub(crate) fn counts(&self) -> BTreeMap<String, Count> {
+        self.rules.all.iter().map(|rule| rule.name.clone()).zip(self.counts.iter().copied()).collect()
+    }
+
+    /// Takes out the values that aren't stored, each with its device and that device's time of creation.
+    pub(crate) fn take_latest(&mut self) -> Vec<(Arc<str>, u64, LatestValues)> {
+        let devices = self.devices.iter_mut().filter(|(_, device)| !device.latest.is_empty());
+        devices
+            .map(|(id, device)| (id.clone(), device.facts.created_ms, std::mem::take(&mut device.latest)))
+            .collect()
+    }
+
+    /// Puts back a result of [`Evaluator::take_latest`], after the devices are loaded.
+    pub(crate) fn load_latest(&mut self, all: Vec<(Arc<str>, u64, LatestValues)>) {
+        for (id, created_ms, latest) in all {
+            self.admit_topic(&id);
+            self.step(&id, |device, _| {
+                device.latest =
+                    if device.facts.created_ms == created_ms { latest } else { LatestValues::default() }
+            });
+        }
     }
 
     /// The devices whose facts haven't been read.
@@ -144,8 +220,8 @@ impl Evaluator {
 
     /// The active alarms of a device.
     pub(crate) fn active_of(&self, id: &str) -> impl Iterator<Item = &Alarm> {
-        let open = self.devices.get(id).into_iter().flat_map(|device| &device.open);
-        open.filter_map(|(_, id)| self.ledger.get(id)).filter(|alarm| alarm.is_active())
+        let open = self.devices.get(id).into_iter().flat_map(Device::ids);
+        open.filter_map(|id| self.ledger.get(id)).filter(|alarm| alarm.is_active())
     }
 
     /// The estimated memory.
@@ -170,11 +246,6 @@ impl Evaluator {
         } else {
             (self.bytes() >= self.limits.bytes_max).then_some(MEMORY_IS_FULL)
         }
-    }
-
-    /// The most operations that the next step of this device yields.
-    pub(crate) fn step_ops_max(&self, id: &str) -> usize {
-        2 * self.rules.all.len().max(self.devices.get(id).map_or(0, |device| device.open.len()))
     }
 
     pub(crate) fn take_changes(&mut self) -> Changes {
@@ -239,47 +310,122 @@ impl Evaluator {
         due
     }
 
-    pub(crate) fn fire(&mut self, id: &str) {
-        self.step(id, |device, _, step| device.fire(step));
+    #[must_use]
+    pub(crate) fn fire(&mut self, id: &str) -> bool {
+        if self.step(id, |device, step| device.fire(step)) == Some(false) {
+            return false;
+        }
         let now_ms = self.timeline.now_ms();
         let postpone = |deadline: u64| if deadline < now_ms { now_ms + RETRY_MS } else { deadline };
         self.set_timer(id, self.next_deadline(id).map(postpone));
+        self.forget_if_unused(id);
+        true
     }
 
-    /// A message of a device, or of one of its modules.
-    pub(crate) fn on_message(&mut self, id: &str, message: &Message) {
-        let (ops, parse_bytes_max) = (self.ledger.unstored_ops(), self.limits.parse_bytes_max);
-        let has_timer = self.step(id, |device, skipped, step| {
-            if message.enqueued.0 >= device.facts.created_ms {
-                device.on_message(message, parse_bytes_max, skipped, step);
+    /// Follows a topic from its first message on, if a rule reads it.
+    fn admit_topic(&mut self, id: &str) {
+        if self.rules.is_for_topics && !self.devices.contains_key(id) && self.has_room_for_device() {
+            let facts = self.rules.topic_facts(id);
+            if facts.targets != 0 {
+                self.entry(id).set_facts(Some(facts), 0);
             }
-            device.wake_ms.is_some()
-        });
+        }
+    }
+
+    fn forget_if_unused(&mut self, id: &str) {
+        if self.rules.is_for_topics && self.devices.get(id).is_some_and(|device| device.is_forgettable(id)) {
+            self.forget(id);
+        }
+    }
+
+    fn forget(&mut self, id: &str) {
+        self.set_timer(id, None);
+        if let Some(device) = self.devices.remove(id) {
+            self.device_bytes -= DEVICE_BYTES + id.len() + device.bytes();
+        }
+    }
+
+    /// Reads a message of a topic, of a device, or of one of its modules. Pass the result to [`Evaluator::on_message`].
+    pub(crate) fn read(&mut self, id: &str, message: &Message) -> Option<Progress> {
+        self.admit_topic(id);
+        let parse_bytes_max = self.limits.parse_bytes_max;
+        self.step(id, |device, step| {
+            if message.enqueued.0 < device.facts.created_ms {
+                return None;
+            }
+            let (observations, added) =
+                observation::of_message(step.rules, &device.facts, &device.latest, message, parse_bytes_max);
+            device.latest.merge(added, step.has_spare_room);
+            Some(progress_of(observations, device, step))
+        })?
+    }
+
+    /// Applies a message of this time.
+    #[must_use]
+    pub(crate) fn on_message(&mut self, id: &str, at_ms: u64, progress: &mut Progress) -> bool {
+        let ops = self.ledger.unstored_ops();
+        let Some((is_done, has_timer, targets)) = self.step(id, |device, step| {
+            let is_done = device.end_silence(at_ms, step) && apply(progress, device, step);
+            (is_done, device.wake_ms.is_some(), device.facts.targets)
+        }) else {
+            return true;
+        };
         // Without a transition, a message only postpones deadlines. That is noticed when the timer is due.
-        if has_timer == Some(false) || self.ledger.unstored_ops() > ops {
+        if !has_timer || self.ledger.unstored_ops() > ops {
             self.set_timer(id, self.next_deadline(id));
         }
         self.timeline.has_heartbeat |= self.has_timers();
+        if is_done {
+            for (position, rule) in self.rules.of(targets) {
+                if progress.evaluated & (1 << position) != 0 || matches!(rule.test, Test::Silence { .. }) {
+                    self.counts[position].evaluated += 1;
+                } else {
+                    self.counts[position].skipped += 1;
+                    self.skipped[position] += 1;
+                }
+            }
+            self.forget_if_unused(id);
+        }
+        is_done
     }
 
-    /// The current facts of a device, or `None` if it doesn't exist. `clock_ms` is the time of the resulting changes.
-    pub(crate) fn update(&mut self, id: &str, facts: Option<Facts>, clock_ms: u64) {
-        let exists = facts.is_some();
-        if exists && self.follows(id) {
+    /// Takes the current facts of a device, or `None` if it doesn't exist. Call [`Evaluator::apply_facts`] next.
+    pub(crate) fn set_facts(&mut self, id: &str, facts: Option<Facts>, clock_ms: u64) {
+        if facts.is_some() && self.follows(id) {
             self.entry(id);
         }
-        let twin_bytes = self.step(id, |device, _, step| {
-            let before = device.facts.twin_bytes;
-            device.update(facts, clock_ms, step);
-            (before, device.facts.twin_bytes)
+        self.step(id, |device, _| device.set_facts(facts, clock_ms));
+    }
+
+    /// Ends the incidents that a device's facts rule out, and tests its twin. `clock_ms` is the time of the changes.
+    #[must_use]
+    pub(crate) fn apply_facts(&mut self, id: &str, clock_ms: u64) -> bool {
+        let outcome = self.step(id, |device, step| {
+            let is_done = device.apply_facts(clock_ms, step) && {
+                let observations =
+                    observation::of_twin(step.rules, &device.facts, clock_ms.max(device.facts.created_ms));
+                apply(&mut progress_of(observations, device, step), device, step)
+            };
+            (is_done, device.facts.created_ms == u64::MAX)
         });
-        let Some((before, after)) = twin_bytes else { return };
-        self.device_bytes = self.device_bytes + after - before;
+        let Some((true, is_deleted)) = outcome else { return outcome.is_none() };
         self.set_timer(id, self.next_deadline(id));
-        if !exists {
-            self.devices.remove(id);
-            self.device_bytes -= DEVICE_BYTES + id.len();
+        if is_deleted {
+            self.forget(id);
         }
+        self.forget_if_unused(id);
+        true
+    }
+
+    /// Takes the mutes that are in effect.
+    pub(crate) fn set_mutes(&mut self, mutes: Vec<Mute>) {
+        self.ledger.set_mutes(mutes);
+    }
+
+    /// Writes the events of the active alarms whose mutes have ended.
+    #[must_use]
+    pub(crate) fn release_held(&mut self) -> bool {
+        self.ledger.release_held()
     }
 
     /// Deletes one cleared alarm that is too old, or that exceeds a limit. Returns whether there was such an alarm.
@@ -287,21 +433,18 @@ impl Evaluator {
         self.ledger.expire_one(clock_ms, self.limits.cleared_bytes_max)
     }
 
-    fn step<T>(
-        &mut self,
-        id: &str,
-        work: impl FnOnce(&mut Device, &mut [u64], &mut Step<'_>) -> T,
-    ) -> Option<T> {
+    fn step<T>(&mut self, id: &str, work: impl FnOnce(&mut Device, &mut Step<'_>) -> T) -> Option<T> {
         let may_open = self.incident_shortage().is_none();
+        let has_spare_room = may_open
+            && self.ledger.open_count() < INCIDENTS_MAX / 2
+            && self.bytes() + 2 * self.limits.reserved_bytes < self.limits.bytes_max;
         let device = self.devices.get_mut(id)?;
-        let mut step = Step {
-            device: id,
-            rules: &self.rules,
-            timeline: &self.timeline,
-            ledger: &mut self.ledger,
-            may_open,
-        };
-        Some(work(device, &mut self.skipped, &mut step))
+        let (rules, timeline, ledger) = (&self.rules, &self.timeline, &mut self.ledger);
+        self.device_bytes -= device.bytes();
+        let result =
+            work(device, &mut Step { device: id, rules, timeline, ledger, may_open, has_spare_room });
+        self.device_bytes += device.bytes();
+        Some(result)
     }
 
     fn next_deadline(&self, id: &str) -> Option<u64> {
@@ -323,70 +466,16 @@ impl Evaluator {
     }
 }
 
-/// The requests of operators. A request that has nothing to do changes nothing.
-impl Evaluator {
-    /// Clears the manual alarms from before the device's creation. They belong to a deleted device of the same name.
-    pub(crate) fn clear_manual_before(&mut self, device_id: &str, created_ms: u64, clock_ms: u64) {
-        let ids: Vec<String> = self
-            .active_of(device_id)
-            .filter(|alarm| alarm.kind == Kind::Manual && alarm.since_ms < created_ms)
-            .map(|alarm| alarm.id.clone())
-            .collect();
-        self.step(device_id, |device, _, step| {
-            for id in &ids {
-                device.close(id, ClearReason::DeviceDeleted, Transition::at(clock_ms), step.ledger);
-            }
-        });
-    }
+fn progress_of(observations: Vec<Observation>, device: &Device, step: &Step<'_>) -> Progress {
+    let mut rest = Vec::with_capacity(observations.len());
+    observations.into_iter().for_each(|seen| device.spread(seen, step, &mut rest));
+    rest.reverse();
+    Progress { rest, evaluated: 0 }
+}
 
-    /// Returns the ID of the active alarm. Call [`Evaluator::clear_manual_before`] first. `since_ms` must not be before
-    /// the device's creation.
-    pub(crate) fn raise(&mut self, new: NewAlarm, since_ms: u64) -> Result<String, Failure> {
-        let manual = || self.active_of(&new.device).filter(|alarm| alarm.kind == Kind::Manual);
-        if let Some(active) = manual().find(|alarm| alarm.rule == new.name) {
-            return Ok(active.id.clone());
-        }
-        if manual().count() >= MANUAL_ALARMS_MAX {
-            let text = format!(
-                "a device can have at most {MANUAL_ALARMS_MAX} active manual alarms: clear one first"
-            );
-            return Err(Failure::Invalid(text));
-        }
-        if let Some(shortage) = self.incident_shortage() {
-            return Err(Failure::Busy(shortage.reason.to_owned()));
-        }
-        let NewAlarm { device, name, severity, description, by } = new;
-        let id = self.ledger.create(Alarm {
-            device: device.clone(),
-            rule: name,
-            kind: Kind::Manual,
-            severity,
-            description,
-            since_ms,
-            raised: Some(Transition { by, ..Transition::at(since_ms) }),
-            ..Alarm::default()
-        });
-        self.entry(&device).open.push((None, id.clone()));
-        Ok(id)
+fn apply(progress: &mut Progress, device: &mut Device, step: &mut Step<'_>) -> bool {
+    while let Some(seen) = progress.rest.pop_if(|_| !step.ledger.is_full()) {
+        progress.evaluated |= RuleSet::from(device.observe(&seen, step)) << seen.position;
     }
-
-    pub(crate) fn acknowledge(&mut self, id: &str, at: Transition) {
-        if self.ledger.get(id).is_some_and(|alarm| alarm.raised.is_some() && alarm.acknowledged.is_none()) {
-            self.ledger.change(id, Some(AlarmChange::Acknowledged), |alarm| alarm.acknowledged = Some(at));
-        }
-    }
-
-    /// The alarm's rule then evaluates the device afresh.
-    pub(crate) fn clear(&mut self, id: &str, at: Transition) {
-        let Some(alarm) = self.ledger.get(id).filter(|alarm| alarm.is_active()) else { return };
-        let device_id = alarm.device.clone();
-        let position = self.rules.position(&alarm.rule).filter(|_| alarm.kind != Kind::Manual);
-        self.step(&device_id, |device, _, step| {
-            if let Some(position) = position {
-                device.restart_silence(position, at.at_ms);
-            }
-            device.close(id, ClearReason::Manual, at, step.ledger);
-        });
-        self.set_timer(&device_id, self.next_deadline(&device_id));
-    }
+    progress.rest.is_empty()
 }

@@ -15,10 +15,13 @@ mod activity;
 mod alarm;
 mod api;
 mod calls;
+mod condition;
 mod documents;
 mod evaluator;
 mod first_read;
 mod monitor;
+mod mutes;
+mod observation;
 mod pace;
 mod rules;
 mod selection;
@@ -27,16 +30,18 @@ mod sources;
 #[cfg(test)]
 mod tests;
 mod timeline;
+mod topics;
 
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_runtime::Service;
 
-pub use calls::{NewAlarm, Raised, raise};
+pub use calls::{NewAlarm, Raised, note_notification, raise};
 pub use documents::DOCUMENTS;
 pub use first_read::START_SETTING;
 pub use fleetline_settings::definitions::alarm_rules::Severity;
+pub use mutes::MUTES_SETTING;
 
 /// Constructs the services of one node.
 pub fn services(cluster: Arc<dyn Cluster>) -> Vec<Arc<dyn Service>> {

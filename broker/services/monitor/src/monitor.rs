@@ -12,6 +12,10 @@
 //! 4. Between the calls of its driver, the monitor has no unstored change of an incident.
 //! 5. A page is evaluated only if the settings lease confirms the rules after its read. So a rule sees every message that is sent
 //!    after the rule was stored. Without the lease, the monitor answers requests and keeps its position.
+//!
+//! The monitor of a topic partition writes to another partition (`topics`), so only [`CLOCK_DELAY_MS`] gives it invariant 3.
+
+mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,25 +32,24 @@ use fleetline_hub::devices::hub::{AskError, DeviceHub, LeaseState, answered};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
-use fleetline_hub::stream::{Hub, HubError};
+use fleetline_hub::stream::{Hub, HubError, ReadFrom};
 use fleetline_runtime::lag::Lag;
 use fleetline_runtime::page::Page;
 use fleetline_runtime::read_interval::ReadInterval;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
-use fleetline_types::{Offset, PartitionId, TimestampMs};
+use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::activity::Activity;
-use crate::alarm::Transition;
-use crate::calls::{Answer, Failure, Remark, Reply, Request};
-use crate::documents::{ALARMS, HEAD_KEY, HEADS, Head};
+use crate::condition::LatestValues;
+use crate::documents::{ALARMS, HEADS, Head, head_key};
 use crate::evaluator::{Changes, Evaluator, Ledger, Limits, Shortage};
-use crate::first_read;
 use crate::pace::Pace;
-use crate::rules::{Facts, Rules};
-use crate::sources::{self, LOOKUPS_MAX, PAGE_BYTES};
+use crate::rules::{Facts, Reach, Rules};
+use crate::sources::{self, LOOKUPS_MAX, PAGE_BYTES, Sent};
 use crate::timeline::HEARTBEAT_MS;
+use crate::{first_read, mutes, topics};
 
 /// The longest time between two reads at the end of the log.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,8 +63,8 @@ const STALL_MS: u64 = 10_000;
 const SAVE_INTERVAL_MS: u64 = 60_000;
 /// The registry is read again after this time, because disabling a device has no event.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
-/// The operations of an entry, without the head and the activity.
-const OPS_MAX: usize = BULK_MAX - 2;
+/// The first rule for topics starts this much before the clock, because its monitor notices it with a delay.
+const TOPICS_LOOKBACK_MS: u64 = 10_000;
 /// An entry with more events than this waits while the outbox has more than [`OUTBOX_EVENTS_MAX`].
 const FEW_EVENTS: usize = 16;
 const OUTBOX_EVENTS_MAX: u64 = 20_000;
@@ -74,8 +77,9 @@ const RESERVED_MEMORY_DIVISOR: usize = 4;
 /// What a monitor passes on to the next monitor of its task.
 #[derive(Default)]
 pub(crate) struct Handover {
-    /// The activity, with the version of the head that it belongs to.
+    /// The activity, with the version of the head that it belongs to. The latest values belong to the same version.
     activity: Option<(u64, Activity)>,
+    latest: Vec<(Arc<str>, u64, LatestValues)>,
     /// The partition has refused new documents, and isn't asked again before this time.
     pub(crate) full_until: Option<Instant>,
     /// Since when the task's monitors have done no work without an error.
@@ -111,13 +115,20 @@ pub(crate) struct Monitor {
     cluster: Arc<dyn Cluster>,
     devices: Arc<dyn DeviceHub>,
     hub: Arc<dyn Hub>,
+    /// The partition that it reads.
     partition: PartitionId,
+    /// The partition that has its documents.
+    home: PartitionId,
     /// The stored head, or the initial head if its version is 0.
     stored: Head,
     version: u64,
     setting_version: u64,
     /// The first record that hasn't been evaluated.
     next: Offset,
+    /// As in [`Head`].
+    next_reading: Option<(String, u32)>,
+    /// The version of the mutes that the evaluator has, and when the first of them ends.
+    mutes: Option<(u64, u64)>,
     evaluator: Evaluator,
     /// Whether the evaluator has the devices of the registry.
     has_devices: bool,
@@ -150,10 +161,12 @@ impl Monitor {
         static LOG: LogLimit = LogLimit::new();
         let (devices, hub) = (cluster.devices(), cluster.hub());
         // The head is read first, so that any entry during the other reads makes its version stale.
-        let head = HEADS.get(&*devices, partition, HEAD_KEY).await?;
+        let home = topics::home_of(partition, devices.partitions());
+        let head = HEADS.get(&*devices, home, &head_key(partition)).await?;
         let clock_ms = devices.now_ms();
         let (stored, may_lack_records) = match head.value {
             Some(stored) => (stored, false),
+            None if home != partition => (Head { saved_ms: clock_ms, ..Head::default() }, false),
             None => {
                 let start = first_read::start(&*cluster, partition, head.version).await?;
                 let next = start.offset.0;
@@ -169,7 +182,18 @@ impl Monitor {
         let rules = ALARM_RULES.decode(&setting.value).map_err(|error| {
             HubError::Internal(format!("the setting alarm-rules can't be decoded: {error}"))
         })?;
-        let rules = Rules::new(&rules, &stored.rules, clock_ms);
+        let reach = match (home == partition, devices.supports(Feature::AlarmReadings)) {
+            (true, true) => Reach::Devices,
+            (true, false) => Reach::DevicesAtLevel4,
+            (false, _) => Reach::Topics,
+        };
+        let rules = Rules::new(&rules, &stored.rules, clock_ms, reach);
+        let mut next = Offset(stored.next);
+        if reach == Reach::Topics && stored.rules.is_empty() && !rules.is_empty() {
+            // Without rules, the monitor of a topic partition doesn't follow its log.
+            let start = ReadFrom::Time(TimestampMs(clock_ms.saturating_sub(TOPICS_LOOKBACK_MS)));
+            next = next.max(hub.resolve(partition, start).await?);
+        }
         // No outage is needed, because all timers start now.
         if may_lack_records
             && !rules.is_empty()
@@ -201,7 +225,10 @@ impl Monitor {
             devices,
             hub,
             partition,
-            next: Offset(stored.next),
+            home,
+            next,
+            next_reading: stored.next_reading.clone().filter(|_| next.0 == stored.next),
+            mutes: None,
             stored,
             version: head.version,
             setting_version: setting.version,
@@ -224,19 +251,25 @@ impl Monitor {
             worked_ms: clock_ms,
             pace: handover.pace,
         };
+        let mut latest = std::mem::take(&mut handover.latest);
         match handover.activity.take() {
             Some((version, activity)) if version == monitor.version => monitor.activity = activity,
-            _ => monitor.recover_activity().await?,
+            _ => {
+                latest.clear();
+                monitor.recover_activity().await?;
+            }
         }
+        monitor.evaluator.load_counts(&monitor.stored.counts);
         monitor.load_alarms().await?;
         monitor.load_devices().await?;
+        monitor.evaluator.load_latest(latest);
         monitor.worked_ms = monitor.devices.now_ms();
         Ok(monitor)
     }
 
     async fn recover_activity(&mut self) -> Result<(), AskError> {
         let mut from = Offset(self.stored.activity_from);
-        while from < self.next {
+        while from < self.next && self.partition.is_of_devices() {
             let page = self.read(from).await?;
             for sent in sources::last_messages(&page, self.next) {
                 self.activity.note(&sent);
@@ -252,7 +285,7 @@ impl Monitor {
 
     async fn load_alarms(&mut self) -> Result<(), AskError> {
         let devices = self.devices.clone();
-        let mut scan = ALARMS.scan(&*devices, self.partition, "").unconfirmed();
+        let mut scan = ALARMS.scan(&*devices, self.home, &format!("{}-", self.partition.0)).unconfirmed();
         while let Some(page) = scan.next_page().await? {
             for entry in page {
                 self.evaluator.load(entry.value);
@@ -266,7 +299,9 @@ impl Monitor {
         if self.devices.try_leased_settings().await.is_none() || self.has_outdated_rules() {
             return Ok(());
         }
-        let mut next = (!self.evaluator.rules().is_empty()).then(Bytes::new);
+        self.follow_mutes();
+        let mut next =
+            (self.partition.is_of_devices() && !self.evaluator.rules().is_empty()).then(Bytes::new);
         while let Some(from) = next {
             self.update_limits();
             let list = DeviceRequest::List(List { from, limit: BULK_MAX as u32, device: String::new() });
@@ -291,7 +326,12 @@ impl Monitor {
 
     /// Whether the driver should [hand over](Monitor::hand_over) to a new monitor.
     pub(crate) fn is_due_for_reload(&self) -> bool {
-        self.evaluator.is_in_use() && self.reload_at <= Instant::now()
+        let has_new_level =
+            !self.evaluator.rules().has_series && self.devices.supports(Feature::AlarmReadings);
+        has_new_level
+            || (self.partition.is_of_devices()
+                && self.evaluator.is_in_use()
+                && self.reload_at <= Instant::now())
     }
 
     /// Stores the position, so that the next monitor's rules don't see the records before it.
@@ -299,14 +339,14 @@ impl Monitor {
         if self.next.0 != self.stored.next {
             self.commit(Vec::new()).await?;
         }
-        let activity = Some((self.version, self.activity));
-        Ok(Handover { activity, full_until: self.full_until, failing_since: None, pace: self.pace })
+        let (latest, activity) = (self.evaluator.take_latest(), Some((self.version, self.activity)));
+        Ok(Handover { activity, latest, full_until: self.full_until, failing_since: None, pace: self.pace })
     }
 }
 
 /// Following the log and the clock.
 impl Monitor {
-    /// Evaluates the next page and the timers, and stores what is due.
+    /// Follows the log, and stores what is due.
     pub(crate) async fn work(&mut self) -> Result<(), AskError> {
         self.update_limits();
         if !self.has_devices {
@@ -315,6 +355,43 @@ impl Monitor {
         if !self.has_devices || self.devices.settings_lease() == LeaseState::Lost {
             return self.hold_position().await;
         }
+        if self.follows_log() && !self.follow_log().await? {
+            return Ok(());
+        }
+        self.follow_mutes();
+        while !self.evaluator.release_held() {
+            self.commit(Vec::new()).await?;
+        }
+        let clock_ms = self.devices.now_ms();
+        self.evaluator.timeline.has_heartbeat &= self.evaluator.has_timers();
+        while !self.evaluator.ledger().is_full() && self.evaluator.expire_one(clock_ms) {}
+        for (rule, count) in self.evaluator.take_skipped() {
+            metrics::counter!("fleetline_alarm_skipped_messages_total", "rule" => rule).increment(count);
+        }
+        let times = self.activity.take_due(Instant::now());
+        if !times.is_empty() || self.needs_commit(clock_ms) {
+            self.commit(times).await?;
+        }
+        self.worked_ms = self.devices.now_ms();
+        Ok(())
+    }
+
+    fn follows_log(&self) -> bool {
+        self.partition.is_of_devices() || !self.evaluator.rules().is_empty()
+    }
+
+    /// Gives the evaluator the mutes if they have changed, or if one of them has ended.
+    fn follow_mutes(&mut self) {
+        let version = self.cluster.setting(mutes::MUTES_SETTING).version;
+        if self.mutes.is_none_or(|(known, end_ms)| known != version || end_ms <= self.devices.now_ms()) {
+            let (mutes, version) = mutes::current(&*self.cluster);
+            self.mutes = Some((version, mutes.iter().map(|mute| mute.until_ms).min().unwrap_or(u64::MAX)));
+            self.evaluator.set_mutes(mutes);
+        }
+    }
+
+    /// Evaluates the next page and the timers. Returns false if the rules may be outdated.
+    async fn follow_log(&mut self) -> Result<bool, AskError> {
         let clock_ms = self.devices.now_ms();
         let is_racing = self.pace.is_racing(Instant::now(), clock_ms);
         if is_racing && self.evaluator.has_timers() {
@@ -333,18 +410,22 @@ impl Monitor {
             if is_complete {
                 self.commit(Vec::new()).await?;
             }
-            let end = self.confirm_head(false).await?;
+            let mut end = self.confirm_head(false).await?;
+            if self.home != self.partition {
+                end = self.hub.resolve(self.partition, ReadFrom::Latest).await?;
+            }
             self.confirmed = Some(ConfirmedEnd { end, until_ms, is_complete });
         }
         let page = self.read(self.next).await?;
         if self.devices.try_leased_settings().await.is_none() {
-            return self.hold_position().await;
+            return self.hold_position().await.map(|()| false);
         }
         self.first_waiting = None;
         if self.has_outdated_rules() {
             // The next monitor reads the page again.
-            return Ok(());
+            return Ok(false);
         }
+        self.follow_mutes();
         self.interval.note_read(page.batches.iter().map(|stored| stored.batch.len() as u64).sum());
         self.evaluate(&page).await?;
         if let Some(ConfirmedEnd { end, until_ms, is_complete }) = self.confirmed
@@ -358,24 +439,14 @@ impl Monitor {
                 self.evaluator.timeline.resume();
             }
         }
-        self.evaluator.timeline.has_heartbeat &= self.evaluator.has_timers();
-        while self.evaluator.ledger().unstored_ops() < OPS_MAX && self.evaluator.expire_one(clock_ms) {}
-        for (rule, count) in self.evaluator.take_skipped() {
-            metrics::counter!("fleetline_alarm_skipped_messages_total", "rule" => rule).increment(count);
-        }
-        let times = self.activity.take_due(Instant::now());
-        if !times.is_empty() || self.needs_commit(clock_ms) {
-            self.commit(times).await?;
-        }
-        self.worked_ms = self.devices.now_ms();
-        Ok(())
+        Ok(true)
     }
 
     /// Replaces the work while the settings lease doesn't confirm the rules.
     async fn hold_position(&mut self) -> Result<(), AskError> {
         // A monitor that is behind doesn't pause.
         self.behind = None;
-        if self.first_waiting.is_none() {
+        if self.first_waiting.is_none() && self.follows_log() {
             self.first_waiting = Lag::after(&*self.hub, self.partition, self.next).await?.oldest;
         }
         let clock_ms = self.devices.now_ms();
@@ -404,7 +475,9 @@ impl Monitor {
             && !self.evaluator.timeline.is_suspended()
             && self.activity.is_empty()
             && self.has_devices
+            && !self.evaluator.ledger().has_held()
             && next.0 == self.stored.next;
+        let follows_log = self.follows_log();
         let now = Instant::now();
         let mut tick = now + READ_INTERVAL;
         if self.evaluator.rules().is_empty() && !is_behind {
@@ -417,7 +490,9 @@ impl Monitor {
                 return tokio::task::yield_now().await;
             }
             sleep_until(tick).await;
-            if is_idle {
+            if is_idle && !follows_log {
+                sleep(IDLE_TIME).await;
+            } else if is_idle {
                 // The next read reports any error.
                 let _ = hub.read(partition, next, 1, IDLE_TIME).await;
             }
@@ -465,7 +540,7 @@ impl Monitor {
             || (timeline.has_heartbeat && timeline.now_ms() >= self.stored.timeline.now_ms() + HEARTBEAT_MS)
             || (self.next.0 != self.stored.next
                 && clock_ms.abs_diff(self.stored.saved_ms) >= SAVE_INTERVAL_MS)
-            || (self.setting_version != self.stored.setting_version
+            || ((self.setting_version != self.stored.setting_version || self.stored.counts.is_empty())
                 && self.evaluator.rules().versions() != self.stored.rules)
     }
 
@@ -480,11 +555,8 @@ impl Monitor {
         Ok(page)
     }
 
-    async fn evaluate(&mut self, page: &Page) -> Result<(), AskError> {
-        let has_rules = !self.evaluator.rules().is_empty();
-        if has_rules {
-            self.missed += page.skipped;
-        }
+    /// The messages of devices in a page. The devices whose facts they or other records change are read again.
+    async fn device_messages(&mut self, page: &Page, has_rules: bool) -> Result<Vec<Sent>, AskError> {
         let messages =
             if has_rules { sources::messages(page) } else { sources::last_messages(page, page.next) };
         let mut stale: BTreeSet<Arc<str>> = BTreeSet::new();
@@ -502,16 +574,55 @@ impl Monitor {
         }
         let stale: Vec<Arc<str>> = stale.into_iter().collect();
         self.refresh(&stale).await?;
-        for sent in &messages {
-            if has_rules {
-                self.next = sent.message.offset;
-                self.advance(sent.message.enqueued.0).await?;
-                self.make_room(sent.device()).await?;
-                self.evaluator.on_message(sent.device(), &sent.message);
-            }
-            self.activity.note(sent);
+        Ok(messages)
+    }
+
+    /// A message with many readings can take several entries.
+    async fn evaluate_message(&mut self, sent: &Sent) -> Result<(), AskError> {
+        let (id, at_ms) = (sent.device(), sent.message.enqueued.0);
+        self.move_to(sent.message.offset);
+        self.advance(at_ms).await?;
+        consume_budget().await;
+        let Some(mut progress) = self.evaluator.read(id, &sent.message) else { return Ok(()) };
+        let rules = self.evaluator.rules();
+        if let Some((rule, index)) = &self.next_reading {
+            progress.skip(|position, reading| (&rules.all[position].name, reading) < (rule, *index));
         }
-        self.next = page.next;
+        while !self.evaluator.on_message(id, at_ms, &mut progress) {
+            let rules = self.evaluator.rules();
+            // Below feature level 5, a message has one reading, which can be applied again.
+            let next = progress.next().filter(|_| rules.has_series);
+            self.next_reading = next.map(|(position, index)| (rules.all[position].name.clone(), index));
+            self.commit(Vec::new()).await?;
+        }
+        Ok(())
+    }
+
+    fn move_to(&mut self, next: Offset) {
+        if next != self.next {
+            (self.next, self.next_reading) = (next, None);
+        }
+    }
+
+    async fn evaluate(&mut self, page: &Page) -> Result<(), AskError> {
+        let has_rules = !self.evaluator.rules().is_empty();
+        if has_rules {
+            self.missed += page.skipped;
+        }
+        if self.partition.is_of_devices() {
+            for sent in &self.device_messages(page, has_rules).await? {
+                if has_rules {
+                    self.evaluate_message(sent).await?;
+                }
+                self.activity.note(sent);
+            }
+        } else {
+            let rules = self.evaluator.rules();
+            for sent in &sources::topic_messages(page, |topic| rules.read_topic(topic)) {
+                self.evaluate_message(sent).await?;
+            }
+        }
+        self.move_to(page.next);
         let read = page.batches.last().map(|batch| batch.enqueued);
         let since = self.behind.map_or_else(Instant::now, |(since, _)| since);
         self.behind = read.filter(|_| page.lag > 0).map(|read| (since, read));
@@ -532,13 +643,20 @@ impl Monitor {
             }
             self.refresh(&due).await?;
             for id in &due {
-                self.make_room(id).await?;
-                self.evaluator.fire(id);
+                while !self.evaluator.fire(id) {
+                    self.commit(Vec::new()).await?;
+                }
             }
         }
     }
 
     async fn refresh(&mut self, ids: &[Arc<str>]) -> Result<(), AskError> {
+        if !self.partition.is_of_devices() {
+            for id in ids {
+                self.update_facts(id, Some(self.evaluator.rules().topic_facts(id))).await?;
+            }
+            return Ok(());
+        }
         for ids in ids.chunks(LOOKUPS_MAX) {
             let views = sources::look_up_all(&*self.devices, self.partition, ids).await?;
             for (id, view) in ids.iter().zip(&views) {
@@ -549,9 +667,16 @@ impl Monitor {
     }
 
     async fn update(&mut self, id: &str, view: Option<&DeviceView>) -> Result<(), AskError> {
-        self.make_room(id).await?;
-        let facts = view.map(|view| self.facts(view));
-        self.evaluator.update(id, facts, self.devices.now_ms());
+        self.update_facts(id, view.map(|view| self.facts(view))).await
+    }
+
+    async fn update_facts(&mut self, id: &str, facts: Option<Facts>) -> Result<(), AskError> {
+        consume_budget().await;
+        let clock_ms = self.devices.now_ms();
+        self.evaluator.set_facts(id, facts, clock_ms);
+        while !self.evaluator.apply_facts(id, clock_ms) {
+            self.commit(Vec::new()).await?;
+        }
         Ok(())
     }
 
@@ -563,14 +688,13 @@ impl Monitor {
 
 /// Storing.
 impl Monitor {
-    /// Stores the changes if those of this device's next step might not fit into the same entry.
-    async fn make_room(&mut self, id: &str) -> Result<(), AskError> {
-        consume_budget().await;
-        let ops = self.evaluator.ledger().unstored_ops();
-        if ops > 0 && ops + self.evaluator.step_ops_max(id) > OPS_MAX {
+    /// Returns whether there were any changes.
+    async fn commit_changes(&mut self) -> Result<bool, AskError> {
+        let has_changes = self.evaluator.ledger().unstored_ops() > 0;
+        if has_changes {
             self.commit(Vec::new()).await?;
         }
-        Ok(())
+        Ok(has_changes)
     }
 
     async fn commit(&mut self, times: Vec<ActivityTime>) -> Result<(), AskError> {
@@ -588,12 +712,16 @@ impl Monitor {
             setting_version: self.setting_version,
             rules: self.evaluator.rules().versions(),
             timeline: self.evaluator.timeline.clone(),
+            topics: self.partition.number_of_topics(),
+            next_reading: self.next_reading.clone(),
+            counts: if self.evaluator.rules().has_series { self.evaluator.counts() } else { BTreeMap::new() },
         };
-        let guard = HEADS.operation(HEAD_KEY, Condition::at_version(self.version), Some(&head));
+        let guard =
+            HEADS.operation(&head_key(self.partition), Condition::at_version(self.version), Some(&head));
         // A new head always has room, but it may take the room of an incident.
         let new_documents = new_documents + u32::from(self.version == 0 && new_documents > 0);
         let bulk = GuardedBulk { new_documents, ..GuardedBulk::new(Op::PutDocument(guard), ops) };
-        let replies = self.devices.change(self.partition, Op::GuardedBulk(bulk)).await?.replies;
+        let replies = self.devices.change(self.home, Op::GuardedBulk(bulk)).await?.replies;
         if let Some(error) = replies.iter().find_map(|reply| reply.error.clone()) {
             return Err(AskError::Refused(error));
         }
@@ -607,87 +735,18 @@ impl Monitor {
     }
 
     async fn outbox_events(&self) -> Result<u64, AskError> {
-        let answer = answered(self.devices.ask(self.partition, DeviceRequest::Head(true)).await?)?;
+        let answer = answered(self.devices.ask(self.home, DeviceRequest::Head(true)).await?)?;
         Ok(answer.head.map_or(0, |head| head.outbox_next.saturating_sub(head.outbox_done)))
     }
 
-    /// Fails if another monitor has written since. Returns the end of the log. With `lately`, no quorum confirms either.
+    /// Fails if another monitor has written since. Returns the end of the home's log. With `lately`, no quorum confirms either.
     async fn confirm_head(&self, lately: bool) -> Result<Offset, AskError> {
-        let ask = AskDocuments { lately, ..AskDocuments::one(HEADS.name(HEAD_KEY)) };
-        let answer = answered(self.devices.ask(self.partition, DeviceRequest::Documents(ask)).await?)?;
+        let ask = AskDocuments { lately, ..AskDocuments::one(HEADS.name(&head_key(self.partition))) };
+        let answer = answered(self.devices.ask(self.home, DeviceRequest::Documents(ask)).await?)?;
         if answer.documents.first().map_or(0, |document| document.row.version) != self.version {
             let reason = "another monitor has changed the alarms".to_owned();
             return Err(HubError::Busy { reason, retry_after_ms: 100 }.into());
         }
         Ok(Offset(answer.end))
-    }
-}
-
-/// Requests.
-impl Monitor {
-    /// Checks that the monitor is current. After an error, the request has had no effect.
-    pub(crate) async fn prepare(&mut self, request: &Request) -> Result<(), AskError> {
-        // A list mustn't wake a quiescent partition.
-        self.confirm_head(!request.is_change()).await?;
-        if matches!(request, Request::Device(_)) {
-            self.work().await?;
-        }
-        Ok(())
-    }
-
-    pub(crate) async fn answer(&mut self, request: Request) -> Result<Answer, AskError> {
-        let clock_ms = self.devices.now_ms();
-        let transition = |by, note| Transition { at_ms: clock_ms, by, note };
-        let id = match request {
-            Request::List(selection) => {
-                let (alarms, total) = selection.page(self.evaluator.ledger().all());
-                return Ok(Ok(Reply { alarms, total, ..Reply::default() }));
-            }
-            Request::Device(device) => {
-                let alarms = self.evaluator.active_of(&device).cloned().collect();
-                return Ok(Ok(Reply {
-                    alarms,
-                    last_message_ms: self.activity.last_ms(&device),
-                    ..Reply::default()
-                }));
-            }
-            Request::Get(id) => id,
-            Request::Raise(new) => {
-                let Some(view) = sources::look_up(&*self.devices, self.partition, &new.device).await? else {
-                    return Ok(Err(Failure::NotFound(format!("device {}", new.device))));
-                };
-                // No rule is applied here, because the rules may be outdated without the settings lease.
-                let created_ms = self.facts(&view).created_ms;
-                self.make_room(&new.device).await?;
-                self.evaluator.clear_manual_before(&new.device, created_ms, clock_ms);
-                self.commit_changes().await?;
-                match self.evaluator.raise(new, clock_ms.max(created_ms)) {
-                    Ok(id) => id,
-                    Err(failure) => return Ok(Err(failure)),
-                }
-            }
-            Request::Acknowledge(Remark { id, by, note }) => {
-                self.evaluator.acknowledge(&id, transition(by, note));
-                id
-            }
-            Request::Clear(Remark { id, by, note }) => {
-                self.evaluator.clear(&id, transition(by, note));
-                id
-            }
-        };
-        let is_changed = self.commit_changes().await?;
-        Ok(match self.evaluator.ledger().get(&id).filter(|alarm| alarm.raised.is_some()) {
-            Some(alarm) => Ok(Reply { alarms: vec![alarm.clone()], is_changed, ..Reply::default() }),
-            None => Err(Failure::NotFound(format!("alarm {id}"))),
-        })
-    }
-
-    /// Returns whether there were any changes.
-    async fn commit_changes(&mut self) -> Result<bool, AskError> {
-        let has_changes = self.evaluator.ledger().unstored_ops() > 0;
-        if has_changes {
-            self.commit(Vec::new()).await?;
-        }
-        Ok(has_changes)
     }
 }

@@ -1,25 +1,25 @@
-//! [`Rules`], the parsed alarm rules: which devices they target, and what a message means for each of them.
+//! [`Rules`], the parsed alarm rules: which devices and topics they target, and how they read messages.
 //!
 //! Not here: validation (`protocol/settings`), and any state.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 
 use fleetline_devices::{DeviceView, json, search};
 use fleetline_hub::viewer::Viewer;
-use fleetline_query::{Expression, Filter, InvalidQuery, Path, member_ignoring_case};
-use fleetline_routes::conditions::{Inspected, is_message_field};
-use fleetline_settings::definitions::alarm_rules::{
-    AlarmRule, RULES_MAX, Severity, TEXT_BYTES_MAX, parse_condition, parse_target,
-};
+use fleetline_query::{Filter, member_ignoring_case};
+use fleetline_routes::readings::{Mapping, MappingOptions, Reading, Series};
+use fleetline_settings::definitions::alarm_rules::{AlarmRule, RULES_MAX, Severity, parse_target};
+use fleetline_topics::matching::matches;
 use fleetline_types::partition_of_key;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
+
+use crate::condition::Condition;
+use crate::topics;
 
 /// The estimated memory of one level of a JSON object.
 const OBJECT_BYTES: usize = 640;
-
-/// A value with more arrays and objects is left out of an alarm, because a deeply nested document can't be decoded again.
-const CONTAINERS_MAX: usize = 8;
 
 /// A bit for each rule.
 pub(crate) type RuleSet = u128;
@@ -33,10 +33,36 @@ pub(crate) struct RuleVersion {
     since_ms: u64,
 }
 
+/// The messages that a rule has read in one partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Count {
+    /// The rule's [conditions](Rule::conditions). Other conditions start again at 0.
+    pub(crate) conditions: u32,
+    pub(crate) evaluated: u64,
+    /// The messages that have said nothing about the rule.
+    pub(crate) skipped: u64,
+}
+
+/// What a monitor reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    Devices,
+    /// Incidents can't have a series yet, and can't keep the results of clauses.
+    DevicesAtLevel4,
+    Topics,
+}
+
 /// The rules in the order of their names.
 #[derive(Default)]
 pub(crate) struct Rules {
     pub(crate) all: Vec<Rule>,
+    /// Each mapping, with the threshold rules that use it.
+    pub(crate) mappings: Vec<(Mapping, RuleSet)>,
+    pub(crate) is_for_topics: bool,
+    pub(crate) has_series: bool,
+    /// The rules that also read the devices outside their targets, because a change of tags can bring a device back.
+    always_watching: RuleSet,
     /// The paths below `$twin` that the conditions read.
     twin_paths: Vec<Vec<String>>,
 }
@@ -46,10 +72,14 @@ pub(crate) struct Rule {
     pub(crate) severity: Severity,
     pub(crate) description: String,
     pub(crate) test: Test,
-    /// A hash of `when` and `clear`.
+    /// A hash of `when`, `clear` and the options of its readings.
     pub(crate) conditions: u32,
+    /// A hash of `series`.
+    pub(crate) keying: Option<u32>,
     version: RuleVersion,
     target: Option<Filter>,
+    /// The filter of its topics.
+    topic: String,
 }
 
 pub(crate) enum Test {
@@ -60,20 +90,8 @@ pub(crate) enum Test {
 pub(crate) struct Threshold {
     pub(crate) for_ms: u64,
     pub(crate) clear_for_ms: u64,
-    when: Condition,
-    clear: Option<Condition>,
-}
-
-struct Condition {
-    expression: Expression,
-    /// The parts of the body and the application properties that it names.
-    fields: Vec<Path>,
-}
-
-/// What a message says about a threshold. `None` means that it says nothing.
-pub(crate) struct Verdict {
-    pub(crate) holds: Option<bool>,
-    pub(crate) clears: Option<bool>,
+    pub(crate) when: Condition,
+    pub(crate) clear: Option<Condition>,
 }
 
 /// What the rules need to know about a registered device.
@@ -90,6 +108,8 @@ pub(crate) struct Facts {
     pub(crate) status_changed_ms: u64,
     /// The rules that target it. A disabled device has none.
     pub(crate) targets: RuleSet,
+    /// The rules that read its messages. They include `targets`.
+    pub(crate) watched: RuleSet,
     /// Only the values that conditions read.
     pub(crate) twin: Option<Box<Value>>,
     /// The estimated memory of `twin`.
@@ -102,25 +122,78 @@ impl Rules {
         setting: &BTreeMap<String, AlarmRule>,
         known: &BTreeMap<String, RuleVersion>,
         now_ms: u64,
+        reach: Reach,
     ) -> Rules {
-        let mut rules = Rules::default();
-        for (name, rule) in setting.iter().take(RULES_MAX) {
-            let hash = hash(&serde_json::to_string(rule).unwrap_or_default());
-            let version = known.get(name).copied().filter(|known| known.hash == hash);
-            match Rule::new(name, rule, version.unwrap_or(RuleVersion { hash, since_ms: now_ms })) {
-                Ok(rule) => rules.all.extend(rule),
-                Err(error) => {
-                    tracing::warn!(rule = %name, %error, "ignoring an alarm rule that can't be parsed")
-                }
-            }
-        }
-        for rule in &rules.all {
-            let Test::Threshold(threshold) = &rule.test else { continue };
-            for condition in threshold.clear.iter().chain([&threshold.when]) {
-                rules.twin_paths.extend(condition.expression.paths().below("$twin"));
+        let (is_for_topics, has_series) = (reach == Reach::Topics, reach != Reach::DevicesAtLevel4);
+        let mut rules = Rules { is_for_topics, has_series, ..Rules::default() };
+        let is_read = |rule: &AlarmRule| {
+            if is_for_topics { rule.topic_filter().is_some() } else { rule.topic.is_empty() }
+        };
+        let mut options: Vec<MappingOptions> = Vec::new();
+        for (name, rule) in setting.iter().take(RULES_MAX).filter(|(_, rule)| is_read(rule)) {
+            let version = RuleVersion::of(rule, known.get(name), now_ms, has_series);
+            if let Err(error) = rules.add(name, rule, version, &mut options) {
+                tracing::warn!(rule = %name, %error, "ignoring an alarm rule that can't be parsed");
             }
         }
         rules
+    }
+
+    /// Ignores a rule of an unknown kind. `options` has those of each mapping.
+    fn add(
+        &mut self,
+        name: &str,
+        rule: &AlarmRule,
+        version: RuleVersion,
+        options: &mut Vec<MappingOptions>,
+    ) -> Result<(), Box<dyn Error>> {
+        let (own, target) = (rule.mapping(), parse_target(&rule.target)?);
+        let ms = |seconds: u64| seconds.saturating_mul(1000);
+        let test = match (own.parse_expression(&rule.when)?, rule.silent_for) {
+            (Some(when), _) => {
+                let clear = own.parse_expression(&rule.clear)?;
+                if !options.contains(&own) {
+                    self.mappings.push((Mapping::new(&own).map_err(|invalid| invalid.error)?, 0));
+                    options.push(own.clone());
+                }
+                for (_, (_, users)) in
+                    options.iter().zip(&mut self.mappings).filter(|(other, _)| **other == own)
+                {
+                    *users |= 1 << self.all.len();
+                }
+                self.twin_paths.extend(clear.iter().chain([&when]).flat_map(|it| it.paths().below("$twin")));
+                let (when, clear) = (Condition::new(&when), clear.as_ref().map(Condition::new));
+                let (for_ms, clear_for_ms) = (ms(rule.r#for), ms(rule.clear_for));
+                if self.has_series
+                    && !when.reads_only_twin()
+                    && rule.target.to_ascii_lowercase().contains("tags")
+                {
+                    self.always_watching |= 1 << self.all.len();
+                }
+                Test::Threshold(Box::new(Threshold { for_ms, clear_for_ms, when, clear }))
+            }
+            (None, Some(seconds)) => {
+                Test::Silence { duration_ms: ms(seconds), grace_ms: ms(rule.grace_seconds()) }
+            }
+            (None, None) => return Ok(()),
+        };
+        let MappingOptions { decode, each, series, time, .. } = &own;
+        let mut conditions = format!("{}\0{}", rule.when, rule.clear);
+        if decode.is_some() || [each, series, time].iter().any(|option| !option.is_empty()) {
+            conditions += &json!([decode, each, series, time]).to_string();
+        }
+        self.all.push(Rule {
+            name: name.to_owned(),
+            severity: rule.severity,
+            description: rule.description.clone(),
+            test,
+            conditions: hash(&conditions),
+            keying: (!series.is_empty()).then(|| hash(series)),
+            version,
+            target,
+            topic: rule.topic_filter().unwrap_or_default().to_owned(),
+        });
+        Ok(())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -140,6 +213,25 @@ impl Rules {
         self.all.iter().enumerate().filter(move |(position, _)| set & (1 << *position) != 0)
     }
 
+    pub(crate) fn thresholds(&self, set: RuleSet) -> impl Iterator<Item = (usize, &Threshold)> {
+        self.of(set).filter_map(|(position, rule)| match &rule.test {
+            Test::Threshold(threshold) => Some((position, &**threshold)),
+            Test::Silence { .. } => None,
+        })
+    }
+
+    pub(crate) fn read_topic(&self, topic: &str) -> bool {
+        self.all.iter().any(|rule| matches(&rule.topic, topic))
+    }
+
+    /// The facts of the topic that this ID stands for.
+    pub(crate) fn topic_facts(&self, id: &str) -> Facts {
+        let topic = topics::topic_of(id).unwrap_or_default();
+        let readers = self.all.iter().enumerate().filter(|(_, rule)| matches(&rule.topic, topic));
+        let targets = readers.map(|(position, _)| 1 << position).sum();
+        Facts { is_enabled: true, targets, watched: targets, ..Facts::default() }
+    }
+
     /// Whether a change of a twin can change the [`Facts`].
     pub(crate) fn read_twins(&self) -> bool {
         !self.twin_paths.is_empty() || self.all.iter().any(|rule| rule.target.is_some())
@@ -153,7 +245,8 @@ impl Rules {
                 targets |= 1 << position;
             }
         }
-        let needs_twin = targets != 0 && !self.twin_paths.is_empty();
+        let watched = if is_enabled { targets | self.always_watching } else { 0 };
+        let needs_twin = watched != 0 && !self.twin_paths.is_empty();
         let twin = needs_twin.then(|| json::twin(view).ok()).flatten();
         let twin = twin.map(|twin| Box::new(excerpt(&twin, &self.twin_paths)));
         let twin_bytes = twin.as_deref().map_or(0, |twin| {
@@ -167,6 +260,7 @@ impl Rules {
             is_enabled,
             status_changed_ms: view.device.status_changed_ms,
             targets,
+            watched,
             twin,
             twin_bytes,
         }
@@ -177,6 +271,7 @@ impl Rules {
         viewer.redact_json_text(&mut view.twin.tags);
         let mut facts =
             Facts { last_message_ms: 0, session_ms: 0, status_changed_ms: 0, ..self.facts(&view) };
+        facts.watched = facts.targets;
         if let Some(twin) = facts.twin.as_deref_mut() {
             *twin = viewer.json(twin.take());
         }
@@ -185,88 +280,43 @@ impl Rules {
 }
 
 impl Facts {
+    pub(crate) fn is_target_of(&self, position: usize) -> bool {
+        self.targets & (1 << position) != 0
+    }
+
     /// When its silence began, or 0 if it has never been active.
     pub(crate) fn silent_since_ms(&self) -> u64 {
         if self.last_message_ms > 0 { self.last_message_ms } else { self.session_ms }
     }
 }
 
-impl Rule {
-    /// `None` for a rule of an unknown kind.
-    fn new(name: &str, rule: &AlarmRule, version: RuleVersion) -> Result<Option<Rule>, InvalidQuery> {
-        let ms = |seconds: u64| seconds.saturating_mul(1000);
-        let test = match (Condition::parse(&rule.when)?, rule.silent_for) {
-            (Some(when), _) => {
-                let clear = Condition::parse(&rule.clear)?;
-                let (for_ms, clear_for_ms) = (ms(rule.r#for), ms(rule.clear_for));
-                Test::Threshold(Box::new(Threshold { for_ms, clear_for_ms, when, clear }))
-            }
-            (None, Some(seconds)) => {
-                Test::Silence { duration_ms: ms(seconds), grace_ms: ms(rule.grace_seconds()) }
-            }
-            (None, None) => return Ok(None),
-        };
-        Ok(Some(Rule {
-            name: name.to_owned(),
-            severity: rule.severity,
-            description: rule.description.clone(),
-            test,
-            conditions: hash(&format!("{}\0{}", rule.when, rule.clear)),
-            version,
-            target: parse_target(&rule.target)?,
-        }))
+impl RuleVersion {
+    /// The known version, unless the rule has changed. From feature level 5 on, its description and severity don't count.
+    fn of(rule: &AlarmRule, known: Option<&RuleVersion>, now_ms: u64, is_level_5: bool) -> RuleVersion {
+        let hash_of = |rule: &AlarmRule| hash(&serde_json::to_string(rule).unwrap_or_default());
+        let mut essence = rule.clone();
+        (essence.description, essence.severity) = Default::default();
+        let (whole, essential) = (hash_of(rule), hash_of(&essence));
+        let known = known.filter(|known| [whole, essential].contains(&known.hash));
+        let hash = if is_level_5 { essential } else { whole };
+        RuleVersion { hash, since_ms: known.map_or(now_ms, |known| known.since_ms) }
     }
+}
 
+impl Rule {
     pub(crate) fn since_ms(&self) -> u64 {
         self.version.since_ms
     }
 }
 
 impl Threshold {
-    /// `clear` can be true for any readable message. Like `when`, it is false only for a message with one of its fields.
-    pub(crate) fn verdict(&self, message: &Inspected<'_>) -> Verdict {
-        let holds = if self.when.concerns(message) { message.test(&self.when.expression) } else { None };
-        let clears = match &self.clear {
-            _ if holds == Some(true) => Some(false),
-            Some(clear) => {
-                message.test(&clear.expression).filter(|clears| *clears || clear.concerns(message))
-            }
-            None => holds.map(|holds| !holds),
-        };
-        Verdict { holds, clears }
+    pub(crate) fn has_memory(&self) -> bool {
+        self.clear.iter().chain([&self.when]).any(|condition| condition.has_memory)
     }
 
-    /// The fields that `when` names, as far as they fit into an alarm.
-    pub(crate) fn values(&self, message: &Inspected<'_>) -> Map<String, Value> {
-        let (mut values, mut room) = (Map::new(), TEXT_BYTES_MAX);
-        for path in &self.when.fields {
-            let Some(value) = message.field(path) else { continue };
-            let (name, text) = (path.to_string(), value.to_string());
-            if let Some(rest) = room.checked_sub(name.len() + text.len())
-                && (value.is_string() || text.matches(['[', '{']).count() <= CONTAINERS_MAX)
-            {
-                room = rest;
-                values.insert(name, value.into_owned());
-            }
-        }
-        values
-    }
-}
-
-impl Condition {
-    fn parse(text: &str) -> Result<Option<Condition>, InvalidQuery> {
-        let Some(expression) = parse_condition(text)? else { return Ok(None) };
-        let mut fields: Vec<Path> = Vec::new();
-        for path in expression.paths().all().filter(|path| is_message_field(path)) {
-            if !fields.contains(path) {
-                fields.push(path.clone());
-            }
-        }
-        Ok(Some(Condition { expression, fields }))
-    }
-
-    fn concerns(&self, message: &Inspected<'_>) -> bool {
-        self.fields.is_empty() || self.fields.iter().any(|path| message.field(path).is_some())
+    /// A twin belongs to the device, whichever sensor has sent the message.
+    pub(crate) fn series_of(&self, reading: &Reading<'_>) -> Series {
+        if self.when.reads_only_twin() { Series::default() } else { reading.series() }
     }
 }
 

@@ -5,6 +5,7 @@ use fleetline_settings::definitions::alarm_rules::Severity;
 use serde::{Deserialize, Serialize};
 
 use crate::alarm::Alarm;
+use crate::topics;
 
 /// The alarms of a list, by their state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +29,9 @@ pub(crate) struct Selection {
     pub(crate) is_acknowledged: Option<bool>,
     /// The earliest time of raising.
     pub(crate) since_ms: u64,
+    /// The latest time of raising.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) until_ms: Option<u64>,
     /// The caller's policy without its keys, if that covers only some devices.
     pub(crate) policy: Option<Policy>,
     /// Orders by severity before time. Such a list has no further pages.
@@ -39,10 +43,12 @@ pub(crate) struct Selection {
 
 impl Selection {
     pub(crate) fn covers(&self, device: &str) -> bool {
-        self.policy.as_ref().is_none_or(|policy| policy.covers_device(device))
+        self.policy
+            .as_ref()
+            .is_none_or(|policy| topics::topic_of(device).is_none() && policy.covers_device(device))
     }
 
-    fn matches(&self, alarm: &Alarm) -> bool {
+    pub(crate) fn matches(&self, alarm: &Alarm) -> bool {
         let has_state = match self.states {
             States::Open => alarm.cleared.is_none() || alarm.acknowledged.is_none(),
             States::Active => alarm.cleared.is_none(),
@@ -51,6 +57,7 @@ impl Selection {
         };
         has_state
             && alarm.raised.as_ref().is_some_and(|raised| raised.at_ms >= self.since_ms)
+            && self.until_ms.is_none_or(|until_ms| alarm.raised_ms() <= until_ms)
             && self.device.as_ref().is_none_or(|device| *device == alarm.device)
             && self.rule.as_ref().is_none_or(|rule| *rule == alarm.rule)
             && self.severity.is_none_or(|severity| severity == alarm.severity)

@@ -1,4 +1,5 @@
-//! [`Monitors`], the service that runs a monitor for each device partition that this node leads.
+//! [`Monitors`], the service that runs a monitor for each device partition that this node leads, and for the topic partitions
+//! whose home it is.
 //!
 //! Each partition has one task. It alternates between the log and the requests in its mailbox, and loads a new monitor after an
 //! error, after a change of the rules, and periodically. Monitors run from feature level 4 on.
@@ -16,13 +17,13 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Description, Finding, Outages, issue};
 use fleetline_runtime::lag::{LagWatch, Reader};
-use fleetline_runtime::leader::while_leading;
+use fleetline_runtime::leader::{leading_term, supervise};
 use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::settings::WatchSetting;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::PartitionId;
-use futures::future::join3;
+use futures::future::{join_all, join3};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -31,6 +32,7 @@ use crate::calls::{Answer, CALL, Failure, Request, has_monitors};
 use crate::evaluator::INCIDENTS_MAX;
 use crate::first_read::store_start;
 use crate::monitor::{Handover, Monitor, Status};
+use crate::topics;
 
 /// The requests that can wait for one monitor.
 const REQUESTS_MAX: usize = 256;
@@ -89,10 +91,25 @@ impl Monitors {
         });
         Router::new(ServiceId::MONITOR, Arc::downgrade(&service))
             .on(CALL, |service, _, (partition, request)| async move {
-                Ok(service.forward(PartitionId(partition), request).await)
+                Ok(service.answer(PartitionId(partition), request).await)
             })
             .serve(&*service.cluster);
         service
+    }
+
+    async fn answer(&self, partition: PartitionId, request: Request) -> Answer {
+        let device_partitions = self.cluster.devices().partitions();
+        let is_guest = |guest: &PartitionId| {
+            request.includes_topics() && topics::home_of(*guest, device_partitions) == partition
+        };
+        let guests: Vec<_> = topics::partitions(&*self.cluster).filter(is_guest).collect();
+        let mut reply = self.forward(partition, request.clone()).await?;
+        let of_guests: Vec<_> =
+            guests.into_iter().map(|guest| self.forward(guest, request.clone())).collect();
+        for other in join_all(of_guests).await {
+            reply.merge(other?, &request);
+        }
+        Ok(reply)
     }
 
     async fn forward(&self, partition: PartitionId, request: Request) -> Answer {
@@ -185,7 +202,12 @@ impl Monitors {
     /// A monitor stores its position only once a minute, so its position in memory counts.
     fn readers(&self) -> Vec<Reader> {
         let reader = |(partition, task): (&PartitionId, &Task)| {
-            let position = task.status.lock().position.filter(|_| !task.mailbox.is_closed());
+            // This node may have no replica of a topic partition.
+            let position = task
+                .status
+                .lock()
+                .position
+                .filter(|_| partition.is_of_devices() && !task.mailbox.is_closed());
             position.map(|_| Reader {
                 name: "monitors".to_owned(),
                 partition: *partition,
@@ -232,9 +254,14 @@ fn is_quota(error: &AskError) -> bool {
 impl Service for Monitors {
     async fn run(self: Arc<Self>) {
         let devices = self.cluster.devices();
-        let partitions =
-            || (0..if has_monitors(&*devices) { devices.partitions() } else { 0 }).map(PartitionId);
-        let monitors = while_leading(&*self.cluster, partitions, |partition, _| {
+        let led = || {
+            let own = (0..if has_monitors(&*devices) { devices.partitions() } else { 0 }).map(PartitionId);
+            let term = |partition| leading_term(&*devices, topics::home_of(partition, devices.partitions()));
+            own.chain(topics::partitions(&*self.cluster))
+                .filter_map(|partition| Some((partition, term(partition)?)))
+                .collect()
+        };
+        let monitors = supervise(&*self.cluster, led, |&partition, _| {
             let (sender, mailbox) = mpsc::channel(REQUESTS_MAX);
             let status = Arc::new(Mutex::new(Status::default()));
             self.tasks.lock().insert(partition, Task { mailbox: sender, status: status.clone() });

@@ -13,13 +13,16 @@ use fleetline_runtime::page::{Page, Record};
 use fleetline_types::{Offset, PartitionId};
 use futures::future::try_join_all;
 
+use crate::topics;
+
 /// The bytes of the log that are read at a time.
 pub(crate) const PAGE_BYTES: u64 = 256 << 10;
 /// The devices that are read concurrently.
 pub(crate) const LOOKUPS_MAX: usize = 64;
 
-/// A message that a device or one of its modules has sent.
+/// A message of a device, of one of its modules, or of a topic.
 pub(crate) struct Sent {
+    /// The ID of the device, or the ID that stands for the topic.
     device: Bytes,
     pub(crate) message: Message,
 }
@@ -39,6 +42,18 @@ impl Sent {
 /// The telemetry in a page. Wills, events, the outputs of functions and the records of other producers are left out.
 pub(crate) fn messages(page: &Page) -> Vec<Sent> {
     telemetry(page, page.records())
+}
+
+/// The messages in a page of a topic partition whose topics are wanted.
+pub(crate) fn topic_messages(page: &Page, is_wanted: impl Fn(&str) -> bool) -> Vec<Sent> {
+    let sent = |Record { offset, enqueued, view }| {
+        let message =
+            Message { origin: Origin::Topics, partition: page.partition, offset, enqueued, record: view };
+        let topic =
+            message.topic().filter(|topic| topic.len() <= topics::TOPIC_BYTES_MAX && is_wanted(topic))?;
+        Some(Sent { device: [topics::ID_PREFIX, topic].concat().into(), message })
+    };
+    page.records().filter_map(sent).collect()
 }
 
 /// The part of [`messages`] before `end` that gives the same activity. It has the last message of each device and module.

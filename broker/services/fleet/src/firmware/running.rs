@@ -35,7 +35,8 @@ impl Running {
         let mut is_report_outdated = false;
         match (twin.report(), &rollout) {
             (Some((offer_id, Reported::Done)), Some(rollout)) if !twin.meets(&rollout.plan.installed)? => {
-                if twin.runs(rollout)? == Some(false) {
+                let runs_other_version = twin.runs(rollout)? == Some(false);
+                if runs_other_version {
                     installed.take_if(|installed| installed.offer_id == offer_id);
                     // In other states, the device may still be about to state the new version.
                     is_report_outdated = state_in(rollout, twin) == SUCCEEDED;

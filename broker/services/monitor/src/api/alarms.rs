@@ -8,18 +8,19 @@ use fleetline_hub::stream::HubError;
 use fleetline_hub::viewer::Viewer;
 use fleetline_query::shown;
 use fleetline_settings::definitions::alarm_rules::{Severity, check_text};
-use fleetline_types::PartitionId;
+use fleetline_types::{Feature, PartitionId};
+use fleetline_values::parse_time;
 use http::{Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::lists::{collect, parse_since, selection_for};
+use super::lists::{ask_all, collect, parse_since, partitions_of, selection_for};
 use crate::alarm::Alarm;
-use crate::calls::{self, NewAlarm, Remark, Request, call, has_monitors};
-use crate::selection::Selection;
+use crate::calls::{self, ACKNOWLEDGED_MAX, NewAlarm, Remark, Request, call, partition_of_alarm};
+use crate::selection::{Selection, States};
 
-const BODY_BYTES_MAX: usize = 16 << 10;
+pub(super) const BODY_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -36,11 +37,23 @@ struct NoteBody {
     note: Option<String>,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct AcknowledgeAllBody {
+    rule: Option<String>,
+    device_id: Option<String>,
+    severity: Option<Severity>,
+    state: Option<States>,
+    raised_until: Option<String>,
+    note: Option<String>,
+    all: Option<bool>,
+}
+
 /// `GET /hub/alarms`.
 pub(super) async fn list(cluster: &dyn Cluster, request: RestRequest) -> RestResult {
     let text = |name: &str| request.query.get(name).map(str::to_owned);
     let since_ms = text("since").map(|since| parse_since(&since, request.hub().now_ms())).transpose()?;
-    let base = selection_for(&request)?;
+    let base = selection_for(&request, Action::ReadEvents)?;
     let limit = base.limit;
     let selection = Selection {
         states: choice(&request, "state")?.unwrap_or_default(),
@@ -105,6 +118,48 @@ pub(super) async fn change(
     Ok(respond(&request, StatusCode::OK, reply.alarm()?.to_json()))
 }
 
+/// `POST /hub/alarms/ack`.
+pub(super) async fn acknowledge_all(cluster: &dyn Cluster, mut request: RestRequest) -> RestResult {
+    let body: AcknowledgeAllBody = parse_body(&request.read_body(BODY_BYTES_MAX).await?)?;
+    cluster.devices().require(Feature::AlarmReadings, "acknowledgements of many alarms need")?;
+    let AcknowledgeAllBody { rule, device_id: device, severity, state, raised_until, note, all } = body;
+    if rule.is_none() && device.is_none() && severity.is_none() && state.is_none() && all != Some(true) {
+        return Err(RestError::invalid(
+            r#"choose alarms by rule, deviceId, severity or state, or give "all": true"#,
+        ));
+    }
+    let note = note.unwrap_or_default();
+    check_text(&note).map_err(|error| RestError::invalid(format!("note: {error}")))?;
+    let until_ms = raised_until.as_deref().map(parse_time).transpose();
+    let until_ms = until_ms.map_err(|error| RestError::invalid(format!("raisedUntil: {error}")))?;
+    request.set_audited_object(format!(
+        "{}/{}",
+        device.as_deref().unwrap_or("*"),
+        rule.as_deref().unwrap_or("*")
+    ));
+    let mut partitions = partitions_of(cluster, device.as_deref());
+    let selection = Box::new(Selection {
+        states: state.unwrap_or_default(),
+        device,
+        rule,
+        severity,
+        until_ms: until_ms.or(Some(request.hub().now_ms())),
+        ..selection_for(&request, Action::OperateAlarms)?
+    });
+    let acknowledge = Request::AcknowledgeAll { selection, by: name_of(&request.principal), note };
+    let (mut acknowledged, mut missing) = (0, Vec::new());
+    loop {
+        let (reply, failed) = ask_all(cluster, &partitions, &acknowledge).await;
+        acknowledged += reply.total;
+        partitions.retain(|partition| !failed.contains(&partition.0));
+        missing.extend(failed);
+        if reply.total < ACKNOWLEDGED_MAX as u64 {
+            break;
+        }
+    }
+    Ok(json_response(StatusCode::OK, &json!({ "acknowledged": acknowledged, "missingPartitions": missing })))
+}
+
 /// The values and the description of an alarm can repeat the secrets of a twin.
 fn respond(request: &RestRequest, status: StatusCode, body: Value) -> Response<Body> {
     json_response(status, &Viewer::of(&request.principal).json(body))
@@ -118,22 +173,21 @@ async fn find(
     action: Action,
 ) -> Result<(PartitionId, Alarm), HubError> {
     let not_found = || HubError::NotFound(format!("alarm {}", shown(id)));
-    let devices = cluster.devices();
-    let number = id.split_once('-').and_then(|(number, _)| number.parse::<u32>().ok());
-    let number = number.filter(|number| *number < devices.partitions() && has_monitors(&*devices));
-    let partition = PartitionId(number.ok_or_else(not_found)?);
+    let partition = partition_of_alarm(cluster, id).ok_or_else(not_found)?;
     let alarm = match call(cluster, partition, Request::Get(id.to_owned())).await {
         Err(HubError::NotFound(_)) => return Err(not_found()),
         other => other?.alarm()?.clone(),
     };
-    if caller.may(action, Resource::Device(&alarm.device)) {
+    if caller
+        .may(action, if alarm.topic().is_some() { Resource::Hub } else { Resource::Device(&alarm.device) })
+    {
         Ok((partition, alarm))
     } else {
         Err(not_found())
     }
 }
 
-fn name_of(caller: &Principal) -> String {
+pub(super) fn name_of(caller: &Principal) -> String {
     match caller {
         Principal::Oidc { name, .. } => name.clone(),
         Principal::Policy { name, .. } => format!("policy {name}"),
@@ -142,7 +196,7 @@ fn name_of(caller: &Principal) -> String {
 }
 
 /// An empty body is an empty object.
-fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RestError> {
+pub(super) fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RestError> {
     let body: &[u8] = if body.trim_ascii().is_empty() { b"{}" } else { body };
     serde_json::from_slice(body).map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))
 }

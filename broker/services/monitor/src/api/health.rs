@@ -2,6 +2,7 @@
 //!
 //! Their callers may see devices, but maybe not their messages. So alarms have no values, descriptions or notes here.
 
+use fleetline_access::Action;
 use fleetline_devices::{DeviceKey, DisconnectReason};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::activity::{Activity, read_view};
@@ -66,7 +67,11 @@ pub(super) async fn of_device(cluster: &dyn Cluster, request: RestRequest) -> Re
 /// `GET /hub/trouble`.
 pub(super) async fn of_fleet(cluster: &dyn Cluster, request: RestRequest) -> RestResult {
     let since_ms = parse_since(request.query.get("since").unwrap_or(DEFAULT_SINCE), request.hub().now_ms())?;
-    let selection = Selection { states: States::Active, is_by_severity: true, ..selection_for(&request)? };
+    let selection = Selection {
+        states: States::Active,
+        is_by_severity: true,
+        ..selection_for(&request, Action::ReadEvents)?
+    };
     let (listing, troubles) =
         tokio::join!(collect(cluster, &selection), trouble::list(cluster, Order::Newest, since_ms, LIST_MAX));
     let visible = |all: &[Trouble]| -> Vec<Value> {

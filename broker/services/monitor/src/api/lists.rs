@@ -9,8 +9,9 @@ use fleetline_values::{parse_duration, parse_time};
 use futures::future::join_all;
 
 use crate::alarm::Alarm;
-use crate::calls::{Request, call, has_monitors, partition_of};
+use crate::calls::{Reply, Request, call, has_monitors, partition_of};
 use crate::selection::Selection;
+use crate::topics;
 
 /// A page of the largest alarms stays below the limit of a call between nodes.
 const LIMIT_MAX: usize = 200;
@@ -25,13 +26,13 @@ pub(super) struct Listing {
     pub(super) missing: Vec<u32>,
 }
 
-/// The selection with the parameter `limit`, and with the devices that the caller may see.
-pub(super) fn selection_for(request: &RestRequest) -> Result<Selection, RestError> {
+/// The selection with the parameter `limit`, and with the devices on which the caller may perform the action.
+pub(super) fn selection_for(request: &RestRequest, action: Action) -> Result<Selection, RestError> {
     let limit = request.query.number::<usize>("limit")?.unwrap_or(DEFAULT_LIMIT);
     if !(1..=LIMIT_MAX).contains(&limit) {
         return Err(RestError::invalid(format!("limit: {limit} is out of range: use 1 to {LIMIT_MAX}")));
     }
-    let devices = request.principal.devices(Action::ReadEvents);
+    let devices = request.principal.devices(action);
     // Other nodes expect the devices as a policy.
     let policy = (!devices.is_empty()).then(|| Policy {
         rights: Vec::new(),
@@ -53,35 +54,40 @@ pub(super) fn parse_since(text: &str, now_ms: u64) -> Result<u64, RestError> {
     })
 }
 
-/// The partition of one device, or all partitions.
+/// The partition of one device, or all device partitions. These also answer for the topics.
 pub(super) fn partitions_of(cluster: &dyn Cluster, device: Option<&str>) -> Vec<PartitionId> {
     let devices = cluster.devices();
-    match device {
+    match device.filter(|device| topics::topic_of(device).is_none()) {
         Some(device) => vec![partition_of(&*devices, device)],
         None => (0..devices.partitions()).map(PartitionId).collect(),
     }
 }
 
 pub(super) async fn collect(cluster: &dyn Cluster, selection: &Selection) -> Listing {
-    let mut listing = Listing::default();
     if !has_monitors(&*cluster.devices()) {
-        return listing;
+        return Listing::default();
     }
     let partitions = partitions_of(cluster, selection.device.as_deref());
+    let (reply, missing) = ask_all(cluster, &partitions, &Request::List(Box::new(selection.clone()))).await;
+    Listing { alarms: reply.alarms, total: reply.total, missing }
+}
+
+/// The merged replies, and the partitions that didn't answer.
+pub(super) async fn ask_all(
+    cluster: &dyn Cluster,
+    partitions: &[PartitionId],
+    request: &Request,
+) -> (Reply, Vec<u32>) {
     let mut calls = Vec::new();
-    for partition in &partitions {
-        calls.push(call(cluster, *partition, Request::List(Box::new(selection.clone()))));
+    for partition in partitions {
+        calls.push(call(cluster, *partition, request.clone()));
     }
-    let replies = join_all(calls).await;
-    for (partition, reply) in partitions.iter().zip(replies) {
+    let (mut merged, mut missing) = (Reply::default(), Vec::new());
+    for (partition, reply) in partitions.iter().zip(join_all(calls).await) {
         match reply {
-            Ok(reply) => {
-                listing.total += reply.total;
-                listing.alarms.extend(reply.alarms);
-            }
-            Err(_) => listing.missing.push(partition.0),
+            Ok(reply) => merged.merge(reply, request),
+            Err(_) => missing.push(partition.0),
         }
     }
-    listing.alarms = selection.page(listing.alarms.iter()).0;
-    listing
+    (merged, missing)
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_access::{Action, Resource};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
@@ -26,13 +27,15 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout_at};
 
 use super::lists::{parse_since, partitions_of};
+use super::rules::warnings;
 use crate::alarm::Alarm;
 use crate::calls::partition_of;
 use crate::evaluator::{Evaluator, Ledger, Limits};
-use crate::rules::Rules;
+use crate::rules::{Count, Reach, Rules};
 use crate::selection::{Selection, States};
 use crate::sources::{self, LOOKUPS_MAX, PAGE_BYTES, Sent};
 use crate::timeline::Timeline;
+use crate::topics;
 
 const BODY_BYTES_MAX: usize = 64 << 10;
 /// The limits of a whole trial. Its partitions get equal shares of the messages and the bytes.
@@ -66,7 +69,7 @@ struct Trial<'a> {
     alarms: Vec<Alarm>,
     total: u64,
     messages: u64,
-    skipped: u64,
+    count: Count,
     is_complete: bool,
 }
 
@@ -75,6 +78,11 @@ pub(super) async fn run(cluster: &dyn Cluster, turns: &Semaphore, mut request: R
     let question: Question = serde_json::from_slice(&body)
         .map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))?;
     let rules = parse_rule(question.rule)?;
+    let has_decoder = rules.values().any(|rule| rule.decode.is_some());
+    if has_decoder && !Viewer::of(&request.principal).sees_secrets() {
+        // Secrets can't be hidden in an encoded body.
+        return Err(RestError::unauthorized());
+    }
     let since_ms = parse_since(question.since.as_deref().unwrap_or("1h"), request.hub().now_ms())?;
     if let Some(id) = &question.device_id {
         check_device_id(id).map_err(|error| RestError::invalid(format!("deviceId: {error}")))?;
@@ -85,7 +93,21 @@ pub(super) async fn run(cluster: &dyn Cluster, turns: &Semaphore, mut request: R
     }
     let _turn =
         turns.try_acquire().map_err(|_| RestError::too_many_requests("this node is trying another rule"))?;
-    let partitions = partitions_of(cluster, question.device_id.as_deref());
+    let rule = rules.get(NAME).cloned().unwrap_or_default();
+    let mut partitions = partitions_of(cluster, question.device_id.as_deref());
+    let may_read_topics =
+        question.device_id.is_none() && request.principal.may(Action::ListenMqtt, Resource::Hub);
+    if !rule.topic.is_empty() {
+        if question.device_id.is_some() {
+            return Err(RestError::invalid("deviceId: a rule with topic reads no device"));
+        }
+        if !may_read_topics {
+            return Err(RestError::unauthorized());
+        }
+        partitions.clear();
+    }
+    partitions
+        .extend(topics::partitions(cluster).filter(|_| may_read_topics && rule.topic_filter().is_some()));
     let mut trial = Trial {
         cluster,
         rules,
@@ -97,7 +119,7 @@ pub(super) async fn run(cluster: &dyn Cluster, turns: &Semaphore, mut request: R
         alarms: Vec::new(),
         total: 0,
         messages: 0,
-        skipped: 0,
+        count: Count::default(),
         is_complete: true,
     };
     let deadline = Instant::now() + TIME_MAX;
@@ -119,7 +141,8 @@ pub(super) async fn run(cluster: &dyn Cluster, turns: &Semaphore, mut request: R
         "alarms": alarms,
         "total": trial.total,
         "messages": trial.messages,
-        "skipped": trial.skipped,
+        "skipped": trial.count.skipped,
+        "warnings": warnings(&rule, trial.count),
         "isComplete": trial.is_complete && missing.is_empty(),
         "missingPartitions": missing,
     });
@@ -150,7 +173,8 @@ impl Trial<'_> {
             parse_bytes_max: pool.parse_limit(),
             has_documents: true,
         };
-        let rules = Rules::new(&self.rules, &BTreeMap::new(), 0);
+        let reach = if partition.is_of_devices() { Reach::Devices } else { Reach::Topics };
+        let rules = Rules::new(&self.rules, &BTreeMap::new(), 0, reach);
         let mut evaluator = Evaluator::new(rules, Timeline::default(), Ledger::new(partition, 0), limits);
         let now_ms = devices.now_ms();
         let end = hub.resolve(partition, ReadFrom::Latest).await?;
@@ -167,20 +191,28 @@ impl Trial<'_> {
                 break;
             }
             let page = Page::read(&*hub, partition, next, PAGE_BYTES, Duration::from_secs(1)).await?;
-            let mut sent = sources::messages(&page);
+            let mut sent = match reach {
+                Reach::Topics => sources::topic_messages(&page, |topic| evaluator.rules().read_topic(topic)),
+                _ => sources::messages(&page),
+            };
             sent.retain(|sent| self.device.as_deref().is_none_or(|device| device == sent.device()));
-            let new = new_senders(&sent, &mut known);
+            let new = if reach == Reach::Topics { Vec::new() } else { new_senders(&sent, &mut known) };
             for ids in new.chunks(LOOKUPS_MAX) {
                 let views = sources::look_up_all(&*devices, partition, ids).await?;
                 for (id, view) in ids.iter().zip(views) {
                     let facts = view.map(|view| evaluator.rules().trial_facts(view, self.viewer));
-                    evaluator.update(id, facts, now_ms);
+                    let at_ms = sent.first().map_or(now_ms, |first| first.message.enqueued.0);
+                    evaluator.set_facts(id, facts, at_ms);
+                    finish(&mut evaluator, |evaluator| evaluator.apply_facts(id, at_ms));
                 }
             }
             for sent in &mut sent {
                 self.viewer.redact(&mut sent.message.record);
-                advance(&mut evaluator, sent.message.enqueued.0);
-                evaluator.on_message(sent.device(), &sent.message);
+                let (id, at_ms) = (sent.device(), sent.message.enqueued.0);
+                advance(&mut evaluator, at_ms);
+                if let Some(mut progress) = evaluator.read(id, &sent.message) {
+                    finish(&mut evaluator, |evaluator| evaluator.on_message(id, at_ms, &mut progress));
+                }
                 consume_budget().await;
             }
             messages += sent.len() as u64;
@@ -197,7 +229,10 @@ impl Trial<'_> {
         self.alarms = self.selection.page(self.alarms.iter().chain(&alarms)).0;
         self.total += total;
         self.messages += messages;
-        self.skipped += evaluator.take_skipped().iter().map(|(_, count)| count).sum::<u64>();
+        for count in evaluator.counts().values() {
+            self.count.evaluated += count.evaluated;
+            self.count.skipped += count.skipped;
+        }
         self.is_complete &= is_complete && evaluator.shortage().is_none();
         Ok(())
     }
@@ -215,6 +250,13 @@ fn new_senders(sent: &[Sent], known: &mut BTreeSet<Arc<str>>) -> Vec<Arc<str>> {
     new
 }
 
+/// Repeats a step until it is done, and discards its changes.
+fn finish(evaluator: &mut Evaluator, mut step: impl FnMut(&mut Evaluator) -> bool) {
+    while !step(evaluator) {
+        evaluator.take_changes();
+    }
+}
+
 /// Fires each timer right after its deadline. No gap counts as an outage.
 fn advance(evaluator: &mut Evaluator, to_ms: u64) {
     loop {
@@ -222,7 +264,7 @@ fn advance(evaluator: &mut Evaluator, to_ms: u64) {
         evaluator.timeline.has_heartbeat = false;
         evaluator.advance(step_ms);
         for id in evaluator.due(usize::MAX) {
-            evaluator.fire(&id);
+            finish(evaluator, |evaluator| evaluator.fire(&id));
         }
         evaluator.take_changes();
         if step_ms == to_ms || evaluator.shortage().is_some() {

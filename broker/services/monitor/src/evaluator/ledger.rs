@@ -1,21 +1,28 @@
 //! [`Ledger`], all incidents of a partition in memory, and the operations that store their changes.
 //!
-//! Invariant: every change yields one write of the document, and at most one event, in the same [`Changes`].
+//! Invariant: every change yields one write of the document, and at most one event, in the same [`Changes`]. An alarm that is
+//! raised during a mute has no events, until it is released with the event of its raising.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use fleetline_devices::level_limits::BULK_MAX;
 use fleetline_devices::{Condition, Op};
 use fleetline_hub::alarm_events::AlarmChange;
 use fleetline_types::PartitionId;
 
 use crate::alarm::{Alarm, Kind};
 use crate::documents::ALARMS;
+use crate::mutes::Mute;
 
+/// The operations of an entry, without the head and the activity.
+const OPS_MAX: usize = BULK_MAX - 2;
+/// One reading or timer yields fewer operations for one incident.
+const STEP_OPS_MAX: usize = 10;
 /// The cleared alarms that a partition keeps.
 const CLEARED_MAX: usize = 10_000;
 const CLEARED_RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// The estimated memory of an alarm with its index entries, and of its values if it has any.
-const ALARM_BYTES: usize = 640;
+const ALARM_BYTES: usize = 800;
 /// The name under which manual alarms are counted, because anybody can invent their names.
 const MANUAL: &str = "$manual";
 
@@ -35,6 +42,11 @@ pub(crate) struct Ledger {
     /// The cleared alarms by their time of clearing.
     cleared: BTreeSet<(u64, String)>,
     active_by_rule: BTreeMap<String, u64>,
+    mutes: Vec<Mute>,
+    /// The active alarms whose events are held back.
+    held: BTreeSet<String>,
+    /// Whether some of them may have no mute.
+    may_release: bool,
     bytes: usize,
     cleared_bytes: usize,
     changes: Changes,
@@ -49,6 +61,9 @@ impl Ledger {
             by_id: HashMap::new(),
             cleared: BTreeSet::new(),
             active_by_rule: BTreeMap::new(),
+            mutes: Vec::new(),
+            held: BTreeSet::new(),
+            may_release: true,
             bytes: 0,
             cleared_bytes: 0,
             changes: Changes::default(),
@@ -64,7 +79,7 @@ impl Ledger {
         self.by_id.values()
     }
 
-    /// The number of pending and active incidents.
+    /// The number of idle, pending and active incidents.
     pub(crate) fn open_count(&self) -> usize {
         self.by_id.len() - self.cleared.len()
     }
@@ -81,6 +96,39 @@ impl Ledger {
         self.changes.ops.len()
     }
 
+    /// Whether the changes must be stored before the next step.
+    pub(crate) fn is_full(&self) -> bool {
+        self.unstored_ops() + STEP_OPS_MAX > OPS_MAX
+    }
+
+    pub(crate) fn has_held(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    pub(super) fn set_mutes(&mut self, mutes: Vec<Mute>) {
+        (self.mutes, self.may_release) = (mutes, true);
+    }
+
+    fn is_muted(&self, alarm: &Alarm) -> bool {
+        self.mutes.iter().any(|mute| mute.covers(alarm))
+    }
+
+    /// Returns false if it has stopped because the ledger is full.
+    pub(super) fn release_held(&mut self) -> bool {
+        if self.may_release {
+            let is_due = |id: &&String| self.get(id).is_some_and(|alarm| !self.is_muted(alarm));
+            let due: Vec<String> = self.held.iter().filter(is_due).take(OPS_MAX).cloned().collect();
+            for id in due {
+                if self.is_full() {
+                    return false;
+                }
+                self.change(&id, Some(AlarmChange::Raised), |_| ());
+            }
+        }
+        self.may_release = false;
+        true
+    }
+
     pub(super) fn take_changes(&mut self) -> Changes {
         std::mem::take(&mut self.changes)
     }
@@ -94,6 +142,7 @@ impl Ledger {
             self.cleared_bytes += bytes;
         } else if alarm.is_active() {
             *self.active_by_rule.entry(label_of(&alarm).to_owned()).or_default() += 1;
+            self.held.extend(alarm.is_held.then(|| alarm.id.clone()));
         }
         self.by_id.insert(alarm.id.clone(), alarm);
     }
@@ -109,6 +158,7 @@ impl Ledger {
             && let Some(count) = self.active_by_rule.get_mut(label_of(&alarm))
         {
             *count -= 1;
+            self.held.remove(id);
         }
         Some(alarm)
     }
@@ -138,7 +188,11 @@ impl Ledger {
         }
     }
 
-    fn store(&mut self, alarm: Alarm, event: Option<AlarmChange>) {
+    fn store(&mut self, mut alarm: Alarm, event: Option<AlarmChange>) {
+        if event == Some(AlarmChange::Raised) {
+            alarm.is_held = self.is_muted(&alarm);
+        }
+        let event = event.filter(|_| !alarm.is_held);
         let write = ALARMS.operation(&alarm.id, Condition::upsert(), Some(&alarm));
         self.changes.ops.push(Op::PutDocument(write));
         self.changes.ops.extend(event.map(|change| Op::Emit(alarm.event(change))));
@@ -165,7 +219,12 @@ fn label_of(alarm: &Alarm) -> &str {
 }
 
 fn memory_of(alarm: &Alarm) -> usize {
-    let notes: usize = alarm.acknowledged.iter().chain(&alarm.cleared).map(|found| found.note.len()).sum();
+    let transitions = alarm.acknowledged.iter().chain(&alarm.cleared).chain(&alarm.failed_notifications);
+    let notes: usize = transitions.map(|found| found.note.len()).sum();
+    let series = alarm
+        .series
+        .as_ref()
+        .map_or(0, |series| series.module.len() + series.component.len() + series.key.len());
     let values = if alarm.values.is_empty() { 0 } else { ALARM_BYTES };
-    ALARM_BYTES + alarm.device.len() + alarm.description.len() + notes + values
+    ALARM_BYTES + alarm.device.len() + alarm.description.len() + notes + series + values
 }

@@ -95,17 +95,19 @@ fn too_many_devices_leave_room_for_the_alarms_of_those_that_are_watched() {
         parse_bytes_max: usize::MAX,
         has_documents: true,
     };
-    let rules = Rules::new(&rules, &BTreeMap::new(), 0);
+    let rules = Rules::new(&rules, &BTreeMap::new(), 0, crate::rules::Reach::Devices);
     let mut evaluator = Evaluator::new(rules, Timeline::default(), Ledger::new(PartitionId(0), 0), limits);
     for number in 0..1000 {
         let last_message_ms = if number == 0 { 1 } else { 15_000 };
         let facts = Facts { last_message_ms, is_enabled: true, targets: 1, ..Facts::default() };
-        evaluator.update(&format!("d{number}"), Some(facts), 0);
+        let id = format!("d{number}");
+        evaluator.set_facts(&id, Some(facts), 0);
+        assert!(evaluator.apply_facts(&id, 0));
     }
     assert!(evaluator.shortage().is_some() && !evaluator.follows("d999"));
     evaluator.advance(20_000);
     for id in evaluator.due(usize::MAX) {
-        evaluator.fire(&id);
+        assert!(evaluator.fire(&id));
     }
     assert_eq!(evaluator.active_of("d0").count(), 1);
 }

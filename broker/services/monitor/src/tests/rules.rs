@@ -9,7 +9,7 @@ use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use serde_json::{Value, json};
 
 use super::world::{World, message, pass};
-use crate::rules::Rules;
+use crate::rules::{Reach, Rules};
 
 async fn world_with(devices: &[&str], rules: Value) -> World {
     let world = World::new(1, 1);
@@ -84,8 +84,7 @@ async fn a_device_that_was_just_disabled_gets_no_alarm() {
 
 #[tokio::test(start_paused = true)]
 async fn editing_a_rule_keeps_alarms_and_restarts_or_cancels_durations() {
-    let rule =
-        |when: &str, severity: &str| json!({ "r": { "when": when, "for": "1m", "severity": severity } });
+    let rule = |when: &str, severity: &str| json!({ "r": { "when": when, "for": "1m", "clearFor": severity.len(), "severity": severity } });
     let world = world_with(&["active", "cancelled", "restarted"], rule("$body.t > 1", "info")).await;
     world.send("active", &json!({ "t": 2 }));
     pass(70).await;
@@ -196,7 +195,12 @@ async fn the_conditions_of_a_trial_cannot_guess_hidden_secrets() {
         "a": { "when": "$twin.properties.desired.REGISTRYCREDENTIALS.a.Password > 'h'" },
         "b": { "target": "tags.registryCredentials.a.password > 'h'", "silentFor": 10 },
     });
-    let rules = Rules::new(&ALARM_RULES.decode(rules.to_string().as_bytes()).unwrap(), &BTreeMap::new(), 0);
+    let rules = Rules::new(
+        &ALARM_RULES.decode(rules.to_string().as_bytes()).unwrap(),
+        &BTreeMap::new(),
+        0,
+        Reach::Devices,
+    );
     for (hides_secrets, targets) in [(false, 0b11), (true, 0b01)] {
         let facts =
             rules.trial_facts(world.hub.view(&key), fleetline_hub::viewer::Viewer::new(true, !hides_secrets));

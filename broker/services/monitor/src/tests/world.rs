@@ -72,8 +72,14 @@ impl World {
             policies,
             ..HubSettings::default()
         };
-        let options =
-            MemoryOptions { nodes, partitions, settings, events_flow: true, ..MemoryOptions::default() };
+        let options = MemoryOptions {
+            nodes,
+            partitions,
+            topics: 2,
+            settings,
+            events_flow: true,
+            ..MemoryOptions::default()
+        };
         let mut world =
             World { hub: MemoryHub::new(options), tampering: Arc::default(), nodes: BTreeMap::new() };
         (1..=nodes).for_each(|node| world.run(node));
@@ -82,7 +88,7 @@ impl World {
 
     pub(super) fn new(nodes: u64, partitions: u32) -> World {
         let world = World::before_upgrade(nodes, partitions);
-        world.hub.raise_level(Feature::Alarms.level());
+        world.hub.raise_level(Feature::AlarmReadings.level());
         world
     }
 
@@ -236,6 +242,9 @@ impl World {
         let mut text = String::new();
         client.read_to_string(&mut text).await.unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
-        (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap())
+        (
+            head[9..12].parse().unwrap(),
+            if body.is_empty() { Value::Null } else { serde_json::from_str(body).unwrap() },
+        )
     }
 }
