@@ -5,8 +5,6 @@
 
 use fleetline_routes::parse_float;
 
-/// Where a spreadsheet can split a quoted cell.
-const BREAKS: [char; 4] = [';', '\t', '\r', '\n'];
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 
 pub(crate) fn line(cells: impl Iterator<Item = String>) -> String {
@@ -17,19 +15,26 @@ pub(crate) fn line(cells: impl Iterator<Item = String>) -> String {
 pub(crate) fn cell(text: &str) -> String {
     let is_negative_number = text.starts_with('-') && text.trim() == text && parse_float(text).is_some();
     let is_formula = text.starts_with(['\t', '\r']) || text.trim_start().starts_with(FORMULA_STARTS);
-    let mut guarded = String::with_capacity(text.len());
-    for (at, part) in text.split_inclusive(BREAKS).enumerate() {
-        let needs_guard = if at == 0 { is_formula && !is_negative_number } else { is_inner_formula(part) };
-        if needs_guard {
-            guarded.push('\'');
+    let prefix = if is_formula && !is_negative_number { "'" } else { "" };
+    if !text.bytes().any(|byte| matches!(byte, b',' | b'"') || is_break(byte)) {
+        return [prefix, text].concat();
+    }
+    let mut cell = ["\"", prefix].concat();
+    let ends = text.bytes().enumerate().filter(|(_, byte)| is_break(*byte)).map(|(at, _)| at + 1);
+    let mut start = 0;
+    for end in ends.chain([text.len()]) {
+        if start > 0 && is_inner_formula(&text[start..end]) {
+            cell.push('\'');
         }
-        guarded.push_str(part);
+        cell.push_str(&text[start..end].replace('"', "\"\""));
+        start = end;
     }
-    if text.contains([',', '"']) || text.contains(BREAKS) {
-        format!("\"{}\"", guarded.replace('"', "\"\""))
-    } else {
-        guarded
-    }
+    cell + "\""
+}
+
+/// Whether a spreadsheet can split a quoted cell after this byte.
+fn is_break(byte: u8) -> bool {
+    matches!(byte, b';' | b'\t' | b'\r' | b'\n')
 }
 
 /// Payloads such as `21.5;-3.2`, and JSON with a negative number at the start of a line, keep their text.
