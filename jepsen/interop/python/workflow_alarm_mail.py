@@ -67,4 +67,27 @@ def flood() -> None:
         assert server.mails.empty() and len(runs(f"{app}/all")) == 1
 
 
+@case("workflows.alarm_mail.failed")
+def failed() -> None:
+    """An alarm shows that its mail has failed, until the run is resubmitted with the right password."""
+    server, device = MailServer("starttls"), runner.device(prefix="untold")["deviceId"]
+    definition = recipe(device, "PT1S")
+    definition["actions"]["Send_mail"]["inputs"]["retryPolicy"] = {"type": "none"}
+    with deployed({"w": definition}, connections={"smtp": {**server.connection, "password": "expired"}}) as app:
+        alarm = raise_alarm(device)
+
+        def notes() -> list[tuple[str, str]]:
+            found = (expect("GET", f"/hub/alarms/{alarm}") or {}).get("failedNotifications", [])
+            return [(note["by"], note["error"]) for note in found]
+
+        run = until("the run", lambda: runs(f"{app}/w"))[0]["name"]
+        ended(run, "Failed")
+        equal(notes(), [(f"workflow {app}/w", "the step Send_mail failed with MailRejected")], "the alarm's notes")
+        expect("PUT", f"/workflows/{app}/$connections/smtp", body=server.connection)
+        response = runner.rest(method="POST", path=f"/workflows/{app}/w/triggers/Alarms/histories/{run}/resubmit")
+        ended(json.loads(response["body"])["runs"][0])
+        equal((server.mails.next("the mail")["Subject"], notes()), ("New alarms: 1", []), "after the resubmission")
+        expect("POST", f"/hub/alarms/{alarm}/clear")
+
+
 main()

@@ -177,6 +177,16 @@ impl Run {
         self.state.ending.error.as_ref()
     }
 
+    /// The action and the error code of the step that has failed last, without the containers around it. Unlike the run's own
+    /// error, neither can come from the run's data.
+    pub fn last_failed_step(&self) -> Option<(&str, &str)> {
+        let failed =
+            self.state.steps.iter().filter_map(|(id, step)| Some((id, step, step.error.as_deref()?)));
+        let causes = failed.filter(|(.., error)| error.code != turn::ACTION_FAILED);
+        let (id, _, error) = causes.max_by_key(|(_, step, _)| (step.end_ms, step.order))?;
+        Some((&self.state.action(*id).name, &error.code))
+    }
+
     /// The trigger firing that started the run.
     pub fn firing(&self) -> &Firing {
         &self.state.origin.firing

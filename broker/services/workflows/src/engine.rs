@@ -14,6 +14,7 @@
 //!
 //! Not here: the meaning of a definition (`fleetline_workflow`), calls (`calls`), and the rows (`fleetline_runs`).
 
+mod alarm_notes;
 mod caller;
 mod children;
 mod commits;

@@ -16,7 +16,7 @@ use crate::plan::Plan;
 use crate::plan::action::Kind;
 use crate::step::{Failure, Status, StepId};
 
-const ACTION_FAILED: &str = "ActionFailed";
+pub(super) const ACTION_FAILED: &str = "ActionFailed";
 
 /// Returns the calls and the response of the turn. Its events are left in the run.
 pub(super) fn take(run: &mut Run, inputs: Vec<Input>, host: &mut dyn Host) -> Turn {

@@ -13,6 +13,7 @@ use fleetline_workflow::connectors::Connection;
 use fleetline_workflow::{self as language, Call, CallId, Host, Outcome, Secrets, Status, StepId, Target};
 use futures::FutureExt;
 
+use super::alarm_notes::AlarmNotes;
 use super::caller::{CallContext, Prepared};
 use super::children::ChildCall;
 use super::decider::{Decision, Execution, Input, Payload, Work};
@@ -106,6 +107,7 @@ pub(super) struct Interpreter {
     /// The calls of children that haven't responded yet, and when to ask them again.
     pending_children: Vec<Call>,
     child_check_ms: Option<u64>,
+    notes: AlarmNotes,
 }
 
 impl Interpreter {
@@ -132,6 +134,7 @@ impl Interpreter {
             changing: BTreeMap::new(),
             pending_children: Vec::new(),
             child_check_ms: None,
+            notes: AlarmNotes::of(detail),
         }
     }
 
@@ -154,6 +157,7 @@ impl Interpreter {
         let mut is_cancelled = false;
         for input in inputs {
             match input {
+                Input::Result { id: AlarmNotes::CALL, .. } => self.notes.stop_waiting(),
                 Input::Result { id, payload } => {
                     match *payload.downcast().expect("invariant: all calls return `Finished`") {
                         Finished::Outcome(outcome, memory) => {
@@ -177,7 +181,10 @@ impl Interpreter {
                     Some(callback) => accepted.push(callback),
                     None => decision.rejects_signal = true,
                 },
-                Input::Cancel => is_cancelled = true,
+                Input::Cancel => {
+                    self.notes.stop_waiting();
+                    is_cancelled = true;
+                }
             }
         }
         let mut bytes = 0;
@@ -325,7 +332,7 @@ impl Execution for Interpreter {
         let is_ready = turn.is_ready || !self.outcomes.is_empty();
         let timers =
             [turn.due_ms.map(|due_ms| due_ms.max(0) as u64), self.child_check_ms, is_ready.then_some(now_ms)];
-        Decision {
+        let mut decision = Decision {
             events: turn.events,
             status: match turn.status {
                 Status::Running | Status::Waiting => RunStatus::Running,
@@ -340,7 +347,9 @@ impl Execution for Interpreter {
             notify: self.parent.take_if(|_| has_ended || turn.response.is_some()),
             response: turn.response.map(|response| response.to_json().into()),
             ..decision
-        }
+        };
+        self.notes.delay_end(&self.resources, &self.workflow, &self.run, &mut decision);
+        decision
     }
 
     fn memory_bytes(&self) -> usize {

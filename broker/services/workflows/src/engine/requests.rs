@@ -227,7 +227,9 @@ async fn resubmitted(
     }
     let plan = partition.resources.handle.plan(&journal.head).await?;
     build(partition, request.workflow.as_str().into(), move |partition, new| {
-        let origin = Origin { device: journal.head.device, ..Origin::default() };
+        let is_of_alarms = Detail::of(&journal.head).is_of_alarms;
+        let detail = Detail { is_of_alarms, removes_notes: is_of_alarms, ..Detail::default() };
+        let origin = Origin { device: journal.head.device, detail, ..Origin::default() };
         let old = fleetline_workflow::Run::fold(plan.clone(), &journal.turns).map_err(stored::damaged)?;
         let trigger = deployed.workflow.compiled.trigger(&old.firing().trigger);
         new.concurrency = trigger.and_then(|trigger| trigger.concurrency);

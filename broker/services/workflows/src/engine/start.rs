@@ -11,6 +11,7 @@ use fleetline_workflow::{Concurrency, Firing};
 use prost::Message;
 use tokio::sync::oneshot;
 
+use super::alarm_notes;
 use super::commits::Submission;
 use super::interpreter::Interpreter;
 use super::messages::EngineError;
@@ -99,6 +100,8 @@ impl NewRuns {
             incarnation: deployed.incarnation(),
             discards_success: plan.is_stateless() && !plan.has_async_response() && !keeps_key,
             keeps_key,
+            is_of_alarms: origin.detail.is_of_alarms
+                || alarm_notes::apply_to(resources, deployed, run.firing()),
             concurrency: self.concurrency.map_or(0, |concurrency| concurrency.runs),
             ..origin.detail.clone()
         };

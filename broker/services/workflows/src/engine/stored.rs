@@ -64,6 +64,12 @@ pub(super) struct Detail {
     /// The run's size in memory after its last turn. The size of the compressed journal says little about it.
     #[prost(uint64, tag = "11")]
     pub(super) memory_bytes: u64,
+    /// Alarms have started the run, and show its failure. It is set from feature level 5 on.
+    #[prost(bool, tag = "12")]
+    pub(super) is_of_alarms: bool,
+    /// The run repeats a run of alarms, so its success removes their notes.
+    #[prost(bool, tag = "13")]
+    pub(super) removes_notes: bool,
 }
 
 /// The memory to reserve before a run's journal is read.
@@ -181,10 +187,12 @@ mod tests {
             error: Some("x".to_owned()),
             incarnation: 7,
             memory_bytes: 8,
+            is_of_alarms: true,
+            removes_notes: true,
         };
         assert_eq!(
             detail.encode_to_vec(),
-            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07\x58\x08"
+            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07\x58\x08\x60\x01\x68\x01"
         );
         let triggers = Triggers {
             stream_since_ms: Some(1),
