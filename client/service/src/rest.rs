@@ -58,6 +58,7 @@ macro_rules! document {
     };
 }
 
+mod alarm_operations;
 mod alarms;
 mod connections;
 mod error;
@@ -88,7 +89,8 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-pub use alarms::{Alarm, AlarmFilter, AlarmPage, AlarmRule, NewAlarm, RuleTrial};
+pub use alarm_operations::{AcknowledgedAlarms, BulkAcknowledgement, Mute, NewMute, RuleReport, RuleStatus};
+pub use alarms::{Alarm, AlarmFilter, AlarmPage, AlarmRule, FailedNotification, NewAlarm, RuleTrial};
 pub use error::{ErrorResponse, RestError};
 pub use feedback::{FeedbackBatch, FeedbackRecord};
 pub use health::{DeviceHealth, Trouble, TroubleReport};

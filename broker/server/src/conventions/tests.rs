@@ -9,6 +9,7 @@ const FILE_COMMANDS: &[&str] =
 /// The commands without `--output` that print only progress, instructions, or a confirmation of their work. A command that
 /// prints a value which scripts need, such as an ID or a key, doesn't belong here.
 const MESSAGE_COMMANDS: &[&str] = &[
+    "alarm unmute",
     "client revoke",
     "cluster context",
     "cluster decommission",

@@ -8,7 +8,7 @@ use fleetline_values::parse_duration;
 
 use crate::CliError;
 use crate::device::{device_id, json_argument};
-use crate::health_output::{check_answered, line, time};
+use crate::health_output::{check_answered, line, remarks, remarks_head, time};
 use crate::rest::Rest;
 use crate::table::table;
 
@@ -27,12 +27,27 @@ pub(super) struct TestArgs {
     /// How long the condition for clearing must hold.
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     clear_for: Option<Duration>,
-    /// Raise an alarm when a device has sent nothing for this long.
+    /// Raise an alarm when a device or a topic has sent nothing for this long.
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     silent_for: Option<Duration>,
     /// Select devices by this condition on deviceId and tags.
     #[arg(long, value_name = "CONDITION")]
     target: Option<String>,
+    /// Read the MQTT topics of this filter instead of devices.
+    #[arg(long, value_name = "FILTER")]
+    topic: Option<String>,
+    /// Read bodies in this format: cbor or gzip.
+    #[arg(long, value_name = "FORMAT")]
+    decode: Option<String>,
+    /// Make a reading of each item of this expression. Other expressions read it as $item.
+    #[arg(long, value_name = "EXPRESSION")]
+    each: Option<String>,
+    /// Name the sensor of a reading by this expression. Each sensor gets its own alarm.
+    #[arg(long, value_name = "EXPRESSION")]
+    series: Option<String>,
+    /// Take the time of a reading from this expression. `device` selects the creation time of its message.
+    #[arg(long, value_name = "EXPRESSION")]
+    time: Option<String>,
     /// A whole rule, as in the setting alarm-rules: JSON, or @FILE. Other flags replace its fields.
     #[arg(long, value_name = "JSON")]
     rule: Option<String>,
@@ -57,14 +72,21 @@ impl TestArgs {
         if let Some(time) = self.lasting {
             rule = rule.lasting(time);
         }
-        if let Some(condition) = &self.clear {
-            rule = rule.clear(condition);
-        }
         if let Some(time) = self.clear_for {
             rule = rule.clear_for(time);
         }
-        if let Some(condition) = &self.target {
-            rule = rule.target(condition);
+        for (name, text) in [
+            ("clear", &self.clear),
+            ("target", &self.target),
+            ("topic", &self.topic),
+            ("decode", &self.decode),
+            ("each", &self.each),
+            ("series", &self.series),
+            ("time", &self.time),
+        ] {
+            if let Some(text) = text {
+                rule = rule.with(name, text.as_str());
+            }
         }
         Ok(rule)
     }
@@ -72,6 +94,7 @@ impl TestArgs {
 
 pub(super) async fn run(rest: &Rest, args: &TestArgs, out: &mut impl FnMut(String)) -> Result<(), CliError> {
     let trial = rest.client().test_alarm_rule(&args.to_rule()?, args.since, args.device.as_deref()).await?;
+    trial.warnings().iter().for_each(|warning| progress!("warning: {}", line(warning)));
     out(if args.json { format!("{:#}", trial.json()) } else { describe(&trial) });
     check_answered(&trial.missing_partitions(), &[])?;
     if trial.is_complete() {
@@ -96,14 +119,16 @@ fn describe(trial: &RuleTrial) -> String {
     if alarms.is_empty() {
         return summary;
     }
-    format!("{}\n\n{summary}", table(["DEVICE", "RAISED", "CLEARED", "VALUES"], alarms.iter().map(row)))
+    let heads = ["DEVICE", "RAISED", "CLEARED", "VALUES", remarks_head(&alarms)];
+    format!("{}\n\n{summary}", table(heads, alarms.iter().map(row)))
 }
 
-fn row(alarm: &Alarm) -> [String; 4] {
+fn row(alarm: &Alarm) -> [String; 5] {
     [
         line(alarm.device_id()),
         time(alarm.raised_at()),
         time(alarm.cleared_at()),
         line(&alarm.values().to_string()),
+        remarks(alarm),
     ]
 }

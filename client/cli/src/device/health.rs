@@ -5,7 +5,7 @@ use fleetline_client::rest::{DeviceHealth, PastTime, Trouble, TroubleReport};
 
 use super::args::device_id;
 use crate::CliError;
-use crate::health_output::{ALARM_HEADS, alarm_row, check_answered, line, time};
+use crate::health_output::{alarm_table, check_answered, line, time};
 use crate::rest::Rest;
 use crate::table::{facts, table};
 
@@ -66,7 +66,7 @@ fn describe(health: &DeviceHealth) -> String {
     if alarms.is_empty() {
         return summary;
     }
-    format!("{summary}\n\n{}", table(ALARM_HEADS, alarms.iter().map(alarm_row)))
+    format!("{summary}\n\n{}", alarm_table(&alarms))
 }
 
 /// `None` if the device is offline.
@@ -113,7 +113,7 @@ fn sections(report: &TroubleReport, rows_max: usize) -> Vec<String> {
     if !alarms.is_empty() {
         let part = format!(" ({} of {total}; `fleetline alarm list` shows all)", alarms.len());
         let part = if total > alarms.len() as u64 { part.as_str() } else { "" };
-        sections.push(format!("Active alarms{part}:\n{}", table(ALARM_HEADS, alarms.iter().map(alarm_row))));
+        sections.push(format!("Active alarms{part}:\n{}", alarm_table(&alarms)));
     }
     for (title, troubles) in
         [("Refused logins", report.refusals()), ("Abnormal disconnects", report.disconnects())]

@@ -6,7 +6,7 @@ use fleetline_types::{PartitionId, TimestampMs};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::fields::{count, list, missing_partitions, time};
+use super::fields::{count, list, missing_partitions, seconds, texts, time};
 use super::past_time::PastTime;
 use super::request::Request;
 use super::text;
@@ -15,7 +15,8 @@ use super::text;
 const PAGE_SIZE: &str = "200";
 
 document! {
-    /// An incident of a device. In the health of a device and in the trouble report, it has no description, values or notes.
+    /// An incident of a device. In the health of a device and in the trouble report, it has nothing from
+    /// messages, and no description, notes or failed notifications.
     ///
     /// ```no_run
     /// use fleetline_client::TryStreamExt;
@@ -39,9 +40,19 @@ impl Alarm {
         text(&self.0, "id")
     }
 
-    /// The ID of its device.
+    /// The ID of its device, or `mqtt/` and its topic.
     pub fn device_id(&self) -> &str {
         text(&self.0, "deviceId")
+    }
+
+    /// Its MQTT topic, if its rule reads topics.
+    pub fn topic(&self) -> Option<&str> {
+        self.0["topic"].as_str()
+    }
+
+    /// Its sensor within the device or topic: a module, a component and a key, as far as they apply, with slashes between them.
+    pub fn series(&self) -> Option<&str> {
+        self.0["series"].as_str()
     }
 
     /// The name of its rule, or the name of a manual alarm.
@@ -77,6 +88,44 @@ impl Alarm {
     /// The fields that the rule's condition names, from the first message that met it.
     pub fn values(&self) -> &Value {
         &self.0["values"]
+    }
+
+    /// The device's time of the first reading that met the condition, if the rule has `time`.
+    pub fn measured_at(&self) -> Option<TimestampMs> {
+        time(&self.0, "measuredAt")
+    }
+
+    /// Whether a [`Mute`](super::Mute) holds back its events.
+    pub fn is_muted(&self) -> bool {
+        self.0["isMuted"] == true
+    }
+
+    /// The notifications about it that have failed.
+    pub fn failed_notifications(&self) -> Vec<FailedNotification> {
+        list(&self.0, "failedNotifications")
+    }
+}
+
+document! {
+    /// A notification about an alarm that has not reached its recipient.
+    #[derive(Debug)]
+    FailedNotification
+}
+
+impl FailedNotification {
+    /// What has tried to send it, such as a workflow.
+    pub fn by(&self) -> &str {
+        text(&self.0, "by")
+    }
+
+    /// When it failed.
+    pub fn at(&self) -> Option<TimestampMs> {
+        time(&self.0, "at")
+    }
+
+    /// Why it failed.
+    pub fn error(&self) -> &str {
+        text(&self.0, "error")
     }
 }
 
@@ -229,10 +278,31 @@ impl AlarmRule {
     pub fn clear_for(self, time: Duration) -> AlarmRule {
         self.with("clearFor", seconds(time))
     }
-}
 
-fn seconds(time: Duration) -> u64 {
-    time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0))
+    /// Reads the MQTT topics of this filter instead of devices.
+    pub fn topic(self, filter: &str) -> AlarmRule {
+        self.with("topic", filter)
+    }
+
+    /// Reads bodies in this format: `cbor` or `gzip`.
+    pub fn decode(self, format: &str) -> AlarmRule {
+        self.with("decode", format)
+    }
+
+    /// Makes a reading of each item of this expression, such as `$body.readings`. Other expressions read it as `$item`.
+    pub fn each(self, items: &str) -> AlarmRule {
+        self.with("each", items)
+    }
+
+    /// Names the sensor of a reading by this expression, such as `$body.tag`. Each sensor gets its own alarm.
+    pub fn series(self, key: &str) -> AlarmRule {
+        self.with("series", key)
+    }
+
+    /// Takes the time of a reading from this expression. `device` selects the creation time of its message.
+    pub fn time(self, expression: &str) -> AlarmRule {
+        self.with("time", expression)
+    }
 }
 
 document! {
@@ -260,6 +330,11 @@ impl RuleTrial {
     /// The number of messages that the rule has skipped.
     pub fn skipped(&self) -> u64 {
         count(&self.0, "skipped")
+    }
+
+    /// The reasons why the rule may never raise or clear an alarm.
+    pub fn warnings(&self) -> Vec<&str> {
+        texts(&self.0, "warnings")
     }
 
     /// False if a limit has ended the trial early, or if a partition is missing.

@@ -1,4 +1,6 @@
-//! Reads the fields that the responses about alarms and health have in common.
+//! The fields that the documents about alarms and health have in common.
+
+use std::time::Duration;
 
 use fleetline_types::{NodeId, PartitionId, TimestampMs};
 use fleetline_values::parse_time;
@@ -17,6 +19,16 @@ pub(super) fn count(json: &Value, name: &str) -> u64 {
 /// A field that is an array of documents.
 pub(super) fn list<T: From<Value>>(json: &Value, name: &str) -> Vec<T> {
     json[name].as_array().into_iter().flatten().cloned().map(T::from).collect()
+}
+
+/// A field that is an array of strings.
+pub(super) fn texts<'a>(json: &'a Value, name: &str) -> Vec<&'a str> {
+    json[name].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
+}
+
+/// A duration for a request, rounded up.
+pub(super) fn seconds(time: Duration) -> u64 {
+    time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0))
 }
 
 pub(super) fn missing_partitions(json: &Value) -> Vec<PartitionId> {

@@ -10,8 +10,10 @@ use http::Method;
 use serde_json::json;
 
 use super::RestClient;
+use super::alarm_operations::{AcknowledgedAlarms, BulkAcknowledgement, Mute, NewMute, RuleReport};
 use super::alarms::{Alarm, AlarmFilter, AlarmPage, AlarmRule, NewAlarm, RuleTrial};
 use super::error::RestError;
+use super::fields::list;
 use super::health::{DeviceHealth, TroubleReport};
 use super::history::{CsvPage, HistoryFields, HistoryPage, HistoryQuery, HistoryRow};
 use super::past_time::PastTime;
@@ -125,6 +127,35 @@ impl RestClient {
     /// Acknowledges an alarm, with a note of at most 1 KiB. A second call changes nothing.
     pub async fn acknowledge_alarm(&self, id: &str, note: Option<&str>) -> Result<Alarm, RestError> {
         self.change_alarm(id, "ack", note).await
+    }
+
+    /// Acknowledges all alarms that match. You can repeat it after an unknown outcome, or if a partition didn't answer.
+    pub async fn acknowledge_alarms(
+        &self,
+        alarms: &BulkAcknowledgement,
+    ) -> Result<AcknowledgedAlarms, RestError> {
+        self.call(&Request::new(Method::POST, &["hub", "alarms", "ack"]).json(alarms.json())).await?.json()
+    }
+
+    /// Holds back the events of new alarms. It replaces a mute with the same device and rule, so you can repeat it.
+    pub async fn mute_alarms(&self, mute: &NewMute) -> Result<Mute, RestError> {
+        self.call(&Request::new(Method::POST, &["hub", "alarm-mutes"]).json(mute.json())).await?.json()
+    }
+
+    /// Ends a mute early. Its alarms that are still active then get their events.
+    pub async fn unmute_alarms(&self, mute_id: &str) -> Result<(), RestError> {
+        self.call(&Request::with_ids(Method::DELETE, &["hub", "alarm-mutes", mute_id])).await.map(drop)
+    }
+
+    /// Lists the mutes that have not ended.
+    pub async fn alarm_mutes(&self) -> Result<Vec<Mute>, RestError> {
+        let response = self.call(&Request::new(Method::GET, &["hub", "alarm-mutes"])).await?;
+        Ok(list(&response.json()?, "mutes"))
+    }
+
+    /// Reads the counts and the warnings of the saved rules.
+    pub async fn alarm_rules(&self) -> Result<RuleReport, RestError> {
+        self.call(&Request::new(Method::GET, &["hub", "alarm-rules"])).await?.json()
     }
 
     /// Clears an alarm, with a note of at most 1 KiB. Its rule can then raise a new alarm. A second call changes nothing.

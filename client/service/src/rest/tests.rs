@@ -107,8 +107,9 @@ async fn an_empty_id_is_refused() {
         hub.modules("").await.map(drop),
         hub.job("").await.map(drop),
         hub.alarm("").await.map(drop),
+        hub.unmute_alarms("").await,
     ];
-    assert_eq!(results.map(|result| result.map_err(|error| error.kind())), [Err(ErrorKind::Invalid); 6]);
+    assert_eq!(results.map(|result| result.map_err(|error| error.kind())), [Err(ErrorKind::Invalid); 7]);
     assert!(requests.lock().is_empty());
 }
 
