@@ -1,5 +1,6 @@
 //! The checks of a setting's new value that depend on the hub. The REST route and the hub file share them.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use fleetline_access::ip_filter::Access;
@@ -7,6 +8,7 @@ use fleetline_access::peer::PeerInfo;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::settings::HubSettings;
 use fleetline_settings::definitions::access::ACCESS;
+use fleetline_settings::definitions::alarm_rules::{ALARM_RULES, AlarmRule};
 use fleetline_settings::definitions::routing::{self, ROUTING};
 use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_settings::{LevelRequirement, Setting};
@@ -37,6 +39,20 @@ pub(crate) fn prepare(
         check_no_stream_is_hidden(settings, &value, &current)?;
     }
     Ok(value)
+}
+
+/// The warnings about the alarm rules that a change adds or edits. Other settings have none.
+pub(crate) fn rule_warnings(setting: &Setting, current: &Value, value: &Value) -> Vec<String> {
+    if setting.name != ALARM_RULES.name {
+        return Vec::new();
+    }
+    let [old, new] =
+        [current, value].map(|rules| BTreeMap::<String, AlarmRule>::deserialize(rules).unwrap_or_default());
+    let mut warnings = Vec::new();
+    for (name, rule) in new.iter().filter(|(name, rule)| old.get(*name) != Some(rule)) {
+        warnings.extend(rule.warnings().iter().map(|warning| format!("{}.{name}.{warning}", setting.name)));
+    }
+    warnings
 }
 
 /// `value` without the fields that need a higher feature level and have their default. Readers fill these in again.

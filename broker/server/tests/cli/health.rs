@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::containers::{Node, assert_has, command};
+use super::text;
 
 #[test]
 fn an_operator_reads_a_history_and_handles_an_alarm() {
@@ -40,6 +41,37 @@ fn an_operator_reads_a_history_and_handles_an_alarm() {
     run(&format!("alarm clear {id}"), 0);
     assert_has(&run(&format!("alarm show {id}"), 0), &["cleared, acknowledged", "note: called"]);
     assert_eq!(run("alarm list", 0), "");
+}
+
+#[test]
+fn a_new_or_edited_rule_that_cannot_fire_gets_a_warning() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::start(&mut command(directory.path(), "serve"));
+    let named = |line: &str| format!("{line} --https {}", node.address("https"));
+    let warnings = |line: &str| {
+        let ended = command(directory.path(), &named(line)).output().unwrap();
+        assert!(ended.status.success() && !text(&ended.stdout).contains("do you mean"), "{ended:?}");
+        text(&ended.stderr)
+            .lines()
+            .filter(|line| line.starts_with("warning: "))
+            .collect::<Vec<_>>()
+            .join("\n")
+    };
+    let wrong = "when: temp is an application property of the message: do you mean $body.temp?";
+    assert_eq!(warnings("alarm test --when temp>80"), format!("warning: {wrong}"));
+    assert_eq!(
+        warnings("hub settings set alarm-rules a.when=temp>80"),
+        format!("warning: alarm-rules.a.{wrong}")
+    );
+    assert_eq!(warnings("hub settings set alarm-rules b.when=$body.temp>80"), "");
+
+    let file = r#"{"alarm-rules": {"c": {"when": "temp > 90", "for": "5m"}}}"#;
+    std::fs::write(directory.path().join("hub.json"), file).unwrap();
+    for line in ["apply hub.json --dry-run", "apply hub.json"] {
+        assert_eq!(warnings(line), format!("warning: alarm-rules.c.{wrong}"));
+    }
+    assert_eq!(warnings("apply hub.json"), "");
+    assert_eq!(warnings("hub settings set alarm-rules a.for=1m"), format!("warning: alarm-rules.a.{wrong}"));
 }
 
 #[test]

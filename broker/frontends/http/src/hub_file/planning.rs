@@ -29,6 +29,7 @@ use super::request::{Context, File};
 use super::{registry_passwords, settings};
 use crate::access_change::missing_policies;
 use crate::call::hex;
+use crate::setting_change::rule_warnings;
 
 /// A checked file.
 pub(super) struct Planned {
@@ -262,7 +263,9 @@ impl Planned {
                     self.warnings.extend(access.surprises.iter().cloned());
                     self.surprises.extend(access.surprises);
                     self.warnings.extend(access.warnings);
-                    let changes = hub_file::difference(setting, &snapshot.json(setting), &value);
+                    let current = snapshot.json(setting);
+                    self.warnings.extend(rule_warnings(setting, &current, &value));
+                    let changes = hub_file::difference(setting, &current, &value);
                     let is_unchanged = |key: &String| changes.iter().all(|change| change.name != *key);
                     self.report.unchanged +=
                         hub_file::split(setting, given).into_keys().filter(is_unchanged).count() as u64;
@@ -270,7 +273,7 @@ impl Planned {
                         self.steps.entry(name).or_default();
                     }
                     if name == POLICIES.name {
-                        self.warnings.extend(owner_warning(&snapshot.json(setting), &value));
+                        self.warnings.extend(owner_warning(&current, &value));
                     }
                     self.report.changes.extend(changes);
                     values.insert(setting.name, Bytes::from(value.to_string()));

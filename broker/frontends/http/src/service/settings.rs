@@ -94,6 +94,7 @@ async fn replace(call: &Call, setting: &Setting, value: Value) -> Answer {
     release_entries(call, setting, &current, &value).await;
     let mut warnings: Vec<String> =
         change.surprises.into_iter().chain(change.warnings).chain(warning).collect();
+    warnings.extend(setting_change::rule_warnings(setting, &current, &value));
     if setting.name == OIDC.name {
         warnings.extend(missing_policies(&serde_json::from_value(value).unwrap_or_default(), &call.settings));
     }
