@@ -128,18 +128,29 @@ def registry(api: Api) -> None:
 
 
 def alarms(api: Api) -> None:
-    """Takes a manual alarm through its life, and tries a rule on the messages of d1."""
+    """Takes a muted manual alarm through its life, and tries and saves a rule for the messages of d1."""
+    mute = api.call("POST /hub/alarm-mutes", 201, body={"deviceId": "d*", "for": "1h", "note": "Maintenance"}).body
+    equal(api.call("GET /hub/alarm-mutes", 200).body["mutes"], [mute], "the mutes")
     new = {"deviceId": "d1", "name": "leak", "severity": "critical", "description": "Water on the floor"}
     alarm = api.call("POST /hub/alarms", 201, body=new).body["id"]
     equal(api.call("POST /hub/alarms", 200, body=new).body["id"], alarm, "the active alarm")
     equal(api.call("GET /hub/alarms", 200, query={"deviceId": "d1", "limit": 5}).body["total"], 1, "alarms")
     equal(api.call("GET /hub/trouble", 200, query={"since": "1h"}).body["activeAlarms"], 1, "active alarms")
     assert api.call("GET /hub/devices/{device}/health", 200, "d1").body["lastMessageAt"], "d1 has sent"
+    until("the alarm is muted", lambda: api.call("GET /hub/alarms/{alarm}", 200, alarm).body.get("isMuted"))
+    for status in (204, 404):
+        api.call("DELETE /hub/alarm-mutes/{mute}", status, mute["id"])
+    equal(api.call("POST /hub/alarms/ack", 200, body={"rule": "leak"}).body["acknowledged"], 1, "acknowledged alarms")
     api.call("POST /hub/alarms/{alarm}/ack", 200, alarm, body={"note": "Technician called"})
     api.call("POST /hub/alarms/{alarm}/clear", 200, alarm)
     equal(api.call("GET /hub/alarms/{alarm}", 200, alarm).body["clearReason"], "manual", "the reason")
     trial = {"rule": {"when": "$body = 'one'"}, "deviceId": "d1"}
     assert api.call("POST /hub/alarm-rules/test", 200, body=trial).body["alarms"], "the rule matches"
+    rules = {"never": {"when": "$body.t > 2 AND $body.t < 1"}}
+    api.call("PUT /hub/settings/alarm-rules", 204, body=rules, headers=ANY_VERSION)
+    [rule] = api.call("GET /hub/alarm-rules", 200).body["rules"]
+    assert rule["warnings"], rule
+    api.call("PUT /hub/settings/alarm-rules", 204, body={}, headers=ANY_VERSION)
 
 
 def streams(api: Api) -> None:
