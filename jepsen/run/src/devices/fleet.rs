@@ -88,7 +88,7 @@ pub struct Options {
     /// The moves between two hubs.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     moves: u32,
-    /// The most messages per second of the devices with alarm rules. Each sends nine messages.
+    /// The most messages per second of the devices with alarm rules. Each sends in nine rounds.
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     rate: u64,
     /// The seconds over which each other scenario spreads its work.

@@ -9,19 +9,21 @@
 //! rules are in force. It is silent after the outage, so its silence alarm shows when the monitor has resumed. Its last message
 //! clears the first alarm, and everything before that message is then checked.
 //!
-//! Not here: the rules (`model`), reading the results (`evidence`), and comparing them (`checker`).
+//! Not here: the messages (`scripts`), the rules (`model`), reading the results (`evidence`), and comparing them (`checker`).
 
 mod checker;
 mod evidence;
 mod model;
+mod scripts;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use fleetline_cli::Call;
+use fleetline_iothub::time::format_time;
 use futures::future::{try_join, try_join_all};
-use http::{Method, StatusCode};
+use http::{HeaderName, Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -29,32 +31,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use self::checker::Run;
 use self::evidence::{MARKER_RULE, alarm_list, partition_of, time_of};
 use self::model::{CLOCK_DELAY_MS, GAP_MS_MAX, Rules};
+use self::scripts::{Buffer, ROUNDS, SCRIPTS};
 use super::{Findings, GRACE, NODES, Outcome, PARTITIONS, POLL_INTERVAL, Stage, insist};
 use crate::devices::{Answer, Asker};
 
-/// What a device sends in each round. See [`reading`].
-const SCRIPTS: [&[u8; 9]; 10] = [
-    // It is healthy.
-    b".........",
-    // It overheats once.
-    b"HH.......",
-    // It is never hot for long enough.
-    b"h.h.h.h.h",
-    // Its first alarm outlasts readings that don't clear it. Its second duration restarts after the outage.
-    b"HHwb.HH..",
-    // It falls silent, and returns.
-    b"..---....",
-    // Its silence alarm is active throughout the outage.
-    b"..-------",
-    // It dies during the outage.
-    b"......---",
-    // It is never active.
-    b"---------",
-    // One reading holds until another reading contradicts it.
-    b"Hbbbbbbb.",
-    // Its alarms start to clear, and are interrupted.
-    b"HH.H.HH..",
-];
+/// The age of a buffer's first reading.
+const BUFFER_AGE_MS: u64 = 6 * 60 * 60 * 1000;
 /// The connections that the devices share.
 const CONNECTIONS: usize = 64;
 /// A shorter round would make a silence of every failover.
@@ -64,18 +46,6 @@ const OUTAGE: Duration = Duration::from_millis(GAP_MS_MAX + CLOCK_DELAY_MS + 100
 const ACKNOWLEDGEMENTS_PER_ROUND: u32 = 20;
 /// The devices whose histories are read.
 const HISTORIES: usize = 2 * SCRIPTS.len();
-
-/// The message for a letter of a script.
-fn reading(letter: u8) -> Option<Value> {
-    Some(match letter {
-        b'.' => json!({ "temp": 70 }),
-        b'w' => json!({ "temp": 78 }),
-        b'h' => json!({ "temp": 82 }),
-        b'H' => json!({ "temp": 90 }),
-        b'b' => json!({ "battery": 50 }),
-        _ => return None,
-    })
-}
 
 fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
@@ -95,7 +65,14 @@ impl Sender {
         loop {
             self.attempts += 1;
             body["n"] = self.attempts.into();
-            let call = Call::new(Method::POST, &["devices", device, "messages", "events"]).json(&body);
+            let mut call = Call::new(Method::POST, &["devices", device, "messages", "events"]).json(&body);
+            if let Some(component) = body["component"].as_str() {
+                call = call.header(HeaderName::from_static("dt-subject"), component)?;
+            }
+            if let Some(created_ms) = body["createdMs"].as_u64() {
+                call = call
+                    .header(HeaderName::from_static("iothub-creation-time-utc"), &format_time(created_ms))?;
+            }
             match self.asker.ask(call).await {
                 Answer::Done(_) => break,
                 Answer::Refused(status)
@@ -142,6 +119,7 @@ struct Clients {
     /// By partition.
     markers: Vec<String>,
     round: Duration,
+    buffer: Buffer,
     senders: Vec<Sender>,
     operator: Operator,
 }
@@ -161,7 +139,15 @@ impl Clients {
             });
         }
         let operator = Operator { asker: stage.asker()?, acknowledged: BTreeMap::new() };
-        Ok(Clients { ids, markers: markers.ok_or("a partition has no marker")?, round, senders, operator })
+        let buffer = Buffer { first_ms: now_ms() - BUFFER_AGE_MS, step_ms: round.as_millis() as u64 / 2 };
+        Ok(Clients {
+            ids,
+            markers: markers.ok_or("a partition has no marker")?,
+            round,
+            buffer,
+            senders,
+            operator,
+        })
     }
 
     /// Saves the rules, and waits until every partition evaluates them.
@@ -190,15 +176,16 @@ impl Clients {
 
     /// The devices take turns evenly in each round.
     async fn play(&mut self, rounds: Range<usize>) -> Outcome<()> {
-        let (ids, length) = (&self.ids, self.round);
+        let (ids, length, buffer) = (&self.ids, self.round, self.buffer);
         for round in rounds {
             eprintln!("  round {round}");
             let begun = Instant::now();
             let sending = self.senders.iter_mut().enumerate().map(|(first, sender)| async move {
                 for number in (first..ids.len()).step_by(CONNECTIONS) {
-                    let Some(body) = reading(SCRIPTS[number % SCRIPTS.len()][round]) else { continue };
                     sleep_until(begun + length.mul_f64(number as f64 / ids.len() as f64)).await;
-                    sender.send(&ids[number], body).await?;
+                    for body in scripts::bodies(SCRIPTS[number % SCRIPTS.len()], round, buffer) {
+                        sender.send(&ids[number], body).await?;
+                    }
                 }
                 Outcome::Ok(())
             });
@@ -227,8 +214,9 @@ async fn in_time<T>(work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
 }
 
 pub(super) async fn run(stage: &Stage) -> Outcome<Findings> {
-    let half_round =
-        u64::from(stage.options.devices).div_ceil(2 * stage.options.rate).max(HALF_ROUND_SECONDS_MIN);
+    let half_round = scripts::busiest_round(stage.options.devices)
+        .div_ceil(2 * stage.options.rate)
+        .max(HALF_ROUND_SECONDS_MIN);
     let rules = Rules::new(half_round * 1000);
     let mut clients = Clients::create(stage, Duration::from_secs(2 * half_round))?;
     let mut findings = Findings::default();
@@ -239,7 +227,7 @@ pub(super) async fn run(stage: &Stage) -> Outcome<Findings> {
     in_time(clients.mark("running")).await?;
     let down = block_in_place(|| interrupt_hub(stage))?;
     in_time(clients.play(6..7)).await?;
-    stage.while_killing(&mut findings, clients.play(7..9)).await?;
+    stage.while_killing(&mut findings, clients.play(7..ROUNDS)).await?;
     in_time(clients.mark("over")).await?;
 
     let Clients { ids, markers, senders, operator, .. } = clients;

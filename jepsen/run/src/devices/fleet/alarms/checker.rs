@@ -12,14 +12,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::evidence::{ACKNOWLEDGED, Alarm, Event, Message, Partition};
-use super::model::{CLOCK_DELAY_MS, GAP_MS_MAX, Incident, Moment, Outage, Rules, SILENCE_RULE, Undecided};
+use super::model::{
+    CLOCK_DELAY_MS, GAP_MS_MAX, Incident, Moment, Outage, Reading, Rules, SILENCE_RULE, Threshold, Undecided,
+};
 use crate::devices::fleet::Findings;
 
 /// The figures of the report that must not be 0.
-const NEEDED: [&str; 5] =
-    ["healthy_after_outage", "dead_after_outage", "cleared_incidents", "acknowledgements", "history_rows"];
-/// At most one in so many pairs of a device and a rule may be undecided.
+const NEEDED: [&str; 8] = [
+    "healthy_after_outage",
+    "dead_after_outage",
+    "cleared_incidents",
+    "incidents_of_components",
+    "incidents_of_two_fields",
+    "incidents_of_uploads",
+    "acknowledgements",
+    "history_rows",
+];
+/// At most one in so many pairs of a series and a rule may be undecided.
 const PAIRS_PER_UNDECIDED: usize = 5;
+
+/// A device, a series and a rule.
+type Pair<'a> = (&'a str, &'a str, &'a str);
 
 pub(super) struct Run {
     pub(super) rules: Rules,
@@ -65,16 +78,18 @@ impl Run {
     }
 
     /// The messages before the end. An acknowledgement shows that all earlier records are committed, too.
-    fn moments<'a>(&self, partition: &'a Partition) -> Vec<(&'a str, Moment)> {
+    fn moments<'a>(&self, partition: &'a Partition) -> Vec<(&'a str, Moment<'a>)> {
         let (mut moments, mut committed_ms) = (Vec::new(), u64::MAX);
-        for Message { device, number, enqueued_ms, temp } in partition.messages.iter().rev() {
+        for Message { device, number, enqueued_ms, component, reading } in partition.messages.iter().rev() {
             committed_ms = self
                 .sent
                 .get(&(device.clone(), *number))
                 .map_or(committed_ms, |at_ms| committed_ms.min(*at_ms));
             if *enqueued_ms < partition.end_ms {
-                moments
-                    .push((device.as_str(), Moment { enqueued_ms: *enqueued_ms, committed_ms, temp: *temp }));
+                moments.push((
+                    device.as_str(),
+                    Moment { enqueued_ms: *enqueued_ms, committed_ms, component, reading: *reading },
+                ));
             }
         }
         moments.reverse();
@@ -85,7 +100,7 @@ impl Run {
     fn outage(
         &self,
         partition: &Partition,
-        moments: &[(&str, Moment)],
+        moments: &[(&str, Moment<'_>)],
         findings: &mut Findings,
     ) -> Option<Outage> {
         let (marker, silent_for_ms) = (partition.marker.as_str(), self.rules.silent_for_ms);
@@ -127,50 +142,65 @@ impl Run {
     fn check_incidents(&self, partition: &Partition, findings: &mut Findings) {
         let (moments, end_ms) = (self.moments(partition), partition.end_ms);
         let Some(outage) = self.outage(partition, &moments, findings) else { return };
-        let mut devices: BTreeMap<&str, Vec<Moment>> = BTreeMap::new();
+        let mut devices: BTreeMap<&str, Vec<Moment<'_>>> = BTreeMap::new();
+        let mut series: BTreeMap<(&str, &str), Vec<Moment<'_>>> = BTreeMap::new();
         for (device, moment) in moments.into_iter().filter(|(device, _)| *device != partition.marker) {
             devices.entry(device).or_default().push(moment);
+            series.entry((device, moment.component)).or_default().push(moment);
         }
-        let end = Moment { enqueued_ms: end_ms, committed_ms: end_ms, temp: None };
-        let mut expected: Vec<(&str, &str, Incident)> = Vec::new();
-        let mut undecided: BTreeSet<(&str, &str)> = BTreeSet::new();
-        for (device, messages) in &devices {
-            let silences = self.rules.silences(messages, &end, &outage);
+        let end =
+            Moment { enqueued_ms: end_ms, committed_ms: end_ms, component: "", reading: Reading::default() };
+        let mut results: Vec<(Pair<'_>, Result<Vec<Incident>, Undecided>)> = Vec::new();
+        for (device, messages) in devices {
+            let silences = self.rules.silences(&messages, &end, &outage);
             if let Ok(silences) = &silences {
-                count_fate(messages, silences, &outage, findings);
+                count_fate(&messages, silences, &outage, findings);
             }
-            let thresholds =
-                self.rules.thresholds.iter().map(|rule| (rule.name, rule.incidents(messages, &end, &outage)));
-            for (rule, result) in thresholds.chain([(SILENCE_RULE, silences)]) {
-                findings.add("pairs", 1);
-                match result {
-                    Ok(incidents) => {
-                        expected.extend(incidents.into_iter().map(|incident| (*device, rule, incident)))
-                    }
-                    Err(Undecided) => undecided.extend([(*device, rule)]),
-                }
+            results.push(((device, "", SILENCE_RULE), silences));
+        }
+        for ((device, component), messages) in series {
+            for rule in &self.rules.thresholds {
+                let result = rule.incidents(&messages, &end, &outage);
+                count_kinds(rule, component, result.as_deref().unwrap_or_default(), findings);
+                results.push(((device, component, rule.name), result));
+            }
+        }
+        findings.add("pairs", results.len());
+        let (mut expected, mut undecided) = (Vec::new(), BTreeSet::new());
+        for (pair, result) in results {
+            match result {
+                Ok(incidents) => expected.extend(incidents.into_iter().map(|incident| (pair, incident))),
+                Err(Undecided) => undecided.extend([pair]),
             }
         }
         findings.add("undecided_pairs", undecided.len());
         findings.add("incidents", expected.len());
         findings.add(
             "cleared_incidents",
-            expected.iter().filter(|(_, _, incident)| incident.cleared_ms.is_some()).count(),
+            expected.iter().filter(|(_, incident)| incident.cleared_ms.is_some()).count(),
         );
 
-        let found = partition.alarms.iter().filter_map(|Alarm { device, rule, incident, .. }| {
-            let pair = (device.as_str(), rule.as_str());
+        let found = partition.alarms.iter().filter_map(|Alarm { device, series, rule, incident, .. }| {
+            let pair = (device.as_str(), series.as_str(), rule.as_str());
             let is_checked =
                 *device != partition.marker && incident.raised_ms < end_ms && !undecided.contains(&pair);
             let cleared_ms = incident.cleared_ms.filter(|at_ms| *at_ms < end_ms);
-            is_checked.then_some((pair.0, pair.1, Incident { cleared_ms, ..*incident }))
+            is_checked.then_some((pair, Incident { cleared_ms, ..*incident }))
         });
         require_same("alarm", expected.into_iter(), found, findings);
     }
 }
 
+/// Counts the incidents that need more than complete, fresh readings of one sensor.
+fn count_kinds(rule: &Threshold, component: &str, incidents: &[Incident], findings: &mut Findings) {
+    findings.add("incidents_of_components", if component.is_empty() { 0 } else { incidents.len() });
+    findings.add("incidents_of_two_fields", if rule.has_two_fields() { incidents.len() } else { 0 });
+    findings
+        .add("incidents_of_uploads", incidents.iter().filter(|found| found.measured_ms.is_some()).count());
+}
+
 /// Counts what has become of a device that was alive when the hub went down.
-fn count_fate(messages: &[Moment], silences: &[Incident], outage: &Outage, findings: &mut Findings) {
+fn count_fate(messages: &[Moment<'_>], silences: &[Incident], outage: &Outage, findings: &mut Findings) {
     let Some(last) = messages.iter().rfind(|message| message.enqueued_ms <= outage.killed_ms) else { return };
     let fate = match silences.iter().find(|silence| silence.since_ms == last.enqueued_ms) {
         None => "healthy_after_outage",
@@ -226,16 +256,26 @@ fn require_same<T: Ord + std::fmt::Debug>(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     fn alarm(device: &str, rule: &str, since: u64, raised: u64, cleared: Option<u64>) -> Alarm {
         let incident = Incident {
             since_ms: since * 1000,
+            measured_ms: None,
             raised_ms: raised * 1000,
             cleared_ms: cleared.map(|at| at * 1000),
         };
         let id = format!("{device}-{rule}");
-        Alarm { id, device: device.to_owned(), rule: rule.to_owned(), incident, acknowledged_ms: None }
+        Alarm {
+            id,
+            device: device.to_owned(),
+            series: String::new(),
+            rule: rule.to_owned(),
+            incident,
+            acknowledged_ms: None,
+        }
     }
 
     /// Adds an alarm with its events.
@@ -255,22 +295,29 @@ mod tests {
         let mut partition =
             Partition { marker: "marker".to_owned(), end_ms: 145_000, ..Partition::default() };
         let mut sent = BTreeMap::new();
-        let mut send = |device: &str, second: u64, temp: i64| {
+        let mut send = |device: &str, second: u64, body: Value| {
             let message = Message {
                 device: device.to_owned(),
                 number: second,
                 enqueued_ms: second * 1000,
-                temp: Some(temp),
+                component: body["component"].as_str().unwrap_or_default().to_owned(),
+                reading: Reading::of(&body),
             };
             partition.messages.push(message);
             sent.insert((device.to_owned(), second), second * 1000 + 10);
         };
+        // One sensor uploads an incident, and the other has a high pressure for a while.
+        send("plant", 1, json!({ "component": "one", "temp": 82, "createdMs": 500 }));
+        send("plant", 2, json!({ "component": "one", "temp": 70, "createdMs": 60_000 }));
+        send("plant", 3, json!({ "component": "two", "bar": 8 }));
+        send("plant", 4, json!({ "component": "two", "bar": null }));
         for second in [10, 20, 30, 40, 115, 125, 135] {
-            send("healthy", second, 70);
-            send("boiler", second, if second < 30 { 82 } else { 70 });
+            send("healthy", second, json!({ "temp": 70 }));
+            send("plant", second, json!({ "component": "two", "bar": if second < 30 { 8 } else { 4 } }));
+            send("boiler", second, json!({ "temp": if second < 30 { 82 } else { 70 } }));
             if second == 40 {
-                send("dead", second, 70);
-                send("marker", second, 70);
+                send("dead", second, json!({}));
+                send("marker", second, json!({}));
             }
         }
         let history =
@@ -282,6 +329,14 @@ mod tests {
         );
         raise(&mut partition, alarm("dead", SILENCE_RULE, 40, 137, None));
         raise(&mut partition, alarm("marker", SILENCE_RULE, 40, 137, Some(145)));
+        raise(&mut partition, alarm("boiler", "buffered", 10, 25, Some(35)));
+        let mut upload = Alarm { series: "one".to_owned(), ..alarm("plant", "buffered", 1, 2, Some(7)) };
+        upload.incident.measured_ms = Some(500);
+        raise(&mut partition, upload);
+        raise(
+            &mut partition,
+            Alarm { series: "two".to_owned(), ..alarm("plant", "either", 3, 18, Some(35)) },
+        );
         // It was raised after the end, and its event hasn't been read.
         partition.alarms.push(alarm("healthy", SILENCE_RULE, 135, 160, None));
         let acknowledgements = [("boiler-hot".to_owned(), 28_000)].into();
@@ -314,7 +369,7 @@ mod tests {
         assert!(violations.is_empty() && undecided.is_empty(), "{violations:?} {undecided:?}");
         assert_eq!(
             (counts["incidents"], counts["healthy_after_outage"], counts["dead_after_outage"]),
-            (2, 2, 1)
+            (5, 3, 1)
         );
     }
 
@@ -334,6 +389,19 @@ mod tests {
         assert_refused("marker needs one silence alarm", |stored| {
             stored.alarms[2].incident.raised_ms = 112_000
         });
+    }
+
+    #[test]
+    fn wrong_results_for_components_partial_messages_and_uploads_are_refused() {
+        // The upload was evaluated by its enqueue times.
+        assert_refused("missing alarm", |stored| remove(stored, "plant-buffered"));
+        assert_refused("false alarm", |stored| stored.alarms[4].incident.measured_ms = Some(60_000));
+        // The alarm belongs to the whole device.
+        assert_refused("false alarm", |stored| stored.alarms[5].series.clear());
+        // The null has restarted the duration.
+        assert_refused("false alarm", |stored| stored.alarms[5].incident.since_ms = 10_000);
+        // The temperature, which was never known, has kept the alarm active.
+        assert_refused("missing alarm", |stored| stored.alarms[5].incident.cleared_ms = None);
     }
 
     #[test]

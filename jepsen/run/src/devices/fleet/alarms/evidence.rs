@@ -9,7 +9,7 @@ use http::Method;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::model::Incident;
+use super::model::{Incident, Reading};
 use crate::devices::Asker;
 use crate::devices::fleet::{Outcome, PARTITIONS, POLL_INTERVAL, Stage, insist};
 use crate::read_back::{connect, ends, read_all};
@@ -25,13 +25,16 @@ pub(super) struct Message {
     pub(super) device: String,
     pub(super) number: u64,
     pub(super) enqueued_ms: u64,
-    pub(super) temp: Option<i64>,
+    /// Empty for the device itself.
+    pub(super) component: String,
+    pub(super) reading: Reading,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Alarm {
     pub(super) id: String,
     pub(super) device: String,
+    pub(super) series: String,
     pub(super) rule: String,
     pub(super) incident: Incident,
     pub(super) acknowledged_ms: Option<u64>,
@@ -73,7 +76,8 @@ impl Message {
             device: device.to_owned(),
             number: body["n"].as_u64()?,
             enqueued_ms,
-            temp: body["temp"].as_i64(),
+            component: body["component"].as_str().unwrap_or_default().to_owned(),
+            reading: Reading::of(&body),
         })
     }
 }
@@ -84,6 +88,7 @@ impl Alarm {
         let text = |name: &str| alarm[name].as_str().map(str::to_owned).ok_or_else(invalid);
         let incident = Incident {
             since_ms: time_of(&alarm["since"]).ok_or_else(invalid)?,
+            measured_ms: time_of(&alarm["measuredAt"]),
             raised_ms: time_of(&alarm["raisedAt"]).ok_or_else(invalid)?,
             cleared_ms: time_of(&alarm["clearedAt"]),
         };
@@ -91,6 +96,7 @@ impl Alarm {
         Ok(Alarm {
             id: text("id")?,
             device: text("deviceId")?,
+            series: text("series").unwrap_or_default(),
             rule: text("rule")?,
             incident,
             acknowledged_ms,
