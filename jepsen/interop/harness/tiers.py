@@ -127,7 +127,10 @@ RELEASE = {
     "routes to time series databases": Feature(("routing.influxdb.victoria_metrics",), kept="routing.influxdb.points"),
     "windows in routes": Feature(("cluster.routing.postgres.windows",), kept="cluster.routing.postgres.failover"),
     "device health": Feature(
-        ("manual.device_health", "service.health.restore", "routing.webhook.alarms", "workflows.hub.raise_alarm"),
+        (
+            *("manual.device_health", "service.health.restore", "service.health.sensors"),
+            *("routing.webhook.alarms", "workflows.hub.raise_alarm"),
+        ),
         kept="service.health.devices",
     ),
     "the clauses of MQTT": Feature(("topics.clauses.quic",), kept="topics.clauses.v5"),

@@ -1,24 +1,29 @@
 """Health, history and alarms, with Azure's device SDK and paho as devices.
 
-Each rule targets only its case's device. The cases replace the setting `alarm-rules`, so they run one at a time.
+Each rule targets only its case's devices or topics. The cases replace `alarm-rules`, so they run one at a time.
 """
 
 import contextlib
 import csv
 import itertools
 import json
+import re
 import socket
 import tempfile
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+
+from azure.iot.device import IoTHubDeviceClient, Message
 
 from kit import case, equal, expect, main, runner, until
 from kit_connectors import MailServer, iot_hub, web_server
 from kit_device import TRANSPORTS, client, within
 from kit_endpoints import get, routing, try_send
 from kit_manual import reading, shows, start_node
-from kit_raw import opened
+from kit_raw import Raw, opened
+from kit_topics import PASSWORD, make_client, named
 from kit_workflows import Json, chain, deployed, ended, start
 
 TEMPERATURES = [70, 74, 72]
@@ -76,24 +81,27 @@ def report(device: Json, **body: int) -> None:
 
 
 @contextlib.contextmanager
+def alarm_rules(**rules: Json) -> Iterator[None]:
+    answered("PUT", "/hub/settings/alarm-rules", body=rules, headers={"If-Match": "*"})
+    try:
+        yield
+    finally:
+        answered("PUT", "/hub/settings/alarm-rules", body={}, headers={"If-Match": "*"})
+
+
+@contextlib.contextmanager
 def hot_alarm(device: Json) -> Iterator[Json]:
     """Adds the rule `hot` for one device, and yields the alarm that the device then causes."""
     name = device["deviceId"]
-
-    def store(rules: Json) -> None:
-        answered("PUT", "/hub/settings/alarm-rules", body=rules, headers={"If-Match": "*"})
 
     def is_raised() -> list[Json]:
         # The monitor loads a new rule in the background, so it can pass the first messages.
         report(device, temp=85)
         return alarms(name)
 
-    store({"hot": {"target": f"deviceId = '{name}'", "when": "$body.temp > 80", "clear": "$body.temp < 75"}})
-    try:
+    with alarm_rules(hot={"target": f"deviceId = '{name}'", "when": "$body.temp > 80", "clear": "$body.temp < 75"}):
         [alarm] = until("the alarm", is_raised)
         yield alarm
-    finally:
-        store({})
 
 
 def acknowledge(alarm: Json) -> Json:
@@ -189,6 +197,126 @@ def devices() -> None:
     equal(changes, ["alarmRaised", "alarmAcknowledged", "alarmCleared"], "the events of the alarm")
 
 
+def alarm_command(*arguments: str) -> list[Json]:
+    """Runs `fleetline alarm`, and returns the JSON documents that it prints. Each starts in the first column."""
+    text = runner.fleetline(arguments=["alarm", *arguments, "--json"])
+    return [json.loads(document) for document in re.split(r"\n(?=\{)", text) if document]
+
+
+def counts(rule: str) -> Json:
+    return next(row for row in answered("GET", "/hub/alarm-rules")["rules"] if row["name"] == rule)
+
+
+def measure(device: IoTHubDeviceClient, temperature: object, properties: dict[str, str]) -> None:
+    """Sends a reading as Microsoft's Plug and Play samples do."""
+    body = json.dumps({"temperature": temperature})
+    message = Message(body, content_encoding="utf-8", content_type="application/json")
+    message.custom_properties.update(properties)
+    within("send", lambda: device.send_message(message))
+
+
+def check_components(device: IoTHubDeviceClient, name: str) -> None:
+    """Neither the cool thermostat nor a failed reading clears the alarm of the hot thermostat."""
+    before = counts("thermostat")["skipped"]
+    for temperature in (95, None, "95.0", None, 96):
+        measure(device, temperature, {"$.sub": "thermostat1"})
+        measure(device, 20, {"$.sub": "thermostat2"})
+    measure(device, 21, {"$.sub": "thermostat1"})
+    until("the last reading clears the alarm", lambda: alarms(name, "cleared"))
+    [alarm] = alarms(name)
+    equal((alarm["series"], alarm["clearedAt"]), ("thermostat1", history(name)[-1]["time"]), "the only alarm")
+    until("both nulls count as skipped", lambda: counts("thermostat")["skipped"] == before + 2)
+
+
+def check_upload(device: IoTHubDeviceClient, name: str) -> None:
+    """Six hours have a spike of 4 minutes and a plateau of 92 minutes. The rule needs 5 minutes."""
+    first = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=6)
+    for minute in range(0, 360, 2):
+        is_hot = 30 <= minute < 34 or 200 <= minute < 292
+        created = first + timedelta(minutes=minute)
+        measure(device, 95 if is_hot else 20, {"iothub-creation-time-utc": created.isoformat()})
+    until("the upload raises and clears its alarm", lambda: alarms(name, "cleared"))
+    [alarm], rows = alarms(name), history(name)[-180:]
+    equal(datetime.fromisoformat(alarm["measuredAt"]), first + timedelta(minutes=200), "the start of the plateau")
+    equal((alarm["raisedAt"], alarm["clearedAt"]), (rows[206 // 2]["time"], rows[292 // 2]["time"]), "its times")
+    [trial] = alarm_command("test", "--when=$body.temperature > 80", "--for=5m", "--time=device", f"--device={name}")
+    equal([row["measuredAt"] for row in trial["alarms"]], [alarm["measuredAt"]], "the alarms of a trial")
+
+
+def check_mute(device: IoTHubDeviceClient, name: str) -> None:
+    """An alarm that is raised during a mute gets its event when the mute ends."""
+    [mute] = alarm_command("mute", "--device", name, "--for", "1h", "--note", "Maintenance")
+    equal(alarm_command("mutes"), [mute], "the mutes")
+    earlier = len(events(name, "alarm", 2))
+    measure(device, 95, {"$.sub": "thermostat2"})
+    [alarm] = until("the muted alarm", lambda: alarms(name, "active"))
+    equal((alarm["series"], alarm.get("isMuted")), ("thermostat2", True), "the muted alarm")
+    assert "series thermostat2, muted" in runner.fleetline(arguments=["device", "health", name])
+    equal(len(history(name, "kind=alarm")), earlier, "the events during the mute")
+    runner.fleetline(arguments=["alarm", "unmute", mute["id"]])
+    [event] = events(name, "alarm", earlier + 1)[earlier:]
+    equal((event["type"], json.loads(event["body"])["id"]), ("alarmRaised", alarm["id"]), "the event after the mute")
+
+
+def check_topic(root: str) -> None:
+    """A standard MQTT client publishes with QoS 0, and falls silent."""
+    make_client(root)
+    topic, connection = f"{root}/boiler/SENSOR", Raw(root, root, PASSWORD, clean=True)
+    equal(connection.open()[0], 0, "the CONNACK")
+
+    def found(rule: str, state: str) -> list[Json]:
+        return [alarm for alarm in alarms(f"mqtt/{topic}", state) if alarm["rule"] == rule]
+
+    def publish_until(temp: int, rule: str, state: str) -> list[Json]:
+        def attempt() -> list[Json]:
+            connection.publish(topic, json.dumps({"temp": temp}).encode(), qos=0)
+            return found(rule, state)
+
+        return until(f"the alarm {rule} is {state}", attempt)
+
+    [alarm] = publish_until(90, "topic-hot", "active")
+    equal(alarm["topic"], topic, "the topic of the alarm")
+    until("the topic is silent", lambda: found("topic-silent", "active"))
+    publish_until(70, "topic-hot", "cleared")
+    publish_until(70, "topic-silent", "cleared")
+    [listed] = alarm_command("list", f"--device=mqtt/{topic}", "--rule=topic-hot")
+    equal(listed["id"], alarm["id"], "the alarm that the CLI lists")
+    connection.close()
+
+
+@case("service.health.sensors", "lone")
+def sensors() -> None:
+    """Rules understand components, nulls, buffered uploads and topics. An operator mutes and acknowledges alarms."""
+    identities, root = [runner.device(prefix=prefix) for prefix in ("controller", "logger")], named("plant")
+    names, (controller, logger) = [identity["deviceId"] for identity in identities], map(client, identities)
+    hot = {"when": "$body.temperature > 80"}
+    rules = {
+        "thermostat": {**hot, "target": f"deviceId = '{names[0]}'"},
+        "buffered": {**hot, "target": f"deviceId = '{names[1]}'", "for": "5m", "time": "device"},
+        "topic-hot": {"topic": f"{root}/+/SENSOR", "when": "$body.temp > 80"},
+        "topic-silent": {"topic": f"{root}/+/SENSOR", "silentFor": 10, "grace": 0},
+    }
+    with alarm_rules(**rules):
+        # The monitor loads a new rule in the background, so it can pass the first messages.
+        until("thermostat is in force", lambda: measure(controller, 20, {}) or counts("thermostat")["evaluated"])
+        until("buffered is in force", lambda: measure(logger, 20, {}) or counts("buffered")["evaluated"])
+        check_components(controller, names[0])
+        check_upload(logger, names[1])
+        check_mute(controller, names[0])
+        check_topic(root)
+
+        [status] = alarm_command("rules")
+        active = {row["name"]: row["active"] for row in status["rules"] if row["name"] != "topic-silent"}
+        equal(active, {"thermostat": 1, "buffered": 0, "topic-hot": 0}, "the active alarms of the rules")
+        for wanted in (2, 0):
+            [result] = alarm_command("ack", "--rule", "thermostat", "--note", "Seen")
+            equal(result["acknowledged"], wanted, "the acknowledged alarms")
+        equal([alarm["acknowledgeNote"] for alarm in alarms(names[0])], ["Seen", "Seen"], "the notes")
+        equal([alarm["acknowledgedAt"] for alarm in alarms(names[1])], [None], "the alarm of another rule")
+    for device in (controller, logger):
+        within("shutdown", device.shutdown)
+
+
 @case("service.health.restore", "relayed")
 def restore() -> None:
     """A restored hub has the history, the alarm and the rule of its backup, and continues the incident."""
@@ -280,6 +408,11 @@ def manual() -> None:
         assert shows(shell.run(page["device health"]), page["offline since"]), shell.output()
         assert "alarms: 0" in shell.run(page["alarm test"]), shell.output()
         shell.run(page["hot.when"])
+        assert shows(shell.run(page["alarm rules"]), page["EVALUATED"]), shell.output()
+        for rule in ("tank.series", "hot.time", "plug.topic"):
+            assert "warning:" not in shell.run(page[rule]), shell.output()
+        assert "Maintenance" in shell.run(page["alarm mute"]), shell.output()
+        assert "acknowledged: 1" in shell.run(page["alarm ack"]), shell.output()
 
         def has_cleared() -> bool:
             return alarm in shell.run("fleetline alarm list --state cleared")
