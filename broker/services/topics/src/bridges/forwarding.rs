@@ -120,8 +120,6 @@ impl<'a> Bridge<'a> {
             resync.is_complete() && in_flight.unanswered().any(|(ticket, _)| ticket.export.is_late);
         if resync.stage == Stage::Copies {
             exports.leftover_copies = resync.copies.with_known_values();
-        } else if resync.stage == Stage::Live {
-            exports.replaced.on_disconnected();
         }
         in_flight.end(&error.to_string());
         exports
@@ -164,6 +162,9 @@ impl<'a> Bridge<'a> {
                 () = &mut health_due => {
                     health_due.as_mut().reset(Instant::now() + HEALTH_INTERVAL);
                     self.check_health()?;
+                    if self.resync.stage == Stage::Live {
+                        self.exports.replaced.expire();
+                    }
                 }
             }
         }
@@ -260,7 +261,7 @@ impl<'a> Bridge<'a> {
         if retain {
             self.expect_copies(&topic, Some(message.payload()));
             if !message.is_by(&self.client) && is_two_way(self.setting, message.topic()) {
-                self.exports.replaced.on_export(&topic, message.payload());
+                self.exports.replaced.on_change(&topic, message.payload(), true);
             }
             let feed = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == ticket.partition);
             if let Some(feed) = feed {
@@ -465,7 +466,7 @@ impl<'a> Bridge<'a> {
                         self.resync.idle_wait.on_copy();
                     } else {
                         if publish.retain && is_two_way(self.setting, publish.topic) {
-                            self.exports.replaced.on_import(publish.topic, publish.payload);
+                            self.exports.replaced.on_change(publish.topic, publish.payload, false);
                         }
                         match importer.store(&publish, defect.as_ref(), &mut rounds) {
                             Ok(is_stored) => count += u64::from(is_stored),

@@ -318,7 +318,9 @@ impl Bridge<'_> {
         };
         let (feed, topic) = (&self.exports.feeds[at], message.topic());
         if is_two_way(self.setting, topic) {
-            self.exports.replaced.on_stored(topic, message.payload());
+            let has_past = !message.is_by(&self.client) && !feed.is_new();
+            let age = Duration::from_millis(self.context.now().0.saturating_sub(message.enqueued.0));
+            self.exports.replaced.on_stored(topic, message.payload(), has_past.then_some(age));
         }
         let is_restoring = self.resync.stage == Stage::Restoring;
         let is_exported = if message.is_by(&self.client) {

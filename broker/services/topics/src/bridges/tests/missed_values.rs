@@ -119,14 +119,20 @@ async fn a_rollback_of_the_remote_broker_does_not_undo_the_changes_of_the_hub() 
         world.remote.is_v311 = is_v311;
         world.configure(&["#"], &["#"]).await;
         world.remote.retain("imported", "saved");
-        for topic in ["changed", "deleted", "missed", "queued"] {
+        for topic in ["changed", "deleted", "missed", "mixed", "queued", "slider"] {
             world.publish(topic, "saved", true).await;
         }
         world.connect().await;
+        sleep(Duration::from_secs(60 * 60)).await;
         let mut exports = world.reconnect(world.open_exports().await).await;
         let saved = world.remote.retained.clone();
 
-        for topic in ["changed", "deleted", "imported", "missed", "queued"] {
+        world.remote.publish("mixed", "remote");
+        exports = world.reconnect(exports).await;
+        for number in 0..100 {
+            world.publish("slider", &number.to_string(), true).await;
+        }
+        for topic in ["changed", "deleted", "imported", "missed", "mixed", "queued", "slider"] {
             world.publish(topic, "between", true).await;
             world.publish(topic, if topic == "deleted" { "" } else { "hub" }, true).await;
         }
@@ -136,7 +142,14 @@ async fn a_rollback_of_the_remote_broker_does_not_undo_the_changes_of_the_hub() 
         world.remote.retain("missed", "remote");
         world.remote.publish("queued", "saved");
         world.reconnect(exports).await;
-        let expected = [("changed", "hub"), ("imported", "hub"), ("missed", "remote"), ("queued", "saved")];
+        let expected = [
+            ("changed", "hub"),
+            ("imported", "hub"),
+            ("missed", "remote"),
+            ("mixed", "hub"),
+            ("queued", "saved"),
+            ("slider", "hub"),
+        ];
         world.assert_both_retain(&expected).await;
     }
 }
@@ -152,4 +165,15 @@ async fn a_value_that_the_hub_has_replaced_long_ago_is_a_change() {
     world.remote.retain("valve", "open");
     world.reconnect(exports).await;
     world.assert_both_retain(&[("valve", "open")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bridge_that_has_started_again_still_protects_recent_changes() {
+    let mut world = World::with_open_valve().await;
+    world.publish("valve", "closed", true).await;
+    world.connect().await;
+    let exports = world.reconnect(world.open_exports().await).await;
+    world.remote.retain("valve", "open");
+    world.reconnect(exports).await;
+    world.assert_both_retain(&[("valve", "closed")]).await;
 }
