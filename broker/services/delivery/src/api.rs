@@ -41,7 +41,7 @@ impl RestApi for Delivery {
                 Action::ReadRoutes,
                 "Get the counts of routes and the health of endpoints",
             ),
-            |delivery, _| Box::pin(status::all(delivery)),
+            |delivery, request| Box::pin(status::all(delivery, request)),
         ),
         Endpoint(
             Route::new(
@@ -140,7 +140,7 @@ impl RestApi for Delivery {
                 Action::ReadRoutes,
                 "Get the health of endpoints in Azure's form",
             ),
-            |delivery, _| Box::pin(status::azure_health(delivery)),
+            |delivery, request| Box::pin(status::azure_health(delivery, request)),
         ),
     ];
 
@@ -197,7 +197,7 @@ impl RestApi for ResourceManager {
                 Action::ReadRoutes,
                 "Get the health of endpoints in Azure's form",
             ),
-            |manager, _| Box::pin(status::azure_health(manager.0.clone())),
+            |manager, request| Box::pin(status::azure_health(manager.0.clone(), request)),
         ),
     ];
 

@@ -5,6 +5,7 @@ use fleetline_devices::{Condition, DeviceView, Op, PatchTwin, json};
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::model::{parse_twin_etag, twin_etag};
+use fleetline_twins::Section;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -62,7 +63,11 @@ pub(super) async fn change(call: &mut Call, replace: bool) -> Answer {
     let patch = PatchTwin { key: key.clone(), tags, desired, replace, condition };
     let partition = call.gateway().partition_of(&key.device);
     let reply = call.hub().change(partition, Op::PatchTwin(patch)).await?;
-    let twin = reply.twin.ok_or_else(|| RestError::internal("the leader gave no twin"))?;
+    let mut twin = reply.twin.ok_or_else(|| RestError::internal("the leader gave no twin"))?;
+    if call.principal.is_excluded_from("twins/read") {
+        let empty = Bytes::from(Section::new(0).encode());
+        (twin.tags, twin.desired, twin.reported) = (Bytes::new(), empty.clone(), empty);
+    }
     // The identity is read after the change, and the twin is the result of this change.
     let found = super::view(call, &key).await.map_err(|mut error| {
         error.text = format!("the change is stored, and the twin can't be read: {}", error.text);

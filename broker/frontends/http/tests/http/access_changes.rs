@@ -133,3 +133,18 @@ async fn a_ca_keeps_its_proof_for_as_long_as_it_keeps_its_key() {
         assert_eq!(warning.contains("no longer verified"), !keeps_proof, "{warning}");
     }
 }
+
+#[tokio::test]
+async fn a_change_of_a_twin_shows_nothing_to_a_policy_that_excludes_twins() {
+    for (actions, shows_twin) in [("twins/write", true), ("!twins/read", false)] {
+        let (world, _) = hub_with("actions", json!([actions])).await;
+        world.add_device("d").await;
+        let twin = json!({ "tags": { "a": "hunter2" }, "properties": { "desired": { "b": "hunter2" } } });
+        assert_eq!(world.owner("PATCH", "/twins/d", &[], &twin.to_string()).await.status, 200);
+        for method in ["PATCH", "PUT"] {
+            let reply = world.request(&world.policy("app"), method, "/twins/d", &[], b"{}").await;
+            assert_eq!((reply.status, &reply.json()["deviceId"]), (200, &json!("d")));
+            assert_eq!(reply.json().to_string().contains("hunter2"), shows_twin, "{method} with {actions}");
+        }
+    }
+}

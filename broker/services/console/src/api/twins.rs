@@ -4,6 +4,7 @@ use bytes::Bytes;
 use fleetline_access::console_token::ConsoleSession;
 use fleetline_devices::{Condition, DeviceView, Op, PatchTwin};
 use fleetline_hub::http::rest::{RestError, RestRequest};
+use fleetline_twins::Section;
 use fleetline_types::partition_of_key;
 use serde::Deserialize;
 use serde_json::Value;
@@ -44,7 +45,11 @@ pub(crate) async fn change(
     };
     let partition = partition_of_key(device.as_bytes(), console.devices.partitions());
     let reply = console.devices.change(partition, Op::PatchTwin(patch)).await?;
-    let twin = reply.twin.ok_or_else(|| error::stored("twin", "the leader returned no twin"))?;
+    let mut twin = reply.twin.ok_or_else(|| error::stored("twin", "the leader returned no twin"))?;
+    if call.principal.is_excluded_from("twins/read") {
+        let empty = Bytes::from(Section::new(0).encode());
+        (twin.tags, twin.desired, twin.reported) = (Bytes::new(), empty.clone(), empty);
+    }
     tracing::info!(policy = session.name(), device, "desired properties were changed in the console");
     devices::twin(&DeviceView { twin, ..DeviceView::default() })
 }

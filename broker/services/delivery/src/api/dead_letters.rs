@@ -26,6 +26,7 @@ const PAGE_MAX: usize = 100;
 const BULK_DOCUMENTS: u32 = 32;
 /// How often a read is repeated while a partition has no leader.
 const READ_RETRIES: u32 = 4;
+pub(super) const HIDDEN_REASON: &str = "the reason needs the action twins/read";
 
 fn parse_id(text: &str) -> Result<ParkedId, RestError> {
     let invalid = || RestError::invalid(format!("{text:?} is not the ID of a dead letter, such as 3-1207-0"));
@@ -76,7 +77,7 @@ fn describe(id: ParkedId, mut parked: Parked, viewer: Viewer) -> Value {
         viewer.redact(&mut output.message.record);
         (output.selected, output.enrichments) = (None, Vec::new());
         // An endpoint's error can quote the message.
-        "the reason needs the action twins/read".clone_into(&mut parked.reason);
+        HIDDEN_REASON.clone_into(&mut parked.reason);
     }
     json!({
         "id": id.to_string(),

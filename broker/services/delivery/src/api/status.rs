@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use fleetline_access::Principal;
 use fleetline_hub::http::rest::{RestRequest, RestResult, json_response};
 use fleetline_hub::outbound;
-use fleetline_routes::FALLBACK_ROUTE;
-use fleetline_routes::setting::{BUILT_IN, BuiltIn, ROUTING, Routing};
+use fleetline_routes::setting::{BUILT_IN, BuiltIn, ROUTING, Routing, Source};
+use fleetline_routes::{FALLBACK_ROUTE, Rules};
 use fleetline_types::Feature;
 use fleetline_types::utc::format_http_date;
 use http::StatusCode;
 use serde_json::{Value, json};
 
+use super::dead_letters::HIDDEN_REASON;
 use super::{CALL_TIMEOUT, time};
 use crate::active::ActiveEndpoint;
 use crate::outbox::Outbox;
@@ -41,6 +43,30 @@ impl Reports {
         Reports { by_endpoint, missing_nodes }
     }
 
+    /// An endpoint's error can quote a message. So a policy that excludes twins gets no errors of the endpoints that get twins.
+    fn seen_by(mut self, delivery: &Delivery, caller: &Principal) -> Reports {
+        let settings = delivery.devices.settings();
+        let routing = settings.get(&ROUTING);
+        let gets_twins = |name: &String| {
+            let mut routes = routing.routes.iter().filter(|route| route.endpoint_names.contains(name));
+            routes
+                .any(|route| matches!(route.source, Source::TwinChangeEvents | Source::DeviceLifecycleEvents))
+                || Rules::new(routing, name, "").is_ok_and(|rules| !rules.twin_paths().is_empty())
+        };
+        for (_, report) in self
+            .by_endpoint
+            .iter_mut()
+            .filter(|(name, _)| caller.is_excluded_from("twins/read") && gets_twins(name))
+        {
+            let outages = report.partitions.values_mut().filter_map(|partition| partition.outage.as_mut());
+            let errors = report.last_error.iter_mut().map(|(_, error)| error);
+            errors
+                .chain(outages.map(|outage| &mut outage.reason))
+                .for_each(|error| HIDDEN_REASON.clone_into(error));
+        }
+        self
+    }
+
     pub(super) fn take(&mut self, endpoint: &str) -> Report {
         self.by_endpoint.remove(endpoint).unwrap_or_default()
     }
@@ -56,9 +82,9 @@ impl Reports {
 }
 
 /// `GET /routing/status`.
-pub(super) async fn all(delivery: Arc<Delivery>) -> RestResult {
+pub(super) async fn all(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     delivery.devices.require(Feature::Routes, "routes need")?;
-    let mut reports = Reports::collect(&delivery).await;
+    let mut reports = Reports::collect(&delivery).await.seen_by(&delivery, &request.principal);
     let settings = delivery.devices.settings();
     let routes = routes(settings.get(&ROUTING), &reports);
     let describe = |outbox: &Arc<Outbox>| {
@@ -144,7 +170,7 @@ fn summary(delivery: &Delivery, name: &str, report: &Report) -> Value {
 /// `GET /routing/endpoints/{name}`.
 pub(super) async fn one(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let outbox = delivery.named_outbox(request.params.get("name")).await?;
-    let mut reports = Reports::collect(&delivery).await;
+    let mut reports = Reports::collect(&delivery).await.seen_by(&delivery, &request.principal);
     let report = reports.take(outbox.name());
     let now_ms = delivery.devices.now_ms();
     let describe = |(number, partition): (&u32, &PartitionReport)| {
@@ -167,9 +193,9 @@ pub(super) async fn one(delivery: Arc<Delivery>, request: RestRequest) -> RestRe
 }
 
 /// `GET /routingEndpointsHealth`. Azure's SDKs expect the times as HTTP dates.
-pub(super) async fn azure_health(delivery: Arc<Delivery>) -> RestResult {
+pub(super) async fn azure_health(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     delivery.devices.require(Feature::Routes, "routes need")?;
-    let mut reports = Reports::collect(&delivery).await;
+    let mut reports = Reports::collect(&delivery).await.seen_by(&delivery, &request.principal);
     let now_ms = delivery.devices.now_ms();
     let describe = |endpoint: &Arc<ActiveEndpoint>| {
         let report = reports.take(&endpoint.name);

@@ -85,7 +85,7 @@ async fn dead_letters_show_values_of_twins_only_with_the_action() {
         (json!({ "condition": "$twin.tags.wifi != ''", "select": "'hunter2' AS wifi" }), json!([]), false),
     ] {
         let mock = Mock::new(Limits::default());
-        mock.fail_on("", Failure::refused("400"));
+        mock.fail_on("", Failure::refused("it quotes the message"));
         let world = world_with(&mock, 1, 1);
         world.hub.set(|settings| {
             let mut policy = settings.policies["service"].clone();
@@ -98,6 +98,18 @@ async fn dead_letters_show_values_of_twins_only_with_the_action() {
         world.configure(setting.clone());
         send(&world.hub, "d", r#"{"t":20}"#);
         until(async || parked(&world).await.len() == 1).await;
+        for target in ["/routing/status", "/routing/endpoints/out", "/routingEndpointsHealth"] {
+            for (policy, shows_error) in
+                [("service", true), ("viewer", !setting.to_string().contains("$twin"))]
+            {
+                let (_, status) = world.request_as(policy, 1, "GET", target, Value::Null).await;
+                assert_eq!(
+                    status.to_string().contains("it quotes"),
+                    shows_error,
+                    "{policy} {setting}: {status}"
+                );
+            }
+        }
         // The dead letter keeps its values when the route stops reading the twin.
         world.configure(routing(json!({})));
         for (policy, shows_value) in [("service", true), ("viewer", !is_withheld)] {
