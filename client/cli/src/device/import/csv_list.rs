@@ -174,22 +174,26 @@ fn device(fields: &[Field<'_>], cells: &[String]) -> Result<Value, String> {
     Ok(device)
 }
 
-/// In a list with credentials, a row without one is a footer or has lost its key. It would become a device with a random key.
-fn require_credential(device: Value) -> Result<Value, String> {
+/// In a list with credentials, a row without one must not become a device with a random key. It can only change an existing device.
+fn require_credential(mut device: Value) -> Result<Value, String> {
     let authentication = &device["authentication"];
-    let mode = device["importMode"].as_str().unwrap_or_default().to_ascii_lowercase();
-    let needs_none = ["delete", "updatetwin"].iter().any(|start| mode.starts_with(start));
-    if needs_none
+    let mode = device["importMode"].as_str().unwrap_or("create").to_ascii_lowercase();
+    if !mode.starts_with("create")
         || authentication["type"].is_string()
         || authentication["symmetricKey"]["primaryKey"].is_string()
     {
         return Ok(device);
     }
-    Err(format!(
-        "{} has no primary key or thumbprint in a list with credentials: remove the row if it is a footer, or set its \
-         authenticationType to sas",
-        device["id"]
-    ))
+    let has_only_id = device.as_object().is_some_and(|fields| fields.len() == 1);
+    if has_only_id || device["importMode"].is_string() {
+        return Err(format!(
+            "{} has no primary key or thumbprint in a list with credentials: add one, remove the row if it is a footer, or set \
+             its importMode to update if the device exists",
+            device["id"]
+        ));
+    }
+    device["importMode"] = "update".into();
+    Ok(device)
 }
 
 /// Whether a text looks like `8.67543E+14`.
@@ -263,6 +267,16 @@ mod tests {
     }
 
     #[test]
+    fn a_row_without_a_credential_only_updates() {
+        let text = "id,key,secondaryKey,status,importMode\na,a2V5\nb,,a2V5\nc,,,disabled\nd,,,,Update\n";
+        let modes: Value = converted(text.as_bytes()).unwrap().0[1..]
+            .iter()
+            .map(|line| line["importMode"].clone())
+            .collect();
+        assert_eq!(modes, json!([null, "update", "update", "Update"]));
+    }
+
+    #[test]
     fn rows_keep_their_line_numbers() {
         let (lines, notes) = converted(b"Title\nid,remark\n\na,\"two\nlines\"\nid,remark\nb\n").unwrap();
         assert_eq!(Value::from(lines), json!([null, null, null, {"id": "a"}, null, null, {"id": "b"}]));
@@ -279,7 +293,7 @@ mod tests {
         for (text, expected) in [
             ("id,key\na,b\n\n,b\n", "line 4: the device ID is empty"),
             ("id,key,qty\na,b,1\nTotal,,1\n", "line 3: \"Total\" has no primary key"),
-            ("id,key,secondaryKey\na,,b\n", "line 2: \"a\" has no primary key"),
+            ("id,secondaryKey,importMode\na,b,create\n", "line 2: \"a\" has no primary key"),
             ("id,key\na,b,c\n", "line 2: the row has more cells"),
             ("id,remark\na,\"open\nb,x\n", "line 2: a quote is not closed"),
             ("id;key\n8,67543E+14;\n", "line 2: a spreadsheet has rounded"),
