@@ -87,6 +87,48 @@ test('service.node.jobs_for_a_slow_app', async () => {
   assert.strictEqual(calls.length, 2);
 });
 
+test('service.node.jobs_for_an_app_that_keeps_its_client', async () => {
+  // The SDK subscribes only on the first connection.
+  const identity = await newDevice('js-keep');
+  const [jobs, calls] = [newClient(), []];
+  const device = await listening(identity, calls);
+  for (let wake = 0; wake < 3; wake += 1) {
+    const id = randomUUID();
+    await jobs.scheduleDeviceMethod(id, `deviceId = '${identity.deviceId}'`, REBOOT, new Date(), HOUR_S);
+    // Each wake is short. A slow machine needs more of them.
+    await until('a call within a short wake', async () => {
+      await within('open', device.open());
+      await new Promise((resolve) => setTimeout(resolve, 3000));
+      await within('close', device.close());
+      if (calls.length > wake) return true;
+      await reaches(jobs, id, 'the device waits', (_, counts) => counts.pendingCount);
+      return false;
+    });
+    assert.strictEqual((await completed(jobs, id)).deviceJobStatistics.succeededCount, 1);
+  }
+  assert.strictEqual(calls.length, 3);
+});
+
+test('service.node.jobs_call_a_busy_app_once', async () => {
+  const identity = await newDevice('js-busy');
+  const [jobs, calls] = [newClient(), []];
+  for (let wake = 0; wake < 2; wake += 1) {
+    const id = randomUUID();
+    await jobs.scheduleDeviceMethod(id, `deviceId = '${identity.deviceId}'`, REBOOT, new Date(), HOUR_S);
+    await reaches(jobs, id, 'the device waits', (_, counts) => counts.pendingCount);
+    const device = await opened(identity);
+    // The call waits in the socket while the app blocks. It then finds the handler, although it was sent before the subscription.
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2000);
+    device.onDeviceMethod('reboot', (request, response) => {
+      calls.push(request.payload);
+      setTimeout(() => response.send(200, {}, () => {}), 2000);
+    });
+    assert.strictEqual((await completed(jobs, id)).deviceJobStatistics.succeededCount, 1);
+    await within('close', device.close());
+  }
+  assert.strictEqual(calls.length, 2);
+});
+
 test(
   'cluster.service.jobs',
   async () => {

@@ -286,9 +286,6 @@ pub struct MethodCall {
     /// How long the device may take.
     #[prost(uint64, tag = "6")]
     pub timeout_ms: u64,
-    /// The caller tries again if the device counts as offline. Release 0.4.0 ignores this.
-    #[prost(bool, tag = "7")]
-    pub can_wait: bool,
 }
 
 /// A gateway's response.

@@ -30,12 +30,6 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(300);
 /// The interval at which a call checks whether the device has connected.
 const CONNECT_POLL_INTERVAL: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(1000));
 
-/// The interval for a device that has connected and isn't ready yet. It may stay for only a moment afterwards.
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long after its connection an app may take to set its method handler. A call that can wait isn't sent meanwhile.
-pub const APP_START_SECS: u32 = 10;
-
 /// Why a method has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MethodError {
@@ -130,9 +124,7 @@ impl Invocation {
             let session = timeout_at(deadline, session_of(hub, key, generation))
                 .await
                 .map_err(|_| not_looked_up())??;
-            let mut pause = backoff.pause();
             if let Some(session) = session.filter(is_callable) {
-                pause = pause.min(READY_POLL_INTERVAL);
                 let method = MethodCall {
                     key: key.clone(),
                     place: session.place,
@@ -140,11 +132,10 @@ impl Invocation {
                     name: self.name.clone(),
                     payload: self.payload.clone(),
                     timeout_ms: u64::try_from(self.response.as_millis()).unwrap_or(u64::MAX),
-                    can_wait: Instant::now() < connect_until,
                 };
                 let answer = timeout_at(deadline, call_device(hub, method)).await;
                 let answer = answer.unwrap_or_else(|_| Ok(MethodAnswer::without(MethodAnswer::TIMED_OUT)))?;
-                // The device has disconnected, has moved to another node or is still starting, and was not called.
+                // The device has disconnected or moved to another node, and was not called.
                 if answer.outcome != MethodAnswer::NOT_ONLINE {
                     return result(&answer);
                 }
@@ -154,7 +145,7 @@ impl Invocation {
                 let text = format!("device {} is not connected, or does not listen for methods", key.text());
                 return refused(ErrorCode::DeviceNotOnline, text);
             }
-            sleep(pause.min(left)).await;
+            sleep(backoff.pause().min(left)).await;
         }
     }
 }

@@ -13,6 +13,7 @@
 //! 2. A job shows `cancelled` only after its pass has been stopped in every partition.
 //! 3. A job from before a restore or a recovery never continues.
 
+mod announcements;
 mod api;
 mod calls;
 mod identities;

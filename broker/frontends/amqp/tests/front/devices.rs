@@ -574,7 +574,6 @@ pub fn call(world: &World, name: &str, timeout_ms: u64) -> MethodCall {
         name: name.into(),
         payload: bytes::Bytes::from_static(b"{\"x\":1}"),
         timeout_ms,
-        can_wait: false,
     }
 }
 

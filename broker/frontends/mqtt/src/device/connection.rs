@@ -12,7 +12,6 @@ use std::time::Duration;
 use fleetline_devices::Proof;
 use fleetline_hub::devices::connections::{Link, Registered};
 use fleetline_hub::devices::hub::MethodAnswer;
-use fleetline_hub::devices::methods::APP_START_SECS;
 use fleetline_hub::devices::record_origin::Stamps;
 use fleetline_hub::memory_pool::output::batch_bytes;
 use fleetline_hub::session::{End, Ending};
@@ -82,16 +81,16 @@ impl<IO: Stream> DeviceConnection<IO> {
         address: SocketAddr,
         opened: Opened,
     ) -> DeviceConnection<IO> {
-        let now = Instant::now();
         let limits = SessionLimits {
             in_flight_max: context.limits.in_flight_max,
             deliveries_max: context.limits.deliveries_max.min(usize::from(opened.receive_maximum.max(1))),
             packet_bytes_max: opened.packet_bytes_max,
             is_sdk: opened.is_sdk,
-            starts_until: opened.loses_early_calls.then(|| now + Duration::from_secs(APP_START_SECS.into())),
+            drops_early_calls: opened.is_node_sdk,
         };
         let key = opened.registered.link.key.clone();
         let partition = context.gateway.partition_of(&key.device);
+        let now = Instant::now();
         // [MQTT-3.1.2-24]: one and a half times the keep-alive.
         let idle_timeout = match opened.keep_alive {
             0 => context.limits.silence_max,

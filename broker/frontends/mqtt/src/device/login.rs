@@ -76,8 +76,7 @@ pub(crate) struct Opened {
     pub(crate) packet_bytes_max: Option<u32>,
     /// The user name names an SDK.
     pub(crate) is_sdk: bool,
-    /// That SDK is one of [`SDKS_WITHOUT_CALL_QUEUE`].
-    pub(crate) loses_early_calls: bool,
+    pub(crate) is_node_sdk: bool,
     pub(crate) rest: Vec<u8>,
 }
 
@@ -396,18 +395,12 @@ impl Asked {
             receive_maximum: connect.receive_maximum,
             packet_bytes_max: connect.packet_bytes_max,
             is_sdk: connect.username.as_deref().is_some_and(|name| name.contains("DeviceClientType=")),
-            loses_early_calls: connect.username.as_deref().is_some_and(loses_early_calls),
+            is_node_sdk: connect
+                .username
+                .is_some_and(|name| name.contains("DeviceClientType=azure-iot-device%2F")),
             rest: connect.rest,
         })
     }
-}
-
-/// The SDKs for Node, .NET and Java. They don't keep a method call that arrives before the app has set its handler.
-const SDKS_WITHOUT_CALL_QUEUE: [&str; 3] = ["azure-iot-device%2F", ".NET%2F", "com.microsoft.azure.sdk.iot"];
-
-fn loses_early_calls(username: &str) -> bool {
-    let client_type = username.split_once("DeviceClientType=").map_or("", |(_, rest)| rest);
-    SDKS_WITHOUT_CALL_QUEUE.iter().any(|sdk| client_type.starts_with(sdk))
 }
 
 /// Only the leader's rejection of the device is permanent.

@@ -22,8 +22,6 @@ use fleetline_iothub::topics::{DeviceTopic, METHODS_FILTER, Subscription, parse_
 use fleetline_mqtt::{
     Packet, PacketId, Publish, PublishProperties, QoS, Subscribe, Unsubscribe, Version, encode, reason,
 };
-use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use super::subscriptions::{Refusal, Subscriptions};
 use crate::close::Close;
@@ -87,6 +85,13 @@ struct Delivery {
     sequence: Option<u64>,
 }
 
+/// A direct method call that waits for its response.
+struct OpenCall {
+    job: MethodJob,
+    /// Set if the call was sent with QoS 1, because the client may drop it.
+    packet_id: Option<PacketId>,
+}
+
 /// Options of a session that its CONNECT gave.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionLimits {
@@ -94,8 +99,8 @@ pub(crate) struct SessionLimits {
     pub(crate) deliveries_max: usize,
     pub(crate) packet_bytes_max: Option<u32>,
     pub(crate) is_sdk: bool,
-    /// Until then, the app may lack its method handler, although a persistent session has the filter. It subscribes once it has one.
-    pub(crate) starts_until: Option<Instant>,
+    /// The client drops a method call until the app sets a handler, and subscribes at that moment. Cleared by that SUBSCRIBE.
+    pub(crate) drops_early_calls: bool,
 }
 
 /// An open session.
@@ -120,7 +125,7 @@ pub(crate) struct Session {
     last_id: u16,
     deliveries: Vec<Delivery>,
     conversation: DeviceSession<TwinRequest, Ack, ()>,
-    methods: BTreeMap<u32, oneshot::Sender<MethodAnswer>>,
+    methods: BTreeMap<u32, OpenCall>,
     /// The request ID of the last direct method call.
     last_rid: u32,
 }
@@ -203,7 +208,7 @@ impl Session {
         match packet {
             Packet::Publish(publish) => return self.on_publish(publish),
             Packet::PubAck(ack) => self.on_puback(ack.packet_id, ack.reason),
-            Packet::Subscribe(subscribe) => self.on_subscribe(subscribe),
+            Packet::Subscribe(subscribe) => self.on_subscribe(subscribe, out),
             Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe),
             Packet::PingReq => encode::pingresp(out),
             Packet::Disconnect { reason, session_expiry } => {
@@ -322,13 +327,13 @@ impl Session {
         self.requested.last().unwrap_or(&self.subscriptions)
     }
 
-    fn on_subscribe(&mut self, subscribe: Subscribe<'_>) {
+    fn on_subscribe(&mut self, subscribe: Subscribe<'_>, out: &mut Vec<u8>) {
         let mut next = self.latest_subscriptions().clone();
         let mut codes = Vec::new();
         for (filter, options) in subscribe.filters {
             let qos = options.qos.bits().min(1);
-            if filter == METHODS_FILTER {
-                self.limits.starts_until = None;
+            if filter == METHODS_FILTER && std::mem::take(&mut self.limits.drops_early_calls) {
+                self.repeat_dropped_calls(out);
             }
             codes.push(match next.subscribe(filter, qos, identity(&self.key)) {
                 Ok(()) => qos,
@@ -372,37 +377,51 @@ impl Session {
     }
 
     fn on_method_response(&mut self, status: i32, rid: &str, payload: &[u8]) {
-        let answer = rid.parse().ok().and_then(|rid: u32| self.methods.remove(&rid));
-        if let Some(answer) = answer {
+        let call = rid.parse().ok().and_then(|rid: u32| self.methods.remove(&rid));
+        if let Some(OpenCall { job, .. }) = call {
             let payload = Bytes::copy_from_slice(payload);
             // The caller may have given up.
-            drop(answer.send(MethodAnswer { outcome: MethodAnswer::DONE, status, payload }));
+            drop(job.answer.send(MethodAnswer { outcome: MethodAnswer::DONE, status, payload }));
         }
     }
 
     /// A service calls a method.
     pub(crate) fn on_method(&mut self, job: MethodJob, out: &mut Vec<u8>) {
-        self.methods.retain(|_, answer| !answer.is_closed());
+        self.methods.retain(|_, call| !call.job.answer.is_closed());
         let mut topic = String::new();
         let rid = self.last_rid % RID_MAX + 1;
         topics::method_request_topic(&mut topic, &job.call.name, &rid.to_string());
         let refused = match self.subscriptions.qos_for(Subscription::Methods, &topic) {
             None => MethodAnswer::NOT_ONLINE,
-            Some(_)
-                if job.call.can_wait
-                    && self.limits.starts_until.is_some_and(|until| Instant::now() < until) =>
-            {
-                MethodAnswer::NOT_ONLINE
-            }
             Some(_) if self.methods.len() >= METHODS_MAX => MethodAnswer::BUSY,
             Some(_) => {
                 self.last_rid = rid;
-                self.publish(&topic, &job.call.payload, QoS::AtMostOnce, None, out);
-                self.methods.insert(rid, job.answer);
+                // This exceeds the QoS 0 that the Node SDK asks for. It accepts that, and its PUBACK tells when the call has arrived.
+                let qos = if self.limits.drops_early_calls { QoS::AtLeastOnce } else { QoS::AtMostOnce };
+                let at = self.deliveries.len();
+                self.publish(&topic, &job.call.payload, qos, None, out);
+                let packet_id = self.deliveries.get(at).map(|delivery| delivery.id);
+                self.methods.insert(rid, OpenCall { job, packet_id });
                 return;
             }
         };
         drop(job.answer.send(MethodAnswer::without(refused)));
+    }
+
+    /// Sends the open calls again that the client has acknowledged before it subscribed. A call that has crossed the SUBSCRIBE
+    /// on the way finds the handler, and must not run twice.
+    fn repeat_dropped_calls(&mut self, out: &mut Vec<u8>) {
+        let methods = std::mem::take(&mut self.methods);
+        for (rid, OpenCall { job, packet_id }) in &methods {
+            let has_arrived =
+                packet_id.is_some_and(|id| self.deliveries.iter().all(|delivery| delivery.id != id));
+            if has_arrived && !job.answer.is_closed() {
+                let mut topic = String::new();
+                topics::method_request_topic(&mut topic, &job.call.name, &rid.to_string());
+                self.publish(&topic, &job.call.payload, QoS::AtMostOnce, None, out);
+            }
+        }
+        self.methods = methods;
     }
 
     /// Fails the pending direct method calls, because the connection ends.

@@ -150,7 +150,6 @@ impl Play {
                     name: name.to_owned(),
                     payload: payload.as_bytes().to_vec().into(),
                     timeout_ms: 10_000,
-                    can_wait: false,
                 };
                 let connections = self.world.connections.clone();
                 self.calls.push_back(tokio::spawn(async move { connections.call(call).await }));

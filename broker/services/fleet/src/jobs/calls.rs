@@ -12,7 +12,7 @@
 //!
 //! A job with `repeat_unanswered` treats an unanswered call like one that wasn't made, so the device waits again.
 //!
-//! An offline device is called as soon as the leader announces that it listens. A periodic sweep over the job's results finds the rest.
+//! An offline device is called shortly after the leader announces that it listens. A periodic sweep over the job's results finds the rest.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_devices::{DeviceKey, FleetAsk, JOB_PAYLOAD_MAX, JobResult, NoteResult, Op, job_state};
 use fleetline_hub::devices::hub::AskError;
-use fleetline_hub::devices::methods::{APP_START_SECS, Invocation, MethodError};
+use fleetline_hub::devices::methods::{Invocation, MethodError};
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{CloudToDeviceMethod, CloudToDeviceMethodResult};
@@ -29,10 +29,10 @@ use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use serde_json::value::RawValue;
-use tokio::sync::broadcast::error::{RecvError, TryRecvError};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
+use super::announcements::Announcements;
 use super::identities::{self, Identity, KEYS_PER_QUERY, Target};
 use super::job::{Job, Work};
 use crate::fleet::Fleet;
@@ -48,6 +48,8 @@ const OUTCOME_ATTEMPTS: u32 = 15;
 const SWEEP_PAUSE_FACTOR: u32 = 20;
 const SWEEP_PAUSE_MIN: Duration = Duration::from_secs(10);
 const SWEEP_PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+/// How long a call waits for its device. The leader can learn of a subscription a moment before the device's node does.
+const CONNECT_SECS: u32 = 1;
 /// How long a sweep leaves a device alone that hasn't answered. Calls would otherwise pile up in a sleeping device's connection.
 const REPEAT_PAUSE_MS: u64 = 10 * 60 * 1000;
 
@@ -58,7 +60,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, partition: PartitionId, job: &Job) {
         method_name: name.clone(),
         payload: RawValue::from_string(payload.clone()).ok(),
         response_timeout_in_seconds: *response_secs,
-        connect_timeout_in_seconds: APP_START_SECS,
+        connect_timeout_in_seconds: CONNECT_SECS,
     };
     let invocation = match Invocation::new(&method) {
         Ok(invocation) => Arc::new(invocation),
@@ -69,8 +71,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, partition: PartitionId, job: &Job) {
         partition,
         job,
         invocation,
-        callable: fleet.devices.callable(partition),
-        has_missed: false,
+        announcements: Announcements::new(fleet.devices.callable(partition)),
         open_calls: Arc::new(Semaphore::new(CALLS_MAX)),
         pace: Pace::new(fleet, partition, job.rate),
     };
@@ -92,10 +93,7 @@ struct Caller<'a> {
     partition: PartitionId,
     job: &'a Job,
     invocation: Arc<Invocation>,
-    /// The announcements of identities that begin to listen.
-    callable: broadcast::Receiver<DeviceKey>,
-    /// Whether announcements were dropped since the last sweep began.
-    has_missed: bool,
+    announcements: Announcements,
     open_calls: Arc<Semaphore>,
     pace: Pace,
 }
@@ -103,7 +101,7 @@ struct Caller<'a> {
 impl Caller<'_> {
     /// Sweeps once, and calls announced devices until the next sweep is due. Returns the unfinished devices that the sweep found.
     async fn round(&mut self) -> Result<usize, AskError> {
-        self.has_missed = false;
+        self.announcements.has_missed = false;
         let mut unfinished = 0;
         let mut reading = Duration::ZERO;
         let mut next = Some(Bytes::new());
@@ -119,30 +117,21 @@ impl Caller<'_> {
             reading += started.elapsed();
             self.call(&online).await?;
             // A long sweep must not outlast a short wake.
-            self.call_announced(Vec::new()).await?;
+            self.call_announced().await?;
             next = page.next;
         }
         let deadline =
             Instant::now() + (reading * SWEEP_PAUSE_FACTOR).clamp(SWEEP_PAUSE_MIN, SWEEP_PAUSE_MAX);
-        while unfinished > 0 && !self.has_missed && Instant::now() < deadline {
-            match timeout_at(deadline, self.callable.recv()).await {
-                Ok(Ok(key)) => self.call_announced(vec![key]).await?,
-                Ok(Err(RecvError::Lagged(_))) => self.has_missed = true,
-                Ok(Err(RecvError::Closed)) | Err(_) => sleep_until(deadline).await,
-            }
+        while unfinished > 0 && !self.announcements.has_missed && Instant::now() < deadline {
+            self.announcements.wait(deadline).await;
+            self.call_announced().await?;
         }
         Ok(unfinished)
     }
 
-    /// Calls those of `keys` and of the next announced identities that wait for this job.
-    async fn call_announced(&mut self, mut keys: Vec<DeviceKey>) -> Result<(), AskError> {
-        while keys.len() < KEYS_PER_QUERY {
-            match self.callable.try_recv() {
-                Ok(key) => keys.push(key),
-                Err(TryRecvError::Lagged(_)) => self.has_missed = true,
-                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
-            }
-        }
+    /// Calls those of the next announced identities that wait for this job.
+    async fn call_announced(&mut self) -> Result<(), AskError> {
+        let keys = self.announcements.take_due(KEYS_PER_QUERY);
         let (fleet, partition, job) = (self.fleet, self.partition, self.job.number);
         let asks = keys.into_iter().map(|key| fleet.ask(partition, FleetAsk::results_of(key, vec![job])));
         let results = try_join_all(asks).await?.into_iter().flat_map(|answer| answer.results);

@@ -232,12 +232,14 @@ async fn replace(world: &World, device: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_device_is_called_as_soon_as_it_listens() {
+async fn a_device_is_called_after_its_start_and_within_a_short_wake() {
     let world = waiting_job(Feature::Fleet, json!({})).await;
     answer(&world, 1, "");
     connect_for_methods(&world.hub, "d0");
     // The clock is simulated.
-    sleep(Duration::from_millis(10)).await;
+    sleep(Duration::from_millis(240)).await;
+    assert_eq!(called(&world), [""; 0]);
+    sleep(Duration::from_millis(20)).await;
     assert_eq!(called(&world), ["d0"]);
 }
 
@@ -316,11 +318,11 @@ async fn an_unanswered_call_is_repeated_only_on_request() {
         sleep(Duration::from_secs(400)).await;
         assert_eq!((called(&world).len(), counts(&get(&world, "j").await)), (calls, [1, 0, 0, 1]));
     }
-    // A new connection is called at once, and so is the connection that replaces it during that call.
+    // A new connection is called after its start, and so is the connection that replaces it during that call.
     unanswered(&world, MethodAnswer::BROKEN);
     answer(&world, 1, "");
     connect_for_methods(&world.hub, "d0");
-    sleep(Duration::from_millis(10)).await;
+    sleep(Duration::from_millis(260)).await;
     assert_eq!(called(&world).len(), 4);
     let job = reaches(&world, "j", "completed").await;
     assert_eq!((counts(&job), &job["repeatUnanswered"]), ([1, 1, 0, 0], &json!(true)));

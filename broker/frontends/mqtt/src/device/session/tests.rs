@@ -4,6 +4,7 @@ use fleetline_devices::{ConnectionPlace, ErrorReply, SessionRow, SubscriptionRow
 use fleetline_hub::devices::hub::MethodCall;
 use fleetline_hub::session::TwinAnswer;
 use fleetline_mqtt::{Limits, Sender, SubscribeOptions, decode, frame_len};
+use tokio::sync::oneshot;
 
 use super::*;
 
@@ -23,7 +24,7 @@ fn session(filters: &[(&str, u32)]) -> Session {
         deliveries_max: 2,
         packet_bytes_max: None,
         is_sdk: false,
-        starts_until: None,
+        drops_early_calls: false,
     };
     Session::new(Version::V311, DeviceKey::device("d"), limits, &opened, 0)
 }
@@ -85,11 +86,11 @@ fn acks(session: &mut Session, stored: u64) -> Vec<String> {
     read(&out)
 }
 
-fn subscribe(session: &mut Session, filter: &str) {
+fn subscribe(session: &mut Session, filter: &str) -> Vec<String> {
     let mut bytes = Vec::new();
     let filters = [(filter, SubscribeOptions::with_qos(QoS::AtMostOnce))];
     encode::subscribe(&mut bytes, Version::V311, id(1), None, &filters).unwrap();
-    take(session, decode(&bytes, Some(Version::V311), &Limits::default()).unwrap());
+    read(&take(session, decode(&bytes, Some(Version::V311), &Limits::default()).unwrap()))
 }
 
 fn unsubscribe(session: &mut Session, filter: &str) {
@@ -261,7 +262,6 @@ fn method(name: &str) -> (MethodJob, oneshot::Receiver<MethodAnswer>) {
         name: name.into(),
         payload: Bytes::from_static(b"null"),
         timeout_ms: 1000,
-        can_wait: false,
     };
     (MethodJob { call, answer }, answered)
 }
@@ -289,28 +289,28 @@ fn a_method_call_gets_the_first_response_of_the_device() {
     assert_eq!(answered.try_recv().unwrap().outcome, MethodAnswer::NOT_ONLINE);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_call_that_can_wait_is_not_sent_to_an_app_that_is_starting() {
-    let is_sent = |s: &mut Session, can_wait| {
-        let ((mut job, mut answered), mut out) = (method("m"), Vec::new());
-        job.call.can_wait = can_wait;
-        s.on_method(job, &mut out);
-        let is_refused = answered.try_recv().is_ok_and(|answer| answer.outcome == MethodAnswer::NOT_ONLINE);
-        assert_eq!(is_refused, out.is_empty());
-        !is_refused
-    };
-    let start_time = std::time::Duration::from_secs(10);
-    for subscribes in [true, false] {
+#[test]
+fn only_a_call_that_has_arrived_before_the_handler_is_sent_again() {
+    for drops_early_calls in [true, false] {
         let mut s = session(&[(METHODS, 0)]);
-        s.limits.starts_until = Some(Instant::now() + start_time);
-        subscribe(&mut s, TWIN);
-        assert!(!is_sent(&mut s, true) && is_sent(&mut s, false));
-        if subscribes {
-            subscribe(&mut s, METHODS);
-        } else {
-            tokio::time::advance(start_time).await;
-        }
-        assert!(is_sent(&mut s, true));
+        s.limits.drops_early_calls = drops_early_calls;
+        let [mut dropped, _answered, abandoned, _crossing] = ["dropped", "answered", "abandoned", "crossing"]
+            .map(|name| {
+                let (job, answered) = method(name);
+                s.on_method(job, &mut Vec::new());
+                if name != "crossing" {
+                    s.on_puback(id(s.last_id.max(1)), reason::SUCCESS);
+                }
+                answered
+            });
+        take(&mut s, publish("$iothub/methods/res/200/?$rid=2", b"{}", None));
+        drop(abandoned);
+        assert_eq!(subscribe(&mut s, TWIN), [""; 0]);
+        let again = drops_early_calls.then_some("publish 0 $iothub/methods/POST/dropped/?$rid=1 null");
+        assert_eq!(subscribe(&mut s, METHODS), again.as_slice());
+        assert_eq!(subscribe(&mut s, METHODS), [""; 0]);
+        take(&mut s, publish("$iothub/methods/res/200/?$rid=1", b"{}", None));
+        assert_eq!(dropped.try_recv().unwrap().outcome, MethodAnswer::DONE);
     }
 }
 
