@@ -104,6 +104,8 @@ pub(crate) struct NodeDevices {
     callable: Callable,
     refusals: shared_barrier::SharedBarriers,
     searches: searches::Searches,
+    /// The process that each other node has last named.
+    incarnations: Mutex<BTreeMap<NodeId, u64>>,
     pool: MemoryPool,
 }
 
@@ -142,6 +144,7 @@ impl NodeDevices {
             late: notifications::DeferredWakes::default(),
             callable: Callable::default(),
             refusals: shared_barrier::SharedBarriers::default(),
+            incarnations: Mutex::default(),
             searches: searches::Searches::new(),
             pool: parts.pool,
             connections: parts.connections,

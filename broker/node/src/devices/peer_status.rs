@@ -6,7 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_devices::DeviceKey;
 use fleetline_env::{Clock, Monotonic};
+use fleetline_partition::Partition;
 use fleetline_raft_transport::Lane;
 use fleetline_types::{GroupId, NodeId, TimestampMs};
 use prost::Message;
@@ -63,7 +65,23 @@ impl NodeDevices {
             body,
             WAKE_TIMEOUT,
         );
-        StatusResponse::decode(answer.await.ok()?).ok()
+        let status = StatusResponse::decode(answer.await.ok()?).ok()?;
+        self.incarnations.lock().insert(node, status.incarnation);
+        Some(status)
+    }
+
+    /// The node of an identity's connected session, if that node is unreachable or has restarted since. The devices of a crashed
+    /// node can return before anything has ended their sessions.
+    pub(super) fn lost_node_of(&self, partition: &Partition, key: &DeviceKey) -> Option<u64> {
+        let place = partition.devices().session(key).ok()?.filter(|session| session.connected)?.place;
+        let node = NodeId(place.node);
+        let is_lost = if node == self.driver.node() {
+            place.incarnation != self.connections.incarnation()
+        } else {
+            !self.driver.transport().is_up(node)
+                || self.incarnations.lock().get(&node) != Some(&place.incarnation)
+        };
+        is_lost.then_some(place.node)
     }
 
     /// Asks all nodes for the time until the node stops.

@@ -168,17 +168,10 @@ impl NodeDevices {
             Ok(verified) => verified,
             Err(refusal) => return Ok(DeviceAnswer::refused(refusal)),
         };
-        let open =
-            OpenSession { unreachable_nodes: self.unreachable_nodes(), ..verified.admit(connect.open) };
+        let unreachable_nodes = self.lost_node_of(hosted, &connect.open.key).into_iter().collect();
+        let open = OpenSession { unreachable_nodes, ..verified.admit(connect.open) };
         let reply = hosted.change_devices(DeviceCommand::new(Op::OpenSession(open))).await?;
         Ok(DeviceAnswer::connected(verified, reply))
-    }
-
-    /// The other nodes without a connection to this node. The devices of a crashed node return before `expiry` ends their sessions.
-    pub(super) fn unreachable_nodes(&self) -> Vec<u64> {
-        let (this, members) = (self.driver.node(), self.control.view());
-        let is_unreachable = |node: &NodeId| *node != this && !self.driver.transport().is_up(*node);
-        members.nodes.keys().copied().filter(is_unreachable).map(|node| node.0).collect()
     }
 
     /// Checks credentials. A rejection is based on everything that was committed before the request.
@@ -206,6 +199,7 @@ impl NodeDevices {
     async fn sync(&self, hosted: &Arc<Partition>, place: &ConnectionPlace) -> Result<DeviceAnswer, HubError> {
         hosted.read_barrier().await?;
         let ConnectionPlace { node, incarnation, .. } = *place;
+        self.incarnations.lock().insert(NodeId(node), incarnation);
         let gone = move |found: &ConnectionPlace| found.node == node && found.incarnation != incarnation;
         let mut next = Some(Bytes::new());
         while let Some(from) = next {

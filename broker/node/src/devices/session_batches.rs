@@ -139,11 +139,9 @@ impl NodeDevices {
         }
         let applied = hosted.group().status().applied.map_or(0, |index| index.0);
         let (steps, mut ops) = prepare(&answers(&hosted, self.now_ms()), applied, requests);
-        let mut unreachable = None;
         for item in &mut ops {
             if let Some(Op::OpenSession(open)) = &mut item.op {
-                open.unreachable_nodes
-                    .clone_from(unreachable.get_or_insert_with(|| self.unreachable_nodes()));
+                open.unreachable_nodes = self.lost_node_of(&hosted, &open.key).into_iter().collect();
             }
         }
         let replies = if ops.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use fleetline_devices::edge_gateways::{EDGE_HUB, Revocation};
 use fleetline_devices::{
     Ask, Bulk, BulkItem, CommandRow, Commit, Condition, Connect, DeviceCommand, DeviceKey, DeviceSpec,
-    GatewayProof, Op, Proof, PutDevice, SendCommand, Shown, Verify,
+    GatewayProof, Op, OpenSession, Proof, PutDevice, SendCommand, Shown, Verify,
 };
 use fleetline_env::real::RealClock;
 use fleetline_hub::devices::hub::MethodCall;
@@ -66,6 +66,7 @@ async fn start_leader(hosting: &Arc<LocalReplicas>, level: u32) -> (Arc<NodeDevi
 
 async fn log_in(devices: &NodeDevices, key: &DeviceKey) -> Result<(), OpenError> {
     let Connect { open, proof } = login(key);
+    let open = OpenSession { place: devices.place(), ..open };
     let opening = session::open(devices, PARTITION, open, proof);
     timeout(HANG_TIMEOUT, opening).await.expect("the login gets a response").map(drop)
 }
@@ -176,7 +177,7 @@ async fn the_leader_counts_each_takeover_once() {
 
 /// Otherwise all devices of a crashed node would be listed as in trouble.
 #[tokio::test(start_paused = true)]
-async fn a_device_that_leaves_an_unreachable_node_is_no_takeover() {
+async fn a_device_that_leaves_an_unreachable_or_restarted_node_is_no_takeover() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
     let (leader, key) = start_leader(&nodes[0], Feature::DeviceActivity.level()).await;
@@ -191,16 +192,22 @@ async fn a_device_that_leaves_an_unreachable_node_is_no_takeover() {
         };
         leader.control.propose_and_refresh(&add).await.unwrap();
     }
-    assert!(leader.unreachable_nodes().contains(&4));
-    for node in [4, 1, 2] {
+    assert!(!leader.driver.transport().is_up(NodeId(4)));
+    leader.incarnations.lock().extend([(NodeId(2), 1), (NodeId(4), 1)]);
+    // The process 1 is running on each node.
+    for (node, incarnation) in [(4, 1), (2, 0), (1, 0), (2, 1), (1, 1), (2, 1)] {
         let Connect { mut open, proof } = login(&key);
-        open.place.node = node;
+        (open.place.node, open.place.incarnation) = (node, incarnation);
         session::open(&*leader, PARTITION, open, proof).await.unwrap();
     }
     leader.drain_outbox(&leader.hosted(PARTITION).unwrap()).await;
     let found =
         leader.connections.disconnects().select(&TroubleQuery { limit: 9, ..TroubleQuery::default() });
-    assert_eq!(Vec::from_iter(found.iter().map(|entry| entry.count)), [1], "only node 1 was taken over");
+    assert_eq!(
+        Vec::from_iter(found.iter().map(|entry| entry.count)),
+        [2],
+        "only running processes were taken over"
+    );
 }
 
 /// Answers only calls to the gateway.
