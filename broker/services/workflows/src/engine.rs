@@ -105,7 +105,7 @@ impl Engine {
             () = self.publish_topic_filters() => {}
             () = triggers::named_streams::run(&self.resources) => {}
             () = triggers::watch_lag(&self.resources) => {}
-            () = last_run::watch(&self.resources, &self.leaders) => {}
+            () = last_run::watch(&self.resources, || self.leaders.claimed()) => {}
             () = while_leading(&*self.resources.cluster, partitions, lead) => {}
         }
     }

@@ -4,6 +4,7 @@
 //! partition, so a node with such a failure asks all leaders for it. Disabling or deleting the workflow also ends the issue.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_runs::{RunHead, RunStatus};
@@ -11,7 +12,6 @@ use fleetline_types::Feature;
 use tokio::time::sleep;
 
 use super::commits::Submission;
-use super::leader::Leaders;
 use super::partition::{Partition, TriggerUpdate, changed};
 use super::resources::Resources;
 use super::stored::has_own_decider;
@@ -52,15 +52,15 @@ fn is_enabled(resources: &Resources, workflow: &str) -> Option<bool> {
 }
 
 /// Renews or ends the issues of the partitions that this node leads. Never returns.
-pub(super) async fn watch(resources: &Resources, leaders: &Leaders) {
+pub(super) async fn watch(resources: &Resources, led: impl Fn() -> Vec<Arc<Partition>>) {
     let mut catalog = resources.apps.watch();
     loop {
         catalog.mark_unchanged();
-        if !end_failures(resources, leaders, |workflow, _| is_enabled(resources, workflow) == Some(false))
+        if !end_failures(resources, led(), |workflow, _| is_enabled(resources, workflow) == Some(false))
             .is_empty()
         {
             let successes = resources.handle.last_successes().await;
-            let failing = end_failures(resources, leaders, |workflow, failed_ms| {
+            let failing = end_failures(resources, led(), |workflow, failed_ms| {
                 successes.get(workflow) > Some(&failed_ms)
             });
             for workflow in failing.into_iter().filter(|workflow| is_kept(resources, workflow)) {
@@ -78,11 +78,11 @@ pub(super) async fn watch(resources: &Resources, leaders: &Leaders) {
 /// Deletes the failures that are over, and returns the workflows that still have one.
 fn end_failures(
     resources: &Resources,
-    leaders: &Leaders,
+    partitions: Vec<Arc<Partition>>,
     is_over: impl Fn(&str, u64) -> bool,
 ) -> BTreeSet<String> {
     let (mut ended, mut failing) = (BTreeSet::new(), BTreeSet::new());
-    for partition in leaders.claimed() {
+    for partition in partitions {
         for (workflow, state) in &mut partition.state.lock().workflows {
             let Some(failed_ms) = state.triggers.failed_ms else { continue };
             if is_over(workflow, failed_ms) {
