@@ -7,10 +7,11 @@ use std::borrow::Cow;
 use serde_json::Value;
 
 use crate::compare::{compares, is_in};
-use crate::expr::Expr;
+use crate::conversions::Conversion;
+use crate::expr::{Expr, Step};
 use crate::functions::Function;
 use crate::number::as_number;
-use crate::{Comparison, Path, Row};
+use crate::{Comparison, Literal, Path, Row};
 
 /// The clauses of a condition, joined by `AND` and `OR`.
 #[derive(Clone, Debug)]
@@ -33,6 +34,7 @@ pub struct Clause {
     is_negated: bool,
     paths: Vec<Path>,
     tests_presence: bool,
+    has_default: bool,
 }
 
 impl Logic {
@@ -100,8 +102,13 @@ impl Node {
                 if matches!(expr, Expr::And(_)) == is_negated { Node::Any(parts) } else { Node::All(parts) }
             }
             _ => {
-                let mut clause =
-                    Clause { expr: expr.clone(), is_negated, paths: Vec::new(), tests_presence: false };
+                let mut clause = Clause {
+                    expr: expr.clone(),
+                    is_negated,
+                    paths: Vec::new(),
+                    tests_presence: false,
+                    has_default: false,
+                };
                 clause.inspect(expr);
                 clauses.push(clause);
                 Node::Clause(clauses.len() - 1)
@@ -143,22 +150,30 @@ impl Clause {
         !self.is_negated && matches!(self.expr, Expr::Call(Function::IsDefined, _))
     }
 
+    /// Whether it has `??` or `COALESCE`, which give a missing field a value.
+    pub fn has_default(&self) -> bool {
+        self.has_default
+    }
+
     /// The result for a row. It is unknown if a value is missing or null, or can't be compared. A number in a string is
     /// compared with a number by its value.
     pub fn test(&self, row: &dyn Row) -> Option<bool> {
         let is_true = match &self.expr {
+            Expr::Compare(operand, ..) | Expr::In { operand, .. } if is_past_end(operand, row) => false,
             Expr::Compare(left, comparison, right) => {
-                let is_null =
-                    |side: &Expr| matches!(side, Expr::Constant(literal) if literal.0 == Some(Value::Null));
                 let (one, other) = (left.value(row)?, right.value(row)?);
-                test_values(&one, *comparison, &other)
-                    .or((is_null(left) || is_null(right)).then_some(false))?
+                let is_equality = matches!(comparison, Comparison::Equal | Comparison::NotEqual);
+                let rules_out = |side: &Expr, value| matches!(side, Expr::Constant(it) if differs(it, value));
+                let is_other_kind = is_equality && (rules_out(left, &other) || rules_out(right, &one));
+                test_values(&one, *comparison, &other).or(is_other_kind.then_some(false))?
             }
             Expr::In { operand, list, negated } => {
                 let value = operand.value(row)?;
-                let equals =
-                    list.iter().filter_map(|item| test_values(&value, Comparison::Equal, item.0.as_ref()?));
-                match equals.max() {
+                let equals = |item: &Literal| {
+                    test_values(&value, Comparison::Equal, item.0.as_ref()?)
+                        .or(differs(item, &value).then_some(false))
+                };
+                match list.iter().filter_map(equals).max() {
                     Some(is_listed) => is_listed != *negated,
                     None => is_in(Some(&value), list, *negated).then_some(true)?,
                 }
@@ -182,6 +197,11 @@ impl Clause {
     }
 
     fn inspect(&mut self, expr: &Expr) {
+        // The parser also makes a `Coalesce` of the two readings of `sensor-1`.
+        self.has_default |= match expr {
+            Expr::Coalesce(parts) => !parts.iter().any(|part| matches!(part, Expr::WithHyphenatedNames(_))),
+            other => matches!(other, Expr::Convert(Conversion::Coalesce, _)),
+        };
         let parts: Vec<&Expr> = match expr {
             Expr::Constant(_) => return,
             Expr::Field(path) | Expr::Element(path, _) => {
@@ -208,6 +228,22 @@ impl Clause {
             }
         };
         parts.into_iter().for_each(|part| self.inspect(part));
+    }
+}
+
+/// Whether an operand is an element of an array that is too short, such as an empty list of errors.
+fn is_past_end(operand: &Expr, row: &dyn Row) -> bool {
+    let Expr::Element(path, steps) = operand else { return false };
+    let length = row.indexed_field(path).and_then(|array| Some(array.as_array()?.len()));
+    matches!((steps.first(), length), (Some(Step::Index(index)), Some(length)) if *index >= length)
+}
+
+/// Whether a value of another type than a constant is a valid answer, as `false` is for `alarm = 'high'`.
+fn differs(constant: &Literal, value: &Value) -> bool {
+    match &constant.0 {
+        Some(Value::Null) => true,
+        Some(Value::String(_)) => value.is_boolean() || value.is_number(),
+        _ => false,
     }
 }
 
@@ -243,6 +279,10 @@ mod tests {
             ("t * 2 > 80", json!(null), None),
             ("t = true", json!(null), None),
             ("t", json!(null), None),
+            ("t = 'high'", json!(false), Some(false)),
+            ("t IN ['high']", json!(0), Some(false)),
+            ("t[0] = 'E1'", json!([]), Some(false)),
+            ("t[0] = 'E1'", json!([null]), None),
             ("t = null", json!(1), Some(false)),
             ("t != null", json!(null), Some(false)),
             ("t != 'ok'", json!(null), Some(true)),

@@ -55,12 +55,12 @@ impl Transition {
     }
 }
 
-/// The positions of the clauses whose latest results are true.
+/// The IDs of the clauses whose latest results differ from their results without any field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Truths {
-    pub(crate) when: Vec<u16>,
-    pub(crate) clear: Vec<u16>,
+    pub(crate) when: Vec<u32>,
+    pub(crate) clear: Vec<u32>,
 }
 
 impl Truths {

@@ -12,7 +12,8 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use fleetline_query::{Clause, Expression, JsonText, Logic, Path, Row};
 use fleetline_routes::conditions::is_message_field;
 use fleetline_routes::readings::Reading;
-use serde_json::Value;
+use fleetline_types::partition_of_key;
+use serde_json::{Map, Value};
 
 /// The latest values of one sender, for the clauses that read several fields.
 const LATEST_VALUES_MAX: usize = 1000;
@@ -24,10 +25,21 @@ pub(crate) struct Condition {
     logic: Logic,
     /// One for each clause.
     roles: Vec<Role>,
+    /// One for each clause. `None` if its result isn't kept.
+    kept: Vec<Option<Kept>>,
     /// The parts of the body and the application properties that it names.
     pub(crate) fields: Vec<Path>,
     /// Whether its result can depend on earlier readings.
     pub(crate) has_memory: bool,
+}
+
+/// A clause whose latest result is kept.
+#[derive(Clone, Copy)]
+struct Kept {
+    /// Its stored ID. It comes from its fields, so an edit of the rule keeps the results.
+    id: u32,
+    /// Its result without its fields, as in a route. It counts until a reading has given another.
+    initial: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,6 +64,8 @@ pub(crate) struct Tested {
     pub(crate) is_concerned: bool,
     /// Whether such a field has a usable value.
     is_usable: bool,
+    /// Whether it has a failed value, and a text that may name that value's sensor.
+    names_failed_value: bool,
 }
 
 /// The latest values of a sender's fields, by the fingerprint of the rule's conditions, the series and the path. They aren't
@@ -109,7 +123,17 @@ impl Condition {
             || roles.contains(&Role::Twin)
             || (values > 1 && expression.text().contains('['));
         let has_memory = values > 0 && roles.len() > 1 && has_other_source;
-        Condition { logic, roles, fields, has_memory }
+        let keep = |(at, clause): (usize, &Clause)| {
+            let alike = logic.clauses()[..at].iter().filter(|other| other.paths() == clause.paths()).count();
+            let name: String = clause.paths().iter().map(|path| format!("{path} {alike} ")).collect();
+            let kept = Kept {
+                id: partition_of_key(name.as_bytes(), u32::MAX).0,
+                initial: clause.holds(&Value::Null),
+            };
+            matches!(roles[at], Role::Value | Role::Guard).then_some(kept)
+        };
+        let kept = logic.clauses().iter().enumerate().map(keep).collect();
+        Condition { logic, roles, kept, fields, has_memory }
     }
 
     fn clauses(&self) -> impl Iterator<Item = (&Clause, Role)> {
@@ -141,6 +165,9 @@ impl Condition {
         let mut clauses: Vec<Option<bool>> = Vec::with_capacity(self.roles.len());
         for (clause, role) in self.clauses() {
             clauses.push(match role {
+                Role::Value if clause.has_default() && self.fields.iter().any(has) => {
+                    reading.evaluate(|row| clause.test(row)).flatten()
+                }
                 Role::Value | Role::Guard if !body_paths(clause).any(has) => None,
                 Role::Value => latest.test(clause, reading),
                 _ => holds(clause),
@@ -163,9 +190,17 @@ impl Condition {
             Role::Context => clause.paths().iter().any(|path| is_message_field(path) && has(path)),
             Role::Guard | Role::Twin => false,
         });
+        let has_value = |result_is_known: bool, is_wanted: fn(&Value) -> bool| {
+            let found =
+                self.clauses().zip(&clauses).filter(|(_, result)| result.is_some() == result_is_known);
+            let mut paths = found.flat_map(|((clause, _), _)| body_paths(clause));
+            paths.any(|path| reading.value(path).is_some_and(|value| is_wanted(&value)))
+        };
+        let names_failed_value = has_value(false, |_| true) && has_value(true, Value::is_string);
         let has_no_fields = self.fields.is_empty();
         Tested {
             clauses,
+            names_failed_value,
             is_concerned: has_no_fields || self.fields.iter().any(has),
             is_usable: is_usable || has_no_fields,
         }
@@ -176,32 +211,56 @@ impl Condition {
         let result = |(clause, role): (&Clause, Role)| {
             reading.evaluate(|row| clause.holds(row)).filter(|_| role == Role::Twin)
         };
-        Tested { clauses: self.clauses().map(result).collect(), is_concerned: true, is_usable: true }
+        Tested {
+            clauses: self.clauses().map(result).collect(),
+            is_concerned: true,
+            is_usable: true,
+            names_failed_value: false,
+        }
     }
 
-    /// The result after a reading. `truths` has the clauses that were true before it, if that is known. A reading without
-    /// a field of the condition can make it true, but can't contradict it.
-    pub(crate) fn result(&self, tested: &Tested, truths: Option<&[u16]>) -> Option<bool> {
+    /// The result after a reading. `truths` has the results from before it, if they are known. A reading without a field of the
+    /// condition can make it true, but can't contradict it.
+    pub(crate) fn result(&self, tested: &Tested, truths: Option<&[u32]>) -> Option<bool> {
+        let alone = self.logic.result(|at| tested.clauses[at]);
         if !tested.is_concerned {
-            return self.logic.result(|at| tested.clauses[at]).filter(|is_true| *is_true);
+            return alone.filter(|is_true| *is_true);
         }
         let earlier = |at: usize| {
-            let truths = truths.filter(|_| self.has_memory && self.is_kept(at))?;
-            Some(truths.contains(&(at as u16)))
+            let (kept, truths) = self.kept[at].zip(truths).filter(|_| self.has_memory)?;
+            Some(kept.initial != truths.contains(&kept.id))
         };
-        self.logic.result(|at| tested.clauses[at].or_else(|| earlier(at))).filter(|_| tested.is_usable)
+        let result = self.logic.result(|at| tested.clauses[at].or_else(|| earlier(at)));
+        // In `tag = 'a' AND value > 80`, the earlier value belongs to another tag.
+        result
+            .filter(|is_true| tested.is_usable && !(*is_true && alone.is_none() && tested.names_failed_value))
     }
 
-    /// The clauses that are true after a reading, as far as later readings need them.
-    pub(crate) fn truths_after(&self, tested: &Tested, truths: &[u16]) -> Vec<u16> {
-        let is_true = |at: &u16| {
-            self.is_kept(usize::from(*at)) && tested.clauses[usize::from(*at)].unwrap_or(truths.contains(at))
+    /// The IDs of the clauses whose results differ from their initial results after a reading.
+    pub(crate) fn truths_after(&self, tested: &Tested, truths: &[u32]) -> Vec<u32> {
+        let differs = |(kept, result): (&Option<Kept>, &Option<bool>)| {
+            let kept = kept.filter(|_| self.has_memory)?;
+            result.map_or(truths.contains(&kept.id), |result| result != kept.initial).then_some(kept.id)
         };
-        (0..self.roles.len() as u16).filter(|_| self.has_memory).filter(is_true).collect()
+        self.kept.iter().zip(&tested.clauses).filter_map(differs).collect()
     }
 
-    fn is_kept(&self, at: usize) -> bool {
-        matches!(self.roles[at], Role::Value | Role::Guard)
+    /// The IDs of the kept clauses all of whose fields are wanted.
+    pub(crate) fn ids_with(&self, is_wanted: impl Fn(&Path) -> bool) -> Vec<u32> {
+        let all = self
+            .logic
+            .clauses()
+            .iter()
+            .zip(&self.kept)
+            .filter(|(clause, _)| body_paths(clause).all(&is_wanted));
+        all.filter_map(|(_, kept)| Some(kept.as_ref()?.id)).collect()
+    }
+
+    /// The results for an alarm that has none. The clauses on its values count as true.
+    pub(crate) fn truths_of(&self, values: &Map<String, Value>) -> Vec<u32> {
+        let mut ids = self.ids_with(|path| values.contains_key(&path.to_string()));
+        ids.retain(|id| self.kept.iter().flatten().any(|kept| kept.id == *id && !kept.initial));
+        ids
     }
 }
 

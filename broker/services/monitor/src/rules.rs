@@ -15,6 +15,7 @@ use fleetline_types::partition_of_key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::alarm::Truths;
 use crate::condition::Condition;
 use crate::topics;
 
@@ -312,6 +313,15 @@ impl Rule {
 impl Threshold {
     pub(crate) fn has_memory(&self) -> bool {
         self.clear.iter().chain([&self.when]).any(|condition| condition.has_memory)
+    }
+
+    /// The results that outlast an incident. A field that only `clear` reads, such as a reset, counts for one incident.
+    pub(crate) fn lasting(&self, mut truths: Truths) -> Truths {
+        if let Some(clear) = self.clear.as_ref().filter(|_| !truths.clear.is_empty()) {
+            let shared = clear.ids_with(|path| self.when.fields.contains(path));
+            truths.clear.retain(|id| shared.contains(id));
+        }
+        truths
     }
 
     /// A twin belongs to the device, whichever sensor has sent the message.

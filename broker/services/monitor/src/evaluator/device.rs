@@ -306,7 +306,7 @@ impl Device {
                 Some((_, rule)) => {
                     step.ledger.change(&id, None, |alarm| {
                         (alarm.clearing_ms, alarm.device_start_ms) = (None, None);
-                        (alarm.conditions, alarm.truths) = (rule.conditions, None);
+                        alarm.conditions = rule.conditions;
                     });
                     continue;
                 }

@@ -82,10 +82,11 @@ impl Evaluator {
         let device_id = alarm.device.clone();
         let position = self.rules.position(&alarm.rule).filter(|_| alarm.kind != Kind::Manual);
         self.step(&device_id, |device, step| {
-            if let Some(position) = position {
-                device.restart_silence(position, at.at_ms);
-            }
-            device.close(id, ClearReason::Manual, at, step.ledger);
+            let Some(position) = position else {
+                return device.close(id, ClearReason::Manual, at, step.ledger);
+            };
+            device.restart_silence(position, at.at_ms);
+            device.close_keeping(id, position, ClearReason::Manual, at, step);
         });
         self.set_timer(&device_id, self.next_deadline(&device_id));
         self.forget_if_unused(&device_id);

@@ -32,8 +32,12 @@ impl Verdict {
     fn new(threshold: &Threshold, seen: &Observation, incident: Option<&Alarm>) -> Verdict {
         let nothing = Truths::default();
         let stored = incident.map_or(Some(&nothing), |alarm| alarm.truths.as_ref());
+        let guessed =
+            incident.filter(|_| stored.is_none() && seen.series.is_some() && threshold.has_memory());
+        let guessed =
+            guessed.map(|alarm| Truths { when: threshold.when.truths_of(&alarm.values), clear: Vec::new() });
         // A change of the twin must not end an alarm whose readings are unknown.
-        let earlier = if seen.is_of_twin { stored } else { stored.or(Some(&nothing)) };
+        let earlier = if seen.is_of_twin { stored } else { stored.or(guessed.as_ref()).or(Some(&nothing)) };
         let holds = threshold.when.result(&seen.when, earlier.map(|truths| &truths.when[..]));
         let holds = holds.filter(|_| seen.when.is_concerned || threshold.when.tests_presence());
         let clear = threshold.clear.as_ref().zip(seen.clear.as_ref());
@@ -51,6 +55,8 @@ impl Verdict {
                     .map(|(clear, tested)| clear.truths_after(tested, &earlier.clear))
                     .unwrap_or_default(),
             });
+        let has_incident = incident.is_some_and(|alarm| !alarm.is_idle);
+        let truths = truths.map(|truths| if has_incident { truths } else { threshold.lasting(truths) });
         Verdict { holds, clears, truths }
     }
 
@@ -164,16 +170,36 @@ impl Device {
         }
     }
 
-    /// Ends an incident whose condition has ended, and keeps the results of its clauses.
+    /// Ends an incident whose condition has ended.
     pub(super) fn resolve(&mut self, id: &str, position: usize, at_ms: u64, step: &mut Step<'_>) {
+        self.close_keeping(id, position, ClearReason::Resolved, Transition::at(at_ms), step);
+    }
+
+    /// Like [`Device::close`], but keeps the results of the clauses.
+    pub(super) fn close_keeping(
+        &mut self,
+        id: &str,
+        position: usize,
+        reason: ClearReason,
+        at: Transition,
+        step: &mut Step<'_>,
+    ) {
         let Some(alarm) = step.ledger.get(id) else { return };
-        let (series, truths) = (alarm.series.clone(), alarm.truths.clone());
-        let idle = Alarm { since_ms: alarm.since_ms, series, truths, ..Alarm::default() };
-        self.close(id, ClearReason::Resolved, Transition::at(at_ms), step.ledger);
+        let truths = match &step.rules.all[position].test {
+            // The next reading of the twin would raise the alarm again, without any message.
+            Test::Threshold(threshold) if reason == ClearReason::Manual && threshold.when.reads_twin() => {
+                None
+            }
+            Test::Threshold(threshold) => alarm.truths.clone().map(|truths| threshold.lasting(truths)),
+            Test::Silence { .. } => None,
+        };
+        let idle =
+            Alarm { since_ms: alarm.since_ms, series: alarm.series.clone(), truths, ..Alarm::default() };
+        self.close(id, reason, at, step.ledger);
         self.keep_truths(position, idle, step);
     }
 
-    /// Opens an idle incident if a clause is true, unless the series has an incident.
+    /// Opens an idle incident if it has results to keep, unless the series has an incident.
     fn keep_truths(&mut self, position: usize, alarm: Alarm, step: &mut Step<'_>) {
         let is_needed = alarm.truths.as_ref().is_some_and(|truths| !truths.is_empty());
         if is_needed && !self.incidents.contains_key(&key_of(position, alarm.series.as_ref())) {

@@ -85,11 +85,42 @@ async fn conditions_test_the_latest_usable_values_also_across_failovers() {
             "110",
         ),
         (
-            "$body.t > 80",
+            "$body.t > 80 OR $body.b > 6",
             "$body.t < 75 AND $body.b < 5",
             json!([{ "b": 2 }, { "t": 95 }, { "t": 78 }, { "t": 70 }]),
             "0110",
         ),
+        (
+            "$body.t > 80",
+            "$body.t < 75 AND $body.b < 5",
+            json!([{ "t": 95 }, { "b": 2 }, { "t": 78 }, { "t": 70 }]),
+            "1110",
+        ),
+        (
+            "$body.t > 80",
+            "$body.reset OR $body.t < 40",
+            json!([{ "t": 95 }, { "reset": true }, { "t": 95 }, { "t": 78 }]),
+            "1011",
+        ),
+        (
+            "$body.t > 80 AND NOT $body.off",
+            "",
+            json!([{ "t": 95 }, { "off": true }, { "t": 95 }, { "off": false }]),
+            "1001",
+        ),
+        (
+            "$body.t > 80 OR ($body.e ?? false)",
+            "",
+            json!([{ "e": true }, { "other": 1 }, { "t": 20 }]),
+            "110",
+        ),
+        (
+            "$body.tag = 't' AND $body.v > 80",
+            "",
+            json!([{ "tag": "rpm", "v": 900 }, { "tag": "t", "v": null }, { "tag": "t", "v": 95 }]),
+            "001",
+        ),
+        ("$body.e = 'E1'", "IS_NULL($body.e)", json!([{ "e": "E1" }, { "e": null }]), "10"),
         ("$body.t > 80", "$body.reset", json!([{ "t": 95 }, { "t": 20 }, { "reset": true }]), "110"),
     ];
     for (when, clear, bodies, expected) in cases {
@@ -198,6 +229,7 @@ async fn an_alarm_from_level_4_stays_one_alarm_and_finds_its_series() {
 
     world.hub.raise_level(Feature::AlarmReadings.level());
     pass(5).await;
+    send_with(&world, SystemProperty::Component, "a", &json!({ "b": 2 }));
     send_with(&world, SystemProperty::Component, "a", &json!({ "t": 95 }));
     send_with(&world, SystemProperty::Component, "b", &json!({ "t": 20 }));
     rules["slow"]["description"] = json!("This edit restarts no duration.");
@@ -320,4 +352,21 @@ async fn a_rule_counts_its_messages_across_a_failover_until_its_conditions_chang
     );
     world.set_rules(json!({ "r": { "when": "$body.t > 90" } })).await;
     assert_eq!(listed().await["evaluated"], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_edit_and_a_manual_clear_keep_the_latest_results() {
+    let world = world_with(json!({ "when": "$body.open AND $body.t > 80" })).await;
+    world.send("d", &json!({ "open": true }));
+    world.send("d", &json!({ "t": 95 }));
+    pass(3).await;
+    world.set_rules(json!({ "r": { "when": "$body.t > 85 AND $body.open" } })).await;
+    world.send("d", &json!({ "t": 99 }));
+    pass(3).await;
+    assert_eq!(changes(&world), "+");
+    let id = world.events()[0].1["id"].as_str().unwrap().to_owned();
+    assert_eq!(world.post(&format!("/hub/alarms/{id}/clear"), &Value::Null).await.0, 200);
+    world.send("d", &json!({ "t": 99 }));
+    pass(3).await;
+    assert_eq!(changes(&world), "+ - +");
 }

@@ -60,6 +60,9 @@ impl AlarmRule {
                 warn(format!("{path} is an application property of the message: do you mean {root}.{path}?"));
             }
         }
+        if !self.each.trim().is_empty() && self.series.trim().is_empty() && self.time.trim().is_empty() {
+            warnings.push("each: all items count as one sensor, so one item can clear the alarm of another: set series or time".to_owned());
+        }
         warnings
     }
 }
@@ -78,6 +81,7 @@ mod tests {
             (json!({ "when": "$topic[1] = 'a'", "topic": "tele/#" }), ""),
             (json!({ "when": "$body.t > 80 AND $body.t < 20" }), "when: the condition is never true"),
             (json!({ "when": "$body.t > 80", "clear": "t < 75" }), "clear: t is an application property"),
+            (json!({ "when": "$item.t > 80", "each": "$body.all" }), "each: all items count as one sensor"),
             (json!({ "when": "tags.site = 'a'" }), "do you mean $twin.tags.site?"),
             (json!({ "when": "$topic[1] = 'a'" }), "when: $topic makes the rule read all topics"),
             (json!({ "when": "$qos = 1", "target": "tags.a = 1" }), "the messages of devices have no $qos"),
