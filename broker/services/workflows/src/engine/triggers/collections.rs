@@ -122,7 +122,7 @@ pub(in crate::engine) async fn add(
         // An outdated version may lack `collectFor`, and would start a run for each alarm.
         None => Box::pin(partition.resources.confirmed(&workflow)).await?,
     };
-    if !known.is_some_and(|known| known.incarnation() == incarnation) {
+    if known.is_none_or(|known| known.incarnation() != incarnation) {
         return Err(EngineError::NotFound(format!("workflow {workflow} does not exist")));
     }
     let collecting = partition.collecting.lock().await;
