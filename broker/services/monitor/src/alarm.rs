@@ -130,6 +130,17 @@ impl Alarm {
         topics::topic_of(&self.device)
     }
 
+    /// Whether it belongs to this ID, or to this prefix with `*`. Only a prefix that starts with `mqtt/` covers topics.
+    pub(crate) fn is_of(&self, pattern: &str) -> bool {
+        match pattern.strip_suffix('*') {
+            Some(prefix) => {
+                self.device.starts_with(prefix)
+                    && topics::topic_of(prefix).is_some() == self.topic().is_some()
+            }
+            None => pattern == self.device,
+        }
+    }
+
     /// A pending incident with what this alarm knows about its readings.
     pub(crate) fn as_pending(&self) -> Alarm {
         let Alarm { since_ms, values, series, truths, measured_ms, .. } = self.clone();

@@ -36,7 +36,7 @@ pub(crate) struct Condition {
 /// A clause whose latest result is kept.
 #[derive(Clone, Copy)]
 struct Kept {
-    /// Its stored ID. It comes from its fields, so an edit of the rule keeps the results.
+    /// Its stored ID. It is a hash of its syntax tree, so an edit of the rule keeps the results of the other clauses.
     id: u32,
     /// Its result without its fields, as in a route. It counts until a reading has given another.
     initial: bool,
@@ -124,12 +124,8 @@ impl Condition {
             || (values > 1 && expression.text().contains('['));
         let has_memory = values > 0 && roles.len() > 1 && has_other_source;
         let keep = |(at, clause): (usize, &Clause)| {
-            let alike = logic.clauses()[..at].iter().filter(|other| other.paths() == clause.paths()).count();
-            let name: String = clause.paths().iter().map(|path| format!("{path} {alike} ")).collect();
-            let kept = Kept {
-                id: partition_of_key(name.as_bytes(), u32::MAX).0,
-                initial: clause.holds(&Value::Null),
-            };
+            let id = partition_of_key(format!("{clause:?}").as_bytes(), u32::MAX).0;
+            let kept = Kept { id, initial: clause.holds(&Value::Null) };
             matches!(roles[at], Role::Value | Role::Guard).then_some(kept)
         };
         let kept = logic.clauses().iter().enumerate().map(keep).collect();
@@ -344,5 +340,20 @@ impl Row for Completed<'_> {
 
     fn spend(&self, bytes: usize) -> bool {
         self.row.spend(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With other IDs, an upgrade would forget the stored results.
+    #[test]
+    fn the_ids_of_clauses_are_pinned() {
+        let text = "$body.t > 80 AND NOT $body.x[0] IN ['a'] AND ABS($body.a - 1) = ($body.b ?? TO_UNIXTIME($body.c))";
+        assert_eq!(
+            Condition::new(&Expression::parse(text).unwrap()).ids_with(|_| true),
+            [1_630_446_463, 2_353_543_566, 1_871_009_406]
+        );
     }
 }

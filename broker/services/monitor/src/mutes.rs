@@ -7,7 +7,6 @@ use fleetline_hub::stream::HubError;
 use serde::{Deserialize, Serialize};
 
 use crate::alarm::Alarm;
-use crate::topics;
 
 /// An internal hub setting: the mutes as a JSON array. It exists from feature level 5 on.
 pub const MUTES_SETTING: &str = "monitor-mutes";
@@ -30,15 +29,8 @@ pub(crate) struct Mute {
 
 impl Mute {
     pub(crate) fn covers(&self, alarm: &Alarm) -> bool {
-        let has_device = |pattern: &String| match pattern.strip_suffix('*') {
-            Some(prefix) => {
-                alarm.device.starts_with(prefix)
-                    && topics::topic_of(prefix).is_some() == alarm.topic().is_some()
-            }
-            None => *pattern == alarm.device,
-        };
         self.rule.as_ref().is_none_or(|rule| *rule == alarm.rule)
-            && self.device.as_ref().is_none_or(has_device)
+            && self.device.as_ref().is_none_or(|pattern| alarm.is_of(pattern))
     }
 }
 

@@ -24,6 +24,9 @@ pub(crate) enum States {
 pub(crate) struct Selection {
     pub(crate) states: States,
     pub(crate) device: Option<String>,
+    /// An ID, or a prefix with `*`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) devices: Option<String>,
     pub(crate) rule: Option<String>,
     pub(crate) severity: Option<Severity>,
     pub(crate) is_acknowledged: Option<bool>,
@@ -59,6 +62,7 @@ impl Selection {
             && alarm.raised.as_ref().is_some_and(|raised| raised.at_ms >= self.since_ms)
             && self.until_ms.is_none_or(|until_ms| alarm.raised_ms() <= until_ms)
             && self.device.as_ref().is_none_or(|device| *device == alarm.device)
+            && self.devices.as_ref().is_none_or(|pattern| alarm.is_of(pattern))
             && self.rule.as_ref().is_none_or(|rule| *rule == alarm.rule)
             && self.severity.is_none_or(|severity| severity == alarm.severity)
             && self.is_acknowledged.is_none_or(|wanted| wanted == alarm.acknowledged.is_some())

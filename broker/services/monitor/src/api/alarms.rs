@@ -137,10 +137,10 @@ pub(super) async fn acknowledge_all(cluster: &dyn Cluster, mut request: RestRequ
         device.as_deref().unwrap_or("*"),
         rule.as_deref().unwrap_or("*")
     ));
-    let mut partitions = partitions_of(cluster, device.as_deref());
+    let mut partitions = partitions_of(cluster, device.as_deref().filter(|device| !device.ends_with('*')));
     let selection = Box::new(Selection {
         states: state.unwrap_or_default(),
-        device,
+        devices: device,
         rule,
         severity,
         until_ms: until_ms.or(Some(request.hub().now_ms())),

@@ -37,7 +37,7 @@ pub(super) fn warnings(rule: &AlarmRule, count: Count) -> Vec<String> {
     let mut warnings = rule.warnings();
     if count.evaluated == 0 && count.skipped > 0 {
         warnings.push(
-            "when: every message was skipped, because it isn't JSON or has no usable value for the condition"
+            "when: so far, every message was skipped, because it isn't JSON or has no usable value for the condition"
                 .to_owned(),
         );
     }

@@ -302,6 +302,12 @@ impl Device {
                 }
                 Some((_, rule)) if alarm.conditions == rule.conditions => continue,
                 // No message is known to meet the rule's new conditions.
+                Some((_, rule)) if !alarm.is_active() && alarm.truths.is_some() => {
+                    step.ledger.change(&id, None, |alarm| {
+                        (alarm.is_idle, alarm.conditions) = (true, rule.conditions)
+                    });
+                    continue;
+                }
                 Some(_) if !alarm.is_active() => ClearReason::Resolved,
                 Some((_, rule)) => {
                     step.ledger.change(&id, None, |alarm| {

@@ -68,7 +68,8 @@ async fn a_flood_is_released_and_acknowledged_whole() {
         ("service", json!({ "all": true, "raisedUntil": "2020-01-01T00:00:00Z" }), 0),
         ("north", json!({ "rule": "hot" }), 1),
         ("north", json!({ "deviceId": "s1" }), 0),
-        ("service", json!({ "rule": "leak", "note": "seen" }), 2200),
+        ("service", json!({ "deviceId": "s219*" }), 6),
+        ("service", json!({ "rule": "leak", "note": "seen" }), 2194),
         ("service", json!({ "all": true }), 0),
     ] {
         let (_, answer) = world.request(policy, "POST", "/hub/alarms/ack", &body).await;

@@ -370,3 +370,19 @@ async fn an_edit_and_a_manual_clear_keep_the_latest_results() {
     pass(3).await;
     assert_eq!(changes(&world), "+ - +");
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_edit_keeps_the_results_of_unchanged_clauses_only() {
+    let world = world_with(json!({ "when": "$body.valve = 'open' AND $body.t > 80" })).await;
+    world.send("d", &json!({ "valve": "open" }));
+    for (when, expected) in
+        [("$body.valve = 'open' AND $body.t > 85", "+"), ("$body.valve = 'closed' AND $body.t > 85", "+ -")]
+    {
+        pass(3).await;
+        world.set_rules(json!({ "r": { "when": when } })).await;
+        world.send("d", &json!({ "t": 20 }));
+        world.send("d", &json!({ "t": 99 }));
+        pass(3).await;
+        assert_eq!(changes(&world), expected, "{when}");
+    }
+}
