@@ -103,11 +103,11 @@ async fn run_fleet(options: &Options, has_odd_devices: bool) -> Outcome<(Account
     let sending = async {
         let sent = try_join_all(devices.into_iter().map(|device| device.run(options.fleet.seconds))).await;
         is_sent.store(true, Ordering::Relaxed);
-        sent
+        Ok(sent)
     };
-    let (sent, changed, killed) =
-        tokio::join!(sending, change_routes(&mut registry, &destinations, &is_sent), killer);
-    let (_cluster, kills) = killed?;
+    let changing = async { Ok(change_routes(&mut registry, &destinations, &is_sent).await) };
+    // An error of the killer stops the nodes, and the devices would wait for them forever.
+    let (sent, changed, (_cluster, kills)) = tokio::try_join!(sending, changing, killer)?;
     changed?;
     let ledger: Ledger = sent?.into_iter().flatten().collect();
 
