@@ -1,6 +1,6 @@
 //! A shared subscription that this node coordinates: reads the log, answers the members, and saves the share's document.
 //!
-//! The document is written each second, and before a new member's first call is answered. After a failover, the messages that
+//! The document is written each second, when a member leaves, and before a new member's first call is answered. After a failover, the messages that
 //! were acknowledged in the last second may be delivered again. QoS 2 messages are not: a member gets such a message only after the
 //! document binds it to that member, and may forget it only after the document marks it as done.
 
@@ -255,6 +255,8 @@ impl ActiveShare {
                 None
             } else if call.leaves {
                 state.leave(call);
+                // Saves at once, because a restart often follows. The member doesn't wait for that.
+                state.waiters += 1;
                 None
             } else {
                 state.ask(call)
