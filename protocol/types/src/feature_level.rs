@@ -218,6 +218,8 @@ pub enum Feature {
     ManyTopicPartitions,
     /// The rules of an authentication service can depend on QoS and the retain flag, and it can be asked only at login.
     MqttAuthOptions,
+    /// A partition without a majority can be recovered while the hub runs.
+    PartitionRecovery,
     /// More than 16 policies, the action `audit/read`, OIDC claims that map to policies, and `refuseEmptyLists`. Certificates are
     /// listed with their permissions, and administrators can search the audit log and change the IP rules over QUIC.
     PolicyOptions,
@@ -226,6 +228,8 @@ pub enum Feature {
     RepeatedUpdates,
     /// Endpoints have `timeRules`, and windows can have `groupBy`, `each` and Sparkplug.
     RouteValues,
+    /// A resubmitted run and its successor name each other, and a run can continue with a corrected definition.
+    RunRepairs,
     /// Cloud-to-device messages have configurable lifetimes, and their outcomes are events. Job results record the identity's
     /// generation, and a method job can repeat unanswered calls.
     WaitingWork,
@@ -336,9 +340,11 @@ impl Feature {
             | Feature::ReplacedUploads
             | Feature::ManyTopicPartitions
             | Feature::MqttAuthOptions
+            | Feature::PartitionRecovery
             | Feature::PolicyOptions
             | Feature::RepeatedUpdates
             | Feature::RouteValues
+            | Feature::RunRepairs
             | Feature::WaitingWork => 5,
         }
     }
