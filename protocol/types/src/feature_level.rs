@@ -202,6 +202,8 @@ pub enum Feature {
     /// Alarm rules read series, device times and MQTT topics, and keep the latest results of their clauses. Alarms can be muted
     /// and acknowledged in bulk, and workflows can collect them. History queries have the options of readings.
     AlarmReadings,
+    /// A bridge's cursors have the recently replaced values of its two-way topics.
+    BridgeReplacedValues,
     /// A command that a function returns becomes a dead letter if its device's queue has no room.
     CommandDeadLetters,
     /// Apps, endpoints, streams and hub settings have options that keep the behavior of an earlier release.
@@ -332,6 +334,7 @@ impl Feature {
             | Feature::WorkflowSources
             | Feature::WorkflowStreams => 4,
             Feature::AlarmReadings
+            | Feature::BridgeReplacedValues
             | Feature::CommandDeadLetters
             | Feature::CompatibilityOptions
             | Feature::FiveControlVoters
