@@ -13,11 +13,15 @@ import com.azure.messaging.eventhubs.EventHubProducerClient;
 import com.azure.messaging.eventhubs.models.EventPosition;
 import com.azure.messaging.eventhubs.models.SendOptions;
 import com.google.gson.JsonObject;
+import com.microsoft.azure.sdk.iot.device.ConnectionStatusChangeContext;
 import com.microsoft.azure.sdk.iot.device.DeviceClient;
 import com.microsoft.azure.sdk.iot.device.MultiplexingClient;
+import com.microsoft.azure.sdk.iot.device.transport.IotHubConnectionStatus;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
@@ -36,15 +40,40 @@ final class Faults {
 
     /** Three devices that listen on one connection. */
     private static List<Device> devicesOf(MultiplexingClient gateway) throws Exception {
+        Set<String> reconnecting = ConcurrentHashMap.newKeySet();
+        gateway.setConnectionStatusChangeCallback(change -> awaitDevices(change, reconnecting), null);
         gateway.open(false);
         List<Device> devices = new ArrayList<>();
         for (int number = 0; number < 3; number += 1) {
             JsonObject identity = Kit.newDevice("java-multiplexed");
             DeviceClient client = new DeviceClient(Kit.connectionString(identity), Transport.AMQPS.protocol);
+            client.setConnectionStatusChangeCallback(
+                    change -> {
+                        if (change.getNewStatus() == IotHubConnectionStatus.DISCONNECTED_RETRYING) {
+                            reconnecting.add(Kit.id(identity));
+                        } else {
+                            reconnecting.remove(Kit.id(identity));
+                        }
+                    },
+                    null);
             Kit.Attempt connect = () -> gateway.registerDeviceClient(client, WAIT_MS);
             devices.add(Device.listening(identity, Transport.AMQPS, client, connect));
         }
         return devices;
+    }
+
+    /**
+     * The workaround of the compatibility page. The SDK reports the connection before its last device. Without this wait, it
+     * can reconnect that device a second time, and close the new session when the old session ends.
+     */
+    private static void awaitDevices(ConnectionStatusChangeContext change, Set<String> reconnecting) {
+        if (change.getNewStatus() == IotHubConnectionStatus.CONNECTED) {
+            try {
+                until("all devices report their connection", reconnecting::isEmpty);
+            } catch (Exception error) {
+                throw new IllegalStateException(error);
+            }
+        }
     }
 
     private static void multiplexed() throws Exception {
