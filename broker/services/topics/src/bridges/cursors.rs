@@ -21,6 +21,7 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::context::BridgeContext;
+use super::replaced_values::ReplacedRow;
 use crate::delivery::tails::Tails;
 use crate::error::{TopicsError, hub_error};
 use crate::positions::SETTINGS_TIMEOUT;
@@ -52,6 +53,9 @@ pub(super) struct BridgeCursorRow {
     /// The version of the setting that last changed the spans. A node with an older setting leaves them alone.
     #[prost(uint64, tag = "5")]
     setting_version: u64,
+    /// `None` below feature level 5.
+    #[prost(message, optional, tag = "6")]
+    pub(super) replaced: Option<ReplacedRow>,
 }
 
 /// The offsets that a filter applies to.
@@ -277,7 +281,14 @@ mod tests {
     #[test]
     fn the_stored_form_is_pinned() {
         let spans = vec![SpanRow { filter: "#".to_owned(), from: 3, until: Some(4) }];
-        let row = BridgeCursorRow { partition: 1, next: 2, is_new: vec![0], spans, setting_version: 5 };
+        let row = BridgeCursorRow {
+            partition: 1,
+            next: 2,
+            is_new: vec![0],
+            spans,
+            setting_version: 5,
+            replaced: None,
+        };
         assert_eq!(row.encode_to_vec(), sample(CURSOR));
     }
 }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use fleetline_delivery::owners::{Courier, Outbox, ParkedMessages};
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::cursor::Start;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::Message;
-use fleetline_types::{Offset, PartitionId, Term};
+use fleetline_types::{Feature, Offset, PartitionId, Term, TimestampMs};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -45,6 +46,9 @@ pub(super) struct Feed {
     /// The offset that the current stage of `resync` waits for.
     pub(super) end: Offset,
     pub(super) crossings: Crossings,
+    pub(super) replaced: ReplacedValues,
+    /// The cursor's summary of those values has entries that have expired.
+    pub(super) has_outdated_summary: bool,
     pub(super) parked: ParkedMessages,
     /// Messages of `resync` for the exporter's next job.
     pub(super) queued: Vec<Message>,
@@ -54,7 +58,7 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    fn new(cursor: BridgeCursor, parked: ParkedMessages, jobs: mpsc::Sender<Job>) -> Feed {
+    fn new(cursor: BridgeCursor, parked: ParkedMessages, jobs: mpsc::Sender<Job>, now: TimestampMs) -> Feed {
         Feed {
             state: State::Idle,
             page_end: cursor.next,
@@ -62,6 +66,8 @@ impl Feed {
             first: cursor.next,
             end: Offset(0),
             crossings: Crossings::default(),
+            replaced: ReplacedValues::new(cursor.store.document.replaced.as_ref(), now),
+            has_outdated_summary: false,
             queued: Vec::new(),
             deletions: None,
             cursor,
@@ -88,6 +94,23 @@ impl Feed {
     /// Whether all messages that were queued or read are delivered, parked or left in the log.
     pub(super) fn is_settled(&self) -> bool {
         self.queued.is_empty() && self.state != State::Working
+    }
+
+    /// Saves the cursor with the summary of the replaced values.
+    pub(super) async fn save(&mut self, devices: &dyn DeviceHub) -> Result<(), HubError> {
+        if self.retains() && devices.supports(Feature::BridgeReplacedValues) {
+            self.cursor.store.document.replaced = Some(self.replaced.summary());
+        }
+        self.has_outdated_summary = false;
+        self.cursor.save().await
+    }
+
+    /// Forgets the replaced values that no rollback brings back.
+    pub(super) fn expire_replaced_values(&mut self) {
+        let stored = self.cursor.store.document.replaced.as_ref();
+        if self.replaced.expire() {
+            self.has_outdated_summary = stored.is_some_and(|stored| *stored != self.replaced.summary());
+        }
     }
 
     /// Call this when the connection has cancelled its reads.
@@ -139,7 +162,6 @@ pub(super) struct Exports {
     pub(super) is_in_sync: bool,
     /// The copies that an earlier connection has requested, and that may still be in the remote broker's queue.
     pub(super) leftover_copies: ExpectedCopies,
-    pub(super) replaced: ReplacedValues,
     link: Arc<Link>,
 }
 
@@ -181,7 +203,7 @@ impl Exports {
             let mut courier = courier_of(cursor.partition(), cursor.store.document.clone());
             courier.move_to(cursor.next);
             let (job_sender, jobs) = mpsc::channel(1);
-            feeds.push(Feed::new(cursor, courier.parked(), job_sender));
+            feeds.push(Feed::new(cursor, courier.parked(), job_sender, context.now()));
             let exporter =
                 Exporter { courier, outlet: outlet.clone(), jobs, events: event_sender.clone(), feed };
             tasks.spawn(exporter.run());
@@ -194,7 +216,6 @@ impl Exports {
             tasks,
             is_in_sync: false,
             leftover_copies: ExpectedCopies::default(),
-            replaced: ReplacedValues::default(),
             link,
         })
     }

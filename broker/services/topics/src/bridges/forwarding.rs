@@ -163,7 +163,7 @@ impl<'a> Bridge<'a> {
                     health_due.as_mut().reset(Instant::now() + HEALTH_INTERVAL);
                     self.check_health()?;
                     if self.resync.stage == Stage::Live {
-                        self.exports.replaced.expire();
+                        self.exports.feeds.iter_mut().for_each(Feed::expire_replaced_values);
                     }
                 }
             }
@@ -260,12 +260,13 @@ impl<'a> Bridge<'a> {
         }
         if retain {
             self.expect_copies(&topic, Some(message.payload()));
-            if !message.is_by(&self.client) && is_two_way(self.setting, message.topic()) {
-                self.exports.replaced.on_change(&topic, message.payload(), true);
-            }
             let feed = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == ticket.partition);
             if let Some(feed) = feed {
                 self.note_retained_export(feed, message);
+                if !message.is_by(&self.client) && is_two_way(self.setting, message.topic()) {
+                    let feed = &mut self.exports.feeds[feed];
+                    feed.replaced.on_export(message, !feed.is_new());
+                }
             }
         }
         Ok(id)
@@ -329,18 +330,22 @@ impl<'a> Bridge<'a> {
     /// Saves the cursors that are due, and reads the next page of each partition whose exporter is idle.
     async fn save_and_read(&mut self) -> Result<(), BridgeError> {
         let has_sent_retained = self.resync.has_exported_retained;
-        let is_due = |feed: &Feed| (feed.is_new() && has_sent_retained) || feed.cursor.is_due(SAVE_INTERVAL);
+        let is_due = |feed: &Feed| {
+            (feed.is_new() && has_sent_retained)
+                || feed.has_outdated_summary
+                || feed.cursor.is_due(SAVE_INTERVAL)
+        };
         // An outdated setting may lack a filter. The changed bridge reads its messages again, from the saved cursors.
         let devices = &*self.context.documents.devices;
         let may_save = self.exports.feeds.iter().any(is_due)
             && devices.try_leased_settings().await.is_some()
             && devices.settings().mqtt_bridges.get(self.name) == Some(self.setting);
         for (at, feed) in self.exports.feeds.iter_mut().enumerate() {
-            if may_save && feed.is_new() && has_sent_retained {
-                feed.cursor.store.document.is_new.clear();
-                feed.cursor.save().await?;
-            } else if may_save && feed.cursor.is_due(SAVE_INTERVAL) {
-                feed.cursor.save().await?;
+            if may_save && is_due(feed) {
+                if has_sent_retained {
+                    feed.cursor.store.document.is_new.clear();
+                }
+                feed.save(devices).await?;
             }
             if feed.state != State::Idle || !self.resync.stage.reads_log() {
                 continue;
@@ -451,12 +456,15 @@ impl<'a> Bridge<'a> {
                 Packet::Publish(publish) => {
                     self.resync.idle_wait.on_message();
                     ids.extend(publish.packet_id);
-                    let has_parked =
-                        || self.exports.feeds.iter().any(|feed| feed.parked.has_sender(publish.topic));
-                    let is_outdated = publish.retain
-                        && self.resync.stage == Stage::Copies
+                    let feeds = &mut self.exports.feeds;
+                    let two_way = (publish.retain && is_two_way(self.setting, publish.topic))
+                        .then(|| importer.placement.partition_of(publish.topic))
+                        .and_then(|home| feeds.iter().position(|feed| feed.cursor.partition() == home));
+                    let has_parked = || feeds.iter().any(|feed| feed.parked.has_sender(publish.topic));
+                    let is_outdated = self.resync.stage == Stage::Copies
                         && !self.resync.copies.has_arrived(publish.topic)
-                        && self.exports.replaced.contains(publish.topic, publish.payload);
+                        && two_way
+                            .is_some_and(|at| feeds[at].replaced.contains(publish.topic, publish.payload));
                     outdated.extend(is_outdated.then(|| publish.topic.to_owned()));
                     let is_copy = publish.retain
                         && (self.exports.leftover_copies.take(&publish, || false)
@@ -465,8 +473,8 @@ impl<'a> Bridge<'a> {
                     if is_copy {
                         self.resync.idle_wait.on_copy();
                     } else {
-                        if publish.retain && is_two_way(self.setting, publish.topic) {
-                            self.exports.replaced.on_change(publish.topic, publish.payload, false);
+                        if let Some(at) = two_way {
+                            feeds[at].replaced.on_import(publish.topic, publish.payload);
                         }
                         match importer.store(&publish, defect.as_ref(), &mut rounds) {
                             Ok(is_stored) => count += u64::from(is_stored),

@@ -3,104 +3,231 @@
 //! MQTT doesn't show such a rollback. So the bridge remembers the recent values of two-way topics. If the hub has written a topic
 //! last, a copy with one of its earlier values is outdated, or is a change that the remote broker hasn't queued. The hub's value
 //! wins in both cases, because the hub has acknowledged it.
+//!
+//! One power failure can stop both brokers, so each cursor stores a short summary of these values. Where the summary lacks a
+//! topic's earlier values, every other value counts as outdated.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use fleetline_topics::Message;
+use fleetline_types::TimestampMs;
+use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
-
-use super::context::fingerprint;
 
 /// Twice Mosquitto's default `autosave_interval`.
 const ROLLBACK_MAX: Duration = Duration::from_secs(60 * 60);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5 * 60);
-const TOPICS_MAX: usize = 250_000;
+const TOPICS_MAX: usize = 100_000;
 /// Beyond this, one entry stands for all earlier values of a topic.
 const VALUES_PER_TOPIC_MAX: usize = 32;
+/// The limits of a summary, which is written with each cursor.
+const STORED_TOPICS_MAX: usize = 64;
+const STORED_VALUES_MAX: usize = 4;
 
-/// The fingerprints of one topic's payloads.
+/// The stored summary of one partition.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct ReplacedRow {
+    #[prost(message, repeated, tag = "1")]
+    topics: Vec<TopicRow>,
+    /// The hub's values from this time on may have replaced values that aren't listed.
+    #[prost(uint64, optional, tag = "2")]
+    unlisted_since_ms: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct TopicRow {
+    #[prost(fixed64, tag = "1")]
+    topic: u64,
+    #[prost(fixed64, optional, tag = "2")]
+    current: Option<u64>,
+    /// Empty if the earlier values aren't known.
+    #[prost(fixed64, repeated, tag = "3")]
+    replaced: Vec<u64>,
+    #[prost(uint64, tag = "4")]
+    written_ms: u64,
+}
+
+/// The hashes of one topic's payloads.
 #[derive(Default)]
 struct Values {
     /// `None` after a deletion.
     current: Option<u64>,
-    /// Whether the hub has written it.
-    is_own: bool,
+    /// When the hub wrote it. `None` if it was imported.
+    written: Option<TimestampMs>,
     /// The earlier payloads, the oldest first, each with the time at which it can be forgotten.
     replaced: VecDeque<(u64, Instant)>,
     /// Until this time, it has had further payloads that aren't known.
     has_unknown_until: Option<Instant>,
 }
 
-/// The values of two-way topics, by the fingerprint of the topic.
-#[derive(Default)]
+impl Values {
+    fn has_past(&self) -> bool {
+        !self.replaced.is_empty() || self.has_unknown_until.is_some()
+    }
+
+    fn set(&mut self, new: Option<u64>, written: Option<TimestampMs>) {
+        self.written = written;
+        if let Some(old) = std::mem::replace(&mut self.current, new) {
+            self.replaced.retain(|(value, _)| *value != old);
+            self.replaced.push_back((old, Instant::now() + ROLLBACK_MAX));
+        }
+        if self.replaced.len() > VALUES_PER_TOPIC_MAX {
+            self.has_unknown_until = self.replaced.pop_front().map(|(_, until)| until);
+        }
+    }
+}
+
+/// The values of one partition's two-way topics, by the hash of the topic.
 pub(super) struct ReplacedValues {
     topics: HashMap<u64, Values>,
-    /// `None` until the bridge has compared the values once. Until then, unknown values count as changes.
-    next_expiry: Option<Instant>,
+    /// Whether the bridge has read all retained messages since its start, so that a topic without an entry has no value.
+    has_all_topics: bool,
+    /// From the summary, until then.
+    unlisted_since: Option<TimestampMs>,
+    next_expiry: Instant,
+}
+
+/// A hash that is the same in every release.
+fn hash(bytes: &[u8]) -> u64 {
+    digest(&SHA256, bytes).as_ref().first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 fn value_of(payload: &[u8]) -> Option<u64> {
-    (!payload.is_empty()).then(|| fingerprint(payload))
+    (!payload.is_empty()).then(|| hash(payload))
 }
 
 impl ReplacedValues {
-    fn values(&mut self, topic: &str) -> Option<&mut Values> {
-        let key = fingerprint(topic);
-        if self.topics.len() < TOPICS_MAX {
-            Some(self.topics.entry(key).or_default())
-        } else {
-            self.topics.get_mut(&key)
+    /// Continues from a cursor's summary. Cursors below feature level 5 have none.
+    pub(super) fn new(row: Option<&ReplacedRow>, now: TimestampMs) -> ReplacedValues {
+        let until = Instant::now() + ROLLBACK_MAX;
+        let entry = |topic: &TopicRow| {
+            let values = Values {
+                current: topic.current,
+                written: Some(TimestampMs(topic.written_ms)),
+                replaced: topic.replaced.iter().map(|value| (*value, until)).collect(),
+                has_unknown_until: topic.replaced.is_empty().then_some(until),
+            };
+            (topic.topic, values)
+        };
+        let recently = now.0.saturating_sub(ROLLBACK_MAX.as_secs() * 1000);
+        ReplacedValues {
+            topics: row.iter().flat_map(|row| &row.topics).map(entry).collect(),
+            has_all_topics: false,
+            unlisted_since: row.map_or(Some(recently), |row| row.unlisted_since_ms).map(TimestampMs),
+            next_expiry: Instant::now() + EXPIRY_INTERVAL,
         }
     }
 
-    /// Notes the value that a topic has had since before the bridge started. `own_age` is its age if the hub has written it,
-    /// and the remote broker may have had earlier values.
-    pub(super) fn on_stored(&mut self, topic: &str, payload: &[u8], own_age: Option<Duration>) {
-        if !self.topics.contains_key(&fingerprint(topic))
-            && let Some(values) = self.values(topic)
-        {
-            (values.current, values.is_own) = (value_of(payload), own_age.is_some());
-            values.has_unknown_until =
-                own_age.and_then(|age| ROLLBACK_MAX.checked_sub(age)).map(|rest| Instant::now() + rest);
+    /// The summary to store. It lists deletions first, because no retained message shows their time.
+    pub(super) fn summary(&self) -> ReplacedRow {
+        let with_past = self.topics.iter().filter(|(_, values)| values.has_past());
+        let mut changed: Vec<_> = with_past
+            .filter_map(|(topic, values)| Some((values.current.is_some(), values.written?, *topic, values)))
+            .collect();
+        changed.sort_unstable_by_key(|(has_value, written, topic, _)| (*has_value, *written, *topic));
+        let unlisted = changed.iter().skip(STORED_TOPICS_MAX).map(|(_, written, ..)| *written);
+        let unlisted_since_ms = unlisted.chain(self.unlisted_since).min().map(|since| since.0);
+        let row = |(_, written, topic, values): (bool, TimestampMs, u64, &Values)| {
+            let fits = values.has_unknown_until.is_none() && values.replaced.len() <= STORED_VALUES_MAX;
+            let replaced = values.replaced.iter().filter(|_| fits).map(|(value, _)| *value).collect();
+            TopicRow { topic, current: values.current, replaced, written_ms: written.0 }
+        };
+        ReplacedRow {
+            topics: changed.into_iter().take(STORED_TOPICS_MAX).map(row).collect(),
+            unlisted_since_ms,
         }
     }
 
-    /// Notes a value that the hub has exported, or else has imported.
-    pub(super) fn on_change(&mut self, topic: &str, payload: &[u8], is_own: bool) {
-        let new = value_of(payload);
-        let Some(values) = self.values(topic).filter(|values| values.current != new) else { return };
-        values.is_own = is_own;
-        if let Some(old) = std::mem::replace(&mut values.current, new) {
-            values.replaced.retain(|(value, _)| *value != old);
-            values.replaced.push_back((old, Instant::now() + ROLLBACK_MAX));
-        }
-        if values.replaced.len() > VALUES_PER_TOPIC_MAX {
-            values.has_unknown_until = values.replaced.pop_front().map(|(_, until)| until);
-        }
+    /// A topic's entry, and whether it is new.
+    fn values(&mut self, topic: &str) -> Option<(&mut Values, bool)> {
+        let key = hash(topic.as_bytes());
+        let is_new = !self.topics.contains_key(&key);
+        (!is_new || self.topics.len() < TOPICS_MAX).then(|| (self.topics.entry(key).or_default(), is_new))
     }
 
-    /// Forgets the values that no rollback brings back. Call it while both brokers agree, so that an outage doesn't count.
-    pub(super) fn expire(&mut self) {
-        let now = Instant::now();
-        if self.next_expiry.is_some_and(|next| now < next) {
+    /// Notes a retained message of the hub. `is_own`: the hub has written it, and the remote broker may have had earlier values.
+    pub(super) fn on_stored(&mut self, message: &Message, is_own: bool) {
+        if self.has_all_topics {
             return;
         }
-        self.next_expiry = Some(now + EXPIRY_INTERVAL);
+        let written = is_own.then_some(message.enqueued);
+        let is_unlisted = is_own && self.unlisted_since.is_some_and(|since| since <= message.enqueued);
+        let Some((values, is_new)) = self.values(message.topic()) else { return };
+        let value = value_of(message.payload());
+        if values.current != value {
+            values.set(value, written);
+        }
+        if is_new && is_unlisted {
+            values.has_unknown_until = Some(Instant::now() + ROLLBACK_MAX);
+        }
+    }
+
+    /// All retained messages have been noted.
+    pub(super) fn on_all_stored(&mut self) {
+        (self.has_all_topics, self.unlisted_since) = (true, None);
+    }
+
+    /// Notes a value that the hub has written and exports. `has_past`: the remote broker may have had earlier values of the hub.
+    pub(super) fn on_export(&mut self, message: &Message, has_past: bool) {
+        let may_be_unknown = has_past && !self.has_all_topics;
+        let Some((values, is_new)) = self.values(message.topic()) else { return };
+        let value = value_of(message.payload());
+        if is_new || values.current != value {
+            values.set(value, Some(message.enqueued));
+        }
+        if is_new && may_be_unknown {
+            values.has_unknown_until = Some(Instant::now() + ROLLBACK_MAX);
+        }
+    }
+
+    /// Notes a value that the hub imports.
+    pub(super) fn on_import(&mut self, topic: &str, payload: &[u8]) {
+        let value = value_of(payload);
+        if let Some((values, _)) = self.values(topic).filter(|(values, _)| values.current != value) {
+            values.set(value, None);
+        }
+    }
+
+    /// Forgets the values that no rollback brings back, and returns whether it has looked for such values. Call it while both
+    /// brokers agree, so that an outage doesn't count.
+    pub(super) fn expire(&mut self) -> bool {
+        let now = Instant::now();
+        if now < self.next_expiry {
+            return false;
+        }
+        self.next_expiry = now + EXPIRY_INTERVAL;
         self.topics.retain(|_, values| {
             values.replaced.retain(|(_, until)| now < *until);
             values.has_unknown_until.take_if(|until| *until <= now);
-            values.current.is_some() || !values.replaced.is_empty()
+            values.current.is_some() || values.has_past()
         });
+        true
     }
 
     /// Whether the hub may have replaced this value.
     pub(super) fn contains(&self, topic: &str, payload: &[u8]) -> bool {
-        let (Some(values), Some(copy)) = (self.topics.get(&fingerprint(topic)), value_of(payload)) else {
+        let (Some(values), Some(copy)) = (self.topics.get(&hash(topic.as_bytes())), value_of(payload)) else {
             return false;
         };
-        let may_be_unknown = values.has_unknown_until.is_some() && self.next_expiry.is_some();
-        values.is_own
+        values.written.is_some()
             && values.current != Some(copy)
-            && (may_be_unknown || values.replaced.iter().any(|(value, _)| *value == copy))
+            && (values.has_unknown_until.is_some() || values.replaced.iter().any(|(value, _)| *value == copy))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_pinned() {
+        let topic = TopicRow { topic: hash(b"abc"), current: Some(1), replaced: vec![2], written_ms: 3 };
+        let row = ReplacedRow { topics: vec![topic], unlisted_since_ms: Some(4) };
+        let expected = b"\x0a\x1e\x09\xba\x78\x16\xbf\x8f\x01\xcf\xea\x11\x01\0\0\0\0\0\0\0\
+            \x1a\x08\x02\0\0\0\0\0\0\0\x20\x03\x10\x04";
+        assert_eq!(row.encode_to_vec(), expected);
     }
 }

@@ -226,7 +226,7 @@ pub(super) struct World {
 
 impl World {
     pub(super) async fn new() -> World {
-        World::at_level(Feature::BridgeState.level()).await
+        World::at_level(Feature::BridgeReplacedValues.level()).await
     }
 
     async fn at_level(level: u32) -> World {

@@ -191,6 +191,7 @@ impl Bridge<'_> {
             }
             Stage::Retained if is_settled => {
                 self.resync.has_exported_retained = true;
+                self.exports.feeds.iter_mut().for_each(|feed| feed.replaced.on_all_stored());
                 self.resync.idle_wait = IdleWait::within(COPIES_WAIT);
                 self.begin_log(Stage::CatchingUp).await?;
             }
@@ -316,11 +317,9 @@ impl Bridge<'_> {
         let Some(at) = self.exports.feeds.iter().position(|feed| feed.cursor.partition() == partition) else {
             return;
         };
-        let (feed, topic) = (&self.exports.feeds[at], message.topic());
+        let (feed, topic) = (&mut self.exports.feeds[at], message.topic());
         if is_two_way(self.setting, topic) {
-            let has_past = !message.is_by(&self.client) && !feed.is_new();
-            let age = Duration::from_millis(self.context.now().0.saturating_sub(message.enqueued.0));
-            self.exports.replaced.on_stored(topic, message.payload(), has_past.then_some(age));
+            feed.replaced.on_stored(message, !message.is_by(&self.client) && !feed.is_new());
         }
         let is_restoring = self.resync.stage == Stage::Restoring;
         let is_exported = if message.is_by(&self.client) {

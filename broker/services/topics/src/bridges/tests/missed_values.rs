@@ -168,6 +168,65 @@ async fn a_value_that_the_hub_has_replaced_long_ago_is_a_change() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_power_failure_of_both_brokers_does_not_undo_the_changes_of_the_hub() {
+    // The summary in the cursor has no room for 200 topics.
+    for (is_v311, others, outage_hours) in [(false, 0, 0), (true, 0, 24), (false, 200, 24)] {
+        let mut world = World::new().await;
+        world.remote.is_v311 = is_v311;
+        world.configure(&["#"], &["#"]).await;
+        let mut changed: Vec<String> = (0..others).map(|number| format!("lamp/{number}")).collect();
+        changed.extend(["changed", "slider"].map(str::to_owned));
+        for topic in
+            changed.iter().map(String::as_str).chain(["deleted", "old", "offline", "removed offline"])
+        {
+            world.publish(topic, "saved", true).await;
+        }
+        world.connect().await;
+        let saved = world.remote.retained.clone();
+        sleep(Duration::from_secs(1)).await;
+
+        world.publish("offline", "hub", true).await;
+        world.publish("removed offline", "", true).await;
+        let exports = world.reconnect(world.open_exports().await).await;
+        for number in 0..10 {
+            world.publish("slider", &number.to_string(), true).await;
+        }
+        for topic in &changed {
+            world.publish(topic, "hub", true).await;
+        }
+        world.publish("deleted", "", true).await;
+        drop(world.reconnect(exports).await);
+
+        sleep(Duration::from_secs(outage_hours * 60 * 60)).await;
+        world.remote.retained = saved;
+        world.remote.retain("old", "remote");
+        world.connect().await;
+        let mut expected: Vec<_> = changed.iter().map(|topic| (topic.as_str(), "hub")).collect();
+        expected.extend([("offline", "hub"), ("old", "remote")]);
+        world.assert_both_retain(&expected).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bridge_that_has_started_again_imports_changes_that_are_no_rollback() {
+    let mut world = World::with_open_valve().await;
+    let exports = world.reconnect(world.open_exports().await).await;
+    world.publish("valve", "closed", true).await;
+    drop(world.reconnect(exports).await);
+    world.remote.retain("valve", "half");
+    let mut exports = world.reconnect(world.open_exports().await).await;
+    world.assert_both_retain(&[("valve", "half")]).await;
+
+    world.publish("valve", "closed", true).await;
+    exports = world.reconnect(exports).await;
+    sleep(Duration::from_secs(60 * 60)).await;
+    drop(world.reconnect(exports).await);
+    world.remote.retain("valve", "half");
+    world.connect().await;
+    world.assert_both_retain(&[("valve", "half")]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_bridge_that_has_started_again_still_protects_recent_changes() {
     let mut world = World::with_open_valve().await;
     world.publish("valve", "closed", true).await;
@@ -176,4 +235,19 @@ async fn a_bridge_that_has_started_again_still_protects_recent_changes() {
     world.remote.retain("valve", "open");
     world.reconnect(exports).await;
     world.assert_both_retain(&[("valve", "closed")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_stored_summary_the_recent_changes_of_the_hub_win() {
+    let mut world = World::at_level(Feature::BridgeState.level()).await;
+    world.configure(&["#"], &["#"]).await;
+    world.publish("lamp", "on", true).await;
+    world.connect().await;
+    sleep(Duration::from_secs(60 * 60)).await;
+    world.publish("valve", "closed", true).await;
+    world.connect().await;
+    world.remote.retain("lamp", "off");
+    world.remote.retain("valve", "open");
+    world.connect().await;
+    world.assert_both_retain(&[("lamp", "off"), ("valve", "closed")]).await;
 }
