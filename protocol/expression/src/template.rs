@@ -104,13 +104,32 @@ impl Template {
 
     /// Everything that an evaluation can read, in the order of the text.
     pub fn references(&self) -> Vec<Reference> {
+        self.collect_references(false)
+    }
+
+    /// Like [`Template::references`], but the properties start at the source. So those of `body('A').b` are `body` and `b`.
+    pub fn rooted_references(&self) -> Vec<Reference> {
+        self.collect_references(true)
+    }
+
+    fn collect_references(&self, is_rooted: bool) -> Vec<Reference> {
         let literal = |expression: &Expression| expression.as_literal()?.as_str().map(str::to_owned);
         let mut references = Vec::new();
         self.0.visit_calls(&mut |expression, call| {
             if let Some(source) = call.function.and_then(Function::source) {
                 let name = call.arguments.first().filter(|_| source.is_named()).and_then(literal);
-                let properties =
-                    expression.accesses.iter().map_while(|access| literal(&access.key)).collect();
+                let written = expression.accesses.iter().map_while(|access| literal(&access.key));
+                let body = std::iter::once("body".to_owned());
+                let properties = match call.function.filter(|_| is_rooted).map(|function| function.name) {
+                    Some("body" | "actionBody" | "triggerBody") => body.chain(written).collect(),
+                    Some(
+                        "formDataValue"
+                        | "formDataMultiValues"
+                        | "triggerFormDataValue"
+                        | "triggerFormDataMultiValues",
+                    ) => body.collect(),
+                    _ => written.collect(),
+                };
                 references.push(Reference { source, name, properties });
             }
         });

@@ -1,7 +1,8 @@
 //! Presents the journal of a run to users. Nothing in the result contains hidden data or credentials.
 //!
-//! A step can transform a secret so that no mask finds it. So if a shown response has anything to mask, all steps that follow
-//! from such responses are hidden.
+//! The plan hides whole steps, and shown responses are masked. `withheld` finds the steps that read a masked value.
+
+mod withheld;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,11 +11,14 @@ use fleetline_expression::Value;
 use fleetline_expression::time::format_ms;
 use serde::Serialize;
 
+use self::withheld::Withheld;
+use crate::conceal;
 use crate::journal::Damaged;
 use crate::plan::Plan;
-use crate::redact::{HIDDEN_ERROR, SentSecrets, redact};
-use crate::run::Run;
+use crate::plan::action::Kind;
+use crate::redact::{SentSecrets, redact};
 use crate::run::state::{State, Step};
+use crate::run::{ACTION_FAILED, ACTION_TIMED_OUT, INVALID_TEMPLATE, LIMIT_EXCEEDED, Run, termination};
 use crate::step::{Failure, Status, StepId};
 
 /// Steps inside skipped containers take no room in the journal, so a loop could have millions. This many are listed.
@@ -132,14 +136,15 @@ impl History {
     pub(crate) fn of(run: &Run, with_content: bool) -> History {
         let state = &run.state;
         let viewer = Viewer::new(state, with_content);
-        let hides_outputs =
-            state.plan.hides_outputs || (viewer.has_secret_response && state.plan.outputs_follow_response);
+        let hides_outputs = state.plan.hides_outputs || viewer.withheld.outputs();
         History {
             status: run.status(),
             start_time: format_ms(state.origin.time_ms),
             end_time: run.status().has_ended().then(|| format_ms(state.now_ms)),
             client_tracking_id: run.tracking_id().to_owned(),
-            error: run.error().map(|error| viewer.error(error, viewer.has_secret_response)),
+            error: run
+                .error()
+                .map(|error| viewer.error(viewer.terminating_error().as_ref().unwrap_or(error))),
             outputs: viewer.content(&state.ending.outputs, hides_outputs),
             response: state.response.and_then(|id| viewer.step(id).outputs),
             trigger: viewer.trigger(),
@@ -153,14 +158,13 @@ struct Viewer<'a> {
     with_content: bool,
     /// What the first step of each action has sent. A server can repeat it in a later response too.
     sent: SentSecrets,
-    /// Whether a response that the plan shows has anything to mask.
-    has_secret_response: bool,
+    withheld: Withheld,
 }
 
 impl Viewer<'_> {
     fn new(state: &State, with_content: bool) -> Viewer<'_> {
         let mut viewer =
-            Viewer { state, with_content, sent: SentSecrets::default(), has_secret_response: false };
+            Viewer { state, with_content, sent: SentSecrets::default(), withheld: Withheld::default() };
         if !with_content {
             return viewer;
         }
@@ -169,7 +173,7 @@ impl Viewer<'_> {
             let action = state.action(*id);
             viewer.sent.add(&step.inputs, &action.source["inputs"], &action.secret_inputs);
         }
-        viewer.has_secret_response = state.steps.iter().any(|(id, step)| {
+        let has_masks = state.steps.iter().any(|(id, step)| {
             viewer.secrets_for(*id, step).is_some_and(|sent| {
                 let mut errors =
                     step.error.as_deref().into_iter().chain(step.attempts.iter().map(|(.., error)| error));
@@ -177,6 +181,9 @@ impl Viewer<'_> {
                     || errors.any(|error| sent.mask_text(&error.message) != error.message)
             })
         });
+        if has_masks {
+            viewer.withheld = Withheld::of(&viewer);
+        }
         viewer
     }
 
@@ -197,9 +204,30 @@ impl Viewer<'_> {
         (self.with_content && !is_hidden && !value.is_null()).then(|| redact(value))
     }
 
-    fn error(&self, error: &Failure, is_hidden: bool) -> Failure {
-        let message = if is_hidden { HIDDEN_ERROR } else { error.message.as_str() };
-        let message = self.content(&Value::from(message), false).unwrap_or_default();
+    /// The error that a visible `Terminate` has given. The run records less if the step might have read a masked value.
+    fn terminating_error(&self) -> Option<Failure> {
+        let state = self.state;
+        let (id, step) = state.steps.iter().find(|(id, step)| {
+            matches!(state.action(**id).kind, Kind::Terminate) && step.status == Status::Succeeded
+        })?;
+        let action = state.action(*id);
+        let is_hidden = !self.with_content || action.is_hidden() || self.withheld.action(id.action());
+        termination(action, &redact(&step.inputs), false).ok()?.error.filter(|_| !is_hidden)
+    }
+
+    /// The error of a withheld step, which was recorded with its values.
+    fn withheld_error(&self, id: StepId, error: &Failure) -> Failure {
+        let action = self.state.action(id);
+        match error.code.as_str() {
+            _ if action.is_hidden() => error.clone(),
+            INVALID_TEMPLATE => Failure::new(INVALID_TEMPLATE, conceal::recorded_expression(&error.message)),
+            LIMIT_EXCEEDED | ACTION_FAILED | ACTION_TIMED_OUT => error.clone(),
+            _ => conceal::failure(error),
+        }
+    }
+
+    fn error(&self, error: &Failure) -> Failure {
+        let message = self.content(&Value::from(&error.message), false).unwrap_or_default();
         Failure { code: error.code.clone(), message: message.to_text().into_owned() }
     }
 
@@ -256,7 +284,7 @@ impl Viewer<'_> {
     fn step(&self, id: StepId) -> StepView {
         let state = self.state;
         let action = state.action(id);
-        let is_withheld = self.has_secret_response && action.follows_response;
+        let is_withheld = self.withheld.action(id.action());
         let repetitions = state.frames_around(id.frame()).map(|(_, frame)| Repetition {
             scope_name: state.action(frame.owner).name.clone(),
             item_index: frame.index as u32,
@@ -280,11 +308,13 @@ impl Viewer<'_> {
         let waits = active.is_some_and(|active| active.wake_ms.is_some() || active.exchange.is_subscribed);
         let sent = self.secrets_for(id, step);
         let outputs = sent.as_ref().map_or_else(|| step.outputs.clone(), |sent| sent.mask(&step.outputs));
-        let hides_tracked = action.is_hidden() || is_withheld || (self.has_secret_response && sent.is_some());
+        let hides_tracked =
+            action.is_hidden() || is_withheld || (self.withheld.has_masks() && sent.is_some());
         let shown_error = |error: &Failure| {
+            let error = if is_withheld { self.withheld_error(id, error) } else { error.clone() };
             let message =
                 sent.as_ref().map_or_else(|| error.message.clone(), |sent| sent.mask_text(&error.message));
-            self.error(&Failure { code: error.code.clone(), message }, is_withheld)
+            self.error(&Failure { message, ..error })
         };
         let attempts = step.attempts.iter().map(|(start_ms, end_ms, error)| Attempt {
             start_time: format_ms(*start_ms),

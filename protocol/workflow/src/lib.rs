@@ -9,6 +9,7 @@
 mod call;
 mod catalog;
 mod check;
+mod conceal;
 pub mod connectors;
 mod history;
 mod host;

@@ -5,8 +5,6 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use fleetline_expression::{Object, Value};
 use fleetline_types::percent;
 
-/// The message of a hidden step's error.
-pub(crate) const HIDDEN_ERROR: &str = "the details are hidden, because the step uses secure data";
 const MASK: &str = "*sanitized*";
 const SECRET_KEYS: [&str; 3] = ["authentication", "authorization", "proxy-authorization"];
 /// The endings of the names under which servers return credentials, in lower case and without punctuation.
@@ -114,6 +112,16 @@ impl SentSecrets {
         let marked =
             self.0.iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), PLACEHOLDER));
         marked.replace(PLACEHOLDER, MASK)
+    }
+
+    /// Whether a text or a key in a value has one of the secrets.
+    pub fn occur_in(&self, value: &Value) -> bool {
+        let has_secret = |text: &str| {
+            self.0.len() > SECRETS_MAX || self.0.iter().any(|secret| text.contains(secret.as_str()))
+        };
+        value.as_str().is_some_and(has_secret)
+            || value.items().iter().any(|item| self.occur_in(item))
+            || value.entries().any(|(key, inner)| has_secret(key) || self.occur_in(inner))
     }
 
     pub fn mask(&self, value: &Value) -> Value {

@@ -16,9 +16,11 @@ mod variables;
 
 use std::sync::Arc;
 
-pub(crate) use compute::{foreach_width, response, until_work, wait_due_ms};
+pub(crate) use compute::{LIMIT_EXCEEDED, foreach_width, response, termination, until_work, wait_due_ms};
 use fleetline_expression::Value;
+pub(crate) use scope::INVALID_TEMPLATE;
 use state::State;
+pub(crate) use turn::{ACTION_FAILED, ACTION_TIMED_OUT};
 
 use crate::call::{Call, CallId, Outcome};
 use crate::host::Host;

@@ -113,7 +113,7 @@ impl<'a> Parser<'a> {
                 .extend(locate_references(value).into_iter().map(|(_, reference)| (field, reference)));
             Template::default()
         });
-        self.references.extend(template.references().into_iter().map(|reference| (field, reference)));
+        self.references.extend(template.rooted_references().into_iter().map(|reference| (field, reference)));
         template
     }
 }

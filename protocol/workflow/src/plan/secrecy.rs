@@ -5,8 +5,8 @@
 //!
 //! In a plan with `shows_responses`, the response of an `Http` or `Function` step stays visible if the secret only says who
 //! calls, or where. A secret in the login hides nothing, because `redact` masks logins. A parameter or setting in the URL or
-//! the headers hides the inputs. The steps that follow from such a response are marked, because `history` hides them in a run
-//! in which a response has a secret.
+//! the headers hides the inputs. The steps that follow from such a response are marked, because `history` hides those that
+//! read a masked value.
 
 use fleetline_expression::{Reference, Source, Template, Value};
 
@@ -89,6 +89,38 @@ impl Plan {
     pub(crate) fn reads_secrets(&self, template: &Template) -> bool {
         template.references().iter().any(|read| is_secret(self, None, read))
     }
+
+    /// Whether a reference in `reader` may read an action whose position passes the test.
+    pub(crate) fn reads_action(
+        &self,
+        reader: Option<usize>,
+        reference: &Reference,
+        test: &dyn Fn(usize) -> bool,
+    ) -> bool {
+        let any_named = |test: &dyn Fn(usize) -> bool| match &reference.name {
+            Some(name) => self.find_action(name).is_some_and(test),
+            None => (0..self.actions.len()).any(test),
+        };
+        match reference.source {
+            Source::Outputs | Source::Action | Source::Items => any_named(test),
+            Source::Result => {
+                any_named(&|scope| self.actions[scope].branches.iter().flatten().any(|inner| test(*inner)))
+            }
+            Source::Item => reader.is_some_and(|reader| {
+                self.lineage(reader).any(|outer| self.actions[outer].is_foreach() && test(outer))
+            }),
+            _ => false,
+        }
+    }
+
+    /// Whether a reference may read a variable whose position passes the test.
+    pub(crate) fn reads_variable(&self, reference: &Reference, test: &dyn Fn(usize) -> bool) -> bool {
+        reference.source == Source::Variable
+            && match &reference.name {
+                Some(name) => self.find_variable(name).is_some_and(test),
+                None => (0..self.variables.len()).any(test),
+            }
+    }
 }
 
 fn secures(step: &Value, part: &str) -> bool {
@@ -145,28 +177,15 @@ fn hide_if_secret(plan: &mut Plan, position: usize, request: &[RequestRead]) -> 
 
 fn is_secret(plan: &Plan, reader: Option<usize>, reference: &Reference) -> bool {
     let name = reference.name.as_deref();
-    let any_named = |test: &dyn Fn(&Action) -> bool| match name {
-        Some(name) => plan.find_action(name).is_some_and(|found| test(&plan.actions[found])),
-        None => plan.actions.iter().any(test),
-    };
     match reference.source {
         Source::AppSetting => true,
         Source::Parameter => name.map_or(!plan.stored.secure.is_empty(), |name| plan.is_secure(name)),
         Source::Trigger | Source::TriggerOutputs => plan.hides_trigger,
-        Source::Outputs => any_named(&|action| action.hides_outputs),
-        Source::Action | Source::Items => any_named(&Action::is_hidden),
-        Source::Result => {
-            any_named(&|scope| scope.branches.iter().flatten().any(|inner| plan.actions[*inner].is_hidden()))
+        Source::Outputs => plan.reads_action(reader, reference, &|read| plan.actions[read].hides_outputs),
+        Source::Action | Source::Items | Source::Result | Source::Item => {
+            plan.reads_action(reader, reference, &|read| plan.actions[read].is_hidden())
         }
-        Source::Item => reader.is_some_and(|reader| {
-            plan.lineage(reader)
-                .map(|outer| &plan.actions[outer])
-                .any(|outer| outer.is_foreach() && outer.is_hidden())
-        }),
-        Source::Variable => match name {
-            Some(name) => plan.find_variable(name).is_some_and(|found| plan.variables[found].is_hidden),
-            None => plan.variables.iter().any(|variable| variable.is_hidden),
-        },
+        Source::Variable => plan.reads_variable(reference, &|read| plan.variables[read].is_hidden),
         Source::CurrentAction | Source::IterationIndexes | Source::Workflow | Source::CallbackUrl => false,
     }
 }

@@ -4,11 +4,11 @@ use fleetline_expression::Value;
 
 use super::compute::{self, LIMIT_EXCEEDED, check_size};
 use super::scope::{INVALID_TEMPLATE, Scope, wrong_type};
+use crate::conceal;
 use crate::journal::{Ending, Work};
 use crate::limits::{FOREACH_ITEMS_MAX, duration};
 use crate::plan::action::{Action, Kind};
 use crate::plan::external_calls::{Channel, Outside};
-use crate::redact::HIDDEN_ERROR;
 use crate::retry::RetryPolicy;
 use crate::step::Failure;
 
@@ -42,9 +42,9 @@ pub(super) fn begin(scope: &mut Scope<'_>, action: &Action) -> (Value, Beginning
     }
 }
 
-/// Removes the message of a hidden step's error, because it may quote a value.
+/// Keeps only the cause of a hidden step's error, because its message may quote a value.
 pub(super) fn conceal(action: &Action, error: Failure) -> Failure {
-    Failure::new(error.code, if action.is_hidden() { HIDDEN_ERROR.to_owned() } else { error.message })
+    if action.is_hidden() { conceal::failure(&error) } else { error }
 }
 
 fn decide(scope: &mut Scope<'_>, action: &Action, inputs: &Value) -> Result<Beginning, Failure> {
@@ -73,7 +73,7 @@ fn decide(scope: &mut Scope<'_>, action: &Action, inputs: &Value) -> Result<Begi
         Kind::Response { .. } => gives(compute::response(inputs).map_err(Failure::bad_inputs)?),
         Kind::Terminate => {
             let is_hidden = action.is_hidden() || action.follows_response;
-            Beginning::Terminates(compute::termination(&action.name, inputs, is_hidden)?)
+            Beginning::Terminates(compute::termination(action, inputs, is_hidden)?)
         }
         Kind::Scope => works(Work::Branch(0)),
         Kind::If => {

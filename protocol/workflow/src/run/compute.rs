@@ -6,6 +6,7 @@ use fleetline_expression::{Template, Value, time};
 use super::scope::{Scope, wrong_type};
 use crate::journal::{Ending, Work};
 use crate::limits::{FOREACH_WIDTH_MAX, UNTIL_COUNT_MAX, VALUE_BYTES_MAX, duration, measure, number};
+use crate::plan::action::Action;
 use crate::schema::Schema;
 use crate::step::{Failure, Status};
 
@@ -15,7 +16,7 @@ pub(super) fn check_size(what: &str, value: &Value) -> Result<usize, Failure> {
 }
 
 /// The code of a step or run that has exceeded a limit.
-pub(super) const LIMIT_EXCEEDED: &str = "LimitExceeded";
+pub(crate) const LIMIT_EXCEEDED: &str = "LimitExceeded";
 
 /// Stops an action while its outputs grow, before they use much memory.
 fn check_growth(bytes: usize) -> Result<(), Failure> {
@@ -192,12 +193,18 @@ pub(crate) fn response(inputs: &Value) -> Result<Value, String> {
     Ok(outputs)
 }
 
-/// How a `Terminate` ends its run.
-pub(super) fn termination(name: &str, inputs: &Value, is_hidden: bool) -> Result<Ending, Failure> {
+/// How a `Terminate` ends its run. With `is_hidden`, the error has only what the definition spells out.
+pub(crate) fn termination(action: &Action, inputs: &Value, is_hidden: bool) -> Result<Ending, Failure> {
     let status = Status::among(&[Status::Succeeded, Status::Failed, Status::Cancelled], &inputs["runStatus"])
         .ok_or_else(|| Failure::bad_inputs("inputs.runStatus must be Succeeded, Failed or Cancelled"))?;
+    let Action { name, source, .. } = action;
+    let is_written = |key: &str| {
+        source["runtimeConfiguration"]["secureData"].is_null()
+            && source["inputs"]["runError"][key] == inputs["runError"][key]
+    };
     let given = |key: &str| {
-        inputs["runError"].get(key).filter(|_| !is_hidden).map(|text| text.to_text().into_owned())
+        let text = inputs["runError"].get(key).filter(|_| !is_hidden || is_written(key));
+        text.map(|text| text.to_text().into_owned())
     };
     let error = (status == Status::Failed).then(|| {
         let code = given("code").unwrap_or_else(|| "Terminated".into());

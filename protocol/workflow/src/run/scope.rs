@@ -3,6 +3,7 @@
 use fleetline_expression::{Budget, Context, Source, Template, Value, time};
 
 use super::state::{Frame, State};
+use crate::conceal;
 use crate::host::Host;
 use crate::limits::FOREACH_ITEMS_MAX;
 use crate::redact::{is_secret_key, redact};
@@ -10,7 +11,7 @@ use crate::step::{Failure, Status, StepId, shorten};
 use crate::trigger;
 
 /// The code of a step whose expression failed.
-pub(super) const INVALID_TEMPLATE: &str = "InvalidTemplate";
+pub(crate) const INVALID_TEMPLATE: &str = "InvalidTemplate";
 /// How much of a failed expression its error quotes.
 const QUOTED_CHARS_MAX: usize = 400;
 
@@ -58,7 +59,7 @@ impl<'a> Scope<'a> {
                 || error.path.iter().any(|key| is_secret_key(key));
             let path = error.path.iter().fold(field.to_owned(), |path, key| path + "." + key);
             let message = match &error.expression {
-                _ if is_hidden => format!("{path}: {}", error.redacted()),
+                _ if is_hidden => format!("{path}: {}", conceal::expression(&error)),
                 Some(text) => format!("{path}: {error} (in {})", shorten(text.clone(), QUOTED_CHARS_MAX)),
                 None => format!("{path}: {error}"),
             };

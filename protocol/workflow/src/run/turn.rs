@@ -16,7 +16,8 @@ use crate::plan::Plan;
 use crate::plan::action::Kind;
 use crate::step::{Failure, Status, StepId};
 
-pub(super) const ACTION_FAILED: &str = "ActionFailed";
+pub(crate) const ACTION_FAILED: &str = "ActionFailed";
+pub(crate) const ACTION_TIMED_OUT: &str = "ActionTimedOut";
 
 /// Returns the calls and the response of the turn. Its events are left in the run.
 pub(super) fn take(run: &mut Run, inputs: Vec<Input>, host: &mut dyn Host) -> Turn {
@@ -214,7 +215,7 @@ impl Taker<'_> {
 }
 
 fn timed_out() -> Ending {
-    let error = Failure::new("ActionTimedOut", "the action did not end within its limit.timeout");
+    let error = Failure::new(ACTION_TIMED_OUT, "the action did not end within its limit.timeout");
     Ending { status: Status::TimedOut, ..Ending::failure(error) }
 }
 

@@ -41,6 +41,13 @@ pub fn compile(definition: &Json) -> Workflow {
     checked.workflows.remove(0)
 }
 
+/// Compiles as a deployment at feature level 4 does.
+pub fn compile_showing(definition: &Json) -> Workflow {
+    let mut checked = check_text(&definition.to_string(), &Bindings { shows_responses: true, ..offline() });
+    assert_eq!(checked.problems, []);
+    checked.workflows.remove(0)
+}
+
 pub fn start(workflow: &Workflow, body: Json) -> Run {
     let firing =
         Firing { trigger: "Start".into(), outputs: json!({ "body": body }).into(), tracking_id: None };

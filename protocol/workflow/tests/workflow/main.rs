@@ -10,5 +10,6 @@ mod corpus;
 mod journal;
 mod kit;
 mod order;
+mod planted;
 mod secrets;
 mod triggers;

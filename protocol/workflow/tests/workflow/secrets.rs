@@ -1,16 +1,9 @@
 //! Secrets reach calls, and never the history or a plan.
 
-use fleetline_workflow::{Bindings, Workflow, history};
-use serde_json::{Value as Json, json};
+use fleetline_workflow::history;
+use serde_json::json;
 
 use crate::integration::kit::*;
-
-/// Compiles as a deployment at feature level 4 does.
-fn compile_showing(definition: &Json) -> Workflow {
-    let mut checked = check_text(&definition.to_string(), &Bindings { shows_responses: true, ..offline() });
-    assert_eq!(checked.problems, []);
-    checked.workflows.remove(0)
-}
 
 #[test]
 fn the_history_shows_no_secret() {
