@@ -43,6 +43,7 @@ mod stream_progress;
 #[cfg(test)]
 mod tests;
 mod timers;
+mod trigger_errors;
 mod triggers;
 mod turn;
 

@@ -6,6 +6,7 @@ mod actions;
 mod api;
 mod declared;
 mod deployment;
+mod events;
 mod filter;
 mod history;
 mod inventory;

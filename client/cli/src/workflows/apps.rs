@@ -233,7 +233,19 @@ async fn status(rest: &mut Rest, target: Option<&Target>) -> Result<Output, CliE
         ("LAG", "lag"),
         ("LAST TRIGGER ERROR", "lastError"),
         ("NEXT TICK", "nextTick"),
+        ("TRIGGER ERRORS", "triggerErrors"),
+        ("REPEATS", "repeats"),
     ];
+    for row in items(&status["value"]).filter(|_| target.is_some()) {
+        for error in items(&row["recentErrors"]) {
+            let [time, source, count, message] =
+                ["time", "source", "count", "message"].map(|key| cell(&error[key]));
+            progress!(
+                "{} started no run ({count}x, last at {time}) {source}: {message}",
+                cell(&row["workflow"])
+            );
+        }
+    }
     Ok((table_of(&status["value"], columns), status))
 }
 
@@ -301,11 +313,11 @@ mod tests {
     async fn the_columns_of_the_status_keep_their_order() {
         let row = json!({
             "workflow": "a/w", "state": "Enabled", "live": 1, "ended": 2, "failed": 3, "lag": 4,
-            "nextTick": "tick", "lastError": "error",
+            "nextTick": "tick", "lastError": "error", "triggerErrors": 5, "repeats": 6,
         });
         let fake = FakeHub::start(vec![fake_response(200, &json!({ "value": [row] }).to_string())]).await;
         let (text, _) = status(&mut fake.rest(), None).await.unwrap();
         let cells: Vec<&str> = text.lines().last().unwrap().split_whitespace().collect();
-        assert_eq!(cells, ["a/w", "Enabled", "1", "2", "3", "4", "error", "tick"]);
+        assert_eq!(cells, ["a/w", "Enabled", "1", "2", "3", "4", "error", "tick", "5", "6"]);
     }
 }

@@ -48,7 +48,26 @@ pub(super) fn read(subject: &Subject<'_>, uses: &[Use], notes: &mut Notes) -> Ve
             notes.problem(&action.place, "a Response can't be used with splitOn");
         }
     }
+    if lacks_request {
+        warn_of_callback_urls(&subject.plan, notes);
+    }
     triggers
+}
+
+/// Outside of a webhook action, `listCallbackUrl()` is the URL of a `Request` trigger.
+fn warn_of_callback_urls(plan: &Plan, notes: &mut Notes) {
+    const MESSAGE: &str = "listCallbackUrl() gives no working URL here, because the workflow has no Request trigger; \
+                           to wait for a callback, use an HttpWebhook action";
+    for action in plan.actions.iter().filter(|action| !action.type_name.ends_with("Webhook")) {
+        if let Some((field, _)) =
+            action.references.iter().find(|(_, read)| read.source == Source::CallbackUrl)
+        {
+            notes.warning(&action.place.field(field), MESSAGE);
+        }
+    }
+    if plan.outputs.references().iter().any(|read| read.source == Source::CallbackUrl) {
+        notes.warning(&Place::default().field("outputs"), MESSAGE);
+    }
 }
 
 pub(super) fn has_hub_action(plan: &Plan, wanted: HubAction) -> bool {

@@ -157,6 +157,16 @@ fn likely_mistakes_give_warnings() {
 }
 
 #[test]
+fn a_callback_url_needs_a_webhook_action_or_a_request_trigger() {
+    let call = with(http(), "inputs.body", "@listCallbackUrl()");
+    let alarm = || hub("alarm", json!({}));
+    assert_only(&deploy(alarm(), call.clone()).warnings, "Step: listCallbackUrl() gives no working URL");
+    for checked in [deploy(request(), call), deploy(alarm(), webhook())] {
+        assert_eq!((checked.problems, checked.warnings), (vec![], vec![]));
+    }
+}
+
+#[test]
 fn the_fields_that_designers_add_are_accepted() {
     let action =
         json!({ "Type": "Compose", "inputs": { "runAfter": 1 }, "conditions": [], "metadata": { "id": 1 } });

@@ -133,9 +133,22 @@ pub(crate) fn result_page(was_accepted: bool) -> Response<Bytes> {
     if was_accepted {
         page(StatusCode::OK, "Thank you", "<p>Your response has been recorded.</p>")
     } else {
-        let text = "<p>It has already been answered, has expired, or was cancelled. This response was not recorded.</p>";
+        let text = "<p>It has already been answered, has expired, or was cancelled. Only the first response counts, \
+                    so this one was not recorded.</p>";
         page(StatusCode::CONFLICT, "This request is closed", text)
     }
+}
+
+/// The page for a temporary failure. It has no text from the link, whose signature may not have been verified.
+pub(crate) fn retry_page(status: StatusCode, was_pressed: bool) -> Response<Bytes> {
+    let text = if was_pressed {
+        "<p>The hub couldn't confirm your response. Wait a few seconds, and send it again. It counts only once.</p>\
+         <p>If the request is then closed, your first attempt may have been recorded after all.</p>\
+         <form method=\"post\"><button>Send again</button></form>"
+    } else {
+        "<p>The hub is unavailable at the moment. Wait a few seconds, and reload this page.</p>"
+    };
+    page(status, "Please try again", text)
 }
 
 fn parameter(query: &str, wanted: &str) -> Option<String> {

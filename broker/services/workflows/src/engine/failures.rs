@@ -67,11 +67,11 @@ impl Failures {
         self.stalls.failed(workflow, self.lag.lost(hub, workflow, partition, records));
     }
 
-    /// Counts events for which a workflow's trigger couldn't be evaluated.
-    pub(super) fn trigger_failed(&self, workflow: &str, events: u64) {
+    /// Counts an event for which a workflow's trigger couldn't be evaluated.
+    pub(super) fn trigger_failed(&self, workflow: &str) {
         self.workflows.failed(workflow, "its trigger can't be evaluated");
         metrics::counter!("fleetline_workflow_trigger_errors_total", "workflow" => workflow.to_owned())
-            .increment(events);
+            .increment(1);
     }
 
     pub(super) fn issues(&self) -> Vec<Finding> {

@@ -26,6 +26,7 @@ use super::messages::{
     Answer, CollectRequest, EngineError, Operation, REQUEST, Request, StartRequest, TriggerReport,
 };
 use super::stored::{self, Detail};
+use super::trigger_errors::TriggerError;
 use crate::apps::{App, Workflow, reads_stream};
 
 /// How long a request waits for a partition to have a leader.
@@ -34,11 +35,14 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 const LEADER_RETRY: Retry = Retry::backoff(Duration::from_millis(10), Duration::from_millis(250));
 /// How long a leader may take, in addition to the wait for a response.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The start of the stored keys of requests and events.
+pub(super) const REQUEST_KEY: &str = "request:";
 const KEY_BYTES_MAX: usize = 1024;
 /// The limit for an encoded input or signal. It leaves room for the envelope of a 1 MiB value.
 const INPUT_BYTES_MAX: usize = 3 << 20;
 
 /// A request to fire a trigger.
+#[derive(Clone, Copy)]
 pub(crate) struct Start<'a> {
     pub(crate) app: &'a App,
     pub(crate) workflow: &'a Workflow,
@@ -107,7 +111,14 @@ impl Status {
             sum.lag_age_ms = sum.lag_age_ms.max(report.oldest_ms.map(|oldest| now_ms.saturating_sub(oldest)));
             sum.missed += report.missed;
             sum.trigger_errors += report.errors;
-            sum.last_error = report.last_error.or(sum.last_error.take());
+            sum.repeats += report.repeats;
+            let newest = |errors: &[TriggerError]| errors.first().map(|error| error.time_ms);
+            if sum.last_error.is_none() || newest(&report.recent_errors) >= newest(&sum.recent_errors) {
+                sum.last_error = report.last_error.or(sum.last_error.take());
+            }
+            for error in report.recent_errors {
+                error.add_to(&mut sum.recent_errors);
+            }
         }
     }
 }
@@ -134,6 +145,10 @@ pub(crate) struct WorkflowStatus {
     pub(crate) trigger_errors: u64,
     /// The last such error. It can quote a record's content.
     pub(crate) last_error: Option<String>,
+    /// The newest different errors, the newest first.
+    pub(crate) recent_errors: Vec<TriggerError>,
+    /// The repeated requests and events that started no run, since the leaders took over.
+    pub(crate) repeats: u64,
 }
 
 /// The access to runs from any node.
@@ -176,7 +191,7 @@ impl Handle {
             input: start.outputs.to_json().into(),
             key: start
                 .key
-                .map(|key| format!("request:{}:{key}", start.trigger.to_ascii_lowercase()))
+                .map(|key| format!("{REQUEST_KEY}{}:{key}", start.trigger.to_ascii_lowercase()))
                 .unwrap_or_default(),
             ..StartRequest::default()
         };
@@ -185,6 +200,13 @@ impl Handle {
             None => self.limited_partition(start.workflow).unwrap_or_else(|| self.any_partition()),
         };
         Ok(EncodedStart { partition, request, wait: start.wait })
+    }
+
+    /// The run that has the key of this start, if it is still in the history.
+    pub(crate) async fn earlier_run(&self, start: Start<'_>) -> Result<Option<RunId>, EngineError> {
+        let EncodedStart { partition, request, .. } =
+            self.encode(Start { outputs: &Value::Null, ..start }).await?;
+        Ok(self.runs(partition).by_key(&request.workflow, &request.key).await?.map(|head| head.id))
     }
 
     /// The partition of a request with a key. A deployment that adds or removes a concurrency limit moves the keys, so

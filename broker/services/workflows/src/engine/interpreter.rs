@@ -10,7 +10,9 @@ use fleetline_devices::{DeviceReply, Op};
 use fleetline_expression::Value;
 use fleetline_runs::{CHANGES_MAX, RunHead, RunId, RunStatus, check_change};
 use fleetline_workflow::connectors::Connection;
-use fleetline_workflow::{self as language, Call, CallId, Host, Outcome, Secrets, Status, StepId, Target};
+use fleetline_workflow::{
+    self as language, Call, CallId, Host, Outcome, Secrets, Status, StepId, Target, TriggerKind,
+};
 use futures::FutureExt;
 
 use super::alarm_notes::AlarmNotes;
@@ -59,7 +61,9 @@ impl Host for TurnHost<'_> {
 
     fn callback_url(&self, run: &str, step: Option<StepId>) -> String {
         let Some(Deployed { app, workflow }) = self.deployed else { return String::new() };
-        match (step, workflow.compiled.triggers.first()) {
+        let triggers = &workflow.compiled.triggers;
+        let request = triggers.iter().find(|trigger| matches!(trigger.kind, TriggerKind::Request(_)));
+        match (step, request.or(triggers.first())) {
             (Some(step), _) => app.urls.callback(&workflow.name, run, &step.to_string()),
             (None, Some(trigger)) => app.urls.trigger(&workflow.name, &trigger.name),
             (None, None) => String::new(),

@@ -7,6 +7,7 @@ use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::{Method, ServiceId};
 use prost::{Message, Oneof};
 
+use super::trigger_errors::TriggerError;
 use crate::trigger_state::RecordMark;
 
 pub(super) const REQUEST: Method<Request, Answer> =
@@ -199,4 +200,10 @@ pub(super) struct TriggerReport {
     /// When the last successful run ended. Earlier releases don't send it.
     #[prost(uint64, optional, tag = "8")]
     pub(super) succeeded_ms: Option<u64>,
+    /// The requests and events whose key had a run already. Earlier releases don't send it.
+    #[prost(uint64, tag = "9")]
+    pub(super) repeats: u64,
+    /// The newest first. Earlier releases don't send them.
+    #[prost(message, repeated, tag = "10")]
+    pub(super) recent_errors: Vec<TriggerError>,
 }

@@ -34,6 +34,8 @@ use super::commits::{Background, Cancelling, Committer, Queued, Submission};
 use super::messages::{EngineError, TriggerReport};
 use super::resources::Resources;
 use super::stored::{CLOCK_ROW, Detail, Triggers};
+use super::trigger_errors::TriggerError;
+use super::triggers::records::Event;
 use crate::trigger_state::Collection;
 
 pub(super) type Task = BoxFuture<'static, ()>;
@@ -357,12 +359,10 @@ impl Partition {
     }
 
     /// Records that a trigger has started no run because of an error.
-    pub(super) fn report_trigger_errors(&self, workflow: &str, count: u64, last_error: String) {
-        self.resources.failures.trigger_failed(workflow, count);
-        let mut state = self.state.lock();
-        let report = &mut state.workflow(workflow).report;
-        report.errors += count;
-        report.last_error = Some(last_error[..last_error.floor_char_boundary(1024)].to_owned());
+    pub(super) fn report_trigger_error(&self, workflow: &str, event: Option<&Event>, message: &str) {
+        self.resources.failures.trigger_failed(workflow);
+        let error = TriggerError::new(event, self.now_ms(), message);
+        self.state.lock().workflow(workflow).report.add_error(error);
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::commits::Submission;
 use super::compute::isolated;
+use super::handle::REQUEST_KEY;
 use super::interpreter::TurnHost;
 use super::limits::Lease;
 use super::messages::{Answer, EngineError, Operation, Request, StartRequest, TriggerReport};
@@ -125,6 +126,7 @@ async fn start_requested(
         match partition.runs.by_key(&request.workflow, &request.key).await? {
             Some(first) if !has_own_decider => {
                 drop(key_lock);
+                count_repeat(partition, &request);
                 return Ok(Answer { runs: vec![first.id], ..response(partition, first.id, wait).await? });
             }
             Some(earlier) if earlier.status().has_ended() => submission.drops.push(earlier.id),
@@ -151,6 +153,15 @@ async fn start_requested(
     received(start(partition, new, submission, None).await?).await;
     drop((key_lock, memory));
     Ok(Answer { runs, ..waiter.wait(wait).await })
+}
+
+/// Counts a request or an event whose key has a run already.
+fn count_repeat(partition: &Partition, request: &StartRequest) {
+    if request.key.starts_with(REQUEST_KEY) {
+        partition.state.lock().workflow(&request.workflow).report.repeats += 1;
+        metrics::counter!("fleetline_workflow_repeats_skipped_total", "workflow" => request.workflow.clone())
+            .increment(1);
+    }
 }
 
 fn origin(request: &StartRequest) -> Origin {

@@ -110,12 +110,21 @@ pub(super) async fn accepts_callback(api: &Api, run: RunId, step: StepId) -> Res
     if head.status().has_ended() {
         return Ok(false);
     }
-    let memory = reserve(api, loaded_bytes(&head)).await?;
+    inspect(api, &head, move |run| run.accepts_callback(step)).await
+}
+
+/// Restores a workflow's run to ask it something.
+pub(super) async fn inspect<T: Send + 'static>(
+    api: &Api,
+    head: &RunHead,
+    ask: impl FnOnce(&Run) -> T + Send + 'static,
+) -> Result<T, RestError> {
+    let memory = reserve(api, loaded_bytes(head)).await?;
     let permit = api.journal_permit().await?;
-    let (plan, journal) = (api.runs.plan(&head).await?, api.runs.read(run).await?);
+    let (plan, journal) = (api.runs.plan(head).await?, api.runs.read(head.id).await?);
     let fold = move || {
         let _held = (memory, permit);
-        Run::fold(plan, &journal.turns).map(|run| run.accepts_callback(step)).map_err(internal)
+        Run::fold(plan, &journal.turns).map(|run| ask(&run)).map_err(internal)
     };
     spawn_blocking(fold).await.map_err(internal)?
 }

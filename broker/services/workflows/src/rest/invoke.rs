@@ -22,8 +22,8 @@ use http::{Method, StatusCode};
 use serde_json::json;
 
 use super::api::{Api, run_id, workflow_in};
-use super::history;
 use super::messages::{error_body, header, ok};
+use super::{events, history};
 use crate::apps::{App, Grant, KeyType, Workflow, not_found, path_of};
 use crate::calls::approval::{self, Choice};
 use crate::calls::content;
@@ -175,7 +175,7 @@ async fn start(api: &Api, app: &App, request: &mut RestRequest) -> RestResult {
     Ok(response)
 }
 
-/// Starts a run for each Event Grid event, with the event's ID as its key, because a sender regroups batches when it retries.
+/// Starts a run for each Event Grid event, each with its own key, because a sender regroups batches when it retries.
 ///
 /// A sender doesn't retry after 400, so an invalid event is reported only when all other events have been started.
 async fn start_each_event(api: &Api, batch: &Start<'_>) -> RestResult {
@@ -192,15 +192,12 @@ async fn start_each_event(api: &Api, batch: &Start<'_>) -> RestResult {
             if body.as_array().is_some() {
                 outputs.insert("body", vec![event.clone()]);
             }
-            let id = event.get("id").filter(|id| !id.to_text().is_empty());
-            let key = id.map(|id| format!("{}{id}", event.get("source").unwrap_or(&event["topic"])));
-            starts.push(async move {
-                api.runs.start(Start { outputs: &outputs, key: key.as_deref(), ..*batch }).await
-            });
+            starts
+                .push(async move { events::start(api, Start { outputs: &outputs, ..*batch }, event).await });
         }
         for started in join_all(starts).await {
             match started {
-                Ok(_) => {}
+                Ok(()) => {}
                 Err(EngineError::Invalid(cause)) => first_invalid = first_invalid.or(Some(cause)),
                 Err(error) => return Err(error.into()),
             }
@@ -222,18 +219,28 @@ pub(super) async fn poll(api: Arc<Api>, request: RestRequest) -> RestResult {
 }
 
 pub(super) async fn callback(api: Arc<Api>, mut request: RestRequest) -> RestResult {
-    let (run, step) = (request.params.get("run"), request.params.get("step"));
     let choice = Choice::of(request.uri.query().unwrap_or_default());
+    let is_for_person = choice.is_some();
+    match answer_callback(&api, &mut request, choice).await {
+        Err(RestError { status, .. })
+            if is_for_person && (status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS) =>
+        {
+            Ok(approval::retry_page(status, request.method == Method::POST).map(full))
+        }
+        answer => answer,
+    }
+}
+
+async fn answer_callback(api: &Api, request: &mut RestRequest, choice: Option<Choice>) -> RestResult {
+    let (run, step) = (request.params.get("run"), request.params.get("step"));
     let grant = match &choice {
         Some(Choice { option, approver: Some(approver), .. }) => {
             Grant::Approval { run, step, option, approver }
         }
         _ => Grant::Callback { run, step },
     };
-    verify(&api, &request, grant).await?;
-    complete_step(&api, &mut request, choice)
-        .await
-        .inspect_err(|error| log_failure("callback", &request, error))
+    verify(api, request, grant).await?;
+    complete_step(api, request, choice).await.inspect_err(|error| log_failure("callback", request, error))
 }
 
 /// If the run can't be read at the moment, the page has its button, which then gets the true answer.

@@ -100,6 +100,7 @@ pub(super) async fn status(api: Arc<Api>, request: RestRequest) -> RestResult {
     for (id, state, mut counts) in rows.into_iter().filter(|(id, ..)| scope.contains(id)) {
         if !may_read_content(&request) {
             counts.last_error = counts.last_error.map(|_| "the trigger could not be evaluated".to_owned());
+            counts.recent_errors.clear();
         }
         let next_tick_ms =
             deployed_by_id.get(id.as_str()).and_then(|workflow| workflow.next_tick_ms(api.now_ms()));

@@ -1,4 +1,4 @@
-//! Signed URLs whose key is revoked while the request's body is on its way.
+//! Requests to signed URLs: revoked keys, repeated events, and approvals without an engine.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,12 +19,15 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use serde_json::{Value as Json, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use super::api::Api;
 use crate::apps::tests::deploy;
 use crate::apps::{App, Apps, Edit, KeyType};
-use crate::engine::Handle;
+use crate::calls::Connectors;
+use crate::durable::Durable;
+use crate::engine::{Engine, Handle};
 
 struct NoRealtime;
 
@@ -61,28 +64,36 @@ impl RealtimeOut for NoRealtime {
 
 /// The API of a node without an engine, and its app. Signed URLs have no origin.
 async fn start() -> (Arc<Api>, Arc<App>) {
-    let hub = MemoryHub::new(MemoryOptions::default());
+    start_in(&MemoryHub::new(MemoryOptions::default()), json!({ "type": "Request" })).await
+}
+
+async fn start_in(hub: &Arc<MemoryHub>, trigger: Json) -> (Arc<Api>, Arc<App>) {
     hub.raise_level(Feature::Workflows.level());
     let node: Arc<dyn Cluster> = hub.node(1);
     let apps = Apps::new(node.clone(), Box::new(|_| String::new()));
     let running = apps.clone();
     tokio::spawn(async move { running.run().await });
-    let definition = r#"{"triggers":{"manual":{"type":"Request"}},"actions":{}}"#;
-    let app = deploy(&apps, "plant", &[("order", definition)]).await;
+    let definition = json!({ "triggers": { "manual": trigger }, "actions": {} }).to_string();
+    let app = deploy(&apps, "plant", &[("order", &definition)]).await;
     let options = FunctionsOptions::new("unused");
     let functions = Functions::new(node.clone(), Arc::new(NoRealtime), Vec::new(), options);
     (Arc::new(Api::new(node.clone(), apps, Handle::new(node), functions)), app)
 }
 
-/// Sends a request's head, replaces a key when the node asks for the body, and returns the status.
-async fn send_late(api: &Arc<Api>, url: &str, headers: &str, body: &str, replaced: KeyType) -> u16 {
+fn connect(api: &Arc<Api>) -> DuplexStream {
     let peer = PeerInfo { address: PeerInfo::IN_PROCESS, certificate: None, chained: Arc::new(|_| false) };
     let mount: Arc<dyn HttpMount> = api.clone();
     let answer = move |request: Request<Incoming>| {
         mount.clone().answer(request, peer.clone()).map(Ok::<_, Infallible>)
     };
-    let (mut client, server) = tokio::io::duplex(64 << 10);
+    let (client, server) = tokio::io::duplex(64 << 10);
     tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(server), service_fn(answer)));
+    client
+}
+
+/// Sends a request's head, replaces a key when the node asks for the body, and returns the status.
+async fn send_late(api: &Arc<Api>, url: &str, headers: &str, body: &str, replaced: KeyType) -> u16 {
+    let mut client = connect(api);
     let head = format!(
         "POST {url} HTTP/1.1\r\nhost: hub\r\n{headers}\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
         body.len()
@@ -124,4 +135,132 @@ async fn a_late_body_of_a_callback_is_refused_if_its_key_was_replaced() {
     let (headers, body) = ("content-type: text/plain", "x".repeat((1 << 20) - 1));
     assert_eq!(send_late(&api, &url, headers, &body, KeyType::Secondary).await, 413);
     assert_eq!(send_late(&api, &url, headers, &body, KeyType::Primary).await, 401);
+}
+
+/// Returns the response with its head.
+async fn post(api: &Arc<Api>, url: &str, headers: &str, body: &str) -> String {
+    let mut client = connect(api);
+    let head =
+        format!("POST {url} HTTP/1.1\r\nhost: hub\r\nconnection: close\r\ncontent-type: application/json");
+    let request = format!("{head}\r\n{headers}content-length: {}\r\n\r\n{body}", body.len());
+    client.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_approver_gets_a_page_while_no_engine_answers() {
+    let (api, app) = start().await;
+    let url = app.urls.callback("order", &"0".repeat(36), "1");
+    let page = post(&api, &url.replace('?', "?approval=Approve&"), "", "").await;
+    assert!(page.starts_with("HTTP/1.1 5") && page.contains("text/html"), "{page}");
+    assert!(page.contains("<button>Send again</button>"), "{page}");
+    assert!(post(&api, &url, "", "").await.contains("application/json"));
+}
+
+/// A node with an engine, below the level of content keys.
+struct Receiver {
+    hub: Arc<MemoryHub>,
+    api: Arc<Api>,
+    url: String,
+}
+
+impl Receiver {
+    async fn new(split_on: Option<&str>) -> Receiver {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 4, ..MemoryOptions::default() });
+        let trigger =
+            split_on.map_or(json!({ "type": "Request" }), |on| json!({ "type": "Request", "splitOn": on }));
+        let (api, app) = start_in(&hub, trigger).await;
+        let connectors = Arc::new(Connectors::new(api.cluster.clone(), api.functions.clone()));
+        let durable = Durable::new(api.cluster.clone(), api.functions.clone());
+        let engine = Engine::new(api.cluster.clone(), api.apps.clone(), connectors, durable, 1);
+        tokio::spawn(async move { engine.run().await });
+        Receiver { hub, api, url: app.urls.trigger("order", "manual") }
+    }
+
+    /// Returns the numbers of all runs and of all repeats.
+    async fn deliver(&self, headers: &str, body: &str) -> (u64, u64) {
+        let response = post(&self.api, &self.url, headers, body).await;
+        assert!(response.starts_with("HTTP/1.1 202"), "{response}");
+        let status = &self.api.runs.status().await.workflows["plant/order"];
+        (status.live + status.ended, status.repeats)
+    }
+
+    async fn notify(&self, body: impl ToString) -> (u64, u64) {
+        self.deliver("aeg-event-type: Notification\r\n", &body.to_string()).await
+    }
+
+    /// Uses the key that release 0.4.0 gives to an event of [`grid_event`].
+    async fn notify_as_released(&self, body: impl ToString) -> (u64, u64) {
+        self.deliver("idempotency-key: \"/faults\"\"1\"\r\n", &body.to_string()).await
+    }
+
+    fn upgrade(&self) {
+        self.hub.raise_level(Feature::RunRepairs.level());
+    }
+}
+
+fn grid_event(subject: &str, data: Json) -> Json {
+    json!({ "id": "1", "topic": "/faults", "eventType": "Fault", "subject": subject, "data": data })
+}
+
+#[tokio::test]
+async fn an_event_is_a_repeat_only_with_the_same_content() {
+    let event = |fields: &str| format!(r#"{{"specversion":"1.0","id":"1","source":"/faults",{fields}}}"#);
+    for is_upgraded in [false, true] {
+        let receiver = Receiver::new(None).await;
+        if is_upgraded {
+            receiver.upgrade();
+        }
+        for (fields, expected) in [
+            (
+                r#""type":"Fault","subject":"a","time":"2026-01-01T00:00:00Z","data":{"x":1,"y":[{"a":"é","b":2}]}"#,
+                (1, 0),
+            ),
+            (
+                r#""data": {"y": [{"b": 2.0, "a": "\u00e9"}], "x": 1}, "subject": "a", "type": "Fault", "traceparent": "t""#,
+                (1, 1),
+            ),
+            (r#""type":"Fault","subject":"b","data":{"x":1,"y":[{"a":"é","b":2}]}"#, (2, 1)),
+            (r#""type":"Fault","subject":"a","data":{"x":"1","y":[{"a":"é","b":2}]}"#, (3, 1)),
+            (r#""type":"Fault","data_base64":"AA==""#, (4, 1)),
+            (r#""type":"Fault","data_base64":"AQ==""#, (5, 1)),
+            (r#""type":"Fault","data_base64":"AQ==","time":"2026-01-02T00:00:00Z""#, (5, 2)),
+            (r#""type":"Repair","data_base64":"AQ==""#, (6, 2)),
+        ] {
+            assert_eq!(receiver.notify(event(fields)).await, expected, "{fields}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn events_start_one_run_before_during_and_after_an_upgrade() {
+    for split_on in [None, Some("@triggerBody()")] {
+        let receiver = Receiver::new(split_on).await;
+        let [old, mixed, new] = [1, 2, 3].map(|code| grid_event("line", json!({ "code": code })));
+        assert_eq!(receiver.notify_as_released(json!([old])).await, (1, 0));
+        assert_eq!(receiver.notify(json!([old, mixed])).await, (2, 1));
+        assert_eq!(receiver.notify_as_released(json!([mixed])).await, (2, 2));
+        receiver.upgrade();
+        assert_eq!(receiver.notify(json!([old, mixed, new, new])).await, (3, 5));
+    }
+}
+
+#[tokio::test]
+async fn an_earlier_release_recognizes_the_events_of_a_batch_with_one_id() {
+    let receiver = Receiver::new(Some("@triggerBody()")).await;
+    let events = ["a", "b", "c"].map(|subject| grid_event(subject, json!(1)));
+    assert_eq!(receiver.notify(json!(events)).await.0, 3);
+    assert_eq!(receiver.notify(json!(events)).await.0, 3);
+    assert_eq!(receiver.notify_as_released(json!([events[0]])).await.0, 3);
+}
+
+#[tokio::test]
+async fn an_earlier_run_with_only_a_part_of_its_event_is_not_repeated() {
+    let receiver = Receiver::new(Some("@triggerBody()[0].data")).await;
+    let event = grid_event("line", json!([{ "id": "1", "topic": "/faults" }]));
+    assert_eq!(receiver.notify_as_released(json!([event])).await, (1, 0));
+    receiver.upgrade();
+    assert_eq!(receiver.notify(json!([event])).await, (1, 1));
 }

@@ -17,7 +17,9 @@ import { workflowEditor } from "./workflow-editor.js";
 import { workflowRun } from "./workflow-run.js";
 
 /**
- * @typedef {{workflow: string, started: number, live: number, ended: number, failed: number, bytes: number, lag: number, missed: number, lastError?: string}} Counts
+ * @typedef {{workflow: string, started: number, live: number, ended: number, failed: number, bytes: number, lag: number, missed: number, lastError?: string,
+ *   repeats?: number, triggerErrors?: number, recentErrors?: TriggerError[]}} Counts
+ * @typedef {{time: string, source: string, message: string, count: number}} TriggerError
  * @typedef {object} Workflow
  * @property {string} app
  * @property {string} name
@@ -173,8 +175,15 @@ const summary = ({ properties, counts, perMinute }) => h("div", { class: "pad st
   ["Failed", `${count(counts?.failed ?? 0)} of ${count(counts?.ended ?? 0)}`],
   ["Lag", plural(counts?.lag ?? 0, "record")],
   counts?.missed > 0 && ["Expired unread", plural(counts.missed, "record")],
+  counts?.repeats > 0 && ["Repeats skipped", count(counts.repeats)],
+  counts?.triggerErrors > 0 && ["Trigger errors", count(counts.triggerErrors)],
   ["History", bytes(counts?.bytes ?? 0)],
-]), counts?.lastError && h("p", { class: "problem" }, `Last trigger error: ${counts.lastError}`));
+]), counts?.lastError && h("p", { class: "problem" }, `Last trigger error: ${counts.lastError}`),
+counts?.recentErrors?.length > 0 && h("ul", { "aria-label": "Recent trigger errors" }, counts.recentErrors.map(triggerError)));
+
+/** @param {TriggerError} error */
+const triggerError = (error) =>
+  h("li", {}, `${date(Date.parse(error.time))}, ${error.source || "schedule"}: ${error.message} (${plural(error.count, "time")})`);
 
 /**
  * The page `#/workflows/APP/NAME`, and the pages below it.

@@ -29,6 +29,29 @@ async fn filters_conditions_and_one_run_per_device() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_error_names_its_device_and_outlasts_the_errors_of_another() {
+    let condition = json!([{"expression": "@greater(triggerBody()['body'], 90)"}]);
+    let trigger = with(hub("telemetry", json!({})), "conditions", condition);
+    let world = World::with(&[("w", chain(trigger, [emit(BODY)]))]).await;
+    let sent_ms = world.hub.now_ms();
+    world.send("boiler", json!("95.5"));
+    pass(5).await;
+    (0..50).for_each(|_| world.send("door", json!(null)));
+    pass(5).await;
+    let status = world.status("w").await;
+    let recent: Vec<_> = status.recent_errors.iter().map(|error| (&*error.source, error.count)).collect();
+    assert_eq!(recent, [("device door", 50), ("device boiler", 1)]);
+    assert!(status.recent_errors[1].message.contains("but got a string"));
+    assert!((sent_ms..sent_ms + 5000).contains(&status.recent_errors[1].time_ms));
+    assert!(status.last_error.unwrap().starts_with("device door at "));
+
+    (0..30).for_each(|number| world.send(&format!("door-{number}"), json!(null)));
+    pass(5).await;
+    let status = world.status("w").await;
+    assert_eq!((status.trigger_errors, status.recent_errors.len()), (81, 20));
+}
+
+#[tokio::test(start_paused = true)]
 async fn records_that_waited_for_the_run_of_their_device_start_no_run() {
     for name in ["w", "stateless"] {
         let trigger = limited(hub("telemetry", json!({"oneRunPerDevice": true})), 1, 10);

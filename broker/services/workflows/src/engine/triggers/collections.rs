@@ -205,7 +205,7 @@ async fn start_if_due(partition: &Arc<Partition>, deployed: Deployed) -> Option<
         Err(error) => Err(EngineError::Invalid(error)),
     };
     if let Err(EngineError::Invalid(error)) = started {
-        partition.report_trigger_errors(&workflow.id, 1, error);
+        partition.report_trigger_error(&workflow.id, None, &error);
         return discard();
     }
     started.ok()

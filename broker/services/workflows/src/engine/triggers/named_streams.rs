@@ -30,6 +30,7 @@ use crate::engine::handle::Start;
 use crate::engine::messages::EngineError;
 use crate::engine::resources::{Deployed, Resources};
 use crate::engine::stream_progress::Progress;
+use crate::engine::trigger_errors::TriggerError;
 
 const GROUP_PREFIX: &str = "$workflow/";
 const READ_BYTES: u64 = 64 << 10;
@@ -282,10 +283,10 @@ impl Reader<'_> {
         if self.subscribed(resources.confirmed(workflow).await?)?.app.version != deployed.app.version {
             return Err(EngineError::Conflict("the workflow has a new version".to_owned()));
         }
-        resources.failures.trigger_failed(workflow, 1);
+        resources.failures.trigger_failed(workflow);
+        let noted = TriggerError::new(Some(event), resources.devices.now_ms(), &error);
+        self.progress.lock().report.add_error(noted);
         let error = &error[..error.floor_char_boundary(1024)];
-        self.progress.lock().report.errors += 1;
-        self.progress.lock().report.last_error = Some(error.to_owned());
         if let Some(suppressed) = LOG.allow(workflow) {
             let (stream, partition) = (self.subscription.stream.as_str(), self.partition.index());
             tracing::warn!(

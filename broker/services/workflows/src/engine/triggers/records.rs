@@ -49,8 +49,8 @@ pub(in crate::engine) fn topic_filters(resources: &Resources) -> Vec<String> {
 }
 
 /// A record that triggers can get.
-pub(super) struct Event {
-    pub(super) message: Message,
+pub(in crate::engine) struct Event {
+    pub(in crate::engine) message: Message,
     source: HubTrigger,
     body: OnceLock<Value>,
 }
@@ -85,7 +85,7 @@ impl Event {
     }
 
     /// The device that the record is from or about.
-    pub(super) fn device(&self) -> Option<String> {
+    pub(in crate::engine) fn device(&self) -> Option<String> {
         self.message.sender().map(|(device, _)| device)
     }
 

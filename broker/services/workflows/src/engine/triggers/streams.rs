@@ -348,19 +348,24 @@ impl Subscriber {
                 return;
             }
             let first = events.partition_point(|event| event.message.offset < self.next);
-            let (shared, deployed, events) = (partition.clone(), self.deployed.clone(), events.clone());
-            let job = move || evaluate(&shared, &deployed, &events[first..], limit);
+            let (shared, deployed, page) = (partition.clone(), self.deployed.clone(), events.clone());
+            let job = move || evaluate(&shared, &deployed, &page[first..], limit);
             let (matches, rest) = partition.resources.compute.run(&self.workflow, job).await;
             if self.collects() && !matches.is_empty() {
                 return self.begin_hand_over(partition, matches, rest.unwrap_or(end));
             }
-            let refused = self.start_runs(partition, matches).await;
+            let refused = self.start_runs(partition, events, matches).await;
             self.next = refused.or(rest).unwrap_or(end);
         }
     }
 
     /// Starts runs and waits for their commit. Returns the offset of the first record that a limit has refused.
-    async fn start_runs(&mut self, partition: &Arc<Partition>, matches: Vec<Match>) -> Option<Offset> {
+    async fn start_runs(
+        &mut self,
+        partition: &Arc<Partition>,
+        events: &[Event],
+        matches: Vec<Match>,
+    ) -> Option<Offset> {
         // The rows don't have the keys of uncommitted runs.
         let mut seen_keys = BTreeSet::new();
         let mut admitted = VecDeque::new();
@@ -399,7 +404,10 @@ impl Subscriber {
                         self.mark_saved(next);
                         last_receipt = Some(receipt);
                     }
-                    Err(error) => partition.report_trigger_errors(&self.workflow, 1, error),
+                    Err(error) => {
+                        let event = events.iter().rfind(|event| event.message.offset < next);
+                        partition.report_trigger_error(&self.workflow, event, &error);
+                    }
                 }
             }
         }
@@ -431,8 +439,6 @@ fn evaluate(
     let triggers: Vec<_> = hub_triggers(deployed).collect();
     let mut matches = Vec::new();
     let mut runs = 0;
-    let mut errors = 0;
-    let mut last_error = None;
     let mut events = events.iter();
     for event in events.by_ref() {
         let mut found = Match {
@@ -458,10 +464,7 @@ fn evaluate(
                         found.others.extend(firings);
                     }
                 }
-                Err(error) => {
-                    errors += 1;
-                    last_error = Some(error);
-                }
+                Err(error) => partition.report_trigger_error(&workflow.id, Some(event), &error),
             }
         }
         if !found.keyed.is_empty() || !found.others.is_empty() {
@@ -471,9 +474,6 @@ fn evaluate(
         if runs >= limit || host.should_yield() {
             break;
         }
-    }
-    if let Some(error) = last_error {
-        partition.report_trigger_errors(&workflow.id, errors, error);
     }
     (matches, events.next().map(|event| event.message.offset))
 }

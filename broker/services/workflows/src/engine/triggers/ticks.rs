@@ -134,7 +134,7 @@ async fn check(partition: &Arc<Partition>, deployed: &Deployed, index: usize) ->
     match started {
         Ok(receipt) => received(receipt).await,
         Err(EngineError::Invalid(error)) => {
-            partition.report_trigger_errors(&workflow.id, 1, error);
+            partition.report_trigger_error(&workflow.id, None, &error);
             store(tick.at_ms).await;
         }
         Err(_) => return Next::AfterARunEnds(i64::MAX),

@@ -1,0 +1,86 @@
+//! Starts one run for an event of Event Grid or CloudEvents, however often it is delivered.
+//!
+//! An event has two keys. Its *content key* tells it from all other events. Its *ID key* has only its source and ID, and is
+//! the only key that nodes below feature level 5 know. So below that level, the first event with an ID gets the ID key. Any
+//! other event gets its content key, unless the run with its ID key may be its own.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use fleetline_expression::Value;
+use fleetline_runs::RunId;
+use fleetline_types::Feature;
+use ring::digest::{SHA256, digest};
+
+use super::api::Api;
+use super::history;
+use crate::engine::{EngineError, Start};
+
+/// `start` has the outputs for this event. An event without an ID starts a run each time.
+pub(super) async fn start(api: &Api, start: Start<'_>, event: &Value) -> Result<(), EngineError> {
+    let Some(id_key) = id_key(event) else { return api.runs.start(start).await.map(drop) };
+    let content_key = content_key(event);
+    let (by_id, by_content) =
+        (Start { key: Some(&id_key), ..start }, Start { key: Some(&content_key), ..start });
+    let is_other = |run| is_of_other_event(api, run, &id_key, &content_key);
+    let chosen = match api.runs.earlier_run(by_id).await? {
+        Some(earlier) if is_other(earlier).await? => by_content,
+        Some(_) => by_id,
+        None if api.cluster.devices().supports(Feature::RunRepairs) => by_content,
+        None if api.runs.earlier_run(by_content).await?.is_some() => by_content,
+        // Another event with this ID can take the key first.
+        None => match api.runs.start(by_id).await?.runs.first() {
+            Some(run) if is_other(*run).await? => by_content,
+            _ => return Ok(()),
+        },
+    };
+    api.runs.start(chosen).await.map(drop)
+}
+
+/// Whether the run with an ID key has certainly been started by an event with another content key.
+///
+/// That is unknown if the trigger's `splitOn` has selected only a part of the event.
+async fn is_of_other_event(api: &Api, run: RunId, id: &str, content: &str) -> Result<bool, EngineError> {
+    // The sender repeats the event after this error. If the run was deleted meanwhile, its key is then free.
+    let unreadable = || EngineError::Unavailable(format!("run {run} of an event with this ID can't be read"));
+    let head = api.runs.head(run).await.map_err(|_| unreadable())?;
+    let body = history::inspect(api, &head, |run| run.firing().outputs["body"].clone()).await;
+    let body = body.map_err(|_| unreadable())?;
+    let stored = if let [only] = body.items() { only } else { &body };
+    let is_event = ["eventType", "specversion"].iter().any(|field| stored.get(field).is_some());
+    Ok(is_event && id_key(stored).as_deref() == Some(id) && content_key(stored) != content)
+}
+
+fn id_key(event: &Value) -> Option<String> {
+    let id = event.get("id").filter(|id| !id.to_text().is_empty())?;
+    Some(format!("{}{id}", event.get("source").unwrap_or(&event["topic"])))
+}
+
+/// It leaves out the time and the extensions, which a sender may set anew for each delivery.
+fn content_key(event: &Value) -> String {
+    let text = |name: &str, other: &str| Value::from(&*event.get(name).unwrap_or(&event[other]).to_text());
+    let has_schema =
+        ["data", "data_base64", "eventType", "specversion"].iter().any(|field| event.get(field).is_some());
+    let identity = Value::from(vec![
+        text("source", "topic"),
+        text("type", "eventType"),
+        Value::from(&*event["id"].to_text()),
+        Value::from(&*event["subject"].to_text()),
+        canonical(if has_schema { &event["data"] } else { event }),
+        event["data_base64"].clone(),
+    ]);
+    format!("event:{}", BASE64.encode(digest(&SHA256, identity.to_json().as_bytes())))
+}
+
+/// The same value for each way to write it: with sorted keys, and with `1.0` as `1`.
+fn canonical(value: &Value) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(canonical).collect(),
+        Value::Object(_) => {
+            let mut entries: Vec<_> = value.entries().map(|(key, inner)| (key, canonical(inner))).collect();
+            entries.sort_unstable_by_key(|(key, _)| *key);
+            Value::object(entries)
+        }
+        Value::Float(_) => value.to_integer().map_or_else(|| value.clone(), Value::Int),
+        _ => value.clone(),
+    }
+}
