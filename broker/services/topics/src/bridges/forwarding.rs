@@ -474,7 +474,7 @@ impl<'a> Bridge<'a> {
                         self.resync.idle_wait.on_copy();
                     } else {
                         if let Some(at) = two_way {
-                            feeds[at].replaced.on_import(publish.topic, publish.payload);
+                            feeds[at].replaced.on_import(publish.topic, publish.payload, importer.now);
                         }
                         match importer.store(&publish, defect.as_ref(), &mut rounds) {
                             Ok(is_stored) => count += u64::from(is_stored),

@@ -21,16 +21,15 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const TOPICS_MAX: usize = 100_000;
 /// Beyond this, one entry stands for all earlier values of a topic.
 const VALUES_PER_TOPIC_MAX: usize = 32;
-/// The limits of a summary, which is written with each cursor.
-const STORED_TOPICS_MAX: usize = 64;
-const STORED_VALUES_MAX: usize = 4;
+/// A summary is written with each cursor. This has room for about 600 topics with one change each.
+const SUMMARY_BYTES_MAX: usize = 16 * 1024;
 
 /// The stored summary of one partition.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ReplacedRow {
     #[prost(message, repeated, tag = "1")]
     topics: Vec<TopicRow>,
-    /// The hub's values from this time on may have replaced values that aren't listed.
+    /// The values from this time on may have replaced values that aren't listed.
     #[prost(uint64, optional, tag = "2")]
     unlisted_since_ms: Option<u64>,
 }
@@ -39,24 +38,28 @@ pub(super) struct ReplacedRow {
 struct TopicRow {
     #[prost(fixed64, tag = "1")]
     topic: u64,
-    #[prost(fixed64, optional, tag = "2")]
-    current: Option<u64>,
+    #[prost(fixed32, optional, tag = "2")]
+    current: Option<u32>,
     /// Empty if the earlier values aren't known.
-    #[prost(fixed64, repeated, tag = "3")]
-    replaced: Vec<u64>,
+    #[prost(fixed32, repeated, tag = "3")]
+    replaced: Vec<u32>,
     #[prost(uint64, tag = "4")]
-    written_ms: u64,
+    changed_ms: u64,
+    #[prost(bool, tag = "5")]
+    is_imported: bool,
 }
 
 /// The hashes of one topic's payloads.
 #[derive(Default)]
 struct Values {
     /// `None` after a deletion.
-    current: Option<u64>,
-    /// When the hub wrote it. `None` if it was imported.
-    written: Option<TimestampMs>,
+    current: Option<u32>,
+    /// When the topic got that value.
+    changed: TimestampMs,
+    /// Whether the hub has written it.
+    is_own: bool,
     /// The earlier payloads, the oldest first, each with the time at which it can be forgotten.
-    replaced: VecDeque<(u64, Instant)>,
+    replaced: VecDeque<(u32, Instant)>,
     /// Until this time, it has had further payloads that aren't known.
     has_unknown_until: Option<Instant>,
 }
@@ -66,8 +69,20 @@ impl Values {
         !self.replaced.is_empty() || self.has_unknown_until.is_some()
     }
 
-    fn set(&mut self, new: Option<u64>, written: Option<TimestampMs>) {
-        self.written = written;
+    fn row(&self, topic: u64) -> TopicRow {
+        let known = self.replaced.iter().filter(|_| self.has_unknown_until.is_none());
+        let replaced = known.map(|(value, _)| *value).collect();
+        TopicRow {
+            topic,
+            current: self.current,
+            replaced,
+            changed_ms: self.changed.0,
+            is_imported: !self.is_own,
+        }
+    }
+
+    fn set(&mut self, new: Option<u32>, changed: TimestampMs, is_own: bool) {
+        (self.changed, self.is_own) = (changed, is_own);
         if let Some(old) = std::mem::replace(&mut self.current, new) {
             self.replaced.retain(|(value, _)| *value != old);
             self.replaced.push_back((old, Instant::now() + ROLLBACK_MAX));
@@ -93,8 +108,8 @@ fn hash(bytes: &[u8]) -> u64 {
     digest(&SHA256, bytes).as_ref().first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-fn value_of(payload: &[u8]) -> Option<u64> {
-    (!payload.is_empty()).then(|| hash(payload))
+fn value_of(payload: &[u8]) -> Option<u32> {
+    (!payload.is_empty()).then(|| hash(payload) as u32)
 }
 
 impl ReplacedValues {
@@ -104,7 +119,8 @@ impl ReplacedValues {
         let entry = |topic: &TopicRow| {
             let values = Values {
                 current: topic.current,
-                written: Some(TimestampMs(topic.written_ms)),
+                changed: TimestampMs(topic.changed_ms),
+                is_own: !topic.is_imported,
                 replaced: topic.replaced.iter().map(|value| (*value, until)).collect(),
                 has_unknown_until: topic.replaced.is_empty().then_some(until),
             };
@@ -119,24 +135,21 @@ impl ReplacedValues {
         }
     }
 
-    /// The summary to store. It lists deletions first, because no retained message shows their time.
+    /// The summary to store. It lists deletions first, because no retained message shows their time. The hub's other changes follow.
     pub(super) fn summary(&self) -> ReplacedRow {
-        let with_past = self.topics.iter().filter(|(_, values)| values.has_past());
-        let mut changed: Vec<_> = with_past
-            .filter_map(|(topic, values)| Some((values.current.is_some(), values.written?, *topic, values)))
-            .collect();
-        changed.sort_unstable_by_key(|(has_value, written, topic, _)| (*has_value, *written, *topic));
-        let unlisted = changed.iter().skip(STORED_TOPICS_MAX).map(|(_, written, ..)| *written);
+        let mut changed: Vec<_> = self.topics.iter().filter(|(_, values)| values.has_past()).collect();
+        changed.sort_unstable_by_key(|(topic, values)| {
+            (!values.is_own, values.current.is_some(), values.changed, **topic)
+        });
+        let mut bytes = 0;
+        let rows = changed.iter().map(|(topic, values)| values.row(**topic)).take_while(|row| {
+            bytes += prost::Message::encoded_len(row);
+            bytes <= SUMMARY_BYTES_MAX
+        });
+        let topics: Vec<TopicRow> = rows.collect();
+        let unlisted = changed.iter().skip(topics.len()).map(|(_, values)| values.changed);
         let unlisted_since_ms = unlisted.chain(self.unlisted_since).min().map(|since| since.0);
-        let row = |(_, written, topic, values): (bool, TimestampMs, u64, &Values)| {
-            let fits = values.has_unknown_until.is_none() && values.replaced.len() <= STORED_VALUES_MAX;
-            let replaced = values.replaced.iter().filter(|_| fits).map(|(value, _)| *value).collect();
-            TopicRow { topic, current: values.current, replaced, written_ms: written.0 }
-        };
-        ReplacedRow {
-            topics: changed.into_iter().take(STORED_TOPICS_MAX).map(row).collect(),
-            unlisted_since_ms,
-        }
+        ReplacedRow { topics, unlisted_since_ms }
     }
 
     /// A topic's entry, and whether it is new.
@@ -146,17 +159,16 @@ impl ReplacedValues {
         (!is_new || self.topics.len() < TOPICS_MAX).then(|| (self.topics.entry(key).or_default(), is_new))
     }
 
-    /// Notes a retained message of the hub. `is_own`: the hub has written it, and the remote broker may have had earlier values.
-    pub(super) fn on_stored(&mut self, message: &Message, is_own: bool) {
+    /// Notes a retained message. `is_own`: the hub has written it. `has_past`: the bridge has exchanged values before.
+    pub(super) fn on_stored(&mut self, message: &Message, is_own: bool, has_past: bool) {
         if self.has_all_topics {
             return;
         }
-        let written = is_own.then_some(message.enqueued);
-        let is_unlisted = is_own && self.unlisted_since.is_some_and(|since| since <= message.enqueued);
+        let is_unlisted = has_past && self.unlisted_since.is_some_and(|since| since <= message.enqueued);
         let Some((values, is_new)) = self.values(message.topic()) else { return };
         let value = value_of(message.payload());
         if values.current != value {
-            values.set(value, written);
+            values.set(value, message.enqueued, is_own);
         }
         if is_new && is_unlisted {
             values.has_unknown_until = Some(Instant::now() + ROLLBACK_MAX);
@@ -168,13 +180,13 @@ impl ReplacedValues {
         (self.has_all_topics, self.unlisted_since) = (true, None);
     }
 
-    /// Notes a value that the hub has written and exports. `has_past`: the remote broker may have had earlier values of the hub.
+    /// Notes a value that the hub has written and exports. `has_past`: the bridge has exchanged values before.
     pub(super) fn on_export(&mut self, message: &Message, has_past: bool) {
         let may_be_unknown = has_past && !self.has_all_topics;
         let Some((values, is_new)) = self.values(message.topic()) else { return };
         let value = value_of(message.payload());
         if is_new || values.current != value {
-            values.set(value, Some(message.enqueued));
+            values.set(value, message.enqueued, true);
         }
         if is_new && may_be_unknown {
             values.has_unknown_until = Some(Instant::now() + ROLLBACK_MAX);
@@ -182,10 +194,10 @@ impl ReplacedValues {
     }
 
     /// Notes a value that the hub imports.
-    pub(super) fn on_import(&mut self, topic: &str, payload: &[u8]) {
+    pub(super) fn on_import(&mut self, topic: &str, payload: &[u8], now: TimestampMs) {
         let value = value_of(payload);
         if let Some((values, _)) = self.values(topic).filter(|(values, _)| values.current != value) {
-            values.set(value, None);
+            values.set(value, now, false);
         }
     }
 
@@ -210,7 +222,7 @@ impl ReplacedValues {
         let (Some(values), Some(copy)) = (self.topics.get(&hash(topic.as_bytes())), value_of(payload)) else {
             return false;
         };
-        values.written.is_some()
+        values.is_own
             && values.current != Some(copy)
             && (values.has_unknown_until.is_some() || values.replaced.iter().any(|(value, _)| *value == copy))
     }
@@ -224,10 +236,16 @@ mod tests {
 
     #[test]
     fn the_stored_form_is_pinned() {
-        let topic = TopicRow { topic: hash(b"abc"), current: Some(1), replaced: vec![2], written_ms: 3 };
+        let topic = TopicRow {
+            topic: hash(b"abc"),
+            current: Some(1),
+            replaced: vec![2],
+            changed_ms: 3,
+            is_imported: true,
+        };
         let row = ReplacedRow { topics: vec![topic], unlisted_since_ms: Some(4) };
-        let expected = b"\x0a\x1e\x09\xba\x78\x16\xbf\x8f\x01\xcf\xea\x11\x01\0\0\0\0\0\0\0\
-            \x1a\x08\x02\0\0\0\0\0\0\0\x20\x03\x10\x04";
+        let expected = b"\x0a\x18\x09\xba\x78\x16\xbf\x8f\x01\xcf\xea\x15\x01\0\0\0\
+            \x1a\x04\x02\0\0\0\x20\x03\x28\x01\x10\x04";
         assert_eq!(row.encode_to_vec(), expected);
     }
 }

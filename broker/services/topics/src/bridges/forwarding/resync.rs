@@ -319,7 +319,7 @@ impl Bridge<'_> {
         };
         let (feed, topic) = (&mut self.exports.feeds[at], message.topic());
         if is_two_way(self.setting, topic) {
-            feed.replaced.on_stored(message, !message.is_by(&self.client) && !feed.is_new());
+            feed.replaced.on_stored(message, !message.is_by(&self.client), !feed.is_new());
         }
         let is_restoring = self.resync.stage == Stage::Restoring;
         let is_exported = if message.is_by(&self.client) {

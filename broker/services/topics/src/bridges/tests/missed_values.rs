@@ -169,8 +169,8 @@ async fn a_value_that_the_hub_has_replaced_long_ago_is_a_change() {
 
 #[tokio::test(start_paused = true)]
 async fn a_power_failure_of_both_brokers_does_not_undo_the_changes_of_the_hub() {
-    // The summary in the cursor has no room for 200 topics.
-    for (is_v311, others, outage_hours) in [(false, 0, 0), (true, 0, 24), (false, 200, 24)] {
+    // The summary in the cursor has no room for 700 topics.
+    for (is_v311, others, outage_hours) in [(false, 0, 0), (true, 0, 24), (false, 700, 24)] {
         let mut world = World::new().await;
         world.remote.is_v311 = is_v311;
         world.configure(&["#"], &["#"]).await;
@@ -211,7 +211,9 @@ async fn a_power_failure_of_both_brokers_does_not_undo_the_changes_of_the_hub() 
 async fn a_bridge_that_has_started_again_imports_changes_that_are_no_rollback() {
     let mut world = World::with_open_valve().await;
     let exports = world.reconnect(world.open_exports().await).await;
-    world.publish("valve", "closed", true).await;
+    for number in 0..10 {
+        world.publish("valve", &number.to_string(), true).await;
+    }
     drop(world.reconnect(exports).await);
     world.remote.retain("valve", "half");
     let mut exports = world.reconnect(world.open_exports().await).await;
@@ -250,4 +252,18 @@ async fn without_a_stored_summary_the_recent_changes_of_the_hub_win() {
     world.remote.retain("valve", "open");
     world.connect().await;
     world.assert_both_retain(&[("lamp", "off"), ("valve", "closed")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_values_before_an_import_are_remembered_across_a_restart() {
+    let mut world = World::with_open_valve().await;
+    let exports = world.reconnect(world.open_exports().await).await;
+    world.remote.publish("valve", "half");
+    drop(world.reconnect(exports).await);
+    let exports = world.reconnect(world.open_exports().await).await;
+    world.publish("valve", "closed", true).await;
+    drop(world.reconnect(exports).await);
+    world.remote.retain("valve", "open");
+    world.connect().await;
+    world.assert_both_retain(&[("valve", "closed")]).await;
 }
