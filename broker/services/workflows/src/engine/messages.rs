@@ -207,3 +207,11 @@ pub(super) struct TriggerReport {
     #[prost(message, repeated, tag = "10")]
     pub(super) recent_errors: Vec<TriggerError>,
 }
+
+impl TriggerReport {
+    pub(super) fn add_error(&mut self, error: TriggerError) {
+        self.errors += 1;
+        self.last_error = Some(error.summary());
+        error.add_to(&mut self.recent_errors);
+    }
+}

@@ -35,7 +35,6 @@ use super::messages::{EngineError, TriggerReport};
 use super::resources::Resources;
 use super::stored::{CLOCK_ROW, Detail, Triggers};
 use super::trigger_errors::TriggerError;
-use super::triggers::records::Event;
 use crate::trigger_state::Collection;
 
 pub(super) type Task = BoxFuture<'static, ()>;
@@ -359,9 +358,8 @@ impl Partition {
     }
 
     /// Records that a trigger has started no run because of an error.
-    pub(super) fn report_trigger_error(&self, workflow: &str, event: Option<&Event>, message: &str) {
+    pub(super) fn report_trigger_error(&self, workflow: &str, error: TriggerError) {
         self.resources.failures.trigger_failed(workflow);
-        let error = TriggerError::new(event, self.now_ms(), message);
         self.state.lock().workflow(workflow).report.add_error(error);
     }
 }

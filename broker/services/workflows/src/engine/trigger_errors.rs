@@ -4,9 +4,6 @@ use fleetline_expression::time::format_ms;
 use prost::Message;
 use serde::{Serialize, Serializer};
 
-use super::messages::TriggerReport;
-use super::triggers::records::Event;
-
 const RECENT_MAX: usize = 20;
 const TEXT_BYTES_MAX: usize = 1024;
 
@@ -28,19 +25,15 @@ pub(crate) struct TriggerError {
 }
 
 impl TriggerError {
-    pub(super) fn new(event: Option<&Event>, now_ms: u64, message: &str) -> TriggerError {
-        let source = event.map(|event| match (event.message.topic(), event.device()) {
-            (Some(topic), _) => format!("topic {topic}"),
-            (None, Some(device)) => format!("device {device}"),
-            (None, None) => format!("partition {}", event.message.partition.index()),
-        });
+    pub(super) fn new(source: &str, time_ms: u64, message: &str) -> TriggerError {
         let shortened = |text: &str| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
-        TriggerError {
-            time_ms: event.map_or(now_ms, |event| event.message.enqueued.0),
-            source: shortened(&source.unwrap_or_default()),
-            message: shortened(message),
-            count: 1,
-        }
+        TriggerError { time_ms, source: shortened(source), message: shortened(message), count: 1 }
+    }
+
+    /// The error in one line.
+    pub(super) fn summary(&self) -> String {
+        let origin = format!("{} at {}", self.source, format_ms(self.time_ms as i64));
+        format!("{}: {}", origin.trim_start(), self.message)
     }
 
     /// Adds the error to a list that has the newest first. A repetition takes no further place, so it displaces no other error.
@@ -53,16 +46,6 @@ impl TriggerError {
         }
         recent.insert(recent.partition_point(|known| known.time_ms > self.time_ms), self);
         recent.truncate(RECENT_MAX);
-    }
-}
-
-impl TriggerReport {
-    pub(super) fn add_error(&mut self, error: TriggerError) {
-        let TriggerError { time_ms, source, message, .. } = &error;
-        let origin = format!("{source} at {}", format_ms(*time_ms as i64));
-        self.last_error = Some(format!("{}: {message}", origin.trim_start()));
-        self.errors += 1;
-        error.add_to(&mut self.recent_errors);
     }
 }
 

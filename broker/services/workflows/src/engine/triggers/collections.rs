@@ -25,6 +25,7 @@ use crate::engine::partition::{Partition, TriggerUpdate, received};
 use crate::engine::resources::Deployed;
 use crate::engine::start::{capacity, start};
 use crate::engine::stored::{pack, unpack};
+use crate::engine::trigger_errors::TriggerError;
 use crate::trigger_state::{Collection, RecordMark};
 
 /// Further alarms are only counted.
@@ -205,7 +206,7 @@ async fn start_if_due(partition: &Arc<Partition>, deployed: Deployed) -> Option<
         Err(error) => Err(EngineError::Invalid(error)),
     };
     if let Err(EngineError::Invalid(error)) = started {
-        partition.report_trigger_error(&workflow.id, None, &error);
+        partition.report_trigger_error(&workflow.id, TriggerError::new("", partition.now_ms(), &error));
         return discard();
     }
     started.ok()

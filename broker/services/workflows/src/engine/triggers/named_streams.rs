@@ -30,7 +30,6 @@ use crate::engine::handle::Start;
 use crate::engine::messages::EngineError;
 use crate::engine::resources::{Deployed, Resources};
 use crate::engine::stream_progress::Progress;
-use crate::engine::trigger_errors::TriggerError;
 
 const GROUP_PREFIX: &str = "$workflow/";
 const READ_BYTES: u64 = 64 << 10;
@@ -284,8 +283,7 @@ impl Reader<'_> {
             return Err(EngineError::Conflict("the workflow has a new version".to_owned()));
         }
         resources.failures.trigger_failed(workflow);
-        let noted = TriggerError::new(Some(event), resources.devices.now_ms(), &error);
-        self.progress.lock().report.add_error(noted);
+        self.progress.lock().report.add_error(event.error(&error));
         let error = &error[..error.floor_char_boundary(1024)];
         if let Some(suppressed) = LOG.allow(workflow) {
             let (stream, partition) = (self.subscription.stream.as_str(), self.partition.index());

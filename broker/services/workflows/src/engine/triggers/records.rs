@@ -21,6 +21,7 @@ use fleetline_workflow::{Trigger, TriggerKind};
 use crate::apps::kind_of_records;
 use crate::calls::stream::trigger_body;
 use crate::engine::resources::{Deployed, Resources};
+use crate::engine::trigger_errors::TriggerError;
 
 /// A workflow's triggers on the partitions of devices and topics.
 pub(super) fn hub_triggers(deployed: &Deployed) -> impl Iterator<Item = &Trigger> {
@@ -49,8 +50,8 @@ pub(in crate::engine) fn topic_filters(resources: &Resources) -> Vec<String> {
 }
 
 /// A record that triggers can get.
-pub(in crate::engine) struct Event {
-    pub(in crate::engine) message: Message,
+pub(super) struct Event {
+    pub(super) message: Message,
     source: HubTrigger,
     body: OnceLock<Value>,
 }
@@ -85,8 +86,18 @@ impl Event {
     }
 
     /// The device that the record is from or about.
-    pub(in crate::engine) fn device(&self) -> Option<String> {
+    pub(super) fn device(&self) -> Option<String> {
         self.message.sender().map(|(device, _)| device)
+    }
+
+    /// An error because of which this record has started no run.
+    pub(super) fn error(&self, message: &str) -> TriggerError {
+        let source = match (self.message.topic(), self.device()) {
+            (Some(topic), _) => format!("topic {topic}"),
+            (None, Some(device)) => format!("device {device}"),
+            (None, None) => format!("partition {}", self.message.partition.index()),
+        };
+        TriggerError::new(&source, self.message.enqueued.0, message)
     }
 
     /// The outputs for a trigger of `workflow`, or `None` if the trigger doesn't get this record.

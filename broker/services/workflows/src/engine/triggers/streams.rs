@@ -405,8 +405,9 @@ impl Subscriber {
                         last_receipt = Some(receipt);
                     }
                     Err(error) => {
-                        let event = events.iter().rfind(|event| event.message.offset < next);
-                        partition.report_trigger_error(&self.workflow, event, &error);
+                        if let Some(event) = events.iter().rfind(|event| event.message.offset < next) {
+                            partition.report_trigger_error(&self.workflow, event.error(&error));
+                        }
                     }
                 }
             }
@@ -464,7 +465,7 @@ fn evaluate(
                         found.others.extend(firings);
                     }
                 }
-                Err(error) => partition.report_trigger_error(&workflow.id, Some(event), &error),
+                Err(error) => partition.report_trigger_error(&workflow.id, event.error(&error)),
             }
         }
         if !found.keyed.is_empty() || !found.others.is_empty() {

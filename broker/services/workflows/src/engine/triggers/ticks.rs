@@ -22,6 +22,7 @@ use crate::engine::planted::Bug;
 use crate::engine::resources::{Deployed, Resources};
 use crate::engine::run::CLOCK_CHECK_INTERVAL;
 use crate::engine::start::{capacity, start};
+use crate::engine::trigger_errors::TriggerError;
 
 /// A stored tick that is further ahead than this came from a wrong clock, and must not silence the trigger.
 const TICK_AHEAD_MS_MAX: i64 = 3_600_000;
@@ -134,7 +135,7 @@ async fn check(partition: &Arc<Partition>, deployed: &Deployed, index: usize) ->
     match started {
         Ok(receipt) => received(receipt).await,
         Err(EngineError::Invalid(error)) => {
-            partition.report_trigger_error(&workflow.id, None, &error);
+            partition.report_trigger_error(&workflow.id, TriggerError::new("", partition.now_ms(), &error));
             store(tick.at_ms).await;
         }
         Err(_) => return Next::AfterARunEnds(i64::MAX),
