@@ -83,7 +83,7 @@ impl Values {
 
     fn set(&mut self, new: Option<u32>, changed: TimestampMs, is_own: bool) {
         (self.changed, self.is_own) = (changed, is_own);
-        if let Some(old) = std::mem::replace(&mut self.current, new) {
+        if let Some(old) = std::mem::replace(&mut self.current, new).filter(|old| Some(*old) != new) {
             self.replaced.retain(|(value, _)| *value != old);
             self.replaced.push_back((old, Instant::now() + ROLLBACK_MAX));
         }
@@ -184,10 +184,7 @@ impl ReplacedValues {
     pub(super) fn on_export(&mut self, message: &Message, has_past: bool) {
         let may_be_unknown = has_past && !self.has_all_topics;
         let Some((values, is_new)) = self.values(message.topic()) else { return };
-        let value = value_of(message.payload());
-        if is_new || values.current != value {
-            values.set(value, message.enqueued, true);
-        }
+        values.set(value_of(message.payload()), message.enqueued, true);
         if is_new && may_be_unknown {
             values.has_unknown_until = Some(Instant::now() + ROLLBACK_MAX);
         }

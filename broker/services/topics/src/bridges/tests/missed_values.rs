@@ -267,3 +267,18 @@ async fn the_values_before_an_import_are_remembered_across_a_restart() {
     world.connect().await;
     world.assert_both_retain(&[("valve", "closed")]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_repeats_an_import_is_a_change_of_the_hub() {
+    for (payload, expected) in [("closed", &[("valve", "closed")][..]), ("", &[])] {
+        let mut world = World::with_open_valve().await;
+        let mut exports = world.reconnect(world.open_exports().await).await;
+        world.remote.publish("valve", payload);
+        exports = world.reconnect(exports).await;
+        world.publish("valve", payload, true).await;
+        drop(world.reconnect(exports).await);
+        world.remote.retain("valve", "open");
+        world.connect().await;
+        world.assert_both_retain(expected).await;
+    }
+}
