@@ -16,6 +16,7 @@ use fleetline_types::{NodeId, Offset, PartitionId};
 use tokio::sync::watch;
 
 use crate::devices::hub::DeviceHub;
+use crate::open_calls::OpenCalls;
 use crate::stream::{Hub, HubError};
 
 /// The services of release 0.2.0. New code uses [`ServiceId`].
@@ -152,6 +153,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// The rule for connections to destinations that hub settings name. Connections through it wait while the hub is
     /// [paused](crate::outbound). The default has no pause, so an implementation returns [`pausing`](crate::outbound::pausing).
     fn address_rule(&self) -> Arc<AddressRule> {
+        Arc::default()
+    }
+
+    /// The calls that a planned stop or leader transfer of this node waits for. The default is never paused.
+    fn open_calls(&self) -> Arc<OpenCalls> {
         Arc::default()
     }
 

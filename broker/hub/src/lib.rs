@@ -24,6 +24,7 @@
 //! | [`session`], [`socket_io`] | a device's session and socket, for MQTT and AMQP |
 //! | [`viewer`], [`twin_secrets`] | a record or a twin as a caller may see it |
 //! | [`memory_pool`] | how much memory front ends and services may use |
+//! | [`open_calls`] | the calls that a planned stop or leader transfer waits for |
 //! | [`periodic`] | timers for background loops, which share their wake-ups |
 //! | [`retry`] | the policy of retry loops |
 //! | `memory` | an in-memory hub for tests (feature `testkit`) |
@@ -51,6 +52,7 @@ pub mod manual;
 pub mod memory;
 pub mod memory_pool;
 pub mod named_streams;
+pub mod open_calls;
 pub mod outbound;
 pub mod periodic;
 pub mod provisioning;

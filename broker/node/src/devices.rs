@@ -39,6 +39,7 @@ use fleetline_hub::devices::callable::Callable;
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer};
 use fleetline_hub::memory_pool::{MemoryPool, Purpose};
+use fleetline_hub::open_calls::OpenCalls;
 use fleetline_hub::periodic;
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{Appended, HubError};
@@ -106,6 +107,7 @@ pub(crate) struct NodeDevices {
     searches: searches::Searches,
     /// The process that each other node has last named.
     incarnations: Mutex<BTreeMap<NodeId, u64>>,
+    pub(crate) open_calls: Arc<OpenCalls>,
     pool: MemoryPool,
 }
 
@@ -145,6 +147,7 @@ impl NodeDevices {
             callable: Callable::default(),
             refusals: shared_barrier::SharedBarriers::default(),
             incarnations: Mutex::default(),
+            open_calls: Arc::default(),
             searches: searches::Searches::new(),
             pool: parts.pool,
             connections: parts.connections,
@@ -625,11 +628,14 @@ impl NodeDevices {
         let refused = self.connections.refusals().last_of(&call.refused);
         let mut response = GatewayAnswer { refused, ..GatewayAnswer::default() };
         self.connections.tell(&call, &mut response);
-        let method = match call.method {
-            Some(method) => Some(self.connections.call(method).await),
-            None => None,
+        let Some(method) = call.method else { return response };
+        let gate = self.open_calls.of_node();
+        let open = if call.can_wait { gate.try_open() } else { Some(gate.force_open()) };
+        let answer = match open {
+            Some(_open) => self.connections.call(method).await,
+            None => MethodAnswer::without(MethodAnswer::NOT_ONLINE),
         };
-        GatewayAnswer { method, ..response }
+        GatewayAnswer { method: Some(answer), ..response }
     }
 
     /// Answers a request for a partition that this node leads.

@@ -34,6 +34,7 @@ pub struct Node {
     pub(crate) frontends: Frontends,
     pub(crate) http: Arc<HttpContext>,
     pub(crate) services: NodeServices,
+    pub(crate) open_calls: Arc<fleetline_hub::open_calls::OpenCalls>,
     pub(crate) _kinds: Kinds,
     pub(crate) front: QuicFront,
     pub(crate) ops: OpsServer,

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`service`] | have the node start, mount and stop a service |
 //! | [`leader`] | run a task while this node leads a partition |
+//! | [`open_calls`] | have a planned stop or leader transfer wait for a call and its result |
 //! | [`follower`] | process a partition's records at least once, from a stored [`cursor`] |
 //! | [`read_interval`] | read new records on a timer, while the log still has them in memory |
 //! | [`commit`] | store the changes that records cause in the same log entry as the follower's checkpoint |
@@ -59,4 +60,5 @@ pub mod visible_start;
 
 pub use codec::Codec;
 pub use documents::Table;
+pub use fleetline_hub::open_calls;
 pub use service::{Service, Services};

@@ -1,8 +1,9 @@
 //! The life cycle of a service, and the list of services that a node holds.
 //!
 //! A service is constructed from an `Arc<dyn Cluster>`, and registers its [`Router`](crate::rpc::Router) in its
-//! constructor. The node then calls [`Service::http_routes`] and [`Service::run`]. At shutdown it calls
-//! [`Service::drain`], closes its client connections, calls [`Service::stop`] and cancels `run`.
+//! constructor. The node then calls [`Service::http_routes`] and [`Service::run`]. At shutdown it waits for
+//! [open calls](crate::open_calls), calls [`Service::drain`], closes its client connections, calls [`Service::stop`] and
+//! cancels `run`.
 
 use std::sync::{Arc, Weak};
 

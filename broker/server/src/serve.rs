@@ -244,7 +244,9 @@ pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), Cli
     // After a failure the disk may be broken, so skip the graceful shutdown, which would report the state as saved.
     stopped?;
     service_manager.stopping();
-    tracing::info!("stopping: closing the ports, transferring leadership, then closing connections");
+    tracing::info!(
+        "stopping: finishing open calls, closing the ports, transferring leadership, then closing connections"
+    );
     node.shutdown().await;
     // The last log lines and spans are exported by separate threads.
     tokio::task::spawn_blocking(move || exports.end()).await.map_err(failed)

@@ -70,6 +70,8 @@ def failover() -> None:
             assert call(callback, {"approved": True})["status"] in (200, 202)
         alarms = [ended(run["name"]) for run in runs(f"{app}/alarm")]
         equal([steps["Once"]["error"]["code"] for steps in alarms], ["OutcomeUnknown"] * READINGS, "open single calls")
+        first_attempts = [steps["Repeat"]["retryHistory"][0]["code"] for steps in alarms]
+        equal(first_attempts, ["Interrupted"] * READINGS, "the attempts of repeated calls")
         equal(len(server.calls["/once"]), READINGS, "calls without retries")
         equal(len(set(server.calls["/repeat"])), READINGS, "different tracking IDs and bodies")
         equal(get(f"/devices/{device}")["cloudToDeviceMessageCount"], READINGS, "commands")

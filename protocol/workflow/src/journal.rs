@@ -64,6 +64,8 @@ pub(crate) enum Event {
     },
     /// The pause before a retry or poll is over, and the call is made.
     Sent(StepId),
+    /// A call's result was lost, and the call is made again. That uses up no retry. It exists from feature level 5 on.
+    Interrupted(StepId),
     /// A webhook now only waits for its callback.
     Subscribed(StepId),
     /// A step has ended. The inputs of a variable action that succeeded are also the change to the variable.
@@ -145,6 +147,7 @@ impl Event {
             | Event::Retry { step, .. }
             | Event::Poll { step, .. }
             | Event::Sent(step)
+            | Event::Interrupted(step)
             | Event::Subscribed(step)
             | Event::Ended(step, _)
             | Event::Tracked(step, _) => Some(*step),

@@ -128,6 +128,20 @@ impl Run {
         self.complete(effects)
     }
 
+    /// Records that an open call has lost its result and is made again. The history shows that as a failed attempt. The
+    /// events are appended to `events`, which are those of the last turn.
+    pub fn record_interruption(&mut self, call: CallId, now_ms: i64, events: &mut Vec<u8>) {
+        let length = events.len();
+        for event in [Event::Time(now_ms), Event::Interrupted(call.step())] {
+            let before = events.len();
+            event.append_to(events);
+            if self.state.apply(event).is_err() {
+                events.truncate(before);
+            }
+        }
+        self.stored_bytes += events.len() - length;
+    }
+
     /// A first turn that records the trigger and runs no step, for a run that has to wait for other runs.
     pub fn hold(&mut self) -> Turn {
         Turn { due_ms: None, is_ready: false, ..self.complete(Turn::default()) }

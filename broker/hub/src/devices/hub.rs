@@ -228,6 +228,9 @@ pub struct GatewayCall {
     /// Asks for this many top senders. Release 0.1.0 ignores it.
     #[prost(uint32, tag = "5")]
     pub loudest: u32,
+    /// The method can be called later, so a stopping node reports the device as offline. Releases up to 0.4.0 ignore it.
+    #[prost(bool, tag = "6")]
+    pub can_wait: bool,
 }
 
 /// Notifies a session that its state at the leader has changed.

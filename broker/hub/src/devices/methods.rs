@@ -53,6 +53,7 @@ pub struct Invocation {
     connect: Duration,
     response: Duration,
     total: Duration,
+    can_wait: bool,
 }
 
 impl Invocation {
@@ -86,7 +87,14 @@ impl Invocation {
             connect: within(connect),
             response: within(response),
             total: within(connect + response),
+            can_wait: false,
         })
+    }
+
+    /// For a caller that tries an offline device again. A stopping node then doesn't start a call that it might cut off.
+    #[must_use]
+    pub fn avoiding_stopping_nodes(self) -> Invocation {
+        Invocation { can_wait: true, ..self }
     }
 
     /// The longest time that [`Invocation::invoke`] takes.
@@ -133,7 +141,7 @@ impl Invocation {
                     payload: self.payload.clone(),
                     timeout_ms: u64::try_from(self.response.as_millis()).unwrap_or(u64::MAX),
                 };
-                let answer = timeout_at(deadline, call_device(hub, method)).await;
+                let answer = timeout_at(deadline, call_device(hub, method, self.can_wait)).await;
                 let answer = answer.unwrap_or_else(|_| Ok(MethodAnswer::without(MethodAnswer::TIMED_OUT)))?;
                 // The device has disconnected or moved to another node, and was not called.
                 if answer.outcome != MethodAnswer::NOT_ONLINE {
@@ -181,9 +189,13 @@ fn not_looked_up() -> AskError {
     HubError::Unavailable("the device's partition".to_owned()).into()
 }
 
-async fn call_device(hub: &dyn DeviceHub, method: MethodCall) -> Result<MethodAnswer, MethodError> {
+async fn call_device(
+    hub: &dyn DeviceHub,
+    method: MethodCall,
+    can_wait: bool,
+) -> Result<MethodAnswer, MethodError> {
     let node = method.place.node.into();
-    let request = GatewayCall { method: Some(method), ..GatewayCall::default() };
+    let request = GatewayCall { method: Some(method), can_wait, ..GatewayCall::default() };
     match hub.call_gateway(node, request).await {
         Ok(GatewayAnswer { method: Some(answer), .. }) => Ok(answer),
         Ok(GatewayAnswer { method: None, .. }) => {

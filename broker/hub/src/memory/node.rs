@@ -24,6 +24,7 @@ use super::partition::Partition;
 use crate::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
 use crate::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer};
 use crate::memory_pool::MemoryPool;
+use crate::open_calls::OpenCalls;
 use crate::settings::HubSettings;
 use crate::stream::{
     Appended, GroupAssignment, Hub, HubError, Metadata, NodeInfo, PartitionInfo, ReadFrom, ReadReply, Reply,
@@ -44,6 +45,7 @@ pub struct MemoryNode {
     lease: Mutex<LeaseState>,
     is_refresh_failing: Mutex<bool>,
     pool: MemoryPool,
+    open_calls: Arc<OpenCalls>,
     this: Weak<MemoryNode>,
 }
 
@@ -64,6 +66,7 @@ impl MemoryNode {
             lease: Mutex::new(LeaseState::Held),
             is_refresh_failing: Mutex::new(false),
             pool: MemoryPool::default(),
+            open_calls: Arc::default(),
             this: this.clone(),
         })
     }
@@ -459,6 +462,10 @@ impl Cluster for MemoryNode {
 
     fn address_rule(&self) -> Arc<AddressRule> {
         crate::outbound::pausing(&AddressRule::default(), self.this())
+    }
+
+    fn open_calls(&self) -> Arc<OpenCalls> {
+        self.open_calls.clone()
     }
 
     fn end_if_alone(&self, partition: PartitionId) -> Option<Offset> {

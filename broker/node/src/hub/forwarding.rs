@@ -452,6 +452,10 @@ impl Cluster for ForwardingHub {
         fleetline_hub::outbound::pausing(&self.devices.address_rule, this)
     }
 
+    fn open_calls(&self) -> Arc<fleetline_hub::open_calls::OpenCalls> {
+        self.devices.open_calls.clone()
+    }
+
     fn end_if_alone(&self, partition: PartitionId) -> Option<Offset> {
         // A joining node serves no clients before this node knows it.
         if self.hub.control.view().nodes.len() != 1 {

@@ -9,12 +9,15 @@
 //! 2. If the target doesn't take over in time, the other voters are asked.
 //! 3. After a failed transfer, balancing leaves that node alone for a while, in all groups.
 //! 4. Balancing skips an active group while its peers answer so slowly that a transfer would take too long.
+//!
+//! A planned transfer first lets the partition's open calls finish. A transfer off a faulty node doesn't wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_cluster::leadership::{Conditions, Handicap};
+use fleetline_hub::open_calls::OpenCalls;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::{Group, GroupStatus};
 use fleetline_types::NodeId;
@@ -60,12 +63,13 @@ impl FailedTargets {
 /// Transfers leadership while the node runs.
 pub(super) struct LeaderTransfers {
     driver: Arc<Driver>,
+    open_calls: Arc<OpenCalls>,
     failed: Mutex<FailedTargets>,
 }
 
 impl LeaderTransfers {
-    pub(super) fn new(driver: Arc<Driver>) -> LeaderTransfers {
-        LeaderTransfers { driver, failed: Mutex::default() }
+    pub(super) fn new(driver: Arc<Driver>, open_calls: Arc<OpenCalls>) -> LeaderTransfers {
+        LeaderTransfers { driver, open_calls, failed: Mutex::default() }
     }
 
     /// Whether a transfer to `target` is likely to succeed now.
@@ -81,8 +85,11 @@ impl LeaderTransfers {
         self.driver.votes(target, group.id(), VOTES_TIMEOUT).await && has_whole_log(group, target).await
     }
 
-    /// Transfers the leadership of an impaired leader.
-    pub(super) async fn give_up(&self, group: &Group, target: NodeId, handicap: Handicap) {
+    /// Transfers the leadership of an impaired leader. Returns `false` if the transfer was abandoned.
+    pub(super) async fn give_up(&self, group: &Group, target: NodeId, handicap: Handicap) -> bool {
+        if handicap == Handicap::Maintenance {
+            return self.transfer_after_calls(group, target, self.can_lead(group, target)).await;
+        }
         if handicap == Handicap::SlowDisk {
             // This replica can't store a new term, so it wouldn't see the result. It stops sending heartbeats in any case, and
             // the other voters then hold an election if the target fails.
@@ -90,10 +97,41 @@ impl LeaderTransfers {
         } else {
             self.transfer(group, target).await;
         }
+        true
+    }
+
+    /// Lets the partition's open calls finish, and then transfers the leadership. After a wait, it returns `false` instead if
+    /// the target is stopping or `is_still_ready` is false. Calls resume unless the term has ended.
+    pub(super) async fn transfer_after_calls(
+        &self,
+        group: &Group,
+        target: NodeId,
+        is_still_ready: impl Future<Output = bool>,
+    ) -> bool {
+        let term = group.leader().1;
+        let gate = group.id().partition().map(|id| self.open_calls.of_leader(id, term)).unwrap_or_default();
+        let pause = gate.pause();
+        let mut is_ready = true;
+        if gate.has_open_calls() {
+            if !pause.finish_calls().await {
+                tracing::info!(group = %group.id(), "some calls did not finish in time, and may be repeated");
+            }
+            is_ready = self.driver.probe(target, VOTES_TIMEOUT).await
+                && is_still_ready.await
+                && group.leader().1 == term;
+        }
+        if is_ready {
+            self.transfer(group, target).await;
+        }
+        if group.leader().1 != term {
+            // The tasks of the old term are cancelled a moment later, and must not start a call until then.
+            gate.pause_forever();
+        }
+        is_ready
     }
 
     /// Transfers the leadership to `target`, or to another voter if `target` doesn't take it.
-    pub(super) async fn transfer(&self, group: &Group, target: NodeId) {
+    async fn transfer(&self, group: &Group, target: NodeId) {
         let term = group.leader().1;
         if !ask_to_lead(group, target).await {
             return;
@@ -183,6 +221,7 @@ async fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_hub::open_calls::FINISH_TIMEOUT;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 
     use super::*;
@@ -192,7 +231,7 @@ mod tests {
     async fn balancing_waits_for_a_follower_that_lacks_one_entry() {
         let network = MemNetwork::new(MemOptions::default());
         let (nodes, groups) = three_voters(&network).await;
-        let transfers = LeaderTransfers::new(driver_of(&nodes[0]));
+        let transfers = LeaderTransfers::new(driver_of(&nodes[0]), Arc::default());
         groups[1].stop().await;
         nodes[0].partition(PARTITION).unwrap().follow_level(2).await.unwrap();
         assert!(!transfers.is_ready(&groups[0], NodeId(2)).await);
@@ -203,7 +242,7 @@ mod tests {
     async fn balancing_waits_while_peers_answer_slowly() {
         let network = MemNetwork::new(MemOptions::default());
         let (nodes, groups) = three_voters(&network).await;
-        let transfers = LeaderTransfers::new(driver_of(&nodes[0]));
+        let transfers = LeaderTransfers::new(driver_of(&nodes[0]), Arc::default());
         groups[0].heartbeat_answered(Duration::from_secs(4));
         assert!(!transfers.is_ready(&groups[0], NodeId(2)).await);
         tokio::time::sleep(Duration::from_secs(30)).await;
@@ -214,12 +253,49 @@ mod tests {
     async fn another_voter_takes_over_when_the_target_does_not() {
         let network = MemNetwork::new(MemOptions::default());
         let (nodes, groups) = three_voters(&network).await;
-        let transfers = LeaderTransfers::new(driver_of(&nodes[0]));
+        let transfers = LeaderTransfers::new(driver_of(&nodes[0]), Arc::default());
         assert!(transfers.is_ready(&groups[0], NodeId(2)).await);
         groups[1].stop().await;
         transfers.transfer(&groups[0], NodeId(2)).await;
         assert!(groups[2].is_leader());
         assert!(transfers.failed.lock().is_paused(NodeId(2), Instant::now()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_planned_transfer_waits_for_open_calls() {
+        for handicap in [Handicap::Maintenance, Handicap::SlowDisk, Handicap::FullDisk, Handicap::CutLink] {
+            let network = MemNetwork::new(MemOptions::default());
+            let (nodes, groups) = three_voters(&network).await;
+            let transfers = LeaderTransfers::new(driver_of(&nodes[0]), Arc::default());
+            let (term, began) = (groups[0].leader().1, Instant::now());
+            let gate = transfers.open_calls.of_leader(PARTITION, term);
+            let _endless = gate.try_open().unwrap();
+            assert!(transfers.give_up(&groups[0], NodeId(2), handicap).await);
+            assert!(groups[1].led_after(term, TAKEOVER_TIMEOUT).await);
+            let is_planned = handicap == Handicap::Maintenance;
+            assert_eq!(
+                (began.elapsed() >= FINISH_TIMEOUT, gate.is_paused()),
+                (is_planned, is_planned),
+                "{handicap:?}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_resume_if_the_target_begins_to_stop_during_the_wait() {
+        let network = MemNetwork::new(MemOptions::default());
+        let (nodes, groups) = three_voters(&network).await;
+        let transfers = LeaderTransfers::new(driver_of(&nodes[0]), Arc::default());
+        let gate = transfers.open_calls.of_leader(PARTITION, groups[0].leader().1);
+        let call = gate.try_open().unwrap();
+        let stop_target = async {
+            gate.paused().await;
+            driver_of(&nodes[1]).leave();
+            drop(call);
+        };
+        let (is_done, ()) =
+            tokio::join!(transfers.transfer_after_calls(&groups[0], NodeId(2), async { true }), stop_target);
+        assert!(!is_done && groups[0].is_leader() && !gate.is_paused());
     }
 
     #[test]

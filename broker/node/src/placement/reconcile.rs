@@ -4,6 +4,7 @@
 //! decided by a pure function in `broker/state/cluster`. A step that fails is logged and tried again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +12,13 @@ use fleetline_cluster::leadership::Comparison;
 use fleetline_cluster::placement::control_voters_avoiding;
 use fleetline_cluster::reconcile::{Observed, ReconcileStep, next_step};
 use fleetline_cluster::{ControlCommand, ControlState, Placement};
+use fleetline_hub::open_calls::OpenCalls;
+use fleetline_partition::Partition;
 use fleetline_raft_driver::{Driver, Phase};
 use fleetline_raft_group::{Group, GroupStatus};
 use fleetline_types::{GroupId, NodeId, PartitionId, Term};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -62,8 +67,9 @@ impl Reconciler {
         hosting: Arc<LocalReplicas>,
         newcomers: Arc<Mutex<Learners>>,
         conditions: Arc<NodeConditions>,
+        open_calls: Arc<OpenCalls>,
     ) -> Reconciler {
-        let transfers = LeaderTransfers::new(driver.clone());
+        let transfers = LeaderTransfers::new(driver.clone(), open_calls);
         Reconciler { driver, control, hosting, lasts: Mutex::default(), newcomers, transfers, conditions }
     }
 
@@ -94,30 +100,49 @@ impl Reconciler {
         self.do_step(&group, &status, &desired, &learners, &OnceCell::new()).await;
     }
 
-    /// Reconciles the partitions until the node stops.
+    /// Reconciles the partitions until the node stops. A step that waits, such as a transfer, delays no other partition.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut pace = Pace::new(ticks(Duration::from_millis(500)), self.control.watch());
+        let (mut steps, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
         loop {
-            pace.next().await;
-            let state = self.control.view();
-            let led: Vec<_> = self.hosting.all().into_iter().filter(|p| p.group().is_leader()).collect();
+            let mut next = pin!(pace.next());
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(partition) = steps.next() => busy.remove(&partition),
+                    () = &mut next => break,
+                };
+            }
             // Probed once for all partitions, and only if one of them has something to do.
-            let live_nodes = OnceCell::new();
-            let steps = led.iter().map(|partition| async {
-                if let Some(placement) = state.placements.get(&partition.id()) {
-                    let status = partition.group().status();
-                    self.do_step(partition.group(), &status, &placement.replicas, &BTreeSet::new(), &live_nodes).await;
-                    self.report_reached(partition.id(), partition.group(), placement).await;
+            let live_nodes = Arc::new(OnceCell::new());
+            for partition in self.hosting.all() {
+                if partition.group().is_leader() && busy.insert(partition.id()) {
+                    steps.push(self.reconcile_partition(partition, live_nodes.clone()));
                 }
-                if let Err(error) = partition.follow_level(state.settings.feature_level).await {
-                    tracing::info!(partition = %partition.id(), %error, "raising the group's feature level failed and will be retried");
-                }
-                if let Err(error) = self.control.start_stream(partition).await {
-                    tracing::info!(partition = %partition.id(), %error, "setting the stream's first offset failed and will be retried");
-                }
-            });
-            futures::future::join_all(steps).await;
+            }
         }
+    }
+
+    /// Takes one step, and returns the partition's ID.
+    async fn reconcile_partition(
+        &self,
+        partition: Arc<Partition>,
+        live_nodes: Arc<OnceCell<BTreeSet<NodeId>>>,
+    ) -> PartitionId {
+        let state = self.control.view();
+        if let Some(placement) = state.placements.get(&partition.id()) {
+            let status = partition.group().status();
+            self.do_step(partition.group(), &status, &placement.replicas, &BTreeSet::new(), &live_nodes)
+                .await;
+            self.report_reached(partition.id(), partition.group(), placement).await;
+        }
+        if let Err(error) = partition.follow_level(state.settings.feature_level).await {
+            tracing::info!(partition = %partition.id(), %error, "raising the group's feature level failed and will be retried");
+        }
+        if let Err(error) = self.control.start_stream(&partition).await {
+            tracing::info!(partition = %partition.id(), %error, "setting the stream's first offset failed and will be retried");
+        }
+        partition.id()
     }
 
     async fn do_step(
@@ -181,8 +206,9 @@ impl Reconciler {
             ReconcileStep::TransferLeader(node) => {
                 // A leader that stays a voter hands over only to balance the load, and that can wait.
                 let is_optional = desired.contains(&this);
-                if !is_optional || self.transfers.is_ready(group, *node).await {
-                    self.transfers.transfer(group, *node).await;
+                let is_ready = || async move { !is_optional || self.transfers.is_ready(group, *node).await };
+                if is_ready().await {
+                    self.transfers.transfer_after_calls(group, *node, is_ready()).await;
                 }
                 return;
             }
@@ -270,7 +296,14 @@ mod tests {
         leader.change_voters(&both).await.unwrap();
         let control = Control::start(driver_of(&one), &one).await.unwrap().0;
         let conditions = NodeConditions::new(driver_of(&one), control.clone());
-        let reconciler = Reconciler::new(driver_of(&one), control, one, Arc::default(), conditions.clone());
+        let reconciler = Reconciler::new(
+            driver_of(&one),
+            control,
+            one,
+            Arc::default(),
+            conditions.clone(),
+            Arc::default(),
+        );
         let none = BTreeSet::new();
         let desired = [NodeId(2), NodeId(1)];
         // The preferred leader has not reported a working disk.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use fleetline_cluster::ControlState;
 use fleetline_cluster::leadership::Conditions;
+use fleetline_hub::open_calls::OpenCalls;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::Group;
 use fleetline_types::{GroupId, NodeId, Term};
@@ -24,8 +25,13 @@ use crate::placement::pace::ticks;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until the node stops.
-pub(crate) async fn run(driver: Arc<Driver>, control: Control, conditions: Arc<NodeConditions>) {
-    let mut step_down = StepDown::new(driver);
+pub(crate) async fn run(
+    driver: Arc<Driver>,
+    control: Control,
+    conditions: Arc<NodeConditions>,
+    open_calls: Arc<OpenCalls>,
+) {
+    let mut step_down = StepDown::new(driver, open_calls);
     let mut ticks = ticks(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
@@ -41,8 +47,12 @@ struct StepDown {
 }
 
 impl StepDown {
-    fn new(driver: Arc<Driver>) -> StepDown {
-        StepDown { transfers: LeaderTransfers::new(driver.clone()), driver, handed_over: BTreeMap::new() }
+    fn new(driver: Arc<Driver>, open_calls: Arc<OpenCalls>) -> StepDown {
+        StepDown {
+            transfers: LeaderTransfers::new(driver.clone(), open_calls),
+            driver,
+            handed_over: BTreeMap::new(),
+        }
     }
 
     async fn check(&mut self, state: &ControlState, conditions: &Conditions) {
@@ -69,8 +79,11 @@ impl StepDown {
         for (successor, handicap) in conditions.successors(this, &candidates(group, state, this)) {
             if self.transfers.can_lead(group, successor).await {
                 tracing::info!(group = %group.id(), to = %successor, reason = ?handicap, "this node gives up a leadership");
-                self.transfers.give_up(group, successor, handicap).await;
-                return Some((group.id(), term));
+                return self
+                    .transfers
+                    .give_up(group, successor, handicap)
+                    .await
+                    .then_some((group.id(), term));
             }
         }
         None
@@ -113,7 +126,7 @@ mod tests {
         for disk in [stalled, DiskCondition { is_full: true, ..fine }] {
             let network = MemNetwork::new(MemOptions::default());
             let (nodes, groups) = three_voters(&network).await;
-            let mut step_down = StepDown::new(driver_of(&nodes[0]));
+            let mut step_down = StepDown::new(driver_of(&nodes[0]), Arc::default());
             let with = |disks: [DiskCondition; 3]| Conditions {
                 disks: (1..=3).map(NodeId).zip(disks).collect(),
                 maintenance: [NodeId(2)].into(),

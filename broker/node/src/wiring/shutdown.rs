@@ -16,13 +16,17 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
 impl Node {
     /// Stops gracefully, so that a planned restart affects clients less than a crash:
     ///
-    /// 1. `/readyz` fails, all ports are closed, and clients that are logging in are told to retry.
-    /// 2. Leadership is transferred, so that other nodes answer the pending requests.
-    /// 3. Connections are closed one by one, each with its protocol's close message.
-    /// 4. The state is flushed, and the log gets a checkpoint.
+    /// 1. Open calls finish. The node serves clients meanwhile, because a call may need its ports or its devices.
+    /// 2. `/readyz` fails, all ports are closed, and clients that are logging in are told to retry.
+    /// 3. Leadership is transferred, so that other nodes answer the pending requests.
+    /// 4. Connections are closed one by one, each with its protocol's close message.
+    /// 5. The state is flushed, and the log gets a checkpoint.
     pub async fn shutdown(mut self) {
-        self.frontends.close_ports().await;
         self.driver.leave();
+        if !self.open_calls.stop().await {
+            tracing::info!("some calls did not finish in time, and may be repeated");
+        }
+        self.frontends.close_ports().await;
         let conditions = self.readiness.conditions.current();
         hand_over_all(&self.driver, &conditions).await;
         let transport = self.driver.transport();

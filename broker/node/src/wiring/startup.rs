@@ -165,6 +165,7 @@ impl Node {
             frontends,
             http,
             services,
+            open_calls: devices.open_calls.clone(),
             _kinds: kinds,
             front,
             ops,

@@ -38,7 +38,7 @@ pub(super) fn start(
     operations: SocketAddr,
 ) -> JoinSet<()> {
     let Replication { config, data, identity, driver, control, hosting, .. } = node;
-    let admin = &hub.admin;
+    let (admin, open_calls) = (&hub.admin, cluster.open_calls());
     let mut tasks = JoinSet::new();
 
     let supervisor = Supervisor {
@@ -83,13 +83,14 @@ pub(super) fn start(
         test_file,
     ));
     tasks.spawn(conditions.clone().run());
-    tasks.spawn(step_down::run(driver.clone(), control.clone(), conditions.clone()));
+    tasks.spawn(step_down::run(driver.clone(), control.clone(), conditions.clone(), open_calls.clone()));
     let reconciler = Arc::new(Reconciler::new(
         driver.clone(),
         control.clone(),
         hosting.clone(),
         admin.moves.newcomers.clone(),
         conditions.clone(),
+        open_calls,
     ));
     let planner = Planner {
         driver: driver.clone(),

@@ -18,6 +18,7 @@ use std::time::Duration;
 use fleetline_hub::memory_pool::Reservation;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Position};
+use fleetline_runtime::open_calls::CallGate;
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{Feature, Offset, PartitionId, Term, mutant};
 use futures::FutureExt;
@@ -190,9 +191,20 @@ pub struct Courier {
 impl Courier {
     /// The status lists the partition until this is dropped. `term` must rise whenever another node takes the owner's work over.
     pub fn new(outbox: Arc<Outbox>, owner: Arc<dyn Owner>, partition: PartitionId, term: Term) -> Courier {
+        Courier::with_gate(outbox, owner, partition, term, CallGate::default())
+    }
+
+    /// Like [`Courier::new`], but no batch is started while `calls` is paused.
+    pub(crate) fn with_gate(
+        outbox: Arc<Outbox>,
+        owner: Arc<dyn Owner>,
+        partition: PartitionId,
+        term: Term,
+        calls: CallGate,
+    ) -> Courier {
         let progress = outbox.progress.add_partition(partition, term);
         Courier {
-            parking: Parking::new(outbox.devices.clone(), progress.clone()),
+            parking: Parking::new(outbox.devices.clone(), progress.clone(), calls),
             wakeups: outbox.wakeups.subscribe(),
             outbox,
             owner,
@@ -257,6 +269,16 @@ impl Courier {
     pub(crate) fn forget_finished(&mut self) {
         self.end_search();
         self.finished.lock().clear();
+    }
+
+    /// The outputs from [`Courier::next`] on that are delivered or parked.
+    pub(crate) fn finished(&self) -> BTreeSet<Position> {
+        self.finished.lock().clone()
+    }
+
+    /// These outputs aren't delivered again.
+    pub(crate) fn add_finished(&self, positions: Vec<Position>) {
+        self.finished.lock().extend(positions);
     }
 
     /// How many outputs the next step can use.

@@ -6,7 +6,7 @@ use crate::births::{losses, stored as births};
 use crate::endpoints::webhook::handshake::VALIDATIONS;
 use crate::endpoints::{copied, files};
 use crate::history::index;
-use crate::parked;
+use crate::{handover, parked};
 
 /// The kinds of documents that routing stores. Below `route/`, each key starts with the name of its endpoint, and the documents
 /// of a deleted endpoint are deleted too.
@@ -18,6 +18,8 @@ pub const DOCUMENTS: &[DocumentKind] = &[
     parked::takeover::CREATED_VERSIONS.after_restore(AfterRestore::Delete),
     // Terms start again.
     parked::CLAIMS.after_restore(AfterRestore::Delete),
+    // Offsets may be used again.
+    handover::HANDOVERS.after_restore(AfterRestore::Delete),
     VALIDATIONS.after_restore(AfterRestore::Keep),
     // The endpoint continues at its checkpoint, and chooses names that no file has.
     files::PLANS.after_restore(AfterRestore::Delete),
@@ -58,6 +60,7 @@ mod tests {
         assert_pinned(parked::backlog::BACKLOGS);
         assert_pinned(parked::takeover::CREATED_VERSIONS);
         assert_pinned(parked::CLAIMS);
+        assert_pinned(handover::HANDOVERS);
         assert_pinned(VALIDATIONS);
         assert_pinned(files::PLANS);
         assert_pinned(index::INDEX);

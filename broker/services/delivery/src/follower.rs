@@ -3,6 +3,8 @@
 //! Each step reads a page, selects its outputs, and gives them to the [`Courier`], which says where the cursor goes. The follower
 //! drops its records before it waits, and reads them again afterwards. It drives a `Cursor` itself, because it also waits for its
 //! endpoint, for memory and for operators.
+//!
+//! From its first delivery on, the follower counts as an open call. When calls are paused, it stores its progress and waits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +13,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_routes::Output;
 use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
+use fleetline_runtime::open_calls::{CallGate, OpenCall};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, PartitionId, Term};
@@ -20,6 +23,7 @@ use crate::active::{ActiveEndpoint, Pipeline, Plan, Target};
 use crate::courier::{Courier, Turn, Wait};
 use crate::destination::OwnFollower;
 use crate::failure::Failure;
+use crate::handover::HandoverStore;
 use crate::history::reader::Reader;
 use crate::owner::Outputs;
 use crate::parked::takeover::take_over;
@@ -51,7 +55,8 @@ pub(crate) async fn run(
     term: Term,
 ) {
     let owner = RouteOwner { endpoint: endpoint.clone(), partition, reader: reader.clone(), term };
-    let courier = Courier::new(endpoint.outbox.clone(), Arc::new(owner), partition, term);
+    let gate = endpoint.cluster.open_calls().of_leader(partition, term);
+    let courier = Courier::with_gate(endpoint.outbox.clone(), Arc::new(owner), partition, term, gate.clone());
     let resending = courier.resending();
     let follower = Follower {
         hub: endpoint.cluster.hub(),
@@ -62,6 +67,8 @@ pub(crate) async fn run(
         term,
         progress: courier.parking.progress.clone(),
         courier,
+        gate,
+        open: None,
         counted: Offset(0),
         unconfirmed_plan: None,
     };
@@ -77,6 +84,9 @@ struct Follower {
     term: Term,
     progress: Arc<PartitionProgress>,
     courier: Courier,
+    gate: CallGate,
+    /// Set while the next leader might repeat a delivery.
+    open: Option<OpenCall>,
     /// The records before this offset are in the counts of the routes.
     counted: Offset,
     /// The plan for the records from the cursor's save limit on.
@@ -90,15 +100,15 @@ impl Follower {
         let mut failed_starts = 0;
         let mut turn = Turn::default();
         loop {
-            let wait = match self.advance(&mut cursor, turn).await {
+            turn = match self.advance(&mut cursor, turn).await {
                 Ok(wait) => {
                     retry.reset();
                     failed_starts = 0;
-                    wait
+                    self.gate.unless_paused(self.courier.wait(wait)).await.unwrap_or_default()
                 }
                 Err(error) => {
                     if matches!(error, HubError::Fenced { .. } | HubError::NotFound(_)) {
-                        cursor = None;
+                        (cursor, self.open) = (None, None);
                     }
                     let (endpoint, partition) = (&*self.endpoint.name, self.partition.0);
                     failed_starts =
@@ -109,10 +119,9 @@ impl Follower {
                         self.progress.failed(&Failure::endpoint(reason));
                     }
                     tracing::debug!(endpoint, partition, %error, "following failed, and will be retried");
-                    Wait::Time(retry.next_delay())
+                    self.courier.wait(Wait::Time(retry.next_delay())).await
                 }
             };
-            turn = self.courier.wait(wait).await;
         }
     }
 
@@ -122,6 +131,16 @@ impl Follower {
 
     fn checkpoint(&self) -> Checkpoint {
         Checkpoint::new(&*self.endpoint.cluster, &self.group(), self.partition, self.term)
+    }
+
+    fn handover(&self) -> HandoverStore<'_> {
+        let ActiveEndpoint { name, generation, .. } = &*self.endpoint;
+        HandoverStore {
+            devices: &*self.devices,
+            partition: self.partition,
+            endpoint: name,
+            generation: *generation,
+        }
     }
 
     async fn open_cursor(&self) -> Result<Cursor<Checkpoint>, HubError> {
@@ -163,30 +182,36 @@ impl Follower {
             None => {
                 let cursor = self.open_cursor().await?;
                 self.courier.load().await?;
+                self.courier.add_finished(self.handover().load(cursor.next).await?);
                 self.progress.recovered();
                 cursor
             }
         };
         let cursor = slot.insert(cursor);
         self.courier.move_to(cursor.next);
+        if self.gate.is_paused() {
+            drop(turn);
+            self.finish_calls(cursor).await?;
+            self.gate.resumed().await;
+            return Ok(Wait::Nothing);
+        }
         self.save_if_due(cursor).await?;
         let Some(plan) = self.endpoint.usable_plan() else {
             drop(turn);
-            self.courier.end_search();
             // A paused endpoint isn't failing, and its wait can be long.
             if self.endpoint.is_paused() {
                 self.progress.recovered();
             }
             self.reader.windows.clear();
-            self.save(cursor).await?;
+            self.store_progress(cursor).await?;
+            self.open = None;
             self.endpoint.ready().await;
             return Ok(Wait::Nothing);
         };
         if let Some((follower, source)) = self.own_follower(&plan) {
             drop(turn);
-            self.courier.end_search();
-            self.save(cursor).await?;
-            *slot = None;
+            self.store_progress(cursor).await?;
+            (*slot, self.open) = (None, None);
             tokio::select! {
                 biased;
                 () = self.endpoint.replaced(&plan) => {}
@@ -195,6 +220,34 @@ impl Follower {
             return Ok(Wait::Nothing);
         }
         self.step(cursor, turn).await
+    }
+
+    /// Stores everything that was delivered, and lets a planned stop or transfer proceed.
+    async fn finish_calls(&mut self, cursor: &mut Cursor<Checkpoint>) -> Result<(), HubError> {
+        if self.open.is_none() {
+            return Ok(());
+        }
+        // This comes first, because an overdue call may outlast the node's wait.
+        self.store_progress(cursor).await?;
+        let delivered = tokio::select! {
+            biased;
+            delivered = self.courier.parking.slow_calls.finish() => delivered,
+            () = self.gate.resumed() => return Ok(()),
+        };
+        if !delivered.is_empty() {
+            let mut finished = self.courier.finished();
+            finished.extend(delivered);
+            self.handover().save(cursor.next, finished).await?;
+        }
+        self.open = None;
+        Ok(())
+    }
+
+    /// Ends the search for a witness, and stores the checkpoint and the finished outputs after it.
+    async fn store_progress(&mut self, cursor: &mut Cursor<Checkpoint>) -> Result<(), HubError> {
+        self.courier.end_search();
+        self.save(cursor).await?;
+        self.handover().save(cursor.next, self.courier.finished()).await
     }
 
     async fn save_if_due(&mut self, cursor: &mut Cursor<Checkpoint>) -> Result<(), HubError> {
@@ -232,7 +285,8 @@ impl Follower {
     async fn step(&mut self, cursor: &mut Cursor<Checkpoint>, turn: Turn) -> Result<Wait, HubError> {
         let timeout =
             if self.courier.has_delivered && !cursor.is_saved() { SAVE_INTERVAL } else { IDLE_READ_TIMEOUT };
-        let page = Page::read(&*self.hub, self.partition, cursor.next, READ_BYTES, timeout).await?;
+        let read = Page::read(&*self.hub, self.partition, cursor.next, READ_BYTES, timeout);
+        let Some(page) = self.gate.unless_paused(read).await.transpose()? else { return Ok(Wait::Nothing) };
         // The setting may have changed during the read.
         let is_confirmed = self.reader.confirm(&page).await?;
         let Some(plan) = self.endpoint.usable_plan() else { return Ok(Wait::Nothing) };
@@ -263,6 +317,10 @@ impl Follower {
             self.save(cursor).await?;
         }
         let (outputs, open_for) = self.select(pipeline, page).await?;
+        if self.open.is_none() && !outputs.outputs.is_empty() {
+            let Some(open) = self.gate.try_open() else { return Ok(Wait::Nothing) };
+            self.open = Some(open);
+        }
         let wait = self.courier.deliver(outlet, outputs, turn).await;
         self.move_cursor(cursor, self.courier.next());
         // These waits can be long, so what was delivered before them is saved now.

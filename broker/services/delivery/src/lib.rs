@@ -36,6 +36,7 @@ mod failure;
 mod follower;
 mod gate;
 mod guarded_write;
+mod handover;
 mod history;
 mod issues;
 mod outbox;

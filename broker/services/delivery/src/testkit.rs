@@ -38,6 +38,8 @@ use crate::destination::{Batch, Context};
 use crate::owner_kind::{OwnerKind, OwnerNames};
 use crate::{Delivery, DeliveryOptions};
 
+type RunningNode = (Services, JoinSet<()>, Arc<dyn Cluster>);
+
 /// The key of all policies and devices.
 pub(crate) const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const HOST: &str = "hub.example";
@@ -140,7 +142,7 @@ pub(crate) struct World {
     pub(crate) hub: Arc<MemoryHub>,
     options: DeliveryOptions,
     opener: Opener,
-    nodes: Mutex<BTreeMap<u64, (Services, JoinSet<()>)>>,
+    nodes: Mutex<BTreeMap<u64, RunningNode>>,
 }
 
 impl World {
@@ -163,12 +165,13 @@ impl World {
     ) -> World {
         let start = |node| {
             let mut services = Services::default();
-            let delivery = Delivery::with_opener(hub.node(node), options.clone(), opener.clone());
+            let cluster: Arc<dyn Cluster> = hub.node(node);
+            let delivery = Delivery::with_opener(cluster.clone(), options.clone(), opener.clone());
             delivery.add_owners(bridges(hub.node(node).devices()));
             delivery.services().into_iter().for_each(|service| services.add(service));
             let mut tasks = JoinSet::new();
             services.start(&mut tasks);
-            (node, (services, tasks))
+            (node, (services, tasks, cluster))
         };
         let nodes = Mutex::new((1..=nodes).map(start).collect());
         World { hub, options, opener, nodes }
@@ -183,6 +186,11 @@ impl World {
         let level = self.hub.release.lock().level;
         setting::stamp_created(&mut value, &current, self.hub.settings().version(&ROUTING), level);
         self.hub.put(ROUTING.name, value.to_string());
+    }
+
+    /// The view of the hub that a node's service has.
+    pub(crate) fn cluster(&self, node: u64) -> Arc<dyn Cluster> {
+        self.nodes.lock()[&node].2.clone()
     }
 
     /// Kills a node, and makes another node the leader of all partitions.

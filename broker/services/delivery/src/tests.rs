@@ -6,6 +6,7 @@ mod budget;
 mod data_rules;
 mod failures;
 mod full_partition;
+mod handover;
 mod isolation;
 mod lifecycle;
 mod memory;

@@ -49,7 +49,7 @@ use crate::signalr_api::{ClientEvent, ClientReply};
 use crate::status::StatusReader;
 use crate::storage::app_store::AppStore;
 use crate::triggers::durable::DurableInvoker;
-use crate::triggers::stream::watch_lag;
+use crate::triggers::stream::{hand_over, watch_lag};
 use crate::triggers::{events, signalr};
 use crate::{peer_handler, platforms};
 
@@ -188,7 +188,14 @@ impl Functions {
         tokio::select! {
             () = self.reconciler.run() => {}
             () = watch_lag(&self.core, &self.apps) => {}
+            () = self.hand_over_at_stop() => {}
         }
+    }
+
+    /// Has other nodes process the stream functions, from the moment at which this node's triggers end. Never returns.
+    async fn hand_over_at_stop(&self) {
+        self.core.cluster.open_calls().of_node().paused().await;
+        hand_over(self.apps.all()).await;
     }
 
     /// Runs the app in `folder` under a name, and reloads it when it changes. `print` gets every log line. Settings

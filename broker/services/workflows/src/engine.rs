@@ -10,7 +10,8 @@
 //! 1. The partition's rows are the only truth. After a refused commit, the engine drops its memory and claims again.
 //! 2. Nothing leaves the node before the turn that causes it is committed.
 //! 3. A run that only waits uses no memory. A run with an open call is stored as due, so a new leader finds it.
-//! 4. A partition without runs and triggers gets no log entry, and a node without them starts no thread.
+//! 4. While calls are paused for a planned stop or transfer, runs go on, but store their new calls as unsent.
+//! 5. A partition without runs and triggers gets no log entry, and a node without them starts no thread.
 //!
 //! Not here: the meaning of a definition (`fleetline_workflow`), calls (`calls`), and the rows (`fleetline_runs`).
 

@@ -21,7 +21,11 @@ pub(super) fn structure_bytes(event: &Event) -> usize {
         Event::Ended(_, ending) | Event::Finished(ending) => {
             of_value(&ending.inputs) + of_value(&ending.outputs)
         }
-        Event::Time(_) | Event::Iteration { .. } | Event::Sent(_) | Event::Subscribed(_) => 0,
+        Event::Time(_)
+        | Event::Iteration { .. }
+        | Event::Sent(_)
+        | Event::Interrupted(_)
+        | Event::Subscribed(_) => 0,
     }
 }
 

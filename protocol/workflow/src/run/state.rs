@@ -33,6 +33,8 @@ pub(crate) struct Step {
     pub attempts: Vec<(i64, i64, Failure)>,
 }
 
+const INTERRUPTED: &str = "a node stopped or the partition's leader changed before the result was stored, so the call was made again";
+
 /// State that is only needed until a step ends.
 pub(crate) struct Active {
     pub work: Work,
@@ -329,6 +331,14 @@ impl State {
                 let exchange = self.pause(step, None)?;
                 exchange.sequence += 1;
                 exchange.sent_ms = now_ms;
+            }
+            Event::Interrupted(step) => {
+                let sent_ms = std::mem::replace(&mut self.active.get_mut(&step)?.exchange.sent_ms, now_ms);
+                self.steps.get_mut(&step)?.attempts.push((
+                    sent_ms,
+                    now_ms,
+                    Failure::new("Interrupted", INTERRUPTED),
+                ));
             }
             Event::Subscribed(step) => self.pause(step, None)?.is_subscribed = true,
             Event::Ended(step, ending) => self.end(step, ending)?,

@@ -36,6 +36,7 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
     ),
     ("route/claim/db/3", "3"),
     ("route/created/db", "4"),
+    ("route/handover/db", r#"{"generation":1,"checkpoint":2,"finished":[[3,4,5]]}"#),
     (
         "route/file/lake",
         r#"{"generation":1,"first":2,"next":3,"name":"hub/0/1970/01/01/00/04_5","minute":4,"number":5}"#,

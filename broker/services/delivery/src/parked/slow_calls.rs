@@ -84,6 +84,21 @@ impl SlowCalls {
             && self.by_output.lock().remove(&Position::before(output)).is_some()
     }
 
+    /// Waits for the running calls, and returns the outputs whose success nobody has taken.
+    pub(crate) async fn finish(&self) -> Vec<Position> {
+        let calls: Vec<_> = self
+            .by_output
+            .lock()
+            .iter()
+            .map(|(position, (_, call))| (*position, call.outcome.clone()))
+            .collect();
+        let mut delivered = Vec::new();
+        for (position, outcome) in calls {
+            delivered.extend(outcome.await.ok().map(|()| position));
+        }
+        delivered
+    }
+
     /// Forgets the failed calls, and the delivered outputs that nobody will ask for. `is_pending` gets an offset and a sender.
     pub(crate) fn prune(&self, is_pending: impl Fn(u64, &str) -> bool) {
         self.by_output.lock().retain(|position, (sender, call)| {

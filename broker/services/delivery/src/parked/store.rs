@@ -18,6 +18,7 @@ use fleetline_hub::grid::guid_of;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Origin, Output, Position};
 use fleetline_runtime::documents::{Versioned, hub_error};
+use fleetline_runtime::open_calls::CallGate;
 use fleetline_topics::message::is_retained;
 use fleetline_types::{Offset, PartitionId, Term, mutant};
 use parking_lot::Mutex;
@@ -98,6 +99,8 @@ pub(crate) struct Parking {
     pub(crate) progress: Arc<PartitionProgress>,
     pub(crate) index: Mutex<Index>,
     pub(crate) slow_calls: SlowCalls,
+    /// Pauses the calls before a planned stop or leader transfer.
+    pub(crate) calls: CallGate,
     pub(crate) recent_senders: RecentSenders,
     /// Signals the scheduler that a message may have become due.
     pub(crate) changed: Notify,
@@ -116,8 +119,13 @@ pub(crate) struct Parking {
 
 impl Parking {
     /// Call [`Parking::load`] before anything is parked.
-    pub(crate) fn new(devices: Arc<dyn DeviceHub>, progress: Arc<PartitionProgress>) -> Arc<Parking> {
+    pub(crate) fn new(
+        devices: Arc<dyn DeviceHub>,
+        progress: Arc<PartitionProgress>,
+        calls: CallGate,
+    ) -> Arc<Parking> {
         Arc::new(Parking {
+            calls,
             devices,
             progress,
             index: Mutex::default(),

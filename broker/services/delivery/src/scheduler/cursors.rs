@@ -86,6 +86,7 @@ impl Scheduler {
 
     /// A round that `is_alone` has one sender, and no other round waits for it.
     pub(super) async fn serve_round(&self, round: Round, is_alone: bool) {
+        let _open = self.parking.calls.open().await;
         let mut running = FuturesUnordered::new();
         for (cursor, outputs) in round.parts {
             running.push(self.serve_cursor(cursor, outputs, round.next, is_alone));

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_routes::{Output, Position};
+use fleetline_runtime::open_calls::CallGate;
 use fleetline_types::Term;
 use tokio::time::Instant;
 
@@ -88,13 +89,18 @@ impl<'a> Dispatch<'a> {
         self.is_ending.load(Ordering::Relaxed) || (may_stop && Instant::now() >= self.deadline)
     }
 
-    /// Sends one output.
+    /// Sends one output, even during a pause.
     pub(crate) async fn send_one(&self, output: &Output) -> Result<(), Failure> {
-        self.send(&mut Lane::new(vec![output.clone()])).await.map_err(|stop| stop.failure)
+        self.send_through(&mut Lane::new(vec![output.clone()]), None).await.map_err(|stop| stop.failure)
     }
 
-    /// Sends a lane until it is finished, the time is over, or an output fails alone. Outputs with nothing to store are skipped.
+    /// Sends a lane until it is finished, the time is over, calls are paused, or an output fails alone. Outputs with nothing to
+    /// store are skipped.
     pub(crate) async fn send(&self, lane: &mut Lane) -> Result<(), Stop> {
+        self.send_through(lane, Some(&self.parking.calls)).await
+    }
+
+    async fn send_through(&self, lane: &mut Lane, gate: Option<&CallGate>) -> Result<(), Stop> {
         while let Some(first) = lane.rest().first() {
             if let Some(defect) = &first.defect {
                 return Err(Failure::refused(defect).into());
@@ -106,12 +112,12 @@ impl<'a> Dispatch<'a> {
                     outcome => (1, outcome),
                 }
             } else {
-                let permit = self.admit(lane).await;
-                if self.is_over(lane) {
-                    break;
-                }
-                let batch = &lane.offered()[..self.outlet.batch_len(lane.offered())];
-                let count = self.parking.slow_calls.unsent(batch).max(1);
+                // The outputs of a resent message share one document, so they are finished together.
+                let next = match gate.filter(|_| self.source != Source::Resent || lane.finished == 0) {
+                    Some(gate) => gate.unless_paused(self.next_batch(lane)).await.flatten(),
+                    None => self.next_batch(lane).await,
+                };
+                let Some((count, permit)) = next else { break };
                 (count, self.call(lane, count, permit).await)
             };
             match outcome {
@@ -141,6 +147,24 @@ impl<'a> Dispatch<'a> {
             self.parking.index.lock().set_slow(&sender_of(first), is_slow);
         }
         Ok(())
+    }
+
+    /// Waits until the lane may send its next batch, and returns the batch's length. `None` if the time is over.
+    async fn next_batch(&self, lane: &Lane) -> Option<(usize, Permit)> {
+        let permit = self.admit(lane).await;
+        if self.is_over(lane) {
+            return None;
+        }
+        let batch = &lane.offered()[..self.outlet.batch_len(lane.offered())];
+        let count = self.parking.slow_calls.unsent(batch).max(1);
+        if !self.rehearses() {
+            self.outlet.keep_rate(count).await;
+        }
+        Some((count, permit))
+    }
+
+    fn rehearses(&self) -> bool {
+        self.outlet.limits.stores_positions && self.source == Source::Ahead
     }
 
     /// The first output of a sender that has parked messages, and is therefore the likely cause of a failure.
@@ -175,10 +199,9 @@ impl<'a> Dispatch<'a> {
             ..Batch::new(self.parking.progress.partition, &[])
         };
         let stores_positions = outlet.limits.stores_positions;
-        if stores_positions && self.source == Source::Ahead {
+        if self.rehearses() {
             return Ok(outlet.within(wait_limit, outlet.rehearse(Batch { outputs, ..batch })).await??);
         }
-        outlet.keep_rate(count).await;
         let start = |batch| outlet.call(lane.outputs.clone(), lane.finished..lane.finished + count, batch);
         let (mut call, started) = (start(batch), Instant::now());
         // These callers are cancelled as soon as another call succeeds.

@@ -55,6 +55,7 @@ impl Scheduler {
         } else if gate.is_failing() {
             gate.token().await;
         }
+        let _open = self.parking.calls.open().await;
         if let Some(outlet) = self.owner.outlet() {
             pause_after(self.send_queue(&queue, &outlet).await).await;
         }

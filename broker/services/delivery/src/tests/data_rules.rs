@@ -56,7 +56,8 @@ async fn parked_messages_of_a_lenient_endpoint_get_no_further_connections() {
         let mock = Mock::new(Limits { in_flight: 1, ..Limits::default() });
         let devices = memory_hub(1, 1).node(1).devices();
         let progress = Progress::new("out", devices.clone());
-        let parking = Parking::new(devices, progress.add_partition(PartitionId(0), Term(1)));
+        let parking =
+            Parking::new(devices, progress.add_partition(PartitionId(0), Term(1)), Default::default());
         let outlet = Outlet::new(mock.clone(), 0, progress).with_data_rules(data_rules);
         let (dispatch, message) = (Dispatch::new(&outlet, &parking, Source::Resent), output(0, "pump", "{}"));
         let deliver = || dispatch.send_one(&message);

@@ -531,7 +531,7 @@ async fn many_recovered_gateways_share_one_read_of_the_log() {
         BACKLOGS.write(&*devices, PartitionId(0), &key, Condition::upsert(), Some(&backlog)).await.unwrap();
     }
     let progress = Progress::new("out", devices.clone());
-    let parking = Parking::new(devices, progress.add_partition(PartitionId(0), Term(1)));
+    let parking = Parking::new(devices, progress.add_partition(PartitionId(0), Term(1)), Default::default());
     parking.load().await.unwrap();
     parking.pass(Offset(12_000));
     let faulty = Faulty::new(Limits { batch_outputs: 100, ..kinds()[2] }, "g07", Fault::Timeout);
@@ -624,7 +624,7 @@ async fn an_earlier_leader_cannot_park_a_message() {
     let parking = |term| {
         let devices = hub.node(1).devices();
         let progress = Progress::new("out", devices.clone()).add_partition(PartitionId(0), Term(term));
-        Parking::new(devices, progress)
+        Parking::new(devices, progress, Default::default())
     };
     let (old, new) = (parking(1), parking(2));
     old.claim(Term(1)).await.unwrap();
@@ -641,7 +641,7 @@ async fn a_write_that_has_timed_out_cannot_replace_a_later_write() {
     let hub = memory_hub(1, 1);
     let devices = hub.node(1).devices();
     let progress = Progress::new("out", devices.clone()).add_partition(PartitionId(0), Term(1));
-    let parking = Parking::new(devices, progress);
+    let parking = Parking::new(devices, progress, Default::default());
     parking.claim(Term(1)).await.unwrap();
     let message = output(0, "d", "{}");
     hub.asks.next(Fate::stray());

@@ -15,7 +15,7 @@ async fn the_dead_letters_of_another_owner_are_listed_and_are_deleted_with_it() 
     world.hub.put("mqtt-bridges", json!({ "cloud": { "address": "mqtt://broker.example" } }).to_string());
     for owner in ["bridge:cloud", "later:kind"] {
         let progress = Progress::new(owner, devices.clone()).add_partition(PartitionId(0), Term(1));
-        let parking = Parking::new(devices.clone(), progress);
+        let parking = Parking::new(devices.clone(), progress, Default::default());
         assert!(parking.park(&output(0, "d", "{}"), "too large", WhenFull::Stop).await.unwrap());
     }
     // An endpoint of the same name is another owner.

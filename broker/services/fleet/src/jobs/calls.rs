@@ -24,6 +24,8 @@ use fleetline_hub::devices::methods::{Invocation, MethodError};
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{CloudToDeviceMethod, CloudToDeviceMethodResult};
+use fleetline_runtime::leader::leading_term;
+use fleetline_runtime::open_calls::{CallGate, OpenCall};
 use fleetline_types::PartitionId;
 use futures::StreamExt;
 use futures::future::try_join_all;
@@ -63,9 +65,10 @@ pub(super) async fn run(fleet: &Arc<Fleet>, partition: PartitionId, job: &Job) {
         connect_timeout_in_seconds: CONNECT_SECS,
     };
     let invocation = match Invocation::new(&method) {
-        Ok(invocation) => Arc::new(invocation),
+        Ok(invocation) => Arc::new(invocation.avoiding_stopping_nodes()),
         Err(error) => return tracing::error!(%error, "the method of a stored job is invalid"),
     };
+    let Some(term) = leading_term(&*fleet.devices, partition) else { return };
     let mut caller = Caller {
         fleet,
         partition,
@@ -73,6 +76,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, partition: PartitionId, job: &Job) {
         invocation,
         announcements: Announcements::new(fleet.devices.callable(partition)),
         open_calls: Arc::new(Semaphore::new(CALLS_MAX)),
+        gate: fleet.cluster.open_calls().of_leader(partition, term),
         pace: Pace::new(fleet, partition, job.rate),
     };
     let mut retry = RETRY;
@@ -95,6 +99,7 @@ struct Caller<'a> {
     invocation: Arc<Invocation>,
     announcements: Announcements,
     open_calls: Arc<Semaphore>,
+    gate: CallGate,
     pace: Pace,
 }
 
@@ -169,6 +174,7 @@ impl Caller<'_> {
                 .acquire_many_owned(targets.len() as u32)
                 .await
                 .map_err(|_| stopped())?;
+            let open = self.gate.open().await;
             let guard =
                 Guard::read(self.fleet, self.partition, self.job.pass()).await?.ok_or_else(stopped)?;
             self.pace.spend(targets.len());
@@ -179,6 +185,7 @@ impl Caller<'_> {
                 invocation: self.invocation.clone(),
                 repeats: self.job.repeats_unanswered(),
                 targets: targets.to_vec(),
+                _open: open,
             };
             // The batch has its own task, so it completes even if this node loses the leadership in the meantime.
             let claimed = tokio::spawn(batch.claim(guard, permits)).await;
@@ -197,6 +204,8 @@ struct Batch {
     /// Whether an unanswered call may be repeated.
     repeats: bool,
     targets: Vec<Target>,
+    /// A planned stop or transfer waits until the outcomes are stored.
+    _open: OpenCall,
 }
 
 impl Batch {

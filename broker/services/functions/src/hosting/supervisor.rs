@@ -4,6 +4,7 @@
 //! function stays in its consumer group, and moves one partition at a time (`triggers/stream/member.rs`).
 //!
 //! A replaced revision has `functionTimeout` to finish. A deletion or a shutdown shortens that to `revoke_grace`.
+//! Triggers end as soon as the node begins to stop. The node keeps its ports open while it waits for them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -104,7 +105,8 @@ async fn supervise(
     }
     drop(functions);
     draining.spawn(drain(app.clone(), None, cutoff.clone()));
-    for limit in [app.core.options.revoke_grace, LEAVE_TIMEOUT] {
+    let grace = app.core.options.revoke_grace.saturating_sub(app.core.cluster.open_calls().since_stop());
+    for limit in [grace, LEAVE_TIMEOUT] {
         drop(timeout(limit, async { while triggers.join_next().await.is_some() {} }).await);
         cutoff.cancel();
     }
@@ -124,16 +126,18 @@ async fn drain(app: Arc<App>, _id: Option<Arc<str>>, cutoff: CancellationToken) 
     app.stop().await;
 }
 
-/// Runs the trigger of one function in one revision at a time, until the sender is dropped.
+/// Runs the trigger of one function in one revision at a time, until the sender is dropped or the node stops.
 async fn follow(name: String, mut revisions: watch::Receiver<Arc<App>>, orders: Arc<ScalingOrders>) {
     let reader =
         |app: &Arc<App>| StreamFunction::new(app, app.functions.iter().find(|spec| spec.name == name)?);
+    let gate = revisions.borrow().core.cluster.open_calls().of_node().clone();
     while revisions.has_changed().is_ok() {
+        let Some(_open) = gate.try_open() else { return };
         let app = revisions.borrow_and_update().clone();
         let (readers, (stopping, stop)) = (reader(&app).map(watch::Sender::new), Stop::new());
         let stream = readers.as_ref().map(|readers| (readers.subscribe(), orders.clone()));
         let trigger = AbortOnDropHandle::new(tokio::spawn(run(app, name.clone(), stream, stop)));
-        while revisions.changed().await.is_ok() {
+        while let Some(Ok(())) = gate.unless_paused(revisions.changed()).await {
             let next = reader(&revisions.borrow_and_update());
             let Some((readers, next)) = readers.as_ref().zip(next) else { break };
             readers.send_replace(next);

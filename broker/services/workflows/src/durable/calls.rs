@@ -89,7 +89,7 @@ impl Calls for NodeCalls {
         };
         // The inner box keeps a call small while it waits for its turn.
         let future = Box::pin(async move { Box::new(Box::pin(self.make(call)).await) as Payload });
-        Work { id, host: Some(host), bytes, at_most_once: false, responses: None, future }
+        Work { id, host: Some(host), bytes, at_most_once: false, can_wait: true, responses: None, future }
     }
 }
 

@@ -26,6 +26,7 @@ impl Calls for Recorded {
             host: None,
             bytes: 0,
             at_most_once: false,
+            can_wait: true,
             responses: None,
             future: Box::pin(std::future::pending()),
         }

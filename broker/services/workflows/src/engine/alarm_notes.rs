@@ -139,7 +139,15 @@ fn write(
         Box::new(()) as Payload
     });
     let host = Some("hub/alarm-notes".to_owned());
-    Work { id: AlarmNotes::CALL, host, bytes: 0, at_most_once: false, responses: None, future }
+    Work {
+        id: AlarmNotes::CALL,
+        host,
+        bytes: 0,
+        at_most_once: false,
+        can_wait: false,
+        responses: None,
+        future,
+    }
 }
 
 async fn write_one(

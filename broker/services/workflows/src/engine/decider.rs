@@ -97,12 +97,15 @@ pub(crate) struct Decision {
 pub(crate) struct Work {
     /// Unique among the run's open calls.
     pub(crate) id: u64,
-    /// The destination, which gets at most 64 calls at a time. With `None`, the call counts towards no limit.
+    /// The destination, which gets at most 64 calls at a time. With `None`, the call counts towards no limit, and a
+    /// planned transfer doesn't wait for it.
     pub(crate) host: Option<String>,
     /// The size of the request.
     pub(crate) bytes: usize,
     /// The call fails or is lost if the run is rebuilt, so the engine keeps the run in memory.
     pub(crate) at_most_once: bool,
+    /// A rebuilt run makes the call, so it can be left to the next leader.
+    pub(crate) can_wait: bool,
     /// Set if the response may need an admission.
     pub(crate) responses: Option<Arc<RunResponses>>,
     /// Makes the call. It must do nothing until it is polled.

@@ -3,12 +3,13 @@
 //! Invariant: the journal names the call behind each device change. So after a failover, an open call either has its
 //! stored replies or hasn't changed anything.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, LazyLock};
 
 use fleetline_devices::{DeviceReply, Op};
 use fleetline_expression::Value;
 use fleetline_runs::{CHANGES_MAX, RunHead, RunId, RunStatus, check_change};
+use fleetline_types::Feature;
 use fleetline_workflow::connectors::Connection;
 use fleetline_workflow::{
     self as language, Call, CallId, Host, Outcome, Secrets, Status, StepId, Target, TriggerKind,
@@ -102,8 +103,10 @@ pub(super) struct Interpreter {
     /// The memory of those outcomes that are responses.
     response_memory: BTreeMap<u64, Arc<ResponseMemory>>,
     responses: Arc<RunResponses>,
-    /// The open calls that may have been made before, and that the next turn makes again.
+    /// The open calls of earlier turns that the next turn makes.
     repeated: Vec<Call>,
+    /// Those of them that may have been made before the run was rebuilt.
+    interrupted: BTreeSet<u64>,
     /// The device changes that didn't fit into their turn.
     queued_changes: VecDeque<(Call, Vec<Op>)>,
     /// The calls whose changes are in the last turn.
@@ -134,6 +137,7 @@ impl Interpreter {
             run,
             outcomes: VecDeque::new(),
             repeated: Vec::new(),
+            interrupted: BTreeSet::new(),
             queued_changes: VecDeque::new(),
             changing: BTreeMap::new(),
             pending_children: Vec::new(),
@@ -143,13 +147,20 @@ impl Interpreter {
     }
 
     /// Takes up the open calls of a run that was rebuilt from its journal.
-    pub(super) fn reopen(mut self, replies: BTreeMap<u64, Vec<DeviceReply>>) -> Interpreter {
+    pub(super) fn reopen(
+        mut self,
+        replies: BTreeMap<u64, Vec<DeviceReply>>,
+        is_unsent: impl Fn(u64) -> bool,
+    ) -> Interpreter {
         for call in self.run.open_calls() {
             match replies.get(&call.id.0).filter(|_| !Bug::ChangeIsRepeated.is_planted()) {
                 Some(replies) => {
                     self.outcomes.push_back((call.id, self.resources.caller.changed(&call, replies)))
                 }
-                None => self.repeated.push(call),
+                None => {
+                    self.interrupted.extend(Some(call.id.0).filter(|id| !is_unsent(*id)));
+                    self.repeated.push(call);
+                }
             }
         }
         self
@@ -215,8 +226,16 @@ impl Interpreter {
         self.run.accepts_callback(step).then_some(language::Input::Callback { step, outputs })
     }
 
-    fn dispatch(&mut self, context: &CallContext, call: Call, is_repeated: bool) -> Option<Work> {
+    /// `events` are those of the current turn.
+    fn dispatch(
+        &mut self,
+        context: &CallContext,
+        call: Call,
+        is_repeated: bool,
+        events: &mut Vec<u8>,
+    ) -> Option<Work> {
         let id = call.id.0;
+        let is_interrupted = self.interrupted.remove(&id);
         if let Target::Workflow(name) = &call.target {
             let handle = self.resources.handle.clone();
             let name = name.clone();
@@ -236,7 +255,15 @@ impl Interpreter {
                 )) as Payload
             });
             // Parents that held permits for calls could keep their children from making any.
-            return Some(Work { id, host: None, bytes: 0, at_most_once: false, responses: None, future });
+            return Some(Work {
+                id,
+                host: None,
+                bytes: 0,
+                at_most_once: false,
+                can_wait: false,
+                responses: None,
+                future,
+            });
         }
         let outcome = match self.resources.caller.clone().prepare(context, &call) {
             Prepared::Done(outcome) => outcome,
@@ -249,11 +276,18 @@ impl Interpreter {
                 Err(reason) => Outcome::failed("BadRequest", reason),
             },
             Prepared::Remote { .. }
-                if is_repeated && call.at_most_once && !Bug::MethodIsSentTwice.is_planted() =>
+                if is_interrupted && call.at_most_once && !Bug::MethodIsSentTwice.is_planted() =>
             {
                 Outcome::unknown()
             }
             Prepared::Remote { host, work } => {
+                // Below this level, a call that wasn't made can't be told from an interrupted call.
+                let knows_unsent = || self.resources.devices.supports(Feature::RunRepairs);
+                if is_interrupted && knows_unsent() {
+                    self.run.record_interruption(call.id, context.now_ms as i64, events);
+                }
+                // The journal doesn't record an unsubscribe call, so a rebuilt run would not make it.
+                let is_unrecorded = call.purpose == language::Purpose::Unsubscribe;
                 let memory = Some(context.memory.clone());
                 let future =
                     work.map(move |outcome| Box::new(Finished::Outcome(outcome, memory)) as Payload).boxed();
@@ -261,8 +295,8 @@ impl Interpreter {
                     id,
                     host: Some(host),
                     bytes: call.inputs.size(),
-                    // The journal doesn't record an unsubscribe call, so a rebuilt run would not make it.
-                    at_most_once: call.at_most_once || call.purpose == language::Purpose::Unsubscribe,
+                    at_most_once: call.at_most_once || is_unrecorded,
+                    can_wait: !is_unrecorded && (!call.at_most_once || knows_unsent()),
                     responses: Some(self.responses.clone()),
                     future,
                 });
@@ -308,7 +342,8 @@ impl Execution for Interpreter {
         }
         let mut decision = Decision::default();
         let inputs = self.accept(now_ms, inputs, &mut decision);
-        let turn = self.run.turn(inputs, &mut TurnHost::new(&self.resources, self.deployed.as_ref(), now_ms));
+        let mut turn =
+            self.run.turn(inputs, &mut TurnHost::new(&self.resources, self.deployed.as_ref(), now_ms));
         let has_ended = turn.status.has_ended();
 
         if self.child_check_ms.take_if(|check_ms| *check_ms <= now_ms).is_some() {
@@ -330,7 +365,7 @@ impl Execution for Interpreter {
                     now_ms,
                     memory,
                 };
-                decision.calls.extend(self.dispatch(&context, call, is_repeated));
+                decision.calls.extend(self.dispatch(&context, call, is_repeated, &mut turn.events));
             }
         }
         let is_ready = turn.is_ready || !self.outcomes.is_empty();

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fleetline_hub::memory_pool::{Account, MemoryPool, Purpose, Reservation};
+use fleetline_runtime::open_calls::CallGate;
 use metrics::{Gauge, gauge};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -242,16 +243,17 @@ impl CallLimits {
         })
     }
 
-    /// Makes a call, and returns its ID and its result.
-    pub(super) async fn call(self: Arc<Self>, work: Work) -> (u64, Payload) {
-        let Some(host) = work.host else { return (work.id, work.future.await) };
+    /// Makes a call, and returns its ID and its result. If `gate` is paused before the call's turn, a call that can wait is
+    /// returned instead.
+    pub(super) async fn call(self: Arc<Self>, work: Work, gate: CallGate) -> (u64, Result<Payload, Work>) {
+        let Some(host) = &work.host else { return (work.id, Ok(work.future.await)) };
         let waiting = Counted::new(&self.waiting);
         // The host comes first, so that the queue of a slow host holds no shared permits.
         let host = self.host(host);
         // A large call takes several permits, so one host gets at most a quarter of the bytes.
         let permit_bytes = (self.memory.limit() / 4 / CALLS_PER_HOST_MAX).max(1);
         let permits = work.bytes.div_ceil(permit_bytes).clamp(1, CALLS_PER_HOST_MAX);
-        let (bytes, responses) = (work.bytes, work.responses);
+        let (bytes, responses) = (work.bytes, work.responses.clone());
         let queue = async {
             let host = host.acquire_many(permits as u32).await;
             let call = self.calls.acquire().await;
@@ -264,26 +266,30 @@ impl CallLimits {
                 None => std::future::pending().await,
             }
         };
-        let _permits = tokio::select! {
-            biased;
-            permits = queue => Some(permits),
-            () = skip => None,
+        let admitted = async {
+            tokio::select! {
+                biased;
+                permits = queue => Some(permits),
+                () = skip => None,
+            }
         };
+        let admitted = if work.can_wait { gate.unless_paused(admitted).await } else { Some(admitted.await) };
+        let Some(_permits) = admitted else { return (work.id, Err(work)) };
         drop(waiting);
         let _in_flight = Counted::new(&self.in_flight);
-        (work.id, work.future.await)
+        (work.id, Ok(work.future.await))
     }
 
-    fn host(&self, name: String) -> Arc<Semaphore> {
+    fn host(&self, name: &str) -> Arc<Semaphore> {
         let mut hosts = self.hosts.lock();
-        if let Some(host) = hosts.get(&name).and_then(Weak::upgrade) {
+        if let Some(host) = hosts.get(name).and_then(Weak::upgrade) {
             return host;
         }
         if hosts.len().is_multiple_of(CALLS_MAX) {
             hosts.retain(|_, host| host.strong_count() > 0);
         }
         let host = Arc::new(Semaphore::new(CALLS_PER_HOST_MAX));
-        hosts.insert(name, Arc::downgrade(&host));
+        hosts.insert(name.to_owned(), Arc::downgrade(&host));
         host
     }
 }

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use fleetline_hub::devices::runs::Runs;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::{PAGE_MAX, RunFilter, RunId, RunStatus, TriggerState};
+use fleetline_runtime::open_calls::CallGate;
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, PartitionId, Term};
 use futures::future::BoxFuture;
@@ -35,6 +36,7 @@ use super::messages::{EngineError, TriggerReport};
 use super::resources::Resources;
 use super::stored::{CLOCK_ROW, Detail, Triggers};
 use super::trigger_errors::TriggerError;
+use super::turn::TurnContext;
 use crate::trigger_state::Collection;
 
 pub(super) type Task = BoxFuture<'static, ()>;
@@ -73,6 +75,7 @@ pub(super) struct Partition {
     pub(super) id: PartitionId,
     pub(super) term: Term,
     pub(super) epoch: u64,
+    pub(super) gate: CallGate,
     /// Reads this node's replica.
     pub(super) runs: Runs,
     pub(super) state: Mutex<State>,
@@ -113,6 +116,8 @@ pub(super) struct State {
     pub(super) next_due_ms: Option<u64>,
     /// The due runs that wait for memory, by workflow. No set is empty.
     pub(super) backlogs: BTreeMap<String, BTreeSet<RunId>>,
+    /// The runs that have left memory before they made their open calls.
+    pub(super) left_before_calls: BTreeSet<RunId>,
     /// An empty commit, which finds out whether the epoch is over.
     pub(super) epoch_probe: Background,
 }
@@ -189,6 +194,7 @@ impl Partition {
         live_gauge.increment(state.live as f64);
         resources.limits.publish(&resources.memory);
         let partition = Partition {
+            gate: resources.cluster.open_calls().of_leader(id, term),
             clock: (state.workflow(CLOCK_ROW).triggers.history_clock_s, Instant::now()),
             state: Mutex::new(state),
             timers_changed: Notify::new(),
@@ -219,6 +225,14 @@ impl Partition {
     /// The clock by which history ages. It ignores the wall clock, and can only be late.
     pub(super) fn history_clock_s(&self) -> u64 {
         self.clock.0 + self.clock.1.elapsed().as_secs()
+    }
+
+    pub(super) fn turn_context(&self) -> TurnContext<'_> {
+        TurnContext {
+            devices: &*self.resources.devices,
+            gate: &self.gate,
+            history_clock_s: self.history_clock_s(),
+        }
     }
 
     /// The IDs of one millisecond sort in the order of their creation.

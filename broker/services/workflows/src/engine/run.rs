@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_runs::{RunHead, RunId, RunStatus};
+use fleetline_runtime::open_calls::OpenCall;
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -40,6 +41,9 @@ const UNPACED_TURNS: u32 = 32;
 const FULL_TURN_WEIGHT: u32 = 16;
 /// A run whose calls end quickly is paced once it is this far ahead of one turn for each [`PAUSE_MIN`].
 const UNPACED_LEAD: Duration = Duration::from_secs(2);
+
+/// The ID of a call with its result, or with the call itself if a pause has kept it from starting.
+type CallEnd = ((u64, Result<Payload, Work>), Option<OpenCall>);
 
 pub(super) type Mailbox = mpsc::UnboundedReceiver<Message>;
 
@@ -147,7 +151,9 @@ pub(super) struct RunTask {
     admission: Option<ResponseAdmission>,
     /// Keeps other large runs out of memory.
     large_turn: Option<ResponseAdmission>,
-    calls: JoinSet<(u64, Payload)>,
+    calls: JoinSet<CallEnd>,
+    /// Makes a planned transfer wait until the ends of calls are stored.
+    unstored: Option<OpenCall>,
     /// The calls in flight, by ID.
     aborts: BTreeMap<u64, AbortHandle>,
     /// The committed calls that haven't been started.
@@ -175,6 +181,7 @@ impl RunTask {
             admission: None,
             large_turn: None,
             calls: JoinSet::new(),
+            unstored: None,
             aborts: BTreeMap::new(),
             unstarted: Vec::new(),
             inputs: Vec::new(),
@@ -227,6 +234,7 @@ impl RunTask {
     async fn load(&mut self) -> Result<Box<Run>, EngineError> {
         let (partition, id) = (&self.partition, self.id);
         let resources = &partition.resources;
+        let has_left_before_calls = partition.state.lock().left_before_calls.remove(&id);
         let (head, rows) = partition
             .until_read(|| partition.runs.journal(id))
             .await
@@ -265,7 +273,9 @@ impl RunTask {
                 let run = fleetline_workflow::Run::fold(plan.or_else(compile)?, &turns.events)
                     .map_err(stored::damaged)?;
                 let interpreter = Interpreter::new(shared.clone(), &head, &detail, deployed, run);
-                Ok(Box::new(interpreter.reopen(turns.replies)) as Box<dyn Execution>)
+                let is_unsent =
+                    |call| has_left_before_calls || detail.unsent_calls.binary_search(&call).is_ok();
+                Ok(Box::new(interpreter.reopen(turns.replies, is_unsent)) as Box<dyn Execution>)
             });
             Box::new(Run { journal_bytes, ..Run::new(head, detail, execution) })
         };
@@ -284,7 +294,7 @@ impl RunTask {
         let partition = self.partition.clone();
         let job = move || {
             let slice = partition.resources.compute.slice();
-            let taken = run.take_turn(cause, partition.now_ms(), partition.history_clock_s());
+            let taken = run.take_turn(cause, &partition.turn_context());
             (run, taken, slice.elapsed())
         };
         let (run, taken, cost) = self.partition.resources.compute.run(&self.lease.workflow, job).await;
@@ -325,7 +335,7 @@ impl RunTask {
                 || (taken.has_events && must_make_room);
             let is_leaving = should_leave && !run.has_unrecorded_results();
             if is_leaving {
-                self.start_calls(|work| work.at_most_once);
+                self.start_calls(|work| work.at_most_once && !run.withheld_calls.contains(&work.id));
                 if self.aborts.is_empty() && self.try_leave(&run.head) {
                     return;
                 }
@@ -338,8 +348,10 @@ impl RunTask {
             }
             // A run that is leaving first lets its calls in flight end, so that none is repeated.
             if !is_leaving || self.aborts.is_empty() {
-                self.start_calls(|_| true);
+                self.start_calls(|work| !run.withheld_calls.contains(&work.id));
             }
+            taken.open = None;
+            self.unstored.take_if(|_| !run.has_unrecorded_results());
 
             let wake = if taken.is_ready {
                 self.streak += if taken.change_calls.is_empty() { FULL_TURN_WEIGHT } else { 1 };
@@ -443,9 +455,9 @@ impl RunTask {
         Some(taken)
     }
 
-    fn start_calls(&mut self, is_wanted: fn(&Work) -> bool) {
+    fn start_calls(&mut self, is_wanted: impl Fn(&Work) -> bool) {
         for work in self.unstarted.extract_if(.., |work| is_wanted(work)) {
-            self.aborts.insert(work.id, self.calls.spawn(self.partition.resources.calls.clone().call(work)));
+            self.aborts.insert(work.id, self.calls.spawn(call(&self.partition, work)));
         }
     }
 
@@ -455,8 +467,9 @@ impl RunTask {
         let is_held = run.head.status() == RunStatus::Waiting || self.partition.resources.is_paused();
         let wake = wake.filter(|_| !is_held || is_cancelled);
         let began = Instant::now();
+        let has_withheld_calls = !run.withheld_calls.is_empty();
         loop {
-            if wake.is_none() && self.aborts.is_empty() && self.try_leave(&run.head) {
+            if wake.is_none() && self.aborts.is_empty() && !has_withheld_calls && self.try_leave(&run.head) {
                 return false;
             }
             let timer = async {
@@ -472,6 +485,7 @@ impl RunTask {
                 Some(message) = self.mailbox.recv() => self.on_message(run, message),
                 Some(result) = self.calls.join_next() => self.on_result(run, result),
                 () = timer => true,
+                () = self.partition.gate.resumed(), if has_withheld_calls => true,
             };
             if has_reason {
                 break;
@@ -531,11 +545,21 @@ impl RunTask {
     }
 
     /// Returns whether the result needs a turn.
-    fn on_result(&mut self, run: &mut Run, result: Result<(u64, Payload), JoinError>) -> bool {
+    fn on_result(&mut self, run: &mut Run, result: Result<CallEnd, JoinError>) -> bool {
         match result {
-            Ok((id, payload)) if run.open_calls.remove(&id) => {
+            Ok(((id, end), open)) if run.open_calls.contains(&id) => {
                 self.aborts.remove(&id);
-                self.inputs.push(Input::Result { id, payload });
+                self.unstored = open.or(self.unstored.take());
+                match end {
+                    Ok(payload) => {
+                        run.open_calls.remove(&id);
+                        self.inputs.push(Input::Result { id, payload });
+                    }
+                    Err(work) => {
+                        run.withheld_calls.insert(id);
+                        self.unstarted.push(work);
+                    }
+                }
             }
             Err(error) if error.is_panic() => {
                 run.execution = Err("internal error in a call; see the node's log".to_owned())
@@ -553,6 +577,9 @@ impl RunTask {
             return false;
         }
         state.active.remove(&self.id);
+        if !self.unstarted.is_empty() {
+            state.left_before_calls.insert(self.id);
+        }
         match head.due_ms {
             Some(due_ms) if due_ms <= now_ms => self.partition.defer(&mut state, &head.workflow, self.id),
             Some(due_ms) => self.partition.schedule(&mut state, due_ms),
@@ -585,7 +612,8 @@ impl RunTask {
             let resources = &self.partition.resources;
             for work in last_calls {
                 let lease = resources.memory.lease(self.lease.workflow.clone(), work.bytes);
-                self.partition.spawn(resources.calls.clone().call(work).map(move |_| drop(lease)));
+                self.partition
+                    .spawn(call(&self.partition, Work { can_wait: false, ..work }).map(move |_| drop(lease)));
             }
         }
         self.close(&EngineError::ended(run.head.id));
@@ -603,6 +631,12 @@ impl RunTask {
             }
         }
     }
+}
+
+/// Makes a call within the node's limits. It counts as open from now on.
+fn call(partition: &Partition, work: Work) -> impl Future<Output = CallEnd> + use<> {
+    let open = work.host.is_some().then(|| partition.gate.force_open());
+    partition.resources.calls.clone().call(work, partition.gate.clone()).map(move |end| (end, open))
 }
 
 async fn stored_plan(partition: &Partition, head: &RunHead) -> Option<Bytes> {

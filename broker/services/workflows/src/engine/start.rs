@@ -203,7 +203,7 @@ impl Admission {
         let mut bytes = 0;
         let take_turn = |(mut admitted, cause): (Admitted, Cause)| {
             let slice = partition.resources.compute.slice();
-            let taken = admitted.run.take_turn(cause, partition.now_ms(), partition.history_clock_s());
+            let taken = admitted.run.take_turn(cause, &partition.turn_context());
             admitted.task.cost = slice.elapsed();
             bytes += taken.turn.as_ref().map_or(0, Message::encoded_len);
             (bytes <= TURN_BYTES_MAX)

@@ -70,6 +70,9 @@ pub(super) struct Detail {
     /// The run repeats a run of alarms, so its success removes their notes.
     #[prost(bool, tag = "13")]
     pub(super) removes_notes: bool,
+    /// The open calls that certainly haven't been made. It is set from feature level 5 on.
+    #[prost(uint64, repeated, tag = "14")]
+    pub(super) unsent_calls: Vec<u64>,
 }
 
 /// The memory to reserve before a run's journal is read.
@@ -189,10 +192,11 @@ mod tests {
             memory_bytes: 8,
             is_of_alarms: true,
             removes_notes: true,
+            unsent_calls: vec![9],
         };
         assert_eq!(
             detail.encode_to_vec(),
-            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07\x58\x08\x60\x01\x68\x01"
+            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07\x58\x08\x60\x01\x68\x01\x72\x01\x09"
         );
         let triggers = Triggers {
             stream_since_ms: Some(1),

@@ -3,6 +3,7 @@
 mod alarms;
 mod collections;
 mod failures;
+mod handover;
 mod kit;
 mod limits;
 mod named_streams;

@@ -1,11 +1,15 @@
 //! Takes one turn of a run on a compute thread: asks its execution, enforces the size limits, and encodes the result.
 //!
-//! Invariants: a run's time never goes back. A run with an open call or an unread reply is stored as due.
+//! Invariants: a run's time never goes back. A run with an open call or an unread reply is stored as due. A call that the
+//! stored head lists as unsent has not been made.
 
 use std::collections::BTreeSet;
 
 use fleetline_devices::BulkItem;
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_runs::{CHANGES_MAX, RunHead, RunStatus, Turn};
+use fleetline_runtime::open_calls::{CallGate, OpenCall};
+use fleetline_types::Feature;
 use prost::Message;
 
 use super::compute::isolated;
@@ -28,6 +32,8 @@ pub(super) struct Run {
     pub(super) execution: Result<Box<dyn Execution>, String>,
     /// The calls whose results the execution hasn't got yet.
     pub(super) open_calls: BTreeSet<u64>,
+    /// Those of them that must not start, because calls are paused.
+    pub(super) withheld_calls: BTreeSet<u64>,
     /// The uncompressed size of the journal.
     pub(super) journal_bytes: usize,
 }
@@ -39,6 +45,13 @@ pub(super) enum Cause {
     Hold(RunStatus),
 }
 
+/// What a turn needs from its partition.
+pub(super) struct TurnContext<'a> {
+    pub(super) devices: &'a dyn DeviceHub,
+    pub(super) gate: &'a CallGate,
+    pub(super) history_clock_s: u64,
+}
+
 /// The result of a turn.
 pub(super) struct Taken {
     /// `None` if nothing has to be stored.
@@ -47,6 +60,8 @@ pub(super) struct Taken {
     pub(super) decision: Decision,
     /// The call that has made each of the turn's changes.
     pub(super) change_calls: Vec<u64>,
+    /// Makes a planned transfer wait until the turn's calls have started.
+    pub(super) open: Option<OpenCall>,
     pub(super) has_events: bool,
     /// The run can take another turn at once.
     pub(super) is_ready: bool,
@@ -56,7 +71,14 @@ pub(super) struct Taken {
 
 impl Run {
     pub(super) fn new(head: RunHead, detail: Detail, execution: Result<Box<dyn Execution>, String>) -> Run {
-        Run { head, detail, execution, open_calls: BTreeSet::new(), journal_bytes: 0 }
+        Run {
+            head,
+            detail,
+            execution,
+            open_calls: BTreeSet::new(),
+            withheld_calls: BTreeSet::new(),
+            journal_bytes: 0,
+        }
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -74,7 +96,8 @@ impl Run {
         self.detail.discards_success && (has_succeeded || Bug::RetentionTakesLiveRun.is_planted())
     }
 
-    pub(super) fn take_turn(&mut self, cause: Cause, wall_ms: u64, history_clock_s: u64) -> Taken {
+    pub(super) fn take_turn(&mut self, cause: Cause, context: &TurnContext<'_>) -> Taken {
+        let wall_ms = context.devices.now_ms();
         let now_ms = wall_ms.max(self.head.updated_ms);
         let is_held = matches!(cause, Cause::Hold(_));
         let mut decision = isolated(|| self.decide(cause, now_ms)).unwrap_or_else(|error| {
@@ -89,6 +112,8 @@ impl Run {
             self.open_calls.remove(id);
         }
         self.open_calls.extend(decision.calls.iter().map(|work| work.id));
+        let open = self.admit_calls(&decision, context.gate);
+        let has_changed_unsent = self.update_unsent(context.devices);
         let by_call = std::mem::take(&mut decision.changes).into_iter();
         let (change_calls, changes): (Vec<u64>, Vec<BulkItem>) = by_call
             .flat_map(|(id, ops)| ops.into_iter().map(move |op| (id, BulkItem { op: Some(op) })))
@@ -97,7 +122,7 @@ impl Run {
         let is_ready = !changes.is_empty() || decision.wake_ms.is_some_and(|wake_ms| wake_ms <= now_ms);
         let is_busy = is_ready && !is_held && changes.is_empty() && decision.events.len() >= BUSY_TURN_BYTES;
         let due_ms = if decision.status.has_ended() {
-            self.detail.ended_s = history_clock_s;
+            self.detail.ended_s = context.history_clock_s;
             None
         } else if is_ready || (!self.open_calls.is_empty() && !Bug::DueRowIsLost.is_planted()) {
             // An entry that is already due stays, which saves rewriting the index.
@@ -114,7 +139,7 @@ impl Run {
         let has_events = !events.is_empty();
         let head = &mut self.head;
         let has_changed = head.turns == 0 || head.due_ms != due_ms || head.status() != decision.status;
-        let turn = (has_events || has_changed || decision.restart).then(|| {
+        let turn = (has_events || has_changed || has_changed_unsent || decision.restart).then(|| {
             head.set_status(decision.status);
             head.due_ms = due_ms;
             head.updated_ms = now_ms;
@@ -122,7 +147,35 @@ impl Run {
             head.turns += 1;
             Turn { head: head.clone(), number: head.turns - 1, events, changes, restart: decision.restart }
         });
-        Taken { turn, decision, change_calls, has_events, is_ready, is_busy }
+        Taken { turn, decision, change_calls, open, has_events, is_ready, is_busy }
+    }
+
+    /// Releases the withheld calls, or withholds the new calls too if calls are paused.
+    fn admit_calls(&mut self, decision: &Decision, gate: &CallGate) -> Option<OpenCall> {
+        if decision.calls.is_empty() && self.withheld_calls.is_empty() {
+            return None;
+        }
+        let open = gate.try_open();
+        if open.is_some() || decision.status.has_ended() {
+            self.withheld_calls.clear();
+        } else {
+            self.withheld_calls.retain(|id| self.open_calls.contains(id));
+            self.withheld_calls
+                .extend(decision.calls.iter().filter(|work| work.can_wait).map(|work| work.id));
+        }
+        open
+    }
+
+    /// Copies the withheld calls to the head's detail, and returns whether that has changed it. Only the interpreter treats a
+    /// call differently if it may have been made before.
+    fn update_unsent(&mut self, devices: &dyn DeviceHub) -> bool {
+        let has_changed = !self.withheld_calls.iter().eq(&self.detail.unsent_calls)
+            && !stored::has_own_decider(&self.head.workflow)
+            && (self.withheld_calls.is_empty() || devices.supports(Feature::RunRepairs));
+        if has_changed {
+            self.detail.unsent_calls = self.withheld_calls.iter().copied().collect();
+        }
+        has_changed
     }
 
     fn decide(&mut self, cause: Cause, now_ms: u64) -> Result<Decision, String> {

@@ -248,10 +248,11 @@ async fn large_calls_to_a_slow_host_delay_no_other_host() {
             host: Some(host.to_owned()),
             bytes: 1 << 20,
             at_most_once: false,
+            can_wait: true,
             responses: None,
             future,
         };
-        tokio::spawn(limits.clone().call(work))
+        tokio::spawn(limits.clone().call(work, Default::default()))
     };
     (0..64).for_each(|_| drop(call("slow", 100)));
     pass(1).await;

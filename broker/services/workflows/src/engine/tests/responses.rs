@@ -81,14 +81,10 @@ async fn an_admitted_run_does_not_queue_behind_the_calls_that_wait_for_it() {
         let memory = run.for_call();
         let future = async move { Box::new(memory.before_parsing(MIB).await.is_ok()) as Payload }.boxed();
         let (host, responses) = (Some("host".to_owned()), Some(run.clone()));
-        tokio::spawn(limits.clone().call(Work {
-            id: 0,
-            host,
-            bytes: 0,
-            at_most_once: false,
-            responses,
-            future,
-        }))
+        tokio::spawn(limits.clone().call(
+            Work { id: 0, host, bytes: 0, at_most_once: false, can_wait: true, responses, future },
+            Default::default(),
+        ))
     };
     let admitted = RunResponses::new(pool.clone());
     let first = admitted.for_call();
@@ -96,5 +92,5 @@ async fn an_admitted_run_does_not_queue_behind_the_calls_that_wait_for_it() {
     let _admission = first.hand_over();
     let _others: Vec<_> = (0..100).map(|_| call(&RunResponses::new(pool.clone()))).collect();
     pass(1).await;
-    timeout(Duration::from_secs(5), call(&admitted)).await.unwrap().unwrap();
+    timeout(Duration::from_secs(5), call(&admitted)).await.unwrap().unwrap().1.ok().unwrap();
 }
