@@ -158,6 +158,7 @@ RELEASE = {
     "silent clients under a memory limit": Feature(("fault.memory.silent.*",), kept="fault.memory.unacknowledged"),
     "provisioning firmware": Feature(("provisioning.adafruit",), kept="provisioning.python.mqtt.keys"),
     "the Azure CLI": Feature(("service.azure_cli.*", "provisioning.azure_cli"), kept="service.python.jobs"),
+    "open calls at a restart": Feature(("cluster.rolling_restart.open_calls",), kept="workflows.cluster.failover"),
     "mail of workflows": Feature(("workflows.mail_burst",), kept="workflows.connectors.mail"),
     "backups through a bad link": Feature(("stored.*.bad_link",), kept="stored.*.backup"),
     "the console": Feature(

@@ -23,7 +23,7 @@ from kit_workflows import chain, deployed
 
 DEVICES = 9
 CALL_S = 3
-# The time between two messages of a device. It is below the time of a call, so that routes and functions have a backlog.
+# The time between two messages of a device. It is shorter than a call, so that the route has a backlog.
 MESSAGE_INTERVAL_S = 2.5
 PATHS = ("/retried", "/first", "/second", "/route", "/function", "/activity")
 DURABLE_APP = Path(__file__).parents[3] / "target" / "interop" / "apps" / "python_durable"
@@ -76,7 +76,7 @@ class Receiver(http.server.ThreadingHTTPServer):
                 self.send_response(204)
                 self.end_headers()
 
-            def log_message(self, *_: Any) -> None:
+            def log_message(self, format: str, *args: Any) -> None:
                 pass
 
         super().__init__(("127.0.0.1", 0), Handler)

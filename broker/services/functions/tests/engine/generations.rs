@@ -133,31 +133,49 @@ async fn a_shutdown_cuts_off_the_invocations_of_a_replaced_version() {
     assert_eq!(rig.workers.stops.load(std::sync::atomic::Ordering::SeqCst), rig.workers.starts());
 }
 
-/// The node stays alive, and so keeps its rank, until the timer has finished.
-#[tokio::test(flavor = "multi_thread")]
-async fn other_nodes_process_records_while_a_node_that_shuts_down_waits_for_an_invocation() {
-    let (_release, handler) = slow();
+/// Two nodes, and the node that both reads the stream and runs a tick.
+async fn rig_with_one_working_node(handler: Handler) -> (Rig, u64) {
     let revoke_grace = std::time::Duration::from_secs(3600);
-    // Either node may take the first tick. The test needs a node that has both functions.
-    let (rig, node) = loop {
+    // Either node may take the first tick.
+    loop {
         let rig =
             Rig::with(2, 1, "fake", handler.clone(), |options| FunctionsOptions { revoke_grace, ..options });
         rig.deploy("app", json!([reader(false), timer()])).await;
         rig.world.until(|| calls_of(&rig, "tick") == 1 && rig.world.members(GROUP).len() == 1).await;
         let node = rig.workers.seen.lock()[0].0;
         if rig.world.members(GROUP).contains(&format!("functions@{node}")) {
-            break (rig, node);
+            return (rig, node);
         }
-    };
-    let processed_elsewhere = async {
-        rig.world.until(|| !rig.world.members(GROUP).contains(&format!("functions@{node}"))).await;
-        rig.world.send("d", "1");
-        rig.world.until(|| calls_of(&rig, "f") == 1).await;
-    };
+    }
+}
+
+async fn until_processed_without(rig: &Rig, node: u64) {
+    rig.world.until(|| !rig.world.members(GROUP).contains(&format!("functions@{node}"))).await;
+    rig.world.send("d", "1");
+    rig.world.until(|| calls_of(rig, "f") == 1).await;
+}
+
+/// The node stays alive, and so keeps its rank, until the timer has finished.
+#[tokio::test(flavor = "multi_thread")]
+async fn other_nodes_process_records_while_a_node_that_shuts_down_waits_for_an_invocation() {
+    let (_release, handler) = slow();
+    let (rig, node) = rig_with_one_working_node(handler).await;
     tokio::select! {
         () = rig.services[node as usize - 1].stop() => panic!("the shutdown has not waited for the timer"),
-        () = processed_elsewhere => {}
+        () = until_processed_without(&rig, node) => {}
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn triggers_end_with_the_first_step_of_a_shutdown_which_waits_for_their_invocations() {
+    let (release, handler) = slow();
+    let (rig, node) = rig_with_one_working_node(handler).await;
+    let gate = fleetline_hub::cluster::Cluster::open_calls(&*rig.views[node as usize - 1]).of_node().clone();
+    let pause = gate.pause();
+    until_processed_without(&rig, node).await;
+    assert!(gate.has_open_calls());
+    drop(release);
+    while !pause.finish_calls().await {}
 }
 
 /// The hub keeps five versions, but a worker may read its files until it ends.
