@@ -154,6 +154,22 @@ impl Event {
         }
     }
 
+    /// Makes this an event of another step.
+    pub fn set_step(&mut self, id: StepId) {
+        match self {
+            Event::Triggered(_) | Event::Time(_) | Event::Finished(_) => {}
+            Event::Began { step, .. }
+            | Event::Iteration { step, .. }
+            | Event::Retry { step, .. }
+            | Event::Poll { step, .. }
+            | Event::Sent(step)
+            | Event::Interrupted(step)
+            | Event::Subscribed(step)
+            | Event::Ended(step, _)
+            | Event::Tracked(step, _) => *step = id,
+        }
+    }
+
     pub fn append_to(&self, turn: &mut Vec<u8>) {
         if turn.is_empty() {
             turn.reserve(512);

@@ -23,7 +23,7 @@ use crate::journal::Damaged;
 
 const VERSION: u8 = 1;
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Stored {
     pub app: String,
@@ -77,6 +77,15 @@ impl Plan {
             return Err(Damaged("the plan has an unknown version".into()));
         };
         let stored = serde_json::from_slice(json).map_err(|_| Damaged("the plan is malformed".into()))?;
+        Plan::from_stored(stored)
+    }
+
+    /// A plan with another definition, and the same parameters.
+    pub(crate) fn with_definition(&self, definition: Value) -> Result<Plan, Damaged> {
+        Plan::from_stored(Stored { definition, ..self.stored.clone() })
+    }
+
+    fn from_stored(stored: Stored) -> Result<Plan, Damaged> {
         let mut notes = Notes::default();
         let plan = Plan::read(stored, &mut notes);
         notes.problems.pop().map_or(Ok(plan), |note| Err(Damaged(note.message)))

@@ -247,7 +247,7 @@ impl State {
         self.active.is_empty().then_some(Move::Finish)
     }
 
-    fn first_move(&self, id: StepId) -> Option<Move> {
+    pub(super) fn first_move(&self, id: StepId) -> Option<Move> {
         if self.status(id).is_some() {
             return None;
         }
@@ -290,7 +290,7 @@ impl State {
         })
     }
 
-    fn exists(&self, id: StepId) -> bool {
+    pub(super) fn exists(&self, id: StepId) -> bool {
         let owner = self.frames.get(&id.frame()).map(|frame| frame.owner.action());
         (id.frame() == 0 || owner.is_some())
             && self.plan.actions.get(id.action()).is_some_and(|action| action.enclosing_loop == owner)

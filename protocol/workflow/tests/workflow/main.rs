@@ -11,5 +11,6 @@ mod journal;
 mod kit;
 mod order;
 mod planted;
+mod resubmit;
 mod secrets;
 mod triggers;
