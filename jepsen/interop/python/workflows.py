@@ -25,6 +25,7 @@ MANUAL = Path(__file__).resolve().parents[3] / "docs/apps/workflows.md"
 RUN_ID = "x-ms-workflow-run-id"
 WAIT: Json = {"type": "Wait", "inputs": {"interval": {"count": 1, "unit": "Day"}}}
 SECRET = "correct-horse"
+SECURE: Json = {"secureData": {"properties": ["inputs"]}}
 
 
 def compose(inputs: Any) -> Json:
@@ -155,6 +156,37 @@ def operating_runs() -> None:
         equal(json.loads(cli("cancel", workflow, "--yes", "--json"))["runs"], [live], "cancelled runs")
         assert "Pause" in ended(live, "Cancelled")
         cli_fails(["already ended"], "cancel", live)
+
+
+@case("workflows.cli.repairs", "lone")
+def repairs() -> None:
+    """Failures are listed with their errors, and repeated bulk resubmissions repair each of them once."""
+    pause = {"type": "Wait", "inputs": {"interval": {"count": 1, "unit": "Second"}}}
+    earlier = {"Id": compose("@guid()"), "Pause": pause}
+    hidden = {**compose(f"@int(concat(triggerBody(), '{SECRET}'))"), "runtimeConfiguration": SECURE}
+    with deployed({"w": chain(None, **earlier, Note=compose("@int('typo')")), "secure": chain(Note=hidden)}) as app:
+        workflow, failed = f"{app}/w", start(f"{app}/w")
+        identifier = ended(failed, "Failed")["Id"]["outputs"]
+        ended(start(f"{app}/secure"), "Failed")
+        table = cli("runs", app)
+        assert table.count("Note: InvalidTemplate") == 2 and "typo" in table and SECRET not in table, table
+        end = show(failed)["properties"]["endTime"]
+        equal([listed(workflow, *more, "--since", end) for more in ([], ["--failed"])], [[], [failed]], "by the end")
+
+        bulk = ["resubmit", workflow, "--failed", "--from", "Note", "--current-version", "--yes", "--json"]
+        [too_early] = json.loads(cli(*bulk))["runs"]
+        ended(too_early, "Failed")
+        assert f"successor    {too_early}" in cli("show", failed) and f"predecessor  {failed}" in cli("show", too_early)
+        equal(listed(workflow, "--open"), [too_early], "the open failures")
+        deploy(app, {"w": chain(None, **earlier, New=compose(1), Note=compose("@outputs('Id')"))})
+        cli_fails(["New would run", "refused: 1"], *bulk)
+        deploy(app, {"w": chain(None, **earlier, Note=compose("@outputs('Id')"))})
+        [repaired] = json.loads(cli(*bulk))["runs"]
+        equal(ended(repaired)["Note"]["outputs"], identifier, "a kept result")
+        equal(json.loads(cli(*bulk)), {"runs": [], "skipped": 2}, "a repeated command")
+        ended(cli("resubmit", failed))
+    refusal = runner.rest(method="POST", path=f"/workflows/$durable/order/triggers/-/histories/{failed}/resubmit")
+    assert "restart it with a Durable client" in refusal["body"], refusal
 
 
 @case("workflows.cli.template", "lone")

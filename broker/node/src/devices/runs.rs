@@ -18,7 +18,7 @@ impl NodeDevices {
         commit: &RunCommit,
     ) -> Result<Committed, HubError> {
         let hosted = self.hosted(partition)?;
-        if commit.claim_term.is_some() {
+        if commit.claim_term.is_some() || !commit.links.is_empty() {
             // A partition reaches the cluster's feature level a moment after the cluster.
             Box::pin(hosted.follow_level(self.feature_level())).await?;
         }

@@ -35,6 +35,7 @@ mod planted;
 mod requests;
 mod resources;
 mod responses;
+mod resubmit;
 mod retention;
 mod run;
 mod slice;
@@ -59,7 +60,7 @@ use tokio::sync::watch;
 pub(crate) use self::caller::{CallContext, Caller, Prepared};
 use self::compute::Compute;
 pub(crate) use self::decider::{Decider, Decision, Execution, Input, Payload, Work};
-pub(crate) use self::handle::{Handle, Journal, Response, Start};
+pub(crate) use self::handle::{Handle, Journal, Response, Resubmission, RunPage, Start};
 use self::leader::Leaders;
 use self::limits::Limits;
 pub(crate) use self::limits::{is_large_run, run_bytes_max};
@@ -68,6 +69,7 @@ use self::resources::Resources;
 #[cfg(test)]
 pub(crate) use self::responses::RunResponses;
 pub(crate) use self::responses::{NoMemory, ResponseMemory, parsed_bytes};
+pub(crate) use self::resubmit::predecessor;
 pub(crate) use self::stored::loaded_bytes;
 use crate::apps::Apps;
 

@@ -38,6 +38,10 @@ pub(crate) fn apply(
         ))
         .into());
     }
+    if !commit.links.is_empty() && !Feature::RunRepairs.is_enabled_at(streams.level()) {
+        let needed = Feature::RunRepairs.level();
+        return Ok(Refusal::Conflict(format!("the successors of runs need feature level {needed}")).into());
+    }
     let accepted = match runs.check(&commit)? {
         ControlFlow::Continue(accepted) => accepted,
         ControlFlow::Break(reply) => return Ok(reply),

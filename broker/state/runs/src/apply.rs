@@ -13,7 +13,7 @@ use fleetline_state::{StateBatch, StateError, StateStore};
 use fleetline_types::{GroupId, PartitionId};
 use prost::Message;
 
-use crate::commit::{Committed, Refusal, RunCommit, RunReply, Turn, TurnReplies};
+use crate::commit::{Committed, Link, Refusal, RunCommit, RunReply, Turn, TurnReplies};
 use crate::id::RunId;
 use crate::keys;
 use crate::rows::{EngineRow, ROW_KIND, RunHead, TurnRow, WorkflowRow, decode};
@@ -204,6 +204,9 @@ impl RunState {
             }
             turns.push(TurnReplies { replies });
         }
+        for link in commit.links {
+            self.link(link, &mut shared, out)?;
+        }
         for trigger in commit.triggers {
             shared.workflow(self, &trigger.workflow)?.trigger_state = trigger.state;
         }
@@ -243,7 +246,19 @@ impl RunState {
             .encode_to_vec();
         let bytes = bytes + (key.len() + row.len()) as u64;
         out.put(self.group(), ROW_KIND, key, row);
-        RunHead { turns: turn.number + 1, first_turn, bytes, end_number: 0, ..turn.head }
+        let successor = old.and_then(|old| old.successor);
+        RunHead { turns: turn.number + 1, first_turn, bytes, end_number: 0, successor, ..turn.head }
+    }
+
+    fn link(&mut self, link: Link, shared: &mut Shared, out: &mut StateBatch) -> Result<(), StateError> {
+        let stored = self.row::<RunHead>(&keys::head(link.run))?;
+        let Some(mut head) = stored.filter(|head| head.id == link.run) else { return Ok(()) };
+        let workflow = shared.workflow(self, &head.workflow)?;
+        workflow.count(&head, u64::saturating_sub);
+        head.successor = Some(link.successor);
+        workflow.count(&head, u64::saturating_add);
+        self.set(keys::head(head.id), Some(&head), out);
+        Ok(())
     }
 
     fn put_run(

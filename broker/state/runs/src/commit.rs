@@ -63,6 +63,20 @@ pub struct RunCommit {
     /// The proposing leader's time. The partition sets it.
     #[prost(uint64, tag = "10")]
     pub now_ms: u64,
+    /// The successors to set, after the turns and deletions. They exist from feature level 5 on.
+    #[prost(message, repeated, tag = "11")]
+    pub links: Vec<Link>,
+}
+
+/// Sets or replaces the successor of a run, whether or not it has ended. A missing run is ignored.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Link {
+    /// A run of this partition.
+    #[prost(message, required, tag = "1")]
+    pub run: RunId,
+    /// A run of any partition.
+    #[prost(message, required, tag = "2")]
+    pub successor: RunId,
 }
 
 /// Moves a checkpoint that was claimed in the term of the engine's claim.

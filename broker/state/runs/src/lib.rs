@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! 1. A commit is applied completely or not at all, and at most once.
-//! 2. A run that has ended never changes. Only such a run can be deleted.
+//! 2. A run that has ended never changes, except for its successor. Only such a run can be deleted.
 //! 3. A run's plan is stored for as long as the run is.
 //! 4. The indexes and counters follow from the runs ([`check_rows`]).
 //! 5. Apply uses no clock and no randomness, and keeps no run in memory.
@@ -25,7 +25,7 @@ mod rows;
 
 pub use apply::{Accepted, RunState, reset_claim};
 pub use commit::{
-    CHANGES_MAX, COMMIT_BYTES_MAX, Committed, CursorMove, DROPS_MAX, NAME_BYTES_MAX, Plan, Refusal,
+    CHANGES_MAX, COMMIT_BYTES_MAX, Committed, CursorMove, DROPS_MAX, Link, NAME_BYTES_MAX, Plan, Refusal,
     RunCommit, RunReply, TriggerState, Turn, TurnReplies, check_change,
 };
 pub use consistency::check_rows;

@@ -203,4 +203,7 @@ fn matches(filter: &RunFilter, head: &RunHead) -> bool {
         && allows(&filter.tracking_id, &head.tracking_id)
         && head.workflow.starts_with(&filter.workflow_prefix)
         && has_status(filter, head.status)
+        && filter.has_successor.is_none_or(|wanted| wanted == head.successor.is_some())
+        && (filter.ended_since_ms == 0
+            || (head.status().has_ended() && head.updated_ms >= filter.ended_since_ms))
 }

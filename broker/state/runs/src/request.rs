@@ -123,6 +123,12 @@ pub struct RunFilter {
     /// The maximum number of runs.
     #[prost(uint32, tag = "8")]
     pub limit: u32,
+    /// Only runs that have a successor, or only runs that have none. Leaders apply it from feature level 5 on.
+    #[prost(bool, optional, tag = "9")]
+    pub has_successor: Option<bool>,
+    /// Only runs that have ended at this time or later, unless it is 0. Leaders apply it from feature level 5 on.
+    #[prost(uint64, tag = "10")]
+    pub ended_since_ms: u64,
 }
 
 /// Asks for a workflow's ended runs in the order in which they ended.

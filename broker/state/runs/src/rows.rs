@@ -44,7 +44,7 @@ impl RunStatus {
     }
 }
 
-/// The summary of a run. Each turn replaces it, except for the last four fields, which apply maintains.
+/// The summary of a run. Each turn replaces it, except for the last five fields, which apply maintains.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RunHead {
     /// The id, which contains the start time.
@@ -89,6 +89,9 @@ pub struct RunHead {
     /// The run's position among the ended runs of its partition, from 1. It is 0 while the run is live.
     #[prost(uint64, tag = "14")]
     pub end_number: u64,
+    /// The run that has taken over from this run, set by a [`Link`](crate::Link). It may have been deleted since.
+    #[prost(message, optional, tag = "15")]
+    pub successor: Option<RunId>,
 }
 
 impl RunHead {
@@ -137,6 +140,9 @@ pub struct WorkflowRow {
     /// The state of the workflow's triggers, such as the last tick, as the engine has encoded it.
     #[prost(bytes = "bytes", tag = "8")]
     pub trigger_state: Bytes,
+    /// The number of `failed` runs that have a successor.
+    #[prost(uint64, tag = "9")]
+    pub resubmitted: u64,
 }
 
 impl WorkflowRow {
@@ -152,6 +158,7 @@ impl WorkflowRow {
         *bytes = change(*bytes, head.stored_bytes());
         if matches!(status, RunStatus::Failed | RunStatus::TimedOut) {
             self.failed = change(self.failed, 1);
+            self.resubmitted = change(self.resubmitted, head.successor.is_some().into());
         }
     }
 

@@ -235,6 +235,7 @@ async fn status(rest: &mut Rest, target: Option<&Target>) -> Result<Output, CliE
         ("NEXT TICK", "nextTick"),
         ("TRIGGER ERRORS", "triggerErrors"),
         ("REPEATS", "repeats"),
+        ("OPEN FAILURES", "open"),
     ];
     for row in items(&status["value"]).filter(|_| target.is_some()) {
         for error in items(&row["recentErrors"]) {
@@ -313,11 +314,11 @@ mod tests {
     async fn the_columns_of_the_status_keep_their_order() {
         let row = json!({
             "workflow": "a/w", "state": "Enabled", "live": 1, "ended": 2, "failed": 3, "lag": 4,
-            "nextTick": "tick", "lastError": "error", "triggerErrors": 5, "repeats": 6,
+            "nextTick": "tick", "lastError": "error", "triggerErrors": 5, "repeats": 6, "open": 7,
         });
         let fake = FakeHub::start(vec![fake_response(200, &json!({ "value": [row] }).to_string())]).await;
         let (text, _) = status(&mut fake.rest(), None).await.unwrap();
         let cells: Vec<&str> = text.lines().last().unwrap().split_whitespace().collect();
-        assert_eq!(cells, ["a/w", "Enabled", "1", "2", "3", "4", "error", "tick", "5", "6"]);
+        assert_eq!(cells, ["a/w", "Enabled", "1", "2", "3", "4", "error", "tick", "5", "6", "7"]);
     }
 }

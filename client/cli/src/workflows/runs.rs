@@ -64,16 +64,27 @@ pub(super) enum RunCommand {
     )]
     Cancel(Selection),
     /// Starts a new run with the trigger data of an earlier run, or does that for all runs that match the filters.
+    ///
+    /// With APP/WORKFLOW, runs that were already resubmitted are skipped. A run that you name is always resubmitted.
     #[command(
-        after_help = "Examples:\n  fleetline workflows resubmit $RUN\n  fleetline workflows resubmit plant/overheat --failed --since 2h"
+        after_help = "Examples:\n  fleetline workflows resubmit $RUN\n  fleetline workflows resubmit $RUN --from Notify --current-version\n  fleetline workflows resubmit plant/overheat --failed --since 2h"
     )]
     Resubmit {
         #[command(flatten)]
         selection: Selection,
-        /// Keep the results before this action, and the definition of the earlier run.
-        #[arg(long, value_name = "ACTION")]
-        from: Option<String>,
+        #[command(flatten)]
+        from: FromStep,
     },
+}
+
+#[derive(Args, Debug, Default)]
+pub(super) struct FromStep {
+    /// Keep the results before this action, and the definition of the earlier run.
+    #[arg(long, value_name = "ACTION")]
+    from: Option<String>,
+    /// Continue from that action with the workflow's current version, for example after you have corrected it.
+    #[arg(long, requires = "from")]
+    current_version: bool,
 }
 
 #[derive(Args, Debug, Default, PartialEq, Eq)]
@@ -84,7 +95,11 @@ pub(super) struct Filter {
     /// The same as --status Failed.
     #[arg(long, conflicts_with = "status")]
     failed: bool,
-    /// Only runs that started at or after this time: an age such as 2h, or a timestamp.
+    /// Only failed runs that haven't been resubmitted.
+    #[arg(long, conflicts_with = "status")]
+    open: bool,
+    /// Only runs that started at or after this time: an age such as 2h, or a timestamp. If only failed runs are selected,
+    /// their end counts.
     #[arg(long, value_name = "TIME", value_parser = point_in_time)]
     since: Option<String>,
     /// Only runs that started before this time.
@@ -132,71 +147,103 @@ pub(super) async fn execute(rest: &mut Rest, command: RunCommand) -> Result<Outp
             Ok(ids(items(&started["runs"]).cloned().collect()))
         }
         RunCommand::Runs { target, filter, limit } => {
-            let runs = list(rest, target.as_ref(), &filter, "", limit).await?;
-            Ok((
-                table(["RUN", "WORKFLOW", "STATUS", "STARTED", "ENDED", "DEVICE"], runs.iter().map(row)),
-                runs.into(),
-            ))
+            let runs = list(rest, &filter.search(target.as_ref(), "").query("errors", "true"), limit).await?;
+            let heads = ["RUN", "WORKFLOW", "STATUS", "STARTED", "ENDED", "DEVICE", "SUCCESSOR", "ERROR"];
+            Ok((table(heads, runs.iter().map(row)), runs.into()))
         }
         RunCommand::Show { run } => {
             let run = find(rest, &run).await?;
             Ok((details(&run), run))
         }
         RunCommand::Cancel(selection) => cancel(rest, &selection).await,
-        RunCommand::Resubmit { selection, from } => resubmit(rest, &selection, from.as_deref()).await,
+        RunCommand::Resubmit { selection, from } => resubmit(rest, &selection, &from).await,
     }
 }
 
-async fn resubmit(rest: &mut Rest, selection: &Selection, from: Option<&str>) -> Result<Output, CliError> {
-    let mut started = Vec::new();
-    for run in selection.runs(rest, "", "resubmitted").await? {
-        let id = cell(&run["name"]);
-        let call = workflow_of(&run)
-            .call(Method::POST, &["triggers", "-", "histories", &id, "resubmit"])
-            .query("from", from.unwrap_or_default());
-        let reply = if id == selection.run {
-            rest.call(call).await?
-        } else {
-            call_when_admitted(rest, &call, &run).await.inspect_err(|_| {
-                progress!(
-                    "stopped at the run {id}, after {} new runs; {}",
-                    started.len(),
-                    how_to_continue(&run)
-                );
-            })?
-        };
-        started.extend(items(&reply.json()?["runs"]).cloned());
+async fn resubmit(rest: &mut Rest, selection: &Selection, from: &FromStep) -> Result<Output, CliError> {
+    let call = |run: &Value| {
+        workflow_of(run)
+            .call(Method::POST, &["triggers", "-", "histories", &cell(&run["name"]), "resubmit"])
+            .query("from", from.from.as_deref().unwrap_or_default())
+            .query("currentVersion", &from.current_version.to_string())
+    };
+    let mut runs = selection.runs(rest, "").await?;
+    if selection.is_single() {
+        return Ok(ids(items(&rest.call(call(&runs[0])).await?.json()?["runs"]).cloned().collect()));
     }
-    Ok(ids(started))
+    let mut skipped = runs.extract_if(.., |run| !run["properties"]["successor"].is_null()).count();
+    report_skipped(skipped);
+    selection.confirm(runs.len(), "resubmitted")?;
+    let (mut started, mut refusals, skipped_at_first) = (Vec::new(), 0, skipped);
+    for run in &runs {
+        let (id, how_to_continue) = (cell(&run["name"]), selection.how_to_continue(run));
+        let answer = call_when_admitted(rest, &call(run).query("once", "true"), &how_to_continue).await;
+        match answer.inspect_err(|_| {
+            progress!("stopped at the run {id}, after {} new runs; {how_to_continue}", started.len());
+        })? {
+            Ok(reply) => {
+                let reply = reply.json()?;
+                skipped += usize::from(reply["runs"][0].is_null());
+                started.extend(items(&reply["runs"]).cloned());
+            }
+            Err(reason) => {
+                refusals += 1;
+                progress!("the run {id} can't be resubmitted: {reason}");
+            }
+        }
+    }
+    report_skipped(skipped - skipped_at_first);
+    if refusals > 0 {
+        return Err(CliError::Failed(format!(
+            "runs that were refused: {refusals}; new runs: {}",
+            started.len()
+        )));
+    }
+    let (text, mut json) = ids(started);
+    json["skipped"] = skipped.into();
+    Ok((text, json))
+}
+
+fn report_skipped(count: usize) {
+    if count > 0 {
+        progress!("runs that are skipped, because they were already resubmitted: {count}");
+    }
 }
 
 /// Repeats a call while the workflow is at a limit. Such a refusal has started no run.
-async fn call_when_admitted(rest: &mut Rest, call: &Call, run: &Value) -> Result<Reply, CliError> {
+///
+/// The inner error is a refusal that concerns only this run, so that the caller can continue with the other runs.
+async fn call_when_admitted(
+    rest: &mut Rest,
+    call: &Call,
+    how_to_continue: &str,
+) -> Result<Result<Reply, String>, CliError> {
     let mut refusals = 0;
     loop {
         let (status, reply) = rest.answer(call).await?;
         if status.is_success() {
-            return Ok(reply);
+            return Ok(Ok(reply));
+        }
+        if status == StatusCode::BAD_REQUEST {
+            return Ok(Err(cell(&call.error_text(status, &reply).into())));
         }
         refusals += 1;
         if status != StatusCode::TOO_MANY_REQUESTS || refusals == REFUSALS_MAX {
             return Err(refused(call, status, &reply.headers, &reply.body));
         }
         if refusals == 1 {
-            progress!("waiting, because the workflow is at a limit; after Ctrl-C, {}", how_to_continue(run));
+            progress!("waiting, because the workflow is at a limit; after Ctrl-C, {how_to_continue}");
         }
         let seconds = reply.header("retry-after").and_then(|text| text.parse().ok());
         sleep(Duration::from_secs(seconds.unwrap_or(1))).await;
     }
 }
 
-fn how_to_continue(run: &Value) -> String {
-    format!("continue with --since {}", cell(&run["properties"]["startTime"]))
-}
-
 async fn cancel(rest: &mut Rest, selection: &Selection) -> Result<Output, CliError> {
     let mut cancelled = Vec::new();
-    for run in selection.runs(rest, "Live", "cancelled").await? {
+    let runs = selection.runs(rest, "Live").await?;
+    selection.confirm(runs.len(), "cancelled")?;
+    for run in runs {
         let id = cell(&run["name"]);
         match rest.call(workflow_of(&run).call(Method::POST, &["runs", &id, "cancel"])).await {
             Ok(_) => cancelled.push(id),
@@ -212,26 +259,63 @@ async fn cancel(rest: &mut Rest, selection: &Selection) -> Result<Output, CliErr
 }
 
 impl Selection {
-    /// The selected runs, oldest first. Asks before it returns the runs of a workflow.
-    async fn runs(
-        &self,
-        rest: &mut Rest,
-        default_status: &str,
-        effect: &str,
-    ) -> Result<Vec<Value>, CliError> {
+    fn is_single(&self) -> bool {
+        Target::parse_workflow(&self.run).is_err()
+    }
+
+    /// The selected runs, oldest first.
+    async fn runs(&self, rest: &mut Rest, default_status: &str) -> Result<Vec<Value>, CliError> {
         let Ok(workflow) = Target::parse_workflow(&self.run) else {
             if self.filter != Filter::default() {
                 return Err(CliError::Usage("filters need APP/WORKFLOW instead of a run's ID".to_owned()));
             }
             return Ok(vec![find(rest, &self.run).await?]);
         };
-        let mut runs = list(rest, Some(&workflow), &self.filter, default_status, usize::MAX).await?;
+        let mut runs = list(rest, &self.filter.search(Some(&workflow), default_status), usize::MAX).await?;
         runs.reverse();
-        progress!("runs of {workflow} that will be {effect}: {}", runs.len());
-        if !self.yes && !runs.is_empty() {
-            preview::ask()?;
-        }
         Ok(runs)
+    }
+
+    /// Asks before the runs of a workflow are changed.
+    fn confirm(&self, count: usize, effect: &str) -> Result<(), CliError> {
+        if !self.is_single() {
+            progress!("runs of {} that will be {effect}: {count}", self.run);
+            if !self.yes && count > 0 {
+                preview::ask()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A failed run can have started before `--since`, and the advice must not select more runs than this command.
+    fn how_to_continue(&self, run: &Value) -> String {
+        let started = cell(&run["properties"]["startTime"]);
+        // Both times have the same form, so they sort as text.
+        format!("continue with --since {}", started.max(self.filter.since.clone().unwrap_or_default()))
+    }
+}
+
+impl Filter {
+    /// The request that lists the matching runs.
+    fn search(&self, target: Option<&Target>, default_status: &str) -> Call {
+        let status = if self.failed || self.open {
+            "Failed"
+        } else {
+            self.status.as_deref().unwrap_or(default_status)
+        };
+        let mut call = Call::new(Method::GET, &["workflows", "$runs"]).query("status", status);
+        if let Some(target) = target {
+            call = target.narrow(call);
+        }
+        let filters = [
+            ("since", self.since.as_deref()),
+            ("byEndTime", status.eq_ignore_ascii_case("Failed").then_some("true")),
+            ("until", self.until.as_deref()),
+            ("device", self.device.as_deref()),
+            ("trackingId", self.tracking_id.as_deref()),
+            ("resubmitted", self.open.then_some("false")),
+        ];
+        filters.into_iter().fold(call, |call, (name, value)| call.query(name, value.unwrap_or_default()))
     }
 }
 
@@ -242,27 +326,7 @@ async fn find(rest: &mut Rest, run: &str) -> Result<Value, CliError> {
     rest.call(Call::new(Method::GET, &["workflows", "$runs", run])).await?.json()
 }
 
-async fn list(
-    rest: &mut Rest,
-    target: Option<&Target>,
-    filter: &Filter,
-    default_status: &str,
-    limit: usize,
-) -> Result<Vec<Value>, CliError> {
-    let status = if filter.failed { "Failed" } else { filter.status.as_deref().unwrap_or(default_status) };
-    let mut call = Call::new(Method::GET, &["workflows", "$runs"]).query("status", status);
-    if let Some(target) = target {
-        call = target.narrow(call);
-    }
-    let filters = [
-        ("since", &filter.since),
-        ("until", &filter.until),
-        ("device", &filter.device),
-        ("trackingId", &filter.tracking_id),
-    ];
-    for (name, value) in filters {
-        call = call.query(name, value.as_deref().unwrap_or_default());
-    }
+async fn list(rest: &mut Rest, call: &Call, limit: usize) -> Result<Vec<Value>, CliError> {
     let mut runs = Vec::new();
     let mut token = String::new();
     while runs.len() < limit {
@@ -286,14 +350,20 @@ fn workflow_of(run: &Value) -> Target {
     Target { app: cell(&run["app"]), workflow: Some(cell(&run["properties"]["workflow"]["name"])) }
 }
 
-fn row(run: &Value) -> [String; 6] {
+fn row(run: &Value) -> [String; 8] {
+    let properties = &run["properties"];
     let [status, started, ended, device] =
-        ["status", "startTime", "endTime", "device"].map(|name| cell(&run["properties"][name]));
-    [cell(&run["name"]), workflow_of(run).to_string(), status, started, ended, device]
+        ["status", "startTime", "endTime", "device"].map(|name| cell(&properties[name]));
+    let error = match properties.get("failedStep") {
+        Some(step) => format!("{}: {}", cell(&step["name"]), error_text(&step["error"])),
+        None => error_text(&properties["error"]),
+    };
+    let successor = cell(&properties["successor"]["name"]);
+    [cell(&run["name"]), workflow_of(run).to_string(), status, started, ended, device, successor, error]
 }
 
 fn details(run: &Value) -> String {
-    let [id, workflow, status, started, ended, device] = row(run);
+    let [id, workflow, status, started, ended, device, successor, _] = row(run);
     let properties = &run["properties"];
     let text = facts([
         ("run", id),
@@ -304,6 +374,9 @@ fn details(run: &Value) -> String {
         ("ended", ended),
         ("device", device),
     ]);
+    // These names are longer, and a separate block keeps the alignment of the first.
+    let links = facts([("predecessor", cell(&properties["predecessor"]["name"])), ("successor", successor)]);
+    let text = if links.is_empty() { text } else { format!("{text}\n\n{links}") };
     text + &steps_text(properties.get("trigger").into_iter().chain(items(&run["steps"])))
 }
 
@@ -324,12 +397,44 @@ mod tests {
         ])
         .await;
         let selection = Selection { run: "plant/order".to_owned(), filter: Filter::default(), yes: true };
-        let (text, _) = resubmit(&mut fake.rest(), &selection, None).await.unwrap();
+        let (text, _) = resubmit(&mut fake.rest(), &selection, &FromStep::default()).await.unwrap();
         assert_eq!(text, "a\nb");
         fake.asked().await;
         for id in ["older", "newer", "newer"] {
             let line = fake.asked().await.line;
             assert!(line.contains(&format!("/{id}/resubmit")), "{line}");
         }
+    }
+
+    fn all_of_order() -> Selection {
+        Selection { run: "plant/order".to_owned(), filter: Filter::default(), yes: true }
+    }
+
+    #[tokio::test]
+    async fn resubmitting_many_runs_skips_those_with_a_successor() {
+        let runs = json!([{"name": "new"}, {"name": "raced"}, {"name": "old", "properties": {"successor": {"name": "x"}}}]);
+        let mut fake = FakeHub::start(vec![
+            fake_response(200, &json!({ "value": runs }).to_string()),
+            fake_response(200, r#"{"runs": []}"#),
+            fake_response(202, r#"{"runs": ["a"]}"#),
+        ])
+        .await;
+        let (_, json) = resubmit(&mut fake.rest(), &all_of_order(), &FromStep::default()).await.unwrap();
+        assert_eq!(json, json!({"runs": ["a"], "skipped": 2}));
+        fake.asked().await;
+        let line = fake.asked().await.line;
+        assert!(line.contains("/raced/resubmit") && line.contains("once=true"), "{line}");
+    }
+
+    #[tokio::test]
+    async fn a_refused_run_fails_the_command_after_the_other_runs() {
+        let fake = FakeHub::start(vec![
+            fake_response(200, r#"{"value": [{"name": "fits"}, {"name": "refused"}]}"#),
+            fake_response(400, "Notify did not run"),
+            fake_response(202, r#"{"runs": ["a"]}"#),
+        ])
+        .await;
+        let error = resubmit(&mut fake.rest(), &all_of_order(), &FromStep::default()).await.unwrap_err();
+        assert_eq!(error.to_string(), "runs that were refused: 1; new runs: 1");
     }
 }

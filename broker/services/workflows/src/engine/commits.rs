@@ -17,7 +17,7 @@ use fleetline_devices::DeviceReply;
 use fleetline_hub::devices::runs::Runs;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::{
-    CHANGES_MAX, Committed, CursorMove, DROPS_MAX, Plan, RunCommit, RunId, TriggerState, Turn,
+    CHANGES_MAX, Committed, CursorMove, DROPS_MAX, Link, Plan, RunCommit, RunId, TriggerState, Turn,
 };
 use fleetline_runtime::retry::Retry;
 use futures::StreamExt;
@@ -54,6 +54,7 @@ pub(super) struct Submission {
     pub(super) cursor: Option<CursorMove>,
     pub(super) triggers: Option<TriggerState>,
     pub(super) drops: Vec<RunId>,
+    pub(super) links: Vec<Link>,
     pub(super) forget: Option<String>,
 }
 
@@ -100,6 +101,7 @@ impl Batch {
         commit.plans.extend(submission.plan);
         commit.triggers.extend(submission.triggers);
         commit.drops.extend(submission.drops);
+        commit.links.extend(submission.links);
         commit.forget.extend(submission.forget);
         self.receipts.push(receipt);
     }

@@ -55,6 +55,17 @@ pub(crate) struct Start<'a> {
     pub(crate) wait: Duration,
 }
 
+/// How a run is resubmitted. By default, the current version runs from its beginning.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Resubmission<'a> {
+    /// Keeps the results before this action, and the old run's definition.
+    pub(crate) from_action: Option<&'a str>,
+    /// Continues from that action with the current version instead.
+    pub(crate) uses_current: bool,
+    /// Starts nothing if the run has a successor.
+    pub(crate) once: bool,
+}
+
 /// The stored runs of a start.
 #[derive(Debug)]
 pub(crate) struct Started {
@@ -133,6 +144,8 @@ pub(crate) struct WorkflowStatus {
     /// The runs in the history, including those that have failed.
     pub(crate) ended: u64,
     pub(crate) failed: u64,
+    /// The failed runs that have no successor.
+    pub(crate) open: u64,
     pub(crate) bytes: u64,
     /// The records that its trigger hasn't read yet.
     pub(crate) lag: u64,
@@ -229,22 +242,32 @@ impl Handle {
         Ok(if has_moved { other } else { current })
     }
 
-    /// Starts the current version with the trigger of `run`. With `from_action`, it keeps the old run's plan and its
-    /// results before that action.
+    /// Starts a successor of `run` with the same trigger. Returns no run if `options.once` has prevented that.
     pub(crate) async fn resubmit(
         &self,
         app: &App,
         workflow: &Workflow,
         run: RunId,
-        from_action: Option<&str>,
+        options: Resubmission<'_>,
     ) -> Result<Vec<RunId>, EngineError> {
         self.runs_of(run)?;
+        let links = self.cluster.devices().supports(Feature::RunRepairs);
+        let uses_current = options.uses_current && options.from_action.is_some();
+        if uses_current && !links {
+            let needed = Feature::RunRepairs.level();
+            return Err(EngineError::Conflict(format!(
+                "resubmitting from a step with the current version needs feature level {needed}; upgrade all nodes"
+            )));
+        }
         let request = StartRequest {
             workflow: workflow.id.clone(),
             version: app.version,
             incarnation: workflow.state.incarnation,
             resubmit: Some(run),
-            from_action: from_action.map(str::to_owned),
+            from_action: options.from_action.map(str::to_owned),
+            uses_current,
+            once: options.once && links,
+            links,
             ..StartRequest::default()
         };
         // The concurrency limit of a stream trigger holds for each partition.
@@ -367,6 +390,7 @@ impl Handle {
                 sum.live += row.live;
                 sum.ended += row.ended;
                 sum.failed += row.failed;
+                sum.open += row.failed.saturating_sub(row.resubmitted);
                 sum.bytes += row.live_bytes + row.history_bytes;
             }
             status.add_reports(reports, self.cluster.devices().now_ms());
@@ -499,8 +523,10 @@ impl Handle {
         wait: Duration,
     ) -> Result<Answer, EngineError> {
         let is_idempotent = match &operation {
-            Operation::Start(start) => !start.key.is_empty() && !stored::has_own_decider(&start.workflow),
-            Operation::Response(()) | Operation::Collect(_) => true,
+            Operation::Start(start) => {
+                start.once || (!start.key.is_empty() && !stored::has_own_decider(&start.workflow))
+            }
+            Operation::Response(()) | Operation::Collect(_) | Operation::Link(_) => true,
             _ => false,
         };
         let mut request = Request { partition: partition.0, run, wait_ms: 0, operation: Some(operation) };

@@ -83,7 +83,7 @@ pub(super) struct Request {
     /// How long to wait for the run's response.
     #[prost(uint64, tag = "3")]
     pub(super) wait_ms: u64,
-    #[prost(oneof = "Operation", tags = "4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "Operation", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub(super) operation: Option<Operation>,
 }
 
@@ -106,6 +106,9 @@ pub(super) enum Operation {
     /// It is sent from feature level 5 on.
     #[prost(message, tag = "11")]
     Collect(CollectRequest),
+    /// Sets the run's successor, which is in another partition. It is sent from feature level 5 on.
+    #[prost(message, tag = "12")]
+    Link(RunId),
 }
 
 /// Consecutive alarms of one partition for a trigger with `collectFor`.
@@ -151,7 +154,7 @@ pub(super) struct StartRequest {
     /// Takes the trigger from this run.
     #[prost(message, optional, tag = "6")]
     pub(super) resubmit: Option<RunId>,
-    /// Keeps the resubmitted run's plan, and its results before this action.
+    /// Keeps the resubmitted run's results before this action, and its plan unless `uses_current` is set.
     #[prost(string, optional, tag = "7")]
     pub(super) from_action: Option<String>,
     #[prost(message, optional, tag = "8")]
@@ -162,6 +165,15 @@ pub(super) struct StartRequest {
     /// The workflow's incarnation on the calling node. An app that is created again reuses its version numbers.
     #[prost(uint32, tag = "10")]
     pub(super) incarnation: u32,
+    /// Continues from `from_action` with the workflow's current version. It is sent from feature level 5 on.
+    #[prost(bool, tag = "11")]
+    pub(super) uses_current: bool,
+    /// Starts nothing if the resubmitted run has a successor. It is sent from feature level 5 on.
+    #[prost(bool, tag = "12")]
+    pub(super) once: bool,
+    /// Links the resubmitted run to the new run. It is sent from feature level 5 on.
+    #[prost(bool, tag = "13")]
+    pub(super) links: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]

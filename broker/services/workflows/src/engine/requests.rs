@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_expression::Value;
 use fleetline_hub::memory_pool::{Purpose, Reservation};
-use fleetline_runs::{RunHead, RunId};
+use fleetline_runs::{Link, RunHead, RunId};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -19,6 +19,7 @@ use super::messages::{Answer, EngineError, Operation, Request, StartRequest, Tri
 use super::partition::{Message, Partition, changed, received};
 use super::resources::Deployed;
 use super::responses::{LARGE_VALUE_BYTES, parsed_bytes};
+use super::resubmit;
 use super::run::{ask, cancel, deliver};
 use super::start::{NewRuns, Origin, start};
 use super::stored::{self, CLOCK_ROW, Detail};
@@ -55,6 +56,11 @@ async fn execute(partition: &Arc<Partition>, request: Request) -> Result<Answer,
         Operation::Response(()) => return response(partition, request.run, wait).await,
         Operation::Triggers(()) => return trigger_reports(partition).await,
         Operation::Collect(alarms) => collections::add(partition, alarms).await?,
+        Operation::Link(successor) => {
+            partition.check_disk()?;
+            let links = vec![Link { run: request.run, successor }];
+            received(partition.submit(Submission { links, ..Submission::default() })).await;
+        }
         Operation::Signal(signal) => {
             partition.check_disk()?;
             let _memory = reserve_input(partition, &signal).await?;
@@ -89,7 +95,7 @@ async fn live_head(partition: &Partition, run: RunId) -> Result<RunHead, EngineE
 }
 
 /// Waits for the memory to read a run's journal.
-async fn reserve(partition: &Partition, head: &RunHead) -> Lease {
+pub(super) async fn reserve(partition: &Partition, head: &RunHead) -> Lease {
     let mut lease = partition.resources.memory.lease(head.workflow.as_str().into(), 0);
     lease.reserve(stored::loaded_bytes(head)).await;
     lease
@@ -118,6 +124,9 @@ async fn start_requested(
     if partition.resources.is_paused() {
         return Err(EngineError::paused());
     }
+    if let Some(old) = request.resubmit {
+        return Box::pin(resubmit::execute(partition, request, old)).await;
+    }
     let has_own_decider = stored::has_own_decider(&request.workflow);
     let mut submission = Submission::default();
     let mut key_lock = None;
@@ -140,13 +149,8 @@ async fn start_requested(
         }
     }
     let memory = reserve_input(partition, &request.input).await?;
-    let new = if has_own_decider {
-        instance(partition, request).await?
-    } else if let Some(old) = request.resubmit {
-        Box::pin(resubmitted(partition, request, old)).await?
-    } else {
-        fired(partition, request).await?
-    };
+    let new =
+        if has_own_decider { instance(partition, request).await? } else { fired(partition, request).await? };
     let runs: Vec<RunId> = new.runs.iter().map(|run| run.head.id).collect();
     let Some(first) = runs.first() else { return Ok(Answer::default()) };
     let waiter = Waiter::new(partition, *first);
@@ -171,7 +175,7 @@ fn origin(request: &StartRequest) -> Origin {
 }
 
 /// Builds new runs on a compute thread.
-async fn build(
+pub(super) async fn build(
     partition: &Arc<Partition>,
     workflow: Arc<str>,
     fill: impl FnOnce(&Partition, &mut NewRuns) -> Result<(), String> + Send + 'static,
@@ -193,7 +197,7 @@ async fn instance(partition: &Arc<Partition>, request: StartRequest) -> Result<N
     .await
 }
 
-async fn enabled(partition: &Partition, request: &StartRequest) -> Result<Deployed, EngineError> {
+pub(super) async fn enabled(partition: &Partition, request: &StartRequest) -> Result<Deployed, EngineError> {
     let name = &request.workflow;
     let deployed =
         match partition.resources.known(name).filter(|known| known.incarnation() == request.incarnation) {
@@ -220,44 +224,6 @@ async fn fired(partition: &Arc<Partition>, request: StartRequest) -> Result<NewR
         let firings = trigger.fire(&compiled.plan, outputs, &mut host)?;
         new.concurrency = trigger.concurrency;
         new.add_firings(partition, &deployed, &origin(&request), firings);
-        Ok(())
-    })
-    .await
-}
-
-async fn resubmitted(
-    partition: &Arc<Partition>,
-    request: StartRequest,
-    old: RunId,
-) -> Result<NewRuns, EngineError> {
-    let deployed = enabled(partition, &request).await?;
-    let _memory = reserve(partition, &partition.resources.handle.head(old).await?).await;
-    let journal = partition.resources.handle.read(old).await?;
-    if journal.head.workflow != request.workflow {
-        return Err(EngineError::no_run(old));
-    }
-    let plan = partition.resources.handle.plan(&journal.head).await?;
-    build(partition, request.workflow.as_str().into(), move |partition, new| {
-        let is_of_alarms = Detail::of(&journal.head).is_of_alarms;
-        let detail = Detail { is_of_alarms, removes_notes: is_of_alarms, ..Detail::default() };
-        let origin = Origin { device: journal.head.device, detail, ..Origin::default() };
-        let old = fleetline_workflow::Run::fold(plan.clone(), &journal.turns).map_err(stored::damaged)?;
-        let trigger = deployed.workflow.compiled.trigger(&old.firing().trigger);
-        new.concurrency = trigger.and_then(|trigger| trigger.concurrency);
-        if let Some(action) = &request.from_action {
-            let head = new.head(partition, &origin);
-            let id = head.id.to_string();
-            let run = fleetline_workflow::Run::resubmit_from(
-                plan,
-                &journal.turns,
-                action,
-                &id,
-                head.updated_ms as i64,
-            )?;
-            new.add(partition, &deployed, &origin, head, run);
-        } else {
-            new.add_firings(partition, &deployed, &origin, vec![old.firing().clone()]);
-        }
         Ok(())
     })
     .await
@@ -301,13 +267,13 @@ async fn trigger_reports(partition: &Partition) -> Result<Answer, EngineError> {
 }
 
 /// Makes starts with the same key wait for each other, so that each sees the previous start's run.
-struct KeyLock<'a> {
+pub(super) struct KeyLock<'a> {
     partition: &'a Partition,
     key: (String, String),
 }
 
 impl<'a> KeyLock<'a> {
-    async fn acquire(partition: &'a Partition, request: &StartRequest) -> KeyLock<'a> {
+    pub(super) async fn acquire(partition: &'a Partition, request: &StartRequest) -> KeyLock<'a> {
         let key = (request.workflow.clone(), request.key.clone());
         let mut unlocked = partition.key_unlocked.subscribe();
         while !partition.state.lock().locked_keys.insert(key.clone()) {

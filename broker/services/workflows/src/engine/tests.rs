@@ -10,6 +10,7 @@ mod named_streams;
 mod positions;
 mod reloading;
 mod responses;
+mod resubmit;
 mod runs;
 mod simulation;
 mod triggers;

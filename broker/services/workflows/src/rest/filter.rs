@@ -31,7 +31,8 @@ pub(super) fn parse(query: &Query, is_paused: bool) -> Result<RunFilter, RestErr
     }
     let before = given("$skiptoken")
         .map(|token| RunId::parse(token).ok_or_else(|| RestError::invalid("$skiptoken is invalid")));
-    let mut filter = RunFilter { limit, before: before.transpose()?, ..RunFilter::default() };
+    let has_successor = query.flag("resubmitted")?;
+    let mut filter = RunFilter { limit, before: before.transpose()?, has_successor, ..RunFilter::default() };
     for (parameter, test) in [
         ("status", "status eq"),
         ("since", "starttime ge"),

@@ -16,7 +16,7 @@ use super::filter::shown_status;
 use super::messages::{reference, resource, timestamp};
 use crate::apps::internal;
 use crate::durable;
-use crate::engine::{EngineError, is_large_run, loaded_bytes};
+use crate::engine::{EngineError, is_large_run, loaded_bytes, predecessor};
 
 /// How long a request waits for the memory of a history.
 const MEMORY_WAIT: Duration = Duration::from_secs(30);
@@ -51,6 +51,11 @@ pub(super) fn summary(head: &RunHead, is_paused: bool) -> Value {
     }
     if !head.device.is_empty() {
         properties["device"] = head.device.as_str().into();
+    }
+    for (name, run) in [("predecessor", predecessor(head)), ("successor", head.successor)] {
+        if let Some(run) = run {
+            properties[name] = json!(reference(&head.workflow, &[("runs", &run.to_string())]));
+        }
     }
     properties.into()
 }
@@ -150,6 +155,20 @@ impl RunView {
         let mut properties = to_value(history)?;
         properties.insert("workflow", reference(&workflow, &[]));
         Ok(RunView::new(workflow, "trial".to_owned(), properties, plan.definition().clone(), true))
+    }
+
+    /// The name and the error of the step that has made the run fail, unless the run has an error of its own.
+    pub(super) fn failed_step(&self) -> Option<Value> {
+        let passes_on = |error: &Value| error["code"].as_str() == Some("ActionFailed");
+        let error = Some(&self.properties["error"]).filter(|error| passes_on(error))?;
+        let causes =
+            self.steps.items().iter().filter(|step| !step["error"].is_null() && !passes_on(&step["error"]));
+        // The message is missing for a caller who may not read content.
+        let is_named = |step: &&Value| {
+            error["message"].to_text().starts_with(&format!("{} failed with ", step["name"].to_text()))
+        };
+        let step = causes.clone().find(is_named).or(causes.clone().next_back())?;
+        Some(Value::object([("name", step["name"].clone()), ("error", step["error"].clone())]))
     }
 
     /// The run's resource, with the definition and all steps.

@@ -2,22 +2,31 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fleetline_expression::Value;
 use fleetline_hub::http::reply::{self, JSON, empty};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::outbound::is_paused;
-use fleetline_runs::{RunHead, RunId};
-use fleetline_types::percent;
+use fleetline_runs::{RunHead, RunId, RunStatus};
+use fleetline_types::{Feature, percent};
+use futures::{StreamExt, stream};
 use http::StatusCode;
 use serde_json::json;
+use tokio::time::{Instant, timeout_at};
 
 use super::api::{Api, may_read_content, run_id};
 use super::inventory::state_name;
 use super::messages::{header, list, ok, query, reference, resource, respond, timestamp};
 use super::{filter, history};
 use crate::apps::{internal, not_found};
+use crate::engine::{Resubmission, RunPage};
+
+/// The journals that one list reads at a time for their errors. Other requests need the node's remaining permits.
+const ERRORS_AT_ONCE: usize = 2;
+/// After this time, the remaining runs of a page are listed without their errors. Large histories can wait for memory.
+const ERRORS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The workflows that a request selects by its path or its query.
 #[derive(Default)]
@@ -115,10 +124,31 @@ pub(super) async fn status(api: Arc<Api>, request: RestRequest) -> RestResult {
 
 pub(super) async fn search(api: Arc<Api>, request: RestRequest) -> RestResult {
     let is_paused = is_paused(&*api.cluster);
-    let describe = |head: &RunHead| {
-        resource(&head.workflow, &[("runs", &head.id.to_string())], history::summary(head, is_paused))
+    let with_errors = request.query.flag("errors")? == Some(true);
+    let mut page = find(&api, &request).await?;
+    let (api, request, deadline) = (&*api, &request, Instant::now() + ERRORS_TIMEOUT);
+    let describe = |head: RunHead| async move {
+        let mut properties = history::summary(&head, is_paused);
+        if with_errors && matches!(head.status(), RunStatus::Failed | RunStatus::TimedOut) {
+            let _ = timeout_at(deadline, add_errors(api, request, head.id, &mut properties)).await;
+        }
+        resource(&head.workflow, &[("runs", &head.id.to_string())], properties)
     };
-    page(&api, &request, describe).await
+    let runs =
+        stream::iter(std::mem::take(&mut page.runs)).map(describe).buffered(ERRORS_AT_ONCE).collect().await;
+    page_json(api, request, &page, runs)
+}
+
+/// Takes the errors from the run's history, which hides their secrets. A run that can't be read is listed without them.
+async fn add_errors(api: &Api, request: &RestRequest, run: RunId, properties: &mut Value) {
+    let Ok(view) = history::read(api, request, run, may_read_content(request)).await else { return };
+    for (name, value) in
+        [("error", view.properties.get("error").cloned()), ("failedStep", view.failed_step())]
+    {
+        if let Some(value) = value {
+            properties.insert(name, value);
+        }
+    }
 }
 
 /// Only events that have started a run are stored, so the history of a trigger has an entry for each run.
@@ -127,7 +157,8 @@ pub(super) async fn firings(api: Arc<Api>, request: RestRequest) -> RestResult {
         let properties = json!({ "status": "Succeeded", "startTime": timestamp(head.id.started_ms) });
         firing_json(&request, &head.workflow, &head.id.to_string(), properties.into())
     };
-    page(&api, &request, describe).await
+    let page = find(&api, &request).await?;
+    page_json(&api, &request, &page, page.runs.iter().map(describe).collect())
 }
 
 pub(super) fn firing_json(request: &RestRequest, workflow: &str, run: &str, mut properties: Value) -> Value {
@@ -136,14 +167,20 @@ pub(super) fn firing_json(request: &RestRequest, workflow: &str, run: &str, mut 
     resource(workflow, &[("triggers", request.params.get("trigger")), ("histories", run)], properties)
 }
 
-async fn page(api: &Api, request: &RestRequest, describe: impl Fn(&RunHead) -> Value) -> RestResult {
+async fn find(api: &Api, request: &RestRequest) -> Result<RunPage, RestError> {
     let mut filter = filter::parse(&request.query, is_paused(&*api.cluster))?;
     let scope = Scope::of(api, request).await?;
     scope.ensure_known(api).await?;
     filter.workflow = scope.workflow;
     filter.workflow_prefix = scope.prefix;
-    let page = api.runs.list(filter).await;
-    let mut body = list(page.runs.iter().map(describe));
+    if request.query.flag("byEndTime")? == Some(true) && api.cluster.devices().supports(Feature::RunRepairs) {
+        filter.ended_since_ms = std::mem::take(&mut filter.since_ms);
+    }
+    Ok(api.runs.list(filter).await)
+}
+
+fn page_json(api: &Api, request: &RestRequest, page: &RunPage, runs: Vec<Value>) -> RestResult {
+    let mut body = list(runs);
     body.insert("unavailable", json!(page.unavailable));
     if let Some(next) = page.next {
         body.insert("skipToken", next.to_string());
@@ -184,11 +221,22 @@ pub(super) async fn cancel(api: Arc<Api>, request: RestRequest) -> RestResult {
 }
 
 pub(super) async fn resubmit(api: Arc<Api>, request: RestRequest) -> RestResult {
+    if request.params.get("app").starts_with('$') {
+        // The status is the one for any other name that isn't a workflow app.
+        return Err(RestError::not_found(
+            "an instance of Durable Functions can't be resubmitted; restart it with a Durable client, or start a new instance",
+        ));
+    }
+    let options = Resubmission {
+        from_action: query(&request, "from"),
+        uses_current: request.query.flag("currentVersion")? == Some(true),
+        once: request.query.flag("once")? == Some(true),
+    };
     let (app, workflow) = api.workflow(&request).await?;
     workflow.ensure_enabled()?;
     let head = api.run(&request).await?;
-    let started = api.runs.resubmit(&app, &workflow, head.id, query(&request, "from")).await?;
-    respond(StatusCode::ACCEPTED, &started_json(&started))
+    let started = api.runs.resubmit(&app, &workflow, head.id, options).await?;
+    respond(if started.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &started_json(&started))
 }
 
 pub(super) fn started_json(runs: &[RunId]) -> serde_json::Value {

@@ -101,6 +101,24 @@ fn a_key_finds_the_run_that_was_started_last() {
 }
 
 #[test]
+fn a_link_outlasts_later_turns_and_its_successor() {
+    let mut replica = Replica::claimed();
+    let failed = fleetline_runs::RunStatus::Failed;
+    replica.commit(turns([turn(0, head(1, failed)), turn(0, head(2, Running)), turn(0, head(3, failed))]));
+    let links = [1, 2, 9].map(|run| fleetline_runs::Link { run: id(run), successor: id(4) }).into();
+    replica.commit(RunCommit { links, ..turns([turn(0, head(4, Succeeded))]) });
+    replica.commit(RunCommit { drops: vec![id(4)], ..turns([turn(1, head(2, failed))]) });
+    for (has_successor, expected) in [(true, &[2, 1][..]), (false, &[3])] {
+        let filter =
+            fleetline_runs::RunFilter { has_successor: Some(has_successor), limit: 9, ..Default::default() };
+        assert_eq!(times(&replica.ask(Question::List(filter)).heads), expected);
+    }
+    replica.commit(drops(&[1]));
+    let row = &replica.ask(Question::Summary("w".into())).workflows[0];
+    assert_eq!((row.failed, row.resubmitted), (2, 1));
+}
+
+#[test]
 fn the_twins_of_one_turn_have_a_size_limit() {
     let mut replica = Replica::claimed();
     let twin = TwinRow { tags: vec![0; 600_000].into(), version: 4, ..TwinRow::default() };

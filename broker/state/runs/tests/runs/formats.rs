@@ -2,7 +2,7 @@
 
 use fleetline_devices::{BulkItem, DeviceReply, Emit, ErrorReply, Op, TwinRow};
 use fleetline_runs::RunStatus::{Failed, Running, Waiting};
-use fleetline_runs::{CursorMove, RunCommit, RunHead, RunStatus, TriggerState, Turn};
+use fleetline_runs::{CursorMove, Link, RunCommit, RunHead, RunStatus, TriggerState, Turn};
 use fleetline_types::Term;
 use proptest::prelude::*;
 
@@ -91,12 +91,27 @@ fn rows_are_pinned() {
 }
 
 #[test]
+fn links_are_pinned() {
+    let (mut replica, _) = sample();
+    replica.commit(turns([turn(1, head(2, Failed))]));
+    let commit = RunCommit { links: vec![Link { run: id(2), successor: id(3) }], ..RunCommit::default() };
+    let successor = "0d08031107000000000000001802";
+    assert_eq!(
+        hex(&commit.encode_entry(9).1),
+        format!("5a1e0a0d0802110700000000000000180212{successor}5009")
+    );
+    replica.commit(commit);
+    let rows: Vec<_> = replica.store.rows().iter().map(|(_, value)| hex(value)).collect();
+    assert!(rows[1].ends_with("4801") && rows[2].ends_with(&format!("7a{successor}")), "{rows:?}");
+}
+
+#[test]
 fn entries_of_later_releases_are_refused() {
     let (kind, body) = sample().1.encode_entry(9);
     let is_newer =
         |kind: &[u8], body: &[u8]| RunCommit::decode_entry(kind, body).unwrap_err().is_newer_format();
     assert!(is_newer(b"\x45\x02", &body));
-    assert!(is_newer(&kind, &[&body[..], b"\x58\x01"].concat()));
+    assert!(is_newer(&kind, &[&body[..], b"\x60\x01"].concat()));
     assert!(is_newer(&kind, &turns([turn(0, RunHead { status: 7, ..head(1, Running) })]).encode_entry(9).1));
 }
 

@@ -98,7 +98,7 @@ async fn alarms_show_a_failed_run_without_its_data_until_a_resubmitted_run_succe
         pass(1).await;
         let app = world.apps.app(APP).unwrap();
         let failed = world.runs("w").await[0].id;
-        world.handle.resubmit(&app, app.workflow("w").unwrap(), failed, None).await.unwrap();
+        world.handle.resubmit(&app, app.workflow("w").unwrap(), failed, Default::default()).await.unwrap();
         pass(5).await;
         assert_eq!(
             (notes_of(&world, "first").await.len(), notes_of(&world, "second").await.len()),

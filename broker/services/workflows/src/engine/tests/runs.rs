@@ -258,7 +258,7 @@ async fn resubmitted_runs_obey_a_new_concurrency_limit() {
     world.deploy(&[("w", chain(limited(request(), 1, 9), [wait(600)]))]).await;
     let app = world.apps.app(APP).unwrap();
     for head in world.runs("w").await {
-        world.handle.resubmit(&app, app.workflow("w").unwrap(), head.id, None).await.unwrap();
+        world.handle.resubmit(&app, app.workflow("w").unwrap(), head.id, Default::default()).await.unwrap();
     }
     assert_eq!(world.statuses("w").await.into_iter().filter(|status| *status == Running).count(), 1);
 }
