@@ -123,6 +123,7 @@ static ALL: &[Asset] = assets! {
     "js/workflows/fields.js"
     "js/workflows/focus.js"
     "js/workflows/json.js"
+    "js/workflows/resubmit.js"
     "js/workflows/run-list.js"
     "js/workflows/run-viewer.js"
     "js/workflows/runs.js"

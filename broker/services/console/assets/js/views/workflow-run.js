@@ -1,17 +1,16 @@
 // One run of a workflow, or one orchestration of Durable Functions. The page follows the run until it ends.
 
 import { poll } from "../api.js";
-import { confirmDialog, formDialog } from "../dialog.js";
+import { confirmDialog } from "../dialog.js";
 import { fill, h, problem } from "../dom.js";
 import { date } from "../format.js";
 import * as hub from "../hub.js";
-import * as router from "../router.js";
 import * as store from "../store.js";
 import { button, detailHeading, facts, link, note } from "../widgets.js";
-import { stepsOf, topLevel } from "../workflows/definition.js";
 import { parse } from "../workflows/json.js";
+import { resubmitFrom, resubmitRun, startingPoints } from "../workflows/resubmit.js";
 import { runViewer } from "../workflows/run-viewer.js";
-import { REFRESH_MS, durationOf, isActive, pathOf, statusBadge, trackingIdOf } from "../workflows/runs.js";
+import { REFRESH_MS, durationOf, isActive, pathOf, runLink, statusBadge, trackingIdOf } from "../workflows/runs.js";
 import { dataSection, failureView } from "../workflows/step-result.js";
 
 /** @typedef {import("../workflows/runs.js").Run} Run */
@@ -19,31 +18,11 @@ import { dataSection, failureView } from "../workflows/step-result.js";
 /** @type {(run: Run, ...parts: string[]) => string} */
 const workflowPath = (run, ...parts) => pathOf(run.app, run.properties.workflow.name, ...parts);
 
-/**
- * @param {Run} run
- * @param {string} [step]
- */
-function resubmit(run, step) {
-  const effect = step
-    ? `A new run keeps this run's definition and its results before ${step}. It repeats the calls from that step on.`
-    : "A new run of the current version starts with this run's trigger. It repeats all calls.";
-  formDialog({
-    title: "Resubmit the run?",
-    content: h("p", null, effect),
-    action: "Resubmit",
-    async run() {
-      const path = workflowPath(run, "triggers", run.properties.trigger.name, "histories", run.name, "resubmit");
-      const { runs } = await hub.call("POST", step ? `${path}?from=${encodeURIComponent(step)}` : path);
-      router.go(`#/${workflowPath(run, "runs", runs[0])}`);
-    },
-  });
-}
-
 /** @type {(run: Run, result: import("../workflows/runs.js").Result) => HTMLElement | false} */
 function stepControls(run, result) {
-  const isTopLevel = result !== run.properties.trigger && stepsOf(topLevel(run.definition)).some(({ name }) => name === result.name);
-  return store.session.may.operateWorkflows && isTopLevel && !isActive(run.properties) && result.status !== "Skipped" &&
-    button("Resubmit from here", () => resubmit(run, result.name), "quiet");
+  const isStartingPoint = result !== run.properties.trigger && startingPoints(run.definition).includes(result.name);
+  return store.session.may.operateWorkflows && isStartingPoint && !isActive(run.properties) && result.status !== "Skipped" &&
+    button("Resubmit from here", () => resubmitFrom(run, result.name), "quiet");
 }
 
 /** @param {Run} run */
@@ -52,7 +31,7 @@ function summary(run) {
   const trackingId = trackingIdOf(run);
   const cancel = () => confirmDialog("Cancel the run?", "The remaining steps don't run. Completed steps are not undone.", "Cancel run",
     () => hub.call("POST", workflowPath(run, "runs", run.name, "cancel")));
-  const controls = h("div", { class: "flow-tools" }, isActive(properties) && button("Cancel run", cancel), run.definition && button("Resubmit", () => resubmit(run)));
+  const controls = h("div", { class: "flow-tools" }, isActive(properties) && button("Cancel run", cancel), run.definition && button("Resubmit", () => resubmitRun(run)));
   return [
     detailHeading(workflowPath(run), `${run.app}/${properties.workflow.name}`, statusBadge(properties.status), h("span", { class: "spring" }),
       store.session.may.operateWorkflows && controls),
@@ -62,6 +41,8 @@ function summary(run) {
       Boolean(properties.device) && ["Device", link("devices", properties.device)],
       trackingId !== "" && [run.definition ? "Tracking ID" : "Instance ID", trackingId],
       ["Run ID", h("code", null, run.name)],
+      Boolean(properties.predecessor) && ["Predecessor", runLink(run, properties.predecessor.name)],
+      Boolean(properties.successor) && ["Successor", runLink(run, properties.successor.name)],
     ]), properties.error && failureView(properties.error), JSON.stringify(properties.outputs) !== "{}" && dataSection("Result", properties.outputs ?? undefined))),
   ];
 }

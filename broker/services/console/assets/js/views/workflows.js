@@ -18,7 +18,7 @@ import { workflowRun } from "./workflow-run.js";
 
 /**
  * @typedef {{workflow: string, started: number, live: number, ended: number, failed: number, bytes: number, lag: number, missed: number, lastError?: string,
- *   repeats?: number, triggerErrors?: number, recentErrors?: TriggerError[]}} Counts
+ *   open?: number, repeats?: number, triggerErrors?: number, recentErrors?: TriggerError[]}} Counts
  * @typedef {{time: string, source: string, message: string, count: number}} TriggerError
  * @typedef {object} Workflow
  * @property {string} app
@@ -102,7 +102,8 @@ function workflowTable({ all, unavailable }) {
     ["Runs/min", ({ perMinute }) => short(perMinute), "num only-wide"],
     ["Active", ({ counts }) => count(counts?.live ?? 0), "num"],
     ["Ended", ({ counts }) => count(counts?.ended ?? 0), "num only-wide"],
-    ["Failed", ({ counts }) => (counts?.failed > 0 ? badge("bad", count(counts.failed)) : "0"), "num"],
+    ["Failed", ({ counts }) => count(counts?.failed ?? 0), "num only-wide"],
+    ["Open failures", ({ counts }) => (counts?.open > 0 ? badge("bad", count(counts.open)) : "0"), "num"],
     ["Lag", ({ counts }) => count(counts?.lag ?? 0), "num only-wide"],
   ]), caveat(unavailable)];
 }
@@ -150,7 +151,7 @@ function controls(found, refresh) {
   /** @param {...string} parts */
   const post = (...parts) => hub.call("POST", pathOf(app, name, ...parts));
   const showUrl = () => post("triggers", request, "listCallbackUrl").then(({ value }) => resultDialog("Trigger URL", secret("Anybody with this URL can start runs.", value)), report);
-  const disable = () => confirmDialog(`Disable ${name}?`, "Its triggers start no more runs. Active runs continue.", "Disable", () => post("disable").then(refresh));
+  const disable = () => confirmDialog(`Disable ${name}?`, "Its triggers start no more runs. Alarms and other events that arrive meanwhile start no run, not even after you enable it again. Active runs continue.", "Disable", () => post("disable").then(refresh));
   const remove = () => confirmDialog(`Delete ${name}?`, "Its active runs are cancelled.", "Delete", async () => {
     await hub.call("DELETE", pathOf(app, name));
     router.go("#/workflows");
@@ -173,6 +174,7 @@ const summary = ({ properties, counts, perMinute }) => h("div", { class: "pad st
   ["Runs/min", short(perMinute)],
   ["Active", count(counts?.live ?? 0)],
   ["Failed", `${count(counts?.failed ?? 0)} of ${count(counts?.ended ?? 0)}`],
+  counts?.failed > 0 && ["Still open", count(counts.open)],
   ["Lag", plural(counts?.lag ?? 0, "record")],
   counts?.missed > 0 && ["Expired unread", plural(counts.missed, "record")],
   counts?.repeats > 0 && ["Repeats skipped", count(counts.repeats)],

@@ -2,6 +2,7 @@
 
 import { h } from "../dom.js";
 import { millis } from "../format.js";
+import * as hub from "../hub.js";
 import * as store from "../store.js";
 import { badge } from "../widgets.js";
 
@@ -20,13 +21,15 @@ import { badge } from "../widgets.js";
  * @property {{scopeName: string, itemIndex: number}[]} [repetitionIndexes]
  * @property {{startTime: string, code: string, error?: Failure}[]} [retryHistory]
  * @typedef {Progress & ResultDetails} Result One execution of a step.
+ * @typedef {{predecessor?: {name: string}, successor?: {name: string}, failedStep?: {name: string, error: Failure}}} Repair
  * @typedef {object} Run The runs in a list have no definition, trigger and steps.
  * @property {string} name
  * @property {string} app
- * @property {Progress & {device?: string, correlation?: {clientTrackingId: string}, workflow: {name: string}, trigger?: Result}} properties
+ * @property {Progress & Repair & {device?: string, correlation?: {clientTrackingId: string}, workflow: {name: string}, trigger?: Result}} properties
  * @property {any} [definition] An orchestration of Durable Functions has none.
  * @property {Result[]} [steps]
  * @property {boolean} [hasContent]
+ * @typedef {{value: Run[], nextLink?: string, skipToken?: string, unavailable?: unknown[]}} Page
  */
 
 export const REFRESH_MS = 2000;
@@ -54,6 +57,22 @@ export const pathOf = (...parts) => ["workflows", ...parts.map(encodeURIComponen
 
 /** @type {(app: string, name: string) => HTMLElement} */
 export const workflowLink = (app, name) => h("a", { class: "name-link", href: `#/${pathOf(app, name)}` }, `${app}/${name}`);
+
+/** @type {(run: Run, id: string) => string} The path of a run of the same workflow. */
+export const runPath = ({ app, properties }, id) => pathOf(app, properties.workflow.name, "runs", id);
+
+/** @type {(run: Run, id: string, text?: string) => HTMLElement} */
+export const runLink = (run, id, text = id) => h("a", { class: "name-link", title: id, href: `#/${runPath(run, id)}` }, text);
+
+/**
+ * @param {Record<string, string>} filter Empty values are left out.
+ * @returns {Promise<Page>}
+ */
+export function listRuns(filter) {
+  const query = new URLSearchParams(Object.entries(filter).filter(([, value]) => value));
+  // The hub reads a plus sign in a tracking ID as itself.
+  return hub.call("GET", `workflows/$runs?${String(query).replaceAll("+", "%20")}`);
+}
 
 /**
  * The tracking ID, or the instance ID of an orchestration. Empty if it only repeats the run's ID.

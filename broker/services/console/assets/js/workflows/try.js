@@ -7,8 +7,7 @@ import * as hub from "../hub.js";
 import { labeled, select } from "../widgets.js";
 import { codeInput, jsonOf } from "./fields.js";
 import { parse, pretty } from "./json.js";
-import { listRuns } from "./run-list.js";
-import { pathOf } from "./runs.js";
+import { listRuns, pathOf } from "./runs.js";
 import { exampleBody } from "./templates.js";
 
 /**
