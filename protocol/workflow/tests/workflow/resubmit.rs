@@ -36,7 +36,11 @@ fn corrected() -> Json {
 
 fn resubmit(old: &Json, new: &Json, from: &str) -> Result<MockRun, String> {
     let (old, new) = (compile(old), compile(new));
-    let failed = run_workflow(&old, json!("reading"), json!({ "Ticket": { "body": { "key": "PLANT-17" } } }));
+    let failed = run_workflow(
+        &old,
+        json!("reading"),
+        json!({ "Ticket": { "body": { "key": "PLANT-17" } }, "Login": { "body": { "token": "zebra" } } }),
+    );
     let run =
         Run::resubmit_corrected(old.plan, &failed.journal, (new.plan.clone(), "2"), from, "again", START_MS)?;
     let stored = Plan::from_bytes(&run.plan().to_bytes()).unwrap();
@@ -149,4 +153,23 @@ fn hidden_values_stay_hidden_when_the_correction_no_longer_hides_them() {
         assert_eq!((run.history.status.name(), calls(&run).len()), ("Succeeded", 0));
     }
     assert_eq!(result(&resubmit(&failing, &new, "Note").unwrap(), "Note"), json!("PLANT-17 reading"));
+}
+
+#[test]
+fn a_masked_token_and_its_copies_stay_hidden_when_the_call_no_longer_has_a_login() {
+    let new = definition(json!({
+        "Declare": variable("string"),
+        "Login": after("Declare", http()),
+        "Keep": after("Login", change("Set", "@toUpper(body('Login').token)")),
+        "Note": after("Keep", compose("@{variables('v')} @{body('Login').token}")),
+    }));
+    let login = json!({ "type": "Raw", "value": "@parameters('key')" });
+    let old = with(
+        with(new.clone(), "actions.Login.inputs.authentication", login),
+        "actions.Note.inputs",
+        "@div(1, 0)",
+    );
+    let run = resubmit(&old, &new, "Note").unwrap();
+    let shown = serde_json::to_string(&run.history).unwrap().to_lowercase();
+    assert!(run.history.status.name() == "Succeeded" && !shown.contains("zebra"), "{shown}");
 }
