@@ -105,6 +105,14 @@ impl Feed {
         self.cursor.save().await
     }
 
+    /// The replaced values, for noting a change of this topic. A new bridge has replaced no values before.
+    pub(super) fn changing(&mut self, topic: &str) -> &mut ReplacedValues {
+        if !self.is_new() {
+            self.replaced.before_change(topic);
+        }
+        &mut self.replaced
+    }
+
     /// Forgets the replaced values that no rollback brings back.
     pub(super) fn expire_replaced_values(&mut self) {
         let stored = self.cursor.store.document.replaced.as_ref();

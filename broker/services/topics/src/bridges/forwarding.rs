@@ -264,8 +264,7 @@ impl<'a> Bridge<'a> {
             if let Some(feed) = feed {
                 self.note_retained_export(feed, message);
                 if !message.is_by(&self.client) && is_two_way(self.setting, message.topic()) {
-                    let feed = &mut self.exports.feeds[feed];
-                    feed.replaced.on_export(message, !feed.is_new());
+                    self.exports.feeds[feed].changing(message.topic()).on_export(message);
                 }
             }
         }
@@ -392,6 +391,10 @@ impl<'a> Bridge<'a> {
         let mut outputs: Vec<Output> = Vec::with_capacity(routed.len());
         for message in routed {
             let is_import = message.is_by(&self.client);
+            if is_import && message.retain() && is_two_way(self.setting, message.topic()) {
+                // The stored summary may be older than this import.
+                self.exports.feeds[at].changing(message.topic());
+            }
             if is_import && !self.must_send_back(at, &message).await? {
                 continue;
             }
@@ -474,7 +477,11 @@ impl<'a> Bridge<'a> {
                         self.resync.idle_wait.on_copy();
                     } else {
                         if let Some(at) = two_way {
-                            feeds[at].replaced.on_import(publish.topic, publish.payload, importer.now);
+                            feeds[at].changing(publish.topic).on_import(
+                                publish.topic,
+                                publish.payload,
+                                importer.now,
+                            );
                         }
                         match importer.store(&publish, defect.as_ref(), &mut rounds) {
                             Ok(is_stored) => count += u64::from(is_stored),

@@ -180,13 +180,19 @@ impl ReplacedValues {
         (self.has_all_topics, self.unlisted_since) = (true, None);
     }
 
-    /// Notes a value that the hub has written and exports. `has_past`: the bridge has exchanged values before.
-    pub(super) fn on_export(&mut self, message: &Message, has_past: bool) {
-        let may_be_unknown = has_past && !self.has_all_topics;
-        let Some((values, is_new)) = self.values(message.topic()) else { return };
-        values.set(value_of(message.payload()), message.enqueued, true);
-        if is_new && may_be_unknown {
+    /// Until the retained messages are read, a change replaces a value that only the summary can know.
+    pub(super) fn before_change(&mut self, topic: &str) {
+        if !self.has_all_topics
+            && let Some((values, true)) = self.values(topic)
+        {
             values.has_unknown_until = Some(Instant::now() + ROLLBACK_MAX);
+        }
+    }
+
+    /// Notes a value that the hub has written and exports.
+    pub(super) fn on_export(&mut self, message: &Message) {
+        if let Some((values, _)) = self.values(message.topic()) {
+            values.set(value_of(message.payload()), message.enqueued, true);
         }
     }
 

@@ -1,5 +1,8 @@
 //! Each connection fetches the retained values that the remote broker hasn't queued, and keeps those that the hub has changed.
 
+use fleetline_topics::message::property;
+
+use super::super::context::importing_client;
 use super::*;
 
 impl World {
@@ -280,5 +283,35 @@ async fn a_write_that_repeats_an_import_is_a_change_of_the_hub() {
         world.remote.retain("valve", "open");
         world.connect().await;
         world.assert_both_retain(expected).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_import_around_a_restart_does_not_hide_the_value_that_it_has_replaced() {
+    for (payload, is_queued) in [("half", true), ("", true), ("half", false), ("", false)] {
+        let mut world = World::with_open_valve().await;
+        if is_queued {
+            world.remote.publish("valve", payload);
+        } else {
+            // The bridge has stored this import, but not its cursor.
+            let client = importing_client(NAME);
+            let system = [(property::CLIENT, client.as_bytes())];
+            let import = Outgoing {
+                topic: "valve",
+                qos: 1,
+                retain: true,
+                system: &system,
+                properties: &[],
+                payload: payload.as_bytes(),
+            };
+            world.topics.publish("", &import).await.unwrap();
+            world.remote.retain("valve", payload);
+        }
+        let exports = world.reconnect(world.open_exports().await).await;
+        world.publish("valve", "closed", true).await;
+        drop(world.reconnect(exports).await);
+        world.remote.retain("valve", "open");
+        world.connect().await;
+        world.assert_both_retain(&[("valve", "closed")]).await;
     }
 }
