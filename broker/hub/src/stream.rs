@@ -239,6 +239,7 @@ pub fn leading(request: &Request, partitions: u32) -> Option<PartitionId> {
         | Request::ChangeLeaders(_)
         | Request::ReplicationFactor { .. }
         | Request::DrainNode { .. }
+        | Request::RecoverPartitions { .. }
         | Request::SearchAuditLog(_)
         | Request::AccessSetting { .. }
         | Request::CreateJoinToken { .. }

@@ -271,6 +271,16 @@ impl Hub for NodeHub {
                 self.admin.decommissioner.drain(node, fewer_replicas).await?;
                 Reply::Done
             }
+            Request::RecoverPartitions { partitions, lost } => {
+                let planner = crate::recovery::online::plan::RecoveryPlanner {
+                    decommissioner: &self.admin.decommissioner,
+                    driver: &self.driver,
+                    control: &self.control,
+                    hosting: &self.hosting,
+                    era: self.era,
+                };
+                Reply::Report(planner.call(&partitions, &lost).await?.to_string())
+            }
             Request::ReplicationFactor { set, fewer_replicas } => {
                 let factor = self.admin.decommissioner.replication_factor(set, fewer_replicas).await?;
                 Reply::Report(factor.to_string())

@@ -46,6 +46,7 @@ mod peer_operation;
 mod pki;
 mod placement;
 mod recovery;
+mod recovery_record;
 mod repair;
 mod replicas;
 mod runtime_delay;

@@ -42,3 +42,5 @@ pub(crate) const REVOKE: u32 = 21;
 pub(crate) const RETENTION: u32 = 22;
 /// Deletes the oldest records of a partition. From feature level 4 on.
 pub(crate) const DELETE_RECORDS: u32 = 26;
+/// Asks for a node's replicas, to plan a recovery of partitions. From feature level 5 on.
+pub(crate) const SURVEY: u32 = 30;

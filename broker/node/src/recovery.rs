@@ -18,8 +18,11 @@
 //!
 //! If several nodes survived, each takes over the groups of which it has the best replica (`survey`). The other replicas are
 //! rebuilt from that one.
+//!
+//! While the control group has its majority, `online` recovers single partitions without stopping any node.
 
 pub(crate) mod finish;
+pub(crate) mod online;
 mod renumber;
 mod replay;
 mod replica;
@@ -48,8 +51,6 @@ use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
 use crate::storage::stores::{Storage, open_accepting_loss, open_storage};
-
-pub(crate) use renumber::check_finished;
 
 /// How long another node may take to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -82,6 +83,11 @@ pub struct Recovery {
     level_known_by_all: u32,
     /// When the log was last written, in milliseconds since 1970.
     written_ms: u64,
+}
+
+/// Refuses a data directory whose recovery was interrupted. A running node finishes an online recovery itself.
+pub(crate) fn check_finished(data: &DataDir) -> Result<(), NodeError> {
+    if online::has_stopped_replicas(data) { Ok(()) } else { renumber::check_finished(data) }
 }
 
 fn refused(text: String) -> NodeError {
@@ -245,10 +251,12 @@ impl Recovery {
                 .map_or(!voters.is_empty(), |partition| self.only_here.contains(&partition));
             is_placed && voters.iter().all(|voter| *voter == this) && (is_interrupted || replica.has_loss())
         });
-        if self.groups.is_empty() || self.plan.is_some() || finish::has_lost_nodes(&self.data)? {
+        let is_pending = finish::has_lost_nodes(&self.data)? || online::has_stopped_replicas(&self.data);
+        if self.groups.is_empty() || self.plan.is_some() || is_pending {
             return Err(refused(format!(
                 "node {node} answers at {address}. Start this node again and check `fleetline cluster status`: with \
-                 both nodes running, nothing may be lost. If they are not a majority, stop that node too, and recover \
+                 both nodes running, nothing may be lost. If only partitions lack a majority, run `fleetline cluster \
+                 recover`. If the control group lacks it too, stop that node too, and recover \
                  from both (`fleetline recover --survey`)"
             )));
         }
@@ -365,6 +373,7 @@ impl Recovery {
         }
         // Opening the log has recorded what the directory has forgotten.
         History { era, forgotten: false, ..life }.write(&data)?;
+        online::abandon(&data)?;
         let agreed = plan.as_ref().map(Plan::shifts).unwrap_or_default();
         let numbers = Renumbering::begin(&data, &storage, agreed, others_continue, level_afterward)?;
         let mut taken_over = Vec::new();

@@ -28,6 +28,7 @@ mod deleted_streams;
 mod lost_log_tail;
 mod remote_leaders;
 mod removal;
+mod suspension;
 #[cfg(test)]
 pub(crate) mod test_kit;
 
@@ -56,6 +57,8 @@ pub(crate) struct LocalReplicas {
     unreadable: RwLock<BTreeSet<PartitionId>>,
     /// Partitions that this node leads whose replicas differ without a majority.
     differing: RwLock<BTreeSet<PartitionId>>,
+    /// Replicas that a recovery has stopped.
+    suspended: RwLock<BTreeSet<PartitionId>>,
     remote_leaders: remote_leaders::RemoteLeaders,
 }
 
@@ -68,7 +71,7 @@ impl LocalReplicas {
         partitions: u32,
         catch_up_log_bytes: u64,
     ) -> Arc<LocalReplicas> {
-        let (hosted, unreadable, differing, remote_leaders) = Default::default();
+        let (hosted, unreadable, differing, suspended, remote_leaders) = Default::default();
         Arc::new(LocalReplicas {
             driver,
             snapshots,
@@ -79,6 +82,7 @@ impl LocalReplicas {
             hosted,
             unreadable,
             differing,
+            suspended,
             remote_leaders,
         })
     }
@@ -158,7 +162,7 @@ impl LocalReplicas {
     /// Like [`LocalReplicas::host`], but returns `None` if the log or state is damaged and no peer can repair it.
     /// [`LocalReplicas::follow`] tries again.
     async fn start_if_intact(&self, partition: PartitionId) -> Result<Option<Arc<Partition>>, NodeError> {
-        if !self.may_start(partition).await? {
+        if self.suspended.read().contains(&partition) || !self.may_start(partition).await? {
             return Ok(None);
         }
         match self.host(partition).await {

@@ -5,7 +5,10 @@ mod key_files;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use fleetline_cli::{CliError, ContextArgs, LeaderCommand, NamedClusterCommand, ReplicasArgs, ShrinkArgs};
+use fleetline_cli::{
+    CliError, ContextArgs, LeaderCommand, NamedClusterCommand, RecoverPartitionsArgs, ReplicasArgs,
+    ShrinkArgs,
+};
 use fleetline_client::model::Report;
 
 use crate::failed;
@@ -52,6 +55,12 @@ pub enum ClusterCommands {
     /// Example: `fleetline cluster shrink --keep hub-0,hub-1,hub-2`. It changes nothing if a node is down or too few nodes
     /// would remain. You can repeat the command, also after an interruption.
     Shrink(ShrinkArgs),
+    /// Recovers the partitions that have lost their majority, while the other partitions keep serving.
+    ///
+    /// Example: `fleetline cluster recover`, after two of five nodes are permanently lost. It shows the surviving replicas
+    /// and asks for confirmation, because acknowledged writes can be lost. All nodes that are down are removed permanently.
+    /// If the control group has lost its majority too, use `fleetline recover`.
+    Recover(RecoverPartitionsArgs),
     /// Allows a restored hub to call out: starts MQTT bridges, routes, timer and stream functions, workflows, and SignalR upstreams.
     ///
     /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
@@ -71,6 +80,7 @@ pub async fn run(context: &ContextArgs, command: ClusterCommands) -> Result<(), 
         ClusterCommands::Context(args) => key_files::write_context(args),
         ClusterCommands::Leaders(command) => command.run(context).await,
         ClusterCommands::Replicas(args) => args.run(context).await,
+        ClusterCommands::Recover(args) => args.run(context).await,
         ClusterCommands::Shrink(args) => args.run(context).await,
         ClusterCommands::Key { out } => {
             let report = context.admin().await?.report(Report::ClusterKey).await?;

@@ -9,6 +9,7 @@ mod lock_holder;
 mod maintenance_mode;
 mod moves;
 mod node_names;
+mod recover;
 mod replicas;
 mod resume;
 mod rolling_restart;
@@ -28,6 +29,7 @@ use serde_json::{Value, json};
 pub use ca_and_tokens::AuthorityStep;
 pub use maintenance_mode::LeaderCommand;
 pub use node_names::NamedClusterCommand;
+pub use recover::RecoverPartitionsArgs;
 pub use replicas::ReplicasArgs;
 pub use shrink::ShrinkArgs;
 

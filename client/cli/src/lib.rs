@@ -85,8 +85,8 @@ pub use audit::AuditArgs;
 pub use ca_certificate::print_ca_certificate;
 pub use client_certificates::{ClientCommand, CreateClientArgs};
 pub use cluster::{
-    ClusterCommand, LeaderCommand, NamedClusterCommand, ReplicasArgs, ShrinkArgs, resume as resume_cluster,
-    resume_anyway as resume_cluster_anyway,
+    ClusterCommand, LeaderCommand, NamedClusterCommand, RecoverPartitionsArgs, ReplicasArgs, ShrinkArgs,
+    resume as resume_cluster, resume_anyway as resume_cluster_anyway,
 };
 pub use compat::{bytes, duration};
 pub use configurations::ConfigArgs;

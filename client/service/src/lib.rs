@@ -52,6 +52,7 @@ mod placement_admin;
 mod producer;
 mod read_window;
 mod record;
+mod recovery_admin;
 #[cfg(feature = "rest")]
 pub mod rest;
 mod retry_cause;
@@ -84,6 +85,7 @@ pub use options::{ClientOptions, OptionsError};
 pub use placement_admin::PlacementAdmin;
 pub use producer::{BatchReceipt, Compression, Position, Positions, Producer, ProducerOptions, SendReceipt};
 pub use record::{ReceivedRecord, Record, Records};
+pub use recovery_admin::RecoveryAdmin;
 
 use cluster::Cluster;
 use fleetline_native::model::{Metadata, ReadFrom};

@@ -44,7 +44,7 @@ pub fn no_changes(seen: &Cluster<'_>) -> Option<Finding> {
 
 fn control_without_leader(seen: &Cluster<'_>, lost: &LostMajorities) -> Option<Finding> {
     let todo = match &lost.control {
-        Some(missed) => remedy(seen, missed),
+        Some(missed) => remedy(seen, lost, missed),
         None if seen.has_control_leader() => return None,
         None => "wait a few seconds, or start the nodes that are down".to_owned(),
     };
@@ -72,8 +72,11 @@ fn partitions_without_leader(seen: &Cluster<'_>, lost: &LostMajorities) -> Optio
         if orphans.len() == 1 { "it takes" } else { "they take" }
     );
     let missed: BTreeSet<NodeId> = lost.partitions.values().flatten().copied().collect();
-    let mut todo =
-        if missed.is_empty() { "start the nodes that are down".to_owned() } else { remedy(seen, &missed) };
+    let mut todo = if missed.is_empty() {
+        "start the nodes that are down".to_owned()
+    } else {
+        remedy(seen, lost, &missed)
+    };
     if !lost.without_copy.is_empty() {
         todo += &format!(
             ". {} no copy on a running node, and would start empty; to keep the data of a backup, use `fleetline restore` \
@@ -92,9 +95,11 @@ fn node_away(seen: &Cluster<'_>, lost: &LostMajorities, node: NodeId) -> Finding
     let most = held.map(|(_, _, replicas)| replicas.len()).max();
     let takers = metadata.nodes.iter().filter(|info| !info.draining && !away.contains(&info.node)).count();
     let todo = if lost.needs(node) {
-        "start it, because a group has no majority without it. If it is permanently lost, only `fleetline recover` helps; \
-         the issue about the missing leader has the steps"
-            .to_owned()
+        let command = if lost.can_recover_online(seen) { "cluster recover" } else { "recover" };
+        format!(
+            "start it, because a group has no majority without it. If it is permanently lost, only `fleetline {command}` \
+             helps; the issue about the missing leader has the steps"
+        )
     } else if lost.control.is_some() {
         "start it. Its replicas stay where they are while the control group has no majority".to_owned()
     } else if let Some(most) = most {
@@ -286,10 +291,21 @@ mod tests {
         nodes: u64,
         down: &[u64],
         control: &[u64],
+        partition: (&[u64], &[u64]),
+    ) -> BTreeMap<String, String> {
+        remedies_at(4, nodes, down, control, partition)
+    }
+
+    fn remedies_at(
+        level: u32,
+        nodes: u64,
+        down: &[u64],
+        control: &[u64],
         (placed, voters): (&[u64], &[u64]),
     ) -> BTreeMap<String, String> {
         let ids = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
         let mut metadata = metadata(nodes, Some(1));
+        metadata.release.level = level;
         (metadata.partitions, metadata.leaders) = (1, vec![(PartitionId(0), None, ids(placed))]);
         let partitions = BTreeMap::from([info(0, voters.first().copied(), voters, 0)]);
         let seen =
@@ -326,6 +342,15 @@ mod tests {
                 assert!(todo.contains("`fleetline recover"), "{found:#?}");
                 assert!(!["replace", "rebuil", "wait"].iter().any(|word| todo.contains(word)), "{found:#?}");
             }
+        }
+    }
+
+    #[test]
+    fn partitions_are_recovered_online_while_the_control_group_has_its_majority() {
+        let (three, five) = (&[1, 2, 3][..], &[1, 2, 3, 4, 5][..]);
+        for (control, command) in [(five, "`fleetline cluster recover`"), (three, "`fleetline recover")] {
+            let found = remedies_at(5, 5, &[2, 3], control, (three, three));
+            assert!(found.len() >= 3 && found.values().all(|todo| todo.contains(command)), "{found:#?}");
         }
     }
 

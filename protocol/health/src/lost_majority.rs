@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_types::{GroupId, NodeId, PartitionId};
+use fleetline_types::{Feature, GroupId, NodeId, PartitionId};
 
 use crate::Cluster;
 
@@ -59,6 +59,11 @@ impl LostMajorities {
         lost
     }
 
+    /// Whether the partitions can be recovered while the hub runs.
+    pub(crate) fn can_recover_online(&self, seen: &Cluster<'_>) -> bool {
+        self.control.is_none() && Feature::PartitionRecovery.is_enabled_at(seen.metadata.release.level)
+    }
+
     /// Whether a group without a majority waits for this node.
     pub(crate) fn needs(&self, node: NodeId) -> bool {
         self.control.iter().chain(self.partitions.values()).any(|missed| missed.contains(&node))
@@ -66,11 +71,13 @@ impl LostMajorities {
 }
 
 /// The remedy for groups that wait for the nodes in `missed`. A recovery removes all nodes that are down.
-pub(crate) fn remedy(seen: &Cluster<'_>, missed: &BTreeSet<NodeId>) -> String {
+pub(crate) fn remedy(seen: &Cluster<'_>, lost: &LostMajorities, missed: &BTreeSet<NodeId>) -> String {
     let away = seen.away();
     let nodes = seen.metadata.nodes.iter().map(|info| info.node);
     let survivors: BTreeSet<NodeId> = nodes.filter(|node| !away.contains(node)).collect();
-    let recovery = if survivors.len() > 1 {
+    let recovery = if lost.can_recover_online(seen) {
+        "run `fleetline cluster recover`, while the other partitions keep serving".to_owned()
+    } else if survivors.len() > 1 {
         let surveys: Vec<String> = survivors.iter().map(|node| format!("{}.json", node.0)).collect();
         format!(
             "stop {}, and run `fleetline recover --data DIR --survey ID.json` on each. Copy all surveys to each of them, \

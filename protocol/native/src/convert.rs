@@ -126,6 +126,14 @@ pub enum Request {
         /// The operator accepts that copies are deleted.
         fewer_replicas: bool,
     },
+    /// Reports the partitions that have lost their majority, or begins their recovery. The answer is a [`Reply::Report`]. Nodes
+    /// answer it if they know feature level 5.
+    RecoverPartitions {
+        /// The partitions of the report that the operator has agreed to. If it is empty, nothing changes.
+        partitions: Vec<PartitionId>,
+        /// The lost nodes of that report, which are given up permanently.
+        lost: Vec<NodeId>,
+    },
     /// Searches the audit logs of all nodes. It has the query string of `GET /hub/audit`, and the answer is a [`Reply::Report`] with that
     /// route's response. Nodes answer it if they know feature level 5.
     SearchAuditLog(String),
@@ -230,6 +238,7 @@ impl Request {
             Request::ChangeLeaders(_) => "change leaders",
             Request::ReplicationFactor { .. } => "replication_factor",
             Request::DrainNode { .. } => "drain_node",
+            Request::RecoverPartitions { .. } => "recover_partitions",
             Request::SearchAuditLog(_) => "search_audit_log",
             Request::AccessSetting { .. } => "access_setting",
             Request::CreateJoinToken { .. } => "create_join_token",
@@ -296,6 +305,12 @@ impl Request {
             }
             Request::CreateJoinToken { valid_for, uses } => {
                 WireRequest::CreateJoinToken(proto::CreateJoinToken { valid_for_ms: millis(valid_for), uses })
+            }
+            Request::RecoverPartitions { partitions, lost } => {
+                WireRequest::RecoverPartitions(proto::RecoverPartitions {
+                    partitions: partitions.iter().map(|partition| partition.0).collect(),
+                    lost: lost.iter().map(|node| node.0).collect(),
+                })
             }
             Request::SearchAuditLog(search) => WireRequest::SearchAuditLog(search),
             Request::AccessSetting { set, version } => {
@@ -366,6 +381,10 @@ impl Request {
             WireRequest::CreateJoinToken(w) => {
                 Request::CreateJoinToken { valid_for: Duration::from_millis(w.valid_for_ms), uses: w.uses }
             }
+            WireRequest::RecoverPartitions(w) => Request::RecoverPartitions {
+                partitions: w.partitions.into_iter().map(PartitionId).collect(),
+                lost: w.lost.into_iter().map(NodeId).collect(),
+            },
             WireRequest::SearchAuditLog(search) => Request::SearchAuditLog(search),
             WireRequest::AccessSetting(w) => Request::AccessSetting { set: w.set, version: w.version },
             WireRequest::Join(w) => Request::Join(join(w)?),
@@ -530,6 +549,7 @@ mod tests {
             Request::ReplicationFactor { set: None, fewer_replicas: false },
             Request::DrainNode { node: NodeId(2), fewer_replicas: true },
             Request::CreateJoinToken { valid_for: Duration::from_secs(60), uses: 3 },
+            Request::RecoverPartitions { partitions: vec![partition], lost: vec![NodeId(2), NodeId(4)] },
             Request::SearchAuditLog("{}".into()),
             Request::AccessSetting { set: Some("{}".into()), version: 3 },
             Request::Report(Report::Certificates),
@@ -672,7 +692,7 @@ mod tests {
     #[test]
     fn names_are_distinct() {
         let names: std::collections::BTreeSet<_> = requests().iter().map(Request::name).collect();
-        assert_eq!(names.len(), 24);
+        assert_eq!(names.len(), 25);
     }
 
     /// A missing, unknown or overlong field is refused, and the error names it.

@@ -115,6 +115,8 @@ pub struct TcpOptions {
     pub admit: Admit,
     /// Knows the nodes that are out. Default: none.
     pub is_removed: IsRemoved,
+    /// Knows the nodes that a recovery in this era has given up. They are told to stop permanently. Default: none.
+    pub is_given_up: IsRemoved,
     /// Nodes of an earlier era are always refused. They are told to stop permanently only if this returns true, which
     /// is the default.
     pub is_era_final: IsEraFinal,
@@ -157,6 +159,7 @@ impl TcpOptions {
             identify,
             admit: Arc::new(|_, _| true),
             is_removed: Arc::new(|_| false),
+            is_given_up: Arc::new(|_| false),
             is_era_final: Arc::new(|| true),
             silence: Silence { pulse: KEEP_ALIVE, limit: SILENCE_MAX },
             newest: BTreeMap::new(),

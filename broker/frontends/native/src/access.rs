@@ -178,6 +178,7 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
         | Request::ChangeLeaders(_)
         | Request::ReplicationFactor { .. }
         | Request::DrainNode { .. }
+        | Request::RecoverPartitions { .. }
         | Request::SearchAuditLog(_)
         | Request::AccessSetting { .. }
         | Request::CreateJoinToken { .. }

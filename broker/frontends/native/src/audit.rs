@@ -31,6 +31,11 @@ pub(crate) fn entry(request: &Request) -> Option<(&'static str, String)> {
             ClusterChange::RenewAuthority(step) => ("renew authority", format!("{step:?}")),
         },
         Request::DrainNode { node: id, .. } => ("drain node", node(id)),
+        Request::RecoverPartitions { partitions, .. } if partitions.is_empty() => return None,
+        Request::RecoverPartitions { lost, .. } => {
+            let lost: Vec<String> = lost.iter().map(node).collect();
+            ("recover partitions", format!("without {}", lost.join(", ")))
+        }
         Request::ReplicationFactor { set, .. } => ("change replication factor", set.as_ref()?.to_string()),
         Request::ChangeLeaders(LeaderChange::Maintenance { node: id, is_on }) => {
             (if *is_on { "begin maintenance" } else { "end maintenance" }, node(id))

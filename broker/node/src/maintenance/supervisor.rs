@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::control_group::Control;
 use crate::placement::pace::ticks;
+use crate::recovery::online::OnlineRecovery;
 use crate::replicas::LocalReplicas;
 
 /// The background tasks that look after local replicas.
@@ -20,6 +21,7 @@ pub(crate) struct Supervisor {
     pub(crate) driver: Arc<Driver>,
     pub(crate) control: Control,
     pub(crate) hosting: Arc<LocalReplicas>,
+    pub(crate) recovery: OnlineRecovery,
     /// Receives the reason why the node must stop.
     pub(crate) failed: watch::Sender<Option<String>>,
 }
@@ -42,7 +44,8 @@ impl Supervisor {
             return;
         }
         loop {
-            let state = changes.borrow_and_update().clone();
+            changes.mark_unchanged();
+            let state = self.recovery.follow().await;
             self.driver.fill_replicas_at(state.move_rate());
             if let Err(error) = self.hosting.follow(&state, &mut known).await {
                 self.fail(format!("a partition can't be started: {error}"));

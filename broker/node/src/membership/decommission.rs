@@ -32,7 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the replicas are asked again because partitions have moved during the check.
 const RECHECKS_MAX: usize = 3;
 
-fn not_fresh(reason: String) -> HubError {
+pub(crate) fn not_fresh(reason: String) -> HubError {
     HubError::Unavailable(format!("the control group ({reason})"))
 }
 
@@ -206,7 +206,7 @@ impl Decommissioner {
     }
 
     /// The nodes that answer a probe now. An open connection proves nothing.
-    async fn answering(&self, state: &ControlState) -> BTreeSet<NodeId> {
+    pub(crate) async fn answering(&self, state: &ControlState) -> BTreeSet<NodeId> {
         let asked = state.nodes.keys().copied().map(|node| async move {
             let answered = async {
                 // A connection that has just failed waits before it reconnects.

@@ -30,7 +30,7 @@ use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
 
 /// The files of the old node, apart from `node.json` and `life.json`.
-const MOVED: [&str; 10] = [
+const MOVED: [&str; 14] = [
     "log",
     "state",
     "snapshots",
@@ -41,6 +41,10 @@ const MOVED: [&str; 10] = [
     "lives.json",
     "addresses.json",
     "recovered.json",
+    "stopped-replicas.json",
+    "recovering.json",
+    "recovering-committed.json",
+    "recovering-damage.json",
 ];
 /// How long a group's leader may take to answer, and the interval between two rounds of such requests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

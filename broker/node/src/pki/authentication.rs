@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! 1. A removed node loses its admin permissions immediately. Its connections are accepted only while a local group
-//!    needs its vote. An expelled node is always rejected.
+//!    needs its vote. A node that was expelled or given up is always rejected.
 //! 2. Node ids are never reused, so a stale control state can only accept too much. A node that doesn't know its newest
 //!    peers yet can therefore learn about them from those peers.
 //! 3. At the start, before the control state is loaded, every certificate that TLS accepts is allowed. [`Authenticator::enforce`]
@@ -37,6 +37,7 @@ use crate::control_group::Control;
 use crate::pki::ca_rotation::{self, Authorities};
 use crate::pki::certificate_use::CertificateUse;
 use crate::pki::credentials::{self, Credentials};
+use crate::recovery_record;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
 
@@ -145,6 +146,11 @@ impl Authenticator {
     /// Whether this cluster has replaced its earlier eras. A restored hub has not until `fleetline cluster resume`.
     pub(crate) fn is_era_final(&self) -> bool {
         self.state().is_some_and(|state| state.hub_value(PAUSED_SETTING).is_empty())
+    }
+
+    /// Whether a recovery of partitions has given up `node`, which must then stop permanently.
+    pub(crate) fn is_given_up(&self, node: NodeId, era: u32) -> bool {
+        self.state().is_some_and(|state| recovery_record::given_up(&state, era).contains(&node))
     }
 
     /// Whether this node rejects all connections of `node`.

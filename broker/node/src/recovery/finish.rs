@@ -196,7 +196,7 @@ async fn raise_level(control: &Control) -> Result<(), String> {
     Ok(())
 }
 
-async fn propose(control: &Control, command: ControlCommand) -> Result<(), String> {
+pub(super) async fn propose(control: &Control, command: ControlCommand) -> Result<(), String> {
     match control.propose(&command).await {
         // An earlier try has done it.
         Ok(_) | Err(HubError::NotFound(_)) => Ok(()),

@@ -11,7 +11,7 @@
 //! The rewrite isn't a log entry. After the purge no replica can catch up from the log, so all others get the rewritten
 //! rows as a snapshot. Until then, a survivor that gives way serves reads from its own copy, so it moves that copy too.
 //!
-//! Invariant: the node doesn't start while the journal exists. Every step can be repeated after a crash.
+//! Invariant: no renumbered replica starts while the journal exists. Every step can be repeated after a crash.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ pub(super) fn is_interrupted(data: &DataDir) -> bool {
 }
 
 /// Refuses a data directory whose recovery was interrupted.
-pub(crate) fn check_finished(data: &DataDir) -> Result<(), NodeError> {
+pub(super) fn check_finished(data: &DataDir) -> Result<(), NodeError> {
     let journal = data.path(JOURNAL);
     if is_interrupted(data) {
         let advice = "`fleetline recover` was interrupted here: run it again with the same arguments";
@@ -56,6 +56,8 @@ pub(super) struct Renumbering<'a> {
     /// By partition: the records before this offset are known to be committed.
     committed: BTreeMap<u32, u64>,
     offsets: RecoveredOffsets,
+    /// The readers of the partitions keep running.
+    is_online: bool,
 }
 
 impl<'a> Renumbering<'a> {
@@ -85,6 +87,19 @@ impl<'a> Renumbering<'a> {
             shifts,
             committed,
             offsets: RecoveredOffsets { damaged_at, others_continue, level },
+            is_online: false,
+        })
+    }
+
+    /// Like [`Renumbering::begin`], on a running node.
+    pub(super) fn begin_online(
+        data: &'a DataDir,
+        storage: &'a Storage,
+        level: u32,
+    ) -> Result<Renumbering<'a>, NodeError> {
+        Ok(Renumbering {
+            is_online: true,
+            ..Renumbering::begin(data, storage, Shifts::default(), true, level)?
         })
     }
 
@@ -149,7 +164,11 @@ impl<'a> Renumbering<'a> {
             match last.filter(|_| is_applied) {
                 Some(last) => {
                     let committed = Offset(self.committed[&partition.0]);
-                    let moving = MovingRecords::find(store.as_ref(), partition, cluster_level, committed)?;
+                    let moving = if self.is_online {
+                        MovingRecords::after_committed(store.as_ref(), partition, committed)?
+                    } else {
+                        MovingRecords::find(store.as_ref(), partition, cluster_level, committed)?
+                    };
                     self.shifts.choose(partition, &moving, now_ms());
                     applied.push((partition, last));
                 }

@@ -29,7 +29,7 @@ pub(super) const FOLDERS: [(&str, u32); 10] = [
 ];
 /// Whether a node, a restore or a recovery writes a file or subdirectory of this name into the data directory.
 pub(crate) fn is_node_file(name: &str) -> bool {
-    const FILES: [&str; 12] = [
+    const FILES: [&str; 13] = [
         "addresses",
         "node",
         "life",
@@ -39,6 +39,7 @@ pub(crate) fn is_node_file(name: &str) -> bool {
         "recovering",
         "recovering-committed",
         "recovering-damage",
+        "stopped-replicas",
         "disk-id",
         "data-key",
         RESET_SECRET,

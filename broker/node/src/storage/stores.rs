@@ -19,6 +19,7 @@ use crate::storage::files::SPARE_ENTRIES;
 use crate::storage::{damaged_state, only_copies, spare_state};
 
 /// The stores of a node.
+#[derive(Clone)]
 pub(crate) struct Storage {
     pub(crate) log: Arc<dyn NodeLog>,
     /// The same log below its encryption.

@@ -175,6 +175,7 @@ impl Hub for GatedHub {
                 self.gate.check()?
             }
             Request::Archive(_)
+            | Request::RecoverPartitions { .. }
             | Request::Change(
                 ClusterChange::Expel(_) | ClusterChange::RevokeCertificate(_) | ClusterChange::RevokeToken(_),
             ) if self.gate.is_closed() => return Err(HubError::Invalid(REFUSAL.to_owned())),

@@ -19,6 +19,7 @@ use crate::membership::membership_check::MembershipCheck;
 use crate::membership::{advertised_address, peer_contact};
 use crate::peer_operation;
 use crate::placement::conditions::NodeConditions;
+use crate::recovery::online::plan;
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::replicas::LocalReplicas;
 
@@ -89,6 +90,7 @@ impl PeerCalls {
             peer_operation::CHECK_ADDRESS => Ok(advertised_address::answer(&*driver()?, from).await),
             peer_operation::DIGEST => self.compare.on_digest(partition()?, body).await,
             peer_operation::DIFFERS => self.compare.on_differs(from, partition()?).await,
+            peer_operation::SURVEY => plan::on_survey(&*driver()?, &self.hosting),
             other => Err(format!("operation {other} is from a later release")),
         }
     }

@@ -30,6 +30,7 @@ use crate::memory::sizes::Sizes;
 use crate::pki::authentication::Authenticator;
 use crate::pki::certificates::Certificates;
 use crate::recovery;
+use crate::recovery::online::OnlineRecovery;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
 use crate::storage::data_dir::{DataDir, Identity};
@@ -67,6 +68,7 @@ pub(super) struct Replication {
     pub(super) control: Control,
     pub(super) lease: Arc<SettingsLease>,
     pub(super) hosting: Arc<LocalReplicas>,
+    pub(super) recovery: OnlineRecovery,
     pub(super) clock: Arc<HubTime>,
     /// Receives the reason why the node must stop.
     pub(super) failed: watch::Sender<Option<String>>,
@@ -115,8 +117,8 @@ impl Replication {
         let clock = Arc::new(HubTime::of_node(clock, driver.store().as_ref(), identity.partitions));
         let hosting = LocalReplicas::new(
             driver.clone(),
-            storage.snapshots,
-            storage.spares,
+            storage.snapshots.clone(),
+            storage.spares.clone(),
             clock.clone(),
             identity.partitions,
             config.catch_up_log.0,
@@ -126,6 +128,16 @@ impl Replication {
         let (control, group) = started.map_err(|error| lost_data::with_remedy(error, &config))?;
         let lease = SettingsLease::new(driver.clone(), control.clone());
         rights.use_control_state(&control, &hosting, &lease);
+        let recovery = OnlineRecovery {
+            driver: driver.clone(),
+            control: control.clone(),
+            hosting: hosting.clone(),
+            data: data.clone(),
+            storage: storage.clone(),
+            partitions: identity.partitions,
+            era: memory.era(),
+        };
+        recovery.keep_stopped().await?;
         hosting.start_stored().await?;
         recovery::finish::before_serving(&driver, &control, &data).await;
         tokio::spawn(only_copies::record(Arc::downgrade(&driver), data.clone()));
@@ -168,6 +180,7 @@ impl Replication {
             control,
             lease,
             hosting,
+            recovery,
             clock,
             failed,
         })
@@ -212,6 +225,8 @@ async fn start_driver(
     );
     let restored = rights.clone();
     tcp.is_era_final = Arc::new(move || restored.is_era_final());
+    let (recovered, era) = (rights.clone(), memory.era());
+    tcp.is_given_up = Arc::new(move |node| recovered.is_given_up(node, era));
     tcp.is_removed = Arc::new(move |node| rights.is_out(node));
     // Use the followers' election timeout, because both detect the same silence.
     tcp.silence = Silence { pulse: beat, limit: election_min + election_max };

@@ -45,6 +45,7 @@ pub(super) fn start(
         driver: driver.clone(),
         control: control.clone(),
         hosting: hosting.clone(),
+        recovery: node.recovery.clone(),
         failed: node.failed.clone(),
     };
     let sizes = Sizes::of(config);
@@ -109,6 +110,7 @@ pub(super) fn start(
     tasks.spawn(certificates::refresh::run(node.certs.clone(), control.clone()));
 
     tasks.spawn(recovery::finish::run(driver.clone(), control.clone(), data.clone()));
+    tasks.spawn(recovery::online::settle::run(control.clone(), node.memory.era()));
     tasks.spawn(node.spare_keeper.clone().run(driver.clone()));
     tasks.spawn(Scrubber::new(driver.clone()).run());
     tasks.spawn(admin.compare.clone().run());

@@ -18,6 +18,7 @@ const MESSAGE_COMMANDS: &[&str] = &[
     "cluster init",
     "cluster join",
     "cluster maintenance",
+    "cluster recover",
     "cluster replace",
     "cluster resume",
     "cluster rolling-restart",

@@ -36,6 +36,8 @@ use crate::state::decode;
 
 /// How far versions and etags go up when they are already higher than the clock would make them.
 pub const STEP: u64 = 1_000_000;
+/// More fences than a recovery loses, and far fewer than the two billion that make a number ambiguous.
+const LOST_FENCES_MAX: u32 = 1 << 26;
 /// Rows that are changed in one batch. A document may have a MiB.
 const PAGE: usize = 128;
 
@@ -100,6 +102,27 @@ fn each_page(
         change(rows, &mut out)?;
         store.write(out)?;
     }
+}
+
+/// Skips the numbers of all fences that a recovery may have lost, because gateways that kept running may know them. Each such
+/// gateway then ends its sessions of the partition, as after any fence that it has missed.
+///
+/// # Errors
+/// When a row can't be read or written.
+pub fn skip_lost_fences(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
+    let head = store.get(group, KeyKind::DeviceHead, b"")?.unwrap_or_default();
+    let head: DeviceHead = decode(KeyKind::DeviceHead, &head)?;
+    let fence = crate::fence_numbers::next(head.fence.wrapping_add(LOST_FENCES_MAX));
+    for kind in [KeyKind::FenceLog, KeyKind::Fence] {
+        each_page(store, group, kind, b"", |rows, out| {
+            rows.into_iter().for_each(|(key, _)| out.delete(group, kind, key));
+            Ok(())
+        })?;
+    }
+    let head = DeviceHead { fence, fence_oldest: fence, ..head };
+    let mut out = StateBatch::default();
+    out.put(group, KeyKind::DeviceHead, Bytes::new(), head.encode_to_vec());
+    store.write(out)
 }
 
 /// Raises the twin versions and etags of a partition in `store`, and changes nothing else. May be repeated.
@@ -394,6 +417,16 @@ mod tests {
             etag: 3,
             ..DeviceRow::default()
         }
+    }
+
+    #[test]
+    fn a_gateway_that_knows_lost_fences_learns_that_it_has_missed_some() {
+        let (store, partition) = (MemState::new(), GROUP.partition().unwrap());
+        let query = crate::query::DeviceQuery::new(&store, partition);
+        assert_eq!(query.fences(500, 10).unwrap(), Some(Vec::new()));
+        skip_lost_fences(&store, GROUP).unwrap();
+        assert_eq!(query.fences(500, 10).unwrap(), None);
+        assert_eq!(query.fences(query.head().unwrap().fence, 10).unwrap(), Some(Vec::new()));
     }
 
     /// Restores these rows.

@@ -585,7 +585,9 @@ impl Hub for FakeNode {
             Request::CreateJoinToken { .. } => Reply::Token("token".into()),
             Request::Join(request) => Reply::Joined(self.join(request).await?),
             Request::ChangeLeaders(_) | Request::DrainNode { .. } => Reply::Done,
-            Request::SearchAuditLog(_) | Request::AccessSetting { .. } => Reply::Report("{}".to_owned()),
+            Request::SearchAuditLog(_)
+            | Request::AccessSetting { .. }
+            | Request::RecoverPartitions { .. } => Reply::Report("{}".to_owned()),
             Request::Report(_) => Reply::Report("[]".into()),
             Request::Archive(_) => return Err(HubError::NotFound("a copy".into())),
             Request::Certify(_) => return Err(HubError::Invalid("this hub has no authority".into())),

@@ -29,6 +29,7 @@ mod one_address;
 mod operations;
 mod outside;
 mod partition_end;
+mod partition_recovery;
 mod point_in_time;
 mod rebuild;
 mod recovery;

@@ -30,7 +30,7 @@ fn restart(cluster: &mut LocalCluster, place: usize, arguments: &[&str]) {
     cluster.node(place).start(arguments).unwrap();
 }
 
-fn status(cluster: &LocalCluster) -> Value {
+pub fn status(cluster: &LocalCluster) -> Value {
     serde_json::from_str(&cluster.fleetline(&["cluster", "status", "--json"]).unwrap()).unwrap()
 }
 
@@ -40,7 +40,7 @@ fn voters(cluster: &LocalCluster) -> Vec<u64> {
 }
 
 /// Waits until every partition has a leader and `replicas` voters, and the replicas are spread evenly over the nodes.
-fn wait_settled(cluster: &mut LocalCluster, replicas: usize) {
+pub fn wait_settled(cluster: &mut LocalCluster, replicas: usize) {
     let nodes = cluster.len() as u64;
     cluster
         .wait_status(|status| {

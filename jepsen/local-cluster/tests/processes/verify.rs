@@ -1,6 +1,6 @@
 //! `fleetline verify` against real nodes: its verdicts under faults and planted bugs, and its cleanup.
 
-mod command;
+pub mod command;
 mod proxy;
 
 use std::process::Command;

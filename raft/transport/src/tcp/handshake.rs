@@ -345,6 +345,10 @@ fn check_hello(shared: &Shared, hello: &Hello, peer: NodeId) -> Result<(), Refus
             format!("hello names node {}, certificate {peer}, this node is {}", hello.node, shared.node);
         return Err(refusal(RefusedReason::Node, text));
     }
+    if (shared.is_given_up)(peer) {
+        let text = format!("cluster {} was recovered without node {peer}", shared.cluster);
+        return Err(refusal(RefusedReason::GivenUp, text));
+    }
     if (shared.is_removed)(peer) {
         let text = format!("cluster {} has removed node {}", shared.cluster, peer.0);
         return Err(refusal(RefusedReason::Removed, text));

@@ -60,6 +60,21 @@ impl MovingRecords {
         if !has_stable_offsets || partition.number_of_topics().is_some() {
             return Ok(MovingRecords { offsets: head.start..head.next, leaves_gap: false });
         }
+        MovingRecords::after_committed(store, partition, committed)
+    }
+
+    /// Like [`MovingRecords::find`], but the committed records of every kind of partition keep their offsets. Readers that
+    /// keep running then read none of them again. Needs [`Feature::StableOffsets`].
+    ///
+    /// # Errors
+    /// When a row can't be read.
+    pub fn after_committed(
+        store: &dyn StateStore,
+        partition: PartitionId,
+        committed: Offset,
+    ) -> Result<MovingRecords, StateError> {
+        let query = StreamQuery::new(store, partition);
+        let head = query.head()?;
         // A leader deletes and compacts only records of committed batches.
         let mut first = committed.max(head.log_start()).min(head.next);
         if let Some(batch) = query.locate(first)?.first().filter(|batch| batch.base_offset < first) {

@@ -23,6 +23,18 @@ fn kill(cluster: &mut LocalCluster, ids: &[u64]) {
     ids.iter().for_each(|id| cluster.node(*id as usize - 1).kill().unwrap());
 }
 
+fn recover_offline(cluster: &mut LocalCluster, issue: &Issue, survivors: &[usize]) {
+    survivors.iter().for_each(|place| cluster.node(*place).stop().unwrap());
+    let steps: &[&str] = if survivors.len() > 1 { &["--survey", "--with"] } else { &["recover"] };
+    for step in steps {
+        for place in survivors {
+            let data = cluster.node(*place).folder().display().to_string();
+            issue.run(cluster, step, &[("DIR", &data), ("ID.json", &format!("{}.json", place + 1))]);
+        }
+    }
+    survivors.iter().for_each(|place| cluster.node(*place).start(&[]).unwrap());
+}
+
 /// Checks that all nodes, the CLI and a refused removal name the same recovery. Then runs that recovery.
 fn recover_without(cluster: &mut LocalCluster, lost: &[u64], id: &'static str) {
     kill(cluster, lost);
@@ -32,23 +44,21 @@ fn recover_without(cluster: &mut LocalCluster, lost: &[u64], id: &'static str) {
     let issue = Issue::in_cli(cluster, id);
     let recovery = issue.remedy.split_once("permanently lost").unwrap().1;
     on_nodes.iter().for_each(|on_node| on_node.advises(recovery));
+    let is_online = id == "partition-without-leader";
+    let command = if is_online { "`fleetline cluster recover`" } else { "`fleetline recover`" };
     for away in report(cluster).unwrap().iter().filter(|other| other["id"] == "node-away") {
         let remedy = away["todo"].as_str().unwrap();
-        assert!(remedy.contains("`fleetline recover`") && !remedy.contains("replace"), "{remedy}");
+        assert!(remedy.contains(command) && !remedy.contains("replace"), "{remedy}");
     }
     let removal = ["cluster", "decommission", "--force", "--wait", "1s", &lost[0].to_string()];
     let refusal = cluster.fleetline(&removal).unwrap_err().to_string();
     assert!(refusal.contains(recovery), "{refusal}");
 
-    survivors.iter().for_each(|place| cluster.node(*place).stop().unwrap());
-    let steps: &[&str] = if survivors.len() > 1 { &["--survey", "--with"] } else { &["recover"] };
-    for step in steps {
-        for place in &survivors {
-            let data = cluster.node(*place).folder().display().to_string();
-            issue.run(cluster, step, &[("DIR", &data), ("ID.json", &format!("{}.json", place + 1))]);
-        }
+    if is_online {
+        issue.run(cluster, "cluster recover", &[]);
+    } else {
+        recover_offline(cluster, &issue, &survivors);
     }
-    survivors.iter().for_each(|place| cluster.node(*place).start(&[]).unwrap());
     issue.wait_end(cluster);
     on_nodes.into_iter().for_each(|on_node| on_node.wait_end(cluster));
     let summary = cluster.fleetline(&["stream", "produce", "--count", "100"]).unwrap();
