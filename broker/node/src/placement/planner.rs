@@ -19,7 +19,7 @@ use crate::placement::pace::{Pace, ticks};
 use crate::placement::reconcile::{Reconciler, alive};
 
 /// The maximum number of concurrent placement changes: normally, and while partitions are small, as when a new hub gets its
-/// second and third node.
+/// second and third node. A cluster with more nodes gets one change for each node.
 const MOVES_MAX: (usize, usize) = (4, 64);
 /// The number of bytes that concurrent changes may move.
 const MOVED_BYTES: u64 = 256 << 20;
@@ -28,10 +28,10 @@ const SEEDS_WAIT: Duration = Duration::from_secs(10);
 /// The pause between two steps while a seeded hub forms.
 const FORMING_STEP: Duration = Duration::from_millis(100);
 
-/// How many partitions may move at once, given the size of the local log and its number of groups.
-fn moves_max(log_bytes: u64, groups: usize) -> usize {
+/// How many partitions may move at once, given the size of the local log, its number of groups, and the number of nodes.
+fn moves_max(log_bytes: u64, groups: usize, nodes: usize) -> usize {
     let each = (log_bytes / groups.max(1) as u64).max(1);
-    usize::try_from(MOVED_BYTES / each).unwrap_or(MOVES_MAX.1).clamp(MOVES_MAX.0, MOVES_MAX.1)
+    usize::try_from(MOVED_BYTES / each).unwrap_or(MOVES_MAX.1).clamp(MOVES_MAX.0, MOVES_MAX.1).max(nodes)
 }
 
 /// Plans while this node leads the control group.
@@ -145,7 +145,7 @@ impl Planner {
     }
 
     async fn propose_placement(&self, state: &ControlState, observed: &Observations) {
-        let most = moves_max(self.driver.log().stats().bytes, self.driver.groups().len());
+        let most = moves_max(self.driver.log().stats().bytes, self.driver.groups().len(), state.nodes.len());
         let (first, moves): (Vec<_>, Vec<_>) =
             plan_observed(state, observed, most).into_iter().partition(|change| change.expected_epoch == 0);
         // First placements move no data. Proposed together, they share one disk write.
@@ -183,7 +183,12 @@ mod tests {
     /// The small partitions of a new hub move together. Large partitions move a few at a time.
     #[test]
     fn small_partitions_move_together() {
-        let of = |log_bytes| moves_max(log_bytes, 33);
+        let of = |log_bytes| moves_max(log_bytes, 33, 3);
         assert_eq!([of(0), of(1 << 20), of(1 << 30), of(40 << 30)], [64, 64, 8, 4]);
+    }
+
+    #[test]
+    fn more_nodes_move_more_partitions() {
+        assert_eq!([4, 12, 100].map(|nodes| moves_max(40 << 30, 33, nodes)), [4, 12, 100]);
     }
 }
