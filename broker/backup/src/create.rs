@@ -9,6 +9,8 @@
 //!
 //! The time of the cut is read after the first round has ended, and has passed before the second round begins. So each
 //! group's first copy is older than that time, and its second copy is newer. No backup has a gap between these two copies.
+//!
+//! On request, a partition that no node supplies is skipped. The previous backup's copy then stands in for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -23,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::catalog::Catalog;
 use crate::check::{Check, Listing, check_group};
 use crate::holds::Holds;
-use crate::manifest::{Backup, Copy, Cut, Piece, proof_of};
+use crate::manifest::{Backup, Copy, Cut, Piece, SkippedPartition, proof_of};
 use crate::names::{self, Name, RUNNING};
 use crate::running::Announcement;
 use crate::store::failure::is_link_failure;
@@ -63,6 +65,8 @@ pub struct CreateOptions {
     pub check: Check,
     /// The store takes any number of parts for one file, as a directory does. Small parts need less memory.
     pub unlimited_parts: bool,
+    /// Make a partial backup instead of failing, if no node supplies a partition.
+    pub skip_unavailable: bool,
 }
 
 /// Where pieces go, and what they build on.
@@ -73,7 +77,7 @@ struct Target<'a> {
     made_ms: u64,
     part_bytes: usize,
     base: Option<&'a Backup>,
-    check: Check,
+    options: CreateOptions,
     holds: &'a Holds,
     is_second_round: bool,
     /// The named streams at the start of the backup.
@@ -133,10 +137,10 @@ pub async fn create_with(
         ..Backup::new(unused_time(store, &catalog, now_ms).await?)
     };
     refuse_other_hub(&catalog, &backup)?;
-    let is_base = |base: &&Backup| {
-        !options.full && base.is_of_same_hub(&backup) && base.era == backup.era && base.goes_on_with(key)
-    };
-    let base = catalog.backups.iter().rfind(is_base);
+    let is_base =
+        |base: &&Backup| base.is_of_same_hub(&backup) && base.era == backup.era && base.goes_on_with(key);
+    // A full backup needs a base only for the partitions that it skips.
+    let base = catalog.backups.iter().rfind(is_base).filter(|_| !options.full || options.skip_unavailable);
     let announcement = Announcement::write(store, backup.made_ms, base).await?;
     let part_bytes = match metadata.retention {
         Some((_, bytes)) if !options.unlimited_parts => part_bytes(bytes.max(stream_bytes)),
@@ -149,7 +153,7 @@ pub async fn create_with(
         made_ms: backup.made_ms,
         part_bytes,
         base,
-        check: options.check,
+        options,
         holds: &holds,
         is_second_round: false,
         streams: &streams,
@@ -245,13 +249,19 @@ async fn make(
         metadata = now;
     };
     let metadata = &metadata;
-    let others =
-        partition_groups(metadata).into_iter().map(|group| take(nodes, target, metadata, group, report));
-    let others: Vec<Option<Taken>> =
-        stream::iter(others).buffer_unordered(CONCURRENT_GROUPS).try_collect().await?;
-    let taken: Vec<Taken> = others.into_iter().chain([control]).flatten().collect();
+    let others = partition_groups(metadata)
+        .into_iter()
+        .map(|group| take_or_skip(nodes, target, metadata, group, report));
+    let others: Vec<Outcome> = stream::iter(others).buffer_unordered(CONCURRENT_GROUPS).try_collect().await?;
+    let mut taken = Vec::from_iter(control);
+    for Outcome { group, copy, skipped } in others {
+        taken.extend(copy);
+        if let Some(skipped) = skipped {
+            backup.skip(group, skipped);
+        }
+    }
     // The first round is a complete backup, which is better than none.
-    let second_round = take_again(nodes, target, &taken, report).await.unwrap_or_else(|error| {
+    let second_round = take_again(nodes, target, &taken, &backup.skipped, report).await.unwrap_or_else(|error| {
         report(format!(
             "warning: the second round failed, so a restore can't bring all partitions to one time: {error}"
         ));
@@ -287,6 +297,7 @@ async fn take_again(
     nodes: &impl Nodes,
     target: Target<'_>,
     first: &[Taken],
+    skipped: &BTreeMap<u32, SkippedPartition>,
     report: &impl Fn(String),
 ) -> Result<Option<(u64, Vec<Taken>)>, ArchiveError> {
     let Some(time_ms) = with_retries(|| nodes.time_ms()).await? else { return Ok(None) };
@@ -295,6 +306,7 @@ async fn take_again(
     let metadata = &with_retries(|| nodes.metadata()).await?;
     let target = Target { is_second_round: true, ..target };
     let groups = [GroupId::CONTROL].into_iter().chain(partition_groups(metadata));
+    let groups = groups.filter(|group| !skipped.contains_key(&group.0));
     let changes = groups.map(|group| take_changes(nodes, target, metadata, group, first, report));
     let changes: Vec<Option<Taken>> =
         stream::iter(changes).buffer_unordered(CONCURRENT_GROUPS).try_collect().await?;
@@ -343,7 +355,8 @@ async fn confirm(target: Target<'_>, taken: &Taken) -> Result<BTreeMap<String, S
         let etag = listing.etag(piece).ok();
         let checked = taken.checked.as_ref().and_then(|checked| checked.etag(piece).ok());
         // Some object stores list a new object late. There, the answer to its upload has to do.
-        let is_missing = etag.is_none() && (target.check == Check::Content || listing.contains(piece));
+        let is_missing =
+            etag.is_none() && (target.options.check == Check::Content || listing.contains(piece));
         if is_missing || checked.is_some() && checked != etag {
             return Err(ArchiveError::Unusable(format!(
                 "{} was changed or removed while the backup was being made: make it again",
@@ -363,6 +376,14 @@ struct Taken {
     checked: Option<Listing>,
 }
 
+/// The result of the first round for one partition.
+struct Outcome {
+    group: GroupId,
+    /// `None` if its stream was deleted, or if it was skipped and has no earlier copy.
+    copy: Option<Taken>,
+    skipped: Option<SkippedPartition>,
+}
+
 /// The live nodes that have a replica of a group, with its leader last.
 fn holders(metadata: &Metadata, group: GroupId) -> Vec<&NodeInfo> {
     let placed = group.partition().and_then(|id| metadata.leaders.iter().find(|(of, ..)| *of == id));
@@ -376,17 +397,15 @@ fn holders(metadata: &Metadata, group: GroupId) -> Vec<&NodeInfo> {
     nodes
 }
 
-/// The previous backup's copy of a group, if the new backup can build on it.
-async fn reusable<'a>(
+/// The previous backup's copy of a group, if it is intact.
+async fn intact_copy<'a>(
     target: Target<'a>,
     group: GroupId,
     report: &impl Fn(String),
 ) -> Result<Option<(&'a Copy, Listing)>, ArchiveError> {
     let Some(base) = target.base else { return Ok(None) };
-    let Some(copy) = base.groups.get(&group.0).filter(|copy| copy.pieces.len() < PIECES_MAX) else {
-        return Ok(None);
-    };
-    match check_group(target.store, base, group.0, target.check).await {
+    let Some(copy) = base.groups.get(&group.0) else { return Ok(None) };
+    match check_group(target.store, base, group.0, target.options.check).await {
         Ok(listing) => Ok(Some((copy, listing))),
         Err(ArchiveError::Unusable(damage)) => {
             report(format!(
@@ -400,12 +419,56 @@ async fn reusable<'a>(
     }
 }
 
+/// The previous backup's copy of a group, if the new backup can build on it.
+async fn reusable<'a>(
+    target: Target<'a>,
+    group: GroupId,
+    report: &impl Fn(String),
+) -> Result<Option<(&'a Copy, Listing)>, ArchiveError> {
+    let copy = target.base.and_then(|base| base.groups.get(&group.0));
+    if target.options.full || copy.is_none_or(|copy| copy.pieces.len() >= PIECES_MAX) {
+        return Ok(None);
+    }
+    intact_copy(target, group, report).await
+}
+
 /// Whether a group belongs to a named stream that the cluster no longer lists.
 fn is_deleted(metadata: Option<&Metadata>, group: GroupId) -> bool {
     let of_stream = group.partition().filter(|id| id.stream_number().is_some());
     metadata
         .zip(of_stream)
         .is_some_and(|(metadata, id)| metadata.leaders.iter().all(|(listed, ..)| *listed != id))
+}
+
+/// Copies a partition, or skips it if it is unavailable and the options allow that.
+async fn take_or_skip(
+    nodes: &impl Nodes,
+    target: Target<'_>,
+    metadata: &Metadata,
+    group: GroupId,
+    report: &impl Fn(String),
+) -> Result<Outcome, ArchiveError> {
+    let reason = match take(nodes, target, metadata, group, report).await {
+        Err(ArchiveError::Cluster(Refusal::Silent(reason))) => reason,
+        taken => return Ok(Outcome { group, copy: taken?, skipped: None }),
+    };
+    let name = target.name(group);
+    if !target.options.skip_unavailable {
+        let hint =
+            format!("hint: {name} is unavailable. To back up the other partitions, add --skip-unavailable");
+        return Err(Refusal::Silent(format!("{reason}\n{hint}")).into());
+    }
+    report(format!("{name:<14} skipped: {reason}"));
+    // `take` has reported any damage of a copy that it could have built on.
+    let earlier = intact_copy(target, group, &drop).await?;
+    let copy = earlier.map(|(copy, listing)| Taken {
+        group,
+        copy: copy.clone(),
+        new_bytes: 0,
+        checked: Some(listing),
+    });
+    let as_of_ms = target.base.filter(|_| copy.is_some()).map(|base| base.time_of(group));
+    Ok(Outcome { group, copy, skipped: Some(SkippedPartition { name, as_of_ms }) })
 }
 
 /// Copies a group. Returns `None` for a partition of a named stream that was deleted meanwhile.
@@ -477,10 +540,8 @@ async fn transfer(
         match failed {
             Some(refusal) if is_late || !may_pass => return Err(refusal.into()),
             None if is_late => {
-                return Err(ArchiveError::Unusable(format!(
-                    "{}: no node with a replica answers",
-                    target.name(group)
-                )));
+                let reason = format!("{}: no node with a replica answers", target.name(group));
+                return Err(Refusal::Silent(reason).into());
             }
             _ => sleep(RETRY_INTERVAL).await,
         }
@@ -620,234 +681,4 @@ async fn next(
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicU32, Ordering};
-
-    use bytes::Bytes;
-    use fleetline_types::{LogIndex, Term};
-    use object_store::memory::InMemory;
-    use object_store::throttle::{ThrottleConfig, ThrottledStore};
-
-    use super::*;
-
-    #[test]
-    fn every_node_is_asked_for_a_partition_whose_placement_is_unknown() {
-        let mut metadata = crate::model_tests::metadata("c", 1, 0);
-        let (partition, _, replicas) = &mut metadata.leaders[0];
-        replicas.clear();
-        let group = GroupId::of_partition(*partition);
-        assert_eq!(holders(&metadata, group), [&metadata.nodes[0]]);
-    }
-
-    /// A node that has just started, and has its partition only after a few requests.
-    struct Young(AtomicU32);
-
-    impl Nodes for Young {
-        async fn metadata(&self) -> Result<Metadata, Refusal> {
-            Ok(crate::model_tests::metadata("c", 1, 0))
-        }
-
-        async fn part(&self, _node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
-            if request.group != GroupId::CONTROL && self.0.fetch_add(1, Ordering::Relaxed) < 3 {
-                return Err(Refusal::Missing);
-            }
-            let last = LogId { term: Term(1), index: LogIndex(5) };
-            let id = "x".to_owned();
-            let first = LogIndex(1);
-            let kept_from = LogIndex(1);
-            Ok(ArchivePiece { id, last, first, kept_from, bytes: Bytes::from_static(b"rows"), is_last: true })
-        }
-    }
-
-    /// A hub whose partition gets an entry before each transfer.
-    struct Growing(AtomicU32);
-
-    impl Nodes for Growing {
-        async fn metadata(&self) -> Result<Metadata, Refusal> {
-            Ok(crate::model_tests::metadata("c", 1, 0))
-        }
-
-        async fn time_ms(&self) -> Result<Option<u64>, Refusal> {
-            Ok(Some(1000 + u64::from(self.0.load(Ordering::Relaxed))))
-        }
-
-        async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
-            let whole = Young(AtomicU32::new(3)).part(node, request.clone()).await?;
-            if request.group == GroupId::CONTROL {
-                return Ok(whole);
-            }
-            let last = LogId::new(1, u64::from(self.0.fetch_add(1, Ordering::Relaxed)) + 1);
-            let first = request.after.map_or(whole.first, |after| after.index.next());
-            Ok(ArchivePiece { first, last, ..whole })
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_second_round_belongs_to_its_backup_alone() {
-        let store: Store = Arc::new(InMemory::new());
-        let nodes = Growing(AtomicU32::new(0));
-        create(&nodes, &store, None, 5, drop).await.unwrap();
-        let backup = create(&nodes, &store, None, 6, drop).await.unwrap().backup;
-        let spans = |copy: &Copy| Vec::from_iter(copy.pieces.iter().map(|piece| (piece.first, piece.last)));
-        let cut = backup.cut.as_ref().unwrap();
-        assert_eq!(spans(&backup.groups[&1]), [(1, 1), (2, 3)]);
-        assert_eq!((cut.time_ms, cut.groups.len()), (1003, 1));
-        assert_eq!(spans(&cut.groups[&1]), [(4, 4)]);
-        let pruned = crate::prune(&store, 100, u64::MAX).await.unwrap();
-        assert_eq!(pruned, crate::Pruned { backups: 1, pieces: 1 });
-        crate::verify(&store, &backup).await.unwrap();
-    }
-
-    /// A hub that stops supplying its groups after the first round.
-    struct Failing;
-
-    impl Nodes for Failing {
-        async fn metadata(&self) -> Result<Metadata, Refusal> {
-            Ok(crate::model_tests::metadata("c", 1, 0))
-        }
-
-        async fn time_ms(&self) -> Result<Option<u64>, Refusal> {
-            Ok(Some(1000))
-        }
-
-        async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
-            if request.after.is_some() {
-                return Err(Refusal::Silent("no quorum".to_owned()));
-            }
-            Young(AtomicU32::new(3)).part(node, request).await
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_failed_second_round_leaves_a_backup_without_a_cut() {
-        let store: Store = Arc::new(InMemory::new());
-        let lines = parking_lot::Mutex::new(String::new());
-        create(&Failing, &store, None, 5, |line| lines.lock().push_str(&line)).await.unwrap();
-        assert!(lines.lock().contains("warning: the second round failed"));
-        let backups = crate::list(&store).await.unwrap();
-        assert_eq!((backups[0].groups.len(), backups[0].second_round()), (2, None));
-        crate::verify(&store, &backups[0]).await.unwrap();
-    }
-
-    /// A hub whose only stream is deleted when the backup asks for it.
-    struct Deleting(AtomicU32);
-
-    impl Nodes for Deleting {
-        async fn metadata(&self) -> Result<Metadata, Refusal> {
-            let mut metadata = crate::model_tests::metadata("c", 1, 0);
-            if self.0.load(Ordering::Relaxed) == 0 {
-                let node = metadata.nodes[0].node;
-                metadata.leaders.push((PartitionId::of_stream(0, 0), Some(node), vec![node]));
-            }
-            Ok(metadata)
-        }
-
-        async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
-            if request.group == GroupId::of_partition(PartitionId::of_stream(0, 0)) {
-                self.0.fetch_add(1, Ordering::Relaxed);
-                return Err(Refusal::Missing);
-            }
-            Young(AtomicU32::new(3)).part(node, request).await
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_stream_that_is_deleted_meanwhile_is_left_out() {
-        let store: Store = Arc::new(InMemory::new());
-        let nodes = Deleting(AtomicU32::new(0));
-        let made = create(&nodes, &store, None, 5, drop).await.unwrap();
-        assert!(nodes.0.load(Ordering::Relaxed) > 0);
-        assert!(made.backup.groups.keys().eq(&[0, 1]));
-    }
-
-    /// A node that needs a minute for each of three parts. Its third part fails `failures` times.
-    struct Slow {
-        failures: AtomicU32,
-        refusal: Refusal,
-        begun: AtomicU32,
-    }
-
-    impl Nodes for Slow {
-        async fn metadata(&self) -> Result<Metadata, Refusal> {
-            Ok(crate::model_tests::metadata("c", 1, 0))
-        }
-
-        async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
-            let is_last = request.offset == 8;
-            let fails = |left: u32| left.checked_sub(1);
-            if is_last && self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fails).is_ok() {
-                return Err(self.refusal.clone());
-            }
-            self.begun.fetch_add(u32::from(request.offset == 0), Ordering::Relaxed);
-            sleep(Duration::from_secs(60)).await;
-            Ok(ArchivePiece { is_last, ..Young(AtomicU32::new(3)).part(node, request).await? })
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_long_transfer_continues_after_an_outage() {
-        let store: Store = Arc::new(InMemory::new());
-        let nodes =
-            Slow { failures: 20.into(), refusal: Refusal::Silent("down".to_owned()), begun: 0.into() };
-        create(&nodes, &store, None, 5, drop).await.unwrap();
-        assert_eq!(nodes.begun.into_inner(), 2, "one transfer for each group");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_transfer_that_the_node_ends_is_reported_as_such() {
-        let store: Store = Arc::new(InMemory::new());
-        let nodes = Slow { failures: u32::MAX.into(), refusal: Refusal::Missing, begun: 0.into() };
-        let error = create(&nodes, &store, None, 5, drop).await.unwrap_err().to_string();
-        assert!(error.contains("ended the transfer after 8 bytes"), "{error}");
-    }
-
-    /// A node that closes an export after 30 minutes without a request.
-    struct Closing(parking_lot::Mutex<Instant>);
-
-    impl Nodes for Closing {
-        async fn metadata(&self) -> Result<Metadata, Refusal> {
-            Ok(crate::model_tests::metadata("c", 0, 0))
-        }
-
-        async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
-            let asked = std::mem::replace(&mut *self.0.lock(), Instant::now());
-            if !request.id.is_empty() && asked.elapsed() > Duration::from_secs(1800) {
-                return Err(Refusal::Missing);
-            }
-            let is_last = request.offset > 0;
-            Ok(ArchivePiece { is_last, ..Young(AtomicU32::new(3)).part(node, request).await? })
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_export_stays_open_while_a_part_takes_hours() {
-        let slow =
-            ThrottleConfig { wait_put_per_call: Duration::from_secs(7200), ..ThrottleConfig::default() };
-        let store: Store = Arc::new(ThrottledStore::new(InMemory::new(), slow));
-        let nodes = Closing(Instant::now().into());
-        let metadata = nodes.metadata().await.unwrap();
-        let holds = Holds::new(5);
-        let target = Target {
-            store: &store,
-            key: None,
-            made_ms: 5,
-            part_bytes: 4,
-            base: None,
-            check: Check::Content,
-            holds: &holds,
-            is_second_round: false,
-            streams: &[],
-        };
-        let (_, bytes) = take_from(&nodes, target, &metadata.nodes[0], GroupId::CONTROL, None).await.unwrap();
-        assert_eq!(bytes, 8);
-    }
-
-    /// A backup waits for nodes that have just started.
-    #[tokio::test(start_paused = true)]
-    async fn young_nodes_are_asked_again() {
-        let store: Store = Arc::new(InMemory::new());
-        let made = create(&Young(AtomicU32::new(0)), &store, None, 5, drop).await.unwrap();
-        assert_eq!((made.backup.groups.len(), made.new_bytes), (2, 8));
-    }
-}
+mod tests;

@@ -5,6 +5,7 @@
 //! groups/<group>/<time>.fls     a piece: the rows at that time, and the log entries since the previous piece
 //! groups/<group>/<time>-cut.fls a piece of the second round
 //! running/<time>.json           exists while a backup is running
+//! restores/part-<n>.json        exists while a restore in parts is running
 //! ```
 //!
 //! A piece is a snapshot in the format of `storage/snapshot`. A later backup to the same location copies the rows and only
@@ -18,7 +19,7 @@
 //! Invariants:
 //!
 //! 1. Files never change, and a file that no manifest names is garbage.
-//! 2. A backup contains everything that was acknowledged before it started.
+//! 2. A backup contains everything that was acknowledged before it started, except in the partitions that it names as skipped.
 //! 3. A backup builds only on pieces of the same hub, era and key, and only after it has checked them.
 //! 4. A damaged, missing or foreign file harms only the backups that need it.
 //!
@@ -38,11 +39,14 @@ mod manifest;
 #[cfg(test)]
 mod model_tests;
 mod names;
+#[cfg(test)]
+mod partial_tests;
 mod prune;
 mod restore_source;
 mod running;
 mod schedule;
 pub mod store;
+mod surveys;
 mod throttle;
 mod writer;
 
@@ -52,11 +56,12 @@ pub use create::{CreateOptions, Made, create, create_with};
 pub use fetch::{fetch, verify};
 pub use group_name::group_name;
 pub use holds::HOLD_ID_PREFIX;
-pub use manifest::{Backup, Copy, Piece};
+pub use manifest::{Backup, Copy, Piece, SkippedPartition};
 pub use prune::{Pruned, prune, prune_with};
 pub use restore_source::{RestoreOptions, RestoreSource};
 pub use schedule::Schedule;
 pub use store::{open_backups, open_existing_backups};
+pub use surveys::SurveyFolder;
 pub use throttle::Throttle;
 
 use std::sync::Arc;

@@ -16,8 +16,10 @@ use crate::store::failure::{is_archived, lacks_object_key};
 use crate::writer::hex;
 use crate::{ArchiveError, Sealer, Store};
 
-/// The version of the file format. This release writes and reads 1.
+/// The version of the file format of a complete backup.
 const FORMAT: u32 = 1;
+/// The version for a partial backup. Release 0.4.0 and earlier releases refuse it, because they would take it for complete.
+const PARTIAL_FORMAT: u32 = 2;
 /// The field with the hash of all other fields. Manifests of release 0.2.0 lack it.
 const CHECKSUM: &str = "checksum";
 /// A larger file is no manifest, and isn't read into memory.
@@ -117,6 +119,25 @@ pub(crate) struct Cut {
     pub(crate) groups: BTreeMap<u32, Copy>,
 }
 
+/// A partition that was unavailable during a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SkippedPartition {
+    /// Its name in messages.
+    pub name: String,
+    /// The time of the earlier backup whose copy stands in for it. `None` if the backup has no copy of it.
+    pub as_of_ms: Option<u64>,
+}
+
+impl std::fmt::Display for SkippedPartition {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.as_of_ms {
+            Some(time) => write!(formatter, "{} is as of {}", self.name, format_time(time)),
+            None => write!(formatter, "{} is missing", self.name),
+        }
+    }
+}
+
 /// A backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
@@ -148,12 +169,47 @@ pub struct Backup {
     /// The ETag that each piece had when the backup was made, by the piece's name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) etags: BTreeMap<String, String>,
+    /// The partitions that were unavailable, by group number. `groups` has their earlier copies, if there are any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) skipped: BTreeMap<u32, SkippedPartition>,
 }
 
 impl Backup {
     /// An empty backup.
     pub(crate) fn new(made_ms: u64) -> Backup {
         Backup { format: FORMAT, made_ms, ..Backup::default() }
+    }
+
+    /// The partitions that were unavailable, by group number. Empty for a complete backup.
+    pub fn skipped(&self) -> &BTreeMap<u32, SkippedPartition> {
+        &self.skipped
+    }
+
+    /// Notes that a partition was unavailable, which makes the backup partial.
+    pub(crate) fn skip(&mut self, group: GroupId, partition: SkippedPartition) {
+        self.format = PARTIAL_FORMAT;
+        self.skipped.insert(group.0, partition);
+    }
+
+    /// Whether the backup has skipped some partitions.
+    pub fn is_partial(&self) -> bool {
+        !self.skipped.is_empty()
+    }
+
+    /// Whether the backup has skipped a partition, and has no earlier copy of it either.
+    pub fn lacks(&self, group: GroupId) -> bool {
+        self.skipped.contains_key(&group.0) && !self.groups.contains_key(&group.0)
+    }
+
+    /// The time before which the copy of a group has everything that was acknowledged.
+    pub fn time_of(&self, group: GroupId) -> u64 {
+        self.skipped.get(&group.0).and_then(|skipped| skipped.as_of_ms).unwrap_or(self.made_ms)
+    }
+
+    /// Whether `earlier` may be pruned while this backup stays. Only a complete backup replaces a complete backup.
+    pub(crate) fn replaces(&self, earlier: &Backup) -> bool {
+        let loses_a_copy = || earlier.groups.keys().any(|group| self.lacks(GroupId(*group)));
+        self.follows(earlier) && (!self.is_partial() || (earlier.is_partial() && !loses_a_copy()))
     }
 
     /// Whether a restore needs a key.
@@ -194,7 +250,8 @@ impl Backup {
             let is_shorter = |(group, copy): (&u32, &Copy)| {
                 let is_of_stream = GroupId(*group).partition().is_some_and(|id| id.stream_number().is_some());
                 // A named stream may have been deleted.
-                self.groups.get(group).map_or(!is_of_stream, |later| later.last < copy.last)
+                let may_be_absent = is_of_stream || self.skipped.contains_key(group);
+                self.groups.get(group).map_or(!may_be_absent, |later| later.last < copy.last)
             };
             self.known_origin() == Some("")
                 && self.era == earlier.era
@@ -258,7 +315,8 @@ impl Backup {
     fn decode(text: &[u8], made_ms: u64) -> Result<Backup, String> {
         let damaged = |error: serde_json::Error| format!("is damaged ({error})");
         let mut manifest: Value = serde_json::from_slice(text).map_err(damaged)?;
-        if let Some(format) = manifest["format"].as_u64().filter(|format| *format > u64::from(FORMAT)) {
+        if let Some(format) = manifest["format"].as_u64().filter(|format| *format > u64::from(PARTIAL_FORMAT))
+        {
             return Err(format!("has format {format} from a later release; upgrade fleetline"));
         }
         let written = manifest.as_object_mut().and_then(|fields| fields.remove(CHECKSUM));
@@ -267,8 +325,10 @@ impl Backup {
         }
         let backup: Backup = serde_json::from_value(manifest).map_err(damaged)?;
         let is_whole = |copy: &Copy| copy.pieces.last().is_some_and(|piece| piece.last == copy.last);
-        let is_consistent = (backup.format, backup.made_ms) == (FORMAT, made_ms)
-            && (1..=backup.partitions).all(|group| backup.groups.contains_key(&group))
+        let format = if backup.is_partial() { PARTIAL_FORMAT } else { FORMAT };
+        let is_known = |group| backup.groups.contains_key(&group) || backup.skipped.contains_key(&group);
+        let is_consistent = (backup.format, backup.made_ms) == (format, made_ms)
+            && (1..=backup.partitions).all(is_known)
             && backup.copies().all(is_whole);
         if is_consistent {
             Ok(backup)
@@ -334,8 +394,18 @@ mod tests {
             {"term":1,"last":40,"pieces":[{"object":"groups/1/00000000000005-1.fls","first":1,"last":40,"bytes":9,
             "sha256":"00"}]}}}"#;
         assert_eq!(Backup::decode(old.as_bytes(), 5), Ok(sample(5, 40)));
-        assert!(Backup::decode(br#"{"format":2}"#, 5).unwrap_err().contains("later release"));
+        assert!(Backup::decode(br#"{"format":3}"#, 5).unwrap_err().contains("later release"));
         assert!(Backup::decode(b"[]", 5).is_err());
+    }
+
+    #[test]
+    fn a_partial_backup_keeps_its_stored_form() {
+        let text = r#"{"format":2,"cluster":"c","made_ms":5,"release":"","level":2,"partitions":1,"groups":{},
+            "skipped":{"1":{"name":"partition 0","as_of_ms":null}}}"#;
+        let backup = Backup::decode(text.as_bytes(), 5).unwrap();
+        assert!(backup.lacks(GroupId(1)));
+        assert_eq!(backup.skipped()[&1].to_string(), "partition 0 is missing");
+        assert!(Backup::decode(text.replace(r#""format":2"#, r#""format":1"#).as_bytes(), 5).is_err());
     }
 
     #[test]

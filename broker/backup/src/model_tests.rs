@@ -178,7 +178,8 @@ impl Run {
 
     /// Makes a backup, at times with `prune` running beside it.
     async fn back_up(&mut self) {
-        let options = CreateOptions { full: self.below(8) == 0, check: self.check(), unlimited_parts: false };
+        let options =
+            CreateOptions { full: self.below(8) == 0, check: self.check(), ..CreateOptions::default() };
         self.hub.outages.store(self.below(3) as u32, Ordering::Relaxed);
         let is_pruned = self.below(3) == 0;
         let creating = create_with(&self.hub, &self.store, self.key.as_ref(), self.now_ms, options, drop);

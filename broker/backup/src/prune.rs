@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //!
-//! 1. A backup goes only if a later, intact backup of the same hub stays.
+//! 1. A backup goes only if a later, intact backup of the same hub stays. A partial backup never replaces a complete one.
 //! 2. A piece stays while any backup may need it: a listed one, a running one, or one whose manifest can't be read.
 //! 3. Files of other programs stay, and so do manifests that can't be read.
 //! 4. Nothing is removed before all directories have been listed.
@@ -123,12 +123,12 @@ async fn expired<'a>(
     let mut intact = Vec::<&Backup>::new();
     let mut expired = Vec::new();
     for backup in backups.iter().rev() {
-        if intact.iter().any(|later| later.follows(backup)) {
+        if intact.iter().any(|later| later.replaces(backup)) {
             expired.extend((backup.made_ms < before_ms).then_some(backup));
             continue;
         }
         // A check may read the whole backup, so it is made only if a removal depends on it.
-        if !backups.iter().any(|earlier| earlier.made_ms < before_ms && backup.follows(earlier)) {
+        if !backups.iter().any(|earlier| earlier.made_ms < before_ms && backup.replaces(earlier)) {
             continue;
         }
         match check_all(store, backup, check).await {

@@ -129,6 +129,27 @@ impl<'a> RestoreSource<'a> {
         of_cluster.map(|other| other.era.saturating_add(1)).max().unwrap_or_default()
     }
 
+    /// Refuses a partial backup that has no copy of some partitions.
+    ///
+    /// # Errors
+    /// It names these partitions, and the newest complete backup before it.
+    pub fn refuse_missing_partitions(&self) -> Result<(), ArchiveError> {
+        let missing = self.backup.skipped.values().filter(|skipped| skipped.as_of_ms.is_none());
+        let names = Vec::from_iter(missing.map(|skipped| skipped.name.as_str())).join(", ");
+        if names.is_empty() {
+            return Ok(());
+        }
+        let is_complete = |earlier: &&Backup| !earlier.is_partial() && self.backup.follows(earlier);
+        let alternative = self.catalog.backups.iter().rfind(is_complete).map(|complete| {
+            format!(", or restore the last complete backup with --at {}", format_time(complete.made_ms))
+        });
+        Err(refused(format!(
+            "{} is partial, and has no copy of {names}. Add --allow-empty-partitions to go on without that data{}",
+            self.backup.title(),
+            alternative.unwrap_or_default()
+        )))
+    }
+
     /// Warnings for the operator about backups that could not be used.
     pub fn warnings(&self) -> Vec<String> {
         self.warnings.lock().iter().map(|warning| format!("warning: {warning}")).collect()
@@ -158,8 +179,9 @@ impl<'a> RestoreSource<'a> {
                      create`, and then restore again into an empty directory"
                 .to_owned(),
             Some(next) => format!(
-                "A new backup can't fill this gap, and the next complete state is --at {}. If the original hub still runs, make \
+                "A new backup can't fill this gap, and the next {} state is --at {}. If the original hub still runs, make \
                  one more backup of it with `fleetline backup create` before you replace it",
+                if next.is_partial() { "partial" } else { "complete" },
                 format_time(next.made_ms)
             ),
         };
@@ -215,6 +237,13 @@ impl<'a> RestoreSource<'a> {
         let mut problem = None;
         let mut found = None;
         for newer in self.newer.iter().rev().filter(|newer| newer.opens_with(self.key)) {
+            // Its copy may even be older than the restored rows.
+            if let Some(skipped) = newer.skipped.get(&group.0) {
+                let grants_access = group.partition().is_some_and(|id| id.stream_number().is_none());
+                problem = problem
+                    .or(grants_access.then(|| format!("{} has skipped {}", newer.title(), skipped.name)));
+                continue;
+            }
             // The last piece of a group has all its rows.
             let Some(piece) = newer.groups.get(&group.0).and_then(|copy| copy.pieces.last()) else {
                 continue;

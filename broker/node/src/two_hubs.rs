@@ -136,6 +136,10 @@ impl TwoHubs {
         let probation = self.probation.lock().clone().filter(|_| self.is_in_place);
         let Some(Probation::Restored(former)) = probation else { return };
         let state = self.parts.control.view();
+        // After a restore in parts, a node without the control state would take the other parts for former nodes.
+        if state.nodes.is_empty() {
+            return;
+        }
         for (node, address) in self.inspector.former_nodes(&former, &state, accepts_unverified).await {
             self.parts.evidence.note(Sighting::FormerNodeAt(node, address));
         }

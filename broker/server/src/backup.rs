@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::{Args, Subcommand, ValueEnum};
 use fleetline_backup::store::METADATA_SERVICE;
 use fleetline_backup::{
-    ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Schedule, Sealer, Store, Throttle,
-    create_with, open_backups, open_existing_backups, prune_with, verify,
+    ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Schedule, Sealer, SkippedPartition, Store,
+    Throttle, create_with, open_backups, open_existing_backups, prune_with, verify,
 };
 use fleetline_cli::output::{print, print_json, progress, text_or_json};
 use fleetline_cli::{CliError, ContextArgs};
@@ -53,7 +53,7 @@ pub enum BackupCommand {
         #[arg(long, value_name = "ID")]
         hub: Option<String>,
     },
-    /// Removes old backups, and the leftovers of backups that were killed. The newest intact backup always stays.
+    /// Removes old backups, and the leftovers of backups that were killed. The newest complete, intact backup always stays.
     Prune {
         #[command(flatten)]
         place: Place,
@@ -83,6 +83,10 @@ pub struct CreateArgs {
     /// Copy everything, and reuse no file of an earlier backup.
     #[arg(long)]
     full: bool,
+    /// Make a partial backup if some partitions are unavailable, instead of failing. It keeps their copies from the previous
+    /// backup, and doesn't count for the age of the last backup.
+    #[arg(long)]
+    skip_unavailable: bool,
     /// How to check files of the previous backup before reusing them. Default: content in a directory, metadata in
     /// a bucket.
     #[arg(long, value_enum)]
@@ -184,7 +188,7 @@ pub fn without_node(error: NodeError) -> CliError {
     }
 }
 
-fn place(text: &str) -> Result<ObjectPlace, String> {
+pub fn place(text: &str) -> Result<ObjectPlace, String> {
     if text.contains("://") {
         return text.parse();
     }
@@ -261,21 +265,35 @@ pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), Cl
 }
 
 fn to_json(backup: &Backup) -> serde_json::Value {
-    serde_json::json!({
+    let mut data = serde_json::json!({
         "time": format_time(backup.made_ms),
         "hub": backup.cluster,
         "release": backup.release,
         "groups": backup.groups.len(),
         "bytes": backup.bytes(),
         "encrypted": backup.is_sealed(),
-    })
+    });
+    if backup.is_partial() {
+        let describe = |skipped: &SkippedPartition| {
+            let as_of = skipped.as_of_ms.map(format_time);
+            serde_json::json!({ "partition": skipped.name, "asOf": as_of })
+        };
+        data["skipped"] = backup.skipped().values().map(describe).collect();
+    }
+    data
 }
 
 fn line(backup: &Backup) -> String {
     let groups = backup.groups.len();
     let size = mebibytes(backup.bytes());
     let sealed = if backup.is_sealed() { "  sealed" } else { "" };
-    format!("{}  hub {}  {groups} groups  {size}{sealed}", format_time(backup.made_ms), backup.cluster)
+    let skipped = Vec::from_iter(backup.skipped().values().map(SkippedPartition::to_string)).join(", ");
+    let partial = if backup.is_partial() { format!("  partial ({skipped})") } else { String::new() };
+    format!(
+        "{}  hub {}  {groups} groups  {size}{sealed}{partial}",
+        format_time(backup.made_ms),
+        backup.cluster
+    )
 }
 
 async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError> {
@@ -301,7 +319,7 @@ async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError
     args.schedule().run(back_up, |error| progress(format!("error: {error}"))).await
 }
 
-/// Makes one backup, and tells the hub that it has succeeded.
+/// Makes one backup, and tells the hub if it is complete.
 async fn create_one(
     context: &ContextArgs,
     args: &CreateArgs,
@@ -312,6 +330,7 @@ async fn create_one(
     let nodes = Cluster { admin: context.admin().await?, throttle };
     let mut options = CreateOptions::default();
     options.full = args.full;
+    options.skip_unavailable = args.skip_unavailable;
     options.check = args.place.check(args.check);
     options.unlimited_parts = args.place.is_folder();
     let begun = Instant::now();
@@ -325,7 +344,11 @@ async fn create_one(
         }
         Err(error) => return Err(failed(error)),
     };
-    if Feature::HubOrigin.is_enabled_at(made.backup.level) {
+    if made.backup.is_partial() {
+        progress(
+            "warning: the backup is partial, so health keeps reporting the age of the last complete backup",
+        );
+    } else if Feature::HubOrigin.is_enabled_at(made.backup.level) {
         let change =
             ClusterChange::BackupMade { took: begun.elapsed(), warn_after: args.schedule().age_limit() };
         if let Err(error) = nodes.admin.change(change).await {

@@ -1,13 +1,17 @@
 //! `fleetline restore`: creates a data directory from a backup.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use fleetline_backup::{Store, open_backups};
 use fleetline_cli::{CliError, output};
-use fleetline_node::{RestoreOptions, restore_with_report};
-use fleetline_values::parse_time;
+use fleetline_config::ObjectPlace;
+use fleetline_node::{PartNumber, RestoreOptions, RestorePart, RestoreRequest, restore_as_requested};
+use fleetline_values::{parse_duration, parse_time};
 
-use crate::backup::{BackupKey, Place, without_node};
+use crate::backup::{BackupKey, Place, failed, place, without_node};
 use crate::serve::ServeArgs;
 
 /// The handling of pending cloud-to-device messages.
@@ -54,6 +58,48 @@ pub struct RestoreArgs {
     revoked: Revoked,
     #[command(flatten)]
     key: BackupKey,
+    /// Restore a partial backup that has no copy of some partitions. They start empty.
+    #[arg(long)]
+    allow_empty_partitions: bool,
+    #[command(flatten)]
+    part: PartArgs,
+}
+
+/// The flags of a restore onto several nodes.
+#[derive(Args, Debug)]
+struct PartArgs {
+    /// Restore onto several nodes, of which this is one. Run all parts at the same time, with the same backup and flags.
+    #[arg(long, value_name = "2/3")]
+    part: Option<PartNumber>,
+    /// With --part: the host name or IP address at which the other nodes reach this node, as for `serve`.
+    #[arg(long, value_name = "HOST", requires = "part")]
+    advertise: Option<String>,
+    /// With --part: this node's address for other nodes, as for `serve`.
+    #[arg(long, value_name = "ADDR:PORT", requires = "part")]
+    peer_listen: Option<SocketAddr>,
+    /// With --part: a location that all parts can write to, for the small files that they exchange. Default: the backup
+    /// location.
+    #[arg(long, value_name = "PLACE", value_parser = place, requires = "part")]
+    surveys: Option<ObjectPlace>,
+    /// With --part: how long to wait for the other parts to start.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "30m", requires = "part")]
+    wait: Duration,
+    /// With --part: go on although the disk seems too small.
+    #[arg(long, requires = "part")]
+    ignore_free_space: bool,
+}
+
+impl PartArgs {
+    async fn open(&self, backups: &Store) -> Result<Option<RestorePart>, CliError> {
+        let Some(number) = self.part else { return Ok(None) };
+        let surveys = match &self.surveys {
+            Some(place) => open_backups(place).await.map_err(failed)?,
+            None => backups.clone(),
+        };
+        let mut part = RestorePart::new(number, surveys, self.wait);
+        part.ignores_free_space = self.ignore_free_space;
+        Ok(Some(part))
+    }
 }
 
 /// Runs `fleetline restore`.
@@ -61,7 +107,13 @@ pub struct RestoreArgs {
 /// # Errors
 /// The failure, with a hint for the next step.
 pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
-    let serve = ServeArgs { data: args.data, config: args.config, ..ServeArgs::default() };
+    let serve = ServeArgs {
+        data: args.data,
+        config: args.config,
+        advertise: args.part.advertise.clone(),
+        peer_listen: args.part.peer_listen,
+        ..ServeArgs::default()
+    };
     let config = serve.to_config()?;
     let options = RestoreOptions {
         at_ms: args.at,
@@ -70,11 +122,17 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
         key: args.key.sealer()?,
     };
     let store = args.place.open_existing().await?;
-    let report =
-        restore_with_report(&config, &store, &options, args.hub.as_deref()).await.map_err(without_node)?;
+    let mut request = RestoreRequest::default();
+    request.hub = args.hub;
+    request.allows_empty_partitions = args.allow_empty_partitions;
+    request.part = args.part.open(&store).await?;
+    request.progress = Some(|line| output::progress(line));
+    let report = restore_as_requested(&config, &store, &options, &request).await.map_err(without_node)?;
     report.notes.iter().for_each(|note| output::print(note));
+    let start =
+        if request.part.is_some() { "When all parts are done, start each node" } else { "Start the node" };
     output::print(&format!(
-        "Done. Start the node: `fleetline serve --data {}`, then add others: `fleetline cluster token`.",
+        "Done. {start}: `fleetline serve --data {}`, then add others: `fleetline cluster token`.",
         config.data.display()
     ));
     output::print("If this hub replaces the original hub, first stop all nodes of the original hub.");

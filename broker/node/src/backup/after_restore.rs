@@ -79,8 +79,18 @@ pub(crate) struct Restored {
 
 impl Restored {
     /// With `keep_commands`, pending cloud-to-device messages are kept.
-    pub(crate) fn new(keep_commands: bool) -> Restored {
-        Restored { started_ms: now_ms(), keep_commands, shifts: Mutex::default() }
+    pub(crate) fn new(keep_commands: bool, started_ms: u64) -> Restored {
+        Restored { started_ms, keep_commands, shifts: Mutex::default() }
+    }
+
+    /// The time from which the new offsets are derived.
+    pub(crate) fn started_ms(&self) -> u64 {
+        self.started_ms
+    }
+
+    /// The shifts of the partitions that were restored so far.
+    pub(crate) fn shifts(&self) -> Shifts {
+        self.shifts.lock().clone()
     }
 
     /// The era of the restored cluster. Nodes of other eras are rejected.
@@ -131,15 +141,21 @@ impl Restored {
         Ok(lines)
     }
 
-    /// Converts the offsets inside documents, and makes `node` the only member of each group. Returns notes for the
-    /// operator.
-    pub(crate) async fn finish(&self, storage: &Storage, node: NodeId) -> Result<Vec<String>, NodeError> {
-        let shifts = self.shifts.lock().clone();
+    /// Converts the offsets inside documents, and makes `node` the only member of each group that it has. `all` has the
+    /// shifts of the whole hub, including the partitions on other nodes. Returns notes for the operator.
+    pub(crate) async fn finish(
+        &self,
+        storage: &Storage,
+        node: NodeId,
+        all: &Shifts,
+    ) -> Result<Vec<String>, NodeError> {
+        let shifts = self.shifts();
         let log = storage.log.as_ref();
         let store = storage.store.as_ref();
-        shifts.partitions().try_for_each(|partition| shifts.renew_documents(store, partition))?;
+        shifts.partitions().try_for_each(|partition| all.renew_documents(store, partition))?;
         store.flush()?;
-        for group in std::iter::once(GroupId::CONTROL).chain(shifts.partitions().map(GroupId::of_partition)) {
+        let control = log.state(GroupId::CONTROL).last.map(|_| GroupId::CONTROL);
+        for group in control.into_iter().chain(shifts.partitions().map(GroupId::of_partition)) {
             let remains = Remains::of(log, store, group)?;
             // Backups recognise a log by its entry ids, so two restores of one backup must not use the same term.
             let voted = Term(self.started_ms);
@@ -154,7 +170,7 @@ impl Restored {
         let next_second_ms = (self.started_ms / 1000 + 1) * 1000;
         tokio::time::sleep(Duration::from_millis(next_second_ms.saturating_sub(now_ms()).min(1000))).await;
         let warning = (!shifts.follow_clock()).then_some(WRONG_CLOCK);
-        let offsets = shifts.first_after_gaps().map(|next| {
+        let offsets = all.first_after_gaps().map(|next| {
             format!("records keep their offsets, and new records get offsets from {next} on. {SPARK}")
         });
         Ok(offsets.into_iter().chain(warning.into_iter().chain([PAUSED]).map(str::to_owned)).collect())

@@ -1,4 +1,4 @@
-//! Restores a backup into an empty data directory. The result is a cluster of one node.
+//! Restores a backup into an empty data directory. The result is a cluster of one node, or one node of several (`parts`).
 //!
 //! ```text
 //! fleetline restore   pieces ──► rows, renewed, and log ──► one member of each group ──► node.json
@@ -12,13 +12,13 @@
 //! Invariant: `node.json` is written last. Without it the directory is not a node, and an interrupted restore starts over
 //! (see `storage/restore_dir.rs`). `broker/backup` chooses which backups are read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_backup::{Backup, Catalog, Piece, RestoreOptions, RestoreSource, Store, group_name};
-use fleetline_cluster::{ControlState, Member};
+use fleetline_cluster::{ControlCommand, ControlReply, ControlState, Member};
 use fleetline_config::NodeConfig;
 use fleetline_env::real::{RealClock, RealDisk};
 use fleetline_env::{Disk, OpenMode};
@@ -26,17 +26,19 @@ use fleetline_log::Past;
 use fleetline_pki::{Authority, DataCerts, Role};
 use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
-use fleetline_state::{KeyKind, StateBatch, StateError};
+use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_topics_service::{RULES_SETTING, rules_at};
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::utc::format_time;
 use fleetline_types::{FEATURE_LEVEL, GroupId, NodeId, PartitionId, TimestampMs};
 use parking_lot::Mutex;
 
-use crate::addresses::peer_address;
-use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, now_ms, renew_streams};
-use crate::backup::older_settings;
+use crate::addresses::{client_address, peer_address};
+use crate::backup::after_restore::{NewerAccess, Restored, Shifts, copy_rows, now_ms, renew_streams};
+use crate::backup::layout::{Layout, Size, space_needed};
+use crate::backup::parts::{PartNumber, RestorePart, Survey, Task};
 use crate::backup::point_in_time::{UntimedCut, first_piece, load_rows, next_piece, rewind, rewind_control};
+use crate::backup::{empty_partition, older_settings};
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
@@ -109,13 +111,50 @@ pub async fn restore_with_report(
     options: &RestoreOptions,
     hub: Option<&str>,
 ) -> Result<RestoreReport, NodeError> {
+    let request = RestoreRequest { hub: hub.map(str::to_owned), ..RestoreRequest::default() };
+    restore_as_requested(config, store, options, &request).await
+}
+
+/// The choices of a restore beyond its [`RestoreOptions`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreRequest {
+    /// The hub's cluster id, for a location with backups of several hubs.
+    pub hub: Option<String>,
+    /// Accept a partial backup that has no copy of some partitions.
+    pub allows_empty_partitions: bool,
+    /// This node's share, if the hub is restored onto several nodes.
+    pub part: Option<RestorePart>,
+    /// Receives the lines that the operator must see while the restore runs.
+    pub progress: Option<fn(&str)>,
+}
+
+/// [`restore_with_report`] with all choices.
+///
+/// # Errors
+/// Those of [`restore`]. Also if a part doesn't fit its disk, or the other parts are missing or don't match.
+pub async fn restore_as_requested(
+    config: &NodeConfig,
+    store: &Store,
+    options: &RestoreOptions,
+    request: &RestoreRequest,
+) -> Result<RestoreReport, NodeError> {
+    let hub = request.hub.as_deref();
     RestoreDir::check(&config.data)?;
     let catalog = Catalog::read(store).await?;
     let source =
         RestoreSource::choose(store, &catalog, hub, options, config.data.join(PIECES), FEATURE_LEVEL)?;
+    if !request.allows_empty_partitions {
+        source.refuse_missing_partitions()?;
+    }
     let _owner = FolderOwner::of(config);
     let folder = RestoreDir::begin(&config.data)?;
-    let restored = Restored::new(options.keep_commands);
+    let directory = folder.part_id()?;
+    let earlier_start = match &request.part {
+        Some(part) => part.earlier_start(&directory).await?,
+        None => None,
+    };
+    let restored = Restored::new(options.keep_commands, earlier_start.unwrap_or_else(now_ms));
     let next = source.later.zip(options.at_ms);
     let second_round =
         source.backup.second_round().filter(|(cut_ms, _)| next.is_none_or(|(_, at_ms)| at_ms <= *cut_ms));
@@ -131,6 +170,9 @@ pub async fn restore_with_report(
     let is_second_round = second_round.is_some();
     let work = RestoreJob {
         config,
+        options,
+        request,
+        directory,
         source: &source,
         backup: source.backup,
         later,
@@ -139,20 +181,27 @@ pub async fn restore_with_report(
         restored,
         incomplete: Mutex::default(),
     };
-    match work.run().await {
-        Ok(report) => folder.finish().map(|()| RestoreReport {
-            notes: [report, source.warnings()].concat(),
-            unreached_time: source.unreached_time_warning(&work.incomplete.lock()),
-        }),
+    let mut notes = match work.run().await {
+        Ok(report) => [report, source.warnings()].concat(),
         Err(error) => {
             folder.abandon();
-            Err(error)
+            return Err(error);
         }
+    };
+    folder.finish()?;
+    if let Some(part) = &request.part {
+        notes.extend(part.finish().await);
     }
+    let unreached_time = source.unreached_time_warning(&work.incomplete.lock());
+    Ok(RestoreReport { notes, unreached_time })
 }
 
 struct RestoreJob<'a> {
     config: &'a NodeConfig,
+    options: &'a RestoreOptions,
+    request: &'a RestoreRequest,
+    /// The id of the data directory, which stays the same when the restore is repeated.
+    directory: String,
     source: &'a RestoreSource<'a>,
     backup: &'a Backup,
     /// The next backup for a point-in-time restore, and otherwise the second round of `backup`.
@@ -174,6 +223,27 @@ struct RestoredControl {
     state: ControlState,
     /// Whether changes before the requested time may be missing.
     is_older: bool,
+}
+
+/// The restored hub, before anything is written.
+struct PreparedHub {
+    /// The pieces of the control group.
+    files: Vec<PathBuf>,
+    /// Where the log of the control group is cut.
+    until: Option<Until>,
+    /// The rows that replace the backup's rows of these settings.
+    settings: Vec<(Vec<u8>, Bytes)>,
+    state: ControlState,
+    /// The control state of the newest backup, if that is another backup.
+    newer: Option<ControlState>,
+    /// The named streams at the restored time.
+    catalog: StreamCatalog,
+    /// The partitions to restore.
+    sizes: BTreeMap<PartitionId, Size>,
+    /// The first pieces of the partitions that only the next backup has.
+    created: BTreeMap<PartitionId, PathBuf>,
+    /// Notes for the operator.
+    report: Vec<String>,
 }
 
 /// Opens downloaded pieces. Their hashes were verified during the download.
@@ -207,15 +277,67 @@ fn each_row(
 
 impl RestoreJob<'_> {
     async fn run(&self) -> Result<Vec<String>, NodeError> {
+        let mut hub = self.prepare().await?;
+        let PartNumber { number, count } =
+            self.part().map_or(PartNumber { number: 1, count: 1 }, |part| part.number);
+        let layout = Layout::new(&hub.state, count, &hub.sizes);
+        let node = layout.as_ref().and_then(|layout| layout.nodes().nth(number as usize - 1));
+        let (layout, node) = layout.zip(node).ok_or_else(|| refused("the backup has no node"))?;
+        hub.sizes.retain(|partition, _| layout.owner(*partition) == Some(node));
+        self.check_space(&hub.sizes)?;
+        let mut own = self.survey(layout, hub.state.nodes.get(&node));
+        self.exchange(&own).await?;
+        let path = self.config.data.join("disk-id");
+        std::fs::write(&path, &own.disk_id).map_err(|error| NodeError::data(&path, error))?;
+        let data = DataDir::open_for_restore(self.config)?;
+        let storage = open_storage(self.config, &data, Arc::new(RealClock::new()), Past::Unknown)?;
+        if number == 1 {
+            let (until, rows) = (hub.until.take(), std::mem::take(&mut hub.settings));
+            put_back_control(&storage, &hub.files, until, rows, &own.task.layout)?;
+        }
+        let mut report = std::mem::take(&mut hub.report);
+        report.extend(self.partitions(&storage, &mut hub, node).await?);
+        own.shifts = Some(self.restored.shifts());
+        let surveys = self.exchange(&own).await?;
+        if number == 1 && self.part().is_some() {
+            add_members(storage.store.as_ref(), &own.task.layout, &surveys)?;
+        }
+        let mut shifts = Shifts::default();
+        surveys.iter().flat_map(|survey| &survey.shifts).for_each(|of_part| shifts.extend(of_part));
+        report.extend(self.restored.finish(&storage, node, &shifts).await?);
+        self.certify(&data, &hub.state, node)?;
+        let era = surveys.iter().map(|survey| survey.era).fold(own.era, u32::max);
+        History { era, ..History::default() }.write(&data)?;
+        let former = FormerNodes::of(hub.newer.as_ref().unwrap_or(&hub.state), era);
+        Probation::store(&data, Some(&Probation::Restored(former)))?;
+        let peers = own.task.layout.nodes().zip(surveys).map(|(node, survey)| (node.0, survey.peer_address));
+        data.write_identity(&Identity {
+            format: 1,
+            cluster: hub.state.settings.cluster.clone(),
+            node: node.0,
+            partitions: self.backup.partitions,
+            peers: peers.collect(),
+        })?;
+        Ok(report)
+    }
+
+    fn part(&self) -> Option<&RestorePart> {
+        self.request.part.as_ref()
+    }
+
+    fn progress(&self, line: &str) {
+        if let Some(progress) = self.request.progress {
+            progress(line);
+        }
+    }
+
+    /// Works out the control state of the restored hub, and its partitions. All parts get the same partitions.
+    async fn prepare(&self) -> Result<PreparedHub, NodeError> {
         let later = self.later_control().await?;
         let files = self.source.fetch(GroupId::CONTROL).await?;
         let earlier = control_of(&files)?;
         let RestoredControl { files, until, mut state, is_older } =
             self.control_at_time(files, earlier.clone()).await?;
-        let (node, member) =
-            state.nodes.first_key_value().ok_or_else(|| refused("the backup has no node"))?;
-        let node = *node;
-        self.write_disk_id(member)?;
         let newer = self.newest_control().await?;
         let mut rows = Vec::new();
         let mut notes = Vec::new();
@@ -229,9 +351,11 @@ impl RestoreJob<'_> {
             notes.extend(note);
         }
         let (settings, about_settings) = self.restored.settings(&mut state, newer.as_ref());
-        let mut created = self.fetch_created(&state).await?;
+        let created = self.fetch_created(&state).await?;
         let is_in_backup = |partition: PartitionId| {
-            self.backup.groups.contains_key(&GroupId::of_partition(partition).0)
+            let group = GroupId::of_partition(partition);
+            self.backup.groups.contains_key(&group.0)
+                || self.backup.lacks(group)
                 || created.contains_key(&partition)
         };
         let catalog = state.streams();
@@ -240,9 +364,8 @@ impl RestoreJob<'_> {
         let (streams, about_streams) =
             renew_streams(&mut state, newer.as_ref().or(later.as_ref()), is_in_backup, now_ms());
         rows.extend(settings.into_iter().chain(streams));
-        let partitions: BTreeSet<PartitionId> = state.partitions().filter(|id| is_in_backup(*id)).collect();
-        let data = DataDir::open_for_restore(self.config)?;
-        let storage = open_storage(self.config, &data, Arc::new(RealClock::new()), Past::Unknown)?;
+        let sizes: BTreeMap<PartitionId, Size> =
+            state.partitions().filter(|id| is_in_backup(*id)).map(|id| (id, self.size(id))).collect();
         let mut report = vec![format!(
             "hub {} as of {}, {} partitions",
             self.backup.cluster,
@@ -254,28 +377,120 @@ impl RestoreJob<'_> {
             report.push(format!("restored from the backup of {}", format_time(self.backup.made_ms)));
         }
         report.extend(notes.into_iter().chain(about_settings).chain(about_streams));
-        if self.later.is_none() && partitions.len() > 1 {
+        if self.later.is_none() && sizes.len() > 1 {
             self.source.warn(SKIPPED_OUTPUTS.to_owned());
         }
-        put_back_control(&storage, &files, until, node, rows, &partitions)?;
-        let level = state.settings.feature_level;
-        for partition in partitions {
-            let created = created.remove(&partition);
-            report.extend(self.partition(&storage, partition, &catalog, created, level).await?);
+        self.warn_of_skipped_partitions();
+        Ok(PreparedHub { files, until, settings: rows, state, newer, catalog, sizes, created, report })
+    }
+
+    /// Names the partitions that a partial backup has skipped, unless the next backup has their entries.
+    fn warn_of_skipped_partitions(&self) {
+        for (group, skipped) in self.backup.skipped() {
+            if self.is_second_round || self.continuation(GroupId(*group)).is_none() {
+                let effect = if skipped.as_of_ms.is_some() { "lacks later changes" } else { "starts empty" };
+                self.source.warn(format!("the backup is partial: {skipped}, and {effect}"));
+                self.source.warn(SKIPPED_OUTPUTS.to_owned());
+            }
         }
-        report.extend(self.restored.finish(&storage, node).await?);
-        self.certify(&data, &state, node)?;
-        let era = self.restored.era().max(self.source.unused_era());
-        History { era, ..History::default() }.write(&data)?;
-        let former = FormerNodes::of(newer.as_ref().unwrap_or(&state), era);
-        Probation::store(&data, Some(&Probation::Restored(former)))?;
-        data.write_identity(&Identity {
-            format: 1,
-            cluster: state.settings.cluster.clone(),
-            node: node.0,
-            partitions: self.backup.partitions,
-            peers: [(node.0, peer_address(self.config))].into(),
-        })?;
+    }
+
+    fn size(&self, partition: PartitionId) -> Size {
+        let group = GroupId::of_partition(partition);
+        let pieces = self.backup.groups.get(&group.0).into_iter().flat_map(|copy| &copy.pieces);
+        Size::of(pieces.chain(self.continuation(group).map(|(piece, _)| piece)))
+    }
+
+    /// Refuses a part that doesn't seem to fit the disk. A restore onto one node only warns, because the size is an estimate.
+    fn check_space(&self, sizes: &BTreeMap<PartitionId, Size>) -> Result<(), NodeError> {
+        // The log may have a volume of its own.
+        let folder = Some(self.config.data.join("log")).filter(|log| log.is_dir());
+        let folder = folder.as_ref().unwrap_or(&self.config.data);
+        let disk = rustix::fs::statvfs(folder).map_err(|error| NodeError::data(folder, error))?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let needed = space_needed(sizes.values().copied()).saturating_add(self.config.disk_reserve.0);
+        if needed <= free {
+            return Ok(());
+        }
+        let shortage = format!(
+            "needs about {} MiB including disk_reserve, but {} has only {} MiB free",
+            needed.div_ceil(1 << 20),
+            folder.display(),
+            free >> 20
+        );
+        match self.part() {
+            Some(part) if !part.ignores_free_space => Err(refused(format!(
+                "part {} {shortage}. Use a larger disk or more parts, or try anyway with --ignore-free-space",
+                part.number.number
+            ))),
+            _ => {
+                self.progress(&format!(
+                    "warning: the restore {shortage}. --part spreads a hub over several nodes"
+                ));
+                Ok(())
+            }
+        }
+    }
+
+    /// Describes this node before its partitions are restored. It has the id of a former `member`, or a new id.
+    fn survey(&self, layout: Layout, member: Option<&Member>) -> Survey {
+        let task = Task {
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster: self.backup.cluster.clone(),
+            backup_ms: self.backup.made_ms,
+            time_ms: self.at_ms.unwrap_or(self.backup.made_ms),
+            keeps_commands: self.options.keep_commands,
+            restores_revoked: self.options.forgive,
+            layout,
+        };
+        Survey {
+            task,
+            directory: self.directory.clone(),
+            // The cluster recognizes a member by this id.
+            disk_id: member.map_or(&self.directory, |member| &member.disk_id).clone(),
+            peer_address: peer_address(self.config),
+            client_address: client_address(self.config),
+            started_ms: self.restored.started_ms(),
+            era: self.restored.era().max(self.source.unused_era()),
+            shifts: None,
+        }
+    }
+
+    /// The surveys of all nodes, once they have got as far as this node.
+    async fn exchange(&self, own: &Survey) -> Result<Vec<Survey>, NodeError> {
+        match self.part() {
+            Some(part) => part.exchange(own, &|line| self.progress(line)).await,
+            None => Ok(vec![own.clone()]),
+        }
+    }
+
+    /// Restores the partitions of this node. Returns notes for the operator.
+    async fn partitions(
+        &self,
+        storage: &Storage,
+        hub: &mut PreparedHub,
+        node: NodeId,
+    ) -> Result<Vec<String>, NodeError> {
+        let of_others = hub.created.iter().filter(|(partition, _)| !hub.sizes.contains_key(*partition));
+        remove(&Vec::from_iter(of_others.map(|(_, file)| file.clone())))?;
+        let level = hub.state.settings.feature_level;
+        let total: u128 = hub.sizes.values().map(|size| u128::from(size.stored)).sum();
+        let (mut report, mut bytes) = (Vec::new(), 0);
+        for (done, (&partition, size)) in (1..).zip(&hub.sizes) {
+            let group = GroupId::of_partition(partition);
+            let created = hub.created.remove(&partition);
+            report.extend(if created.is_none() && self.backup.lacks(group) {
+                empty_partition::create(storage, partition, self.backup.partitions, node).await?;
+                self.restored.partition(storage.store.as_ref(), partition, None, 0, level)?
+            } else {
+                self.partition(storage, partition, &hub.catalog, created, level).await?
+            });
+            bytes += u128::from(size.stored);
+            if self.part().is_some() {
+                let (name, percent) = (group_name(group, hub.catalog.iter()), 100 * bytes / total.max(1));
+                self.progress(&format!("{name} is restored ({done} of {}, {percent}%)", hub.sizes.len()));
+            }
+        }
         Ok(report)
     }
 
@@ -289,10 +504,11 @@ impl RestoreJob<'_> {
         piece.map(|piece| (piece, piece.last == later.last))
     }
 
-    /// Whether a group has other entries in the next backup than in the restored backup.
+    /// Whether a group has other entries in the next backup than in the restored backup, or that backup has skipped it.
     fn has_changed(&self, group: GroupId) -> bool {
         let last = |backup: &Backup| backup.groups.get(&group.0).map_or(0, |copy| copy.last);
-        self.later.is_some_and(|later| last(later) != last(self.backup))
+        let has_skipped = |later: &Backup| !self.is_second_round && later.skipped().contains_key(&group.0);
+        self.later.is_some_and(|later| last(later) != last(self.backup) || has_skipped(later))
     }
 
     /// Whether the next backup lacks entries that a partition needs to reach the requested time.
@@ -310,8 +526,9 @@ impl RestoreJob<'_> {
     /// The note for a partition that has no entries from `later`. A deleted stream gets one note for all its partitions.
     fn older_partition_note(&self, partition: PartitionId, streams: &StreamCatalog) -> Option<String> {
         let group = GroupId::of_partition(partition);
-        let made = format_time(self.backup.made_ms);
-        let is_deleted = self.later.is_some_and(|later| !later.groups.contains_key(&group.0));
+        let made = format_time(self.backup.time_of(group));
+        let is_deleted =
+            self.later.is_some_and(|later| !later.groups.contains_key(&group.0) && !later.lacks(group));
         let Some(stream) = streams.of_partition(partition).filter(|_| is_deleted) else {
             let name = self.note_incomplete(group_name(group, streams.iter()));
             return Some(format!("{name}: as of {made}, because no backup has the entries that follow"));
@@ -342,6 +559,7 @@ impl RestoreJob<'_> {
             }
             match self.fetch_continuation(group).await? {
                 Some(file) => drop(created.insert(partition, file)),
+                None if self.backup.lacks(group) => {}
                 // `renew_streams` names the streams that are left out.
                 None if self.later.is_some() && partition.stream_number().is_none() => {
                     let name = self.note_incomplete(group_name(group, []));
@@ -400,12 +618,6 @@ impl RestoreJob<'_> {
         let rules = rules_at(&state.hub_value(RULES_SETTING), &later.hub_value(RULES_SETTING), at_ms);
         let rules = rules.map_err(|reason| refused(&reason))?;
         Ok(rules.map(|rules| fleetline_cluster::after_restore::replace_setting(state, RULES_SETTING, rules)))
-    }
-
-    /// Gives the directory the disk id that the cluster has recorded for this member.
-    fn write_disk_id(&self, member: &Member) -> Result<(), NodeError> {
-        let path = self.config.data.join("disk-id");
-        std::fs::write(&path, &member.disk_id).map_err(|error| NodeError::data(&path, error))
     }
 
     /// Rebuilds the partition for the requested time, from the restored backup's `files` and the `next` piece. Adds that
@@ -529,19 +741,23 @@ fn take_control(files: &[PathBuf]) -> Result<ControlState, NodeError> {
     Ok(state)
 }
 
-/// Restores the control group for `node` alone. `settings` replace the backup's rows of these settings. Only the
-/// `restored` partitions stay placed, so that the hub creates the others again.
+/// Restores the control group for the nodes of `layout`. `settings` replace the backup's rows of these settings. Only the
+/// restored partitions stay placed, so that the hub creates the others again.
 fn put_back_control(
     storage: &Storage,
     files: &[PathBuf],
     until: Option<Until>,
-    node: NodeId,
     mut settings: Vec<(Vec<u8>, Bytes)>,
-    restored: &BTreeSet<PartitionId>,
+    layout: &Layout,
 ) -> Result<(), NodeError> {
-    let is_restored = |partition: &PartitionId| restored.contains(partition);
-    let control = |kind, key: &Bytes, row: &Bytes| {
-        let renewed = fleetline_cluster::after_restore::renew(kind, key, row, node);
+    let control = |kind: KeyKind, key: &Bytes, row: &Bytes| {
+        let renew_for = |node| fleetline_cluster::after_restore::renew(kind, key, row, node).transpose();
+        let renewed = match fleetline_cluster::after_restore::placed_partition(kind, key) {
+            Some(partition) => layout.owner(partition).and_then(renew_for),
+            // The row of a member stays only if it is renewed for that member.
+            None => layout.nodes().find_map(renew_for),
+        };
+        let renewed = renewed.transpose();
         renewed.map_err(|error| StateError::Malformed { kind: kind as u8, reason: error.to_string() })
     };
     let mut renew = |rows: Vec<(KeyKind, Bytes, Bytes)>, out: &mut StateBatch| {
@@ -551,15 +767,43 @@ fn put_back_control(
             }
         }
         for (kind, key, row) in rows {
-            let placed = fleetline_cluster::after_restore::placed_partition(kind, &key);
-            if let Some(row) = control(kind, &key, &row)?.filter(|_| placed.as_ref().is_none_or(is_restored))
-            {
+            if let Some(row) = control(kind, &key, &row)? {
                 out.put(GroupId::CONTROL, kind, key, row);
             }
         }
         Ok(())
     };
     put_back(storage, files, until, &mut renew)
+}
+
+/// Makes the nodes of all parts members at their new addresses, so that the hub never calls a former node. Also places the
+/// partitions that were too new for a placement, which the hub might otherwise create again on another node.
+fn add_members(store: &dyn StateStore, layout: &Layout, surveys: &[Survey]) -> Result<(), NodeError> {
+    let mut state = ControlState::load(store)?;
+    let members = surveys.iter().map(|survey| ControlCommand::AddNode {
+        disk_id: survey.disk_id.clone(),
+        client_address: survey.client_address.clone(),
+        peer_address: survey.peer_address.clone(),
+        zone: String::new(),
+        feature_level: FEATURE_LEVEL,
+    });
+    let unplaced = layout.owners().filter(|(partition, _)| !state.placements.contains_key(partition));
+    let placements = unplaced.flat_map(|(partition, node)| {
+        let place = ControlCommand::SetPlacement { partition, replicas: vec![node], expected_epoch: 0 };
+        [place, ControlCommand::PlacementReached { partition, epoch: 1 }]
+    });
+    let commands: Vec<ControlCommand> = members.chain(placements).collect();
+    let mut batch = StateBatch::default();
+    for command in &commands {
+        if let ControlReply::Refused(error) = state.apply(command, &mut batch) {
+            return Err(failed(error));
+        }
+    }
+    debug_assert!(
+        state.nodes.keys().copied().eq(layout.nodes()),
+        "invariant: new members get the ids of the layout"
+    );
+    Ok(store.write(batch)?)
 }
 
 fn put_back(

@@ -12,10 +12,12 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::NodeError;
-use crate::storage::files::is_node_file;
+use crate::storage::files::{is_node_file, remove_if_present, write_atomically};
 
 /// The subdirectory for fetched pieces, which also marks an unfinished restore.
 pub(crate) const PIECES: &str = "restore";
+/// The file with the id of a directory that gets one part of a restore. It is hidden, so it outlasts a failed attempt.
+const PART_ID: &str = ".restore-part";
 const LOST: &str = "lost+found";
 
 /// A data directory that this process restores into.
@@ -137,6 +139,18 @@ impl RestoreDir {
         ours.try_for_each(|name| empty(&self.root.join(name)))
     }
 
+    /// A random id that stays the same until a restore into this directory has succeeded.
+    pub(crate) fn part_id(&self) -> Result<String, NodeError> {
+        let path = self.root.join(PART_ID);
+        match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let id = format!("{:032x}", rand::random::<u128>());
+                write_atomically(&path, id.as_bytes(), 0o644).map(|()| id)
+            }
+            read => read.map_err(|error| NodeError::data(&path, error)),
+        }
+    }
+
     /// Frees the space of a restore that has failed. The mark stays.
     pub(crate) fn abandon(self) {
         if let Err(error) = self.clear() {
@@ -146,7 +160,9 @@ impl RestoreDir {
 
     /// Removes the mark from a restore that has succeeded.
     pub(crate) fn finish(self) -> Result<(), NodeError> {
-        fs::remove_dir_all(self.root.join(PIECES)).map_err(|error| NodeError::data(&self.root, error))
+        remove_if_present(&self.root.join(PART_ID))
+            .and_then(|()| fs::remove_dir_all(self.root.join(PIECES)))
+            .map_err(|error| NodeError::data(&self.root, error))
     }
 }
 

@@ -10,7 +10,7 @@ use fleetline_types::Gaps;
 use rumqttc::{Client, Connection, Event, MqttOptions, Outgoing, Packet, QoS};
 use serde_json::{Value, json};
 
-const PASSWORD: &str = "a secret";
+pub const PASSWORD: &str = "a secret";
 
 /// Changes the desired properties of the device `pump` through one node, and gives their new version.
 pub fn next_desired_version(cluster: &mut LocalCluster, place: usize) -> u64 {
@@ -99,7 +99,8 @@ fn the_same_backup_twice_issues_no_number_twice() {
     }
 }
 
-fn connect(cluster: &mut LocalCluster) -> (Client, Connection) {
+/// Connects the MQTT client `valve` with its persistent session.
+pub fn connect(cluster: &mut LocalCluster) -> (Client, Connection) {
     let address = cluster.node(0).addresses().mqtt;
     let mut options = MqttOptions::new("valve", address.ip().to_string(), address.port());
     options.set_credentials("valve", PASSWORD).set_clean_session(false);
@@ -107,7 +108,7 @@ fn connect(cluster: &mut LocalCluster) -> (Client, Connection) {
 }
 
 /// Drives the connection until `wanted` gives something for an event.
-fn until<T>(connection: &mut Connection, wanted: impl Fn(Event) -> Option<T>) -> T {
+pub fn until<T>(connection: &mut Connection, wanted: impl Fn(Event) -> Option<T>) -> T {
     connection.iter().find_map(|event| wanted(event.unwrap())).unwrap()
 }
 

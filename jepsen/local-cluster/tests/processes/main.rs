@@ -37,6 +37,7 @@ mod remedies;
 mod replication_factor;
 mod rest_client;
 mod restart;
+mod restore_parts;
 mod revocation;
 mod rumqttc;
 mod scaling;

@@ -34,6 +34,11 @@ impl Shifts {
         self.0.get(&partition.0).map(shift_of)
     }
 
+    /// Adds the shifts of other partitions.
+    pub(crate) fn extend(&mut self, other: &Shifts) {
+        self.0.extend(&other.0);
+    }
+
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.0.keys().copied().map(PartitionId)
     }
