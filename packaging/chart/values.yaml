@@ -78,9 +78,11 @@ backup:
 # Stops all nodes and scheduled backups, and keeps the volumes and services.
 stopped: false
 
-# Restores a backup from the location in `backup` into the volume of pod 0. The nodes stay stopped until you disable it.
+# Restores a backup from the location in `backup` into the volumes of the first pods. The nodes stay stopped until you disable it.
 restore:
   enabled: false
+  # The number of volumes over which the partitions are spread.
+  parts: 1
   # More flags for `fleetline restore`, for example ["--at=2027-03-01T11:58:00Z"].
   extraArgs: []
 

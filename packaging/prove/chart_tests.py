@@ -394,6 +394,24 @@ class Backups(unittest.TestCase):
         self.assertEqual(one(objects, "StatefulSet")["spec"]["replicas"], 0)
         self.assertIs(one(objects, "CronJob")["spec"]["suspend"], True)
 
+    def test_each_part_of_a_restore_has_a_job_and_a_volume(self) -> None:
+        values = {**BACKUP, "nodes": 5, "restore": {"enabled": True, "parts": 3}}
+        objects = render(values, cluster(0, (1,)))
+        jobs = of_kind(objects, "Job")
+        self.assertEqual(len({job["metadata"]["name"] for job in jobs}), 3)
+        for number, job in enumerate(jobs):
+            template = job["spec"]["template"]
+            self.assertEqual(main_container(template)["args"][-1], f"--part={number + 1}/3")
+            self.assertEqual(variables(template)["POD"], f"hub-fleetline-{number}")
+            claim = volume_at(template, "/var/lib/fleetline")["persistentVolumeClaim"]["claimName"]
+            self.assertEqual(claim, f"data-hub-fleetline-{number}")
+        claims = [claim["metadata"]["name"] for claim in of_kind(objects, "PersistentVolumeClaim")]
+        self.assertEqual(claims, ["data-hub-fleetline-0", "data-hub-fleetline-2"])
+        self.assertRaisesRegex(Refused, "exist: data-hub-fleetline-3", render, values, cluster(0, (2, 3)))
+        self.assertRaisesRegex(Refused, "needs pod 2", render, {**values, "nodes": 1}, cluster(0))
+        ended = [{**job, "status": {"succeeded": int(job is not jobs[1])}} for job in jobs]
+        self.assertRaisesRegex(Refused, "-2 has not succeeded", render, {}, [*cluster(0), *ended])
+
     def test_only_jobs_get_the_object_stores_credentials(self) -> None:
         objects = render({"backup": {"schedule": "@daily", "url": "s3://b/hub", "environmentFrom": ["s3"]}})
         self.assertIs(one(objects, "CronJob")["spec"]["suspend"], False)

@@ -3,7 +3,7 @@
 {{- $nodes := int (include "fleetline.size" .) -}}
 {{- $installed := int (include "fleetline.installedNodes" .) -}}
 {{- $isOnline := include "fleetline.isOnline" . -}}
-{{- /* A restore or a recovery leaves a cluster of one node, which can grow to any size. */ -}}
+{{- /* A restore or a recovery leaves a cluster of at most `nodes` nodes, which can grow to any size. */ -}}
 {{- if and (ne $mode "never") $nodes (not (.Values.restore).enabled) (not (.Values.recover).enabled) -}}
 {{- $shrinks := lt $nodes $installed -}}
 {{- if and $shrinks (or .Values.stopped (eq (include "fleetline.installedReplicas" .) "0")) -}}
