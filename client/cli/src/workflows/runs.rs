@@ -194,6 +194,7 @@ async fn resubmit(rest: &mut Rest, selection: &Selection, from: &FromStep) -> Re
     }
     report_skipped(skipped - skipped_at_first);
     if refusals > 0 {
+        started.iter().for_each(|run| progress!("started the run {}", cell(run)));
         return Err(CliError::Failed(format!(
             "runs that were refused: {refusals}; new runs: {}",
             started.len()
@@ -358,6 +359,8 @@ fn row(run: &Value) -> [String; 8] {
         Some(step) => format!("{}: {}", cell(&step["name"]), error_text(&step["error"])),
         None => error_text(&properties["error"]),
     };
+    // The message is missing for a caller who may not read content.
+    let error = error.trim_end_matches([':', ' ']).to_owned();
     let successor = cell(&properties["successor"]["name"]);
     [cell(&run["name"]), workflow_of(run).to_string(), status, started, ended, device, successor, error]
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::Run;
 use super::state::State;
+use crate::host::Secrets;
 use crate::plan::Plan;
 use crate::plan::diagnostics::suggestion;
 use crate::step::{Status, StepId};
@@ -33,24 +34,24 @@ impl Run {
         replay::keep_results(&old, &turns, run, &Cut::new(&old, &plan, first))
     }
 
-    /// Like [`Run::resubmit_from`], but the new run has the plan and the version in `corrected`, which `action` belongs to.
+    /// Like [`Run::resubmit_from`], but the new run has the plan, the version and the secrets in `corrected`, which `action` belongs to.
     ///
     /// Actions are matched by name. The error names the action whose result doesn't fit the corrected plan. A value that
     /// the history of the earlier run hides is hidden in the new run too.
     pub fn resubmit_corrected(
         plan: Arc<Plan>,
         turns: impl IntoIterator<Item = impl AsRef<[u8]>>,
-        corrected: (Arc<Plan>, &str),
+        corrected: (Arc<Plan>, &str, &Secrets),
         action: &str,
         new_id: &str,
         now_ms: i64,
     ) -> Result<Run, String> {
-        let (corrected, version) = corrected;
+        let (corrected, version, secrets) = corrected;
         let first = first_action(&corrected, action, "the current version")?;
         let turns: Vec<_> = turns.into_iter().collect();
         let old = Run::fold(plan, &turns).map_err(|error| error.to_string())?;
         let cut = Cut::new(&old.state, &corrected, first);
-        changes::check(&old.state, &corrected, &cut)?;
+        changes::check(&old.state, &corrected, &cut, secrets)?;
         let run = Run::start(corrected, new_id, version, old.firing().clone(), now_ms);
         hidden::keep_hidden(&old, replay::keep_results(&old.state, &turns, run, &cut)?)
     }

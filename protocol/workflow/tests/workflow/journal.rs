@@ -128,7 +128,7 @@ proptest! {
         if from.status != Status::Skipped && from.repetition_indexes.is_empty() {
             let again = Run::resubmit_from(workflow.plan.clone(), &run.journal, &from.name, "again", START_MS).unwrap();
             let again = finish(&workflow, again, json!({}));
-            let copy = (Plan::from_bytes(&workflow.plan.to_bytes()).unwrap().into(), "1");
+            let copy = (Plan::from_bytes(&workflow.plan.to_bytes()).unwrap().into(), "1", &*workflow.secrets);
             let same = Run::resubmit_corrected(workflow.plan.clone(), &run.journal, copy, &from.name, "again", START_MS);
             prop_assert_eq!(&finish(&workflow, same.unwrap(), json!({})).journal, &again.journal);
             prop_assert!(again.history.status.has_ended());

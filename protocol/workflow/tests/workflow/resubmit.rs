@@ -41,8 +41,14 @@ fn resubmit(old: &Json, new: &Json, from: &str) -> Result<MockRun, String> {
         json!("reading"),
         json!({ "Ticket": { "body": { "key": "PLANT-17" } }, "Login": { "body": { "token": "zebra" } } }),
     );
-    let run =
-        Run::resubmit_corrected(old.plan, &failed.journal, (new.plan.clone(), "2"), from, "again", START_MS)?;
+    let run = Run::resubmit_corrected(
+        old.plan,
+        &failed.journal,
+        (new.plan.clone(), "2", &new.secrets),
+        from,
+        "again",
+        START_MS,
+    )?;
     let stored = Plan::from_bytes(&run.plan().to_bytes()).unwrap();
     let ended = finish(&new, run, json!({}));
     assert_eq!(history(stored.into(), &ended.journal, true).unwrap(), ended.history);
@@ -172,4 +178,43 @@ fn a_masked_token_and_its_copies_stay_hidden_when_the_call_no_longer_has_a_login
     let run = resubmit(&old, &new, "Note").unwrap();
     let shown = serde_json::to_string(&run.history).unwrap().to_lowercase();
     assert!(run.history.status.name() == "Succeeded" && !shown.contains("zebra"), "{shown}");
+}
+
+#[test]
+fn a_change_that_a_new_run_would_notice_is_refused() {
+    let stop = json!({ "Stop": { "type": "Terminate", "inputs": { "runStatus": "Cancelled" } } });
+    let count = json!({ "Add": change("Increment", 1) });
+    let until = json!({ "type": "Until", "expression": "@false", "limit": { "count": 2 }, "actions": count });
+    let old = definition(json!({
+        "Declare": variable("integer"),
+        "Key": after("Declare", compose("@toUpper(parameters('key'))")),
+        "Stamp": after("Key", compose("@{parameters('key')} @{guid()}")),
+        "Repeat": after("Stamp", until),
+        "Guard": after("Repeat", condition("@false", stop)),
+        "Ticket": after("Guard", http()),
+        "Note": after("Ticket", fail()),
+    }));
+    let reads = "@{outputs('Key')} @{outputs('Stamp')} @{variables('v')} @{triggerBody()}";
+    let new = with(old.clone(), "actions.Note.inputs", reads);
+    assert!(calls(&resubmit(&old, &new, "Note").unwrap()).is_empty());
+    for (path, value, expected) in [
+        ("actions.Guard.expression", json!("@true"), "Guard has changed"),
+        ("actions.Repeat.limit.count", json!(9), "Repeat has changed"),
+        ("parameters.key.defaultValue", json!("other"), "Key reads a setting that has changed"),
+        ("triggers.Start.splitOn", json!("@triggerBody()"), "Note reads the trigger Start"),
+    ] {
+        let error = resubmit(&old, &with(new.clone(), path, value), "Note").unwrap_err();
+        assert!(error.starts_with(expected), "{path}: {error}");
+    }
+}
+
+#[test]
+fn a_call_that_has_moved_behind_the_action_is_not_made_again() {
+    let new = definition(json!({ "Note": ok(), "Ticket": after("Note", http()) }));
+    for note in [after("Ticket", fail()), fail()] {
+        let error =
+            resubmit(&definition(json!({ "Ticket": http(), "Note": note })), &new, "Note").unwrap_err();
+        assert!(error.starts_with("Ticket has succeeded"), "{error}");
+    }
+    assert_eq!(calls(&resubmit(&new, &new, "Note").unwrap()), ["Ticket"]);
 }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use fleetline_expression::Value;
+use fleetline_runs::{RunHead, RunId};
 use fleetline_workflow::{Call, Outcome, TriggerKind};
 
 use super::caller::CallContext;
@@ -14,6 +15,8 @@ use super::handle::{Handle, Response};
 use super::messages::{EngineError, StartRequest};
 
 const DEPTH_MAX: u32 = 16;
+/// A child's key is this prefix, the parent's ID, a hyphen and the call's ID.
+const KEY_PREFIX: &str = "parent:";
 /// How long the parent stays in memory for the response.
 const RESPONSE_WAIT: Duration = Duration::from_secs(2);
 
@@ -55,7 +58,7 @@ impl ChildCall {
         let workflow = context.app.workflow(name).ok_or_else(missing)?;
         let has_response = workflow.compiled.plan.has_response();
         let accepted = Response::Ready(status(202));
-        let key = format!("parent:{}-{}", context.run, call.id.0);
+        let key = format!("{KEY_PREFIX}{}-{}", context.run, call.id.0);
         if self.is_repeated {
             // A deployment may have added or removed the limit that selects the child's partition.
             for partition in [context.run.partition(), handle.home_partition(&workflow.id)] {
@@ -106,4 +109,9 @@ impl ChildCall {
 
 fn status(code: u16) -> Value {
     Value::object([("statusCode", Value::from(code))])
+}
+
+/// The run that has called this run.
+pub(super) fn parent(child: &RunHead) -> Option<RunId> {
+    RunId::parse(child.key.strip_prefix(KEY_PREFIX)?.split_once('-')?.0)
 }

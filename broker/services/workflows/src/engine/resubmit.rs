@@ -13,6 +13,7 @@ use std::time::Duration;
 use fleetline_runs::{Link, RunHead, RunId};
 use fleetline_workflow::Run;
 
+use super::children;
 use super::commits::Submission;
 use super::messages::{Answer, EngineError, Operation, StartRequest};
 use super::partition::{Partition, received};
@@ -42,7 +43,11 @@ pub(super) async fn execute(
     if request.links {
         request.key = format!("{KEY_PREFIX}{old}");
         _key_lock = Some(KeyLock::acquire(partition, &request).await);
-        let linked = partition.resources.handle.head(old).await?.successor;
+        let head = partition.resources.handle.head(old).await?;
+        if request.once && is_parent_resubmitted(partition, &head).await? {
+            return Ok(Answer::default());
+        }
+        let linked = head.successor;
         let keyed = partition.runs.by_key(&request.workflow, &request.key).await?.map(|head| head.id);
         match linked.or(keyed) {
             Some(_) if request.once && linked.is_some() => return Ok(Answer::default()),
@@ -67,6 +72,13 @@ pub(super) async fn execute(
         link_elsewhere(partition, link).await?;
     }
     Ok(Answer { runs: vec![successor], ..Answer::default() })
+}
+
+/// The successor of a parent calls the child workflow itself.
+async fn is_parent_resubmitted(partition: &Partition, child: &RunHead) -> Result<bool, EngineError> {
+    let Some(parent) = children::parent(child) else { return Ok(false) };
+    let parent = partition.resources.handle.runs(parent.partition()).head(parent).await?;
+    Ok(parent.is_some_and(|parent| parent.successor.is_some()))
 }
 
 /// The newest run that follows from `run`, unless a run on the way was deleted.
@@ -117,7 +129,8 @@ async fn successor_of(
         let head = new.head(partition, &origin);
         let (id, now_ms) = (head.id.to_string(), head.updated_ms as i64);
         let run = if request.uses_current {
-            let version = (current.compiled.plan.clone(), &*current.version.to_string());
+            let version =
+                (current.compiled.plan.clone(), &*current.version.to_string(), &*current.compiled.secrets);
             Run::resubmit_corrected(plan, &journal.turns, version, action, &id, now_ms)?
         } else {
             Run::resubmit_from(plan, &journal.turns, action, &id, now_ms)?

@@ -104,3 +104,17 @@ async fn links_and_corrections_wait_for_their_feature_level() {
     pass(1).await;
     assert_eq!((world.call_count(), world.emitted()), (1, vec!["repaired".to_owned()]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_child_is_skipped_if_its_parent_was_resubmitted() {
+    let workflows = [("w", chain(request(), [fail()])), ("parent", chain(request(), [child("w"), fail()]))];
+    let world = World::new(3, Limits::DEFAULT, &workflows).await;
+    world.hub.raise_level(Feature::RunRepairs.level());
+    world.request("parent", json!(0), None, 0).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    let (parent, child) = (world.runs("parent").await[0].id, world.runs("w").await[0].id);
+    let app = world.apps.app(APP).unwrap();
+    world.handle.resubmit(&app, app.workflow("parent").unwrap(), parent, ONCE).await.unwrap();
+    assert_eq!(resubmit(&world, child, ONCE).await.unwrap(), []);
+    assert_eq!(resubmit(&world, child, ALWAYS).await.unwrap().len(), 1);
+}
