@@ -129,8 +129,11 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     request.progress = Some(|line| output::progress(line));
     let report = restore_as_requested(&config, &store, &options, &request).await.map_err(without_node)?;
     report.notes.iter().for_each(|note| output::print(note));
-    let start =
-        if request.part.is_some() { "When all parts are done, start each node" } else { "Start the node" };
+    let start = if request.part.is_some() {
+        "When all parts are done, start each node with the same --advertise and --peer-listen"
+    } else {
+        "Start the node"
+    };
     output::print(&format!(
         "Done. {start}: `fleetline serve --data {}`, then add others: `fleetline cluster token`.",
         config.data.display()

@@ -120,6 +120,9 @@ pub struct TcpOptions {
     /// Nodes of an earlier era are always refused. They are told to stop permanently only if this returns true, which
     /// is the default.
     pub is_era_final: IsEraFinal,
+    /// This node may call nodes of an earlier era. Until its era is final, its hello then doesn't make them stop. Releases up to
+    /// 0.4.0 refuse such a hello. Default: false.
+    pub may_call_earlier_era: bool,
     /// When a connected but silent peer counts as down. Default: never.
     pub silence: Silence,
     /// The newest incarnation of each peer, as passed to [`TcpOptions::remember`] before this start.
@@ -161,6 +164,7 @@ impl TcpOptions {
             is_removed: Arc::new(|_| false),
             is_given_up: Arc::new(|_| false),
             is_era_final: Arc::new(|| true),
+            may_call_earlier_era: false,
             silence: Silence { pulse: KEEP_ALIVE, limit: SILENCE_MAX },
             newest: BTreeMap::new(),
             remember: Arc::new(|_, _| {}),

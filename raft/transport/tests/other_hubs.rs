@@ -54,6 +54,23 @@ async fn a_restored_node_notices_a_former_peer() {
 }
 
 #[tokio::test]
+async fn the_call_of_a_restored_node_stops_a_former_peer_only_when_its_era_is_final() {
+    for is_final in [false, true] {
+        let (authority, stops) = (Authority::new(), Arc::new(Mutex::new(false)));
+        let sink = stops.clone();
+        let (former, _) = start(&authority, 1, |options| {
+            options.on_refused = Arc::new(move |_, _, _| *sink.lock() = true);
+        });
+        let (restored, _) = start(&authority, 2, |options| {
+            (options.era, options.may_call_earlier_era) = (1, true);
+            options.is_era_final = Arc::new(move || is_final);
+        });
+        call_node_1(&restored, &former).await;
+        assert_eq!(*stops.lock(), is_final);
+    }
+}
+
+#[tokio::test]
 async fn other_tls_clients_are_no_encounter() {
     let (node, seen) = start(&Authority::new(), 1, |_| {});
     for (name, protocol) in [

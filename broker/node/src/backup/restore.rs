@@ -308,7 +308,8 @@ impl RestoreJob<'_> {
         self.certify(&data, &hub.state, node)?;
         let era = surveys.iter().map(|survey| survey.era).fold(own.era, u32::max);
         History { era, ..History::default() }.write(&data)?;
-        let former = FormerNodes::of(hub.newer.as_ref().unwrap_or(&hub.state), era);
+        let mut former = FormerNodes::of(hub.newer.as_ref().unwrap_or(&hub.state), era);
+        former.has_parts = count > 1;
         Probation::store(&data, Some(&Probation::Restored(former)))?;
         let peers = own.task.layout.nodes().zip(surveys).map(|(node, survey)| (node.0, survey.peer_address));
         data.write_identity(&Identity {

@@ -36,12 +36,20 @@ pub(crate) struct FormerNodes {
     pub(crate) addresses: BTreeMap<u64, String>,
     /// Nodes from this id on have joined after the backup.
     next_node: u64,
+    /// The restore had several parts. Their nodes call each other at addresses where former nodes may still run.
+    #[serde(default)]
+    pub(crate) has_parts: bool,
 }
 
 impl FormerNodes {
     pub(crate) fn of(state: &ControlState, era: u32) -> FormerNodes {
         let addresses = state.nodes.iter().map(|(node, member)| (node.0, member.peer_address.clone()));
-        FormerNodes { era, addresses: addresses.collect(), next_node: state.settings.next_node }
+        FormerNodes {
+            era,
+            addresses: addresses.collect(),
+            next_node: state.settings.next_node,
+            has_parts: false,
+        }
     }
 
     /// Whether `node` may be a member of that hub. A node that was removed before the backup still has a certificate.

@@ -36,6 +36,7 @@ use crate::settings_lease::SettingsLease;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::{History, HistoryFiles, check_not_duplicate};
 use crate::storage::only_copies;
+use crate::storage::probation::Probation;
 use crate::storage::spare_keeper::SpareKeeper;
 use crate::storage::stores::{Storage, open_storage};
 use crate::storage::uploads;
@@ -109,6 +110,7 @@ impl Replication {
             failed: failed.clone(),
             rights: rights.clone(),
             refused_by: refused_by.clone(),
+            is_restored_part: matches!(Probation::read(&data)?, Some(Probation::Restored(former)) if former.has_parts),
         };
         let driver = start_driver(&config, &identity, &certs, &storage, meeting).await?;
         periodic::align(driver.timer_origin());
@@ -194,6 +196,7 @@ struct PeerHandshake {
     failed: watch::Sender<Option<String>>,
     rights: Arc<Authenticator>,
     refused_by: Arc<RejectingPeers>,
+    is_restored_part: bool,
 }
 
 async fn start_driver(
@@ -201,7 +204,7 @@ async fn start_driver(
     identity: &Identity,
     certs: &Certificates,
     storage: &Storage,
-    PeerHandshake { evidence, memory, failed, rights, refused_by }: PeerHandshake,
+    PeerHandshake { evidence, memory, failed, rights, refused_by, is_restored_part }: PeerHandshake,
 ) -> Result<Arc<Driver>, NodeError> {
     let beat = config.heartbeat.duration();
     align_ticks(beat);
@@ -225,6 +228,7 @@ async fn start_driver(
     );
     let restored = rights.clone();
     tcp.is_era_final = Arc::new(move || restored.is_era_final());
+    tcp.may_call_earlier_era = is_restored_part;
     let (recovered, era) = (rights.clone(), memory.era());
     tcp.is_given_up = Arc::new(move |node| recovered.is_given_up(node, era));
     tcp.is_removed = Arc::new(move |node| rights.is_out(node));

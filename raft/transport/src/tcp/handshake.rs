@@ -38,6 +38,8 @@ use crate::starts::{Claim, Sighting};
 pub(crate) const ALPN: &[u8] = b"fleetline-peer/1";
 /// The same protocol, with the exchange of starts after the hellos.
 const ALPN_WITH_STARTS: &[u8] = b"fleetline-peer/2";
+/// Follows the era in a hello if that era doesn't replace the earlier eras yet.
+const NOT_FINAL: char = '?';
 /// TLS records that may wait for the socket; more of them a system call.
 const TLS_BUFFER_BYTES: usize = 320 * 1024;
 /// Bytes that are read from the socket at a time. rustls by itself asks for 4 KiB with each system call.
@@ -266,13 +268,11 @@ pub(crate) fn refusal(reason: RefusedReason, text: String) -> Refusal {
 }
 
 fn own_hello(shared: &Shared, versions: (u32, u32), lane: Lane) -> Hello {
-    Hello {
-        versions,
-        node: shared.node,
-        lane,
-        cluster: cluster_with_era(&shared.cluster, shared.era),
-        disk_incarnation: shared.disk_incarnation.clone(),
+    let mut cluster = cluster_with_era(&shared.cluster, shared.era);
+    if shared.may_call_earlier_era && !(shared.is_era_final)() {
+        cluster.push(NOT_FINAL);
     }
+    Hello { versions, node: shared.node, lane, cluster, disk_incarnation: shared.disk_incarnation.clone() }
 }
 
 /// The node that the peer's certificate names, after the checks that TLS leaves to us.
@@ -311,6 +311,7 @@ fn cluster_with_era(cluster: &str, era: u32) -> String {
 
 fn check_cluster(shared: &Shared, claimed: &str, peer: NodeId) -> Result<(), Refusal> {
     let (cluster, era) = claimed.split_once('+').unwrap_or((claimed, "0"));
+    let (era, is_final) = era.strip_suffix(NOT_FINAL).map_or((era, true), |era| (era, false));
     let era: Option<u32> = era.parse().ok().filter(|_| cluster == shared.cluster);
     let given_up = |node: NodeId| format!("cluster {cluster} was recovered without node {node}");
     match era {
@@ -324,6 +325,10 @@ fn check_cluster(shared: &Shared, claimed: &str, peer: NodeId) -> Result<(), Ref
             Err(refusal(RefusedReason::Cluster, text))
         }
         Some(era) if era < shared.era => Err(refusal(RefusedReason::GivenUp, given_up(peer))),
+        Some(_) if !is_final => Err(refusal(
+            RefusedReason::Cluster,
+            format!("node {peer} belongs to a restored copy of cluster {cluster}"),
+        )),
         Some(_) => {
             // Any certified node of this cluster may report that.
             let text = given_up(shared.node);
