@@ -205,9 +205,14 @@ impl RecoveryPlanner<'_> {
             plan.check_consent(partitions, lost)?;
             let (name, expected_version) = (SETTING.to_owned(), plan.state.hub_version(SETTING));
             let value = plan.record(self.era).encode()?;
-            self.control
-                .propose_and_refresh(&ControlCommand::PutHubSetting { name, value, expected_version })
-                .await?;
+            let command = ControlCommand::PutHubSetting { name, value, expected_version };
+            if let Err(error) = self.control.propose_and_refresh(&command).await {
+                // Another command may have recorded the same decision.
+                self.control.refresh().await.ok();
+                if !RecoveryRecord::of(&self.control.view(), self.era).is_some_and(is_decided) {
+                    return Err(error);
+                }
+            }
             tracing::warn!(?partitions, ?lost, "an operator has begun a recovery of partitions");
         }
         Ok(plan.report(self.control))
@@ -227,7 +232,10 @@ impl RecoveryPlanner<'_> {
         let survivors = Survivors(answering.iter().map(|node| node.0).zip(surveys).collect());
         let unfinished = RecoveryRecord::unfinished(&state, self.era);
         let is_suspended = survivors.0.values().any(|survey| survey.has_suspended);
-        let is_removing = probed.nodes.len() < state.nodes.len();
+        // While lost nodes vote in the control group, it tolerates fewer failures.
+        let voters =
+            self.driver.group(GroupId::CONTROL).map(|group| group.status().voters).unwrap_or_default();
+        let is_removing = state.nodes.keys().chain(&voters).any(|node| given_up.contains(&node.0));
         let is_in_progress = unfinished.is_some() || is_suspended || is_removing;
         let mut plan = Plan {
             lost: probed.nodes.keys().filter(|node| !answering.contains(node)).map(|node| node.0).collect(),
