@@ -145,7 +145,9 @@ impl Authenticator {
 
     /// Whether this cluster has replaced its earlier eras. A restored hub has not until `fleetline cluster resume`.
     pub(crate) fn is_era_final(&self) -> bool {
-        self.state().is_some_and(|state| state.hub_value(PAUSED_SETTING).is_empty())
+        // A restored part has an empty state until it has reached the first part.
+        self.state()
+            .is_some_and(|state| !state.nodes.is_empty() && state.hub_value(PAUSED_SETTING).is_empty())
     }
 
     /// Whether a recovery of partitions has given up `node`, which must then stop permanently.

@@ -51,8 +51,19 @@ fn lose_all_nodes(cluster: &mut LocalCluster) {
 
 /// Starts to restore one of three parts into the folder of the node at `place`.
 fn start_part(cluster: &mut LocalCluster, place: usize, number: usize, flags: &str) -> Child {
-    let (root, node) = (cluster.root().to_owned(), cluster.node(place));
-    let (folder, peer) = (node.folder().display(), node.addresses().peer);
+    let folder = cluster.node(place).folder().to_owned();
+    start_part_in(cluster, place, &folder, number, flags)
+}
+
+fn start_part_in(
+    cluster: &mut LocalCluster,
+    place: usize,
+    folder: &Path,
+    number: usize,
+    flags: &str,
+) -> Child {
+    let (root, folder, peer) =
+        (cluster.root().to_owned(), folder.display(), cluster.node(place).addresses().peer);
     Command::new(fleetline_binary().unwrap())
         .args(
             format!("restore backups --data {folder} --peer-listen {peer} --part {number}/3 {flags}")
@@ -235,4 +246,28 @@ fn a_partial_backup_names_what_it_lacks() {
     assert!((1..count).contains(&held(&cluster)));
     assert_offsets_continue_above(&cluster, &before);
     produce(&cluster, 100, "--size 10");
+}
+
+/// The operator replaces one machine after the other, and starts with the part that has no control state.
+#[test]
+fn a_restored_part_does_not_stop_the_original_nodes() {
+    let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 3, partitions: 3 }).unwrap();
+    cluster.write_endpoints().unwrap();
+    run(&cluster, "backup create ROOT/backups");
+    cluster.node(1).kill().unwrap();
+    std::fs::remove_dir_all(cluster.node(1).folder()).unwrap();
+    let parts = [0, 1, 2].map(|place| {
+        // The running nodes keep their folders.
+        let folder = cluster.node(place).folder().with_extension(if place == 1 { "" } else { "restored" });
+        start_part_in(&mut cluster, place, &folder, place + 1, "--wait 30m")
+    });
+    parts.into_iter().for_each(|part| drop(end_of(part, true)));
+    cluster.node(1).start(&[]).unwrap();
+    for place in [0, 2] {
+        while !cluster.node(place).log().contains("belongs to a restored copy") {
+            cluster.node(place).check_alive().unwrap();
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+    [0, 2].into_iter().for_each(|place| cluster.node(place).check_alive().unwrap());
 }
