@@ -91,5 +91,5 @@ fn first_action(plan: &Plan, action: &str, owner: &str) -> Result<usize, String>
 fn misfit(plan: &Plan, action: usize, reason: &str) -> String {
     let outer_loop = plan.lineage(action).filter(|outer| plan.actions[*outer].is_loop()).last();
     let [name, from] = [action, outer_loop.unwrap_or(action)].map(|position| &plan.actions[position].name);
-    format!("{name} {reason}; resubmit from {from} or an earlier action")
+    format!("{name} {reason}; resubmit from {from} or an earlier action, which repeats all calls after it")
 }
