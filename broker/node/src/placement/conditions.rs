@@ -242,6 +242,17 @@ impl NodeConditions {
         }
     }
 
+    /// Asks a node for its disk's condition now. The last poll may be from before its restart.
+    pub(super) async fn refresh_disk(&self, node: NodeId) {
+        let state = self.control.view();
+        let Some(member) = state.nodes.get(&node) else { return };
+        match self.answer_of(node, member).await {
+            Answer::Report(report) => drop(self.polled.lock().disks.insert(node, report.disk())),
+            Answer::OldRelease => {}
+            Answer::NotSent | Answer::Silence => drop(self.polled.lock().disks.remove(&node)),
+        }
+    }
+
     /// Gets a node's answer, and records its space.
     async fn ask(&self, node: NodeId, member: &Member) -> (NodeId, Answer) {
         let answer = self.answer_of(node, member).await;

@@ -206,7 +206,8 @@ impl Reconciler {
             ReconcileStep::TransferLeader(node) => {
                 // A leader that stays a voter hands over only to balance the load, and that can wait.
                 let is_optional = desired.contains(&this);
-                let is_ready = || async move { !is_optional || self.transfers.is_ready(group, *node).await };
+                let is_ready =
+                    || async move { !is_optional || self.can_balance(group, *node, desired).await };
                 if is_ready().await {
                     self.transfers.transfer_after_calls(group, *node, is_ready()).await;
                 }
@@ -219,6 +220,13 @@ impl Reconciler {
                 tracing::info!(group = %group.id(), ?step, %error, "a membership step failed and will be retried")
             }
         }
+    }
+
+    /// Whether a transfer that only balances the load should be made now.
+    async fn can_balance(&self, group: &Group, target: NodeId, voters: &[NodeId]) -> bool {
+        self.conditions.refresh_disk(target).await;
+        self.conditions.current().compare(self.driver.node(), target, voters) == Comparison::Same
+            && self.transfers.is_ready(group, target).await
     }
 
     /// Records the phases of the learners that will become voters, except those that are receiving a snapshot.
