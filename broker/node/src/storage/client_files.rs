@@ -85,6 +85,9 @@ impl DataDir {
     /// # Errors
     /// When it can't be written.
     pub(crate) fn write_addresses(&self, endpoints: &[String]) -> Result<(), NodeError> {
+        // Several tasks write this file, and would share its temporary file.
+        static WRITING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+        let _writing = WRITING.lock();
         write_atomically(&self.path("client/endpoints"), (endpoints.join("\n") + "\n").as_bytes(), 0o644)
     }
 
