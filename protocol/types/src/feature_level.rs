@@ -230,7 +230,8 @@ pub enum Feature {
     RepeatedUpdates,
     /// Endpoints have `timeRules`, and windows can have `groupBy`, `each` and Sparkplug.
     RouteValues,
-    /// A resubmitted run and its successor name each other, and a run can continue with a corrected definition.
+    /// A resubmitted run and its successor name each other, and a run can continue with a corrected definition. Events
+    /// have keys by content. Runs record unsent and interrupted calls, and routes record deliveries beyond their checkpoint.
     RunRepairs,
     /// Cloud-to-device messages have configurable lifetimes, and their outcomes are events. Job results record the identity's
     /// generation, and a method job can repeat unanswered calls.
