@@ -412,6 +412,14 @@ class Backups(unittest.TestCase):
         ended = [{**job, "status": {"succeeded": int(job is not jobs[1])}} for job in jobs]
         self.assertRaisesRegex(Refused, "-2 has not succeeded", render, {}, [*cluster(0), *ended])
 
+    def test_a_killed_part_runs_again_and_a_failed_part_does_not(self) -> None:
+        for job in of_kind(render({**BACKUP, "restore": {"enabled": True, "parts": 3}}), "Job"):
+            self.assertGreater(job["spec"]["backoffLimit"], 0)
+            name = main_container(job["spec"]["template"])["name"]
+            codes = {"containerName": name, "operator": "NotIn", "values": [137, 143]}
+            self.assertEqual(job["spec"]["podFailurePolicy"]["rules"], [{"action": "FailJob", "onExitCodes": codes}])
+        self.assertEqual(one(render({"recover": {"enabled": True}}), "Job")["spec"]["backoffLimit"], 0)
+
     def test_only_jobs_get_the_object_stores_credentials(self) -> None:
         objects = render({"backup": {"schedule": "@daily", "url": "s3://b/hub", "environmentFrom": ["s3"]}})
         self.assertIs(one(objects, "CronJob")["spec"]["suspend"], False)

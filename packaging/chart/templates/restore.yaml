@@ -53,7 +53,16 @@ metadata:
     {{- include "fleetline.jobLabels" . | nindent 4 }}
     app.kubernetes.io/component: {{ $task }}
 spec:
+  {{- if gt $parts 1 }}
+  # The other parts wait for this one without a limit, so a pod that was deleted, evicted or killed is replaced.
+  # An error of the restore itself fails the job at once.
+  backoffLimit: 6
+  podFailurePolicy:
+    rules:
+      - { action: FailJob, onExitCodes: { containerName: restore, operator: NotIn, values: [137, 143] } }
+  {{- else }}
   backoffLimit: 0
+  {{- end }}
   template:
     metadata: {{- include "fleetline.jobPodMetadata" . | fromYaml | merge (dict "labels" (dict "app.kubernetes.io/component" $task)) | toYaml | nindent 6 }}
     spec:
