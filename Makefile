@@ -85,7 +85,7 @@ interop: binary ## Runs all cases of the public SDKs and clients (Python, Node, 
 	@jepsen/interop/setup.sh
 	@.ci/supervise.py jepsen/interop/run.py --no-setup
 
-bench: optimized ## Runs benchmarks: make bench WHAT=core|mqtt|quic|topics|live|amqp|fair|operations|fleet|routes|health|kafka|workflows|scale|catch-up|cores SECONDS=5 PEERS=1; JSON lines on standard output.
+bench: optimized ## Runs benchmarks: make bench WHAT=core|mqtt|quic|topics|live|amqp|fair|operations|fleet|routes|health|kafka|workflows|scale|catch-up|cores|working SECONDS=5 PEERS=1; JSON lines on standard output.
 	@target/release/fleetline-bench $(WHAT) --seconds $(SECONDS) --peers $(PEERS) $(ARGS)
 
 package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.

@@ -10,7 +10,9 @@ use std::fmt::{self, Write as _};
 use serde_json::Value;
 
 use self::Limit::{AtLeast, AtMost};
-use crate::System::{self, FlashMq, Fleetline, Kafka, Mosquitto, Nats, NodeRed, Postgres, Temporal};
+use crate::System::{
+    self, Baseline, FlashMq, Fleetline, Kafka, Mosquitto, Nats, NodeRed, Postgres, Temporal,
+};
 use crate::ratios::median;
 use crate::report::Line;
 
@@ -34,6 +36,17 @@ const GOALS: &[Goal] = &[
     Goal::beside("quiet-plain-5000", CPU, Nats, AtMost(0.5)),
     Goal::beside("quiet-plain-5000", "p50_ms", Nats, AtMost(1.0)),
     Goal::new("quiet-p256-5000", "p50_ms", AtMost(2.0)).divided_by("quiet-plain-5000", Fleetline),
+    // working, with release 0.4.0 as the baseline. One of the two limits of 1.6 is required, and so is the limit for the bytes.
+    Goal::new("working-function-200", CPU, AtMost(1.6)).divided_by("working-ingest-200", Fleetline),
+    Goal::new("working-function-200", CPU, AtMost(1.6)).divided_by("working-ingest-200", Baseline),
+    Goal::new("working-function-200", CPU, AtMost(1.3)).divided_by("working-ingest-200", Fleetline),
+    Goal::new("working-function-1000", "p50_ms", AtMost(3.0)).divided_by("working-ingest-1000", Fleetline),
+    Goal::beside("working-ack-delay-1000", "written_kib_per_message", Baseline, AtMost(0.25)),
+    Goal::beside("working-ack-delay-1000", CPU, Baseline, AtMost(0.5)),
+    Goal::beside("working-ingest-200", CPU, Nats, AtMost(0.7)),
+    Goal::beside("working-group-200", CPU, Nats, AtMost(0.7)),
+    Goal::beside("working-ingest-1000", CPU, Nats, AtMost(0.7)),
+    Goal::beside("working-group-1000", CPU, Nats, AtMost(0.7)),
     // core, mqtt, topics, fair
     Goal::beside("append-100B-r3", "per_s", Kafka, AtLeast(6.0)),
     Goal::beside("append-100B-r3-x1000", "per_s", Nats, AtLeast(6.0)),
@@ -191,7 +204,8 @@ impl Goals {
         Some(ours / self.value(case, system, goal.field).filter(|theirs| *theirs > 0.0)?)
     }
 
-    fn value(&self, case: &str, system: System, field: &str) -> Option<f64> {
+    /// The median of a field over the rounds that have it.
+    pub fn value(&self, case: &str, system: System, field: &str) -> Option<f64> {
         let rounds = self.rounds.get(&(case.to_owned(), system.name().to_owned()))?;
         let values: Vec<f64> = rounds.iter().filter_map(|fields| fields.get(field)?.as_f64()).collect();
         (!values.is_empty()).then(|| median(&values))

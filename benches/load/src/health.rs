@@ -3,10 +3,8 @@
 
 mod fleet;
 mod history;
-mod hub;
+pub mod hub;
 mod ingest;
-
-use std::path::PathBuf;
 
 use clap::Args;
 
@@ -17,9 +15,6 @@ use crate::{Arguments, Outcome, Report};
 #[group(id = "health")]
 #[command(next_help_heading = "Device health")]
 pub struct Options {
-    /// The binary whose cost of ingest is the baseline. The default is the measured binary without its history index.
-    #[arg(long, value_name = "PATH")]
-    baseline: Option<PathBuf>,
     /// The devices of the cases that end in `-scaled`.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1000..))]
     monitored_devices: u32,
@@ -30,8 +25,7 @@ pub struct Options {
 /// # Errors
 /// When nobody reads the output.
 pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
-    let Options { baseline, monitored_devices } = &arguments.health;
-    ingest::run(arguments, baseline.as_deref(), report).await?;
+    ingest::run(arguments, arguments.baseline.as_deref(), report).await?;
     history::run(arguments, report).await?;
-    fleet::run(arguments, *monitored_devices as usize, report).await
+    fleet::run(arguments, arguments.health.monitored_devices as usize, report).await
 }

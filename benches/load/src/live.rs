@@ -6,18 +6,18 @@
 //! Not here: the phases of a measurement and their figures (`load`), devices (`mqtt`), and what is printed
 //! (`report`).
 
-mod apps;
+pub mod apps;
 pub mod broadcast;
 pub mod clients;
 mod functions;
 mod http;
-mod hub;
+pub mod hub;
 pub mod listen;
 mod path;
 mod peers;
 mod publisher;
-mod toolchain;
-mod websocket;
+pub mod toolchain;
+pub mod websocket;
 
 use self::apps::Kind;
 use self::path::By;

@@ -35,6 +35,7 @@ mod scale;
 mod stamp;
 mod topics;
 mod workflows;
+mod working;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -85,6 +86,8 @@ enum What {
     CatchUp,
     /// Four loads with more and more runtime threads, and the rates that a node's serial parts would permit.
     Cores,
+    /// Quiet devices with more and more readers: a consumer group, a route, an alarm rule, a function, browsers.
+    Working,
     /// Not a group: a process of ours that holds idle connections.
     #[value(hide = true)]
     Hold,
@@ -128,6 +131,9 @@ struct Arguments {
     /// The Fleetline binary to measure. The default is the `fleetline` beside this program.
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
+    /// Another Fleetline binary, which takes turns with the measured binary in `working` and `health`.
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
     #[command(flatten)]
     fleet: fleet::Options,
     #[command(flatten)]
@@ -167,7 +173,7 @@ impl Arguments {
         let peers = self.peers == 1;
         let asked = move |system: &System| match only {
             Some(only) => only == *system,
-            None => *system == System::Fleetline || peers,
+            None => matches!(system, System::Fleetline | System::Baseline) || peers,
         };
         let asked: Vec<System> = systems.iter().copied().filter(asked).collect();
         let rounds = std::iter::repeat_n(asked, self.rounds as usize).flatten();
@@ -191,7 +197,10 @@ impl Report {
         if line.is_our_failure() {
             self.failed.push(line.case.clone());
         }
-        self.ratios.add(&line);
+        // As the best peer, the baseline would hide the other systems.
+        if line.system() != System::Baseline.name() {
+            self.ratios.add(&line);
+        }
         self.goals.add(&line)?;
         line.print()
     }
@@ -201,6 +210,8 @@ impl Report {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum System {
     Fleetline,
+    /// The binary of `--baseline`.
+    Baseline,
     Nats,
     Etcd,
     Mosquitto,
@@ -231,6 +242,7 @@ impl System {
     fn name(self) -> &'static str {
         match self {
             System::Fleetline => "fleetline",
+            System::Baseline => "baseline",
             System::Nats => "nats",
             System::Etcd => "etcd",
             System::Mosquitto => "mosquitto",
@@ -304,6 +316,9 @@ async fn main() -> Outcome<()> {
     if let Some(binary) = &arguments.binary {
         fleetline::set_binary(binary)?;
     }
+    if let Some(missing) = arguments.baseline.as_ref().filter(|path| !path.is_file()) {
+        return Err(format!("{}: no such file", missing.display()).into());
+    }
     drop(rustls::crypto::ring::default_provider().install_default());
     let mut terminate = signal(SignalKind::terminate())?;
     // An early exit drops the running cases, which kill their servers.
@@ -340,6 +355,7 @@ async fn run(arguments: &Arguments) -> Outcome<()> {
         What::Scale => scale::run(arguments, &mut report).await?,
         What::CatchUp => catch_up::run(arguments, &mut report).await?,
         What::Cores => cores::run(arguments, &mut report).await?,
+        What::Working => working::run(arguments, &mut report).await?,
         What::ReadBacklog => return catch_up::reader::serve(&arguments.child_arguments).await,
         What::MinimalNode => return mqtt::minimal::serve(&arguments.child_arguments),
         What::Hold => return mqtt::hold::serve().await,

@@ -14,7 +14,7 @@ pub mod hub;
 pub mod link;
 pub mod minimal;
 mod mosquitto;
-mod nats;
+pub mod nats;
 pub mod packet;
 mod rest;
 mod rumqttd;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -19,6 +20,12 @@ use crate::Outcome;
 
 /// Bytes of a log that an error shows.
 const LOG_TAIL_BYTES: usize = 600;
+/// Linux counts process times in hundredths of a second (USER_HZ), whatever the kernel's own tick.
+const TICKS_PER_S: f64 = 100.0;
+/// The fields of `/proc/PID/stat` with the user and system time, counted from behind the name.
+const OWN_TIMES: Range<usize> = 11..13;
+/// The same with the times of children that have ended.
+const ALL_TIMES: Range<usize> = 11..15;
 
 /// The processes of one system.
 pub struct Servers {
@@ -158,18 +165,32 @@ impl Servers {
     /// When one has ended.
     pub fn cpu_seconds(&mut self) -> Outcome<f64> {
         self.check()?;
-        let mut ticks = 0;
+        let mut sum = 0;
         for pid in self.family()? {
             let file = format!("/proc/{pid}/stat");
             match std::fs::read_to_string(&file) {
-                Ok(stat) => ticks += cpu_ticks(&stat).ok_or_else(|| format!("{file} is strange"))?,
+                Ok(stat) => sum += ticks(&stat, ALL_TIMES).ok_or_else(|| format!("{file} is strange"))?,
                 // Its parent has what it used.
                 Err(_) if !self.children.iter().any(|child| child.id() == pid) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        // Linux counts process times in hundredths of a second (USER_HZ), whatever the kernel's own tick.
-        Ok(ticks as f64 / 100.0)
+        Ok(sum as f64 / TICKS_PER_S)
+    }
+
+    /// CPU seconds of the servers alone, without the processes that they have started.
+    ///
+    /// # Errors
+    /// When one has ended.
+    pub fn own_cpu_seconds(&mut self) -> Outcome<f64> {
+        self.check()?;
+        let mut sum = 0;
+        for child in &self.children {
+            let file = format!("/proc/{}/stat", child.id());
+            sum += ticks(&std::fs::read_to_string(&file)?, OWN_TIMES)
+                .ok_or_else(|| format!("{file} is strange"))?;
+        }
+        Ok(sum as f64 / TICKS_PER_S)
     }
 
     /// The voluntary and involuntary context switches of each of their threads, by thread ID.
@@ -265,11 +286,11 @@ impl Drop for Servers {
     }
 }
 
-/// User and system time in `/proc/PID/stat`, with that of children that have ended.
-fn cpu_ticks(stat: &str) -> Option<u64> {
+/// The sum of these times in `/proc/PID/stat`.
+fn ticks(stat: &str, times: Range<usize>) -> Option<u64> {
     // The name may hold spaces and brackets: fields are counted behind the last closing one.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    (11..15).map(|at| fields.get(at)?.parse::<u64>().ok()).sum()
+    times.map(|at| fields.get(at)?.parse::<u64>().ok()).sum()
 }
 
 /// The parent of a process, from the same file.
@@ -342,9 +363,10 @@ mod tests {
     #[test]
     fn times_are_found() {
         let stat = "42 (a) b (c)) S 1 2 3 4 5 6 7 8 9 10 700 55 30 4 20 0 9 0 1";
-        assert_eq!((cpu_ticks(stat), parent(stat)), (Some(789), Some(1)));
-        assert_eq!(cpu_ticks("42 (a) S 1 2 3"), None);
-        assert_eq!(cpu_ticks(""), None);
+        assert_eq!((ticks(stat, ALL_TIMES), parent(stat)), (Some(789), Some(1)));
+        assert_eq!(ticks(stat, OWN_TIMES), Some(755));
+        assert_eq!(ticks("42 (a) S 1 2 3", ALL_TIMES), None);
+        assert_eq!(ticks("", ALL_TIMES), None);
     }
 
     /// Resident memory is read in KiB; a process without any (a zombie) is no zero.

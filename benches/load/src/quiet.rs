@@ -27,7 +27,7 @@ const PAYLOAD_BYTES: usize = 100;
 const NODES: usize = 3;
 /// Messages per second, of all devices together.
 const RATES: [u32; 3] = [200, 1000, 5000];
-const WARM_UP_PER_S: u32 = 1000;
+pub const WARM_UP_PER_S: u32 = 1000;
 pub const WARM_UP: Duration = Duration::from_secs(3);
 /// The files that a process needs besides the connections of the devices.
 const OTHER_FILES: usize = 2000;

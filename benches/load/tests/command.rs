@@ -13,7 +13,7 @@ fn run(arguments: &[&str]) -> Output {
 fn groups_are_known() {
     for group in [
         "core", "mqtt", "live", "amqp", "fair", "fleet", "routes", "health", "kafka", "scale", "catch-up",
-        "cores", "quic",
+        "cores", "quic", "working",
     ] {
         let output = run(&[group, "--seconds", "1", "--peers", "1", "--only", "no such case"]);
         let text = String::from_utf8(output.stderr).unwrap();
@@ -44,6 +44,10 @@ fn the_quiet_load_measures_the_minimal_program() {
 
 #[test]
 fn a_missing_binary_is_named() {
-    let output = run(&["mqtt", "--binary", "no-such-binary"]);
-    assert!(!output.status.success() && String::from_utf8(output.stderr).unwrap().contains("no-such-binary"));
+    for option in ["--binary", "--baseline"] {
+        let output = run(&["working", option, "no-such-binary"]);
+        assert!(
+            !output.status.success() && String::from_utf8(output.stderr).unwrap().contains("no-such-binary")
+        );
+    }
 }

@@ -24,7 +24,8 @@ pub async fn serve(arguments: &[String]) -> Outcome<()> {
     let count = Arc::new(AtomicU64::new(0));
     let mut reading = JoinSet::new();
     if let Some(group) = arguments.get(1) {
-        reading.spawn(read_as_member(client, group.clone(), count.clone()));
+        let count = count.clone();
+        reading.spawn(read_as_member(client, group.clone(), move |batch| process(batch, &count)));
     } else {
         for partition in client.partitions() {
             reading.spawn(read_partition(client.clone(), partition, count.clone()));
@@ -42,13 +43,17 @@ pub async fn serve(arguments: &[String]) -> Outcome<()> {
     }
 }
 
-/// The loop of `docs/data/rust-client.md`, except that it counts the records instead of printing them.
-async fn read_as_member(client: Client, group: String, count: Arc<AtomicU64>) -> Outcome<()> {
+/// The loop of `docs/data/rust-client.md`, except that it passes each batch to `process` instead of printing it.
+pub async fn read_as_member(
+    client: Client,
+    group: String,
+    process: impl Fn(&ReceivedBatch) -> Outcome<()>,
+) -> Outcome<()> {
     let mut member = GroupMember::join(&client, &group, MemberOptions::default()).await?;
     loop {
         match member.next().await? {
             GroupEvent::Batch(batch) => {
-                process(&batch, &count)?;
+                process(&batch)?;
                 let _ = member.mark(batch.partition(), batch.next_offset());
             }
             GroupEvent::Gap { partition, asked, start } => {

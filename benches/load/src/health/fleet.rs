@@ -4,14 +4,12 @@
 
 use std::time::{Duration, Instant};
 
-use fleetline_cli::Call;
 use fleetline_client::partition_of_key;
 use futures::future::try_join_all;
-use http::Method;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::hub::{line, reading, set_rules, wait_for, wait_for_alarms, wait_for_metric};
+use super::hub::{line, set_rules, telemetry, wait_for, wait_for_alarms, wait_for_metric};
 use crate::fleet::hub::{connect, import};
 use crate::fleet::twins::Twins;
 use crate::load::Measured;
@@ -45,10 +43,6 @@ pub(super) async fn run(arguments: &Arguments, devices: usize, report: &mut Repo
         )?;
     }
     Ok(())
-}
-
-fn telemetry(device: usize, temp: u32) -> Call {
-    Call::new(Method::POST, &["devices", &dial::device(device), "messages", "events"]).json(&reading(temp))
 }
 
 async fn filled(devices: usize) -> Outcome<Hub> {

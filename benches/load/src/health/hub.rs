@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::load::Measured;
 use crate::mqtt::brokers::{Brokers, Store};
+use crate::mqtt::dial;
 use crate::mqtt::hub::make_devices;
 use crate::process::Servers;
 use crate::quiet::counts::Counts;
@@ -25,6 +26,11 @@ pub fn line(case: &str, nodes: usize, measured: Outcome<Measured>) -> Line {
 /// A message of about 100 bytes.
 pub fn reading(temp: u32) -> Value {
     json!({ "temp": temp, "humidity": 41.5, "note": "x".repeat(63) })
+}
+
+/// The request that sends a [`reading`] for a device.
+pub fn telemetry(device: usize, temp: u32) -> Call {
+    Call::new(Method::POST, &["devices", &dial::device(device), "messages", "events"]).json(&reading(temp))
 }
 
 /// Creates devices for the MQTT load generators.

@@ -62,42 +62,22 @@ impl Hub {
         let mut cluster =
             fleetline::start_binary(servers, &binary, 1, partitions(), &listeners, options).await?;
         let [http, mqtt, https] = [0, 1, 2].map(|at| cluster.listeners[0][at].parse());
-        let connection = realtime_connection(&cluster.context, &mut cluster.servers).await?;
-        let key = AccessKey::new(&connection.access_key.ok_or("no access key")?)?;
+        let key = access_key(&mut cluster).await?;
         let context = ContextArgs { context: cluster.context.clone() };
         let rest = Rest::new(HubArgs::default().find(&context)?);
         Ok(Hub { cluster, http: http?, mqtt: mqtt?, https: https?, rest, key })
     }
 
-    /// A token for a URL of this node.
-    fn token(&self, audience: &str) -> String {
-        let issued_at_secs = stamp::now() / 1_000_000;
-        let grant = Grant {
-            audience,
-            user_id: None,
-            claims: &[],
-            issued_at_secs,
-            lifetime_secs: VALID_S,
-            close_at_secs: None,
-        };
-        mint(&self.key, Algorithm::Hs256, &grant)
-    }
-
-    /// How a client of the SignalR hub begins: without negotiation, as SignalR's own clients may.
+    /// How a client of this node's SignalR hub begins.
     pub fn opening(&self) -> Opening {
-        let token = self.token(&client_audience(&format!("http://{}", self.http), HUB));
-        Opening {
-            path: format!("/client/?hub={HUB}&access_token={token}"),
-            greeting: Some(("{\"protocol\":\"json\",\"version\":1}\x1e".to_owned(), "{}\x1e".to_owned())),
-            alive: Some("{\"type\":6}\x1e".to_owned()),
-        }
+        opening(&self.key, self.http)
     }
 
     /// A backend's request that sends a text to all clients of the hub.
     fn request(&self, text: &str) -> Vec<u8> {
         let path = format!("/api/hubs/{HUB}/:send");
         let body = json!({ "target": TARGET, "arguments": [text] }).to_string();
-        let token = self.token(&format!("http://{}{path}", self.http));
+        let token = token(&self.key, &format!("http://{}{path}", self.http));
         format!(
             "POST {path}?api-version=2022-06-01 HTTP/1.1\r\nHost: {}\r\nAuthorization: Bearer {token}\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
@@ -153,14 +133,38 @@ pub async fn broadcast(count: usize, bytes: usize) -> Outcome<(Servers, Broadcas
     Ok((hub.cluster.servers, Broadcast::to_all(clients, publisher)))
 }
 
+/// A token for a URL of a node.
+fn token(key: &AccessKey, audience: &str) -> String {
+    let issued_at_secs = stamp::now() / 1_000_000;
+    let grant = Grant {
+        audience,
+        user_id: None,
+        claims: &[],
+        issued_at_secs,
+        lifetime_secs: VALID_S,
+        close_at_secs: None,
+    };
+    mint(key, Algorithm::Hs256, &grant)
+}
+
+/// How a client of the SignalR hub begins: without negotiation, as SignalR's own clients may.
+pub fn opening(key: &AccessKey, http: SocketAddr) -> Opening {
+    let token = token(key, &client_audience(&format!("http://{http}"), HUB));
+    Opening {
+        path: format!("/client/?hub={HUB}&access_token={token}"),
+        greeting: Some(("{\"protocol\":\"json\",\"version\":1}\x1e".to_owned(), "{}\x1e".to_owned())),
+        alive: Some("{\"type\":6}\x1e".to_owned()),
+    }
+}
+
 /// Waits until the node has made keys for its SignalR hubs.
-async fn realtime_connection(context: &Path, servers: &mut Servers) -> Outcome<ConnectionString> {
+pub async fn access_key(cluster: &mut Cluster) -> Outcome<AccessKey> {
     for _ in 0..300 {
-        servers.check()?;
-        let text = std::fs::read(context.join("hub.json")).unwrap_or_default();
+        cluster.servers.check()?;
+        let text = std::fs::read(cluster.context.join("hub.json")).unwrap_or_default();
         let json: Value = serde_json::from_slice(&text).unwrap_or_default();
         if let Some(found) = json["realtime"].as_str() {
-            return Ok(ConnectionString::parse(found)?);
+            return Ok(AccessKey::new(&ConnectionString::parse(found)?.access_key.ok_or("no access key")?)?);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

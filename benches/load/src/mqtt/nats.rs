@@ -3,9 +3,11 @@
 //! NATS stores a QoS 1 message before PUBACK, but only while somebody is interested in it. So a session that
 //! isn't clean subscribes to everything and leaves: then all messages are kept, as with us.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_nats::jetstream;
+use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
+use futures::StreamExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::brokers::{Brokers, Certificate, Store, Transport, Wanted, local};
@@ -16,6 +18,8 @@ use crate::process::{Servers, free_ports, version};
 
 /// Where NATS keeps QoS 1 messages.
 const STREAM: &str = "$MQTT_msgs";
+/// How often a durable consumer acknowledges: as often as a member of Fleetline's consumer groups stores its checkpoints.
+const ACK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts as many servers, as a cluster if more than one; streams have as many replicas.
 ///
@@ -112,6 +116,37 @@ async fn keep_everything(brokers: &mut Brokers) -> Outcome<()> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Err(format!("nats made no session: {}", last.unwrap_or_default()).into())
+}
+
+/// Creates a durable consumer of all new messages. Its state has as many replicas as the stream.
+///
+/// # Errors
+/// When NATS refuses it.
+pub async fn durable_consumer(context: &jetstream::Context) -> Outcome<PullConsumer> {
+    let config = pull::Config {
+        durable_name: Some("bench".to_owned()),
+        deliver_policy: DeliverPolicy::New,
+        ack_policy: AckPolicy::All,
+        // The default of 1,000 would stop the deliveries between two acknowledgements.
+        max_ack_pending: -1,
+        ..pull::Config::default()
+    };
+    Ok(context.create_consumer_on_stream(config, STREAM).await?)
+}
+
+/// Passes the payload of each message to `visit`. It ends only with an error.
+pub async fn consume(consumer: PullConsumer, visit: impl Fn(&[u8])) -> Outcome<()> {
+    let mut messages = consumer.messages().await?;
+    let mut acknowledged = Instant::now();
+    while let Some(message) = messages.next().await {
+        let message = message?;
+        visit(&message.payload);
+        if acknowledged.elapsed() >= ACK_INTERVAL {
+            message.ack().await?;
+            acknowledged = Instant::now();
+        }
+    }
+    Err("the durable consumer has ended".into())
 }
 
 /// How many messages it keeps.

@@ -116,6 +116,11 @@ impl Publish {
 
     /// Appends it with that packet identifier, which isn't zero [MQTT-2.3.1-1].
     pub fn append(&self, out: &mut Vec<u8>, id: u16, intended: Instant) {
+        self.append_with(out, id, || stamp::of(intended));
+    }
+
+    /// The same with a given stamp. `stamp` is called only if the payload has room for it.
+    pub fn append_with(&self, out: &mut Vec<u8>, id: u16, stamp: impl FnOnce() -> u64) {
         debug_assert!(id != 0);
         let start = out.len();
         out.extend_from_slice(&self.bytes);
@@ -124,7 +129,7 @@ impl Publish {
             packet[at..at + 2].copy_from_slice(&id.to_be_bytes());
         }
         if let Some(at) = self.time_at {
-            stamp::put(packet, at, stamp::of(intended));
+            stamp::put(packet, at, stamp());
         }
     }
 }

@@ -26,11 +26,17 @@ impl Brokers {
             System::Minimal => minimal::start(wanted)?,
             other => return Err(format!("{} speaks no MQTT", other.name()).into()),
         };
-        let connect = brokers.login.connect(0)?;
-        for address in brokers.addresses.clone() {
-            brokers.wait_accepted(address, &connect).await?;
-        }
+        brokers.wait_all_accept().await?;
         Ok(brokers)
+    }
+
+    /// Waits until each server has accepted the first device.
+    pub async fn wait_all_accept(&mut self) -> Outcome<()> {
+        let connect = self.login.connect(0)?;
+        for address in self.addresses.clone() {
+            self.wait_accepted(address, &connect).await?;
+        }
+        Ok(())
     }
 
     /// Connects with this CONNECT, and tries again while the server refuses.

@@ -4,6 +4,7 @@
 //! 1. Latency counts from the time at which a message was due, and no message waits for an acknowledgement.
 //! 2. Every system gets the same arrival times.
 //! 3. A phase ends when every message is acknowledged and delivered. Otherwise it fails after [`DRAIN`].
+//! 4. Each message has a later [`stamp`] than the previous message.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ pub struct Devices {
     progress: Arc<Mutex<Progress>>,
     has_subscriber: bool,
     sent: usize,
+    last_stamp: u64,
 }
 
 impl Devices {
@@ -80,7 +82,20 @@ impl Devices {
             writers.push((writer, Publish::with(&topic(number), 1, payload.as_bytes())?));
             readers.spawn(read_acknowledgements(reader, number, progress.clone()));
         }
-        Ok(Devices { writers, readers, progress, has_subscriber: false, sent: 0 })
+        Ok(Devices { writers, readers, progress, has_subscriber: false, sent: 0, last_stamp: 0 })
+    }
+
+    /// Gives each device its own telemetry. `payload` gets the device's number.
+    pub fn set_telemetry(&mut self, payload: fn(usize) -> String) -> Outcome<()> {
+        for (number, (_, publish)) in self.writers.iter_mut().enumerate() {
+            *publish = Publish::with(&dial::topic(number), 1, payload(number).as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// The stamp of the last message that was sent.
+    pub fn last_stamp(&self) -> u64 {
+        self.last_stamp
     }
 
     /// The messages of all phases.
@@ -103,7 +118,8 @@ impl Devices {
             self.progress.lock().in_flight[number].push_back((id, due));
             let (writer, publish) = &mut self.writers[number];
             let mut packet = Vec::new();
-            publish.append(&mut packet, id, due);
+            self.last_stamp = stamp::of(due).max(self.last_stamp + 1);
+            publish.append_with(&mut packet, id, || self.last_stamp);
             writer.write_all(&packet).await?;
             writer.flush().await?;
         }

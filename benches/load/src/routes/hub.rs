@@ -35,6 +35,11 @@ pub fn everything_to(mut endpoint: Value, select: &str) -> Value {
     json!({ "routes": [route], "endpoints": { ENDPOINT: endpoint } })
 }
 
+pub async fn set_routing(rest: &mut Rest, routing: &Value) -> Outcome<()> {
+    rest.call(Call::new(Method::PUT, &["hub", "settings", "routing"]).json(routing).if_match("*")?).await?;
+    Ok(())
+}
+
 impl Hub {
     /// Starts a hub. `options` are further arguments of `fleetline serve`.
     pub async fn start(nodes: usize, options: &[String]) -> Outcome<Hub> {
@@ -51,9 +56,7 @@ impl Hub {
     }
 
     pub async fn set_routing(&mut self, routing: &Value) -> Outcome<()> {
-        let call = Call::new(Method::PUT, &["hub", "settings", "routing"]).json(routing).if_match("*")?;
-        self.rest.call(call).await?;
-        Ok(())
+        set_routing(&mut self.rest, routing).await
     }
 
     /// Creates a named stream with as many partitions as the device stream has.

@@ -1,4 +1,4 @@
-//! Web hook receivers inside the benchmark's process: one that parses batches of events, and one that never answers.
+//! Web hook receivers inside the benchmark's process. They parse batches of events, pass each body on, or never answer.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,12 +37,16 @@ pub struct Receiver {
 impl Receiver {
     /// Starts a receiver that parses each body as a JSON array, and answers 200.
     pub async fn parsing() -> Outcome<Receiver> {
-        Receiver::start(|stream, received| async move {
-            let service = service_fn(move |request| count(request, received.clone()));
-            // The sender notices a failed connection.
-            drop(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await);
-        })
-        .await
+        Receiver::start(|stream, received| answer(stream, move |body| count(body, &received))).await
+    }
+
+    /// Starts a receiver that passes each body to `visit`, and answers 200.
+    pub async fn visiting(visit: impl Fn(&[u8]) + Clone + Send + Sync + 'static) -> Outcome<Receiver> {
+        let take = move |body: Bytes| {
+            visit(&body);
+            Ok(())
+        };
+        Receiver::start(move |stream, _| answer(stream, take.clone())).await
     }
 
     /// Starts a receiver that reads requests, and never answers.
@@ -71,13 +75,23 @@ impl Receiver {
     }
 }
 
-async fn count(
-    request: Request<Incoming>,
-    received: Arc<Received>,
-) -> std::io::Result<Response<Empty<Bytes>>> {
-    let body = request.into_body().collect().await.map_err(std::io::Error::other)?.to_bytes();
+/// Answers the requests of a connection with 200, until `take` refuses a body.
+async fn answer(stream: TcpStream, take: impl Fn(Bytes) -> std::io::Result<()> + Send + Sync + 'static) {
+    let take = Arc::new(take);
+    let service = service_fn(move |request: Request<Incoming>| {
+        let take = take.clone();
+        async move {
+            take(request.into_body().collect().await.map_err(std::io::Error::other)?.to_bytes())?;
+            std::io::Result::Ok(Response::new(Empty::<Bytes>::new()))
+        }
+    });
+    // The sender notices a failed connection.
+    drop(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await);
+}
+
+fn count(body: Bytes, received: &Received) -> std::io::Result<()> {
     let events = serde_json::from_slice::<Vec<Value>>(&body)?.len() as u64;
     received.events.fetch_add(events, Ordering::Relaxed);
     received.first.get_or_init(|| (body, events));
-    Ok(Response::new(Empty::new()))
+    Ok(())
 }
