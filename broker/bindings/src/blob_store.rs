@@ -139,13 +139,14 @@ impl BlobStore {
         let mut random = [0; 4];
         devices.random(&mut random);
         let blob = BlobRef { id: format!("{sha256}-{}", HEXLOWER.encode(&random)), sha256, size };
-        let error = match tokio::time::timeout(STORE_TIMEOUT, self.write_chunks(devices, &blob, content))
-            .await
-        {
-            Ok(Ok(())) => return Ok(blob),
-            Ok(Err(error)) => error,
-            Err(_) => HubError::Unavailable("the cluster stores the archive too slowly".to_owned()).into(),
-        };
+        let error =
+            match tokio::time::timeout(STORE_TIMEOUT, self.write_chunks(devices, &blob, content)).await {
+                Ok(Ok(())) => return Ok(blob),
+                Ok(Err(error)) => error,
+                Err(_) => {
+                    HubError::Unavailable("the cluster (it stores the archive too slowly)".to_owned()).into()
+                }
+            };
         self.remove(devices, &blob).await;
         Err(error)
     }

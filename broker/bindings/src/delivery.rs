@@ -179,7 +179,9 @@ impl Delivery<'_> {
                 Outside::Group { hub, action } => {
                     let ask = || async {
                         self.sender.realtime.group(&hub, action.clone()).await.map_err(|error| match error {
-                            RealtimeError::Busy(reason) => HubError::Unavailable(reason),
+                            RealtimeError::Busy(reason) => {
+                                HubError::Unavailable(format!("the SignalR hub ({reason})"))
+                            }
                             RealtimeError::Refused(reason) => HubError::Invalid(reason),
                         })
                     };

@@ -217,7 +217,9 @@ impl Control {
         let first = named_streams::first_offset(&self.streams(), partition.id());
         // The caller's append hasn't been proposed, so its outcome is never unknown.
         Box::pin(partition.start_at(first)).await.map_err(|error| match error {
-            HubError::Unknown(reason) => HubError::Unavailable(reason),
+            HubError::Unknown(reason) => {
+                HubError::Unavailable(format!("partition {} ({reason})", partition.id().0))
+            }
             other => other,
         })
     }
@@ -332,7 +334,7 @@ impl Control {
                 Err(error) => return Err(error),
             }
         }
-        Err(HubError::Unavailable(format!("the hub setting {name}, because of concurrent changes")))
+        Err(HubError::Unavailable(format!("the hub setting {name} (others keep changing it)")))
     }
 
     /// Proposes a command and waits until this node has applied it too, so that the caller can read its own write here.

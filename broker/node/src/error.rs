@@ -101,7 +101,7 @@ pub(crate) fn internal(reason: impl Display) -> HubError {
 /// The error of a request whose call to another node has failed.
 pub(crate) fn call_failed(error: CallError) -> HubError {
     match error {
-        CallError::NotSent { .. } => HubError::Unavailable(error.to_string()),
+        CallError::NotSent { node, reason } => HubError::Unavailable(format!("node {} ({reason})", node.0)),
         CallError::Unknown { .. } => HubError::Unknown(error.to_string()),
     }
 }

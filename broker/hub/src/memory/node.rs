@@ -561,7 +561,7 @@ impl Cluster for MemoryNode {
         let asked = tokio::spawn(async move { service.on_call(from, body).await });
         match tokio::time::timeout(limit, asked).await {
             Ok(Ok(Ok(answer))) if self.hub.nodes.lock().alive.contains(&node) => Ok(answer),
-            Ok(Ok(Err(text))) => Err(HubError::Unavailable(text)),
+            Ok(Ok(Err(text))) => Err(HubError::Unavailable(format!("{name} ({text})"))),
             _ => Err(HubError::Unknown(name)),
         }
     }

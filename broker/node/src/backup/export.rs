@@ -13,7 +13,7 @@ use fleetline_backup::{HOLD_ID_PREFIX, group_name};
 use fleetline_hub::stream::HubError;
 use fleetline_native::model::{ArchivePiece, ArchiveRequest};
 use fleetline_raft_driver::Driver;
-use fleetline_raft_group::{Group, LogHold};
+use fleetline_raft_group::{Group, LogHold, ProposeError};
 use fleetline_snapshot::{SnapshotError, SnapshotSource};
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, LogIndex};
@@ -66,10 +66,10 @@ async fn close_when_idle(open: Weak<Mutex<Vec<Export>>>, source: Weak<Mutex<Snap
 fn failed(error: SnapshotError, name: &str) -> HubError {
     match error {
         SnapshotError::Gone { index, .. } => HubError::Unavailable(format!(
-            "entry {index} of {name}, which was deleted meanwhile. Retention overtakes a backup only if the node's disk is \
-             nearly full: free some space there, or make the backup faster"
+            "{name} (entry {index} was deleted meanwhile. Retention overtakes a backup only if the node's disk is \
+             nearly full: free some space there, or make the backup faster)"
         )),
-        error if error.is_retryable() => HubError::Unavailable(error.to_string()),
+        error if error.is_retryable() => HubError::Unavailable(format!("{name} ({error})")),
         error => HubError::Internal(error.to_string()),
     }
 }
@@ -77,9 +77,8 @@ fn failed(error: SnapshotError, name: &str) -> HubError {
 /// Repairs a damaged entry from other replicas. Returns `false` if no log has it any more.
 async fn repaired(group: &Group, name: &str, index: LogIndex) -> Result<bool, HubError> {
     let repaired = tokio::time::timeout(REPAIR_TIMEOUT, group.is_whole(index)).await;
-    let unavailable = |reason: String| {
-        HubError::Unavailable(format!("entry {index} of {name}, which is damaged here: {reason}"))
-    };
+    let unavailable =
+        |reason: String| HubError::Unavailable(format!("{name} (entry {index} is damaged here: {reason})"));
     match repaired {
         Ok(whole) => whole.map_err(|error| unavailable(error.to_string())),
         Err(_) => Err(unavailable("not all nodes with a replica answer".to_owned())),
@@ -161,10 +160,13 @@ impl Exports {
         request: &ArchiveRequest,
     ) -> Result<Arc<Mutex<SnapshotSource>>, HubError> {
         let barrier = tokio::time::timeout(BARRIER_TIMEOUT, group.read_barrier()).await;
-        let reached = barrier.map_err(|_| "its leader doesn't answer".to_owned());
-        reached
-            .and_then(|reached| reached.map_err(|error| error.to_string()))
-            .map_err(|reason| HubError::Unavailable(format!("{name}: {reason}")))?;
+        match barrier {
+            Ok(Ok(())) => {}
+            Ok(Err(ProposeError::NotLeader { .. })) | Err(_) => {
+                return Err(HubError::Unavailable(name.to_owned()));
+            }
+            Ok(Err(error)) => return Err(HubError::Unavailable(format!("{name} ({error})"))),
+        }
         let holds = group.snapshots().holds();
         let _all_held = holds.hold(LogIndex(0));
         let source = group.snapshots().archive(request.after).await.map_err(|error| failed(error, name))?;

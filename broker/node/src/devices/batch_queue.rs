@@ -138,7 +138,9 @@ impl<K: Copy + Ord + Send + Sync + 'static, T: Send + 'static, R: Send + 'static
                 let (_, unsent) = self.take(to, usize::MAX);
                 fail(callers, &error);
                 match error {
-                    HubError::Unknown(reason) => fail(unsent, &HubError::Unavailable(reason)),
+                    HubError::Unknown(reason) => {
+                        fail(unsent, &HubError::Unavailable(format!("the partition ({reason})")))
+                    }
                     other => fail(unsent, &other),
                 }
             }

@@ -126,7 +126,9 @@ impl NodeDevices {
         let level = self.control.view().settings.feature_level.max(proven);
         // The change itself hasn't been proposed, so its outcome is never unknown.
         Box::pin(hosted.follow_level(level)).await.map_err(|error| match error {
-            HubError::Unknown(reason) => HubError::Unavailable(reason),
+            HubError::Unknown(reason) => {
+                HubError::Unavailable(format!("partition {} ({reason})", hosted.id().0))
+            }
             other => other,
         })
     }

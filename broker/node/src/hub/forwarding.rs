@@ -302,7 +302,8 @@ impl ForwardingHub {
         let group = GroupId::of_partition(partition);
         let body = call.encode_to_vec().into();
         let bytes = self.call_node(node, group, peer_operation::READ, body, REQUEST_TIMEOUT + wait).await?;
-        let answer = ReadAnswer::decode(bytes).map_err(|error| HubError::Unavailable(error.to_string()))?;
+        let answer = ReadAnswer::decode(bytes)
+            .map_err(|error| HubError::Unavailable(format!("node {} ({error})", node.0)))?;
         match answer.error {
             Some(error) => Err(error_map::from_wire(error)),
             None => Ok(ReadReply {
@@ -371,7 +372,7 @@ impl Hub for ForwardingHub {
                 tokio::select! {
                     answer = self.read_at(node, partition, from, max_bytes, wait.min(left)) => answer,
                     () = self.devices.becomes_silent(node) => {
-                        Err(HubError::Unavailable(format!("node {}, which stopped responding", node.0)))
+                        Err(HubError::Unavailable(format!("node {}, which stopped responding,", node.0)))
                     }
                 }
             };
@@ -382,7 +383,10 @@ impl Hub for ForwardingHub {
             }
         }
         Err(match last {
-            HubError::NotLeader { what, .. } | HubError::Unknown(what) => HubError::Unavailable(what),
+            HubError::NotLeader { what, .. } => HubError::Unavailable(what),
+            HubError::Unknown(reason) => {
+                HubError::Unavailable(format!("partition {} ({reason})", partition.0))
+            }
             error => error,
         })
     }
@@ -530,8 +534,9 @@ impl Cluster for ForwardingHub {
         limit: Duration,
     ) -> Result<Bytes, HubError> {
         if node == self.node() {
-            let handler = self.handler(id).map_err(HubError::Unavailable)?;
-            return handler.on_call(node, body).await.map_err(HubError::Unavailable);
+            let unavailable = |reason| HubError::Unavailable(format!("service {} ({reason})", id.0));
+            let handler = self.handler(id).map_err(unavailable)?;
+            return handler.on_call(node, body).await.map_err(unavailable);
         }
         let body = [&id.0.to_le_bytes()[..], &body].concat().into();
         self.call_node(node, GroupId::CONTROL, peer_operation::SERVICE, body, limit).await

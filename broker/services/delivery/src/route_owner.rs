@@ -37,7 +37,10 @@ impl RouteOwner {
 
     fn rules(&self) -> Result<Arc<Rules>, HubError> {
         let plan = self.endpoint.plan();
-        let pipeline = plan.pipeline.as_ref().map_err(|reason| HubError::Unavailable(reason.clone()))?;
+        let pipeline = plan
+            .pipeline
+            .as_ref()
+            .map_err(|reason| HubError::Unavailable(format!("the endpoint ({reason})")))?;
         Ok(pipeline.rules.clone())
     }
 

@@ -71,7 +71,7 @@ impl Handler for FileFollower {
             Err(Interruption::Hub(error)) => Err(error),
             Err(Interruption::Storage(reason)) => {
                 self.source.progress.failed(&Failure::endpoint(&reason));
-                Err(HubError::Unavailable(reason))
+                Err(HubError::Unavailable(format!("the endpoint's storage ({reason})")))
             }
         }
     }
@@ -105,7 +105,10 @@ impl FileFollower {
                 let plan = self.plan(&store, page, first_match, previous).await?;
                 let put = PLANS.put(&*devices, self.source.partition(), &context.name, version, Some(&plan));
                 if put.await.map_err(hub_error)?.version().is_none() {
-                    return Err(HubError::Unavailable("another leader has planned a file".to_owned()).into());
+                    return Err(HubError::Unavailable(
+                        "the partition (another leader has planned a file)".to_owned(),
+                    )
+                    .into());
                 }
                 plan
             }
