@@ -69,7 +69,7 @@ pub enum Event {
 }
 
 /// Records are given by their sequence numbers. `None` is a body that the partition's producer can't have sent.
-/// Offsets count from the partition's first offset.
+/// Offsets count from the partition's first offset, and leave out the gaps of recoveries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum StreamEvent {
@@ -94,6 +94,10 @@ pub enum StreamEvent {
     /// A reader was told that the records before `start` are gone.
     Gone {
         start: u64,
+    },
+    /// A recovery has moved the records from `offset` on, so readers that had passed it get them again.
+    Recovered {
+        offset: u64,
     },
     /// The end of the partition after the last send, from a linearizable read.
     End {
@@ -137,6 +141,8 @@ pub enum DeviceEvent {
     Published { acknowledged: u8 },
     /// A message was found at this offset of the device stream.
     Read { message: u64, offset: u64 },
+    /// A recovery has moved the records of the device stream from `offset` on, which were read already.
+    Recovered { offset: u64 },
     /// The device stream was read up to its end after the last message.
     End,
 }
@@ -223,24 +229,22 @@ impl Workload {
 }
 
 impl StreamEvent {
-    /// Makes the hub's offsets count from `first`.
-    pub fn count_from(&mut self, first: u64) {
-        let shift = |offset: &mut u64| *offset = offset.saturating_sub(first);
+    /// The offsets in the event.
+    pub fn offsets_mut(&mut self) -> Vec<&mut u64> {
         match self {
             StreamEvent::Sent { result: SendResult::Stored(offset), .. }
             | StreamEvent::Read { offset, .. }
             | StreamEvent::Reread { offset, .. }
             | StreamEvent::Gone { start: offset }
+            | StreamEvent::Recovered { offset }
             | StreamEvent::End { offset }
             | StreamEvent::Assigned { next: Some(offset), .. }
-            | StreamEvent::Delivered { offset, .. } => shift(offset),
-            StreamEvent::Gap { offsets, .. } => {
-                [&mut offsets.start, &mut offsets.end].into_iter().for_each(shift)
-            }
+            | StreamEvent::Delivered { offset, .. } => vec![offset],
+            StreamEvent::Gap { offsets, .. } => vec![&mut offsets.start, &mut offsets.end],
             StreamEvent::Sending { .. }
             | StreamEvent::Sent { .. }
             | StreamEvent::Assigned { .. }
-            | StreamEvent::Unassigned { .. } => {}
+            | StreamEvent::Unassigned { .. } => Vec::new(),
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::event::Workload;
 use crate::timeline::{ErrorCount, Pause, quantile_ms};
 
 const RESTORED: &str = "the hub has gone back in time: during the run, it was restored from a backup or recovered from a lost majority";
-const SHARED_TWINS: &str = "something else, such as a configuration or a function, has changed the run's twins; from then on, \
+const SHARED_TWINS: &str = "something else, such as a configuration, a function or a recovery, has changed the run's twins; from then on, \
     their values were checked, but not their versions and conditions";
 
 /// The result of a run, from the best to the worst.

@@ -5,6 +5,7 @@
 mod devices;
 mod group;
 mod hub_state;
+mod offsets;
 mod producer;
 mod readers;
 mod twins;
@@ -25,11 +26,12 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
 use crate::access::{Access, REQUEST_TIMEOUT, RETRY_DELAY};
 use crate::error::VerifyError;
-use crate::event::{DEVICES, Event, PARTITIONS, RECORDS_MAX, StreamEvent, TWINS, TwinEvent, Workload};
+use crate::event::{DEVICES, Event, PARTITIONS, RECORDS_MAX, TWINS, TwinEvent, Workload};
 use crate::journal::Journal;
 use crate::mqtt::Connection;
 use crate::name::{GROUP, RunName};
 pub use hub_state::check_era;
+use offsets::Offsets;
 use twins::SeenTwin;
 
 const MEMBERS: u32 = 3;
@@ -41,8 +43,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The state of the new objects before the workload.
 pub struct Start {
     stream: Client,
-    /// The first offset of each partition. It isn't 0 on a hub that was restored or recovered before the run.
-    first_offsets: Vec<u64>,
+    offsets: Vec<Offsets>,
     era: u32,
     /// The partitions of the device stream, each with its end and the run's devices in it.
     telemetry: BTreeMap<PartitionId, (Offset, Vec<u8>)>,
@@ -73,21 +74,21 @@ impl Start {
         let stream = client.stream(&name.to_string()).await;
         let stream =
             stream.map_err(|error| VerifyError::setup("find the new stream with the context", error))?;
-        let mut first_offsets = Vec::new();
+        let mut offsets = Vec::new();
         for partition in 0..PARTITIONS {
             // Only the unused offsets before its first record are not counted.
             let end = u64::MAX / 2;
             let count = RecordCounter::new(&stream.admin())
                 .count(PartitionId(partition.into()), Offset(0)..Offset(end))
                 .await;
-            first_offsets.push(
-                end - count.map_err(|error| VerifyError::setup("find the start of the new stream", error))?,
-            );
+            let count =
+                count.map_err(|error| VerifyError::setup("find the start of the new stream", error))?;
+            offsets.push(Offsets::new(end - count));
         }
         let mut start = Start {
             era: stream.metadata().era,
             stream,
-            first_offsets,
+            offsets,
             telemetry: BTreeMap::new(),
             twins: Vec::new(),
         };
@@ -155,12 +156,6 @@ impl Context {
     /// The ticks of a device or of a twin's client.
     fn device_ticks(&self) -> Interval {
         self.ticks((BASE_INTERVAL * BASE_RATE / self.rate.max(BASE_RATE)).max(INTERVAL_MIN))
-    }
-
-    /// Records an event of the run's stream, whose offsets are those of the hub.
-    fn record_stream(&self, partition: u8, mut event: StreamEvent) -> Option<u64> {
-        event.count_from(self.start.first_offsets[usize::from(partition)]);
-        self.journal.record(Event::Stream(partition, event))
     }
 
     /// Records an error, and waits before the next attempt.

@@ -139,6 +139,13 @@ impl GroupChecker {
         if self.steps.is_multiple_of(self.window) { self.replay.forget(self.window) } else { Ok(()) }
     }
 
+    /// Lets a member that has passed `offset` continue there, because a recovery has moved the records from there on.
+    pub fn rewind(&mut self, member: u32, partition: u32, offset: u64) {
+        if let Some(Some(next)) = self.replay.owned.get_mut(&(member, partition)) {
+            *next = offset.min(*next);
+        }
+    }
+
     /// The offset after the last record of a partition that a member has got.
     pub fn position(&self, partition: u32) -> u64 {
         self.replay.partitions.get(&partition).map_or(0, Partition::position)

@@ -167,6 +167,16 @@ impl StreamingChecker {
         });
     }
 
+    /// Takes records that the first read gets once more, because a recovery has moved them. They must be the same records.
+    pub fn read_moved(&mut self, offset: u64, records: &[Option<u64>]) {
+        self.check(|checker| {
+            let is_replaced = |(offset, record): &(u64, &Option<u64>)| {
+                checker.sequence_at(*offset).is_some_and(|sequence| **record != Some(sequence))
+            };
+            (offset..).zip(records).find(is_replaced).map_or(Ok(()), |(offset, _)| Err(Anomaly::Lost(offset)))
+        });
+    }
+
     /// The second read should have reached this offset, and go no further: these records leave the window soon.
     pub fn reread_until(&self) -> u64 {
         self.end_max().saturating_sub(self.window - self.window / 8).min(self.counts.read)

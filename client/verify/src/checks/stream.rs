@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use fleetline_checker::groups::{GroupChecker, GroupFailure, GroupStep};
-use fleetline_checker::streaming::{SendOutcome, StreamingChecker};
+use fleetline_checker::streaming::{Anomaly, SendOutcome, StreamingChecker};
 
 use super::Status;
 use crate::event::{SendResult, StreamEvent, Workload};
@@ -29,12 +29,26 @@ pub struct PartitionCheck {
     /// The offset after all records that were acknowledged or read when the last outcome arrived.
     settled_end: u64,
     end: Option<u64>,
+    /// The records that were acknowledged or read before the last recovery, from the first one that it has moved.
+    moved: Range<u64>,
+    /// The records that were sent before that recovery.
+    sent_before_recovery: u64,
 }
 
 impl PartitionCheck {
     pub fn new(index: u8) -> PartitionCheck {
         let (stream, group) = (StreamingChecker::new(WINDOW), GroupChecker::new(GROUP_WINDOW));
-        PartitionCheck { index, stream, group, group_failure: None, settled: 0, settled_end: 0, end: None }
+        PartitionCheck {
+            index,
+            stream,
+            group,
+            group_failure: None,
+            settled: 0,
+            settled_end: 0,
+            end: None,
+            moved: 0..0,
+            sent_before_recovery: 0,
+        }
     }
 
     /// See [`super::Checks::apply`].
@@ -54,7 +68,11 @@ impl PartitionCheck {
                     timeline.success(at, Workload::Stream, self.index, count.into(), Some(invoke));
                 }
             }
-            StreamEvent::Read { offset, ref records } => self.stream.read(offset, records),
+            StreamEvent::Read { offset, ref records } => self.read(offset, records),
+            StreamEvent::Recovered { offset } => {
+                self.moved = offset..self.stream.required().end;
+                self.sent_before_recovery = self.sent();
+            }
             StreamEvent::Reread { offset, ref records } => self.stream.reread(offset, records),
             StreamEvent::Gone { start } => self.stream.starts_at(start),
             StreamEvent::End { offset } => {
@@ -75,6 +93,9 @@ impl PartitionCheck {
                 self.group_step(GroupStep::Gap { member, partition, offsets: offsets.clone() });
             }
             StreamEvent::Delivered { member, offset, ref records } => {
+                if offset == self.moved.start && self.may_repeat(offset) {
+                    self.group.rewind(member, partition, offset);
+                }
                 for (offset, id) in (offset..).zip(records) {
                     self.group_step(GroupStep::Delivered {
                         member,
@@ -87,6 +108,26 @@ impl PartitionCheck {
             }
         }
         true
+    }
+
+    /// The number of records that were sent. No offset is higher.
+    pub fn sent(&self) -> u64 {
+        self.stream.counts().sent
+    }
+
+    /// Whether a recovery may have moved the record at this offset after it was read.
+    fn may_repeat(&self, offset: u64) -> bool {
+        (self.moved.start..self.sent_before_recovery).contains(&offset)
+    }
+
+    fn read(&mut self, offset: u64, records: &[Option<u64>]) {
+        let known =
+            if self.may_repeat(offset) { self.stream.counts().read.saturating_sub(offset) } else { 0 };
+        let (repeated, new) = records.split_at(known.min(records.len() as u64) as usize);
+        self.stream.read_moved(offset, repeated);
+        if known == 0 || !new.is_empty() {
+            self.stream.read(offset + known, new);
+        }
     }
 
     fn is_possible(&self, event: &StreamEvent) -> bool {
@@ -102,6 +143,7 @@ impl PartitionCheck {
             StreamEvent::Read { offset, .. }
             | StreamEvent::Reread { offset, .. }
             | StreamEvent::Gone { start: offset }
+            | StreamEvent::Recovered { offset }
             | StreamEvent::Delivered { offset, .. } => offset <= OFFSET_MAX,
             StreamEvent::Assigned { .. } | StreamEvent::Unassigned { .. } | StreamEvent::Gap { .. } => true,
         }
@@ -149,6 +191,13 @@ impl PartitionCheck {
         let (index, counts) = (self.index, self.stream.counts());
         let is_read = self.end.is_some_and(|end| self.stream.is_verified() && counts.reread >= end);
         match self.stream.anomaly() {
+            // A recovery loses the end of a partition.
+            Some(Anomaly::Lost(first) | Anomaly::Changed(first)) if self.moved.contains(&first) => {
+                let last = self.moved.end - 1;
+                Status::Invalid(format!(
+                    "partition {index}: lost: a recovery has lost the records of offsets {first} to {last}"
+                ))
+            }
             Some(anomaly) => Status::Invalid(format!("partition {index}: {anomaly}")),
             None if !is_read => Status::Unknown(format!("partition {index} was not read to its end")),
             None if counts.acknowledged == 0 => {

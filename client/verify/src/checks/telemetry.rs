@@ -16,6 +16,8 @@ use crate::timeline::Timeline;
 
 /// The unchecked messages at which the device waits for its reader.
 const PENDING_MAX: usize = 4096;
+/// The reads that are remembered, so that they can be compared if a recovery repeats them.
+const RECENT_MAX: usize = 16_384;
 /// The reader's process. Those of the device are the numbers of its connections.
 const READER: u32 = u32::MAX;
 
@@ -27,6 +29,10 @@ pub struct TelemetryCheck {
     in_flight: usize,
     /// The reads of this epoch, with their real offsets.
     reads: Vec<Record>,
+    /// The messages that were read last, each with its offset.
+    recent: VecDeque<(u64, u64)>,
+    /// The messages that a recovery has moved, and that have not been read again.
+    moved: VecDeque<u64>,
     next_message: u64,
     has_acknowledged: bool,
     has_ended: bool,
@@ -40,6 +46,8 @@ impl TelemetryCheck {
             sends: VecDeque::new(),
             in_flight: 0,
             reads: Vec::new(),
+            recent: VecDeque::new(),
+            moved: VecDeque::new(),
             next_message: 0,
             has_acknowledged: false,
             has_ended: false,
@@ -77,11 +85,24 @@ impl TelemetryCheck {
                 }
             }
             DeviceEvent::Read { message, offset } => {
-                self.reads.push(Record { value: message, offset: Some(offset), ..now(Kind::Read, READER) });
+                if self.is_first_read(message, offset) {
+                    self.reads.push(Record {
+                        value: message,
+                        offset: Some(offset),
+                        ..now(Kind::Read, READER)
+                    });
+                }
+            }
+            DeviceEvent::Recovered { offset: first } => {
+                while let Some(&(message, _)) = self.recent.back().filter(|(_, offset)| *offset >= first) {
+                    self.recent.pop_back();
+                    self.moved.push_front(message);
+                }
             }
             DeviceEvent::End if self.in_flight > 0 => return false,
             DeviceEvent::End => {
                 self.has_ended = true;
+                self.lose_moved();
                 self.end_epoch(at, self.sends.len());
             }
         }
@@ -92,6 +113,34 @@ impl TelemetryCheck {
             }
         }
         true
+    }
+
+    /// Remembers a read. Returns `false` if it repeats a message that a recovery has moved.
+    fn is_first_read(&mut self, message: u64, offset: u64) -> bool {
+        if self.recent.len() == RECENT_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back((message, offset));
+        match self.moved.front() {
+            Some(&next) if message == next => {
+                self.moved.pop_front();
+            }
+            // It is too old to be remembered.
+            Some(&next) if message < next => {}
+            _ => {
+                self.lose_moved();
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The moved messages that are still missing won't come any more.
+    fn lose_moved(&mut self) {
+        if let Some((first, last)) = self.moved.front().zip(self.moved.back()) {
+            self.violation.get_or_insert(format!("lost: a recovery has lost the messages {first} to {last}"));
+        }
+        self.moved.clear();
     }
 
     /// Checks all reads against the oldest `count` sends, and forgets both.

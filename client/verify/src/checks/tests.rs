@@ -111,6 +111,68 @@ fn a_group_that_skips_a_record_is_found() {
     assert_invalid(script.0.status(Workload::Group), "skipped the offsets 1..2");
 }
 
+/// Four records were acknowledged and read, and record 4 follows. The readers then get `records` from offset 1 on.
+fn read_again(is_recovered: bool, records: &[u64]) -> [Status; 2] {
+    let mut script = Script::new();
+    script.send(4, SendResult::Stored(0));
+    let first: Vec<_> = (0..4).map(Some).collect();
+    script.stream(StreamEvent::Read { offset: 0, records: first.clone() });
+    script.stream(StreamEvent::Delivered { member: 0, offset: 0, records: first.clone() });
+    script.stream(StreamEvent::Reread { offset: 0, records: first[..1].to_vec() });
+    if is_recovered {
+        script.stream(StreamEvent::Recovered { offset: 1 });
+    }
+    script.send(1, SendResult::Unknown);
+    script.read(1, records[..1].iter().copied());
+    script.read(2, records[1..].iter().copied());
+    script.stream(StreamEvent::End { offset: 1 + records.len() as u64 });
+    [script.0.partitions[0].stream_status(), script.0.partitions[0].group_status()]
+}
+
+#[test]
+fn a_recovery_may_repeat_records_but_not_lose_them() {
+    assert_eq!(read_again(true, &[1, 2, 3, 4]), [Status::Valid, Status::Valid]);
+    let [stream, _] = read_again(true, &[1, 4]);
+    assert_invalid(stream, "a recovery has lost the records of offsets 2 to 3");
+    let [stream, group] = read_again(false, &[1, 2, 3, 4]);
+    assert_invalid(stream, "gap");
+    assert_invalid(group, "got offset 1 of partition 0 instead of 4");
+}
+
+#[test]
+fn a_recovery_excuses_no_skipped_record() {
+    let mut script = Script::new();
+    script.send(3, SendResult::Stored(0));
+    script.read(0, [0]);
+    script.stream(StreamEvent::Recovered { offset: 2 });
+    script.read(2, [2]);
+    assert_invalid(script.0.status(Workload::Stream), "gap");
+    assert_invalid(script.0.status(Workload::Group), "instead of 1");
+}
+
+#[test]
+fn a_recovery_may_repeat_telemetry_but_not_lose_it() {
+    let read_again = |messages: &[u64]| {
+        let mut script = Script::new();
+        let mut add = |event| script.add(Event::Device(0, event));
+        add(DeviceEvent::Publishing { connection: 0, count: 5 });
+        add(DeviceEvent::Published { acknowledged: 4 });
+        for message in 0..4 {
+            add(DeviceEvent::Read { message, offset: 10 + message });
+        }
+        add(DeviceEvent::Recovered { offset: 11 });
+        for (&message, offset) in messages.iter().zip(500..) {
+            add(DeviceEvent::Read { message, offset });
+        }
+        add(DeviceEvent::End);
+        script.0.devices[0].status()
+    };
+    assert_eq!(read_again(&[1, 2, 3, 4]), Status::Valid);
+    assert_invalid(read_again(&[1, 4]), "a recovery has lost the messages 2 to 3");
+    assert_invalid(read_again(&[]), "a recovery has lost the messages 1 to 3");
+    assert_invalid(read_again(&[1, 2, 3, 3]), "message 3 at offset 503");
+}
+
 #[test]
 fn a_restore_is_not_reported_as_another_writer() {
     let mut script = Script::new();

@@ -106,6 +106,8 @@ async fn read(
     let ids: Vec<(u8, String)> = devices.iter().map(|index| (*index, context.name.device(*index))).collect();
     let mut consumer =
         context.access.client.consumer(partition, ReadFrom::Offset(from), ConsumerOptions::default());
+    // The offsets that were read since the last gap.
+    let mut consecutive = from.0..from.0;
     while end.borrow_and_update().is_none_or(|end| consumer.position() < Some(end)) {
         let batch = tokio::select! {
             batch = consumer.next_batch() => batch,
@@ -114,6 +116,11 @@ async fn read(
         match batch {
             // A malformed batch is that of another producer.
             Ok(batch) => {
+                if batch.first_offset().0 > consecutive.end {
+                    note_recovery(context, partition, devices, consecutive.clone()).await;
+                    consecutive.start = batch.first_offset().0;
+                }
+                consecutive.end = batch.next_offset().0;
                 for record in batch.records().map_while(Result::ok) {
                     if let Some((index, _)) = ids.iter().find(|(_, id)| record.device == id.as_bytes())
                         && let Some(message) = message_of(&record)
@@ -134,8 +141,20 @@ async fn read(
             Err(error) => context.back_off(Workload::Devices, error).await,
         }
     }
+    // A recovery may have lost the last records, and nothing was stored after it.
+    if end.borrow().is_some_and(|end| end.0 < consecutive.end) {
+        note_recovery(context, partition, devices, consecutive).await;
+    }
     for index in devices {
         context.journal.record(Event::Device(*index, DeviceEvent::End));
+    }
+}
+
+/// Records a recovery that has given up some of the offsets that were `read`.
+async fn note_recovery(context: &Context, partition: PartitionId, devices: &[u8], read: Range<u64>) {
+    let offset = context.kept_until(Workload::Devices, &context.access.client, partition, read.clone()).await;
+    for index in devices.iter().filter(|_| offset < read.end) {
+        context.journal.record(Event::Device(*index, DeviceEvent::Recovered { offset }));
     }
 }
 

@@ -33,13 +33,13 @@ pub async fn run(context: Arc<Context>, producer: Producer, partition: u8) {
         tokio::select! {
             Some((invoke, count, result)) = oldest => {
                 in_flight.pop_front();
-                record(StreamEvent::Sent { count, invoke, result: classify(result.as_ref().map(|stored| stored.first.0)) });
+                record(StreamEvent::Sent { count, invoke, result: classify(result.as_ref().map(|stored| stored.first.0)) }).await;
                 if let Err(error) = result {
                     context.back_off(Workload::Stream, error).await;
                 }
             }
             _ = ticks.tick(), if has_room => {
-                let Some(invoke) = record(StreamEvent::Sending { count: count as u8 }) else { continue };
+                let Some(invoke) = record(StreamEvent::Sending { count: count as u8 }).await else { continue };
                 let bodies: Vec<_> = (next..next + u64::from(count)).map(|sequence| body(partition.into(), sequence)).collect();
                 next += u64::from(count);
                 let records: Vec<Record<'_>> = bodies.iter().map(|body| Record::new(&key, body)).collect();
@@ -54,7 +54,7 @@ pub async fn run(context: Arc<Context>, producer: Producer, partition: u8) {
         }
     }
     let end = context.end_of(Workload::Stream, &context.start.stream, PartitionId(partition.into())).await;
-    record(StreamEvent::End { offset: end.0 });
+    record(StreamEvent::End { offset: end.0 }).await;
 }
 
 fn classify(result: Result<u64, &SendError>) -> SendResult {

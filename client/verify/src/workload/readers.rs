@@ -26,8 +26,8 @@ pub async fn reread(context: Arc<Context>, partition: u8) {
         sleep(POLL_INTERVAL).await;
         let due = context.journal.view(|checks| checks.partitions[usize::from(partition)].due_for_reread());
         let mut consumer = consumer(&context, partition, due.start);
-        let first = context.start.first_offsets[usize::from(partition)];
-        while consumer.position().is_some_and(|next| next.0.saturating_sub(first) < due.end) {
+        let offsets = context.offsets(partition);
+        while consumer.position().is_some_and(|next| offsets.in_history(next.0) < due.end) {
             read_batch(&context, &mut consumer, |offset, records| StreamEvent::Reread { offset, records })
                 .await;
         }
@@ -37,7 +37,7 @@ pub async fn reread(context: Arc<Context>, partition: u8) {
 fn consumer(context: &Context, partition: u8, from: u64) -> Consumer {
     let options = ConsumerOptions { credit_bytes: 256 * 1024, ..ConsumerOptions::default() };
     // The end of an empty partition is 0, whatever its first offset will be.
-    let from = if from == 0 { 0 } else { from + context.start.first_offsets[usize::from(partition)] };
+    let from = if from == 0 { 0 } else { context.offsets(partition).in_hub(from) };
     context.start.stream.consumer(PartitionId(partition.into()), ReadFrom::Offset(Offset(from)), options)
 }
 
@@ -51,12 +51,12 @@ async fn read_batch(
     match consumer.next_batch().await {
         Ok(batch) => {
             for (offset, records) in sequences(&batch) {
-                record(event(offset, records));
+                record(event(offset, records)).await;
             }
         }
         Err(error) => {
             if let ConsumeError::OffsetGone { start, .. } = error {
-                record(StreamEvent::Gone { start: start.0 });
+                record(StreamEvent::Gone { start: start.0 }).await;
             }
             context.back_off(Workload::Stream, error).await;
         }

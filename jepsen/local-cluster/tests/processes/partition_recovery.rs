@@ -161,7 +161,11 @@ fn the_other_partitions_keep_serving() {
     assert_delivered(&mut cluster, survivor, &mut subscriber, "before");
     // The newest messages come again if a survivor doesn't know that they are committed.
     assert_delivered(&mut cluster, survivor, &mut subscriber, MAY_REPEAT);
-    lost.iter().for_each(|place| cluster.node(*place).kill().unwrap());
+    // Each write between the kills needs the last survivor of its partition, which then has all earlier writes too.
+    cluster.node(lost[0]).kill().unwrap();
+    devices.iter().for_each(|device| publish(&mut cluster, device, survivor, "without one node"));
+    wait_for_new_writes(&mut run);
+    cluster.node(lost[1]).kill().unwrap();
 
     let is_healthy = |id: &u32| !without(&lost).contains(&PartitionId(*id));
     let healthy = (0..PARTITIONS).find(is_healthy).unwrap() as usize;
@@ -187,17 +191,45 @@ fn the_other_partitions_keep_serving() {
     link.publish("on the same connection").unwrap();
     devices.iter().for_each(|device| publish(&mut cluster, device, survivor, "after"));
     assert_delivered(&mut cluster, survivor, &mut subscriber, "after");
-    // It takes the jump of the offsets for a violation.
-    drop(run);
+    run.wait_for_progress();
 
     assert_rejected(&mut cluster, &lost);
     assert_refilled(&mut cluster, &lost);
     let audit = through(&mut cluster, 0, &["audit", "--json"]);
     assert!(audit.contains("recover partitions"), "{audit}");
+    run.signal(Signal::TERM);
+    run.expect("valid", 0);
+    let has_hit_stream = without(&lost).iter().any(|id| id.stream_number().is_some());
+    assert!(!has_hit_stream || run.read("history.jsonl").contains(r#"{"recovered":"#));
+    // A new run starts above the gaps.
     let options = all_nodes(&mut cluster);
     let mut run = Verify::start(&cluster, "b", &options);
     run.signal(Signal::TERM);
     run.expect("valid", 0);
+}
+
+/// Waits for successes that follow this call. The first wait can be ended by earlier events that were still buffered.
+fn wait_for_new_writes(run: &mut Verify) {
+    run.wait_for_progress();
+    run.wait_for_progress();
+}
+
+#[test]
+fn verify_names_the_records_that_a_recovery_has_lost() {
+    let mut cluster = start();
+    let options = all_nodes(&mut cluster);
+    let mut run = Verify::start(&cluster, "a", &options);
+    let mut placed = placements(&mut cluster).into_iter();
+    let (_, voters) = placed.find(|(id, _)| id.stream_number().is_some()).unwrap();
+    let [survivor, lost @ ..] = <[usize; 3]>::try_from(Vec::from_iter(voters)).unwrap();
+    cluster.node(survivor).stop().unwrap();
+    wait_for_new_writes(&mut run);
+    lost.iter().for_each(|place| cluster.node(*place).kill().unwrap());
+    cluster.node(survivor).start(&[]).unwrap();
+    // The control group needs all three nodes for this.
+    eventually(&mut cluster, |cluster| cluster.join_token());
+    cluster.fleetline(&["cluster", "recover", "--yes"]).unwrap();
+    run.expect_invalid("a recovery has lost the");
 }
 
 /// The survivor lacks acknowledged writes. It is killed once it has stopped its replica, and all nodes are killed during its
