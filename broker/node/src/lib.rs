@@ -78,3 +78,13 @@ pub use services::HAS_WEBASSEMBLY;
 pub use storage::data_dir::{DataDir, Identity};
 pub use storage::data_key::sealer_of;
 pub use storage::ownership::FolderOwner;
+
+/// The steps of a recovery and of a restore that need no real disk and no real clock. Only for `jepsen/sim`, and not stable.
+#[doc(hidden)]
+pub mod steps {
+    pub use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, document_kinds};
+    pub use crate::recovery::journal::Journal;
+    pub use crate::recovery::replica::Replica;
+    pub use crate::recovery::take_over::TakeOver;
+    pub use crate::storage::stores::ReplicaStores;
+}

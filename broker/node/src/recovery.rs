@@ -6,7 +6,7 @@
 //! fleetline serve     finish: the level rises, the lost nodes are removed, and the recovery is recorded
 //! ```
 //!
-//! This node becomes the only member of each group (`fleetline_raft_group::Remains`). The cluster starts a new *era*, which
+//! This node becomes the only member of each group (`take_over`). The cluster starts a new *era*, which
 //! peers exchange when they connect. Lost nodes that come back could outvote this node, so they are rejected and stop.
 //!
 //! Invariants:
@@ -22,11 +22,14 @@
 //! While the control group has its majority, `online` recovers single partitions without stopping any node.
 
 pub(crate) mod finish;
+pub(crate) mod journal;
+mod offsets;
 pub(crate) mod online;
 mod renumber;
 mod replay;
-mod replica;
+pub(crate) mod replica;
 mod survey;
+pub(crate) mod take_over;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs;
@@ -37,32 +40,29 @@ use std::time::{Duration, UNIX_EPOCH};
 use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_env::real::RealClock;
-use fleetline_raft_group::Remains;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, GroupId, PartitionId, Term};
+use fleetline_types::{Feature, GroupId, PartitionId};
 
 use self::finish::Recovered;
-use self::renumber::Renumbering;
 use self::replica::Replica;
 use self::survey::{Plan, Survey};
+use self::take_over::TakeOver;
 use crate::addresses::peer_address;
 use crate::backup::after_restore::now_ms;
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::History;
-use crate::storage::stores::{Storage, open_accepting_loss, open_storage};
+use crate::storage::stores::{ReplicaStores, open_accepting_loss, open_storage};
 
 /// How long another node may take to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// More entries than the control group writes between two flushes of its state.
-const LOST_CONTROL_ENTRIES_MAX: u64 = 100_000;
 
 /// A recovery that has passed its checks.
 pub struct Recovery {
     data: DataDir,
     identity: Identity,
     life: History,
-    storage: Storage,
+    storage: ReplicaStores,
     /// The groups to recover. The control group is first, unless `others_continue`.
     groups: Vec<Replica>,
     /// All groups that this directory knows.
@@ -183,6 +183,7 @@ impl Recovery {
         life.check_member(&identity)?;
         let written_ms = newest_file_ms(&data);
         let storage = open_storage(config, &data, Arc::new(RealClock::new()), life.past(Some(&identity)))?;
+        let storage = ReplicaStores::from(storage);
         let control = Replica::look(&storage, GroupId::CONTROL)?;
         let state = replay::preview_control(&storage, &control.remains)?;
         // Without its control state, a directory still knows the number of device partitions and the groups that it stores.
@@ -353,8 +354,6 @@ impl Recovery {
         let Recovery { data, identity, life, storage, groups, known, others, others_continue, plan, .. } =
             self;
         let this = identity.node_id();
-        let log = storage.log.as_ref();
-        let now_ms = now_ms();
         let era = match &plan {
             _ if others_continue => life.era,
             Some(plan) => plan.era,
@@ -362,7 +361,7 @@ impl Recovery {
         };
         let done = Recovered {
             era,
-            at: format_time(now_ms),
+            at: format_time(now_ms()),
             survivor: identity.node,
             lost: others.keys().copied().collect(),
             raises_level,
@@ -374,53 +373,17 @@ impl Recovery {
         // Opening the log has recorded what the directory has forgotten.
         History { era, forgotten: false, ..life }.write(&data)?;
         online::abandon(&data)?;
-        let agreed = plan.as_ref().map(Plan::shifts).unwrap_or_default();
-        let numbers = Renumbering::begin(&data, &storage, agreed, others_continue, level_afterward)?;
-        let mut taken_over = Vec::new();
-        let mut given_up = Vec::new();
-        let mut decided = BTreeSet::new();
-        for replica in &groups {
-            replica.remove_unusable(&storage).await?;
-            let is_control = replica.group() == GroupId::CONTROL;
-            let best = plan.as_ref().and_then(|plan| plan.best_replica(replica.group()));
-            let mut remains = replica.remains.clone();
-            if replica.has_loss() && best.is_none_or(|best| best.node == this.0) {
-                let spares = storage.spares.of_group(remains.group);
-                remains = remains.restore_end(log, storage.store.as_ref(), &spares, this).await?;
-            }
-            let group =
-                &if is_control && others_continue { outrun_learners(&storage, &remains)? } else { remains };
-            if best.is_some_and(|best| best.node != this.0) {
-                group.give_way(log).await?;
-                given_up.extend(group.last.and(group.group.partition()));
-                continue;
-            }
-            // Backups recognise a log by its entry ids, so two recoveries from copies of one directory must not use the same
-            // term.
-            let voted = best.map_or(group.voted, |best| best.voted.max(group.voted)).max(Term(now_ms));
-            Remains { voted, ..group.clone() }.take_over(log, this).await?;
-            taken_over.extend(group.group.partition());
-            decided.insert(group.group);
-            if is_control && (replica.damaged > 0 || others_continue) {
-                skip_damaged_control_entries(&storage).await?;
-            }
-        }
-        // Otherwise survivors that have no entry of a new partition could create it a second time, from its first placement.
-        for group in plan.iter().flat_map(|plan| plan.taken_over_elsewhere(this)) {
-            if log.state(group).last.is_none() {
-                let (done, removed) = tokio::sync::oneshot::channel();
-                log.remove_group(group, Box::new(move |result| drop(done.send(result))))?;
-                removed.await.map_err(|_| refused("the log has stopped".to_owned()))??;
-            }
-        }
-        if decided.contains(&GroupId::CONTROL) && log.doubts_unknown() {
-            // The control state here is now the whole truth, so partitions that are created later were never in this log.
-            let doubtful: Vec<GroupId> = known.difference(&decided).copied().collect();
-            let (done, trusted) = tokio::sync::oneshot::channel();
-            log.trust_unknown_groups(&doubtful, Box::new(move |result| drop(done.send(result))))?;
-            trusted.await.map_err(|_| refused("the log has stopped".to_owned()))??;
-        }
-        numbers.renew(identity.partitions, cluster_level, &taken_over, &given_up).await?;
+        let take_over = TakeOver {
+            node: this,
+            storage: &storage,
+            journal: &data,
+            clock: &RealClock::new(),
+            partitions: identity.partitions,
+            cluster_level,
+            level_afterward,
+            others_continue,
+        };
+        take_over.run(&groups, &known, plan.as_ref()).await?;
         if others_continue {
             return Ok(());
         }
@@ -429,29 +392,6 @@ impl Recovery {
         let peers = peers.map(|(node, address)| (*node, address.clone())).chain(survivors).collect();
         data.write_identity(&Identity { peers, ..identity })
     }
-}
-
-/// Moves the control group past all indexes that it may have lost. Its learners may have applied the lost entries, and they
-/// accept a snapshot only if it is ahead of them. Likewise, running partitions follow only higher versions of a setting.
-fn outrun_learners(storage: &Storage, control: &Remains) -> Result<Remains, NodeError> {
-    let Storage { log, store, .. } = storage;
-    if replay::apply_control(log.as_ref(), store.clone(), control.last)? {
-        replay::skip_control_entries(store.clone(), LOST_CONTROL_ENTRIES_MAX)?;
-        store.flush()?;
-    }
-    Ok(Remains::including_damage(log.as_ref(), store.as_ref(), GroupId::CONTROL)?)
-}
-
-/// Applies the control group's log and deletes it, so that Raft never reads its damaged entries.
-async fn skip_damaged_control_entries(storage: &Storage) -> Result<(), NodeError> {
-    let log = storage.log.as_ref();
-    let Some(last) = log.state(GroupId::CONTROL).last else { return Ok(()) };
-    if replay::apply_control(log, storage.store.clone(), Some(last))? {
-        storage.store.flush()?;
-        renumber::purge(log, GroupId::CONTROL, last).await?;
-        log.retain_from(GroupId::CONTROL, last.index.next())?;
-    }
-    Ok(())
 }
 
 fn list<'a>(nodes: impl Iterator<Item = &'a u64>) -> String {

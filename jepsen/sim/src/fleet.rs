@@ -49,8 +49,7 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
     )?;
 
     jobs::start_slow_job(&cluster).await?;
-    let kinds = [fleetline_fleet::DOCUMENTS, fleetline_provisioning::DOCUMENTS].concat();
-    let restored = cluster.restore(options, &kinds)?;
+    let restored = cluster.restore(options)?;
     let reached = jobs::reached_by_slow_job(&restored);
     rollouts::add_late_devices(&restored);
     sleep(RESUME_TIME).await;

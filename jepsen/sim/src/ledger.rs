@@ -10,7 +10,7 @@ mod clients;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use fleetline_types::{LogIndex, PartitionId};
+use fleetline_types::{Gaps, LogIndex, Offset, PartitionId};
 
 pub(crate) use self::clients::{LedgerClients, finish, start_hub};
 
@@ -81,9 +81,15 @@ impl Ledger {
         self.destroyed.contains(&number) || self.expired.contains_key(&number)
     }
 
-    /// A reader was told that the records at these offsets are lost.
-    fn check_skipped(&self, offsets: Range<u64>) -> Result<(), String> {
-        match self.offsets.range(offsets).find(|(_, number)| !self.may_be_missing(**number)) {
+    /// A reader was told that the records at these offsets are lost. A recovery has moved those in its `gaps`.
+    fn check_skipped(&self, offsets: Range<u64>, gaps: &Gaps) -> Result<(), String> {
+        let is_used = |offset: u64| gaps.skip(Offset(offset)) == Offset(offset);
+        match self
+            .offsets
+            .range(offsets)
+            .filter(|(offset, _)| is_used(**offset))
+            .find(|(_, number)| !self.may_be_missing(**number))
+        {
             Some((offset, number)) => {
                 Err(format!("P1: a reader skips the intact record {number} at {offset}"))
             }
@@ -127,8 +133,10 @@ mod tests {
         ledger.expired.insert(0, LogIndex(4));
         ledger.destroy(2);
         ledger.check(&[1, 3, 4]).unwrap();
-        ledger.check_skipped(12..13).unwrap();
-        assert!(ledger.check_skipped(12..14).is_err() && ledger.record_offset(12, 3).is_err());
+        ledger.check_skipped(12..13, &Gaps::default()).unwrap();
+        assert!(
+            ledger.check_skipped(12..14, &Gaps::default()).is_err() && ledger.record_offset(12, 3).is_err()
+        );
         for wrong in [&[1, 4][..], &[1, 4, 3], &[1, 3, 3, 4], &[1, 3, 4, 5]] {
             assert!(ledger.check(wrong).is_err(), "{wrong:?}");
         }

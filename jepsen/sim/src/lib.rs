@@ -1,9 +1,9 @@
 //! Deterministic simulation of a cluster from one seed.
 //!
-//! Real parts: openraft, `raft/driver`, `raft/group`, the segment log and snapshots on an in-memory disk, and the
-//! partitions' state machines and reads. Simulated parts: the network (delays, cuts, killed nodes), the disk (page
-//! cache, power cuts, corruption, bad blocks, errors, lack of space), stalls of the state store, time, and the
-//! scheduling of the log's writer.
+//! Real parts: openraft, `raft/driver`, `raft/group`, the segment log and snapshots on an in-memory disk, the
+//! partitions' state machines and reads, and the node's steps of a recovery and a restore. Simulated parts: the network
+//! (delays, cuts, killed nodes), the disk (page cache, power cuts, corruption, bad blocks, errors, lack of space),
+//! stalls of the state store, time, and the scheduling of the log's writer.
 //!
 //! A run uses one thread, and all randomness comes from the seed, so a run repeats exactly. [`run`] returns a hash of
 //! all events, and a test compares the hashes of two runs. Exact repetition needs `--cfg tokio_unstable`

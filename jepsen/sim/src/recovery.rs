@@ -1,35 +1,63 @@
 //! `fleetline recover` on a stopped node that continues alone, with crashes in between.
 //!
-//! The steps on each group are the product's. Their order and the journal follow `broker/node/src/recovery.rs`.
+//! It runs the product's [`TakeOver`] on the simulated disk and clock.
 //!
-//! Not here: the control group, documents, and several survivors.
+//! Not here: the control group, spare copies, several survivors, and `fleetline cluster recover`.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use fleetline_env::Clock;
 use fleetline_log::NodeLog;
-use fleetline_partition::{Replayed, Salvage, renew_numbers};
-use fleetline_raft_group::{
-    Blocking, Installation, Remains, SnapshotStore, finish_installation, unapplied_damage,
-};
-use fleetline_state::StateStore;
-use fleetline_streams::after_restore::Shift;
-use fleetline_types::{GroupId, LogId, Offset, PartitionId, Term, situation};
-use tokio::time::sleep;
+use fleetline_node::NodeError;
+use fleetline_node::steps::{Journal, Replica, ReplicaStores, TakeOver};
+use fleetline_raft_group::{SpareEntries, unapplied_damage};
+use fleetline_types::{GroupId, LogId, PartitionId, situation};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;
 use crate::node::{Running, SimNode, Stores, text};
 use crate::rng::Rng;
+use crate::state::SimState;
 
 /// The last entry that a recovery has kept of each partition.
 pub(crate) type Kept = BTreeMap<PartitionId, Option<LogId>>;
 
-/// The decisions of a recovery. It is durable, and exists until the recovery has finished.
-#[derive(Default)]
-struct Journal {
-    damaged_at: BTreeMap<PartitionId, Offset>,
-    shifts: BTreeMap<PartitionId, Shift>,
+/// The files of a recovery's journal, by name.
+type Files = Mutex<BTreeMap<String, Vec<u8>>>;
+
+/// Each change of a file is durable at once, unless the machine has lost its power.
+struct SimJournal<'a> {
+    files: &'a Files,
+    power: &'a SimState,
+}
+
+fn malformed(error: serde_json::Error) -> NodeError {
+    NodeError::Stopped(error.to_string())
+}
+
+impl Journal for SimJournal<'_> {
+    fn path(&self, name: &str) -> PathBuf {
+        name.into()
+    }
+
+    fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, NodeError> {
+        self.files.lock().get(name).map(|bytes| serde_json::from_slice(bytes)).transpose().map_err(malformed)
+    }
+
+    fn write(&self, name: &str, value: &impl Serialize) -> Result<(), NodeError> {
+        self.power.use_power()?;
+        self.files.lock().insert(name.to_owned(), serde_json::to_vec(value).map_err(malformed)?);
+        Ok(())
+    }
+
+    fn remove(&self, name: &str) -> Result<(), NodeError> {
+        self.power.use_power()?;
+        self.files.lock().remove(name);
+        Ok(())
+    }
 }
 
 /// Whether the health of a node without peers asks for a recovery (`broker/node/src/health/lost_data.rs`).
@@ -45,17 +73,16 @@ pub(crate) fn is_needed(cluster: &Cluster, running: &Running) -> bool {
 pub(crate) async fn run(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Result<Kept, String> {
     let node = cluster.node(node_index);
     cluster.note(("recover", node_index));
-    let mut journal = None;
+    let files = Files::default();
     let mut crashes = rng.below(3);
     loop {
         if crashes > 0 {
             crashes -= 1;
-            node.power_off_after(rng.below(20 + 20 * u64::from(cluster.options.partitions)));
+            node.power_off_after(rng.below(30 + 20 * u64::from(cluster.options.partitions)));
         }
         let result = match node.open(cluster) {
             Ok(stores) => {
-                let mut attempt = Attempt { cluster, node, stores: &stores, journal: &mut journal };
-                let result = attempt.run().await;
+                let result = attempt(cluster, node, &stores, &files).await;
                 stores.pump.abort();
                 stores.log.end();
                 result
@@ -75,124 +102,35 @@ pub(crate) async fn run(cluster: &Cluster, rng: &mut Rng, node_index: u64) -> Re
     }
 }
 
-/// A stopped node's data of one group.
-struct Replica {
-    partition: PartitionId,
-    snapshots: SnapshotStore,
-    installation: Installation,
-    remains: Remains,
-    has_loss: bool,
-}
-
 /// One process of `fleetline recover`.
-struct Attempt<'a> {
-    cluster: &'a Cluster,
-    node: &'a SimNode,
-    stores: &'a Stores,
-    journal: &'a mut Option<Journal>,
-}
-
-impl Attempt<'_> {
-    async fn run(&mut self) -> Result<Kept, String> {
-        let mut replicas = Vec::new();
-        for partition in self.cluster.partitions() {
-            replicas.push(self.inspect(partition).await?);
-        }
-        let has_loss = replicas.iter().any(|replica| replica.has_loss);
-        if self.node.is_alone.get() && self.journal.is_none() && !has_loss {
-            return Err("the node has asked for it, but there is nothing to recover".to_owned());
-        }
-        self.write_journal()?;
-        // The operator has accepted the loss, so earlier votes and entries no longer count.
-        self.stores.log.begin_era();
-        self.node.history.borrow_mut().forget_peers();
-        let now_ms = self.cluster.clock(self.node.id.0 - 1).wall().0;
-        for Replica { snapshots, installation, remains, .. } in &replicas {
-            match installation {
-                Installation::Finished => {}
-                Installation::Damaged => snapshots.discard_pending().map_err(text)?,
-                Installation::Mixed => snapshots.start_anew().await.map_err(text)?,
-            }
-            let remains = Remains { voted: remains.voted.max(Term(now_ms)), ..remains.clone() };
-            remains.take_over(self.stores.log.as_ref(), self.node.id).await.map_err(text)?;
-        }
-        self.renumber(now_ms).await?;
-        Ok(replicas.iter().map(|replica| (replica.partition, replica.remains.last)).collect())
+async fn attempt(cluster: &Cluster, node: &SimNode, stores: &Stores, files: &Files) -> Result<Kept, String> {
+    let spares = SpareEntries::new(Arc::new(node.disk.borrow().clone()), "spares".into(), None);
+    let storage = ReplicaStores {
+        log: stores.log.clone(),
+        store: stores.store.clone(),
+        snapshots: stores.snapshots.clone(),
+        spares: Arc::new(spares),
+    };
+    let mut replicas = Vec::new();
+    for group in cluster.partitions().map(GroupId::of_partition) {
+        replicas.push(Replica::inspect(&storage, group).await.map_err(text)?);
     }
-
-    async fn inspect(&self, partition: PartitionId) -> Result<Replica, String> {
-        let Stores { log, store, snapshots, .. } = self.stores;
-        let group = GroupId::of_partition(partition);
-        let snapshots =
-            SnapshotStore::new(group, snapshots.clone(), log.clone(), store.clone(), Blocking::Inline);
-        let (log, store) = (log.as_ref(), store.as_ref());
-        let installation = finish_installation(&snapshots, log, store, group).await.map_err(text)?;
-        let mut remains = Remains::including_damage(log, store, group).map_err(text)?;
-        if installation == Installation::Mixed {
-            remains = Remains { last: None, forgotten: true, ..remains };
-        }
-        let has_loss = remains.forgotten
-            || unapplied_damage(log, store, group).map_err(text)? > 0
-            || remains.last != log.state(group).last;
-        Ok(Replica { partition, snapshots, installation, remains, has_loss })
+    if node.is_alone.get() && files.lock().is_empty() && !replicas.iter().any(Replica::has_loss) {
+        return Err("the node has asked for it, but there is nothing to recover".to_owned());
     }
-
-    /// Returns the journal for one durable change, unless the machine has lost its power.
-    fn write_journal(&mut self) -> Result<&mut Journal, String> {
-        self.stores.store.use_power().map_err(text)?;
-        Ok(self.journal.get_or_insert_default())
-    }
-
-    async fn renumber(&mut self, now_ms: u64) -> Result<(), String> {
-        let Stores { log, store, snapshots, .. } = self.stores;
-        let mut applied = Vec::new();
-        for partition in self.cluster.partitions() {
-            let last = log.state(GroupId::of_partition(partition)).last;
-            let partitions = self.cluster.options.partitions;
-            let rows: Arc<dyn StateStore> = store.clone();
-            let salvage = Salvage {
-                log: log.as_ref(),
-                store: rows,
-                partition,
-                partitions,
-                last,
-                spares: Default::default(),
-                cluster_level: 1,
-            };
-            let known = self.journal.as_ref().and_then(|journal| journal.damaged_at.get(&partition).copied());
-            let replayed = known.map_or_else(|| salvage.apply_intact(), |at| Ok(Replayed::UpToDamage(at)));
-            let retained = match replayed.map_err(text)? {
-                Replayed::Completely(retained) => retained,
-                Replayed::StateLost => return Err(format!("the state of {partition} is lost")),
-                Replayed::UpToDamage(at) => {
-                    store.flush().map_err(text)?;
-                    self.write_journal()?.damaged_at.insert(partition, at);
-                    salvage.apply_after_loss(at).map_err(text)?
-                }
-            };
-            applied
-                .extend(last.map(|last| (partition, last, Shift::at(retained.start, retained.end, now_ms))));
-        }
-        let journal = self.write_journal()?;
-        for (partition, _, shift) in &mut applied {
-            *shift = *journal.shifts.entry(*partition).or_insert(*shift);
-        }
-        for (partition, _, shift) in &applied {
-            renew_numbers(store.as_ref(), *partition, *shift, now_ms).map_err(text)?;
-        }
-        store.flush().map_err(text)?;
-        for (partition, last, shift) in applied {
-            let group = GroupId::of_partition(partition);
-            snapshots.remove_group(group).map_err(text)?;
-            let (done, purged) = tokio::sync::oneshot::channel();
-            log.purge(group, last, Box::new(move |result| drop(done.send(result)))).map_err(text)?;
-            purged.await.map_err(text)?.map_err(text)?;
-            if shift.follows_clock(now_ms) {
-                sleep(shift.time_to_pass(now_ms)).await;
-            }
-        }
-        self.write_journal()?;
-        *self.journal = None;
-        Ok(())
-    }
+    // The operator has accepted the loss, so earlier votes and entries no longer count.
+    stores.log.begin_era();
+    node.history.borrow_mut().forget_peers();
+    let take_over = TakeOver {
+        node: node.id,
+        storage: &storage,
+        journal: &SimJournal { files, power: &stores.store },
+        clock: &cluster.clock(node.id.0 - 1),
+        partitions: cluster.options.partitions,
+        cluster_level: cluster.recovery_level(),
+        level_afterward: cluster.recovery_level(),
+        others_continue: false,
+    };
+    take_over.run_alone(&replicas).await.map_err(text)?;
+    Ok(cluster.partitions().zip(replicas.iter().map(|replica| replica.remains.last)).collect())
 }

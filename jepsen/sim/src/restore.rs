@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! original hub  clients and faults ── backup ── clients and faults ── checks, a newer backup ── all disks are lost
-//! restored hub  one node, restored as `broker/node` does it ── accepts records
+//! restored hub  one node, restored with the product's steps ── accepts records
 //! ```
 //!
-//! Checked: records that were acknowledged before the backup began are restored in order. No offset is assigned twice.
+//! Checked: records that were acknowledged before the backup began keep their offsets. No offset is assigned twice.
 //! An identity that is disabled in the newer backup stays disabled.
 //!
 //! Not here: the storage and encryption of backups (`broker/backup`), the control group, and backups in several pieces.
@@ -18,24 +18,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_devices::after_restore::{Newer, Wishes, note_newer};
 use fleetline_devices::{DeviceKey, DeviceRow};
-use fleetline_env::memory::MemDisk;
+use fleetline_env::memory::{ManualClock, MemDisk};
 use fleetline_env::real::RealClock;
-use fleetline_env::{Disk, OpenMode};
+use fleetline_env::{Clock, Disk, OpenMode};
 use fleetline_log::{LogOptions, SegLog, WriterMode};
-use fleetline_partition::PartitionRenewal;
-use fleetline_raft_group::Remains;
+use fleetline_node::steps::{NewerAccess, Restored, copy_rows};
 use fleetline_snapshot::{Chunk, Part, SnapshotError, SnapshotReader};
-use fleetline_state::{KeyKind, StateStore};
-use fleetline_types::{GroupId, NodeId, Offset, PartitionId, situation};
+use fleetline_state::KeyKind;
+use fleetline_types::{FEATURE_LEVEL, GroupId, NodeId, Offset, PartitionId, TimestampMs, situation};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::account::is_workload_device;
 use crate::cluster::Cluster;
 use crate::loss::stop_all;
-use crate::node::{LOG, RESERVE_BYTES};
+use crate::node::{LOG, RESERVE_BYTES, text};
 use crate::options::Options;
 use crate::rng::Rng;
 use crate::state::SimState;
@@ -155,6 +153,11 @@ pub(crate) async fn restore_and_check(
     backups: BTreeMap<PartitionId, Backup>,
     mut newest: BTreeMap<PartitionId, Vec<u8>>,
 ) -> Result<BTreeMap<String, u64>, String> {
+    let end_of = |partition| {
+        let replicas = (0..cluster.count()).filter_map(|node_index| cluster.replica(node_index, partition));
+        replicas.map(|replica| replica.head().next).max().unwrap_or_default()
+    };
+    let ends: BTreeMap<PartitionId, Offset> = backups.keys().map(|id| (*id, end_of(*id))).collect();
     stop_all(cluster, &mut cluster.rng(71));
     let options = Options {
         nodes: 1,
@@ -179,10 +182,10 @@ pub(crate) async fn restore_and_check(
     let restoring = {
         let disk = disk.clone();
         let state = state.clone();
-        let mutant = cluster.options.mutant;
+        let (mutant, now) = (cluster.options.mutant, cluster.clock(0).wall());
         std::thread::spawn(move || {
             plant(mutant);
-            restore_node(&disk, &state, bytes)
+            restore_node(&disk, &state, now, bytes)
         })
     };
     let disabled = restoring.join().map_err(|_| "the restore panics".to_owned())??;
@@ -193,8 +196,8 @@ pub(crate) async fn restore_and_check(
     restored_cluster.start(0).await?;
     let mut restored = BTreeMap::new();
     for (partition, backup) in backups {
-        restored
-            .extend(check_restored_partition(&restored_cluster, cluster, partition, &backup.known).await?);
+        let (known, end) = (&backup.known, ends[&partition]);
+        restored.extend(check_restored_partition(&restored_cluster, cluster, partition, known, end).await?);
     }
     situation("a hub lives again from its backup");
     for (partition, device) in disabled {
@@ -212,49 +215,52 @@ pub(crate) async fn restore_and_check(
 /// Devices that may not connect, by partition.
 type Disabled = Vec<(PartitionId, String)>;
 
-/// Restores the rows and logs onto an empty node. Returns the devices that are disabled in the newest backup.
+/// Restores the backups onto an empty node at the time `now`. Returns the devices that are disabled in the newest backup.
 fn restore_node(
     disk: &MemDisk,
     state: &SimState,
+    now: TimestampMs,
     backups: BTreeMap<PartitionId, (Vec<u8>, Vec<u8>)>,
 ) -> Result<Disabled, String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
-    let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|error| text(&error))?;
     let mut options = LogOptions::new(Path::new(LOG));
     (options.segment_bytes, options.cache_bytes) = (8 << 10, 16 << 10);
     (options.reserve_bytes, options.writer) = (RESERVE_BYTES, WriterMode::Thread);
-    let opened = SegLog::open(Arc::new(disk.clone()), Arc::new(RealClock::new()), options);
-    let (log, _) = opened.map_err(|error| text(&error))?;
-    disk.create_dir_all(Path::new(FOLDER)).map_err(|error| text(&error))?;
+    let (log, _) = SegLog::open(Arc::new(disk.clone()), Arc::new(RealClock::new()), options).map_err(text)?;
+    disk.create_dir_all(Path::new(FOLDER)).map_err(text)?;
+    let restored = Restored::new(Arc::new(ManualClock::new(now)), false, now.0);
     let mut disabled = Vec::new();
     for (partition, (bytes, newest)) in backups {
-        let mut newer = Newer::new();
+        let mut newer = NewerAccess::default();
         let mut last = open(disk, &newest)?;
-        while let Chunk::Rows(rows) = last.next_chunk().map_err(|error| text(&error))? {
+        while let Chunk::Rows(rows) = last.next_chunk().map_err(text)? {
             for (kind, key, row) in rows {
-                note_newer(&mut newer, kind, &key, &row).map_err(|error| text(&error))?;
+                newer.note(kind, &key, &row).map_err(text)?;
                 let is_device = kind == KeyKind::Device && !key.contains(&0);
                 if is_device && DeviceRow::decode(row).is_ok_and(|row| row.spec.disabled) {
                     disabled.push((partition, String::from_utf8_lossy(&key).into_owned()));
                 }
             }
         }
-        let piece = open(disk, &bytes)?;
-        let last_entry = piece.meta().last.index.0;
-        let wishes = Wishes { newer: Some(newer), last_entry, ..Wishes::default() };
-        let mut renewal = PartitionRenewal::new(partition, wishes);
-        let restored =
-            fleetline_snapshot::restore(vec![piece], None, log.as_ref(), state, &mut |rows, out| {
-                renewal.rows(rows, state, out)
-            });
-        restored.map_err(|error| text(&error))?;
-        let group = GroupId::of_partition(partition);
-        let remains = Remains::of(log.as_ref(), state, group).map_err(|error| text(&error))?;
-        let lives = runtime.block_on(remains.live_again(log.as_ref(), NodeId(1)));
-        lives.map_err(|error| text(&error))?;
+        let copied = fleetline_snapshot::restore(
+            vec![open(disk, &bytes)?],
+            None,
+            log.as_ref(),
+            state,
+            &mut |rows, out| {
+                copy_rows(GroupId::of_partition(partition), rows, out);
+                Ok(())
+            },
+        );
+        let last_entry = copied.map_err(text)?.last.index.0;
+        restored.partition(state, partition, Some(newer), last_entry, FEATURE_LEVEL).map_err(text)?;
     }
-    disk.remove(Path::new(FILE)).map_err(|error| text(&error))?;
-    state.flush().map_err(|error| text(&error))?;
+    disk.remove(Path::new(FILE)).map_err(text)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let shifts = restored.shifts();
+    runtime
+        .map_err(text)?
+        .block_on(restored.finish(log.as_ref(), state, NodeId(1), &shifts))
+        .map_err(text)?;
     Ok(disabled)
 }
 
@@ -267,12 +273,14 @@ fn open(disk: &MemDisk, bytes: &[u8]) -> Result<SnapshotReader, String> {
     SnapshotReader::verified(path, &file, Part::Whole).map_err(|error| error.to_string())
 }
 
-/// Checks that a restored partition has the acknowledged records, and accepts new records.
+/// Checks that a restored partition has the acknowledged records, and accepts new records. The lost hub has issued the
+/// offsets before `lost_end`.
 async fn check_restored_partition(
     restored_cluster: &Rc<Cluster>,
     original: &Cluster,
     partition: PartitionId,
     known: &BTreeMap<String, u64>,
+    lost_end: Offset,
 ) -> Result<BTreeMap<String, u64>, String> {
     let clients = StreamClients::new(restored_cluster, partition);
     let new = clients
@@ -296,10 +304,9 @@ async fn check_restored_partition(
         );
         from = next;
     }
-    let last_before = known.values().copied().max().unwrap_or_default();
-    if !known.is_empty() && new <= last_before {
+    if new < lost_end.0 {
         return Err(format!(
-            "P3: after a restore offset {new} is assigned, although {last_before} was assigned before"
+            "P3: after a restore offset {new} is assigned, although the lost hub had reached {lost_end}"
         ));
     }
     // Retention may have deleted the oldest records before the backup.
@@ -307,17 +314,15 @@ async fn check_restored_partition(
     in_order.sort_unstable();
     let first =
         in_order.iter().position(|(_, body)| restored_offsets.contains_key(*body)).unwrap_or(in_order.len());
-    let mut last = 0;
     for (offset, body) in &in_order[first..] {
         let Some(now) = restored_offsets.get(*body) else {
             return Err(format!(
                 "P1: {body} was acknowledged at {offset} before the backup, and isn't restored"
             ));
         };
-        if *now <= last {
-            return Err(format!("P3: {body} is restored out of order"));
+        if now != *offset {
+            return Err(format!("P46: {body} was acknowledged at {offset}, and is restored at {now}"));
         }
-        last = *now;
     }
     if first == in_order.len() && original.options.retention_bytes == 0 && !in_order.is_empty() {
         return Err("P1: a restored partition has no record from before the backup".to_owned());

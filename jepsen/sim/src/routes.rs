@@ -79,8 +79,7 @@ pub(crate) async fn run(options: &Options, watch: &Watch) -> Result<Report, Stri
         sleep(DELIVERY_TIME).await;
         sender.send(&cluster, DEVICES);
     }
-    let restored = cluster
-        .restore(options, &[fleetline_delivery::DOCUMENTS, fleetline_kafka_frontend::DOCUMENTS].concat())?;
+    let restored = cluster.restore(options)?;
     sender.send(&restored, DEVICES);
     sleep(QUIET_TIME).await;
     check::permanent_endpoints(&restored, sender.sent).await?;

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_access::policy::default_policies;
-use fleetline_devices::after_restore::documents::DocumentKind;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::sas::{SasKey, generate_token};
+use fleetline_node::steps::document_kinds;
 use fleetline_runtime::Services;
 use fleetline_types::{FEATURE_LEVEL, PartitionId};
 use hyper::server::conn::http1;
@@ -92,14 +92,14 @@ impl Cluster {
 
     /// Backs up all partitions, kills all nodes, and starts new nodes from the backup. The records of every second partition
     /// move, as they can in a recovery.
-    pub(crate) fn restore(&self, options: &Options, kinds: &[DocumentKind]) -> Result<Cluster, String> {
+    pub(crate) fn restore(&self, options: &Options) -> Result<Cluster, String> {
         let mut backup = Vec::new();
         for partition in self.partitions() {
             let part = self.hub.back_up(partition);
             backup.push(if partition.0.is_multiple_of(2) { part.uncommitted_from(0) } else { part });
         }
         (1..=self.nodes).for_each(|node| self.kill(node));
-        let hub = self.hub.restore(&backup, kinds).map_err(|error| error.to_string())?;
+        let hub = self.hub.restore(&backup, &document_kinds()).map_err(|error| error.to_string())?;
         let restored = Cluster::of_hub(hub, self.services.clone(), options);
         restored.is_calm.set(true);
         Ok(restored)

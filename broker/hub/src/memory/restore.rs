@@ -6,17 +6,15 @@
 //! Not here: the backup format, and revocations that a newer backup knows of.
 
 use std::collections::BTreeMap;
-use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::Wishes;
-use fleetline_devices::after_restore::documents::{self, DocumentKind, Offsets};
-use fleetline_partition::PartitionRenewal;
+use fleetline_devices::after_restore::documents::{self, DocumentKind};
+use fleetline_partition::{PartitionRenewal, Shifts};
 use fleetline_state::memory::MemState;
 use fleetline_state::{RowKey, StateBatch, StateError, StateStore};
-use fleetline_streams::after_restore::{MovingRecords, Shift};
 use fleetline_types::{LogIndex, Offset, PartitionId};
 
 use super::{MemoryHub, MemoryOptions};
@@ -38,48 +36,28 @@ impl PartitionBackup {
         PartitionBackup { committed: Offset(first), ..self }
     }
 
-    fn copy_rows(&self, store: &dyn StateStore) -> Result<(), StateError> {
-        let mut rows = StateBatch::default();
-        for (RowKey { group, kind, key }, row) in self.rows.iter().cloned() {
-            rows.put(group, kind, key, row);
-        }
-        store.write(rows)
-    }
-
-    fn shift(&self, cluster_level: u32, now_ms: u64) -> Result<Shift, StateError> {
+    /// Converts the rows, except for the offsets inside documents, which need the shifts of all partitions.
+    fn renewed(&self, shifts: &mut Shifts, cluster_level: u32, now_ms: u64) -> Result<MemState, StateError> {
         let store = MemState::new();
-        self.copy_rows(&store)?;
-        Ok(MovingRecords::find(&store, self.id, cluster_level, self.committed)?.shift(now_ms))
-    }
-
-    /// Writes the rows into an empty store, and converts them.
-    fn write(&self, store: &dyn StateStore, shift: Shift, now_ms: u64) -> Result<(), StateError> {
-        self.copy_rows(store)?;
+        write_rows(&store, self.rows.clone())?;
         let wishes = Wishes { now_ms, last_entry: self.last_entry, ..Wishes::default() };
-        PartitionRenewal::new(self.id, wishes).in_place(store, shift)
+        PartitionRenewal::new(self.id, wishes).restore(
+            &store,
+            shifts,
+            cluster_level,
+            self.committed,
+            now_ms,
+        )?;
+        Ok(store)
     }
 }
 
-/// How the offsets of each partition move.
-struct Shifts(BTreeMap<u32, Shift>);
-
-impl Offsets for Shifts {
-    fn position(&self, partition: u32, offset: u64) -> u64 {
-        self.0.get(&partition).map_or(0, |shift| shift.position(Offset(offset)).0)
+fn write_rows(store: &dyn StateStore, rows: Vec<(RowKey, Bytes)>) -> Result<(), StateError> {
+    let mut batch = StateBatch::default();
+    for (RowKey { group, kind, key }, row) in rows {
+        batch.put(group, kind, key, row);
     }
-
-    fn record(&self, partition: u32, offset: u64) -> Option<u64> {
-        Some(self.0.get(&partition)?.record(Offset(offset))?.0)
-    }
-
-    fn gap(&self, partition: u32) -> Option<Range<Offset>> {
-        self.0.get(&partition)?.gap()
-    }
-
-    fn loss(&self, partition: u32) -> Option<RangeInclusive<u64>> {
-        let next = self.0.get(&partition)?.next().0;
-        Some(next..=next)
-    }
+    store.write(batch)
 }
 
 impl MemoryHub {
@@ -106,14 +84,13 @@ impl MemoryHub {
         let hub = self.empty_successor();
         let now_ms = hub.now_ms();
         let level = self.control.lock().settings.feature_level;
-        let mut shifts = Shifts(BTreeMap::new());
-        for part in backup {
-            let shift = part.shift(level, now_ms).map_err(|error| HubError::Internal(error.to_string()))?;
-            shifts.0.insert(part.id.0, shift);
-        }
-        for part in backup {
+        let mut shifts = Shifts::default();
+        let renewed: Result<Vec<MemState>, StateError> =
+            backup.iter().map(|part| part.renewed(&mut shifts, level, now_ms)).collect();
+        let renewed = renewed.map_err(|error| HubError::Internal(error.to_string()))?;
+        for (part, renewed) in backup.iter().zip(renewed) {
             hub.partition(part.id)?.restore(part, |store| {
-                part.write(store, shifts.0[&part.id.0], now_ms)?;
+                write_rows(store, renewed.rows())?;
                 documents::renew(store, part.id, kinds, &shifts)
             })?;
         }

@@ -10,31 +10,31 @@
 //! Documents come last, because a document in one partition may hold offsets of any other. `recovery` raises offsets and
 //! versions with the same [`Shifts`].
 //!
-//! Called by `restore`. Not here: choosing and reading backups.
+//! Called by `restore`, and by the simulation. Not here: choosing and reading backups.
 
 mod documents;
 mod settings;
-mod shifts;
 mod streams;
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use fleetline_cluster::ControlState;
-use fleetline_devices::after_restore::documents::NewerDocuments;
+use fleetline_devices::after_restore::documents::{NewerDocuments, renew as renew_documents};
 use fleetline_devices::after_restore::{Newer, Wishes, note_newer};
-use fleetline_partition::PartitionRenewal;
+use fleetline_env::Clock;
+use fleetline_log::NodeLog;
+use fleetline_partition::{PartitionRenewal, Shifts};
 use fleetline_raft_group::Remains;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
-use fleetline_streams::after_restore::MovingRecords;
 use fleetline_types::{GroupId, NodeId, Offset, PartitionId, Term};
 use parking_lot::Mutex;
 
 use crate::error::NodeError;
-use crate::storage::stores::Storage;
 
+pub use self::documents::document_kinds;
 pub(crate) use self::settings::is_app;
-pub(crate) use self::shifts::{RecoveredOffsets, Shifts};
 pub(crate) use self::streams::renew_streams;
 
 /// The era of a restore is the number of seconds since this Unix time.
@@ -53,25 +53,28 @@ pub(crate) fn now_ms() -> u64 {
 }
 
 /// The permissions in one partition of a newer backup.
-pub(crate) struct NewerAccess {
+pub struct NewerAccess {
     identities: Newer,
     documents: NewerDocuments,
 }
 
-impl NewerAccess {
-    pub(crate) fn new() -> NewerAccess {
-        NewerAccess { identities: Newer::new(), documents: NewerDocuments::new(&documents::kinds()) }
+impl Default for NewerAccess {
+    fn default() -> NewerAccess {
+        NewerAccess { identities: Newer::new(), documents: NewerDocuments::new(&document_kinds()) }
     }
+}
 
+impl NewerAccess {
     /// Takes any row of that partition.
-    pub(crate) fn note(&mut self, kind: KeyKind, key: &Bytes, row: &[u8]) -> Result<(), StateError> {
+    pub fn note(&mut self, kind: KeyKind, key: &Bytes, row: &[u8]) -> Result<(), StateError> {
         note_newer(&mut self.identities, kind, key, row)?;
         self.documents.note(kind, key, row)
     }
 }
 
 /// A hub that is being restored.
-pub(crate) struct Restored {
+pub struct Restored {
+    clock: Arc<dyn Clock>,
     started_ms: u64,
     keep_commands: bool,
     shifts: Mutex<Shifts>,
@@ -79,8 +82,12 @@ pub(crate) struct Restored {
 
 impl Restored {
     /// With `keep_commands`, pending cloud-to-device messages are kept.
-    pub(crate) fn new(keep_commands: bool, started_ms: u64) -> Restored {
-        Restored { started_ms, keep_commands, shifts: Mutex::default() }
+    pub fn new(clock: Arc<dyn Clock>, keep_commands: bool, started_ms: u64) -> Restored {
+        Restored { clock, started_ms, keep_commands, shifts: Mutex::default() }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.clock.wall().0
     }
 
     /// The time from which the new offsets are derived.
@@ -89,7 +96,7 @@ impl Restored {
     }
 
     /// The shifts of the partitions that were restored so far.
-    pub(crate) fn shifts(&self) -> Shifts {
+    pub fn shifts(&self) -> Shifts {
         self.shifts.lock().clone()
     }
 
@@ -110,7 +117,7 @@ impl Restored {
 
     /// Updates a partition whose rows were copied from the backup into `store`. `last_entry` is the last index of its log,
     /// and `cluster_level` the restored feature level. Returns notes for the operator.
-    pub(crate) fn partition(
+    pub fn partition(
         &self,
         store: &dyn StateStore,
         partition: PartitionId,
@@ -118,13 +125,11 @@ impl Restored {
         last_entry: u64,
         cluster_level: u32,
     ) -> Result<Vec<String>, NodeError> {
-        // A backup has only committed records.
-        let moving = MovingRecords::find(store, partition, cluster_level, Offset(u64::MAX))?;
-        let shift = self.shifts.lock().choose(partition, &moving, self.started_ms);
         let (newer, documents) = newer.map(|newer| (newer.identities, newer.documents)).unzip();
-        let wishes = Wishes { keep_commands: self.keep_commands, newer, now_ms: now_ms(), last_entry };
+        let wishes = Wishes { keep_commands: self.keep_commands, newer, now_ms: self.now_ms(), last_entry };
         let mut renewal = PartitionRenewal::new(partition, wishes);
-        renewal.in_place(store, shift)?;
+        // A backup has only committed records.
+        renewal.restore(store, &mut self.shifts.lock(), cluster_level, Offset(u64::MAX), self.started_ms)?;
         let mut lines = Vec::new();
         if renewal.dropped() > 0 {
             let messages = if renewal.dropped() == 1 { "message was" } else { "messages were" };
@@ -143,16 +148,15 @@ impl Restored {
 
     /// Converts the offsets inside documents, and makes `node` the only member of each group that it has. `all` has the
     /// shifts of the whole hub, including the partitions on other nodes. Returns notes for the operator.
-    pub(crate) async fn finish(
+    pub async fn finish(
         &self,
-        storage: &Storage,
+        log: &dyn NodeLog,
+        store: &dyn StateStore,
         node: NodeId,
         all: &Shifts,
     ) -> Result<Vec<String>, NodeError> {
-        let shifts = self.shifts();
-        let log = storage.log.as_ref();
-        let store = storage.store.as_ref();
-        shifts.partitions().try_for_each(|partition| all.renew_documents(store, partition))?;
+        let (shifts, kinds) = (self.shifts(), document_kinds());
+        shifts.partitions().try_for_each(|partition| renew_documents(store, partition, &kinds, all))?;
         store.flush()?;
         let control = log.state(GroupId::CONTROL).last.map(|_| GroupId::CONTROL);
         for group in control.into_iter().chain(shifts.partitions().map(GroupId::of_partition)) {
@@ -165,11 +169,12 @@ impl Restored {
                 remains.live_again(log, node).await?;
             }
         }
-        shifts.wait_for_clock().await;
+        tokio::time::sleep(shifts.time_to_pass(self.now_ms())).await;
         // The next restore must get another era.
         let next_second_ms = (self.started_ms / 1000 + 1) * 1000;
-        tokio::time::sleep(Duration::from_millis(next_second_ms.saturating_sub(now_ms()).min(1000))).await;
-        let warning = (!shifts.follow_clock()).then_some(WRONG_CLOCK);
+        tokio::time::sleep(Duration::from_millis(next_second_ms.saturating_sub(self.now_ms()).min(1000)))
+            .await;
+        let warning = (!shifts.follow_clock(self.now_ms())).then_some(WRONG_CLOCK);
         let offsets = all.first_after_gaps().map(|next| {
             format!("records keep their offsets, and new records get offsets from {next} on. {SPARK}")
         });
@@ -178,6 +183,6 @@ impl Restored {
 }
 
 /// Writes the rows of a backup unchanged. [`Restored::partition`] updates them afterwards.
-pub(crate) fn copy_rows(group: GroupId, rows: Vec<(KeyKind, Bytes, Bytes)>, out: &mut StateBatch) {
+pub fn copy_rows(group: GroupId, rows: Vec<(KeyKind, Bytes, Bytes)>, out: &mut StateBatch) {
     rows.into_iter().for_each(|(kind, key, row)| out.put(group, kind, key, row));
 }

@@ -17,11 +17,11 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use fleetline_backup::{Store, SurveyFolder};
+use fleetline_partition::Shifts;
 use fleetline_types::utc::format_time;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::backup::after_restore::Shifts;
 use crate::backup::layout::Layout;
 use crate::error::NodeError;
 

@@ -23,6 +23,7 @@ use fleetline_config::NodeConfig;
 use fleetline_env::real::{RealClock, RealDisk};
 use fleetline_env::{Disk, OpenMode};
 use fleetline_log::Past;
+use fleetline_partition::Shifts;
 use fleetline_pki::{Authority, DataCerts, Role};
 use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
@@ -34,7 +35,7 @@ use fleetline_types::{FEATURE_LEVEL, GroupId, NodeId, PartitionId, TimestampMs};
 use parking_lot::Mutex;
 
 use crate::addresses::{client_address, peer_address};
-use crate::backup::after_restore::{NewerAccess, Restored, Shifts, copy_rows, now_ms, renew_streams};
+use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, now_ms, renew_streams};
 use crate::backup::layout::{Layout, Size, space_needed};
 use crate::backup::parts::{PartNumber, RestorePart, Survey, Task};
 use crate::backup::point_in_time::{UntimedCut, first_piece, load_rows, next_piece, rewind, rewind_control};
@@ -154,7 +155,11 @@ pub async fn restore_as_requested(
         Some(part) => part.earlier_start(&directory).await?,
         None => None,
     };
-    let restored = Restored::new(options.keep_commands, earlier_start.unwrap_or_else(now_ms));
+    let restored = Restored::new(
+        Arc::new(RealClock::new()),
+        options.keep_commands,
+        earlier_start.unwrap_or_else(now_ms),
+    );
     let next = source.later.zip(options.at_ms);
     let second_round =
         source.backup.second_round().filter(|(cut_ms, _)| next.is_none_or(|(_, at_ms)| at_ms <= *cut_ms));
@@ -304,7 +309,8 @@ impl RestoreJob<'_> {
         }
         let mut shifts = Shifts::default();
         surveys.iter().flat_map(|survey| &survey.shifts).for_each(|of_part| shifts.extend(of_part));
-        report.extend(self.restored.finish(&storage, node, &shifts).await?);
+        report
+            .extend(self.restored.finish(storage.log.as_ref(), storage.store.as_ref(), node, &shifts).await?);
         self.certify(&data, &hub.state, node)?;
         let era = surveys.iter().map(|survey| survey.era).fold(own.era, u32::max);
         History { era, ..History::default() }.write(&data)?;
@@ -680,7 +686,7 @@ impl RestoreJob<'_> {
         let newer = match self.source.fetch_newest_rows(group).await? {
             None => None,
             Some(files) => {
-                let mut newer = NewerAccess::new();
+                let mut newer = NewerAccess::default();
                 if let Some(mut last) = open_last(&files)? {
                     each_row(&mut last, |kind, key, row| newer.note(kind, &key, &row))?;
                 }

@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use fleetline_cluster::ControlState;
 use fleetline_devices::after_restore::skip_lost_fences;
+use fleetline_env::real::RealClock;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::{Blocking, Remains};
 use fleetline_types::{GroupId, PartitionId, Term};
@@ -38,7 +39,7 @@ use crate::error::NodeError;
 use crate::recovery_record::{Progress, RecoveryRecord, Successor, given_up};
 use crate::replicas::LocalReplicas;
 use crate::storage::data_dir::DataDir;
-use crate::storage::stores::Storage;
+use crate::storage::stores::ReplicaStores;
 
 /// Holds the [`StoppedReplicas`].
 const FILE: &str = "stopped-replicas.json";
@@ -85,7 +86,7 @@ pub(crate) struct OnlineRecovery {
     pub(crate) control: Control,
     pub(crate) hosting: Arc<LocalReplicas>,
     pub(crate) data: DataDir,
-    pub(crate) storage: Storage,
+    pub(crate) storage: ReplicaStores,
     /// The number of device partitions.
     pub(crate) partitions: u32,
     pub(crate) era: u32,
@@ -191,8 +192,8 @@ impl OnlineRecovery {
         voted: Term,
         level: u32,
     ) -> Result<(), NodeError> {
-        let storage = &self.storage;
-        let numbers = Renumbering::begin_online(&self.data, storage, level)?;
+        let (storage, clock) = (&self.storage, RealClock::new());
+        let numbers = Renumbering::begin_online(&self.data, &clock, storage, level)?;
         for partition in partitions {
             let replica = Replica::look(storage, GroupId::of_partition(*partition))?;
             replica.remove_unusable(storage).await?;

@@ -15,16 +15,18 @@
 
 use std::collections::BTreeMap;
 
+use fleetline_env::Clock;
 use fleetline_log::NodeLog;
-use fleetline_partition::{Replayed, Salvage, renew_numbers};
+use fleetline_partition::{Replayed, Salvage, Shifts, renew_numbers};
 use fleetline_streams::StreamQuery;
 use fleetline_streams::after_restore::{MovingRecords, has_moved};
 use fleetline_types::{GroupId, LogId, Offset, PartitionId};
 
-use crate::backup::after_restore::{RecoveredOffsets, Shifts, now_ms};
+use super::journal::Journal;
+use super::offsets::RecoveredOffsets;
 use crate::error::NodeError;
 use crate::storage::data_dir::DataDir;
-use crate::storage::stores::Storage;
+use crate::storage::stores::ReplicaStores;
 
 /// Holds the [`Shifts`] of a recovery that hasn't finished.
 const JOURNAL: &str = "recovering.json";
@@ -49,9 +51,10 @@ pub(super) fn check_finished(data: &DataDir) -> Result<(), NodeError> {
 }
 
 /// The renumbering of one data directory.
-pub(super) struct Renumbering<'a> {
-    data: &'a DataDir,
-    storage: &'a Storage,
+pub(super) struct Renumbering<'a, J> {
+    journal: &'a J,
+    clock: &'a dyn Clock,
+    storage: &'a ReplicaStores,
     shifts: Shifts,
     /// By partition: the records before this offset are known to be committed.
     committed: BTreeMap<u32, u64>,
@@ -60,29 +63,31 @@ pub(super) struct Renumbering<'a> {
     is_online: bool,
 }
 
-impl<'a> Renumbering<'a> {
+impl<'a, J: Journal> Renumbering<'a, J> {
     /// Writes the journal with the shifts that the survivors `agreed` on, or continues an existing journal. `others_continue`
     /// says that the partitions which aren't renumbered keep running on other nodes. `level` is the feature level afterward.
     pub(super) fn begin(
-        data: &'a DataDir,
-        storage: &'a Storage,
+        journal: &'a J,
+        clock: &'a dyn Clock,
+        storage: &'a ReplicaStores,
         agreed: Shifts,
         others_continue: bool,
         level: u32,
-    ) -> Result<Renumbering<'a>, NodeError> {
-        let (shifts, damaged_at, committed) = match data.read_json(JOURNAL)? {
+    ) -> Result<Renumbering<'a, J>, NodeError> {
+        let (shifts, damaged_at, committed) = match journal.read(JOURNAL)? {
             Some(shifts) => (
                 shifts,
-                data.read_json(DAMAGE_JOURNAL)?.unwrap_or_default(),
-                data.read_json(COMMITTED_JOURNAL)?.unwrap_or_default(),
+                journal.read(DAMAGE_JOURNAL)?.unwrap_or_default(),
+                journal.read(COMMITTED_JOURNAL)?.unwrap_or_default(),
             ),
             None => (agreed, BTreeMap::new(), BTreeMap::new()),
         };
-        data.write_json(COMMITTED_JOURNAL, &committed)?;
-        data.write_json(DAMAGE_JOURNAL, &damaged_at)?;
-        data.write_json(JOURNAL, &shifts)?;
+        journal.write(COMMITTED_JOURNAL, &committed)?;
+        journal.write(DAMAGE_JOURNAL, &damaged_at)?;
+        journal.write(JOURNAL, &shifts)?;
         Ok(Renumbering {
-            data,
+            journal,
+            clock,
             storage,
             shifts,
             committed,
@@ -93,13 +98,14 @@ impl<'a> Renumbering<'a> {
 
     /// Like [`Renumbering::begin`], on a running node.
     pub(super) fn begin_online(
-        data: &'a DataDir,
-        storage: &'a Storage,
+        journal: &'a J,
+        clock: &'a dyn Clock,
+        storage: &'a ReplicaStores,
         level: u32,
-    ) -> Result<Renumbering<'a>, NodeError> {
+    ) -> Result<Renumbering<'a, J>, NodeError> {
         Ok(Renumbering {
             is_online: true,
-            ..Renumbering::begin(data, storage, Shifts::default(), true, level)?
+            ..Renumbering::begin(journal, clock, storage, Shifts::default(), true, level)?
         })
     }
 
@@ -109,7 +115,7 @@ impl<'a> Renumbering<'a> {
             let end = StreamQuery::new(self.storage.store.as_ref(), *partition).head()?.next;
             self.committed.entry(partition.0).or_insert(end.0);
         }
-        self.data.write_json(COMMITTED_JOURNAL, &self.committed)
+        self.journal.write(COMMITTED_JOURNAL, &self.committed)
     }
 
     /// Applies all readable entries of a partition. Returns `false` if its state can't be rebuilt.
@@ -128,7 +134,7 @@ impl<'a> Renumbering<'a> {
                 Replayed::UpToDamage(offset) => {
                     self.storage.store.flush()?;
                     self.offsets.damaged_at.insert(salvage.partition.0, offset.0);
-                    self.data.write_json(DAMAGE_JOURNAL, &self.offsets.damaged_at)?;
+                    self.journal.write(DAMAGE_JOURNAL, &self.offsets.damaged_at)?;
                     offset
                 }
             },
@@ -145,7 +151,7 @@ impl<'a> Renumbering<'a> {
         taken_over: &[PartitionId],
         given_up: &[PartitionId],
     ) -> Result<(), NodeError> {
-        let Storage { log, store, snapshots, .. } = self.storage;
+        let ReplicaStores { log, store, snapshots, .. } = self.storage;
         self.note_committed(taken_over)?;
         let mut applied = Vec::new();
         for &partition in taken_over {
@@ -169,7 +175,7 @@ impl<'a> Renumbering<'a> {
                     } else {
                         MovingRecords::find(store.as_ref(), partition, cluster_level, committed)?
                     };
-                    self.shifts.choose(partition, &moving, now_ms());
+                    self.shifts.choose(partition, &moving, self.clock.wall().0);
                     applied.push((partition, last));
                 }
                 None => {
@@ -177,11 +183,11 @@ impl<'a> Renumbering<'a> {
                 }
             }
         }
-        self.data.write_json(JOURNAL, &self.shifts)?;
+        self.journal.write(JOURNAL, &self.shifts)?;
         for partition in applied.iter().map(|(partition, _)| partition).chain(given_up) {
             if let Some(shift) = self.shifts.get(*partition) {
-                renew_numbers(store.as_ref(), *partition, shift, now_ms())?;
-                self.shifts.renew_recovered_documents(store.as_ref(), *partition, &self.offsets)?;
+                renew_numbers(store.as_ref(), *partition, shift, self.clock.wall().0)?;
+                self.offsets.renew_documents(store.as_ref(), *partition, &self.shifts)?;
             }
         }
         store.flush()?;
@@ -190,14 +196,13 @@ impl<'a> Renumbering<'a> {
             // An older snapshot file has the old numbers.
             snapshots
                 .remove_group(group)
-                .map_err(|error| NodeError::data(&self.data.path("snapshots"), error))?;
+                .map_err(|error| NodeError::data(&self.journal.path("snapshots"), error))?;
             purge(log.as_ref(), group, last).await?;
         }
-        self.shifts.wait_for_clock().await;
-        for journal in [JOURNAL, DAMAGE_JOURNAL, COMMITTED_JOURNAL].map(|name| self.data.path(name)) {
-            std::fs::remove_file(&journal).map_err(|error| NodeError::data(&journal, error))?;
-        }
-        Ok(())
+        tokio::time::sleep(self.shifts.time_to_pass(self.clock.wall().0)).await;
+        [JOURNAL, DAMAGE_JOURNAL, COMMITTED_JOURNAL]
+            .into_iter()
+            .try_for_each(|name| self.journal.remove(name))
     }
 }
 

@@ -22,7 +22,7 @@ use fleetline_types::{GroupId, LogId};
 use crate::backup::after_restore::copy_rows;
 use crate::control_group::ControlMachine;
 use crate::error::NodeError;
-use crate::storage::stores::Storage;
+use crate::storage::stores::ReplicaStores;
 
 /// Bytes of rows that are read at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -76,7 +76,7 @@ fn copy_of(store: &dyn StateStore, group: GroupId) -> Result<Arc<MemState>, Node
 
 /// The records of a partition that would move if this node's copy were chosen. Changes nothing.
 pub(super) fn preview_partition(
-    storage: &Storage,
+    storage: &ReplicaStores,
     partitions: u32,
     cluster_level: u32,
     remains: &Remains,
@@ -105,7 +105,7 @@ pub(super) fn preview_partition(
 }
 
 /// The control state after all readable entries, as far as it can be rebuilt. Changes nothing.
-pub(super) fn preview_control(storage: &Storage, control: &Remains) -> Result<ControlState, NodeError> {
+pub(super) fn preview_control(storage: &ReplicaStores, control: &Remains) -> Result<ControlState, NodeError> {
     if control.last.is_none() {
         return Ok(ControlState::default());
     }

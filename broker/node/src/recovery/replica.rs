@@ -9,12 +9,12 @@ use fleetline_types::{GroupId, NodeId};
 use futures::FutureExt;
 
 use crate::error::NodeError;
-use crate::storage::stores::Storage;
+use crate::storage::stores::ReplicaStores;
 
 /// A replica on a stopped node.
-pub(super) struct Replica {
+pub struct Replica {
     /// All of it, including the entries after damaged entries.
-    pub(super) remains: Remains,
+    pub remains: Remains,
     /// The part before its first damaged entry that isn't applied. Survivors compare their replicas by this part.
     pub(super) intact: Remains,
     /// The number of damaged entries whose changes the state doesn't have.
@@ -24,20 +24,24 @@ pub(super) struct Replica {
     installation: Installation,
 }
 
-fn snapshots(storage: &Storage, group: GroupId) -> SnapshotStore {
-    let Storage { log, store, snapshots, .. } = storage;
+fn snapshots(storage: &ReplicaStores, group: GroupId) -> SnapshotStore {
+    let ReplicaStores { log, store, snapshots, .. } = storage;
     SnapshotStore::new(group, snapshots.clone(), log.clone(), store.clone(), Blocking::Inline)
 }
 
 impl Replica {
+    /// Like [`Replica::inspect`], with a log that has its own writer thread. Blocks.
+    pub(super) fn look(storage: &ReplicaStores, group: GroupId) -> Result<Replica, NodeError> {
+        let replica = Replica::inspect(storage, group).now_or_never();
+        replica.expect("invariant: an inline installation blocks instead of waiting")
+    }
+
     /// Looks at a group. An interrupted snapshot installation is finished first, and entries with a spare copy are
-    /// repaired, as a start would do. Blocks.
-    pub(super) fn look(storage: &Storage, group: GroupId) -> Result<Replica, NodeError> {
+    /// repaired, as a start would do.
+    pub async fn inspect(storage: &ReplicaStores, group: GroupId) -> Result<Replica, NodeError> {
         let log = storage.log.as_ref();
         let store = storage.store.as_ref();
-        let installation = finish_installation(&snapshots(storage, group), log, store, group).now_or_never();
-        let installation =
-            installation.expect("invariant: an inline installation blocks instead of waiting")?;
+        let installation = finish_installation(&snapshots(storage, group), log, store, group).await?;
         let mut remains = Remains::including_damage(log, store, group)?;
         // Reading the entries has detected their damage.
         if remains.forgotten || !log.damaged(group, 1).is_empty() {
@@ -63,12 +67,12 @@ impl Replica {
     }
 
     /// Whether the replica can't continue without a leader on another node, or a recovery.
-    pub(super) fn has_loss(&self) -> bool {
+    pub fn has_loss(&self) -> bool {
         self.remains.forgotten || self.damaged > 0 || self.is_short
     }
 
     /// Deletes a damaged snapshot, and the replica too if that snapshot has replaced a part of it.
-    pub(super) async fn remove_unusable(&self, storage: &Storage) -> Result<(), NodeError> {
+    pub(super) async fn remove_unusable(&self, storage: &ReplicaStores) -> Result<(), NodeError> {
         let snapshots = snapshots(storage, self.group());
         match self.installation {
             Installation::Finished => {}

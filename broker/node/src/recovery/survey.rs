@@ -15,12 +15,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use fleetline_partition::Shifts;
 use fleetline_raft_group::Remains;
 use fleetline_streams::after_restore::MovingRecords;
 use fleetline_types::{GroupId, LogId, LogIndex, NodeId, Offset, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::after_restore::Shifts;
 use crate::storage::data_dir::Identity;
 
 /// The version of the survey file.

@@ -31,6 +31,25 @@ pub(crate) struct Storage {
     pub(crate) spares: Arc<SpareEntries>,
 }
 
+/// The stores that hold replicas, on any disk. A recovery needs no others.
+#[derive(Clone)]
+pub struct ReplicaStores {
+    /// The log.
+    pub log: Arc<dyn NodeLog>,
+    /// The state store.
+    pub store: Arc<dyn StateStore>,
+    /// The snapshot files.
+    pub snapshots: SnapshotDir,
+    /// The spare copies of recent changes.
+    pub spares: Arc<SpareEntries>,
+}
+
+impl From<Storage> for ReplicaStores {
+    fn from(Storage { log, store, snapshots, spares, .. }: Storage) -> ReplicaStores {
+        ReplicaStores { log, store, snapshots, spares }
+    }
+}
+
 pub(crate) fn open_storage(
     config: &NodeConfig,
     data: &DataDir,

@@ -135,7 +135,7 @@ impl Replication {
             control: control.clone(),
             hosting: hosting.clone(),
             data: data.clone(),
-            storage: storage.clone(),
+            storage: storage.clone().into(),
             partitions: identity.partitions,
             era: memory.era(),
         };

@@ -2,7 +2,9 @@
 //! (`after_restore` in `broker/state/streams` and `broker/state/devices`, and `reset_claim` in `broker/state/runs`).
 //! This module combines them.
 //!
-//! Called by `broker/node` (`after_restore`, `recovery`), and by the simulation.
+//! Called by `broker/node` (`after_restore`, `recovery`), and by the hub in memory.
+
+mod shifts;
 
 use bytes::Bytes;
 use fleetline_codec::DecodeError;
@@ -10,8 +12,10 @@ use fleetline_devices::OUTBOX_PRODUCER;
 use fleetline_devices::after_restore::{Renewal, Wishes, raise_versions};
 use fleetline_runs::reset_claim;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
-use fleetline_streams::after_restore::{Shift, move_stream};
-use fleetline_types::{GroupId, PartitionId, ProducerId};
+use fleetline_streams::after_restore::{MovingRecords, Shift, move_stream};
+use fleetline_types::{GroupId, Offset, PartitionId, ProducerId};
+
+pub use self::shifts::Shifts;
 
 /// For a recovery: raises the offsets and versions of a partition in `store`. Producers, sessions and commands stay, as
 /// they do after a crash. May be repeated.
@@ -45,6 +49,23 @@ impl PartitionRenewal {
     /// With these wishes for its devices.
     pub fn new(partition: PartitionId, wishes: Wishes) -> PartitionRenewal {
         PartitionRenewal { partition, devices: Renewal::new(GroupId::of_partition(partition), wishes) }
+    }
+
+    /// Adds the partition's shift at the time `now_ms` to `shifts`, and renews the partition with it. The records before
+    /// `committed` may keep their offsets.
+    ///
+    /// # Errors
+    /// When a row can't be read or written.
+    pub fn restore(
+        &mut self,
+        store: &dyn StateStore,
+        shifts: &mut Shifts,
+        cluster_level: u32,
+        committed: Offset,
+        now_ms: u64,
+    ) -> Result<(), StateError> {
+        let moving = MovingRecords::find(store, self.partition, cluster_level, committed)?;
+        self.in_place(store, shifts.choose(self.partition, &moving, now_ms))
     }
 
     /// Renews a partition whose rows are in `store` as the backup has them.

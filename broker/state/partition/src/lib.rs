@@ -44,7 +44,7 @@ mod salvage;
 mod time;
 mod topics;
 
-pub use after_restore::{PartitionRenewal, renew_numbers};
+pub use after_restore::{PartitionRenewal, Shifts, renew_numbers};
 pub use compaction::{CompactionPolicy, Compactor, Survivors};
 pub use consumer_groups::{assigned, claimed, described, joining};
 pub use guarded_append::guarded_entry;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader};
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_types::streams::group_of_start_marker;
-use fleetline_types::{Gaps, GroupId, MemberId, Offset, PartitionId, ProducerId, mutant};
+use fleetline_types::{Gaps, GroupId, MemberId, Offset, PartitionId, ProducerId};
 
 pub use self::shift::{MovingRecords, STEP, Shift};
 use crate::consumer_group::ConsumerGroup;
@@ -45,16 +45,12 @@ struct Movement {
 }
 
 impl Movement {
-    fn new(step: u64, gap_start: Option<Offset>) -> Movement {
-        Movement {
-            step: if mutant("a restored stream gives its offsets again") { 0 } else { step },
-            gap_start,
-        }
-    }
-
     fn of(shift: Shift) -> Movement {
         let moves_nothing = shift.leaves_gap && shift.start == shift.end;
-        Movement::new(if moves_nothing { 0 } else { shift.step() }, shift.gap().map(|gap| gap.start))
+        Movement {
+            step: if moves_nothing { 0 } else { shift.step() },
+            gap_start: shift.gap().map(|gap| gap.start),
+        }
     }
 
     fn record(self, offset: Offset) -> Offset {
@@ -194,7 +190,7 @@ pub fn renew(
     row: &Bytes,
     outbox: ProducerId,
 ) -> Result<Option<(Bytes, Bytes)>, DecodeError> {
-    renew_by(Movement::new(STEP, None), kind, key, row, &|producer| producer == outbox)
+    renew_by(Movement { step: STEP, gap_start: None }, kind, key, row, &|producer| producer == outbox)
 }
 
 fn renew_by(

@@ -216,7 +216,9 @@ impl LedgerClients {
                     self.expect(checked);
                     found.push((record.offset, number));
                 }
-                if !found.iter().map(|(offset, _)| *offset).eq(from..next) {
+                // A read in a recovery's gap continues after the gap.
+                let first = replica.gaps().skip(Offset(from)).0.min(next);
+                if !found.iter().map(|(offset, _)| *offset).eq(first..next) {
                     self.expect(Err(format!(
                         "P3: a read leads from {from} to {next} with the records {found:?}"
                     )));
@@ -226,7 +228,7 @@ impl LedgerClients {
             Err(HubError::OffsetGone { start, .. }) => {
                 if from >= replica.head().start.0 {
                     situation("a reader is told that records are lost");
-                    self.expect(self.ledger.borrow().check_skipped(from..start.0));
+                    self.expect(self.ledger.borrow().check_skipped(from..start.0, &replica.gaps()));
                 }
                 Ok((Vec::new(), start.0))
             }

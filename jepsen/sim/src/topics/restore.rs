@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_mqtt::QoS;
+use fleetline_node::steps::document_kinds;
 use fleetline_session::{Door, Event, Session};
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
@@ -207,7 +208,7 @@ async fn back_up_and_restore(
     phase.send_replace(Phase::Paused);
     sleep(SAVE_TIME).await;
     (1..=cluster.nodes).for_each(|node| cluster.kill(node));
-    let hub = cluster.hub.restore(&backup, fleetline_topics_service::DOCUMENTS);
+    let hub = cluster.hub.restore(&backup, &document_kinds());
     Ok(Cluster::of_hub(hub.map_err(|error| error.to_string())?, options))
 }
 

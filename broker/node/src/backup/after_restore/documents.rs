@@ -2,7 +2,8 @@
 
 use fleetline_devices::after_restore::documents::DocumentKind;
 
-pub(super) fn kinds() -> Vec<DocumentKind> {
+/// How a restore or a recovery treats each kind of document.
+pub fn document_kinds() -> Vec<DocumentKind> {
     [
         fleetline_amqp_frontend::DOCUMENTS,
         fleetline_delivery::DOCUMENTS,
@@ -81,7 +82,7 @@ mod tests {
         let mut files = Vec::new();
         sources(&root.join("broker"), &mut files);
         sources(&root.join("protocol/topics"), &mut files);
-        let kinds = kinds();
+        let kinds = document_kinds();
         let mut used = BTreeSet::new();
         let mut undeclared = Vec::new();
         for file in files {

@@ -113,6 +113,7 @@ impl Shift {
         let by_clock = lowest_unused(now_ms);
         let is_plausible = by_clock > end && (STEP..=HIGHEST_START).contains(&by_clock.0);
         let to = if is_plausible { by_clock } else { Offset(end.0.saturating_add(STEP)) };
+        let to = if mutant("a restored stream gives its offsets again") { start } else { to };
         Shift { start, end, to, leaves_gap: false }
     }
 
