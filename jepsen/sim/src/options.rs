@@ -552,6 +552,7 @@ fn faults_of_one_node(bug: &str) -> Option<Vec<Fault>> {
         "a single node discards the entries before damage"
         | "a lost tail costs an only voter its earlier entries"
         | "readers wait forever for a lost record"
+        | "a repeated recovery purges an entry that it hasn't applied"
         | "a recovery refuses the batches after a damaged batch" => vec![Fault::Rot, Fault::BadBlock],
         "a corrected clock is followed only gradually" => vec![Fault::ClockStep],
         _ => return None,

@@ -110,6 +110,7 @@ const MUTANTS: &[&str] = &[
     // Recoveries.
     "a recovery ignores a snapshot that is being installed",
     "a recovery refuses the batches after a damaged batch",
+    "a repeated recovery purges an entry that it hasn't applied",
     // Operators.
     "a living node may be given up",
     "a node may be given up although a majority needs it",

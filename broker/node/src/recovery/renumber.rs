@@ -20,7 +20,7 @@ use fleetline_log::NodeLog;
 use fleetline_partition::{Replayed, Salvage, Shifts, renew_numbers};
 use fleetline_streams::StreamQuery;
 use fleetline_streams::after_restore::{MovingRecords, has_moved};
-use fleetline_types::{GroupId, LogId, Offset, PartitionId};
+use fleetline_types::{GroupId, LogId, Offset, PartitionId, mutant};
 
 use super::journal::Journal;
 use super::offsets::RecoveredOffsets;
@@ -120,20 +120,23 @@ impl<'a, J: Journal> Renumbering<'a, J> {
 
     /// Applies all readable entries of a partition. Returns `false` if its state can't be rebuilt.
     fn apply(&mut self, salvage: &Salvage<'_>) -> Result<bool, NodeError> {
-        // An interrupted run has applied them. Its moved checkpoints must not be taken for checkpoints after the damage.
-        if let Some(shift) = self.shifts.get(salvage.partition)
-            && has_moved(salvage.store.as_ref(), salvage.partition, shift)?
-        {
+        let partition = salvage.partition;
+        // After the move, only this run's take-over is left to apply. The moved checkpoints must not be taken for checkpoints
+        // after the damage.
+        let moved =
+            self.shifts.get(partition).map(|shift| has_moved(salvage.store.as_ref(), partition, shift));
+        let is_moved = moved.transpose()? == Some(true);
+        if is_moved && mutant("a repeated recovery purges an entry that it hasn't applied") {
             return Ok(true);
         }
-        let damaged_at = match self.offsets.damaged_at.get(&salvage.partition.0) {
+        let damaged_at = match self.offsets.damaged_at.get(&partition.0).filter(|_| !is_moved) {
             Some(offset) => Offset(*offset),
             None => match salvage.apply_intact()? {
                 Replayed::Completely(_) => return Ok(true),
                 Replayed::StateLost => return Ok(false),
                 Replayed::UpToDamage(offset) => {
                     self.storage.store.flush()?;
-                    self.offsets.damaged_at.insert(salvage.partition.0, offset.0);
+                    self.offsets.damaged_at.entry(partition.0).or_insert(offset.0);
                     self.journal.write(DAMAGE_JOURNAL, &self.offsets.damaged_at)?;
                     offset
                 }
