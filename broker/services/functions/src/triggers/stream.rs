@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Invariants:
-//! 1. A partition's batches are processed in order. The next batch starts once the previous checkpoint is stored.
+//! 1. A partition's batches are processed in order. The next batch starts once the previous batch's changes are stored.
 //! 2. A batch's changes to its own partition are in the entry that stores its checkpoint, so they are applied exactly
 //!    once (P15). A fenced run changes nothing.
 //! 3. The checkpoint passes a record only if its function succeeded, or if the same entry appends it as a poison
@@ -23,6 +23,7 @@
 mod attempt;
 mod batch;
 mod batch_size;
+mod checkpoint;
 mod checkpoint_move;
 mod commit;
 mod consumer_group;

@@ -22,5 +22,6 @@ mod scaling;
 mod services;
 mod stream;
 mod timers;
+mod waiting_checkpoints;
 mod workflow_api;
 mod world;

@@ -52,7 +52,7 @@ impl Cursor {
         Cursor { partition, position, ready, skipped_from: position, skipped_at, shown: None }
     }
 
-    /// Call this only when all batches that were given out are committed.
+    /// Call this only when all batches that were given out are processed.
     fn show_position(&mut self, function: &StreamFunction) {
         let next = self.ready.front().map_or(self.position, |record| record.offset);
         let shown = self.shown.get_or_insert_with(|| function.stats.add_run(self.partition, next));

@@ -8,7 +8,7 @@
 //! invocations (`batch_size.rs`). For a single record, that is a failure. The size is checked before any output is
 //! delivered.
 //!
-//! Not here: the commits (`store`), and resent poison records (`resend`).
+//! Not here: the commits (`store`, `checkpoint`), and resent poison records (`resend`).
 
 mod resend;
 mod store;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_bindings::delivery::{Appender, DeliveryError};
 use fleetline_bindings::placement::{self, Outside, Placed};
-use fleetline_devices::{Commit, ErrorReply, Op};
+use fleetline_devices::{Commit, Op};
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_types::{MemberId, PartitionId, TimestampMs};
 use fleetline_worker::LogLevel;
@@ -29,7 +29,8 @@ use tokio::sync::mpsc;
 use super::attempt::{Attempted, Job, attempt};
 use super::batch::{Cursor, Filled, RecordBatch};
 use super::batch_size::BatchSize;
-use super::commit::{Committed, Owner};
+use super::checkpoint::Checkpoint;
+use super::commit::Owner;
 use super::dead_letters::{DeadLetters, Resent};
 use super::{Stop, StreamFunction, poison};
 use crate::bindings::hub_outputs::{Delay, HubOutputs, Rejected};
@@ -76,8 +77,9 @@ pub(crate) struct Run {
     appender: Appender,
     delay: Delay,
     state: KeyedState,
-    /// The checkpoint.
+    /// The records before this offset are processed.
     position: u64,
+    checkpoint: Arc<Checkpoint>,
     origin: Origin,
     dead_letters: DeadLetters,
 }
@@ -106,6 +108,8 @@ struct Settled<'a> {
     rejected: Vec<Rejected>,
     state: BTreeMap<String, Option<Bytes>>,
     poisoned: u64,
+    /// Whether the checkpoint can wait, because a repetition would repeat only the invocation and its messages to browsers.
+    may_wait: bool,
 }
 
 impl Run {
@@ -129,7 +133,9 @@ impl Run {
             host: function.core.host_name().into(),
         };
         let (dead_letters, resent, resending) = DeadLetters::open(&function, partition, epoch);
+        let checkpoint = Arc::new(Checkpoint::new(function.clone(), partition, epoch, stop.clone()));
         let mut run = Run {
+            checkpoint: checkpoint.clone(),
             dead_letters,
             stop,
             partition,
@@ -144,7 +150,7 @@ impl Run {
         match run.take(member).await {
             Ok(()) => tokio::select! {
                 biased;
-                ended = run.process(resent) => ended,
+                ended = checkpoint.store_during(run.process(resent)) => ended,
                 () = resending => Ended::Fenced,
             },
             Err(ended) => ended,
@@ -152,7 +158,7 @@ impl Run {
     }
 
     fn owner(&self) -> Owner<'_> {
-        Owner { function: &self.function, partition: self.partition, epoch: self.epoch }
+        self.checkpoint.owner()
     }
 
     fn outputs(&self) -> HubOutputs<'_, impl Fn() -> bool + Send + Sync> {
@@ -215,11 +221,13 @@ impl Run {
                 first.0
             }
         };
+        self.checkpoint.start_at(self.position).await;
         if app.keeps_state() {
             let devices = core.devices.as_ref();
             let state =
                 KeyedState::read(devices, &app.name, app.incarnation, &spec.name, self.partition).await;
-            self.state = state.map_err(|error| HubError::Unavailable(error.to_string()))?;
+            self.state =
+                state.map_err(|error| HubError::Unavailable(format!("the function's state ({error})")))?;
         }
         Ok(true)
     }
@@ -238,8 +246,7 @@ impl Run {
             let outcome = match filled {
                 Filled::Stopped => return Ended::Released,
                 Filled::Skipped(next) => {
-                    let commit = self.owner().make(self.position, next, Vec::new());
-                    self.commit(&commit).await.map(|_| self.position = next)
+                    self.checkpoint.commit(next, Vec::new()).await.map(|_| self.position = next)
                 }
                 Filled::Batch(batch) if function.trigger.many => {
                     self.many(batch, &mut cursor, &mut size).await
@@ -248,24 +255,6 @@ impl Run {
             };
             if let Err(ended) = outcome {
                 return ended;
-            }
-        }
-    }
-
-    /// Applies a commit, and returns the changes that it has rejected, by their position.
-    async fn commit(&self, commit: &Commit) -> Result<Vec<(usize, ErrorReply)>, Ended> {
-        match self.owner().commit(commit, &mut self.stop.clone()).await {
-            Committed::Done(errors) => Ok(errors),
-            Committed::Fenced => Err(Ended::Fenced),
-            Committed::Stopped => Err(Ended::Released),
-            // One owner can't have two runs. Whatever the cause is, claim the partition again.
-            Committed::Moved(to) => {
-                tracing::warn!(partition = %self.partition, at = commit.first, to, "checkpoint moved without this run");
-                Err(Ended::Fenced)
-            }
-            Committed::Refused(reason) => {
-                tracing::error!(partition = %self.partition, reason, "a commit within its limits was rejected");
-                Err(Ended::Fenced)
             }
         }
     }
@@ -405,11 +394,18 @@ impl Run {
     /// Delivers the outputs that precede the commit.
     async fn settle<'a>(&self, checked: Checked, records: &'a [StreamRecord]) -> Result<Settled<'a>, Ended> {
         let Checked { commit, share, outside, writes, state } = checked;
+        let is_for_browsers = |output: &Outside| matches!(output, Outside::Message { .. });
+        let has_lasting_outputs = !writes.is_empty() || !outside.iter().all(is_for_browsers);
+        if has_lasting_outputs && self.function.trigger.many {
+            // The IDs of the outputs come from the batch's first offset, so a repetition must start there too.
+            self.checkpoint.flush().await?;
+        }
+        let may_wait = !has_lasting_outputs && commit.changes.ops.is_empty();
         let poisoned = self.write(&writes, records).await?;
         let first_index = outside.len();
         let rejected = self.deliver(outside).await?;
         let own = (first_index..).zip(commit.changes.ops.into_iter().filter_map(|item| item.op)).collect();
-        Ok(Settled { records, next: commit.next, share, own, rejected, state, poisoned })
+        Ok(Settled { records, next: commit.next, share, own, rejected, state, poisoned, may_wait })
     }
 
     /// Checks that the outputs of an attempt fit into an entry.

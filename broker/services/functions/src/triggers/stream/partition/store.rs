@@ -20,7 +20,7 @@ use crate::bindings::records::StreamRecord;
 const COMMIT_DELAY: Duration = Duration::from_millis(50);
 
 impl Run {
-    /// Commits results as they finish, and returns the checkpoint. Each result comes with its position in the batch.
+    /// Commits results as they finish, and returns the new position. Each result comes with its position in the batch.
     pub(super) async fn store_in_order(
         &self,
         mut finished: mpsc::Receiver<(usize, Settled<'_>)>,
@@ -48,8 +48,13 @@ impl Run {
         Ok(position)
     }
 
-    /// Commits the results that follow the checkpoint `position`, and returns the new checkpoint.
+    /// Commits the results that follow `position`, and returns the new position.
     pub(super) async fn store(&self, mut position: u64, mut results: Vec<Settled<'_>>) -> Result<u64, Ended> {
+        if let Some(last) = results.last()
+            && results.iter().all(|result| result.may_wait && result.rejected.is_empty())
+        {
+            return self.checkpoint.advance(last.next).await.map(|()| last.next);
+        }
         while !results.is_empty() {
             let fitting = fitting_into_entry(&results);
             let admitted = self.admit_commands(&mut results[..fitting]).await?;
@@ -72,8 +77,7 @@ impl Run {
                     return Err(Ended::Released);
                 }
             }
-            let commit = self.owner().make(position, next, ops);
-            let errors = self.commit(&commit).await?;
+            let (commit, errors) = self.checkpoint.commit(next, ops).await?;
             if poisoned > 0 {
                 self.function.stats.poisoned(poisoned);
             }
