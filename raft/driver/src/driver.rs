@@ -49,9 +49,9 @@ use self::peer_calls::{CallLimits, OpenCalls};
 use self::quiesce::Resting;
 use self::snapshot_receiver::Receiving;
 use self::torn_write::VoteRestriction;
-use crate::deferred_appends::Moments;
 use crate::heartbeats::Heartbeats;
 use crate::messages;
+use crate::send_schedule::Moments;
 use crate::transfer_progress::{Transfer, Transfers};
 use crate::transfer_rate::TransferRate;
 use crate::transfer_slots::TransferSlots;
@@ -203,7 +203,7 @@ impl Driver {
             transport: self.transport.clone(),
             heartbeats: self.heartbeats.clone(),
             moments: self.moments,
-            transfer_began: Arc::default(),
+            hurry: Arc::default(),
             config: self.options.config.clone(),
             snapshots,
             acknowledged: Arc::default(),

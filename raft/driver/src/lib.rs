@@ -4,8 +4,8 @@
 //! through the returned [`fleetline_raft_group::Group`] handles.
 //!
 //! The driver turns openraft's calls into peer messages (`network`), and peer messages into calls on groups
-//! (`inbound`). It coalesces heartbeats (`heartbeats`), batches the appends to third replicas
-//! (`deferred_appends`) and quiesces idle groups (`quiesce`). It transfers snapshots
+//! (`inbound`). It coalesces heartbeats (`heartbeats`), decides when each append leaves
+//! (`send_schedule`) and quiesces idle groups (`quiesce`). It transfers snapshots
 //! (`snapshot_transfer`) at a limited rate (`transfer_rate`), and fetches damaged entries (`fetch_entries`). It also
 //! asks leaders for their membership (`leader_confirmation`) and carries calls between brokers (`peer_calls`).
 //!
@@ -20,13 +20,12 @@
 #![deny(missing_docs)]
 
 mod adaptive_throttle;
-mod commit_notices;
-mod deferred_appends;
 mod driver;
 mod heartbeats;
 mod messages;
 mod replica_phase;
 mod resend;
+mod send_schedule;
 mod transfer_progress;
 mod transfer_rate;
 mod transfer_slots;

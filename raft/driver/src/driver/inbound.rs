@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 
 use super::{Driver, GroupEntry};
 use super::{leader_confirmation, log_rollback, torn_write};
-use crate::commit_notices::without_later_commit;
 use crate::messages::{self, MessageError};
+use crate::send_schedule::without_later_commit;
 
 /// The maximum number of appends in a group's inbox. A leader keeps fewer in flight.
 const INBOX_MAX: usize = 256;

@@ -1,6 +1,7 @@
 //! Implements openraft's network interface on the peer transport, for the requests of leaders and candidates.
 
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -24,11 +25,10 @@ use tokio::time::Instant;
 use super::log_rollback::{self, Acknowledged, Rollbacks};
 use super::snapshot_transfer;
 use super::{Driver, GroupEntry};
-use crate::commit_notices::{self, Consumers};
-use crate::deferred_appends::{Moments, deferred};
 use crate::heartbeats::Heartbeats;
 use crate::messages;
 use crate::resend;
+use crate::send_schedule::{Follower, Moments, scheduled};
 use crate::transfer_progress::Transfers;
 use crate::transfer_rate::TransferRate;
 use crate::transfer_slots::TransferSlots;
@@ -45,8 +45,8 @@ pub(crate) struct NetworkFactory {
     pub(crate) transport: Arc<dyn PeerTransport>,
     pub(crate) heartbeats: Arc<Heartbeats>,
     pub(crate) moments: Moments,
-    /// Notified when this replica asks another to lead.
-    pub(crate) transfer_began: Arc<Notify>,
+    /// See [`Follower::hurry`].
+    pub(crate) hurry: Arc<Notify>,
     /// Its `reply_timeout` is for heartbeats and vote requests: the limits that openraft suggests are too short for a slow link.
     pub(crate) config: fleetline_raft_group::GroupConfig,
     pub(crate) snapshots: Arc<SnapshotStore>,
@@ -63,7 +63,8 @@ pub(crate) struct PeerClient {
     target: NodeId,
     /// Empty appends go out together with those of other groups.
     coalesce: bool,
-    consumers: Consumers,
+    /// The peer has reported that its replica has no consumers.
+    is_unread: AtomicBool,
     rollbacks: Rollbacks,
 }
 
@@ -125,25 +126,9 @@ impl PeerClient {
             factory: factory.clone(),
             target: NodeId(target),
             coalesce,
-            consumers: Consumers::default(),
+            is_unread: AtomicBool::new(false),
             rollbacks: factory.acknowledged.rollbacks(NodeId(target)),
         }
-    }
-
-    /// Whether no commit, consumer or leadership transfer waits for this peer.
-    fn may_wait(&self) -> bool {
-        self.consumers.are_absent()
-            && self.factory.acknowledged.has_faster_than(self.target)
-            && self
-                .factory
-                .entry()
-                .is_some_and(|entry| entry.group.has_three_voters() && !entry.group.is_transferring())
-    }
-
-    /// Whether nobody on this peer waits for the latest entries. Its gateway reads other changes than records, such as fences.
-    fn may_apply_late(&self) -> bool {
-        self.consumers.are_absent()
-            && self.factory.entry().is_some_and(|entry| entry.group.proposes_only_records())
     }
 
     /// Records how far the peer has acknowledged the log, and notifies the peer if it has lost acknowledged entries.
@@ -206,7 +191,9 @@ impl PeerClient {
     async fn append_answer(&self, reply: ReplyFuture) -> RpcResult<AppendResponse> {
         let answer = reply.await.map_err(unreachable)?;
         let answer: pb::AppendResponse = messages::decode(&answer).map_err(unreachable)?;
-        self.consumers.report(answer.unread);
+        if self.is_unread.swap(answer.unread, Ordering::Relaxed) && !answer.unread {
+            self.factory.hurry.notify_waiters();
+        }
         messages::append_response_from_pb(answer).map_err(unreachable)?.map_err(refused)
     }
 
@@ -280,6 +267,26 @@ impl PeerClient {
         }
         let answer = messages::decode(&answer).map_err(unreachable)?;
         messages::vote_response_from_pb(answer).map_err(unreachable)?.map_err(refused)
+    }
+}
+
+impl Follower for PeerClient {
+    fn has_consumers(&self) -> bool {
+        !self.is_unread.load(Ordering::Relaxed)
+    }
+
+    fn is_spare(&self) -> bool {
+        let is_stable =
+            |entry: Arc<GroupEntry>| entry.group.has_three_voters() && !entry.group.is_transferring();
+        self.factory.acknowledged.has_faster_than(self.target) && self.factory.entry().is_some_and(is_stable)
+    }
+
+    fn gets_only_records(&self) -> bool {
+        self.factory.entry().is_some_and(|entry| entry.group.proposes_only_records())
+    }
+
+    fn hurry(&self) -> &Notify {
+        &self.factory.hurry
     }
 }
 
@@ -358,10 +365,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         }
         let lane = Lane::append_of(this.factory.group);
         let rollbacks = this.rollbacks.count();
-        let input =
-            Box::pin(deferred(input, this.factory.moments, &this.factory.transfer_began, || this.may_wait()));
-        let answers = commit_notices::with_entries(input, &this.consumers)
-            .map(commit_notices::fewer_commits(|| this.may_apply_late()))
+        let answers = scheduled(input, this.factory.moments, this)
             .enumerate()
             .then(move |(number, request)| async move {
                 let range = append_range(&request);
@@ -447,7 +451,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<openraft::raft::TransferLeaderResponse<TypeConfig>> {
-        self.factory.transfer_began.notify_waiters();
+        self.factory.hurry.notify_waiters();
         let head = pb::TransferRequest {
             from: Some(messages::vote_to_pb(request.from_leader())),
             to: *request.to_node_id(),

@@ -3,7 +3,7 @@
 //! | Fault | Guard |
 //! |---|---|
 //! | A leader changes the members before its first commit | `Group` waits for that commit |
-//! | An old leader's append carries a later commit (issue 2245) | `commit_notices::without_later_commit` |
+//! | An old leader's append carries a later commit (issue 2245) | `send_schedule::without_later_commit` |
 //! | Apply overtakes a queued snapshot (issue 2116) | `snapshot_receiver` installs one snapshot at a time |
 //! | An answer from before a follower's rollback counts | `network` discards it |
 //! | An old answer counts for a later commit-only append, and confirms a read | `Group` checks when the request left |
