@@ -38,7 +38,12 @@ pub fn tick(period: Duration) -> Sleep {
 
 /// Waits for the end of the period that contains `at`.
 pub fn tick_after(at: Instant, period: Duration) -> Sleep {
-    sleep_until(period_start(origin(), at, period) + period)
+    sleep_until(period_end(at, period))
+}
+
+/// The end of the period that contains `at`.
+pub fn period_end(at: Instant, period: Duration) -> Instant {
+    period_start(origin(), at, period) + period
 }
 
 /// Ticks at once, and then once per period. Missed ticks are not repeated.

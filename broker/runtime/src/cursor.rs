@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use fleetline_devices::{Bulk, BulkItem, Commit, DeviceReply, Op, Request};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::{DeviceHub, answered};
+use fleetline_hub::periodic;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom};
 use fleetline_types::{MemberId, Offset, PartitionId, Term, TimestampMs};
 use tokio::time::Instant;
@@ -246,9 +247,16 @@ impl<S: CursorStore> Cursor<S> {
         self.saved == self.position_to_save()
     }
 
-    /// Whether the cursor has moved, and was last saved at least `interval` ago.
+    /// Whether the cursor has moved, and the `interval` of its last save has ended.
     pub fn is_due(&self, interval: Duration) -> bool {
-        !self.is_saved() && self.saved_at.elapsed() >= interval
+        self.due_in(interval).is_some_and(|left| left.is_zero())
+    }
+
+    /// The time until the cursor is due, if it has moved. The intervals of all cursors of a node end together, so that their saves
+    /// share a sync.
+    pub fn due_in(&self, interval: Duration) -> Option<Duration> {
+        let left = || periodic::period_end(self.saved_at, interval).saturating_duration_since(Instant::now());
+        (!self.is_saved()).then(left)
     }
 
     /// Saves the current position.

@@ -176,7 +176,7 @@ impl Follower {
         handler: &mut impl Stage<S>,
     ) -> Result<(), HubError> {
         let wait =
-            if cursor.is_saved() { IDLE_READ_TIMEOUT } else { self.save_interval.min(IDLE_READ_TIMEOUT) };
+            cursor.due_in(self.save_interval).map_or(IDLE_READ_TIMEOUT, |left| left.min(IDLE_READ_TIMEOUT));
         let hub = cluster.hub();
         let page = Page::read(&*hub, cursor.partition(), cursor.next, self.read_bytes, wait).await?;
         if page.skipped > 0 {

@@ -283,8 +283,8 @@ impl Follower {
 
     /// Reads one page, and delivers what it can.
     async fn step(&mut self, cursor: &mut Cursor<Checkpoint>, turn: Turn) -> Result<Wait, HubError> {
-        let timeout =
-            if self.courier.has_delivered && !cursor.is_saved() { SAVE_INTERVAL } else { IDLE_READ_TIMEOUT };
+        let save_in = cursor.due_in(SAVE_INTERVAL).filter(|_| self.courier.has_delivered);
+        let timeout = save_in.unwrap_or(IDLE_READ_TIMEOUT);
         let read = Page::read(&*self.hub, self.partition, cursor.next, READ_BYTES, timeout);
         let Some(page) = self.gate.unless_paused(read).await.transpose()? else { return Ok(Wait::Nothing) };
         // The setting may have changed during the read.

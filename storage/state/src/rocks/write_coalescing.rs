@@ -1,4 +1,4 @@
-//! Coalesces the state batches that only record appends to a stream.
+//! Coalesces the state batches that only record appends to a stream, and the checkpoints of its readers.
 //!
 //! Every round of a busy partition rewrites the same few rows and adds one index row. A RocksDB write costs more than
 //! all the rest of such a round. These batches are therefore held in memory, and only the last value of each row is
@@ -28,7 +28,14 @@ pub(super) struct Held {
 
 /// Whether rows of this kind may be held. They are small.
 pub(super) fn is_held(kind: KeyKind) -> bool {
-    matches!(kind, KeyKind::Applied | KeyKind::StreamIndex | KeyKind::StreamHead | KeyKind::Producer)
+    matches!(
+        kind,
+        KeyKind::Applied
+            | KeyKind::StreamIndex
+            | KeyKind::StreamHead
+            | KeyKind::Producer
+            | KeyKind::Checkpoint
+    )
 }
 
 impl Held {
