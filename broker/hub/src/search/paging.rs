@@ -20,7 +20,7 @@ use crate::devices::hub::AskError;
 const PAGE_BYTES_MAX: usize = 4 << 20;
 /// How long one page may scan. Clients give up after about a minute.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(30);
-/// How many partitions are asked at once: at first, next, and from then on. A common value fills the page in the first partition,
+/// The most partitions that are asked at once: at first, next, and from then on. A common value fills the page in the first partition,
 /// and a rare value needs few round trips.
 const WAVES: [usize; 3] = [1, 4, 32];
 
@@ -57,9 +57,11 @@ pub(super) async fn of_rows(
     let deadline = Instant::now() + SCAN_TIME_MAX;
     let mut partitions = &run.partitions[run.partitions.partition_point(|other| other.0 < from.partition)..];
     let mut waves = WAVES.into_iter();
+    let unasked = partitions.len();
     while !partitions.is_empty() && !page.is_full() {
         let affordable = 1 + run.memory.lock().account().free() / 2 / ANSWER_BYTES;
-        let width = waves.next().unwrap_or(WAVES[2]).min(partitions.len()).min(affordable);
+        let needed = page.partitions_needed(unasked - partitions.len());
+        let width = waves.next().unwrap_or(WAVES[2]).min(partitions.len()).min(affordable).min(needed);
         page.count_memory(run, width * ANSWER_BYTES);
         let (wave, rest) = partitions.split_at(width);
         partitions = rest;
@@ -107,6 +109,15 @@ impl Filling<'_> {
 
     fn is_full(&self) -> bool {
         self.missing() == 0
+    }
+
+    /// How many more partitions probably fill the page, judging by the rows from the `asked` partitions. Each further partition
+    /// would read rows in vain.
+    fn partitions_needed(&self, asked: usize) -> usize {
+        self.missing()
+            .saturating_mul(asked)
+            .checked_div(self.rows.len())
+            .map_or(usize::MAX, |count| count + 1)
     }
 
     /// Counts the rows and further answers in the run's reservation, and shortens the page if memory is short.
@@ -186,6 +197,14 @@ mod tests {
 
     fn outline(page: QueryPage) -> (usize, Option<(u32, Vec<u8>)>) {
         (page.rows.len(), page.next.map(|next| (next.partition, next.key.to_vec())))
+    }
+
+    #[test]
+    fn a_wave_asks_only_as_many_partitions_as_the_page_needs() {
+        let start = Position::default();
+        let needed = [(0, 5), (30, 5), (90, 1), (1, 5)]
+            .map(|(rows, asked)| filled(&start, rows, 1).partitions_needed(asked));
+        assert_eq!(needed, [usize::MAX, 12, 1, 501]);
     }
 
     #[test]
