@@ -10,6 +10,11 @@ pub(crate) const LARGE_CONNECT_BYTES_MAX: usize = 256 << 10;
 /// CONNECT packets beyond `connect_bytes_max` that a node reads at a time. Further packets wait.
 pub(crate) const LARGE_CONNECTS_MAX: usize = 256;
 
+/// How long a connection with this keep-alive may be silent ([MQTT-3.1.2-24]).
+pub(crate) const fn silence_allowed(keep_alive_secs: u16) -> Duration {
+    Duration::from_millis(keep_alive_secs as u64 * 1500)
+}
+
 /// The limits of the MQTT front end. Those of established connections apply to devices; MQTT clients have the setting `mqtt`.
 #[derive(Clone, Debug)]
 pub struct MqttLimits {

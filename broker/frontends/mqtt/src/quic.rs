@@ -35,6 +35,7 @@ use self::output::Output;
 use self::routes::Routes;
 use crate::accept::{Transport, serve_stream};
 use crate::context::MqttContext;
+use crate::limits::silence_allowed;
 
 /// The streams of each direction that a client may open at first. Each takes some memory, also if it is never used.
 const STREAMS_AT_FIRST: u32 = 14;
@@ -42,8 +43,8 @@ const STREAMS_AT_FIRST: u32 = 14;
 const DATA_STREAMS_MAX: u32 = 128;
 /// The incomplete packets of one connection. A memory limit lowers it, but two of the largest packets are always allowed.
 const INCOMPLETE_BYTES_MAX: usize = 32 << 20;
-/// One and a half times the longest keep-alive. So the node never ends a connection that MQTT still allows.
-const IDLE_TIMEOUT: Duration = Duration::from_secs((u16::MAX as u64 + 1) * 3 / 2);
+/// Longer than the longest keep-alive allows. So the node never ends a connection that MQTT still allows.
+const IDLE_TIMEOUT: Duration = silence_allowed(u16::MAX).saturating_add(Duration::from_millis(1500));
 
 /// The transport settings of a listener for MQTT over QUIC.
 #[derive(Clone, Copy, Debug)]

@@ -9,6 +9,8 @@ use fleetline_mqtt::{Connect, Dialect, Limits, Sender, Version, reason};
 use fleetline_settings::definitions::mqtt::MqttSettings;
 use fleetline_topics_service::Topics;
 
+use crate::limits::silence_allowed;
+
 /// The longest session expiry interval, in seconds.
 pub(super) const SESSION_EXPIRY_MAX_SECS: u32 = 90 * 24 * 60 * 60;
 /// The largest stored will that nodes of release 0.2.0 have room for: that of a CONNECT of 8 KiB.
@@ -75,8 +77,8 @@ impl ConnectionLimits {
         Limits::of_size(self.packet_bytes_max as usize, Sender::Client)
     }
 
-    /// How long the client may be silent ([MQTT-3.1.2-24]).
+    /// How long the client may be silent.
     pub(super) fn idle_timeout(&self) -> Duration {
-        if self.keep_alive == 0 { NEVER } else { Duration::from_secs(self.keep_alive.into()) * 3 / 2 }
+        if self.keep_alive == 0 { NEVER } else { silence_allowed(self.keep_alive) }
     }
 }

@@ -30,6 +30,7 @@ use super::session_end;
 use super::telemetry::{Progress, Sink, handle};
 use crate::close::{Close, refused};
 use crate::context::MqttContext;
+use crate::limits::silence_allowed;
 use crate::refusal_log::explain_device_fault;
 use crate::token_expiry::TokenExpiry;
 
@@ -94,7 +95,7 @@ impl<IO: Stream> DeviceConnection<IO> {
         // [MQTT-3.1.2-24]: one and a half times the keep-alive.
         let idle_timeout = match opened.keep_alive {
             0 => context.limits.silence_max,
-            seconds => (Duration::from_secs(seconds.into()) * 3 / 2).min(context.limits.silence_max),
+            seconds => silence_allowed(seconds).min(context.limits.silence_max),
         };
         let expires =
             opened.expires.and_then(|until| TokenExpiry::new(&context, until, context.limits.expiry_grace));
