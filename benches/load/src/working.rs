@@ -54,7 +54,7 @@ struct Run {
     /// Messages per second, of all devices together.
     per_s: u32,
     steps: &'static [Step],
-    /// The nodes' `FLEETLINE_MAX_ACK_DELAY_MS`, unless they have the default.
+    /// The nodes' `ack_delay` in milliseconds, unless they have the default.
     ack_delay_ms: Option<u32>,
 }
 

@@ -58,6 +58,7 @@ pub(crate) const MEANINGS: &[(&str, &str)] = &[
     ("log_segment", "Size of a log segment file. Smaller segments free disk space sooner, and larger segments mean fewer files."),
     ("log_cache", "Memory for recent log entries. If the cache is too small, followers and consumers read from disk."),
     ("log_queue", "Limit on the bytes queued for the log writer. At the limit, appends are refused."),
+    ("ack_delay", "How long an acknowledgement may wait, so that the writes of all partitions share a sync. A value such as 20ms saves most disk writes of a hub with many small messages. Durability doesn't change. At most a quarter of election_min. Use the same value on all nodes."),
     ("state_cache", "Size of the RocksDB block cache. With a memory limit above 4 GiB, the default is 1/128 of the limit, up to 1 GiB."),
     ("state_memtable", "Memory for state changes that have not been flushed. A larger value means a longer replay after a crash. With a memory limit above 4 GiB, the default is 1/128 of the limit, up to 128 MiB."),
     ("flush_every", "Interval between state flushes. Only log entries that a flush covers can be deleted. A longer interval means a longer replay after a crash."),

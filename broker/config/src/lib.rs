@@ -155,6 +155,8 @@ pub struct NodeConfig {
     pub log_cache: ByteSize,
     /// Bytes that may wait for the log's writer before appends are refused.
     pub log_queue: ByteSize,
+    /// How long an acknowledgement may wait, so that the writes of all partitions share a sync of the log. 0: no wait.
+    pub ack_delay: Period,
     /// RocksDB's block cache.
     pub state_cache: ByteSize,
     /// Rows in memory before they are flushed. Larger: longer replay after a crash.
@@ -270,6 +272,7 @@ impl Default for NodeConfig {
             log_segment: ByteSize(64 * MIB),
             log_cache: ByteSize(64 * MIB),
             log_queue: ByteSize(64 * MIB),
+            ack_delay: Period::from_millis(0),
             state_cache: ByteSize(32 * MIB),
             state_memtable: ByteSize(32 * MIB),
             flush_every: Period::from_millis(30_000),

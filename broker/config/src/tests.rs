@@ -115,6 +115,13 @@ fn invalid_advertise_and_dead_after_are_rejected() {
     assert!(hasty.validate().unwrap_err().0[0].starts_with("dead_after = 500ms"));
 }
 
+#[test]
+fn an_ack_delay_must_leave_time_for_elections() {
+    let validate = |ms| NodeConfig { ack_delay: Period::from_millis(ms), ..NodeConfig::default() }.validate();
+    validate(100).unwrap();
+    assert!(validate(101).unwrap_err().0[0].starts_with("ack_delay = 101ms"));
+}
+
 /// The environment wins over the file; variables of other parts are left alone.
 #[test]
 fn order() {

@@ -72,6 +72,13 @@ impl NodeConfig {
         );
         check(self.heartbeat.millis() >= 20, format!("heartbeat = {}: use at least 20ms", self.heartbeat));
         check(
+            self.ack_delay.millis() <= min / 4,
+            format!(
+                "ack_delay = {}: votes wait as long, so use at most a quarter of election_min ({})",
+                self.ack_delay, self.election_min
+            ),
+        );
+        check(
             self.flush_every.millis() >= 100,
             format!("flush_every = {}: use at least 100ms", self.flush_every),
         );

@@ -436,6 +436,10 @@ impl DeviceHub for NodeDevices {
         self.pool.clone()
     }
 
+    fn ack_delay(&self) -> Duration {
+        self.config.ack_delay.duration()
+    }
+
     fn partitions(&self) -> u32 {
         self.partitions
     }

@@ -18,7 +18,7 @@
 //!    ever.
 //! 3. Only availability depends on this clock. Reads are confirmed by a majority, never by a lease.
 //!
-//! Not here: heartbeats keep their real interval while the clock is slowed (`group/timing.rs`).
+//! Not here: heartbeats keep their real interval while the clock is slowed (`group/slow_links.rs`).
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};

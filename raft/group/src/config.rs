@@ -29,6 +29,8 @@ pub struct GroupConfig {
     pub append_timeout: Duration,
     /// How long a snapshot transfer may take. Default 10 min.
     pub snapshot_timeout: Duration,
+    /// How long the log lets entries wait for a shared sync. Proposals then wait for nothing else. Default 0.
+    pub ack_delay: Duration,
 }
 
 impl Default for GroupConfig {
@@ -41,6 +43,7 @@ impl Default for GroupConfig {
             append_window: 8,
             append_timeout: Duration::from_millis(500),
             snapshot_timeout: Duration::from_secs(600),
+            ack_delay: Duration::ZERO,
         }
     }
 }

@@ -4,8 +4,8 @@ mod lost_entries;
 mod membership;
 mod quiesce;
 mod retention;
+mod slow_links;
 mod ticks;
-mod timing;
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -154,7 +154,7 @@ pub struct GroupParts {
     confirmations: Arc<Confirmations>,
     proposals: Arc<Proposals>,
     rest: quiesce::Quiescence,
-    timing: Arc<timing::Timing>,
+    timing: Arc<slow_links::Timing>,
     task: SharedTask,
     /// Appends for which the last reader still counts.
     reader: AtomicU32,
@@ -245,6 +245,7 @@ impl Group {
         let machine =
             StateMachine::open(group, machine, store, writes, durable, snapshots.clone(), published)?;
         let clock = GroupClock::new(&config);
+        let is_batched_by_log = !config.ack_delay.is_zero();
         let config = config.to_openraft(group.to_string())?;
         let raft = async {
             Raft::build(node.0, config, network, log_store.clone(), machine).await.inspect(|raft| {
@@ -259,7 +260,7 @@ impl Group {
         let raft = task.clone().scope(clock.clone().scope(raft)).await;
         let raft = raft.map_err(|error| unreadable(&read, error.to_string()))?;
         let read_rounds = ReadRounds::new();
-        let proposals = Proposals::new(raft.clone(), rounds);
+        let proposals = Proposals::new(raft.clone(), rounds, is_batched_by_log);
         let parts = GroupParts {
             group,
             node,
@@ -273,7 +274,7 @@ impl Group {
             confirmations: Arc::default(),
             proposals,
             rest: quiesce::Quiescence::default(),
-            timing: timing::Timing::new(clock),
+            timing: slow_links::Timing::new(clock),
             task,
             reader: AtomicU32::new(0),
         };

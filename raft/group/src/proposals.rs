@@ -54,6 +54,8 @@ pub(crate) type Outcome = ClientWriteResult<TypeConfig>;
 pub(crate) struct Proposals {
     raft: Raft,
     shared: Arc<SharedRounds>,
+    /// The log lets entries wait for a shared sync. A wait for the previous round would add a second such wait.
+    is_batched_by_log: bool,
     /// Times of `state` are counted from here.
     origin: Instant,
     state: Mutex<State>,
@@ -98,7 +100,7 @@ impl Queue for Proposals {
             let is_shared = state.is_counted && self.shared.is_sharing();
             let took = self.origin.elapsed().saturating_sub(state.last.0);
             self.stop_counting(&mut state, Some(took));
-            if !is_shared {
+            if !is_shared && !self.is_batched_by_log {
                 self.gather(&mut state);
             }
         }
@@ -145,9 +147,9 @@ impl State {
 
 impl Proposals {
     /// Of a group that runs.
-    pub(crate) fn new(raft: Raft, shared: Arc<SharedRounds>) -> Arc<Proposals> {
+    pub(crate) fn new(raft: Raft, shared: Arc<SharedRounds>, is_batched_by_log: bool) -> Arc<Proposals> {
         let origin = Instant::now(); // tidy: tokio's clock, which the simulation sets; no entry depends on it
-        Arc::new(Proposals { raft, shared, origin, state: Mutex::default() })
+        Arc::new(Proposals { raft, shared, is_batched_by_log, origin, state: Mutex::default() })
     }
 
     /// Proposes a command, immediately or after the proposals in flight. The reply never arrives if openraft has
@@ -163,7 +165,7 @@ impl Proposals {
             state.is_urgent |= urgency == Urgency::Immediate;
             state.bytes += command.head.len() + command.body.len();
             state.waiting.push((command, sender));
-            if state.open > 0 && !state.has_deadline {
+            if state.open > 0 && !state.has_deadline && !self.is_batched_by_log {
                 self.start_deadline(&mut state);
             }
             state.open == 0
@@ -234,6 +236,9 @@ impl Proposals {
 
     /// Whether the waiting proposals may be sent now. If they must wait for a shared round, the group is listed for it.
     fn may_send(self: &Arc<Self>, state: &mut State) -> bool {
+        if self.is_batched_by_log {
+            return !state.waiting.is_empty();
+        }
         if !state.is_due() {
             return false;
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use fleetline_types::GroupId;
 
@@ -18,6 +19,9 @@ pub struct LogOptions {
     /// Most bytes of one write-and-sync round (one request may be larger); 4 MiB. Larger rounds
     /// sync less often, smaller ones complete sooner.
     pub round_bytes_max: u64,
+    /// The shortest time from the start of a small round to the start of the next round; 0. A sync writes whole blocks, so fewer
+    /// syncs write fewer bytes. Only [`WriterMode::Thread`] waits.
+    pub sync_interval: Duration,
     /// Most bytes that wait for the writer; 64 MiB. Senders block beyond it.
     pub queue_bytes_max: u64,
     /// Most bytes of durable entries kept in memory, over all groups; 64 MiB. Entries that are not
@@ -44,6 +48,7 @@ impl LogOptions {
             dir: dir.into(),
             segment_bytes: 64 << 20,
             round_bytes_max: 4 << 20,
+            sync_interval: Duration::ZERO,
             queue_bytes_max: 64 << 20,
             cache_bytes: 64 << 20,
             reserve_bytes: 256 << 20,

@@ -1,7 +1,7 @@
 //! The log writer. Each round takes all queued requests, writes once, syncs once, and completes them (group commit).
 //!
-//! There is no timer: what queues up during a sync is the next batch. [`Writer::round`] is all the
-//! logic; a thread calls it in a loop, or `pump` does on the caller's thread.
+//! What queues up during a sync is the next batch. [`Writer::round`] is all the logic; a thread calls it in a loop, or `pump` does
+//! on the caller's thread. With a [sync interval](crate::LogOptions::sync_interval), the thread pauses after each small round.
 //!
 //! Invariants:
 //! 1. A round is written only when everything before it is synced. Recovery tells a torn tail from
@@ -70,6 +70,8 @@ pub(crate) struct Writer {
     amnesia_unknown: bool,
     /// When the last checkpoint began, and how long it took.
     last_checkpoint: Option<(Monotonic, Duration)>,
+    /// When the last round began, if it wrote only a few bytes.
+    small_round_at: Option<Monotonic>,
     /// Headers and small payloads of a round.
     scratch: Vec<u8>,
     /// Cached entries in the order in which they became durable: group and last index.
@@ -163,6 +165,7 @@ impl Writer {
             next_seq,
             amnesia_unknown,
             last_checkpoint: None,
+            small_round_at: None,
             scratch,
             evictable,
         };
@@ -179,6 +182,7 @@ impl Writer {
             return 0;
         }
         let begun = self.core.clock.monotonic();
+        self.small_round_at = None;
         self.core.round_edges.fetch_add(1, Ordering::Relaxed);
         let result = self.core.poisoned().and_then(|()| {
             let written = self.write(&requests).and_then(|locs| {
@@ -200,6 +204,12 @@ impl Writer {
         self.core.meters.queue_bytes.set(bytes as f64);
         self.core.meters.writer_busy.add(self.core.clock.monotonic().since(begun));
         count
+    }
+
+    /// How long the next round must wait. A large round shows that the writes fill their blocks without waiting.
+    fn pause(&self) -> Duration {
+        let rest = |at| self.core.options.sync_interval.saturating_sub(self.core.clock.monotonic().since(at));
+        self.small_round_at.map_or(Duration::ZERO, rest)
     }
 
     /// Writes and syncs all frames of `requests`; gives their places in order.
@@ -268,6 +278,7 @@ impl Writer {
         drop(slices);
         drop(parts);
         self.scratch = scratch;
+        self.small_round_at = (bytes <= SMALL_BYTES).then_some(begun);
         self.synced(locs.len() as u64, self.active.pos - start, begun);
         Ok(locs)
     }
@@ -623,7 +634,9 @@ fn gather<'a>(scratch: &'a [u8], parts: &[Part<'a>]) -> Vec<IoSlice<'a>> {
 /// The loop of the writer's thread: ends when the queue is closed and empty.
 pub(crate) fn run(mut writer: Writer) {
     let _failure = FailAll(writer.core.clone());
-    while writer.round(true) > 0 {}
+    while writer.round(true) > 0 {
+        std::thread::sleep(writer.pause());
+    }
 }
 
 /// Fails all requests if the writer's thread panics in a completion, so that no caller waits forever.

@@ -8,3 +8,4 @@ mod crash;
 mod damage;
 mod real_disks;
 mod space;
+mod sync_interval;

@@ -43,9 +43,7 @@ pub struct Hub {
 impl Hub {
     pub async fn start(binary: &Path, wanted: Wanted, ack_delay_ms: Option<u32>) -> Outcome<(Brokers, Hub)> {
         let mut servers = Servers::new()?;
-        servers
-            .environment
-            .extend(ack_delay_ms.map(|ms| ("FLEETLINE_MAX_ACK_DELAY_MS", ms.to_string().into())));
+        servers.environment.extend(ack_delay_ms.map(|ms| ("FLEETLINE_ACK_DELAY", format!("{ms}ms").into())));
         let listeners = [&LISTENERS[..], &["--http-plain-listen"]].concat();
         let options = install_worker(Kind::Python)?;
         let Wanted { nodes, partitions, devices, .. } = wanted;

@@ -111,6 +111,11 @@ pub trait DeviceHub: Send + Sync + 'static {
         crate::memory_pool::compat::POOL.clone()
     }
 
+    /// How long the log lets writes wait for a shared sync. The default is no wait.
+    fn ack_delay(&self) -> std::time::Duration {
+        std::time::Duration::ZERO
+    }
+
     /// The audit log.
     fn audit(&self) -> Arc<Audit> {
         Audit::off()

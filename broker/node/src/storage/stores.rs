@@ -83,6 +83,7 @@ fn open(
         cache_bytes: config.log_cache.0,
         queue_bytes_max: config.log_queue.0,
         reserve_bytes: config.disk_reserve.0,
+        sync_interval: config.ack_delay.duration(),
         past,
         files_open_max: shares.log,
         ..LogOptions::new(data.path("log"))

@@ -212,7 +212,10 @@ async fn start_driver(
     let election_max = config.election_max.duration();
     let options = DriverOptions {
         node: identity.node_id(),
-        config: Sizes::of(config).group(GroupConfig::of_node(beat, (election_min, election_max))),
+        config: Sizes::of(config).group(GroupConfig {
+            ack_delay: config.ack_delay.duration(),
+            ..GroupConfig::of_node(beat, (election_min, election_max))
+        }),
         log: storage.log.clone(),
         store: storage.store.clone(),
     };

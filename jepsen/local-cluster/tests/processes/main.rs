@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod account;
+mod ack_delay;
 mod addresses;
 mod after_restore;
 mod audit;

@@ -22,9 +22,13 @@ const fn ms(count: u64) -> Duration {
 
 /// Three nodes whose syncs have just become slow, and their leader.
 async fn start(slow_sync: Duration) -> (TestCluster, NodeId) {
+    start_with(slow_sync, Duration::ZERO).await
+}
+
+async fn start_with(slow_sync: Duration, ack_delay: Duration) -> (TestCluster, NodeId) {
     fleetline_raft_group::seed_this_thread(Some(1));
     let network = MemNetwork::new(MemOptions { seed: 1, ..MemOptions::default() });
-    let config = GroupConfig::of_node(ms(150), (ms(400), ms(600)));
+    let config = GroupConfig { ack_delay, ..GroupConfig::of_node(ms(150), (ms(400), ms(600))) };
     let sync_time = watch::Sender::new(ms(1));
     let mut nodes = BTreeMap::new();
     for id in 1..=3 {
@@ -54,6 +58,24 @@ async fn start(slow_sync: Duration) -> (TestCluster, NodeId) {
 
 fn command() -> Command {
     Command { head: "a".into(), body: "2".into() }
+}
+
+#[test]
+fn with_an_ack_delay_a_proposal_does_not_wait_for_the_previous_commit() {
+    for (ack_delay, expected) in [(Duration::ZERO, 1), (ms(20), 2)] {
+        on_virtual_time(async {
+            let (cluster, leader) = start_with(ms(100), ack_delay).await;
+            let group = cluster.nodes[&leader].group();
+            let ends = || {
+                cluster.nodes.values().map(|node| node.log.state(GROUP).last.unwrap().index.0).max().unwrap()
+            };
+            let before = ends();
+            for _ in 0..2 {
+                timeout(ms(5), group.propose(command())).await.unwrap_err();
+            }
+            assert_eq!(ends() - before, expected, "{ack_delay:?}");
+        });
+    }
 }
 
 #[test]

@@ -10,13 +10,13 @@ use fleetline_devices::{Ask, ConnectionPlace, DeviceKey, GatewaySync, Request, m
 use fleetline_types::batch_delay::Gather;
 use fleetline_types::{PartitionId, ProducerId};
 use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesOrdered;
 use metrics::Counter;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::rebuild::{Run, rebuild};
 use super::{IngestOptions, Pushed};
@@ -93,6 +93,8 @@ pub(super) struct Pipeline {
     options: IngestOptions,
     /// A larger batch takes no more records. It is below `options.batch_bytes` only under a memory limit.
     full_bytes: usize,
+    /// If the log lets writes wait, batches leave at this interval. Waiting for the previous batch would double that wait.
+    spacing: Option<Duration>,
     open: Mutex<Open>,
     filled: Notify,
     room: Notify,
@@ -111,7 +113,9 @@ impl Pipeline {
         options.window = options.window.min((budget / full_bytes.max(1)).max(2) - 1);
         let builder = new_builder(partition, options);
         let open = Open { builder, runs: Vec::new(), shares: FairQueue::new(full_bytes), goal: 0 };
+        let spacing = Some(hub.ack_delay() / options.window.max(1) as u32).filter(|time| !time.is_zero());
         Arc::new(Pipeline {
+            spacing,
             partition,
             hub,
             connections,
@@ -324,10 +328,14 @@ impl<'a> Sender<'a> {
                 }
                 return;
             }
+            let has_room = self.open.len() < self.pipeline.options.window;
+            let spacing = self.pipeline.spacing.filter(|_| has_room && self.pipeline.has_waiting());
+            let spaced = OptionFuture::from(spacing.map(|spacing| sleep_until(self.started + spacing)));
             tokio::select! {
                 biased;
                 Some(outcome) = self.open.next() => self.ended(outcome).await,
-                () = filled, if self.open.len() < self.pipeline.options.window => {}
+                () = filled, if has_room => {}
+                Some(()) = spaced => {}
             }
         }
     }
@@ -335,6 +343,7 @@ impl<'a> Sender<'a> {
     /// Whether a small batch can leave now. Behind sparse batches it doesn't wait, because it can still join their Raft round.
     fn may_send_small(&self) -> bool {
         self.open.is_empty()
+            || self.pipeline.spacing.is_some_and(|spacing| self.started.elapsed() >= spacing)
             || self.sent.iter().all(|sent| sent.count <= SPARSE_RECORDS)
                 && self.started.elapsed() >= SPARSE_SPACING
     }
@@ -342,6 +351,9 @@ impl<'a> Sender<'a> {
     /// After a batch is stored, the next batch may linger for as many records as that batch had.
     fn gather(&mut self) {
         let (Some(sent), true) = (self.sent.front(), self.open.is_empty()) else { return };
+        if self.pipeline.spacing.is_some() {
+            return;
+        }
         let now = Instant::now();
         let mut open = self.pipeline.open.lock();
         let goal = open.builder.count() + sent.count;
@@ -584,6 +596,7 @@ fn bytes_of(record: &RecordRef<'_>) -> usize {
 mod tests {
     use fleetline_devices::{AuthRow, Condition, DeviceSpec, Op, PutDevice};
     use futures::FutureExt;
+    use tokio::time::sleep;
 
     use super::*;
     use crate::memory::{Fate, MemoryHub, MemoryOptions};
@@ -632,6 +645,30 @@ mod tests {
             assert!(tokio::time::timeout(Duration::from_secs(1), sending).await.is_err());
             assert_eq!(device.link.acked(), u64::from(first + 1));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_an_ack_delay_a_batch_waits_for_the_spacing_instead_of_the_previous_batch() {
+        let spacing = Duration::from_millis(5);
+        let hub = MemoryHub::new(MemoryOptions::default());
+        let connections = Connections::new(1);
+        let mut pipeline =
+            Pipeline::new(PartitionId(0), hub.node(1), connections.clone(), IngestOptions::default());
+        Arc::get_mut(&mut pipeline).unwrap().spacing = Some(spacing);
+        tokio::spawn(pipeline.clone().run());
+        sleep(spacing).await;
+        let device = connections.register(DeviceKey::device("a"));
+        device.link.opened(1);
+        let record = RecordRef { device: b"a", body: b"1", ..RecordRef::default() };
+        let _answer = hub.appends.hold_answer(Fate::done());
+        for (numbers, pause, batches) in [(1..6, spacing / 5, 1), (6..9, spacing / 5, 1), (9..10, spacing, 2)]
+        {
+            numbers
+                .for_each(|number| assert_eq!(pipeline.push(&device.link, number, &record), Pushed::Taken));
+            sleep(pause).await;
+            assert_eq!(hub.counts.appends.lock().len(), batches);
+        }
+        assert_eq!(device.link.acked(), 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,6 +5,8 @@
 //!
 //! Invariant: followers count silence in real time, so a leader whose clock is slowed still sends heartbeats at the real
 //! interval.
+//!
+//! Not here: the configured timeouts (`config.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
