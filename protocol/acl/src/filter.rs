@@ -3,6 +3,8 @@
 //!
 //! Invariant: a value never becomes a wildcard or the `$` of a system topic in an allow filter. A client chooses its own
 //! client ID, so an ID with `/` gets nothing that the ID's first level wouldn't get.
+//!
+//! Not here: the decision whether a filter permits a topic (`permissions.rs`).
 
 use serde_json::{Map, Value};
 

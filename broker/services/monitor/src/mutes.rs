@@ -1,6 +1,8 @@
 //! [`Mute`], a period in which the events of new alarms are held back. All mutes are one internal hub setting.
 //!
 //! The settings lease covers that setting, so a mute applies to every alarm that is raised after it was stored.
+//!
+//! Not here: holding the events back, and releasing them (`evaluator/ledger.rs`).
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;

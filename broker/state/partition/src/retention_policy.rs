@@ -1,4 +1,6 @@
 //! The time and size limits of retention.
+//!
+//! Not here: which records these limits delete (`retention.rs`).
 
 use std::time::Duration;
 

@@ -3,6 +3,8 @@
 //! There are three steps, and each limits the cost of the next. First the text length is checked. Then a
 //! non-recursive scan of the bytes limits the depth. Finally the JSON is parsed, and its keys and values are checked.
 //! The merge can still refuse the patch, because the size limit applies to the resulting document.
+//!
+//! Not here: the values of a twin's limits (`fleetline_iothub::limits`).
 
 use serde_json::{Map, Value};
 

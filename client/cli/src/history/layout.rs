@@ -1,4 +1,6 @@
 //! The columns of a history's table. Numbers keep the text that the device has sent.
+//!
+//! Not here: CSV, which the hub writes (`broker/services/history/src/rows.rs`).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Decides which versions of an app stay when a deployment exceeds the limit. Called by `deployer`.
+//! Decides which versions of an app stay when a deployment exceeds the option `versions_kept`. Called by `deployer`.
 //!
 //! Invariants:
 //! 1. Failed deployments don't displace the last working version, or the version that the last rollback returned to.
