@@ -23,7 +23,9 @@ use fleetline_hub::devices::hub::{DeviceHub, answered};
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::named_streams::{Source, is_hub_group};
 use fleetline_hub::stream::{CheckpointInfo, GroupAssignment, Hub, HubError, ReadFrom};
-use fleetline_types::streams::{group_coordinator, start_marker};
+use fleetline_types::streams::{
+    group_coordinator, group_of_start_marker, is_service_group, split_group, start_marker,
+};
 use fleetline_types::{MemberId, Offset, PartitionId, TimestampMs};
 use futures::StreamExt;
 use http::StatusCode;
@@ -162,7 +164,7 @@ impl ConsumerGroups {
     /// Refuses unknown groups, and the hub's own. Their checkpoints make outputs exactly-once, and they choose their own
     /// epochs.
     async fn check_changeable(&self, group: &str) -> Result<(), ChangeError> {
-        if is_hub_group(group) {
+        if is_service_group(group) || split_group(group).is_some() || group_of_start_marker(group).is_some() {
             return Err(invalid(format!("the consumer group {group} is managed by the hub")));
         }
         let lists = each(self.partitions(), |id| self.hub.group_list(id)).await;

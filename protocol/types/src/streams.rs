@@ -195,11 +195,17 @@ pub fn group_coordinator(name: &str, device_partitions: u32) -> PartitionId {
     }
 }
 
-/// Whether a consumer group belongs to a service of the hub. `$Default` is the default group of Azure's clients.
+/// Whether a consumer group has a name of the kind that the hub's services use. `$Default` is the default group of Azure's clients.
 ///
 /// Replicas apply claims by this rule, so a change needs a new feature level.
 pub fn is_hub_group(group: &str) -> bool {
     group.starts_with('$') && !group.eq_ignore_ascii_case("$Default")
+}
+
+/// Whether a service of the hub keeps its position in this group. Applications may use other names that start with `$`.
+pub fn is_service_group(group: &str) -> bool {
+    ["$bridges", "$configurations", "$rollouts"].contains(&group)
+        || ["$fn-", "$route/", "$workflow/"].iter().any(|prefix| group.starts_with(prefix))
 }
 
 /// The name of the claim that records when a consumer group has started at the end of its stream.

@@ -14,7 +14,7 @@ use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_native::model::Report;
 use fleetline_native::{HubError, Request};
-use fleetline_types::streams::{group_of_start_marker, split_group};
+use fleetline_types::streams::{group_of_start_marker, is_service_group, split_group};
 use futures::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -156,7 +156,7 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
         | Request::GroupLeave { group, .. }
         | Request::Claim { group, .. }
         | Request::Checkpoint { group, .. }
-            if is_used_by_hub(without_stream(without_start_marker(group))) =>
+            if is_service_group(without_stream(without_start_marker(group))) =>
         {
             (Action::AdministerCluster, Resource::Hub)
         }
@@ -186,12 +186,6 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
         | Request::Certify(_)
         | Request::Archive(_) => (Action::AdministerCluster, Resource::Hub),
     }
-}
-
-/// Whether a service of the hub keeps its position in this group. Applications may use other names that start with `$`.
-fn is_used_by_hub(group: &str) -> bool {
-    ["$bridges", "$configurations", "$rollouts"].contains(&group)
-        || ["$fn-", "$route/", "$workflow/"].iter().any(|prefix| group.starts_with(prefix))
 }
 
 fn without_stream(name: &str) -> &str {

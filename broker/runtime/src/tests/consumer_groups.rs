@@ -64,6 +64,18 @@ async fn a_group_is_deleted_although_another_partition_is_full() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_name_with_a_dollar_sign_protects_only_the_groups_of_the_hub() {
+    let hub = hub();
+    let (node, groups) = (hub.node(1), groups_of(&hub, Source::Devices));
+    let protected = ["$bridges", "$fn-app-f", "$route/archive/1", "$start/g", "$stream/0/4/g"];
+    for name in protected.into_iter().chain(["$mine", "$routes"]) {
+        node.claim(PARTITION, name, MemberId(1), 1).await.unwrap();
+        assert_eq!(groups.delete(name).await.is_err(), protected.contains(&name), "{name}");
+    }
+    assert_eq!(node.group_list(PARTITION).await.unwrap(), protected);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_groups_that_were_unused_for_the_whole_time_expire() {
     let hub = hub();
     hub.raise_level(4);

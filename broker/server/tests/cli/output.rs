@@ -60,6 +60,12 @@ fn consumer_groups_have_the_standard_verbs() {
         assert_eq!(document(&node, &line)["partitions"][0]["next"], 2, "{line}");
     }
     assert_has(&node.run(&https(&on_jobs("group delete billing --yes")), 0), &["deleted"]);
+
+    for (group, warns) in [("$route/archive/1", true), ("$mine", false)] {
+        let mut consume = command(directory.path(), &on_jobs(&format!("consume --group {group} --max 1")));
+        let said = String::from_utf8(consume.output().unwrap().stderr).unwrap();
+        assert_eq!(said.contains("can skip the records"), warns, "{group}: {said}");
+    }
 }
 
 /// As in `fleetline backup create DIR 2>&1 | head -1`.
