@@ -3,8 +3,10 @@
 //! Each group's leader has its own heartbeat timer. A heartbeat waits a few milliseconds for others to the same peer,
 //! and one frame carries all their responses. A node that leads hundreds of idle groups therefore sends only a few
 //! small frames per second to each peer.
+//!
+//! A heartbeat also confirms the leader for a linearizable read. Such a heartbeat waits only until the previous frame is answered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use fleetline_raft_transport::{Lane, PeerTransport, TransportError};
 use fleetline_types::{GroupId, NodeId};
 use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::messages;
 
@@ -32,20 +34,42 @@ struct Beat {
 struct Waiting {
     beats: Vec<Beat>,
     notices: Vec<BoxFuture<'static, ()>>,
+    /// A read waits for one of the beats.
+    has_read: bool,
+    /// Ends the wait for company.
+    hurry: Arc<Notify>,
+}
+
+#[derive(Default)]
+struct Peers {
+    /// The heartbeats that are being collected for each peer. An entry exists while a frame is scheduled.
+    waiting: BTreeMap<NodeId, Waiting>,
+    /// The peers that haven't answered since their last frame left.
+    unanswered: BTreeSet<NodeId>,
+}
+
+impl Peers {
+    fn hurry_reads(&self, peer: NodeId) {
+        if let Some(waiting) = self.waiting.get(&peer)
+            && waiting.has_read
+            && !self.unanswered.contains(&peer)
+        {
+            waiting.hurry.notify_one();
+        }
+    }
 }
 
 /// Collects and sends the heartbeats of a node.
 pub(crate) struct Heartbeats {
     transport: Arc<dyn PeerTransport>,
     linger: Duration,
-    /// The heartbeats that are being collected for each peer. An entry exists while a frame is scheduled.
-    waiting: Mutex<BTreeMap<NodeId, Waiting>>,
+    peers: Mutex<Peers>,
 }
 
 impl Heartbeats {
     /// `linger` is how long a beat waits for company; well below the heartbeat interval.
     pub(crate) fn new(transport: Arc<dyn PeerTransport>, linger: Duration) -> Arc<Heartbeats> {
-        Arc::new(Heartbeats { transport, linger, waiting: Mutex::new(BTreeMap::new()) })
+        Arc::new(Heartbeats { transport, linger, peers: Mutex::default() })
     }
 
     /// Sends one group's beat to `peer` with those of other groups, and waits for its answer.
@@ -54,12 +78,14 @@ impl Heartbeats {
         peer: NodeId,
         group: GroupId,
         append: pb::AppendRequest,
+        has_read: bool,
     ) -> Answer {
         let (answer, receiver) = oneshot::channel();
         self.add(peer, |waiting| {
             // A frame has at most one heartbeat of a group, so this one replaces an older one.
             waiting.beats.retain(|beat| beat.group != group);
             waiting.beats.push(Beat { group, append, answer });
+            waiting.has_read |= has_read;
         });
         receiver.await.unwrap_or(Err(TransportError::Broken(peer)))
     }
@@ -71,19 +97,22 @@ impl Heartbeats {
     }
 
     fn add(self: &Arc<Self>, peer: NodeId, change: impl FnOnce(&mut Waiting)) {
-        let mut waiting = self.waiting.lock();
-        let is_first = !waiting.contains_key(&peer);
-        change(waiting.entry(peer).or_default());
-        drop(waiting);
-        if is_first {
-            tokio::spawn(self.clone().send_waiting(peer));
+        let mut peers = self.peers.lock();
+        let is_first = !peers.waiting.contains_key(&peer);
+        let waiting = peers.waiting.entry(peer).or_default();
+        change(waiting);
+        let hurry = is_first.then(|| waiting.hurry.clone());
+        peers.hurry_reads(peer);
+        drop(peers);
+        if let Some(hurry) = hurry {
+            tokio::spawn(self.clone().send_waiting(peer, hurry));
         }
     }
 
     /// Waits for company, then sends what has come together.
-    async fn send_waiting(self: Arc<Self>, peer: NodeId) {
-        tokio::time::sleep(self.linger).await;
-        let Waiting { beats, notices } = self.waiting.lock().remove(&peer).unwrap_or_default();
+    async fn send_waiting(self: Arc<Self>, peer: NodeId, hurry: Arc<Notify>) {
+        drop(tokio::time::timeout(self.linger, hurry.notified()).await);
+        let Waiting { beats, notices, .. } = self.peers.lock().waiting.remove(&peer).unwrap_or_default();
         join(self.send_frame(peer, beats), join_all(notices)).await;
     }
 
@@ -98,8 +127,13 @@ impl Heartbeats {
             frame.groups.push(pb::GroupAppend { group: group.0, append: Some(append) });
             waiters.insert(group, answer);
         }
+        self.peers.lock().unanswered.insert(peer);
         match self.exchange(peer, &frame).await {
             Ok(response) => {
+                let mut peers = self.peers.lock();
+                peers.unanswered.remove(&peer);
+                peers.hurry_reads(peer);
+                drop(peers);
                 for pb::GroupAppendResponse { group, append } in response.groups {
                     if let (Some(answer), Some(append)) = (waiters.remove(&GroupId(group)), append) {
                         // The waiter may have timed out.

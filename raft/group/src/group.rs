@@ -387,6 +387,11 @@ impl Group {
         linearizer.await_ready(&self.raft).await.map(drop).map_err(|error| self.stopped(error.to_string()))
     }
 
+    /// Whether a [read](Group::read_barrier) waits for the answers of the followers.
+    pub fn has_waiting_reads(&self) -> bool {
+        self.read_rounds.is_running()
+    }
+
     /// One round to the followers: how far must be applied for reads that were asked for before it.
     async fn read_index(&self) -> Result<Linearizer<TypeConfig>, ProposeError> {
         if self.is_leader() {

@@ -64,6 +64,10 @@ impl<T: Clone + Send + 'static> ReadRounds<T> {
         Arc::new(ReadRounds { state: Mutex::new(State { running: false, waiting: Vec::new() }) })
     }
 
+    pub(crate) fn is_running(&self) -> bool {
+        self.state.lock().running
+    }
+
     /// The result of a round that begins after this call; `round` makes one. `None` when it ended without
     /// one, as when the runtime stops.
     pub(crate) async fn next<F>(self: &Arc<Self>, round: impl Fn() -> F + Send + 'static) -> Option<T>

@@ -220,8 +220,15 @@ impl PeerClient {
     async fn heartbeat(&self, request: &AppendRequest) -> RpcResult<AppendResponse> {
         let entry = self.factory.entry();
         let leader = (Some(self.factory.node), vote_parts(&request.vote).0);
-        let ask =
-            || self.factory.heartbeats.beat(self.target, self.factory.group, messages::append_head(request));
+        let ask = || {
+            let has_read = entry.as_ref().is_some_and(|entry| entry.group.has_waiting_reads());
+            self.factory.heartbeats.beat(
+                self.target,
+                self.factory.group,
+                messages::append_head(request),
+                has_read,
+            )
+        };
         let pause = || async {
             let Some(entry) = &entry else { return std::future::pending().await };
             entry.group.wait_heartbeats(2).await;

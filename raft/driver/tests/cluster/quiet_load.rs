@@ -69,6 +69,18 @@ fn a_rare_entry_needs_no_heartbeats_and_no_commit_notices() {
 }
 
 #[test]
+fn a_read_does_not_wait_for_the_heartbeats_of_other_groups() {
+    on_virtual_time(async {
+        let (cluster, leader) = start(3, 1).await;
+        let begun = Instant::now();
+        for _ in 0..20 {
+            cluster.nodes[&leader].group().read_barrier().await.unwrap();
+        }
+        assert!(begun.elapsed() <= 20 * ONE_ROUND, "{:?}", begun.elapsed());
+    });
+}
+
+#[test]
 fn the_third_replica_gets_frequent_entries_together() {
     on_virtual_time(async {
         let requests = requests_for_entries(ms(3)).await;
