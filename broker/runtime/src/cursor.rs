@@ -18,6 +18,7 @@ use fleetline_types::{MemberId, Offset, PartitionId, Term, TimestampMs};
 use tokio::time::Instant;
 
 use crate::documents::{Put, Table, hub_error};
+use crate::save_schedule::Unsaved;
 
 /// Where a cursor is stored.
 #[async_trait]
@@ -257,6 +258,12 @@ impl<S: CursorStore> Cursor<S> {
     pub fn due_in(&self, interval: Duration) -> Option<Duration> {
         let left = || periodic::period_end(self.saved_at, interval).saturating_duration_since(Instant::now());
         (!self.is_saved()).then(left)
+    }
+
+    /// The records since the last save, if the cursor has moved. It last moved at `moved_at`.
+    pub fn unsaved(&self, moved_at: Instant) -> Option<Unsaved> {
+        let records = self.position_to_save().0.abs_diff(self.saved.0);
+        (records > 0).then_some(Unsaved { records, saved_at: self.saved_at, moved_at })
     }
 
     /// Saves the current position.

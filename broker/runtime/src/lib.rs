@@ -50,6 +50,7 @@ pub mod read_interval;
 pub mod resources;
 pub mod retry;
 pub mod rpc;
+pub mod save_schedule;
 pub mod scheme;
 pub mod service;
 pub mod settings;

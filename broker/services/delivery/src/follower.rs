@@ -17,7 +17,7 @@ use fleetline_runtime::open_calls::{CallGate, OpenCall};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, PartitionId, Term};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::active::{ActiveEndpoint, Pipeline, Plan, Target};
 use crate::courier::{Courier, Turn, Wait};
@@ -34,7 +34,7 @@ use crate::selection::Selector;
 use crate::source::Source;
 
 const READ_BYTES: u64 = 1 << 20;
-/// How often the checkpoint is saved while messages are delivered.
+/// How often the checkpoint is saved while many messages are delivered.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it is saved while no record matches.
 const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -70,6 +70,7 @@ pub(crate) async fn run(
         gate,
         open: None,
         counted: Offset(0),
+        moved_at: Instant::now(),
         unconfirmed_plan: None,
     };
     tokio::join!(biased; follower.run(), resending);
@@ -89,6 +90,8 @@ struct Follower {
     open: Option<OpenCall>,
     /// The records before this offset are in the counts of the routes.
     counted: Offset,
+    /// When the cursor last moved.
+    moved_at: Instant,
     /// The plan for the records from the cursor's save limit on.
     unconfirmed_plan: Option<Arc<Plan>>,
 }
@@ -250,8 +253,14 @@ impl Follower {
         self.handover().save(cursor.next, self.courier.finished()).await
     }
 
+    /// The time until the checkpoint is saved, if it has passed a delivery.
+    fn save_in(&self, cursor: &Cursor<Checkpoint>) -> Option<Duration> {
+        let unsaved = cursor.unsaved(self.moved_at).filter(|_| self.courier.has_delivered)?;
+        Some(unsaved.due(SAVE_INTERVAL).saturating_duration_since(Instant::now()))
+    }
+
     async fn save_if_due(&mut self, cursor: &mut Cursor<Checkpoint>) -> Result<(), HubError> {
-        if cursor.is_due(if self.courier.has_delivered { SAVE_INTERVAL } else { IDLE_SAVE_INTERVAL }) {
+        if self.save_in(cursor).map_or_else(|| cursor.is_due(IDLE_SAVE_INTERVAL), |left| left.is_zero()) {
             self.save(cursor).await?;
         }
         Ok(())
@@ -283,8 +292,7 @@ impl Follower {
 
     /// Reads one page, and delivers what it can.
     async fn step(&mut self, cursor: &mut Cursor<Checkpoint>, turn: Turn) -> Result<Wait, HubError> {
-        let save_in = cursor.due_in(SAVE_INTERVAL).filter(|_| self.courier.has_delivered);
-        let timeout = save_in.unwrap_or(IDLE_READ_TIMEOUT);
+        let timeout = self.save_in(cursor).unwrap_or(IDLE_READ_TIMEOUT);
         let read = Page::read(&*self.hub, self.partition, cursor.next, READ_BYTES, timeout);
         let Some(page) = self.gate.unless_paused(read).await.transpose()? else { return Ok(Wait::Nothing) };
         // The setting may have changed during the read.
@@ -355,7 +363,9 @@ impl Follower {
     }
 
     fn move_cursor(&mut self, cursor: &mut Cursor<Checkpoint>, next: Offset) {
-        cursor.next = next;
+        if std::mem::replace(&mut cursor.next, next) != next {
+            self.moved_at = Instant::now();
+        }
         self.courier.move_to(next);
         self.reader.windows.release(next);
         self.courier.parking.pass(cursor.save_limit().map_or(next, |limit| limit.min(next)));

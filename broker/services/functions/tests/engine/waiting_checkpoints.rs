@@ -57,7 +57,7 @@ fn commits(rig: &Rig) -> Vec<(u64, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invocations_without_lasting_outputs_share_one_checkpoint_per_second() {
+async fn invocations_without_lasting_outputs_share_their_checkpoints() {
     for (cardinality, body) in [("many", "nothing"), ("one", "nothing"), ("many", "show")] {
         let (rig, device) = start(cardinality).await;
         let begun = Instant::now();
@@ -89,7 +89,7 @@ async fn a_batch_with_outputs_for_other_partitions_starts_at_the_stored_checkpoi
     invoke(&rig, &device, "nothing").await;
     let first = rig.world.end(0);
     invoke(&rig, &device, &other).await;
-    rig.world.until(|| rig.world.checkpoint(0, GROUP) > Some(first)).await;
+    rig.world.until(|| commits(&rig).last().is_some_and(|(_, next)| *next > first)).await;
     assert_eq!(commits(&rig).last(), Some(&(first, first + 1)));
     assert_eq!(rig.world.commands(&other).len(), 1);
 }

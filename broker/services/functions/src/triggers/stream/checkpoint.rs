@@ -1,37 +1,46 @@
 //! The checkpoint of one run: stores it with the changes of a batch, or later if a batch has left nothing to store.
 //!
 //! A checkpoint costs a Raft round, as much as the message that a function has just received. So a checkpoint that only notes
-//! progress waits for [`INTERVAL`], and the next commit with changes covers it too.
+//! progress waits until it is [due](Unsaved::due), and the next commit with changes covers it too.
 //!
 //! Invariants:
 //! 1. Each commit starts at the stored checkpoint, so a run has one commit in flight.
-//! 2. Less than one full batch of processed records waits for a checkpoint, and for at most [`INTERVAL`].
+//! 2. Less than one full batch of processed records waits for a checkpoint.
 //! 3. A run that is released stores its checkpoint first, so only a failure repeats records.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_devices::{Commit, ErrorReply, Op};
-use fleetline_hub::periodic;
+use fleetline_runtime::save_schedule::Unsaved;
 use fleetline_types::PartitionId;
 use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::commit::{Committed, Owner};
 use super::partition::Ended;
 use super::{Stop, StreamFunction};
 
-/// All runs of a node store their waiting checkpoints at the same moments, so that they share a sync.
+/// How often a busy run stores a waiting checkpoint.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// An applied commit, and the changes that it has rejected, by their position.
 pub(super) type Applied = (Commit, Vec<(usize, ErrorReply)>);
 
-#[derive(Default)]
 struct Offsets {
     stored: u64,
+    stored_at: Instant,
     /// The function has processed the records before this offset.
     processed: u64,
+    processed_at: Instant,
+}
+
+impl Offsets {
+    fn just_stored(offset: u64) -> Offsets {
+        let now = Instant::now();
+        Offsets { stored: offset, stored_at: now, processed: offset, processed_at: now }
+    }
 }
 
 /// See the module's header.
@@ -47,7 +56,8 @@ pub(super) struct Checkpoint {
 
 impl Checkpoint {
     pub(super) fn new(function: Arc<StreamFunction>, partition: PartitionId, epoch: u64, stop: Stop) -> Self {
-        Checkpoint { function, partition, epoch, stop, offsets: Mutex::default(), waits: Notify::new() }
+        let offsets = Mutex::new(Offsets::just_stored(0));
+        Checkpoint { function, partition, epoch, stop, offsets, waits: Notify::new() }
     }
 
     pub(super) fn owner(&self) -> Owner<'_> {
@@ -56,7 +66,7 @@ impl Checkpoint {
 
     /// Sets the checkpoint that the claim has found.
     pub(super) async fn start_at(&self, stored: u64) {
-        *self.offsets.lock().await = Offsets { stored, processed: stored };
+        *self.offsets.lock().await = Offsets::just_stored(stored);
     }
 
     /// Notes that the records before `next` are processed, and have left nothing to store.
@@ -68,7 +78,7 @@ impl Checkpoint {
         if offsets.processed == offsets.stored {
             self.waits.notify_one();
         }
-        offsets.processed = next;
+        (offsets.processed, offsets.processed_at) = (next, Instant::now());
         Ok(())
     }
 
@@ -100,11 +110,7 @@ impl Checkpoint {
             }
         };
         let storing = async {
-            let due = || async {
-                self.waits.notified().await;
-                periodic::tick(INTERVAL.min(self.function.core.options.skip_interval)).await;
-            };
-            while ended.run_until_cancelled(due()).await.is_some() {
+            while ended.run_until_cancelled(self.due()).await.is_some() {
                 // A run that has to stop still finishes its invocation.
                 if self.flush().await == Err(Ended::Fenced) {
                     return Err(Ended::Fenced);
@@ -115,6 +121,21 @@ impl Checkpoint {
         futures::future::try_join(processing, storing).await.err().unwrap_or(Ended::Released)
     }
 
+    /// Waits until a waiting checkpoint is due.
+    async fn due(&self) {
+        let interval = INTERVAL.min(self.function.core.options.skip_interval);
+        loop {
+            let Offsets { stored, stored_at, processed, processed_at } = *self.offsets.lock().await;
+            let unsaved =
+                Unsaved { records: processed - stored, saved_at: stored_at, moved_at: processed_at };
+            match unsaved.due(interval) {
+                _ if unsaved.records == 0 => self.waits.notified().await,
+                due if due <= Instant::now() => return,
+                due => sleep_until(due).await,
+            }
+        }
+    }
+
     async fn store(&self, offsets: &mut Offsets, next: u64, changes: Vec<Op>) -> Result<Applied, Ended> {
         let commit = self.owner().make(offsets.stored, next, changes);
         let outcome = self.owner().commit(&commit, &mut self.stop.clone()).await;
@@ -122,7 +143,7 @@ impl Checkpoint {
         offsets.processed = offsets.stored;
         match outcome {
             Committed::Done(errors) => {
-                *offsets = Offsets { stored: next, processed: next };
+                *offsets = Offsets::just_stored(next);
                 Ok((commit, errors))
             }
             Committed::Fenced => Err(Ended::Fenced),
