@@ -224,6 +224,8 @@ pub(crate) struct Progress {
     devices: Arc<dyn DeviceHub>,
     /// Its `partitions` stay empty.
     totals: Mutex<Report>,
+    /// The metrics of each route: its matches and its errors.
+    route_counters: Mutex<BTreeMap<String, [Counter; 2]>>,
     partitions: Mutex<Vec<Weak<PartitionProgress>>>,
     /// Its parts are the partitions and the setup.
     pub(crate) outages: Outages,
@@ -254,6 +256,7 @@ impl Progress {
             name: name.into(),
             devices,
             totals: Mutex::default(),
+            route_counters: Mutex::default(),
             partitions: Mutex::default(),
             outages: outages.until_success(),
             gate: Gate::new(),
@@ -440,11 +443,21 @@ impl Progress {
         Outage::extend(&mut self.totals.lock().setup, failure, self.devices.now_ms());
     }
 
+    fn counters_of(&self, route: &str) -> [Counter; 2] {
+        let mut all = self.route_counters.lock();
+        all.get(route).cloned().unwrap_or_else(|| {
+            let labels = [("endpoint", self.name.to_string()), ("route", route.to_owned())];
+            let matched = counter!("fleetline_routing_matched_total", &labels);
+            let errors = counter!("fleetline_routing_errors_total", &labels);
+            all.entry(route.to_owned()).or_insert([matched, errors]).clone()
+        })
+    }
+
     fn count_routes(&self, counts: &Counts) {
         for (route, count) in counts.iter().filter(|(_, count)| count.matched + count.errors > 0) {
-            let labels = [("endpoint", self.name.to_string()), ("route", route.to_owned())];
-            counter!("fleetline_routing_matched_total", &labels).increment(count.matched);
-            counter!("fleetline_routing_errors_total", &labels).increment(count.errors);
+            let [matched, errors] = self.counters_of(route);
+            matched.increment(count.matched);
+            errors.increment(count.errors);
             if count.errors > 0
                 && let Some(suppressed) = LOG.allow((&self.name, "errors", route))
             {
@@ -466,6 +479,7 @@ impl Progress {
     /// Forgets the counts of the routes that no longer exist.
     pub(crate) fn retain_routes(&self, exists: impl Fn(&str) -> bool) {
         self.totals.lock().routes.retain(|route, _| exists(route));
+        self.route_counters.lock().retain(|route, _| exists(route));
     }
 }
 

@@ -12,7 +12,7 @@ use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::time::format_time;
 use fleetline_worker::{Event, Value};
 use serde::ser::{Serialize, SerializeMap, Serializer};
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Map, Value as Json};
 
 use crate::bindings::records::{Origin, StreamRecord};
 
@@ -115,19 +115,41 @@ fn written(value: &impl Serialize) -> Value {
     Value::Json(serde_json::to_vec(value).unwrap_or_default().into())
 }
 
-fn context(origin: &Origin, last: Option<&StreamRecord>) -> Json {
-    json!({
-        "ConsumerGroupName": *origin.group,
-        "EventHubPath": *origin.hub,
-        "EventHubName": *origin.hub,
-        "FullyQualifiedNamespace": *origin.host,
-        "Owner": "",
-        "PartitionId": origin.partition.to_string(),
-        "RuntimeInformation": {
-            "PartitionId": origin.partition.to_string(),
-            "LastEnqueuedOffset": last.map(|record| record.offset.to_string()),
-            "LastEnqueuedTimeUtc": last.map(|record| format_time(record.enqueued_ms)),
-            "LastSequenceNumber": last.map(|record| record.offset),
+#[derive(serde::Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct PartitionContext<'a> {
+    consumer_group_name: &'a str,
+    event_hub_name: &'a str,
+    event_hub_path: &'a str,
+    fully_qualified_namespace: &'a str,
+    owner: &'a str,
+    partition_id: &'a str,
+    runtime_information: RuntimeInformation<'a>,
+}
+
+#[derive(serde::Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct RuntimeInformation<'a> {
+    last_enqueued_offset: Option<String>,
+    last_enqueued_time_utc: Option<Cow<'a, str>>,
+    last_sequence_number: Option<u64>,
+    partition_id: &'a str,
+}
+
+fn context(origin: &Origin, last: Option<&Row<'_>>) -> Value {
+    let partition_id = &origin.partition.to_string();
+    written(&PartitionContext {
+        consumer_group_name: &origin.group,
+        event_hub_name: &origin.hub,
+        event_hub_path: &origin.hub,
+        fully_qualified_namespace: &origin.host,
+        owner: "",
+        partition_id,
+        runtime_information: RuntimeInformation {
+            last_enqueued_offset: last.map(|row| row.record.offset.to_string()),
+            last_enqueued_time_utc: last.map(|row| text(row.enqueued)),
+            last_sequence_number: last.map(|row| row.record.offset),
+            partition_id,
         },
     })
 }
@@ -137,7 +159,7 @@ pub(crate) fn of_one(origin: &Origin, record: &StreamRecord) -> Vec<(String, Val
     let enqueued = format_time(record.enqueued_ms).into();
     let row = Row { record, enqueued: &enqueued };
     let values = [
-        ("PartitionContext", written(&context(origin, Some(record)))),
+        ("PartitionContext", context(origin, Some(&row))),
         ("EnqueuedTimeUtc", written(&text(&enqueued))),
         ("Offset", written(&record.offset.to_string())),
         ("PartitionKey", written(&partition_key(record))),
@@ -178,7 +200,7 @@ pub(crate) fn of_many(origin: &Origin, records: &[StreamRecord]) -> Vec<(String,
     let rows: Vec<Row<'_>> =
         records.iter().zip(&times).map(|(record, enqueued)| Row { record, enqueued }).collect();
     let values = [
-        ("PartitionContext", written(&context(origin, records.last()))),
+        ("PartitionContext", context(origin, rows.last())),
         ("EnqueuedTimeUtcArray", written(&each(&rows, |row| text(row.enqueued)))),
         ("OffsetArray", written(&each(&rows, |row| row.record.offset.to_string()))),
         ("PartitionKeyArray", written(&each(&rows, |row| partition_key(row.record)))),
