@@ -1,9 +1,7 @@
 //! Answers the calls of other nodes about scaling, statistics and logs (`rpc`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::spec::FunctionSpec;
 use crate::context::Core;
 use crate::hosting::HostedApps;
 use crate::rpc::{AppNumbers, PeerAnswer, PeerCall};
@@ -31,7 +29,12 @@ fn numbers(apps: &HostedApps, name: &str) -> AppNumbers {
     let revision = apps.oldest_revision(name).as_deref().unwrap_or_default().to_owned();
     let Some(app) = apps.get(name) else { return AppNumbers { revision, ..AppNumbers::default() } };
     let (worker, cold_starts, running) = app.worker_state();
-    let of = |spec: &Arc<FunctionSpec>| (spec.name.clone(), app.core.stats(&app.name, &spec.name).snapshot());
-    let functions = app.functions.iter().map(of).collect();
-    AppNumbers { worker, running, cold_starts, revision, functions }
+    let mut numbers = AppNumbers { worker, running, cold_starts, revision, ..AppNumbers::default() };
+    for spec in &app.functions {
+        let stats = app.core.stats(&app.name, &spec.name);
+        let positions = stats.positions().into_iter().map(|(partition, offset)| (partition.0, offset.0));
+        numbers.positions.insert(spec.name.clone(), positions.collect());
+        numbers.functions.insert(spec.name.clone(), stats.snapshot());
+    }
+    numbers
 }

@@ -80,6 +80,8 @@ pub(crate) struct AppNumbers {
     /// The oldest revision whose triggers still run; empty if there is none.
     pub(crate) revision: String,
     pub(crate) functions: BTreeMap<String, FunctionNumbers>,
+    /// For each function, the first unprocessed offset in each partition that the node processes. Checkpoints can be behind them.
+    pub(crate) positions: BTreeMap<String, Vec<(u32, u64)>>,
 }
 
 /// A response of [`CONTROL`].

@@ -11,6 +11,9 @@ use metrics::{Counter, Gauge, Histogram};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+/// The first offset that a function hasn't processed, in each of some partitions.
+pub(crate) type Positions = BTreeMap<PartitionId, Offset>;
+
 /// The buckets of the duration histogram. Each limit is about a fifth above the previous limit, which is the precision
 /// of quantiles. The last limit is about 40 minutes.
 const BUCKETS: usize = 80;
@@ -133,7 +136,7 @@ impl FunctionStats {
     }
 
     /// The partitions that this node processes, each with the position of its newest run.
-    pub(crate) fn positions(&self) -> BTreeMap<PartitionId, Offset> {
+    pub(crate) fn positions(&self) -> Positions {
         let current = |(partition, position): &(PartitionId, Weak<AtomicU64>)| {
             Some((*partition, Offset(position.upgrade()?.load(Ordering::Relaxed))))
         };

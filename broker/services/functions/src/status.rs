@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_runtime::lag::Lag;
-use fleetline_types::NodeId;
+use fleetline_types::{NodeId, Offset, PartitionId};
 use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
@@ -15,7 +15,7 @@ use crate::error::FunctionsError;
 use crate::hosting::HostedApps;
 use crate::logs::KeptLine;
 use crate::rpc::{AppNumbers, CONTROL, LogQuery, PeerAnswer, PeerCall};
-use crate::stats::FunctionNumbers;
+use crate::stats::{FunctionNumbers, Positions};
 use crate::storage::app_store::AppStore;
 use crate::storage::manifest::{Manifest, Version};
 use crate::triggers::stream::StreamFunction;
@@ -58,22 +58,30 @@ impl StatusReader {
         let hosted = self.apps.get(app);
         let mut nodes = Vec::new();
         let mut sums: BTreeMap<String, FunctionNumbers> = BTreeMap::new();
+        let mut processed: BTreeMap<String, Positions> = BTreeMap::new();
         for (node, answer) in ask_all(&self.core, &PeerCall::Numbers(app.to_owned())).await {
             let Some(PeerAnswer::Numbers(numbers)) = answer else {
                 nodes.push(json!({ "node": node.0, "worker": "unknown" }));
                 continue;
             };
-            let AppNumbers { worker, running, cold_starts, functions, .. } = numbers;
+            let AppNumbers { worker, running, cold_starts, functions, positions, .. } = numbers;
             nodes.push(
                 json!({ "node": node.0, "worker": worker, "running": running, "coldStarts": cold_starts }),
             );
             for (function, numbers) in functions {
                 sums.entry(function).or_default().add(&numbers);
             }
+            for (function, positions) in positions {
+                let typed =
+                    positions.into_iter().map(|(partition, offset)| (PartitionId(partition), Offset(offset)));
+                processed.entry(function).or_default().extend(typed);
+            }
         }
         let versions: Vec<Json> = manifest.versions.iter().map(version_json).collect();
         let functions: Vec<Json> = match &hosted {
-            Some(app) => join_all(app.functions.iter().map(|spec| function_json(app, spec, &sums))).await,
+            Some(app) => {
+                join_all(app.functions.iter().map(|spec| function_json(app, spec, &sums, &processed))).await
+            }
             None => Vec::new(),
         };
         Ok(json!({
@@ -144,9 +152,10 @@ async fn function_json(
     app: &Arc<App>,
     spec: &Arc<FunctionSpec>,
     sums: &BTreeMap<String, FunctionNumbers>,
+    processed: &BTreeMap<String, Positions>,
 ) -> Json {
     let lag = match StreamFunction::of(app, spec) {
-        Some(function) => function.lag().await,
+        Some(function) => function.lag(processed.get(&spec.name).unwrap_or(&Positions::new())).await,
         None => Lag::default(),
     };
     let numbers = sums.get(&spec.name).cloned().unwrap_or_default();

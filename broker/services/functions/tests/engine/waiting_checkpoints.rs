@@ -12,6 +12,10 @@ const GROUP: &str = "$fn-app-f";
 
 /// A function whose outputs are chosen by the last body of its batch. `hang` never returns.
 async fn start(cardinality: &str) -> (Rig, String) {
+    start_on(1, cardinality).await
+}
+
+async fn start_on(nodes: u64, cardinality: &str) -> (Rig, String) {
     let function: Handler = Arc::new(|_, _, invocation| {
         Box::pin(async move {
             let body = bodies(&invocation.inputs[0].1).pop().unwrap();
@@ -23,7 +27,7 @@ async fn start(cardinality: &str) -> (Rig, String) {
             }
         })
     });
-    let rig = Rig::with(1, 2, "fake", function, |options| FunctionsOptions {
+    let rig = Rig::with(nodes, 2, "fake", function, |options| FunctionsOptions {
         skip_interval: Duration::from_secs(3600),
         session_timeout: Duration::from_secs(60),
         ..options
@@ -78,6 +82,17 @@ async fn a_checkpoint_is_stored_while_the_next_invocation_hangs() {
     let processed = rig.world.end(0);
     invoke(&rig, &device, "hang").await;
     rig.world.until(|| rig.world.checkpoint(0, GROUP) == Some(processed)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_node_counts_processed_records_as_lag() {
+    let (rig, device) = start_on(2, "many").await;
+    for body in ["nothing", "nothing", "hang"] {
+        invoke(&rig, &device, body).await;
+    }
+    for service in &rig.services {
+        assert_eq!(service.status("app").await.unwrap()["functions"][0]["lag"], 1);
+    }
 }
 
 /// Otherwise a repetition would start at the earlier batch, and give the output another ID.

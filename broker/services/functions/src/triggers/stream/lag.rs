@@ -14,6 +14,7 @@ use super::consumer_group::MEMBER_PREFIX;
 use super::{StreamFunction, rank};
 use crate::context::Core;
 use crate::hosting::HostedApps;
+use crate::stats::Positions;
 
 /// Runs until it is dropped.
 pub(crate) async fn watch_lag(core: &Core, apps: &HostedApps) {
@@ -35,9 +36,8 @@ pub(crate) async fn watch_lag(core: &Core, apps: &HostedApps) {
         let mut readers = Vec::new();
         for function in &functions {
             let is_first = rank(&function.origin(), node, &alive) == 0;
-            readers.extend(
-                function.readers().into_iter().filter(|reader| is_first || reader.position.is_some()),
-            );
+            let all = function.readers(&function.stats.positions());
+            readers.extend(all.into_iter().filter(|reader| is_first || reader.position.is_some()));
         }
         watch.update(&*core.cluster, &readers).await;
         join_all(functions.into_iter().map(show)).await;
@@ -59,9 +59,9 @@ async fn show(function: Arc<StreamFunction>) {
 }
 
 impl StreamFunction {
-    /// The lag in all partitions, measured now.
-    pub(crate) async fn lag(&self) -> Lag {
-        Reader::total_lag(&*self.core.hub, &self.readers()).await
+    /// The lag in all partitions, measured now. Partitions without a position count from their checkpoints.
+    pub(crate) async fn lag(&self, positions: &Positions) -> Lag {
+        Reader::total_lag(&*self.core.hub, &self.readers(positions)).await
     }
 
     /// The records that waited in all partitions at the last measurement. Only the first node knows that.
@@ -69,8 +69,7 @@ impl StreamFunction {
         self.core.outages.lag.lags_of(&self.origin()).iter().map(|(_, lag)| lag.waiting).sum()
     }
 
-    fn readers(&self) -> Vec<Reader> {
-        let positions = self.stats.positions();
+    fn readers(&self, positions: &Positions) -> Vec<Reader> {
         // The function may have moved to its private group on another node.
         let mut groups = vec![self.names.private.clone(), self.group.clone()];
         groups.dedup();
