@@ -97,7 +97,13 @@ pub(crate) fn append_head(request: &AppendRequest) -> pb::AppendRequest {
         prev: request.prev_log_id.as_ref().map(id_to_pb),
         commit: request.leader_commit.as_ref().map(id_to_pb),
         entries: Vec::new(),
+        one_way: false,
     }
+}
+
+/// An append that only carries the commit index, and gets no response.
+pub(crate) fn commit_notice(group: GroupId, request: &AppendRequest) -> PeerMessage {
+    head_message(group, MessageKind::Append, &pb::AppendRequest { one_way: true, ..append_head(request) })
 }
 
 /// An append with its entries: metas in the head, payload slices in the body.

@@ -185,6 +185,7 @@ pub(crate) fn not_here(group: GroupId) -> String {
 fn on_append(driver: &Arc<Driver>, message: PeerMessage, replier: Replier) -> Result<(), MessageError> {
     let group = message.group;
     let head: pb::AppendRequest = messages::decode(&message)?;
+    let replier = if head.one_way { Replier::new(drop) } else { replier };
     let body = messages::whole_body(message.body);
     let bytes = body.len() as u64;
     let request = without_later_commit(messages::append_from_parts(head, body)?);

@@ -374,13 +374,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let rollbacks = this.rollbacks.count();
         let answers = scheduled(input, this.factory.moments, this)
             .enumerate()
-            .then(move |(number, request)| async move {
+            .filter_map(move |(number, request)| async move {
                 let range = append_range(&request);
                 if this.factory.lacks_entry(&request, number == 0) {
-                    return (range, Err(refused("the next entry is no longer in the log".to_owned())));
+                    return Some((range, Err(refused("the next entry is no longer in the log".to_owned()))));
+                }
+                // A consumer needs a notice after each commit. The response would only repeat that of the previous append.
+                if number > 0 && request.entries.is_empty() && this.has_consumers() {
+                    let sent = this.send(lane, messages::commit_notice(this.factory.group, &request)).await;
+                    return sent.is_err().then_some((range, sent));
                 }
                 let message = messages::append_to_message(this.factory.group, request);
-                (range, this.send(lane, message).await)
+                Some((range, this.send(lane, message).await))
             })
             .map(move |(range, sent)| async move {
                 let answer = async { this.append_answer(sent?).await };

@@ -102,6 +102,7 @@ impl PeerHandler for Played {
         let mut script = self.0.lock();
         let kind = MessageKind::from_byte(message.kind).unwrap();
         let head = match kind {
+            MessageKind::Append if messages::decode::<pb::AppendRequest>(&message).unwrap().one_way => return,
             MessageKind::Append if script.appends == Appends::Refuse => {
                 messages::append_refused("busy".to_owned()).encode_to_vec()
             }

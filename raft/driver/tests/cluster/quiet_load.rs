@@ -175,6 +175,26 @@ fn a_follower_with_consumers_gets_each_entry_at_once() {
 }
 
 #[test]
+fn a_commit_notice_for_consumers_gets_no_response() {
+    on_virtual_time(async {
+        let (cluster, _) = start(3, 1).await;
+        let put = async || {
+            cluster.nodes.values().for_each(|node| node.group().note_reader());
+            cluster.put("a", "1").await;
+            sleep(ms(60)).await;
+        };
+        put().await;
+        let before = cluster.network.counters();
+        for _ in 0..20 {
+            put().await;
+        }
+        let after = cluster.network.counters();
+        // Each follower gets the entry and then its commit.
+        assert_eq!((after.requests - before.requests, after.answered - before.answered), (80, 40));
+    });
+}
+
+#[test]
 fn a_stalled_follower_delays_one_commit_briefly() {
     for place in 0..2 {
         on_virtual_time(async {
