@@ -466,7 +466,7 @@ impl Monitor {
 
     /// Ends when [`Monitor::work`] should be called again. A monitor without work doesn't wake up before a record arrives.
     ///
-    /// Without rules, waking up costs more than the work. So those monitors tick together, at whole intervals after `epoch`.
+    /// Waking up costs more than the work. So the monitors tick together, at whole intervals after `epoch`.
     /// With rules, the interval doesn't follow the load, because each tick can cost a Raft round.
     pub(crate) fn pause(&mut self, epoch: Instant) -> impl Future<Output = ()> + Send + use<> {
         let (hub, partition, next, is_behind) =
@@ -479,12 +479,10 @@ impl Monitor {
             && next.0 == self.stored.next;
         let follows_log = self.follows_log();
         let now = Instant::now();
-        let mut tick = now + READ_INTERVAL;
-        if self.evaluator.rules().is_empty() && !is_behind {
-            let interval = self.interval.next_pause();
-            let passed = now.duration_since(epoch).as_nanos() % interval.as_nanos();
-            tick = now + interval - Duration::from_nanos(passed as u64);
-        }
+        let follows_load = self.evaluator.rules().is_empty() && !is_behind;
+        let interval = if follows_load { self.interval.next_pause() } else { READ_INTERVAL };
+        let passed = now.duration_since(epoch).as_nanos() % interval.as_nanos();
+        let tick = now + interval - Duration::from_nanos(passed as u64);
         async move {
             if is_behind {
                 return tokio::task::yield_now().await;
