@@ -268,6 +268,19 @@ fn a_stale_twin_is_found_across_epochs() {
 }
 
 #[test]
+fn a_recovery_is_named_as_the_cause_of_a_lost_twin_change() {
+    let recovered_with = |value| {
+        let mut script = Script::new();
+        script.twin(TwinRequest::Write { value: 7 }, Some((2, 7, 0)));
+        script.twin(TwinRequest::Write { value: 8 }, Some((3, 8, 0)));
+        assert_eq!(script.twin_stays((3, 8, 0)), Status::Valid);
+        script.twin_stays((10_000_002, value, 0))
+    };
+    assert_eq!(recovered_with(8), Status::Valid);
+    assert_invalid(recovered_with(7), "a recovery has lost the twin's last changes");
+}
+
+#[test]
 fn a_condition_that_is_refused_without_cause_is_found() {
     for (after, is_valid) in [((2, 7, 0), false), ((3, 7, 99), true)] {
         let mut script = Script::new();

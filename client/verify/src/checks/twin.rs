@@ -18,6 +18,8 @@ const EPOCH_MIN: usize = 32;
 const EPOCH_MAX: usize = 4096;
 /// The most unknown changes that are carried into the next epoch. The oldest are taken to have failed.
 const UNKNOWN_MAX: usize = 1024;
+/// A recovery raises the version by more than this, and no writer does so within an epoch.
+const RECOVERY_STEP_MIN: u64 = 500_000;
 
 pub struct TwinCheck {
     index: u8,
@@ -152,6 +154,9 @@ impl TwinCheck {
         let second = last.map_or(0.0, |record| record.complete as f64 / 1e9);
         // The checker doesn't know the epochs before this one.
         let cause = match last.and_then(|record| record.offset) {
+            _ if self.newest.version - newest >= RECOVERY_STEP_MIN => {
+                "a recovery has lost the twin's last changes".to_owned()
+            }
             Some(version) if version < newest => {
                 format!("version {version} after version {newest} had been confirmed")
             }
