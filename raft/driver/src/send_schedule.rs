@@ -13,7 +13,7 @@
 //! Called by `network`. Invariants:
 //! 1. Entries wait for at most [`INTERVAL`], and keep their order.
 //! 2. Only timing changes. An entry is still committed only when a majority has synced it.
-//! 3. An append without entries needs no response, because openraft treats each response as covering the earlier appends.
+//! 3. A commit notice needs no response, because openraft treats each response as covering the earlier appends.
 
 use std::pin::Pin;
 use std::time::Duration;
