@@ -23,8 +23,10 @@ const DETERMINISTIC: &[&str] = &[
 ];
 
 /// Where a thread is the point, and which.
-const THREADS: &[(&str, &str)] =
-    &[("storage/log/src/seg_log.rs", "starts the log's writer, mark and keeper; tests pump it by hand")];
+const THREADS: &[(&str, &str)] = &[
+    ("storage/log/src/seg_log.rs", "starts the log's writer, mark and keeper; tests pump it by hand"),
+    ("storage/state/src/rocks/iterator_release.rs", "the thread only frees memory, and ends with its flush"),
+];
 
 /// Names that deterministic code may not use, and the alternatives.
 const BANNED: &[(&str, &str)] = &[

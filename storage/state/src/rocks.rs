@@ -41,6 +41,7 @@ use crate::{KeyKind, Row, StateBatch, StateError, StateSnapshot, StateStats, Sta
 
 mod damage;
 mod empty_queues;
+mod iterator_release;
 #[cfg(test)]
 #[path = "rocks/tests/loom_models.rs"]
 mod loom_models;
@@ -58,6 +59,7 @@ mod writes;
 
 use damage::{Damage, During};
 use empty_queues::EmptyQueues;
+use iterator_release::{OwnedIterator, Release};
 pub use spare::SpareCopy;
 use write_coalescing::{Held, is_held};
 use writes::Writes;
@@ -108,6 +110,7 @@ pub struct RocksState {
     db: Arc<DB>,
     writes: Writes,
     empty_queues: EmptyQueues,
+    iterators: Release<OwnedIterator>,
     /// Bytes written since the last flush that was asked for.
     unflushed_bytes: AtomicU64,
     damage: Arc<Damage>,
@@ -153,6 +156,7 @@ impl RocksState {
             db: Arc::new(db),
             writes: Writes::new(),
             empty_queues: EmptyQueues::default(),
+            iterators: Release::new(),
             unflushed_bytes: AtomicU64::new(0),
             damage: Arc::new(Damage::new(dir)),
             spare: None,
@@ -304,25 +308,31 @@ impl RocksState {
         Ok(true)
     }
 
-    /// An iterator over the rows of (group, kind) before `to`, and what `pick` takes from the held rows at that moment.
-    fn rows_below<T: Default>(
+    /// Calls `read` with an iterator over the rows of (group, kind) before `to`, and with the result of `pick` for the held rows
+    /// at that moment.
+    fn with_rows_below<T: Default, R>(
         &self,
         (group, kind): (GroupId, KeyKind),
         to: Option<&[u8]>,
         mut bounds: ReadOptions,
         pick: impl FnOnce(&Held) -> T,
-    ) -> (DBRawIterator<'_>, T) {
+        read: impl FnOnce(&mut DBRawIterator<'_>, T) -> R,
+    ) -> R {
         bounds.set_iterate_lower_bound(stored_key(group, kind as u8, b""));
         bounds.set_iterate_upper_bound(match to {
             Some(to) => stored_key(group, kind as u8, to),
             None => stored_key(group, kind as u8 + 1, b""),
         });
-        let rows = || self.db.raw_iterator_cf_opt(family_of(&self.db, kind), bounds);
-        if is_held(kind) {
+        let rows =
+            || OwnedIterator::new(self.db.clone(), |db| db.raw_iterator_cf_opt(family_of(db, kind), bounds));
+        let (mut rows, held) = if is_held(kind) {
             self.writes.shard(group).read(|held| (rows(), pick(held)))
         } else {
             (rows(), T::default())
-        }
+        };
+        let result = rows.with_dependent_mut(|_, rows| read(rows, held));
+        self.iterators.release(rows);
+        result
     }
 
     /// Passes the rows of (group, kind) with `from <= key < to` to `visitor`.
@@ -336,14 +346,16 @@ impl RocksState {
         if to.is_some_and(|to| from >= to) {
             return Ok(());
         }
-        let (mut rows, held): (_, Vec<_>) = self.rows_below((group, kind), to, options, |held| {
+        let pick = |held: &Held| -> Vec<_> {
             let rows = held.starting_at(group, kind, from);
             let rows = rows.take_while(|(row, _)| to.is_none_or(|to| row.key[..] < *to));
             rows.map(|(row, value)| (row.clone(), value.clone())).collect()
-        });
-        rows.seek(stored_key(group, kind as u8, from));
-        merge::visit(std::slice::from_mut(&mut rows), &held, |_, key, value| visitor(key, value))?;
-        rows.status().map_err(|error| self.damage.in_rows(group, error))
+        };
+        self.with_rows_below((group, kind), to, options, pick, |rows, held| {
+            rows.seek(stored_key(group, kind as u8, from));
+            merge::visit(std::slice::from_mut(rows), &held, |_, key, value| visitor(key, value))?;
+            rows.status().map_err(|error| self.damage.in_rows(group, error))
+        })
     }
 
     /// At most `limit` rows of (group, kind) with `from <= key < to`.
@@ -423,15 +435,17 @@ impl StateStore for RocksState {
     }
 
     fn last_at_or_below(&self, group: GroupId, kind: KeyKind, key: &[u8]) -> Result<Option<Row>, StateError> {
-        let (mut rows, held) = self.rows_below((group, kind), None, ReadOptions::default(), |held| {
+        let pick = |held: &Held| {
             held.at_or_below(group, kind, key).map(|(row, value)| (row.key.clone(), value.clone()))
-        });
-        rows.seek_for_prev(stored_key(group, kind as u8, key));
-        rows.status().map_err(|error| self.damage.in_rows(group, error))?;
-        let Some((key, value)) = rows.item() else { return Ok(held) };
-        let key = split_key(key)?.1;
-        let held = held.filter(|(held_key, _)| held_key[..] >= *key);
-        Ok(held.or_else(|| Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))))
+        };
+        self.with_rows_below((group, kind), None, ReadOptions::default(), pick, |rows, held| {
+            rows.seek_for_prev(stored_key(group, kind as u8, key));
+            rows.status().map_err(|error| self.damage.in_rows(group, error))?;
+            let Some((key, value)) = rows.item() else { return Ok(held) };
+            let key = split_key(key)?.1;
+            let held = held.filter(|(held_key, _)| held_key[..] >= *key);
+            Ok(held.or_else(|| Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))))
+        })
     }
 
     fn write(&self, mut batch: StateBatch) -> Result<(), StateError> {
@@ -450,7 +464,8 @@ impl StateStore for RocksState {
         let families = FAMILIES.map(|name| family(&self.db, name));
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.db.flush_cfs_opt(&families.each_ref(), &options).map_err(|error| self.damage.in_store(error))?;
+        let flush = || self.db.flush_cfs_opt(&families.each_ref(), &options);
+        self.iterators.during(flush).map_err(|error| self.damage.in_store(error))?;
         // Two flushes at once may both have seen the same bytes.
         let less = |now: u64| Some(now.saturating_sub(written));
         let _ = self.unflushed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
